@@ -51,6 +51,7 @@ mod malformed_frames;
 mod metrics_endpoints;
 mod multi_gateway;
 mod notifications;
+mod online_recovery;
 mod outbound_proxies;
 mod outbound_proxies_http_client;
 mod peer_relay;
@@ -79,6 +80,7 @@ mod status_page;
 mod target_failures;
 mod traces;
 mod tunnel_liveness;
+mod two_agents;
 mod upgrade_baseline;
 mod vault;
 

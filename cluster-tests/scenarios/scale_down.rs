@@ -4,6 +4,8 @@ use std::{fs, time::Duration};
 
 use warren_testkit::{FakeKubernetesApi, GROUP, Site, caller, eventually, target};
 
+use crate::two_agents::ConfigWriter;
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the IDs of the agents that the gateway has revoked.
@@ -13,10 +15,10 @@ fn revoked_agent_ids(site: &Site) -> Vec<String> {
     agents.map(|agent| agent["id"].as_str().unwrap().to_owned()).collect()
 }
 
-#[test]
-fn scaled_down_agents_leave_group_and_rejoin_with_new_ids() {
+/// Starts a group whose agents are the pods of a StatefulSet.
+fn start_stateful_set(replicas: u8) -> (Site, FakeKubernetesApi) {
     let mut site = Site::builder().start();
-    let kubernetes = FakeKubernetesApi::start("warren", 5, &site.path("account"));
+    let kubernetes = FakeKubernetesApi::start("warren", replicas.into(), &site.path("account"));
     let file = site.path("agent.yaml");
     let (api, account) = (kubernetes.address(), site.path("account"));
     fs::write(
@@ -24,11 +26,32 @@ fn scaled_down_agents_leave_group_and_rejoin_with_new_ids() {
         format!("kubernetes: {{api_server: '{api}', service_account_dir: {}}}\n", account.display()),
     )
     .unwrap();
-    for ordinal in 0..5 {
+    for ordinal in 0..replicas {
         let (name, pod) = (format!("warren-{ordinal}"), format!("site/warren-{ordinal}"));
         site.add_agent(&name, &["--drain-timeout", "2s", "--pod", &pod, "--config", file.to_str().unwrap()]);
     }
-    site.wait_for_members(5);
+    site.wait_for_members(replicas.into());
+    (site, kubernetes)
+}
+
+#[test]
+fn scale_down_without_quorum_is_completed_by_the_gateway() {
+    let (mut site, kubernetes) = start_stateful_set(3);
+    // Without the remaining agent, the group cannot spare either of the others.
+    site.agents[0].process.freeze();
+    kubernetes.scale(1);
+    site.agents[1..].iter().for_each(|agent| agent.process.terminate());
+    for agent in &mut site.agents[1..] {
+        assert!(agent.process.wait(TIMEOUT).success(), "{}", agent.process.log());
+    }
+    site.agents[0].process.thaw();
+    assert_eq!(revoked_agent_ids(&site).len(), 2, "{}", site.agents[1].process.log());
+    ConfigWriter::default().assert_healed(&site, 1);
+}
+
+#[test]
+fn scaled_down_agents_leave_group_and_rejoin_with_new_ids() {
+    let (mut site, kubernetes) = start_stateful_set(5);
     let echo = site.create_resource("echo", target::echo());
 
     // An agent that restarts while its pod is still in the StatefulSet keeps its identity.
@@ -48,7 +71,9 @@ fn scaled_down_agents_leave_group_and_rejoin_with_new_ids() {
     for ordinal in [3, 4] {
         let status = site.agents[ordinal].process.wait(TIMEOUT);
         let log = site.agents[ordinal].process.log();
-        assert!(status.success() && log.contains("left the group"), "{log}");
+        // The group's response to a removed member can be lost, and the gateway then confirms the removal.
+        let has_left = log.contains("left the group") || log.contains("the gateway will remove");
+        assert!(status.success() && has_left, "{log}");
     }
     site.wait_for_members(3);
     let status = site.status();
