@@ -53,7 +53,7 @@ groups:
         annotations:
           summary: Group {{ $labels.group }} has no quorum
           description: No monitored agent can reach a majority of the voters. Sessions continue, but config changes are rejected.
-          runbook: Restore the failed voters. If a majority is permanently lost, run `warren recover` on one surviving agent.
+          runbook: Restore the failed voters. If a majority is permanently lost, run `warren groups recover`.
           docs: docs/reference/alerts.md#warrengroupnoquorum
 
       - alert: WarrenResourceUnreachable
