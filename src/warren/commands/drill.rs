@@ -27,6 +27,7 @@ mod impact;
 mod load;
 mod report;
 mod resource_selection;
+mod stalled_sessions;
 
 use load::DrillLoad;
 use report::{AgentDrillReport, DrillReport};
@@ -53,7 +54,7 @@ pub(crate) struct DrillArgs {
     /// Agent to test, by name or ID (repeatable) [default: every agent that is serving sessions]
     #[arg(long, value_name = "AGENT")]
     agent: Vec<String>,
-    /// Instead of draining the agent, simulate a power failure by dropping its tunnels and rejecting new ones
+    /// Instead of draining the agent, simulate a power failure by dropping its tunnels and rejecting new ones. This stalls its open sessions on all resources
     #[arg(long)]
     disconnect: bool,
     /// How long each agent stays out of service, up to 5m. With --disconnect, the gateway allows at most 20s by default
@@ -89,8 +90,22 @@ pub(crate) async fn run(args: DrillArgs, format: OutputFormat) -> anyhow::Result
     let signals = ShutdownSignals::listen()?;
     let drill = Drill { args: &args, api, tunnel: ClientTunnel::connect(&config).await?, targets, signals };
     let mut report = DrillReport::new(&status.group, &args, &drill.targets);
+    let outage = Duration::from_secs(args.duration.into());
+    // Draining leaves open sessions alone.
+    for member in members.iter().filter(|_| args.disconnect) {
+        stalled_sessions::announce(&drill.api, &status, member, outage, &mut report.stalled_sessions).await?;
+    }
     let mut result = Ok(());
-    for member in members {
+    for (turn, member) in members.into_iter().enumerate() {
+        // Callers may have opened sessions during the earlier agents' turns.
+        if args.disconnect && turn > 0 {
+            result =
+                stalled_sessions::announce(&drill.api, &status, member, outage, &mut report.stalled_sessions)
+                    .await;
+            if result.is_err() {
+                break;
+            }
+        }
         match drill.drill_agent(member).await {
             Ok(agent_report) => report.agents.push(agent_report),
             Err(error) => result = Err(error),

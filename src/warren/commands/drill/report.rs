@@ -5,7 +5,9 @@ use std::time::Duration;
 use serde::Serialize;
 use warren_api::v1;
 
-use super::{DrillArgs, impact::ClientImpact, resource_selection::DrillTargets};
+use super::{
+    DrillArgs, impact::ClientImpact, resource_selection::DrillTargets, stalled_sessions::StalledSession,
+};
 use crate::{
     output::{TextPage, View},
     views::ceil_millis,
@@ -22,6 +24,8 @@ pub(super) struct DrillReport {
     rate: u32,
     resources: Vec<String>,
     skipped: Vec<SkippedResource>,
+    /// The callers' sessions, on all resources, that were open when their agent was about to be disconnected.
+    pub(super) stalled_sessions: Vec<StalledSession>,
     pub(super) agents: Vec<AgentDrillReport>,
 }
 
@@ -64,6 +68,7 @@ impl DrillReport {
                 .iter()
                 .map(|(name, reason)| SkippedResource { resource: name.clone(), reason })
                 .collect(),
+            stalled_sessions: Vec::new(),
             agents: Vec::new(),
         }
     }
@@ -119,6 +124,9 @@ impl View for DrillReport {
         let skipped: Vec<_> =
             self.skipped.iter().map(|skipped| format!("{}: {}", skipped.resource, skipped.reason)).collect();
         page.field("skipped", skipped.join("\n"));
+        if !self.stalled_sessions.is_empty() {
+            page.field("stalled sessions", self.stalled_sessions.len());
+        }
         let columns =
             ["AGENT", "OPENED", "FAILED", "INTERRUPTED", "MAX LATENCY", "MAX GAP", "FAILOVER", "RECOVERY"];
         page.table(&columns, self.agents.iter().map(AgentDrillReport::cells));
