@@ -62,6 +62,14 @@ def reconcile(body):
         body.setdefault("target", "db.corp:5432")
     if kind in ("http", "folder", "commands") and body.get("proxy_protocol", True) is True:
         body["proxy_protocol"] = False
+    if isinstance(body.get("fallback_targets"), list):
+        body["fallback_targets"] = [] if kind in ("folder", "commands") else ["standby.corp:5432"]
+        if kind == "http":
+            body["target"] = "web.corp:80"
+    if isinstance(body.get("agents"), dict):
+        body["agents"] = {"names": ["agent-1"], "labels": ["zone=dmz"]}
+    if isinstance(body.get("resume_timeout"), str):
+        body["resume_timeout"] = "0s"
     if isinstance(body.get("health_check"), dict):
         body["health_check"] = {"interval": "30s"}
     if body.get("callers") in ("open", "token") and isinstance(body.get("allowed_networks"), list):

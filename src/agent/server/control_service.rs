@@ -40,8 +40,9 @@ use crate::{
     identity::AgentIdentity,
     log_buffer::LogBuffer,
     membership_task::current_view,
-    probes::{ProbeProgress, Prober},
+    probes::{HealthReport, Prober, busy_targets_from_proto},
     system_usage,
+    targets::RemoteReports,
     time::now_ms,
     tunnel_verified_flag::TunnelVerification,
 };
@@ -69,7 +70,7 @@ pub(crate) struct ControlContext {
     identity: Arc<AgentIdentity>,
     sessions: watch::Receiver<usize>,
     usage: watch::Receiver<HostUsage>,
-    probe_progress: watch::Receiver<ProbeProgress>,
+    health: watch::Receiver<HealthReport>,
     started_at: Instant,
     /// The agent's current config, which provides the site key to report to gateways and the `remote_logs`
     /// setting.
@@ -87,14 +88,14 @@ impl ControlContext {
         identity: Arc<AgentIdentity>,
         sessions: watch::Receiver<usize>,
         usage: watch::Receiver<HostUsage>,
-        probe_progress: watch::Receiver<ProbeProgress>,
+        health: watch::Receiver<HealthReport>,
     ) -> Self {
         Self {
             group,
             identity,
             sessions,
             usage,
-            probe_progress,
+            health,
             started_at: Instant::now(),
             config: watch::channel(Arc::default()).1,
             prober: None,
@@ -131,7 +132,8 @@ impl ControlContext {
     where
         S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
-        let service = ControlServer::new(ControlService { context: self, verification })
+        let other_agents = self.prober.as_ref().map(|prober| prober.targets.connections.remote_reports());
+        let service = ControlServer::new(ControlService { context: self, verification, other_agents })
             .max_decoding_message_size(MAX_PORTABLE_CONFIG_BYTES);
         // The server starts a task for each connection, and returns when there are no more connections.
         let sessions = tokio_stream::once(Ok::<_, std::io::Error>(session));
@@ -143,7 +145,6 @@ impl ControlContext {
     fn self_report(&self) -> v1::SelfReport {
         let expires = self.identity.validity().ok();
         let expires = expires.and_then(|validity| validity.not_after.duration_since(UNIX_EPOCH).ok());
-        let progress = self.probe_progress.borrow().clone();
         let site_key = self.config.borrow().secrets.site_key.as_ref().map(|key| key.public().to_string());
         let mut report = v1::SelfReport {
             resident_bytes: system_usage::resident_bytes().unwrap_or_default(),
@@ -151,8 +152,6 @@ impl ControlContext {
             uptime_s: self.started_at.elapsed().as_secs(),
             certificate_expires_s: expires.unwrap_or_default().as_secs(),
             site_key: site_key.unwrap_or_default(),
-            probed_revision: Some(progress.revision),
-            recovering_resources: progress.recovering.iter().map(ToString::to_string).collect(),
             time_ms: now_ms(),
             conditions: convert::reported_conditions_to_proto(&self.conditions.borrow()),
             ..Default::default()
@@ -175,10 +174,11 @@ impl ControlContext {
             // Reserve capacity first, so that a slow gateway gets the latest view rather than a backlog.
             let Ok(permit) = snapshots.reserve().await else { return };
             let view: Arc<GroupView> = views.borrow_and_update().clone();
-            self.probe_progress.mark_unchanged();
+            self.health.mark_unchanged();
             self.config.mark_unchanged();
             self.conditions.mark_unchanged();
             let mut snapshot = convert::snapshot_to_proto(&view, self.self_report());
+            self.health.borrow().add_to_snapshot(&view, &mut snapshot);
             if let Some(checkpoints) = &self.checkpoints {
                 checkpoints.add_to_snapshot(&view.state, &mut snapshot);
             }
@@ -191,7 +191,7 @@ impl ControlContext {
                     Ok(()) => sleep_until(next).await,
                     Err(_) => return,
                 },
-                Ok(()) = self.probe_progress.changed() => sleep_until(next).await,
+                Ok(()) = self.health.changed() => sleep_until(next).await,
                 Ok(()) = self.config.changed() => sleep_until(next).await,
                 Ok(()) = self.conditions.changed() => sleep_until(next).await,
                 Ok(()) = saved.changed() => {}
@@ -207,6 +207,8 @@ impl ControlContext {
 struct ControlService {
     context: ControlContext,
     verification: TunnelVerification,
+    /// What this gateway says about the other agents' sessions, until the control session ends.
+    other_agents: Option<RemoteReports>,
 }
 
 #[tonic::async_trait]
@@ -292,8 +294,11 @@ impl Control for ControlService {
 
     async fn update_busy_targets(
         &self,
-        _: Request<v1::UpdateBusyTargetsRequest>,
+        request: Request<v1::UpdateBusyTargetsRequest>,
     ) -> Result<Response<v1::UpdateBusyTargetsResponse>, Status> {
+        if let Some(other_agents) = &self.other_agents {
+            other_agents.replace(busy_targets_from_proto(&request.get_ref().targets));
+        }
         Ok(Response::new(v1::UpdateBusyTargetsResponse {}))
     }
 

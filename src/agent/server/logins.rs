@@ -6,7 +6,9 @@ use std::{io, time::Duration};
 
 use thiserror::Error;
 use tokio::{net::TcpStream, time::timeout};
-use warren_core::{config::LoginTarget, id::Name, message_formatting, target_health::CheckResult};
+use warren_core::{
+    config::LoginTarget, id::Name, message_formatting, status::ConditionKind, target_health::CheckResult,
+};
 use warren_net::{sampled, tls::ClientCertificateError};
 use warren_protocols::{
     backend::LoginOutcome,
@@ -87,6 +89,24 @@ impl LoginFailure {
             Self::NotAvailable(_) => OpenResult::Refused,
             Self::InvalidPreface(_) => OpenResult::Internal,
             Self::Timeout { .. } => OpenResult::Timeout,
+        }
+    }
+
+    /// Returns the condition that this failure gives a resource.
+    pub(crate) fn condition(&self) -> ConditionKind {
+        match self {
+            Self::AllTargets { cause, .. } => cause.condition(),
+            Self::Dial(DialFailure::Denied { .. } | DialFailure::AgentListener { .. }) => {
+                ConditionKind::EgressDenied
+            }
+            Self::Dial(DialFailure::NotSelected(_)) => ConditionKind::NoSelectedAgent,
+            Self::Dial(_) | Self::Timeout { .. } => ConditionKind::TargetDown,
+            Self::Secret(_) | Self::Certificate { .. } => ConditionKind::SecretUnavailable,
+            Self::NotAllowed(_) => ConditionKind::SecretNotAllowed,
+            Self::NotAvailable(_) => ConditionKind::ServiceMissing,
+            Self::Rejected { .. } | Self::Login { .. } | Self::InvalidPreface(_) => {
+                ConditionKind::LoginFailed
+            }
         }
     }
 

@@ -1,10 +1,12 @@
-//! Runs periodic health checks on every resource, and reports health changes to the group.
+//! Runs periodic health checks on every resource, and reports their results.
 //!
-//! A probe is subject to the same destination rules as a session. The agent reports the difference between
-//! its own results and the replicated ones, so a proposal that is lost, superseded or cleared by a config
-//! change is simply sent again.
+//! A probe is subject to the same destination rules as a session. Gateways get the results straight from the
+//! agent, so they need no quorum. The results are also replicated, for the peers' status pages and for gateways
+//! that this agent is not connected to. The agent proposes the difference between its own results and the
+//! replicated ones, so a proposal that is lost, superseded or cleared by a config change is simply sent again.
 
 use std::{
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -12,35 +14,40 @@ use std::{
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
-    time::sleep,
+    time::{MissedTickBehavior, interval, sleep},
 };
 use tokio_util::sync::CancellationToken;
 use warren_core::{
     backoff::Backoff,
     config::ResourceKind,
+    destination::Target,
     group_view::GroupView,
     id::Name,
     state::{GroupCommand, HealthState, RequestId},
+    status::ConditionKind,
     target_health::CheckResult,
+    target_usage::Occupancy,
 };
 use warren_group::Group;
 
 use crate::{
     applications::ApplicationClient,
     config::ReloadableConfig,
-    logins::LoginClient,
+    logins::{LoginClient, LoginFailure},
     membership_task::current_view,
     metrics,
-    targets::{DialOutcome, TargetDialer},
-    time::sleep_until_deadline,
+    targets::{BusyTargets, DialOutcome, TargetDialer},
+    time::{now_ms, sleep_until_deadline},
 };
 
 mod prober;
+mod report;
 mod scheduler;
 
 pub(crate) use prober::Prober;
+pub(crate) use report::{HealthReport, busy_targets_from_proto};
+pub(crate) use scheduler::HealthResults;
 use scheduler::ProbeScheduler;
-pub(crate) use scheduler::{HealthResults, ProbeProgress};
 
 /// Maximum number of concurrent probes. Further probes wait.
 const MAX_CONCURRENT_PROBES: usize = 32;
@@ -48,6 +55,8 @@ const MAX_CONCURRENT_PROBES: usize = 32;
 const DIAL_OUTCOME_QUEUE_LEN: usize = 64;
 /// Health changes are batched for this long before they are reported.
 const REPORT_BATCH_DELAY: Duration = Duration::from_secs(1);
+/// How often the open sessions are sampled. Shorter sessions may never be reported to the other agents.
+const SESSION_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum length of a health error message, in bytes.
 const MAX_MESSAGE_LEN: usize = 500;
 /// Timeout for one health report to the group.
@@ -63,7 +72,9 @@ pub(crate) struct HealthChecker {
     scheduler: ProbeScheduler,
     in_flight: JoinSet<CompletedProbe>,
     dial_outcomes: mpsc::Receiver<DialOutcome>,
-    progress: watch::Sender<ProbeProgress>,
+    report: watch::Sender<HealthReport>,
+    /// The targets that had sessions at the last sample.
+    in_use: BTreeMap<Target, Option<Occupancy>>,
 }
 
 /// The channels through which other components talk to the [`HealthChecker`].
@@ -71,9 +82,8 @@ pub(crate) struct HealthChecker {
 pub(crate) struct HealthCheckerChannels {
     /// Accepts the outcomes of session dials. Some are dropped under load.
     pub(crate) dial_outcomes: mpsc::Sender<DialOutcome>,
-    /// The progress of health checks. Its revision advances once the group has recorded this agent's results
-    /// for that config revision.
-    pub(crate) progress: watch::Receiver<ProbeProgress>,
+    /// The results and the progress of health checks, for gateways.
+    pub(crate) report: watch::Receiver<HealthReport>,
 }
 
 #[derive(Debug)]
@@ -82,6 +92,7 @@ struct CompletedProbe {
     kind: ResourceKind,
     evidence: CheckResult,
     detail: String,
+    cause: Option<ConditionKind>,
 }
 
 impl HealthChecker {
@@ -92,13 +103,25 @@ impl HealthChecker {
         applications: ApplicationClient,
         config: watch::Receiver<Arc<ReloadableConfig>>,
     ) -> (Self, HealthCheckerChannels) {
-        let view = group.watch_view();
-        let ((outcomes_tx, dial_outcomes), (progress, progress_rx)) =
-            (mpsc::channel(DIAL_OUTCOME_QUEUE_LEN), watch::channel(ProbeProgress::default()));
+        // A check must see the same config as the scheduler that started it.
+        let view = targets.watch_view();
+        let ((outcomes_tx, dial_outcomes), (report, report_rx)) =
+            (mpsc::channel(DIAL_OUTCOME_QUEUE_LEN), watch::channel(HealthReport::default()));
         let (scheduler, in_flight) = (ProbeScheduler::default(), JoinSet::new());
-        let prober = Prober { targets, logins, applications, config: config.clone() };
-        let checker = Self { group, config, view, prober, scheduler, in_flight, dial_outcomes, progress };
-        (checker, HealthCheckerChannels { dial_outcomes: outcomes_tx, progress: progress_rx })
+        let prober =
+            Prober { targets, logins, applications, config: config.clone(), results: scheduler.subscribe() };
+        let checker = Self {
+            group,
+            config,
+            view,
+            prober,
+            scheduler,
+            in_flight,
+            dial_outcomes,
+            report,
+            in_use: BTreeMap::new(),
+        };
+        (checker, HealthCheckerChannels { dial_outcomes: outcomes_tx, report: report_rx })
     }
 
     /// Subscribes to this agent's own health results, which are available even without quorum.
@@ -112,24 +135,34 @@ impl HealthChecker {
 
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut reporting = JoinSet::new();
-        reporting.spawn(report_health_to_group(
-            self.group.clone(),
-            self.scheduler.subscribe(),
-            self.progress.clone(),
-        ));
+        reporting.spawn(report_health_to_group(self.group.clone(), self.scheduler.subscribe()));
+        let mut samples = interval(SESSION_SAMPLE_INTERVAL);
+        samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut applied, mut due, mut is_idle) = (None, None, false);
         loop {
-            let view = self.view.borrow_and_update().clone();
-            for removed in self.scheduler.apply_config(&view, Instant::now()) {
-                // A gauge cannot be removed, so it is set to NaN.
-                ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => removed.to_string()).set(f64::NAN);
+            if !is_idle {
+                let view = self.view.borrow_and_update().clone();
+                for removed in self.scheduler.apply_config(&view, Instant::now()) {
+                    // A gauge cannot be removed, so it is set to NaN.
+                    ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => removed.to_string())
+                        .set(f64::NAN);
+                }
+                if applied.replace(view.state.revision) != Some(view.state.revision) {
+                    let targets =
+                        view.state.config.resources.values().flat_map(|resource| resource.targets());
+                    self.prober.targets.connections.retain(&targets.collect());
+                    self.publish_busy_targets();
+                }
+                drop(view);
+                self.scheduler.expire_session_failures(Instant::now());
+                for name in self.scheduler.take_reset_resources() {
+                    self.log_health_and_update_gauge(&name, None, "");
+                }
+                self.publish_results(None);
+                self.start_due_probes();
+                due = self.next_due();
             }
-            drop(view);
-            self.scheduler.expire_session_failures(Instant::now());
-            for name in self.scheduler.take_reset_resources() {
-                self.log_health_and_update_gauge(&name, None, "");
-            }
-            self.start_due_probes();
-            let due = self.next_due();
+            is_idle = false;
             tokio::select! {
                 () = stop.cancelled() => break,
                 Some(probe) = self.in_flight.join_next() => {
@@ -141,6 +174,7 @@ impl HealthChecker {
                     let changed = self.scheduler.record_dial_outcome(&outcome, Instant::now());
                     self.log_health_and_update_gauge(&outcome.resource, changed, outcome.failure.as_deref().unwrap_or_default());
                 }
+                _ = samples.tick() => is_idle = !self.sample_sessions(),
                 Ok(()) = self.view.changed() => {}
                 Ok(()) = self.config.changed() => self.scheduler.make_all_due(Instant::now()),
                 () = sleep_until_deadline(due) => {}
@@ -149,17 +183,65 @@ impl HealthChecker {
         reporting.shutdown().await;
     }
 
+    /// Samples the open sessions, and returns whether the set of used targets or their occupancy has changed.
+    fn sample_sessions(&mut self) -> bool {
+        let in_use = self.prober.targets.connections.sample();
+        if in_use == self.in_use {
+            return false;
+        }
+        for freed in self.in_use.keys().filter(|target| !in_use.contains_key(*target)) {
+            self.scheduler.recheck_if_unhealthy(freed, Instant::now());
+        }
+        self.in_use = in_use;
+        self.publish_busy_targets();
+        true
+    }
+
+    /// Reports each busy target for every resource that has it, since they all lead to the same device.
+    fn publish_busy_targets(&self) {
+        let (view, mut busy) = (self.view.borrow().clone(), BusyTargets::new());
+        for (name, resource) in &view.state.config.resources {
+            for target in resource.targets() {
+                if let Some(Some(occupancy)) = self.in_use.get(target) {
+                    busy.insert((name.clone(), target.clone()), *occupancy);
+                }
+            }
+        }
+        self.report.send_if_modified(|report| std::mem::replace(&mut report.busy, busy) != report.busy);
+    }
+
+    /// Passes changed results on to the gateways and the metrics. `failure` is the cause of a check that has
+    /// just failed.
+    fn publish_results(&mut self, failure: Option<(Name, ConditionKind)>) {
+        let results = self.prober.results.borrow_and_update();
+        if !results.has_changed() {
+            return;
+        }
+        self.report.send_modify(|report| {
+            let before = report.causes.clone();
+            report.causes.extend(failure);
+            report.update(&results, now_ms());
+            let set = |(name, cause): (&Name, &ConditionKind), value: f64| {
+                ::metrics::gauge!(metrics::RESOURCE_CONDITION, "resource" => name.to_string(), "condition" => cause.code()).set(value);
+            };
+            before.iter().filter(|(name, cause)| report.causes.get(*name) != Some(*cause)).for_each(|old| set(old, f64::NAN));
+            report.causes.iter().filter(|(name, cause)| before.get(*name) != Some(*cause)).for_each(|new| set(new, 1.0));
+        });
+    }
+
     fn start_due_probes(&mut self) {
         while self.in_flight.len() < MAX_CONCURRENT_PROBES
             && let Some((name, kind)) = self.scheduler.take_due_probe(Instant::now())
         {
             let prober = self.prober.clone();
             self.in_flight.spawn(async move {
-                let (evidence, detail) = match prober.probe_by_name(&name).await {
+                let result = prober.probe_by_name(&name).await;
+                let cause = result.as_ref().err().map(LoginFailure::condition);
+                let (evidence, detail) = match result {
                     Ok(()) => (CheckResult::Pass, String::new()),
                     Err(failure) => (failure.health_check_result(), truncate_message(failure.to_string())),
                 };
-                CompletedProbe { name, kind, evidence, detail }
+                CompletedProbe { name, kind, evidence, detail, cause }
             });
         }
     }
@@ -170,13 +252,14 @@ impl HealthChecker {
     }
 
     fn record_result(&mut self, probe: CompletedProbe) {
-        let CompletedProbe { name, kind, evidence, detail } = probe;
+        let CompletedProbe { name, kind, evidence, detail, cause } = probe;
         let interval = self.config.borrow().probe_interval;
         let now = Instant::now();
         let changed =
             self.scheduler.record_probe(&name, &kind, evidence, &detail, interval, now, rand::random());
         tracing::trace!(resource = %name, success = evidence == CheckResult::Pass, "health check finished");
         self.log_health_and_update_gauge(&name, changed, &detail);
+        self.publish_results(cause.map(|cause| (name, cause)));
     }
 
     fn log_health_and_update_gauge(&self, name: &Name, changed: Option<HealthState>, detail: &str) {
@@ -199,24 +282,14 @@ impl HealthChecker {
 }
 
 /// Proposes the health results that differ from the replicated state, until the checker or the group stops.
-async fn report_health_to_group(
-    group: Group,
-    mut results: watch::Receiver<HealthResults>,
-    progress: watch::Sender<ProbeProgress>,
-) {
+async fn report_health_to_group(group: Group, mut results: watch::Receiver<HealthResults>) {
     let mut views = group.watch_view();
     let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10), Duration::ZERO);
     loop {
-        let (pending, latest) = {
-            let results = results.borrow_and_update();
-            let pending = scheduler::unreported_health_changes(&results.health, &views.borrow_and_update());
-            (pending, results.progress.clone())
-        };
-        progress.send_if_modified(|progress| {
-            let revision = if pending.is_empty() { latest.revision } else { progress.revision };
-            let previous = std::mem::replace(progress, ProbeProgress { revision, ..latest });
-            previous != *progress
-        });
+        let pending = scheduler::unreported_health_changes(
+            &results.borrow_and_update().health,
+            &views.borrow_and_update(),
+        );
         if pending.is_empty() {
             tokio::select! {
                 Ok(()) = results.changed() => {}

@@ -21,6 +21,7 @@ use tokio::{
 };
 use warren_core::{
     config::{Resource, ResourceKind},
+    destination::Target,
     group_view::GroupView,
     id::Name,
     state::Revision,
@@ -223,14 +224,18 @@ impl SessionHandler {
         };
         self.0.metrics.opened.increment(1);
         let (tracked, session) = self.0.tracker.accept(incoming);
+        let mut connection = None;
         let relaying = match backend {
             // Plain TCP is the common case. Box the other kinds, so that they do not enlarge its future.
-            SessionBackend::Socket(socket) => splice(session, socket, ResetReason::TargetReset),
+            SessionBackend::Socket(socket, target) => {
+                connection = target.map(|target| self.0.targets.connections.track(target, session.meter()));
+                splice(session, socket, ResetReason::TargetReset)
+            }
             backend => backend.relay(session).boxed(),
         };
         Some(async move {
             let report = relaying.await;
-            drop(permit);
+            drop((permit, connection));
             tracked.finish(SessionSummary::from_report(&report));
             if let Some(request) = logged_request {
                 log_session_end(id, &request, &report);
@@ -317,7 +322,7 @@ impl SessionHandler {
         self.0.metrics.dial_duration.record(elapsed);
         let (Some(target), SessionPreface::Login { bytes, .. }) = (one.login_target(), &request.preface)
         else {
-            return Ok(SessionBackend::Socket(socket));
+            return Ok(SessionBackend::Socket(socket, one.target().cloned()));
         };
         let remaining = time_limit.saturating_sub(elapsed);
         let login = self.0.logins.log_in(socket, target, bytes, &request.open.caller_name, remaining).await?;
@@ -438,7 +443,8 @@ enum SessionPreface {
 /// The agent-side endpoint of an accepted session.
 #[derive(Debug)]
 enum SessionBackend {
-    Socket(TcpStream),
+    /// A plain connection, and the target that it leads to.
+    Socket(TcpStream, Option<Target>),
     Login(Box<TargetLogin>),
     Application(Box<HttpSessionProxy>),
     /// The agent sends this response itself and ends the session.
@@ -448,7 +454,7 @@ enum SessionBackend {
 impl SessionBackend {
     async fn relay(self, mut session: SessionStream) -> SpliceReport {
         match self {
-            Self::Socket(socket) => splice(session, socket, ResetReason::TargetReset).await,
+            Self::Socket(socket, _) => splice(session, socket, ResetReason::TargetReset).await,
             Self::Login(login) => {
                 let completed = Box::pin(login.complete(&mut session)).await;
                 match completed {

@@ -61,7 +61,13 @@ impl<'a> TargetFailover<'a> {
             let share =
                 (time_limit.saturating_sub(started.elapsed()) / targets_left).max(MIN_ATTEMPT_TIMEOUT);
             let attempting = attempt(Cow::Owned(resource.with_only_target(target)), share);
-            let failure = match timeout(share, attempting).await {
+            // Each step of an attempt has its own timeout. Together they must leave time for the next target.
+            let result = if purpose == FailoverPurpose::Session && targets_left > 1 {
+                timeout(share, attempting).await
+            } else {
+                Ok(attempting.await)
+            };
+            let failure = match result {
                 Ok(Ok(value)) => {
                     if failed.record_success(name, target) {
                         tracing::info!(resource = %name, %target, "target recovered");

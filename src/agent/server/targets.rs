@@ -34,6 +34,7 @@ mod egress_policy;
 mod failed_targets;
 mod failure;
 mod half_open_healthcheck;
+mod open_connections;
 mod proxy_protocol;
 mod resolve;
 mod source_address;
@@ -41,6 +42,7 @@ mod source_address;
 pub(crate) use egress_policy::EgressPolicy;
 pub(crate) use failed_targets::FailedTargets;
 pub(crate) use failure::{DialFailure, RuleSet};
+pub(crate) use open_connections::{BusyTargets, OpenConnections, RemoteReports};
 pub(crate) use resolve::CanonicalResolver;
 
 /// Maximum number of concurrent DNS lookups for targets.
@@ -78,6 +80,7 @@ pub(crate) struct TargetDialer {
     /// Takes the place of the group's record of this agent, which may be stale or lost.
     own: Option<Arc<OwnDeclaration>>,
     pub(crate) failed: FailedTargets,
+    pub(crate) connections: OpenConnections,
     /// Receives dial outcomes for resources whose probes are disabled.
     outcomes: Option<mpsc::Sender<DialOutcome>>,
 }
@@ -91,6 +94,7 @@ impl TargetDialer {
             listeners: Arc::default(),
             own: None,
             failed: FailedTargets::default(),
+            connections: OpenConnections::default(),
             outcomes: None,
         }
     }
@@ -116,6 +120,11 @@ impl TargetDialer {
             None => view.state.selects(view.me, name),
         };
         if is_selected { Ok(resource.clone()) } else { Err(DialFailure::NotSelected(name.to_string())) }
+    }
+
+    /// Subscribes to the view whose config this dialer follows.
+    pub(crate) fn watch_view(&self) -> watch::Receiver<Arc<GroupView>> {
+        self.view.clone()
     }
 
     /// Sends dial outcomes to `outcomes` for resources whose probes are disabled.
@@ -175,6 +184,17 @@ impl TargetDialer {
     /// Checks whether [`Self::dial`] would succeed, without completing the TCP handshake (see [`half_open_healthcheck`]).
     pub(crate) async fn probe(&self, target: &Target, time_limit: Duration) -> Result<(), DialFailure> {
         self.resolve_and_connect(target, time_limit, half_open_healthcheck::connect_half_open).await.map(drop)
+    }
+
+    /// Checks that `target` resolves and that all rules allow it, without sending it a packet.
+    pub(crate) async fn check_allowed(
+        &self,
+        target: &Target,
+        time_limit: Duration,
+    ) -> Result<(), DialFailure> {
+        let resolved =
+            timeout_at(Instant::now() + time_limit + DNS_GRACE_PERIOD, self.resolve_allowed(target)).await;
+        resolved.map_err(|_| DialFailure::Timeout { target: target.clone(), after: time_limit })?.map(drop)
     }
 
     async fn resolve_and_connect<F: Future<Output = io::Result<TcpStream>>>(

@@ -27,6 +27,7 @@ pub mod secret_policy;
 pub mod state;
 pub mod status;
 pub mod target_health;
+pub mod target_usage;
 pub mod threads;
 mod tls_verifier_macro;
 pub mod trace;

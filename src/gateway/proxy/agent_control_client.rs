@@ -25,6 +25,7 @@ use warren_tunnel::{OpenError, OpenRequest};
 
 use crate::registry::{AgentTunnel, Registry};
 
+mod busy_target_sender;
 mod checkpoint_sender;
 mod member_trust_update;
 mod snapshot_stream;
@@ -100,6 +101,7 @@ async fn watch_group(registry: &Registry, store: &Store, tunnel: &AgentTunnel) -
         result = snapshot_stream::apply_snapshots(registry, tunnel, reader, version_tx) => result,
         // Ends only after `apply_snapshots`, which holds the sender.
         () = snapshot_stream::persist_agent_version(store, &group, tunnel, version_rx) => Ok(()),
+        () = busy_target_sender::send_busy_targets(registry, tunnel, client.clone()) => Ok(()),
         () = checkpoint_sender::send_checkpoints(registry, store, tunnel, client.clone()) => Ok(()),
         () = send_trust_updates(registry, store, tunnel, client) => Ok(()),
     }

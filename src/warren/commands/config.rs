@@ -158,8 +158,24 @@ async fn set_config(
     expected_revision: Option<u64>,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
+    let config = document::validate(&group, &document)?;
     let request = v1::SetConfigRequest { group: group.clone(), document, expected_revision };
     let changed = with_deadline(api.config().set(request)).await?;
+    for (name, resource) in &config.resources {
+        if let Some(warning) = warren_core::target_usage::device_warning(resource) {
+            print_stderr(format_args!(
+                "warning: resource `{name}`: {warning} (`health_check: {{disabled: true}}`)"
+            ));
+        }
+    }
+    // The change has succeeded, so a failure to fetch its warnings is ignored.
+    let request = v1::ListResourcesRequest { group: group.clone(), ..Default::default() };
+    let resources = with_deadline(api.resources().list(request)).await.unwrap_or_default().resources;
+    for resource in resources.iter().filter(|resource| resource.revision == changed.revision) {
+        for warning in &resource.warnings {
+            print_stderr(format_args!("warning: resource `{}`: {warning}", resource.name));
+        }
+    }
     let message = format!("Applied the configuration to group {group} (revision {}).", changed.revision);
     format.show_result(&ChangeOutput { id: &group, revision: changed.revision }, message)
 }

@@ -241,6 +241,12 @@ fn show_resource(view: v1::ResourceView, format: OutputFormat) -> anyhow::Result
     format.show(&resource)?;
     resource.no_auth_warning().iter().flat_map(|warning| warning.lines()).for_each(print_stderr);
     resource.warnings.iter().for_each(|warning| print_stderr(format!("warning: {warning}")));
+    if resource.warnings.iter().any(|warning| warning.ends_with(warren_core::target_usage::DEVICE_ADVICE)) {
+        let ResourceDetails { name, group, .. } = &resource;
+        print_stderr(format_args!(
+            "hint: run `warren resources update {name} --group {group} --health-check off`"
+        ));
+    }
     Ok(())
 }
 

@@ -170,7 +170,7 @@ pub(super) async fn build(
             identity.clone(),
             sessions.watch_open_count(),
             usage,
-            probe_channels.progress,
+            probe_channels.report,
         )
         .with_conditions(conditions.subscribe())
         .with_checkpoints(checkpoints)

@@ -1,28 +1,43 @@
 //! Runs one health check of a resource, either periodic or requested by an operator.
 
-use std::{borrow::Cow, sync::Arc, time::Duration};
-
-use tokio::sync::watch;
-use warren_core::{
-    config::{LocalService, Resource, ResourceKind},
-    id::Name,
+use std::{
+    borrow::Cow,
+    sync::Arc,
+    time::{Duration, Instant},
 };
 
+use tokio::{sync::watch, time::sleep};
+use warren_core::{
+    config::{LocalService, Resource, ResourceKind},
+    destination::Target,
+    id::Name,
+    state::HealthState,
+    target_usage::FailedCheckMeaning,
+};
+
+use super::scheduler::HealthResults;
 use crate::{
     applications::ApplicationClient,
     config::ReloadableConfig,
     logins::{LoginClient, LoginFailure},
     target_failover::{FailoverPurpose, TargetFailover},
-    targets::TargetDialer,
+    targets::{DialFailure, TargetDialer},
 };
+
+/// How often a healthy target that refuses a check is tried again before the failure counts. Another agent's
+/// check may have taken its only slot, or a session that the gateway has not reported yet.
+const REFUSAL_RETRIES: u32 = 2;
+/// The delay before each of those retries, in milliseconds. It is random, so that the agents take turns.
+const RETRY_DELAY_MS: std::ops::Range<u64> = 250..450;
 
 /// Runs individual health checks. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Prober {
-    pub(super) targets: TargetDialer,
+    pub(crate) targets: TargetDialer,
     pub(super) logins: LoginClient,
     pub(super) applications: ApplicationClient,
     pub(super) config: watch::Receiver<Arc<ReloadableConfig>>,
+    pub(super) results: watch::Receiver<HealthResults>,
 }
 
 impl Prober {
@@ -33,17 +48,18 @@ impl Prober {
         let failed = &self.targets.failed;
         let failover = TargetFailover { failed, name, resource, purpose: FailoverPurpose::HealthCheck };
         failover
-            .run(time_limit, |resource, time_limit| Box::pin(self.probe_target(resource, time_limit)))
+            .run(time_limit, |resource, time_limit| Box::pin(self.probe_target(name, resource, time_limit)))
             .await
     }
 
     async fn probe_target(
         &self,
+        name: &Name,
         resource: Cow<'_, Resource>,
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
         let service = match &resource.kind {
-            ResourceKind::Tcp(target) => return Ok(self.targets.probe(target, time_limit).await?),
+            ResourceKind::Tcp(target) => return Ok(self.probe_tcp(name, target, time_limit).await?),
             ResourceKind::Login(database) => return self.logins.probe(database, time_limit).await,
             ResourceKind::Http(target, http) => {
                 return self.applications.probe(target, http, time_limit).await;
@@ -52,5 +68,42 @@ impl Prober {
             ResourceKind::Commands(name) => LocalService::Commands(name.as_str()),
         };
         Ok(self.applications.services.probe(service, time_limit).await?)
+    }
+
+    /// Checks a TCP target, unless a session stands in for the check (see [`warren_core::target_usage`]).
+    async fn probe_tcp(&self, name: &Name, target: &Target, time_limit: Duration) -> Result<(), DialFailure> {
+        let connections = &self.targets.connections;
+        let was_healthy =
+            self.results.borrow().health.get(name).is_none_or(|(status, _)| *status == HealthState::Up);
+        let mut retries = if was_healthy { REFUSAL_RETRIES } else { 0 };
+        loop {
+            let Some(start) = connections.with_usage(name, target, |usage, others| usage.begin_check(others))
+            else {
+                return self.targets.check_allowed(target, time_limit).await;
+            };
+            let failure = match self.targets.probe(target, time_limit).await {
+                Ok(()) => {
+                    connections.with_usage(name, target, |usage, _| usage.record_pass(start));
+                    return Ok(());
+                }
+                // A full device refuses or ignores a connection. Other errors have other causes.
+                Err(
+                    failure @ (DialFailure::Refused { .. }
+                    | DialFailure::Timeout { .. }
+                    | DialFailure::KernelTimeout { .. }),
+                ) => failure,
+                Err(failure) => return Err(failure),
+            };
+            let now = Instant::now();
+            match connections
+                .with_usage(name, target, |usage, others| usage.record_failure(start, others, now))
+            {
+                FailedCheckMeaning::Occupied => return Ok(()),
+                FailedCheckMeaning::Inconclusive if was_healthy => return Ok(()),
+                _ if retries == 0 || !matches!(failure, DialFailure::Refused { .. }) => return Err(failure),
+                _ => retries -= 1,
+            }
+            sleep(Duration::from_millis(rand::random_range(RETRY_DELAY_MS))).await;
+        }
     }
 }

@@ -151,6 +151,16 @@ impl ProbeScheduler {
         self.resources.values_mut().filter_map(|state| state.due.as_mut()).for_each(|due| *due = now);
     }
 
+    /// Makes the probes of unhealthy resources with this target due now, for use after its last session has
+    /// freed a slot.
+    pub(super) fn recheck_if_unhealthy(&mut self, target: &Target, now: Instant) {
+        let unhealthy = self.resources.values_mut().filter(|state| {
+            state.tracker.status() != HealthState::Up
+                && (state.kind.target() == Some(target) || state.fallback_targets.contains(target))
+        });
+        unhealthy.filter_map(|state| state.due.as_mut()).for_each(|due| *due = now);
+    }
+
     /// Returns a resource whose probe is due at `now`, and marks its probe as running.
     pub(super) fn take_due_probe(&mut self, now: Instant) -> Option<(Name, ResourceKind)> {
         let due = |state: &ResourceProbeState| state.due.is_some_and(|due| due <= now);
@@ -223,7 +233,10 @@ impl ProbeScheduler {
         let interval =
             if state.tracker.may_change_on_next_check() { interval / FAST_PROBE_DIVISOR } else { interval };
         state.due = Some(now + jittered(interval, random));
-        if changed.is_some() || !state.is_evaluated {
+        // A target may go on failing for a different reason.
+        let is_new_error = evidence != CheckResult::Pass
+            && self.results.borrow().health.get(name).is_none_or(|(_, known)| known != detail);
+        if changed.is_some() || is_new_error || !state.is_evaluated {
             state.is_evaluated = true;
             let status = state.tracker.status();
             self.results.send_modify(|results| {

@@ -44,12 +44,14 @@ async fn health_changes_are_replicated_to_group() {
     member.put_tcp_resource("db", &address.to_string()).await;
     let mut views = member.group.watch_view();
     let revision = views.borrow().state.revision;
-    timeout(TEST_TIMEOUT, channels.progress.wait_for(|looked| looked.revision >= revision))
+    timeout(TEST_TIMEOUT, channels.report.wait_for(|report| report.progress.revision >= revision))
         .await
         .unwrap()
         .unwrap();
-    let health = views.borrow().state.resource_status(member.id, &"db".parse().unwrap());
-    assert_ne!(health, HealthState::Up, "results must be replicated before the revision counts as probed");
+    let mut snapshot = warren_api::v1::GroupSnapshot::default();
+    channels.report.borrow().add_to_snapshot(&views.borrow(), &mut snapshot);
+    assert_eq!(snapshot.health.len(), 1, "results must be reported once the revision counts as probed");
+    assert_eq!(snapshot.self_.unwrap().resource_conditions["db"], "target_down");
     let detail = wait_for_health(&mut views, member.id, HealthState::Down).await;
     assert_eq!(detail, format!("{address} refused the connection"));
 

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     task::Waker,
 };
@@ -16,6 +16,7 @@ use crate::frame::OpenResult;
 pub struct SessionMeter {
     pub(super) sent: AtomicU64,
     pub(super) received: AtomicU64,
+    pub(super) finished: AtomicBool,
 }
 
 impl SessionMeter {
@@ -27,6 +28,11 @@ impl SessionMeter {
     /// Bytes delivered to the application.
     pub fn received(&self) -> u64 {
         self.received.load(Relaxed)
+    }
+
+    /// Whether the application has closed its sending direction.
+    pub fn is_finished(&self) -> bool {
+        self.finished.load(Relaxed)
     }
 }
 

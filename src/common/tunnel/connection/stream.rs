@@ -223,6 +223,7 @@ impl SessionStream {
 
     /// Closes the sending direction once the queued bytes are sent.
     pub fn finish(&self) {
+        self.meter.finished.store(true, Relaxed);
         self.shared.with_session(self.session, |state| state.bundle.finish(self.session));
     }
 

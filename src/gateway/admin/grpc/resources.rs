@@ -317,7 +317,10 @@ pub(crate) fn resource_to_proto(
         warnings: overview
             .snapshot()
             .map(|view| warnings::agent_selection_warnings(view, &resource.resource, members.len(), healthy))
-            .unwrap_or_default(),
+            .into_iter()
+            .flatten()
+            .chain(warren_core::target_usage::device_warning(&resource.resource))
+            .collect(),
         problems: overview.errors_for_resource(name),
         conditions: overview.resource_conditions(name),
         // The group's snapshot may lag behind the change that was just made.

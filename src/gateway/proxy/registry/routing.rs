@@ -180,7 +180,12 @@ impl GroupEntryState {
         if local.any(|(member, candidate)| candidate.health != HealthState::Down || is_recovering(member)) {
             return ResourceAvailability::Available;
         }
-        let mut selected = view.members.keys().filter(|id| view.selects(**id, resource));
+        // Without quorum, the replicated results of agents that have exited are never updated.
+        let connected = || self.members.values().filter(|member| !member.tunnels.is_empty());
+        let has_exited = |id: &AgentId| {
+            connected().all(|member| member.snapshot().is_some_and(|own| own.exited_peers.contains(id)))
+        };
+        let mut selected = view.members.keys().filter(|id| view.selects(**id, resource) && !has_exited(id));
         let everywhere = selected.all(|id| view.resource_status(*id, resource) == HealthState::Down);
         ResourceAvailability::Down { everywhere }
     }

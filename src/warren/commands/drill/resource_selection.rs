@@ -65,6 +65,10 @@ fn skip_reason(resource: &v1::ResourceView, is_requested: bool) -> Option<&'stat
         Some("requires a database login")
     } else if resource.healthy_agents == 0 {
         Some("not reachable from any agent")
+    } else if resource.max_sessions.is_some() {
+        Some("test sessions would use up its session limit")
+    } else if resource.resume_timeout.as_deref() == Some("0s") && !is_requested {
+        Some("its sessions are reset by design when a tunnel breaks")
     } else if resource.target.ends_with(MYSQL_PORT_SUFFIX) && !is_requested {
         Some("MySQL blocks hosts that repeatedly connect without logging in")
     } else {

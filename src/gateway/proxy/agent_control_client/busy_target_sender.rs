@@ -1,0 +1,73 @@
+//! Tells an agent which targets the group's other agents are using, so that its health checks leave them
+//! alone. This goes through the gateway because it must work without quorum and without a peer connection.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+use tracing::debug;
+use warren_api::v1::{BusyTarget, UpdateBusyTargetsRequest, control_client::ControlClient};
+use warren_core::{
+    config::MAX_RESOURCES,
+    id::{AgentId, Name},
+};
+
+use crate::registry::{AgentTunnel, GroupObservation, Registry};
+
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum time between two updates.
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+/// Further delay for each agent and each busy target, which bounds the work that a large group can cause.
+const INTERVAL_PER_ENTRY: Duration = Duration::from_millis(2);
+
+/// Sends the list after each change. Never returns.
+pub(super) async fn send_busy_targets(
+    registry: &Registry,
+    tunnel: &AgentTunnel,
+    mut client: ControlClient<Channel>,
+) {
+    let (mut changes, mut sent) = (registry.watch_group(tunnel.group), Some(Vec::new()));
+    loop {
+        changes.mark_unchanged();
+        let group = registry.group(tunnel.group);
+        let targets = group.as_ref().map(|group| busy_elsewhere(group, tunnel.agent)).unwrap_or_default();
+        let entries = targets.len() + group.map_or(0, |group| group.members.len());
+        if sent.as_ref() != Some(&targets) {
+            let request = UpdateBusyTargetsRequest { targets: targets.clone() };
+            let result = timeout(UPDATE_TIMEOUT, client.update_busy_targets(request)).await;
+            sent = matches!(result, Ok(Ok(_))).then_some(targets);
+            if sent.is_none() {
+                debug!(agent = %tunnel.agent, "failed to send busy targets to agent, retrying");
+            }
+        }
+        sleep(MIN_INTERVAL + INTERVAL_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX)).await;
+        // Agents report every few seconds, so a failed update is retried soon.
+        if changes.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+/// Returns the busy targets that connected agents other than `receiver` report. An agent speaks only for the
+/// resources that select it.
+fn busy_elsewhere(group: &GroupObservation, receiver: AgentId) -> Vec<BusyTarget> {
+    let Some(view) = &group.view else { return Vec::new() };
+    let mut merged = BTreeMap::<_, bool>::new();
+    for (id, agent) in
+        group.members.iter().filter(|(id, agent)| **id != receiver && !agent.tunnels.is_empty())
+    {
+        for busy in agent.snapshot.iter().flat_map(|own| &own.self_report.busy_targets) {
+            if busy.resource.parse::<Name>().is_ok_and(|name| view.selects(*id, &name)) {
+                *merged.entry((&busy.resource, &busy.target)).or_default() |= busy.full;
+            }
+        }
+    }
+    let merged = merged.into_iter().take(MAX_RESOURCES);
+    merged
+        .map(|((resource, target), full)| BusyTarget {
+            resource: resource.clone(),
+            target: target.clone(),
+            full,
+        })
+        .collect()
+}
