@@ -88,6 +88,44 @@ fn address_at_second_gateway(first_gateway: SocketAddr) -> SocketAddr {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn gateways_agree_on_the_active_agent_and_the_session_limit() {
+    let mut cluster = GatewayCluster::without_agents(Postgres::start(&[]), 2);
+    // Each gateway has tunnels to only one of the agents.
+    cluster.site.add_agent("a", &["--source-address", "127.0.0.11"]);
+    let (site, second_url) = (&cluster.site, &cluster.others[0].url);
+    let env = [
+        ("WARREN_URL", second_url.clone()),
+        ("REGISTRATION_JWT", site.create_token(&[])),
+        ("WARREN_CA", site.ca_path()),
+        ("NAME", "b".to_owned()),
+        ("WARREN_DATA_DIR", site.path("b").join("data").display().to_string()),
+        ("WARREN_PEER_LISTEN", "127.0.0.1:0".to_owned()),
+        ("WARREN_SOURCE_ADDRESS", "127.0.0.12".to_owned()),
+    ];
+    let mut preferred = site.launch_agent("b", vec!["agent".to_owned()], &env);
+    preferred.process.wait_ready();
+    let flags = ["--agents", "b,a", "--policy", "active_standby"];
+    let first = site.create_resource_with("pacs", target::source_reporter(), &flags);
+    let expect_source = |source: &str| {
+        for address in [first, address_at_second_gateway(first)] {
+            eventually(source, TIMEOUT, || caller::read_text(address).ok().filter(|seen| seen == source));
+            assert_eq!(crate::agent_selection::responses(address), [source]);
+        }
+    };
+    expect_source("127.0.0.12");
+
+    let plc = site.create_resource_with("plc", target::echo(), &["--max-sessions", "1"]);
+    for (holder, other) in [(address_at_second_gateway(plc), plc), (plc, address_at_second_gateway(plc))] {
+        let _session = eventually("the slot is free", TIMEOUT, || caller::open_echo(holder).ok());
+        assert!(caller::open_echo(other).is_err(), "a second session was opened through {other}");
+    }
+
+    preferred.process.kill();
+    expect_source("127.0.0.11");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn changes_propagate_between_gateways_within_one_second() {
     let postgres = Postgres::start(&[]);
     let mut cluster = GatewayCluster::new(postgres, 2, 2);

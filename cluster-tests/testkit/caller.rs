@@ -70,6 +70,15 @@ pub fn verify_echo(address: SocketAddr, length: usize) -> io::Result<()> {
     }
 }
 
+/// Opens a session and returns all text that the target sends before it closes.
+///
+/// # Errors
+///
+/// Fails if the session cannot be opened or is reset.
+pub fn read_text(address: SocketAddr) -> io::Result<String> {
+    io::read_to_string(connect(address)?)
+}
+
 /// Returns whether a new session is refused, closed or reset without any data, as expected when no target was
 /// reached.
 pub fn closes_without_data(address: SocketAddr) -> bool {

@@ -5,7 +5,7 @@ use std::{
     net::{SocketAddr, TcpListener, TcpStream},
     os::fd::OwnedFd,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
     thread,
@@ -82,6 +82,26 @@ impl CountingEcho {
 /// Starts a server that sends `greeting` and closes, so that a test can tell which target it reached.
 pub fn greeter(greeting: &'static str) -> SocketAddr {
     serve(move |mut socket| socket.write_all(greeting.as_bytes()))
+}
+
+/// Starts a server that sends the client's IP address and closes.
+pub fn source_reporter() -> SocketAddr {
+    serve(|mut socket| {
+        let source = socket.peer_addr()?.ip().to_string();
+        socket.write_all(source.as_bytes())
+    })
+}
+
+/// Starts a server that appends everything that it receives to `received`, and echoes it.
+pub fn recorder(received: Arc<Mutex<Vec<u8>>>) -> SocketAddr {
+    serve(move |mut socket| {
+        let mut buffer = [0; 1024];
+        while let length @ 1.. = socket.read(&mut buffer)? {
+            received.lock().expect("no thread has panicked").extend_from_slice(&buffer[..length]);
+            socket.write_all(&buffer[..length])?;
+        }
+        Ok(())
+    })
 }
 
 /// Starts a server that reads to EOF and responds with the byte count as a big-endian `u64`.

@@ -53,6 +53,8 @@ drainTimeoutSeconds: 30
 # Additional settings for the agent's config file, such as `egress: {deny: [10.20.99.0/24]}`.
 # See docs/reference/configuration.md.
 config:
+  # Labels by which resources select these agents, such as {zone: dmz}.
+  labels: {}
   log: {filter: info, format: json}
 
 # Address to listen on: "[::]" for IPv4 and IPv6, or 0.0.0.0 for IPv4 only.

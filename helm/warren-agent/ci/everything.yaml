@@ -21,6 +21,7 @@ config:
   remote_logs: false
   proxy: {url: "http://warren@proxy.corp.example:3128", password_file: /etc/warren/proxy/password, no_proxy: [.corp.example]}
   extra_ca: [/etc/warren/inspection/ca.pem]
+  labels: {zone: dmz}
   tunnels: 4
   raft_profile: slow-disk
   egress: {allow: [10.20.0.0/16], deny: [10.20.99.0/24], peers: ["10.1.0.0/16:7400"]}

@@ -14,6 +14,7 @@ const RULES = {
   round_robin: 'round robin',
   least_sessions: 'fewest sessions',
   sticky: 'session affinity',
+  active_standby: 'active agent',
   only_candidate: 'only eligible agent',
   panic: 'last resort because no agent was healthy',
 };
@@ -28,7 +29,7 @@ const EXCLUSIONS = {
   unreachable: 'cannot reach the target',
   flapping: 'unstable connection',
   overloaded: 'low on memory or file descriptors',
-  standby: 'standby tier',
+  standby: 'standby',
   not_joined: 'has not joined the group',
   already_tried: 'already tried',
 };

@@ -24,6 +24,60 @@ fn open_and_deliver_request(net: &mut SimNetwork, link: usize) {
     net.advance_time(S);
 }
 
+/// Opens session 1 with its own resume timeout.
+fn open_with_resume_timeout(net: &mut SimNetwork, link: usize, timeout: Duration) {
+    net.open_and_accept(link, 1);
+    for side in SIDES {
+        assert!(net.hosts[side].bundle.set_resume_timeout(1, timeout));
+    }
+}
+
+#[test]
+fn zero_resume_timeout_resets_both_sides_although_another_tunnel_is_up() {
+    let mut net = default_network();
+    let link = net.connect(0);
+    net.connect(1);
+    open_with_resume_timeout(&mut net, link, Duration::ZERO);
+    net.disconnect(link);
+    for side in SIDES {
+        assert_eq!(net.take_resets(side), [ResetReason::TunnelLost]);
+    }
+}
+
+#[test]
+fn zero_resume_timeout_drops_data_and_opens_that_a_stall_has_delayed() {
+    let mut net = default_network();
+    let link = net.connect(0);
+    open_with_resume_timeout(&mut net, link, Duration::ZERO);
+    SIDES.into_iter().for_each(|writer| net.links[link].pipes[writer].stall());
+    net.send(GATEWAY, 1, 0, REQUEST_LEN);
+    net.open(link, 2);
+    net.advance_time(5 * S);
+    let now = net.now;
+    SIDES.into_iter().for_each(|writer| net.links[link].pipes[writer].unstall(now));
+    net.advance_time(10 * MS);
+    assert_eq!(net.recv(AGENT, 1), RecvOutcome::Gone);
+    assert_eq!(net.take_resets(GATEWAY), [ResetReason::TunnelLost]);
+    assert!(!net.hosts[AGENT].bundle.set_resume_timeout(2, Duration::ZERO));
+    net.advance_time(3 * S);
+    net.open_and_accept(link, 3);
+    assert!(net.hosts[AGENT].bundle.set_resume_timeout(3, Duration::ZERO));
+}
+
+#[test]
+fn session_resume_timeout_replaces_the_configured_one() {
+    for timeout in [2 * S, 100 * S] {
+        let mut net = default_network();
+        let link = net.connect(0);
+        open_with_resume_timeout(&mut net, link, timeout);
+        net.disconnect(link);
+        net.advance_time(timeout - S);
+        assert_eq!(SIDES.map(|side| net.hosts[side].bundle.parked_count()), [1, 1]);
+        net.advance_time(2 * S);
+        assert_eq!(net.take_resets(GATEWAY), [ResetReason::TunnelLost]);
+    }
+}
+
 #[test]
 fn lost_fins_are_retransmitted() {
     for first in SIDES {

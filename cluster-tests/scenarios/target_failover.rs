@@ -1,0 +1,83 @@
+//! Resources with several targets.
+
+use std::{fs, time::Duration};
+
+use rustix::process::{Pid, Signal, kill_process};
+use warren_testkit::{Site, caller, eventually, http, http_app, target};
+
+use crate::{
+    agent_selection::responses,
+    logins_postgres::{PASSWORD, PostgresFixture},
+};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[test]
+fn sessions_use_the_first_working_target() {
+    let mut site = Site::builder().start();
+    let (denied, file) = (target::greeter("denied"), site.path("agent.yaml"));
+    fs::write(&file, format!("egress: {{deny: ['{denied}']}}\n")).unwrap();
+    site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
+    site.wait_for_members(1);
+    let metrics = site.agents[0].process.address("metrics");
+    let fallback = target::greeter("fallback").to_string();
+
+    let address = site.create_resource_with("guarded", denied, &["--target", &fallback]);
+    assert_eq!(responses(address), ["fallback"]);
+    assert_eq!(site.run_json(&["resources", "show", "guarded"])["healthy_agents"], 1);
+
+    // Without health checks, only the first session waits for a target that does not respond.
+    let flags = ["--target", &fallback, "--health-check", "off"];
+    assert_eq!(responses(site.create_resource_with("silent", target::black_hole(), &flags)), ["fallback"]);
+    let failovers = http::sum_samples(
+        &http::metrics(metrics),
+        "warren_agent_target_failovers_total",
+        "resource=\"silent\"",
+    );
+    assert_eq!(failovers, 1.0);
+
+    let first = target::DeferredEcho::new();
+    let flags = ["--target", &fallback, "--health-check", "1s"];
+    let address = site.create_resource_with("returning", first.address, &flags);
+    assert_eq!(responses(address), ["fallback"]);
+    first.start();
+    eventually("sessions return to the first target", TIMEOUT, || caller::open_echo(address).ok());
+
+    let [one, other] = [target::refusing(), target::refusing()].map(|address| address.to_string());
+    site.create_resource_with("down", &one, &["--target", &other]);
+    let test = site.run(&["resources", "test", "down"]);
+    assert!(test.code == 1 && test.stdout.contains(&one) && test.stdout.contains(&other), "{test:?}");
+
+    // An application gets its own name in `Host`, not the first target's.
+    let application = http_app::mirror().to_string();
+    let address = site.create_resource_with("web", &one, &["--target", &application, "--http", "on"]);
+    let (status, request) = http::get(address, "/").unwrap();
+    assert!(status == 200 && request.contains(&application) && !request.contains(&one), "{request}");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn login_fails_over_only_to_targets_that_the_secret_allows() {
+    let fixture = PostgresFixture::new(&[PASSWORD]);
+    let (site, port) = (&fixture.site, fixture.database.port());
+    let query = |sql: &str| fixture.psql(&fixture.token, "", sql).output().unwrap();
+    let (down, allowed, other_name) =
+        (target::refusing().to_string(), format!("127.0.0.1:{port}"), format!("localhost:{port}"));
+
+    site.run_json(&["resources", "update", "shop", "--target", &down, "--target", &other_name]);
+    let refused = query("SELECT 1");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("all targets failed"), "{refused:?}");
+
+    let targets = ["--target", &down, "--target", &other_name, "--target", &allowed, "--max-sessions", "1"];
+    site.run_json(&[&["resources", "update", "shop"][..], &targets].concat());
+    eventually("the login succeeds", TIMEOUT, || query("SELECT 1").status.success().then_some(()));
+
+    // A full resource reports its limit in the protocol, and still accepts a cancel request.
+    let sleeper = fixture.psql(&fixture.token, "", "SELECT pg_sleep(60)").spawn().unwrap();
+    eventually("the limit is reported", TIMEOUT, || {
+        String::from_utf8_lossy(&query("SELECT 1").stderr).contains("max_sessions: 1").then_some(())
+    });
+    kill_process(Pid::from_child(&sleeper), Signal::INT).unwrap();
+    let canceled = sleeper.wait_with_output().unwrap();
+    assert!(String::from_utf8_lossy(&canceled.stderr).contains("canceling statement"), "{canceled:?}");
+}
