@@ -105,7 +105,7 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         number: 10,
         fault: "Every fsync takes 2 s, then every fsync fails",
         injection: "strace on a follower, with `inject=fdatasync:delay_enter` and `:error=EIO`",
-        expected: "Writes commit within 1 s. The follower keeps its sessions and answers metrics requests within 500 ms. It recovers after a restart.",
+        expected: "Writes commit within 1 s. The follower keeps its sessions and answers metrics requests within 500 ms. It recovers once the disk does.",
         coverage: Measured(
             in_suite(NEEDS_STRACE, disks::fsync_is_slow_then_fails),
             "`group`: `disk_failure_stops_only_that_member`",
@@ -115,7 +115,7 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         number: 11,
         fault: "The Raft log has a torn write or a flipped bit",
         injection: "One bit is flipped in each page of a follower's log",
-        expected: "A torn write is discarded. If a bit is flipped, the agent fails to start and prints recovery instructions. Writes commit within 1 s.",
+        expected: "A torn write is discarded. If a bit is flipped, the agent replaces its log and rejoins with the same ID. Writes commit within 1 s.",
         coverage: Measured(
             e2e_only(NO_REQUIREMENTS, disks::log_is_corrupted),
             "`group`: `bit_flip_is_detected_or_harmless`, `truncated_file_is_rejected`, `transactions_are_atomic`",
@@ -135,7 +135,7 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         expected: "The agent enrolls with a new ID, and no process panics.",
         coverage: Measured(
             e2e_only(NO_REQUIREMENTS, disks::data_dir_is_wiped),
-            "reusing the old ID: `group`: `member_with_lost_log_cannot_rejoin`",
+            "reusing the old ID: `group`: `member_with_lost_or_corrupt_log_rejoins_as_learner`",
         ),
     },
     FaultCase {

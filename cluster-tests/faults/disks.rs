@@ -150,18 +150,22 @@ pub(super) fn log_is_corrupted(recorder: &mut Recorder) {
     }
     fs::write(&path, file).expect("a member's log");
     agent.restart();
-    let status = agent.process.wait(WAIT_TIMEOUT);
-    assert_eq!(status.code(), Some(1), "{}", agent.process.log());
-    let log = agent.process.log();
-    assert!(log.contains("is corrupt") && log.contains("enroll it again"), "no recovery instructions: {log}");
-    recorder.check_count("panics", log.matches("panicked").count(), 0);
     let start = Instant::now();
-    write_until_acknowledged(&site, "without-it");
-    recorder.check_duration("write without the member", start.elapsed(), WRITE_RECOVERY_LIMIT, WAIT_TIMEOUT);
-    // Follow the documented recovery procedure.
-    let agent = &site.agents[follower];
-    fs::rename(agent.data_dir(), agent.data_dir().with_extension("damaged")).expect("agent data directory");
-    reenroll_with_new_id(recorder, &mut site, follower);
+    let id = agent.process.wait_ready()["id"].as_str().expect("an id").to_owned();
+    assert_eq!(id, agent.id, "the agent keeps its ID");
+    let log = agent.process.log();
+    assert!(log.contains("Raft log is corrupt"), "{log}");
+    recorder.check_count("panics", log.matches("panicked").count(), 0);
+    let write_start = Instant::now();
+    write_until_acknowledged(&site, "after");
+    recorder.check_duration("next write", write_start.elapsed(), WRITE_RECOVERY_LIMIT, WAIT_TIMEOUT);
+    site.wait_for_members(3);
+    recorder.check_duration(
+        "time to rejoin as a voter",
+        start.elapsed(),
+        Duration::from_secs(10),
+        WAIT_TIMEOUT,
+    );
 }
 
 /// Restarts an agent whose data directory is gone, waits until it is a voter with a new ID, and revokes the

@@ -1,5 +1,5 @@
-//! `warren recover` after permanent loss of quorum: a survivor forms a new group, which excludes the former
-//! members.
+//! `warren recover` after permanent loss of quorum: a survivor becomes the only voter, and a former member
+//! that returns rejoins.
 
 use std::{fs, time::Duration};
 
@@ -13,7 +13,7 @@ fn run_recover(site: &Site, agent: usize, extra: &[&str]) -> CliOutput {
 }
 
 #[test]
-fn recover_rebuilds_group_from_survivor_and_excludes_former_members() {
+fn recover_rebuilds_group_from_survivor_and_former_member_rejoins() {
     let mut site = Site::with_agents(3);
     let echo = site.create_resource("echo", target::echo());
     let running = run_recover(&site, 0, &["--yes"]);
@@ -35,7 +35,7 @@ fn recover_rebuilds_group_from_survivor_and_excludes_former_members() {
     assert_eq!(unconfirmed.code, 2, "{unconfirmed:?}");
     assert!(
         unconfirmed.stderr.contains(&format!("({}) at ", site.agents[1].id))
-            && unconfirmed.stderr.contains("will be removed permanently"),
+            && unconfirmed.stderr.contains("will lose its vote"),
         "{unconfirmed:?}"
     );
     let recovered = run_recover(&site, 0, &["--yes"]).assert_success().try_json().unwrap();
@@ -51,36 +51,22 @@ fn recover_rebuilds_group_from_survivor_and_excludes_former_members() {
     let late = site.create_resource("late", target::echo());
     caller::open_echo(late).unwrap();
 
-    // Anyone with an agent's key could claim a recovery, so the former member keeps running until an admin
-    // revokes it.
+    // Anyone with an agent's key could claim a recovery, so an admin confirms it. The former member then
+    // discards its log and rejoins with the same ID.
+    let (survivor, lost) = (site.agents[0].id.clone(), site.agents[1].id.clone());
+    site.run(&["groups", "recover", GROUP, "--agent", &survivor, "--yes"]).assert_success();
+    site.run(&["agents", "revoke", &lost]).assert_success();
     site.agents[2].restart();
     eventually("the former member learns of the recovery", Duration::from_secs(30), || {
-        site.agents[2].process.log().contains("waiting for the gateway to confirm").then_some(())
+        site.agents[2].process.log().contains("group continued without this agent, rejoining").then_some(())
     });
+    site.wait_for_members(2);
     for _ in 0..20 {
         caller::open_echo(echo).unwrap();
         caller::open_echo(late).unwrap();
     }
     caller::open_echo(site.create_resource("later", target::echo())).unwrap();
-
-    for lost in [1, 2] {
-        let id = site.agents[lost].id.clone();
-        site.run(&["agents", "revoke", &id]).assert_success();
-    }
-    eventually("the agent logs its revocation", Duration::from_secs(30), || {
-        site.agents[2].process.log().contains("this agent has been revoked").then_some(())
-    });
-    let former = site.agents[2].id.clone();
-    let before = site.sessions_per_member("echo").get(&former).copied();
-    for _ in 0..20 {
-        caller::open_echo(echo).unwrap();
-    }
-    assert_eq!(site.sessions_per_member("echo").get(&former).copied(), before, "it carries no session");
-    let status = site.status();
-    assert_eq!(status["leader"], site.agents[0].id.as_str(), "{status}");
-    for name in ["agent-4", "agent-5"] {
-        site.add_agent(name, &[]);
-    }
+    site.add_agent("agent-4", &[]);
     site.wait_for_members(3);
     let status = site.run_json(&["groups", "status", GROUP]);
     assert_eq!((&status["state"], &status["revision"]), (&"healthy".into(), &3.into()), "{status}");

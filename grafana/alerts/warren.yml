@@ -114,8 +114,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Raft has stopped on agent {{ $labels.agent }} in group {{ $labels.group }}
-          description: The agent's disk is full or has failed, or the group was recovered without this agent.
-          runbook: Check the agent's log for the cause. Free disk space, repair the disk and restart the agent, or re-enroll it.
+          description: The agent's disk is full, read-only or faulty.
+          runbook: Check the agent's log for the cause. Free disk space or repair the disk, and Raft restarts by itself.
           docs: docs/reference/alerts.md#warrenraftstopped
 
       - alert: WarrenFrequentLeaderChanges

@@ -149,7 +149,7 @@ pub(crate) enum CliCommand {
     Doctor(Box<doctor::DoctorArgs>),
     /// Recover a group that has permanently lost quorum
     ///
-    /// Stop a surviving agent and run this command on its machine. No gateway connection is needed. That agent becomes the only member of the group. All other agents are permanently removed and will be rejected if they try to reconnect.
+    /// Stop a surviving agent and run this command on its machine. Use it only if no gateway is reachable, and `warren groups recover` otherwise. That agent becomes the only voter of the group. Other agents that return discard their Raft logs and rejoin.
     Recover(recover::RecoverArgs),
     /// Print the gateway's CA certificate
     Ca(ca::CaArgs),

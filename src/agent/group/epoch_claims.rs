@@ -1,26 +1,23 @@
-//! Tracks claims by peers that the group was recovered without this member and is now at a later epoch.
+//! Decides when a member's log is superseded, because its group has moved on to a later epoch.
 //!
-//! One stolen agent key is enough to make such a claim, so a claim alone does not stop a member. The member
-//! stops only when a voter claims an epoch and a gateway reports the same one. A second voter cannot confirm
-//! the claim, because recovery bans all other voters.
+//! A peer's claim is not enough: it may be a lie, or stem from a grant that was withdrawn. The gateway's word
+//! is not enough either: while no member of the later epoch can be reached, this log may be the best one that
+//! is left. The log is superseded once a peer claims an epoch that the gateway confirms.
 
 use std::collections::BTreeMap;
 
 use warren_core::id::AgentId;
 
-use crate::rpc_epoch_fence::is_plausible_later_epoch;
-
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct EpochClaims {
-    /// The epoch that each member last claimed the group is at. The epoch increases with each disaster
-    /// recovery.
+    /// The epoch that each peer last claimed the group is at.
     by_peer: BTreeMap<AgentId, u64>,
     /// The group's epoch according to the gateway, or 0 if unknown.
     gateway_epoch: u64,
 }
 
 impl EpochClaims {
-    /// Records a member's claim. Returns whether it differs from that member's previous claim.
+    /// Records a peer's claim. Returns whether it differs from that peer's previous claim.
     pub(crate) fn record_claim(&mut self, by: AgentId, epoch: u64) -> bool {
         self.by_peer.insert(by, epoch) != Some(epoch)
     }
@@ -32,11 +29,14 @@ impl EpochClaims {
         }
     }
 
-    /// Returns the group's new epoch, if it is later than this member's epoch `own` and both the gateway and
-    /// a voter report it.
-    pub(crate) fn confirmed_epoch(&self, own: u64, is_voter: impl Fn(AgentId) -> bool) -> Option<u64> {
-        let claimed = self.by_peer.iter().any(|(by, epoch)| *epoch == self.gateway_epoch && is_voter(*by));
-        (claimed && is_plausible_later_epoch(own, self.gateway_epoch)).then_some(self.gateway_epoch)
+    pub(crate) const fn gateway_epoch(&self) -> u64 {
+        self.gateway_epoch
+    }
+
+    /// Returns the gateway's epoch, if a peer that `is_trusted` claims it too.
+    pub(crate) fn confirmed_epoch(&self, is_trusted: impl Fn(AgentId) -> bool) -> Option<u64> {
+        let claimed = self.by_peer.iter().any(|(by, epoch)| *epoch == self.gateway_epoch && is_trusted(*by));
+        claimed.then_some(self.gateway_epoch)
     }
 }
 
@@ -45,35 +45,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn epoch_is_confirmed_only_by_voter_and_gateway() {
-        const RECOVERED: u64 = 1_000_007;
-        let (voter, learner) = (AgentId::from_random(1), AgentId::from_random(2));
+    fn epoch_is_confirmed_only_by_peer_and_gateway() {
+        const LATER: u64 = 1_000_007;
+        let (peer, revoked) = (AgentId::from_random(1), AgentId::from_random(2));
         type Claimed<'a> = &'a [(AgentId, u64)];
-        // Local epoch, claims, the gateway's epoch, expected result.
-        let table: &[(u64, Claimed<'_>, u64, Option<u64>)] = &[
-            (1, &[(voter, RECOVERED)], RECOVERED, Some(RECOVERED)),
-            (1, &[(voter, RECOVERED)], 0, None),
-            (1, &[(voter, RECOVERED)], 1, None),
-            (1, &[(voter, RECOVERED + 1)], RECOVERED, None),
-            (1, &[(learner, RECOVERED)], RECOVERED, None),
-            (1, &[(learner, RECOVERED), (voter, RECOVERED)], RECOVERED, Some(RECOVERED)),
-            (1, &[], RECOVERED, None),
-            (RECOVERED, &[(voter, RECOVERED)], RECOVERED, None),
-            (1, &[(voter, u64::MAX)], u64::MAX, None),
-            (0, &[(voter, RECOVERED)], RECOVERED, None),
+        // Claims, the gateway's epoch, expected result.
+        let table: &[(Claimed<'_>, u64, Option<u64>)] = &[
+            (&[(peer, LATER)], LATER, Some(LATER)),
+            (&[(peer, LATER)], 0, None),
+            (&[(peer, LATER)], 1, None),
+            (&[(peer, LATER + 1)], LATER, None),
+            (&[(revoked, LATER)], LATER, None),
+            (&[(revoked, LATER), (peer, LATER)], LATER, Some(LATER)),
+            (&[], LATER, None),
         ];
-        for (own, peer_claims, gateway, expected) in table {
+        for (peer_claims, gateway, expected) in table {
             let mut claims = EpochClaims::default();
             claims.set_gateway_epoch(*gateway);
             for (by, epoch) in *peer_claims {
                 assert!(claims.record_claim(*by, *epoch) && !claims.record_claim(*by, *epoch));
             }
             claims.set_gateway_epoch(0);
-            assert_eq!(
-                claims.confirmed_epoch(*own, |by| by == voter),
-                *expected,
-                "{own} {peer_claims:?} {gateway}"
-            );
+            assert_eq!(claims.confirmed_epoch(|by| by == peer), *expected, "{peer_claims:?} {gateway}");
         }
     }
 }

@@ -16,11 +16,7 @@ pub enum OpenLogError {
     InUse { path: PathBuf },
     #[error("failed to read {}", path.display())]
     Disk { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
-    #[error(
-        "{} is corrupt; stop this agent, move its data directory aside and enroll it again with a new token \
-         (the agent will get a new ID and copy the Raft log from its peers)",
-        path.display()
-    )]
+    #[error("{} is corrupt", path.display())]
     Corrupt { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
     #[error(
         "{} was written by a newer version of Warren; upgrade this agent",
@@ -29,12 +25,6 @@ pub enum OpenLogError {
     NewerVersion { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
     #[error("no Raft log found at {}; this agent has never joined a group", path.display())]
     NoLog { path: PathBuf },
-    #[error(
-        "{} is from epoch {epoch}, but the group was recovered without this agent and is now at epoch \
-         {newer}; move the data directory aside and enroll the agent again with a new token",
-        path.display()
-    )]
-    Superseded { path: PathBuf, epoch: u64, newer: u64 },
     #[error(
         "{} has an implausibly high epoch ({epoch}); recover from another agent, or move the data directory \
          aside and enroll this agent again with a new token",
@@ -51,6 +41,25 @@ pub enum OpenLogError {
     UnsupportedFormat { path: PathBuf, found: u32, supported: u32 },
     #[error("failed to start Raft")]
     Start { source: Box<dyn std::error::Error + Send + Sync> },
+}
+
+impl OpenLogError {
+    /// Returns whether only an operator can resolve the error, as opposed to the disk recovering.
+    pub(crate) const fn is_permanent(&self) -> bool {
+        matches!(
+            self,
+            Self::InUse { .. }
+                | Self::NewerVersion { .. }
+                | Self::WrongOwner { .. }
+                | Self::UnsupportedFormat { .. }
+        )
+    }
+}
+
+/// Formats an error and its causes on one line.
+pub(crate) fn format_error_chain(error: &(dyn std::error::Error + 'static)) -> String {
+    let chain = std::iter::successors(Some(error), |&error| error.source());
+    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 /// Why the group did not decide on a proposal.
@@ -75,6 +84,10 @@ pub enum ProposeError {
     Timeout,
     #[error("this agent has not joined its group yet")]
     NotReady,
+    #[error(
+        "the group is being recovered (this agent is at epoch {own}, not {requested}); try again shortly"
+    )]
+    WrongEpoch { own: u64, requested: u64 },
     #[error("too many changes in progress; try again shortly")]
     Busy,
     #[error(
@@ -99,6 +112,7 @@ impl ProposeError {
             Self::NoLeader => "no_leader",
             Self::Timeout => "timeout",
             Self::NotReady => "not_ready",
+            Self::WrongEpoch { .. } => "wrong_epoch",
             Self::Busy => "busy",
             Self::WouldLoseQuorum { .. } => "would_lose_quorum",
             Self::Stopped(_) => "stopped",
@@ -112,7 +126,11 @@ impl ProposeError {
             Self::NoQuorum { sent, .. } => *sent,
             // The member may have replicated the entry before it stopped.
             Self::Timeout | Self::Transport { .. } | Self::Stopped(_) => true,
-            Self::NoLeader | Self::NotReady | Self::Busy | Self::WouldLoseQuorum { .. } => false,
+            Self::NoLeader
+            | Self::NotReady
+            | Self::WrongEpoch { .. }
+            | Self::Busy
+            | Self::WouldLoseQuorum { .. } => false,
         }
     }
 }

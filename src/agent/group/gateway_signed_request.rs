@@ -9,7 +9,10 @@ use bytes::Bytes;
 use warren_api::convert::{ConvertError, GroupChangeRequest, GroupOperation, decode_change_request};
 use warren_core::state::{MAX_CACHED_RESULTS, Proposal, ProposalRejection};
 
-use crate::{authorize_proposal, leader_message_types::LeaderRequest, local_member_state::LocalMember};
+use crate::{
+    authorize_proposal, error::ProposeError, leader_message_types::LeaderRequest,
+    local_member_state::LocalMember,
+};
 
 /// Authors are truncated to this many bytes.
 const MAX_AUTHOR_BYTES: usize = 128;
@@ -37,6 +40,15 @@ impl SignedRequest {
     /// Returns the decoded request.
     pub const fn request(&self) -> &GroupChangeRequest {
         &self.request
+    }
+
+    /// Checks that the request is meant for `own`, this member's epoch. A member without a log has none.
+    pub(crate) const fn check_epoch(&self, own: u64) -> Result<(), ProposeError> {
+        let requested = self.request.epoch;
+        if requested == own || requested == 0 || own == 0 {
+            return Ok(());
+        }
+        Err(ProposeError::WrongEpoch { own, requested })
     }
 
     /// Converts this to the request that the leader executes.

@@ -1,68 +1,60 @@
 //! [`Group`], the public API of this crate.
 
-use std::{
-    io,
-    path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64},
-    },
-    time::Duration,
-};
+use std::{io, path::Path, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use openraft::{Config, SnapshotPolicy};
 use tokio::{
-    sync::{Mutex, RwLock, Semaphore, watch},
+    sync::watch,
     time::{self, Instant, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use warren_api::v1::peer_server::PeerServer;
 use warren_core::{
     group_view::GroupView,
-    id::AgentId,
+    id::{AgentId, GroupId},
     state::{GroupCommand, GroupState, Proposal, ProposalResult, RequestId},
 };
 
 use crate::{
-    authorize_proposal, autopilot,
+    authorize_proposal,
     error::{JoinError, OpenLogError, ProposeError},
-    feature_level_store,
     gateway_signed_request::SignedRequest,
     join,
     leader_message_types::{LeaderRequest, LeaderResponse},
     leader_transfer,
-    local_member_state::{ElectionTimer, LocalMember, MAX_PROPOSALS},
+    local_member_state::{CurrentMember, LocalMember, MemberContext},
     message_limits::SizeLimitedPeerService,
     metrics::GROUP_PROPOSALS_TOTAL,
-    options::{Options, PeerDialer, RaftTiming, Tuning},
-    peer_pool::{MAX_MESSAGE_BYTES, PeerPool},
-    peer_service::PeerService,
-    peer_table::PeerTable,
-    peer_trust::{PeerTrust, TrustUpdate},
-    ping, pre_vote,
-    raft_network::PeerNetwork,
-    raft_types::Raft,
-    route_to_leader, stop_after_recovery,
-    store::{self, LogWriter, RaftStore},
-    view_publisher::{self, StopCause},
+    options::{Options, PeerDialer, Tuning},
+    peer_pool::PeerPool,
+    peer_trust::TrustUpdate,
+    route_to_leader,
+    store::{self, LogLocation},
+    supervisor::Supervisor,
+    view_publisher::ViewPublisher,
 };
 
-/// How long shutdown waits for each component.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for sending a whole snapshot, in milliseconds.
-const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
+/// How long shutdown waits for the member to stop.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a join waits for the view to catch up with the log.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a trust update waits for the disk.
+const SAVE_TRUST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A handle to this agent's member of the Raft group. Clones share one member, which runs until
 /// [`Group::shutdown`].
 ///
+/// The member is restarted after a failure, and when its log is replaced. The handle, its view and its peer
+/// service stay valid, and the view keeps the last config. Meanwhile, requests fail with a `Stopped` error.
+///
 /// Most methods return boxed futures, so that openraft's generic code is compiled in this crate only.
 #[derive(Debug, Clone)]
 pub struct Group {
-    member: Arc<LocalMember>,
+    id: GroupId,
+    me: AgentId,
+    context: Arc<MemberContext>,
+    current: watch::Receiver<CurrentMember>,
     view: watch::Receiver<Arc<GroupView>>,
-    stop_cause: watch::Receiver<StopCause>,
-    writer: LogWriter,
+    shutdown: CancellationToken,
     tasks: TaskTracker,
 }
 
@@ -71,79 +63,55 @@ impl Group {
     /// caller must start serving [`Self::peer_service`] soon afterward, or the peers will mark this member as
     /// down.
     ///
+    /// A corrupt log is replaced. If the disk is full or read-only, the view has the last config that could
+    /// be read, and the member starts once the disk is writable.
+    ///
     /// # Errors
     ///
-    /// Fails if the log is in use, corrupt, too new, fenced or owned by another agent.
+    /// Fails if the log is in use, too new or owned by another agent.
     pub fn open(
         options: Options,
         dialer: Arc<dyn PeerDialer>,
     ) -> BoxFuture<'static, Result<Self, OpenLogError>> {
-        Box::pin(Self::open_with_tuning(options, dialer, Tuning::default()))
+        let location = LogLocation::Directory(options.data_dir.clone());
+        Self::open_at(location, options, dialer, Tuning::default())
     }
 
-    pub(crate) async fn open_with_tuning(
+    pub(crate) fn open_at(
+        location: LogLocation,
         options: Options,
         dialer: Arc<dyn PeerDialer>,
         tuning: Tuning,
-    ) -> Result<Self, OpenLogError> {
-        let (dir, group, me) = (options.data_dir.clone(), options.group, options.me);
-        let opened = tokio::task::spawn_blocking(move || store::open(&dir, group, me)).await;
-        let store = opened.map_err(|source| OpenLogError::Start { source: source.into() })??;
-        Self::start_with_store(options, dialer, tuning, store).await
-    }
-
-    pub(crate) async fn start_with_store(
-        options: Options,
-        dialer: Arc<dyn PeerDialer>,
-        tuning: Tuning,
-        store: RaftStore,
-    ) -> Result<Self, OpenLogError> {
-        let (group, me) = (options.group, options.me);
-        let current = store.state_machine.watch();
-        let timing = options.profile.timing();
-        let pool = Arc::new(PeerPool::new(group, me, dialer));
-        let config = raft_config(&options, timing, tuning)?;
-        let trust = Arc::new(PeerTrust::new(store.log.persisted_trust()));
-        let network = PeerNetwork { pool: pool.clone(), log: store.log.clone(), trust: trust.clone(), me };
-        let raft = Raft::new(me.number(), config, network, store.log.clone(), store.state_machine).await;
-        let raft = raft.map_err(|source| OpenLogError::Start { source: source.into() })?;
-        // Once this returns, the Raft task is running and its metrics reflect the log.
-        raft.is_initialized().await.map_err(|source| OpenLogError::Start { source: source.into() })?;
-        let member = Arc::new(LocalMember {
-            address: parking_lot::Mutex::new(options.peer_address.clone()),
+    ) -> BoxFuture<'static, Result<Self, OpenLogError>> {
+        let (id, me) = (options.group, options.me);
+        let context = Arc::new(MemberContext::new(options.peer_address.clone()));
+        let mut supervisor = Supervisor {
             options,
-            timing,
             tuning,
-            raft,
-            log: store.log,
-            applied_state: current.clone(),
-            pool,
-            election_timer: ElectionTimer::new(Instant::now()),
-            peers: PeerTable::default(),
-            trust,
-            membership_lock: Mutex::new(()),
-            write_gate: RwLock::new(()),
-            proposal_permits: Semaphore::new(MAX_PROPOSALS),
-            elections_started: AtomicU64::new(0),
-            transferring: AtomicBool::new(false),
-            shutting_down: AtomicBool::new(false),
-            stop: CancellationToken::new(),
-        });
-        let (view_tx, view) = watch::channel(Arc::new(view_publisher::initial_view(&member)));
-        let (stop_cause_tx, stop_cause) = watch::channel(None);
-        let tasks = TaskTracker::new();
-        tasks.spawn(view_publisher::publish_updates(member.clone(), view_tx, stop_cause_tx));
-        tasks.spawn(pre_vote::run(member.clone()));
-        tasks.spawn(ping::run(member.clone()));
-        tasks.spawn(autopilot::run(member.clone()));
-        tasks.spawn(stop_after_recovery::stop_when_superseded(member.clone()));
-        tasks.spawn(feature_level_store::persist_changes(member.clone()));
-        Ok(Self { member, view, stop_cause, writer: store.writer, tasks })
+            location,
+            pool: Arc::new(PeerPool::new(id, me, dialer)),
+            context: context.clone(),
+            view: ViewPublisher::new(me, context.clone()),
+            current: watch::Sender::new(Err("starting".into())),
+            shutdown: CancellationToken::new(),
+        };
+        Box::pin(async move {
+            let started = supervisor.start().await?;
+            let (current, view) = (supervisor.current.subscribe(), supervisor.view.subscribe());
+            let (shutdown, tasks) = (supervisor.shutdown.clone(), TaskTracker::new());
+            tasks.spawn(supervisor.run(started));
+            tasks.close();
+            Ok(Self { id, me, context, current, view, shutdown, tasks })
+        })
     }
 
-    /// Returns whether the log on disk shows that this agent has been a member before.
+    /// Returns whether this agent's log has entries. That is not the case before the agent first joins, and
+    /// after it has lost or discarded its log.
     pub fn has_log(&self) -> bool {
-        self.member.log.has_entries() || self.member.applied_state.borrow().applied.is_some()
+        match self.member() {
+            Ok(member) => member.log.has_entries() || member.applied_state.borrow().applied.is_some(),
+            Err(_) => self.view.borrow().epoch > 0,
+        }
     }
 
     /// Bootstraps the group with this agent as its only voter. The caller must ensure that exactly one agent
@@ -154,15 +122,32 @@ impl Group {
     /// Fails if the log belongs to a group that does not list this agent, Raft stops, or the disk is too
     /// slow.
     pub fn bootstrap(&self) -> BoxFuture<'_, Result<(), JoinError>> {
-        Box::pin(async {
-            join::bootstrap(&self.member).await?;
+        self.bootstrap_at(1)
+    }
+
+    /// Bootstraps the group in `epoch`, which must be later than that of any earlier log of the group.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::bootstrap`].
+    pub fn bootstrap_at(&self, epoch: u64) -> BoxFuture<'_, Result<(), JoinError>> {
+        Box::pin(async move {
+            let member = self.member().map_err(JoinError::Stopped)?;
+            member.log.adopt_epoch(epoch).await.map_err(|error| JoinError::Stopped(error.to_string()))?;
+            join::bootstrap(&member).await?;
             self.wait_until_in_view().await
         })
     }
 
     /// Sets the address (`host:port`) at which peers reach this member. [`Self::join`] announces it to them.
     pub fn set_peer_address(&self, address: &str) {
-        address.clone_into(&mut self.member.address.lock());
+        address.clone_into(&mut self.context.address.lock());
+    }
+
+    /// Sets the addresses at which to look for peers while this member hears no leader, besides those in its
+    /// log.
+    pub fn set_peer_hints(&self, peers: &[(AgentId, String)]) {
+        *self.context.peer_hints.lock() = peers.to_vec();
     }
 
     /// Joins the group through `peers`, or announces the address of a returning member. Returns once this
@@ -177,7 +162,8 @@ impl Group {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<(), JoinError>> {
         Box::pin(async move {
-            join::join(&self.member, peers, Instant::now() + timeout).await?;
+            let member = self.member().map_err(JoinError::Stopped)?;
+            join::join(&member, peers, Instant::now() + timeout).await?;
             self.wait_until_in_view().await
         })
     }
@@ -207,7 +193,7 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::propose`].
+    /// Fails like [`Self::propose`], or if the request is meant for another epoch.
     pub async fn propose_signed(
         &self,
         signed: &SignedRequest,
@@ -239,7 +225,7 @@ impl Group {
     ///
     /// Fails like [`Self::remove_member`].
     pub async fn leave(&self, timeout: Duration) -> Result<ProposalResult, ProposeError> {
-        let me = self.member.me();
+        let me = self.me;
         self.remove_member(RequestId(rand::random()), &authorize_proposal::agent_author(me), me, timeout)
             .await
     }
@@ -249,12 +235,20 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// Returns [`ProposeError::Stopped`] if the log cannot be written.
+    /// Returns [`ProposeError::Stopped`] if the log cannot be written. The update is in effect all the same,
+    /// and is saved once the disk recovers.
     pub async fn update_trust(&self, update: &TrustUpdate) -> Result<(), ProposeError> {
-        let LocalMember { trust, log, .. } = &*self.member;
-        let nodes = self.member.membership().nodes;
-        trust.update(update, self.member.me(), |agent| nodes.contains_key(agent));
-        log.save_trust(|| trust.persisted()).await.map_err(|error| ProposeError::Stopped(error.to_string()))
+        let (trust, view) = (&self.context.trust, self.view.borrow().clone());
+        let is_member =
+            |agent: &AgentId| view.roles.contains_key(agent) || view.state.members.contains_key(agent);
+        trust.update(update, self.id, self.me, is_member);
+        let member = self.member().map_err(ProposeError::Stopped)?;
+        if let Some(failure) = member.log.write_failure() {
+            return Err(ProposeError::Stopped(failure.to_string()));
+        }
+        let saved = timeout(SAVE_TRUST_TIMEOUT, member.log.save_trust(|| trust.persisted())).await;
+        let saved = saved.map_err(|_| ProposeError::Stopped("the local disk is too slow".to_owned()))?;
+        saved.map_err(|error| ProposeError::Stopped(error.to_string()))
     }
 
     /// Deletes the Raft log of a member that was permanently removed, if it exists. No process may have it
@@ -280,11 +274,12 @@ impl Group {
     /// Fails if no leader confirms its quorum within `timeout`, or if Raft has stopped.
     pub async fn read_linearizable(&self, timeout: Duration) -> Result<Arc<GroupState>, ProposeError> {
         let deadline = Instant::now() + timeout;
-        let index = match self.submit_to_leader(LeaderRequest::ReadIndex, None, deadline).await? {
+        let member = self.member().map_err(ProposeError::Stopped)?;
+        let index = match submit_to_leader(&member, LeaderRequest::ReadIndex, None, deadline).await? {
             LeaderResponse::ReadIndex { index } => index,
             LeaderResponse::Answer(_) => return Err(ProposeError::NoLeader),
         };
-        let mut current = self.member.applied_state.clone();
+        let mut current = member.applied_state.clone();
         let applied = current.wait_for(|current| current.applied.is_some_and(|id| id.index >= index));
         match time::timeout_at(deadline, applied).await {
             Ok(Ok(current)) => Ok(current.state.clone()),
@@ -295,18 +290,7 @@ impl Group {
 
     /// Returns the gRPC service to mount on the agent's peer listener.
     pub fn peer_service(&self) -> SizeLimitedPeerService {
-        let service = PeerServer::new(PeerService::new(self.member.clone()));
-        let service =
-            service.max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES);
-        SizeLimitedPeerService::new(self.member.clone(), service)
-    }
-
-    /// Waits until this member has stopped. Returns the cause, such as a disk error, unless the stop was
-    /// requested.
-    pub async fn stopped(&self) -> Option<String> {
-        let mut ended = self.stop_cause.clone();
-        let ended = ended.wait_for(Option::is_some).await;
-        ended.map_or_else(|_| Some("the Raft task crashed".to_owned()), |cause| cause.clone().flatten())
+        SizeLimitedPeerService::new(self.current.clone())
     }
 
     /// Transfers leadership to another voter, if this member is the leader (Raft thesis, section 3.10). Call
@@ -315,63 +299,42 @@ impl Group {
     ///
     /// After this call, this member starts an election only if no other voter does.
     pub fn transfer_leadership(&self) -> BoxFuture<'_, ()> {
-        Box::pin(leader_transfer::prepare_for_shutdown(&self.member))
+        Box::pin(async {
+            if let Ok(member) = self.member() {
+                leader_transfer::prepare_for_shutdown(&member).await;
+            }
+        })
     }
 
     /// Stops Raft and closes the log, so that it can be opened again. The agent stays a member of its group.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.stop_raft_and_close_log())
+        Box::pin(async {
+            self.shutdown.cancel();
+            if timeout(SHUTDOWN_TIMEOUT, self.tasks.wait()).await.is_err() {
+                tracing::warn!("timed out stopping Raft");
+            }
+        })
     }
 
-    async fn stop_raft_and_close_log(&self) {
-        self.member.stop.cancel();
-        self.tasks.close();
-        if timeout(SHUTDOWN_TIMEOUT, self.member.raft.shutdown()).await.is_err() {
-            tracing::warn!("timed out stopping Raft");
-        }
-        if timeout(SHUTDOWN_TIMEOUT, self.tasks.wait()).await.is_err() {
-            tracing::warn!("timed out stopping group tasks");
-        }
-        if timeout(SHUTDOWN_TIMEOUT, self.writer.close()).await.is_err() {
-            tracing::warn!("timed out closing the Raft log");
-        }
+    /// Returns the running member, or why there is none.
+    pub(crate) fn member(&self) -> Result<Arc<LocalMember>, String> {
+        self.current.borrow().clone().map_err(|cause| cause.to_string())
     }
 
     /// Waits until the published view lists this member.
     async fn wait_until_in_view(&self) -> Result<(), JoinError> {
-        let me = self.member.me();
-        let mut view = self.view.clone();
+        let (me, mut view) = (self.me, self.view.clone());
         let listed =
             view.wait_for(|view| view.roles.contains_key(&me) && view.state.members.contains_key(&me));
-        match timeout(SHUTDOWN_TIMEOUT, listed).await {
+        match timeout(VIEW_TIMEOUT, listed).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(JoinError::Stopped("group state is no longer being updated".to_owned())),
         }
     }
 
-    /// Simulates a disk failure: every later write fails.
-    #[cfg(test)]
-    pub(crate) async fn fail_disk(&self) {
-        self.writer.close().await;
-    }
-
-    #[cfg(test)]
-    pub(crate) fn raft(&self) -> &Raft {
-        &self.member.raft
-    }
-
     #[cfg(test)]
     pub(crate) fn elections_started(&self) -> u64 {
-        self.member.elections_started.load(std::sync::atomic::Ordering::Relaxed)
-    }
-
-    fn submit_to_leader<'a>(
-        &'a self,
-        request: LeaderRequest,
-        signed: Option<&'a SignedRequest>,
-        deadline: Instant,
-    ) -> BoxFuture<'a, Result<LeaderResponse, ProposeError>> {
-        Box::pin(route_to_leader::submit(&self.member, request, signed, deadline))
+        self.member().map_or(0, |member| member.elections_started.load(std::sync::atomic::Ordering::Relaxed))
     }
 
     async fn submit_change(
@@ -381,7 +344,12 @@ impl Group {
         timeout: Duration,
     ) -> Result<ProposalResult, ProposeError> {
         let deadline = Instant::now() + timeout;
-        let response = self.submit_to_leader(request, signed, deadline).await;
+        let submit = async {
+            let member = self.member().map_err(ProposeError::Stopped)?;
+            signed.map_or(Ok(()), |signed| signed.check_epoch(member.log.identity().epoch))?;
+            submit_to_leader(&member, request, signed, deadline).await
+        };
+        let response = submit.await;
         let result = response.and_then(|response| match response {
             LeaderResponse::Answer(answer) => Ok(answer),
             LeaderResponse::ReadIndex { .. } => Err(ProposeError::NoLeader),
@@ -392,19 +360,11 @@ impl Group {
     }
 }
 
-fn raft_config(options: &Options, timing: RaftTiming, tuning: Tuning) -> Result<Arc<Config>, OpenLogError> {
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let config = Config {
-        cluster_name: options.group.to_string(),
-        heartbeat_interval: millis(timing.heartbeat),
-        election_timeout_min: millis(timing.election_min),
-        election_timeout_max: millis(timing.election_max),
-        install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(tuning.snapshot_interval.max(1)),
-        max_in_snapshot_log_to_keep: tuning.retained_entries,
-        // The `pre_vote` module starts elections.
-        enable_elect: false,
-        ..Config::default()
-    };
-    config.validate().map(Arc::new).map_err(|source| OpenLogError::Start { source: source.into() })
+fn submit_to_leader<'a>(
+    member: &'a Arc<LocalMember>,
+    request: LeaderRequest,
+    signed: Option<&'a SignedRequest>,
+    deadline: Instant,
+) -> BoxFuture<'a, Result<LeaderResponse, ProposeError>> {
+    Box::pin(route_to_leader::submit(member, request, signed, deadline))
 }

@@ -1,8 +1,9 @@
-//! Bootstraps a new group, or joins an existing one through its members.
+//! Bootstraps a new group, joins an existing one through its members, and finds the way back into it.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use openraft::error::{InitializeError, RaftError};
+use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Request};
 use warren_api::v1::{JoinRequest, join_response::Outcome};
@@ -13,6 +14,7 @@ use crate::{
     leader_message_types::LeaderError,
     local_member_state::{LocalMember, RaftStatus},
     membership::{self, JoiningMember},
+    rpc_epoch_fence::LogIdentity,
 };
 
 /// Timeout for bootstrapping, which writes only to the local disk.
@@ -25,6 +27,11 @@ const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of join requests per round, including redirects.
 const MAX_REQUESTS_PER_ROUND: usize = 32;
+/// How long a member is cut off before it announces itself, and the delay between announcements. An election
+/// takes less.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for announcing this member to all peers.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Initializes the Raft log with this agent as the only voter.
 pub(crate) async fn bootstrap(member: &Arc<LocalMember>) -> Result<(), JoinError> {
@@ -67,10 +74,10 @@ pub(crate) async fn join(
         }
     }
     let me = member.me();
+    let (log_id, resync_term) = (member.log.identity().log_id, member.log.resync_term());
     let mut current = member.applied_state.clone();
     let joined = current.wait_for(|current| {
-        current.membership.membership().get_node(&me.number()).is_some()
-            && current.state.members.contains_key(&me)
+        current.has_caught_up(me, log_id, resync_term) && current.state.members.contains_key(&me)
     });
     match timeout_at(deadline, joined).await {
         Ok(Ok(_)) => Ok(()),
@@ -78,6 +85,42 @@ pub(crate) async fn join(
         Err(_) => Err(JoinError::Timeout {
             last: "the join was accepted, but the Raft log was not replicated to this agent".to_owned(),
         }),
+    }
+}
+
+/// Sends join requests whenever this member hears no leader, or the group has the wrong address or log ID for
+/// it, until the member stops. The local log cannot tell: a clone may have changed the address in entries
+/// that this member never received.
+pub(crate) async fn announce_while_cut_off(member: Arc<LocalMember>) {
+    // A member that has just discarded its log has no leader to wait for.
+    let mut due = Instant::now() + if member.log.has_entries() { ANNOUNCE_INTERVAL } else { Duration::ZERO };
+    loop {
+        let fallback = member.context.fallback.lock().clone();
+        let is_listed = member.membership().nodes.get(&member.me()) == Some(&member.raft_node());
+        let has_joined = member.log.has_entries() || fallback.is_some();
+        if !has_joined
+            || is_listed && member.has_live_leader()
+            || member.state().departed.contains(&member.me())
+        {
+            due = Instant::now() + ANNOUNCE_INTERVAL;
+        } else if Instant::now() >= due {
+            let mut peers = member.context.peer_hints.lock().clone();
+            let former = fallback.iter().flat_map(|state| &state.members);
+            peers.extend(former.map(|(agent, record)| (*agent, record.peer_address.clone())));
+            peers.sort();
+            peers.dedup();
+            // Unreachable peers must not use up every round.
+            peers.shuffle(&mut rand::rng());
+            match try_all_peers(&member, &peers, Instant::now() + ANNOUNCE_TIMEOUT).await {
+                JoinRoundOutcome::Joined => tracing::debug!("announced this agent to its group"),
+                JoinRoundOutcome::Retry(error) => tracing::debug!(error, "failed to announce this agent"),
+                JoinRoundOutcome::Failed(error) => tracing::debug!(%error, "failed to announce this agent"),
+            }
+            due = Instant::now() + ANNOUNCE_INTERVAL;
+        }
+        if member.stop.run_until_cancelled(sleep(RETRY_INTERVAL)).await.is_none() {
+            return;
+        }
     }
 }
 
@@ -190,8 +233,12 @@ async fn send_join_request(
     if member.trust.is_revoked(peer) {
         return JoinReply::Unavailable("peer has been revoked".to_owned());
     }
+    // A member that was superseded must not join the old epoch again through a peer that is still in it.
+    let own = member.log.identity();
+    let epoch = if own.epoch == 0 { member.trust.confirmed_epoch().unwrap_or(0) } else { own.epoch };
     let mut request = Request::new(JoinRequest {
-        envelope: member.pool.envelope(peer, member.log.identity(), 0),
+        envelope: member.pool.envelope(peer, LogIdentity { epoch, ..own }, 0),
+        process_id: member.context.process_id,
         name: member.options.name.clone(),
         peer_address: member.address(),
         version: member.options.version.clone(),
@@ -204,9 +251,7 @@ async fn send_join_request(
     let response = match response {
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) if matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument) => {
-            if member.membership().nodes.contains_key(&peer) {
-                member.trust.record_epoch_from_rejection(peer, &status, member.log.identity().epoch);
-            }
+            member.trust.record_epoch_from_rejection(peer, &status, epoch);
             return JoinReply::Rejected(status.message().to_owned());
         }
         Ok(Err(status)) => return JoinReply::Unavailable(status.message().to_owned()),

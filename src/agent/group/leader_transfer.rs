@@ -47,7 +47,7 @@ fn choose_successor(
 /// Transfers leadership if this member is the leader and another voter can take over. Also marks this member
 /// as shutting down, so that it starts an election only if no other voter does.
 pub(crate) async fn prepare_for_shutdown(member: &Arc<LocalMember>) {
-    member.shutting_down.store(true, Relaxed);
+    member.context.shutting_down.store(true, Relaxed);
     member.transferring.store(true, Relaxed);
     transfer_leadership(member).await;
     member.transferring.store(false, Relaxed);
@@ -155,7 +155,7 @@ pub(crate) async fn handle_transfer_request(
         return Err(Status::failed_precondition(format!("agent {caller} is not the leader in term {term}")));
     }
     if successor == member.me() {
-        if member.shutting_down.load(Relaxed) {
+        if member.context.shutting_down.load(Relaxed) {
             return Err(Status::failed_precondition(format!("agent {successor} is also shutting down")));
         }
         pre_vote::campaign(member).await;

@@ -7,8 +7,10 @@
 //! propose ─▶ leader's Raft ─▶ log (fsync) ─▶ state machine (GroupState) ─▶ view ─▶ watch
 //!    │ followers forward   ▲
 //!    ▼                     │
-//! network ─▶ Peer service ─┘      background tasks: ping, pre_vote, autopilot, view, self_fence
+//! network ─▶ Peer service ─┘      background tasks: ping, pre_vote, autopilot, join
 //! ```
+//! The `supervisor` module restarts all of this after a failure or an epoch grant.
+//!
 //! Invariant: only `warren_core::state` decides what a proposal changes. This crate orders, stores and
 //! replicates proposals.
 
@@ -17,10 +19,10 @@ mod authorize_raft_rpc;
 mod autopilot;
 mod commit;
 mod disk_latency;
+mod divergence;
 mod epoch_claims;
 mod error;
 mod failure_detector;
-mod feature_level_store;
 mod gateway_signed_request;
 mod group;
 mod join;
@@ -29,6 +31,7 @@ mod leader_transfer;
 mod local_member_state;
 mod membership;
 mod message_limits;
+mod metadata_persistence;
 pub mod metrics;
 mod options;
 mod peer_channel;
@@ -46,8 +49,8 @@ mod recover;
 mod revocation_list;
 mod route_to_leader;
 mod rpc_epoch_fence;
-mod stop_after_recovery;
 mod store;
+mod supervisor;
 mod term_check;
 mod view_publisher;
 

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeSet,
     fmt,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -17,7 +17,7 @@ use tokio::{
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
-use warren_core::{id::AgentId, state::GroupState};
+use warren_core::{epoch_grant::RaftReport, id::AgentId, state::GroupState};
 
 use crate::{
     disk_latency,
@@ -26,18 +26,50 @@ use crate::{
     peer_pool::PeerPool,
     peer_table::PeerTable,
     peer_trust::PeerTrust,
-    raft_types::{Raft, RaftMembership, RaftMetrics, RaftNode, agent_id},
-    rpc_epoch_fence::FenceError,
+    raft_types::{Raft, RaftMembership, RaftMetrics, RaftNode, agent_id, describe_log},
     store::{AppliedState, LogStore},
 };
 
 /// Maximum number of concurrent proposals. Further ones fail with [`ProposeError::Busy`].
 pub(crate) const MAX_PROPOSALS: usize = 256;
 
-pub(crate) struct LocalMember {
-    pub(crate) options: Options,
+/// The running member, or why there is none.
+pub(crate) type CurrentMember = Result<Arc<LocalMember>, Arc<str>>;
+
+/// The state that outlives restarts of the member within one process.
+#[derive(Debug)]
+pub(crate) struct MemberContext {
+    /// A random number that tells this process from a clone with the same identity.
+    pub(crate) process_id: u64,
     /// The address that this member advertises. Initially `options.peer_address`.
     pub(crate) address: Mutex<String>,
+    /// The peers' addresses according to the gateway, which may be newer than those in the log.
+    pub(crate) peer_hints: Mutex<Vec<(AgentId, String)>>,
+    /// The state to serve until the log has caught up.
+    pub(crate) fallback: Mutex<Option<Arc<GroupState>>>,
+    pub(crate) trust: Arc<PeerTrust>,
+    /// Set before a planned shutdown. Peers do not transfer leadership to this member, and it campaigns only
+    /// if no other voter does.
+    pub(crate) shutting_down: AtomicBool,
+}
+
+impl MemberContext {
+    pub(crate) fn new(address: String) -> Self {
+        Self {
+            process_id: rand::random(),
+            address: Mutex::new(address),
+            peer_hints: Mutex::default(),
+            fallback: Mutex::default(),
+            trust: Arc::default(),
+            shutting_down: AtomicBool::new(false),
+        }
+    }
+}
+
+/// One run of Raft on one log.
+pub(crate) struct LocalMember {
+    pub(crate) options: Options,
+    pub(crate) context: Arc<MemberContext>,
     pub(crate) timing: RaftTiming,
     pub(crate) tuning: Tuning,
     pub(crate) raft: Raft,
@@ -50,17 +82,18 @@ pub(crate) struct LocalMember {
     /// Held during a membership change, including the write of the member's record. Raft allows one change at
     /// a time.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
-    /// Lets a leadership transfer pause appends to the log. [`LocalMember::with_write_gate`] takes the read lock, and
-    /// the transfer takes the write lock.
+    /// Lets a leadership transfer pause appends to the log. [`LocalMember::with_write_gate`] takes the read
+    /// lock, and the transfer takes the write lock.
     pub(crate) write_gate: RwLock<()>,
     pub(crate) proposal_permits: Semaphore,
+    /// Snapshots are buffered in memory, so only one is received at a time.
+    pub(crate) snapshot_permits: Semaphore,
     /// Number of elections that this member has started.
     pub(crate) elections_started: AtomicU64,
     /// Set during a leadership transfer. The member then neither accepts proposals as leader nor campaigns.
     pub(crate) transferring: AtomicBool,
-    /// Set before a planned shutdown. Peers do not transfer leadership to this member, and it campaigns only
-    /// if no other voter does.
-    pub(crate) shutting_down: AtomicBool,
+    /// Set once the committed entries are known to contradict those of the leader of this term.
+    pub(crate) diverged_in_term: OnceLock<u64>,
     pub(crate) stop: CancellationToken,
 }
 
@@ -76,7 +109,7 @@ pub(crate) enum RaftStatus {
     Follower(AgentId),
     /// The member has not heard from a leader recently, or an election is in progress.
     Leaderless,
-    /// Raft has stopped, either permanently or until the disk has space. The string is the cause.
+    /// Raft has stopped, or is paused until the disk has space. The string is the cause.
     Stopped(String),
 }
 
@@ -125,13 +158,40 @@ impl LocalMember {
 
     /// Returns the address that this member advertises to its peers.
     pub(crate) fn address(&self) -> String {
-        self.address.lock().clone()
+        self.context.address.lock().clone()
     }
 
-    /// Returns why this member is fenced from its group, if it is.
-    pub(crate) fn fence_error(&self) -> Option<FenceError> {
-        let (agent, epoch) = (self.me(), self.log.identity().epoch);
-        self.log.superseded_by().map(|group| FenceError::StaleEpoch { agent, epoch, group })
+    /// Returns whether the applied state includes everything that was committed before the log was created or
+    /// emptied.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        let (log_id, resync_term) = (self.log.identity().log_id, self.log.resync_term());
+        self.applied_state.borrow().has_caught_up(self.me(), log_id, resync_term)
+    }
+
+    pub(crate) fn describe_log(&self) -> RaftReport {
+        let membership = self.raft.metrics().borrow().membership_config.clone();
+        let log = &self.log;
+        describe_log(self.me(), log.identity().log_id, log.resync_term(), log.last_log_id(), &membership)
+    }
+
+    /// Returns whether this member may start an election: its log is admitted, and not known to lack
+    /// committed entries.
+    pub(crate) fn may_campaign(&self) -> bool {
+        let log = self.describe_log();
+        !log.voters.is_empty()
+            && !self.trust.lacks_committed_entries(self.log.identity().epoch, log.last_log_index)
+    }
+
+    /// Returns whether the group has quorum, as far as this member can tell.
+    pub(crate) fn has_quorum(&self) -> bool {
+        match self.status() {
+            RaftStatus::Leader => true,
+            RaftStatus::Follower(leader) => self.peers.leader_has_quorum(leader),
+            RaftStatus::Uninitialized
+            | RaftStatus::LeaderWithoutQuorum
+            | RaftStatus::Leaderless
+            | RaftStatus::Stopped(_) => false,
+        }
     }
 
     pub(crate) fn metrics(&self) -> RaftMetrics {
@@ -147,8 +207,8 @@ impl LocalMember {
     }
 
     pub(crate) fn status(&self) -> RaftStatus {
-        if let Some(fenced) = self.fence_error() {
-            return RaftStatus::Stopped(fenced.to_string());
+        if self.stop.is_cancelled() {
+            return RaftStatus::Stopped("shutting down".to_owned());
         }
         // Raft does not notice that it is blocked on the disk.
         if let Some(failure) = self.log.write_failure() {

@@ -44,7 +44,7 @@ pub(crate) struct JoiningMember {
 }
 
 /// Adds an agent as a learner (Raft thesis, section 4.2.1), or updates an existing member's address, name and
-/// version. Does nothing if they are unchanged.
+/// version. Does nothing if they are unchanged. A voter that returns with another log is demoted first.
 ///
 /// The inner error rejects an agent that was removed or is too old, or one that would exceed the group's size
 /// limit.
@@ -71,8 +71,13 @@ pub(crate) async fn add_member(
     let nodes = [(agent.number(), node.clone())].into();
     match existing {
         Some(existing) if existing == *node => {}
-        Some(_) => {
-            tracing::info!(%agent, address = node.address, "updating member address");
+        Some(existing) => {
+            if [0, node.log_id].contains(&existing.log_id) {
+                tracing::info!(%agent, address = node.address, "updating member address");
+            } else {
+                demote_voter_without_log(member, *agent, deadline).await?;
+                tracing::info!(%agent, address = node.address, "member has a new Raft log, adding it as a learner");
+            }
             commit_membership_change(member, ChangeMembers::SetNodes(nodes), deadline).await?;
         }
         None => {
@@ -89,6 +94,24 @@ pub(crate) async fn add_member(
         return Ok(Err(rejection));
     }
     Ok(Ok(member.membership()))
+}
+
+/// Demotes `agent` if it is a voter. It has forgotten its votes, so the others must form a quorum without it.
+async fn demote_voter_without_log(
+    member: &LocalMember,
+    agent: AgentId,
+    deadline: Instant,
+) -> Result<(), LeaderError> {
+    let mut membership = member.membership();
+    let (voters, majority) = (membership.voters.len(), membership.majority());
+    if !membership.voters.remove(&agent) {
+        return Ok(());
+    }
+    let reachable = member.peers.count_responsive(&membership.voters, member.me());
+    if reachable < majority {
+        return Err(LeaderError::Failed(ProposeError::NoQuorum { voters, reachable, sent: false }));
+    }
+    commit_membership_change(member, ChangeMembers::RemoveVoters([agent.number()].into()), deadline).await
 }
 
 /// Commits a member's record to the state machine.

@@ -5,13 +5,15 @@
 
 use std::{
     convert::Infallible,
-    sync::Arc,
+    future::ready,
     task::{Context, Poll},
 };
 
 use futures_util::future::BoxFuture;
 use http_body_util::Limited;
+use tokio::sync::watch;
 use tonic::{
+    Status,
     body::Body,
     codegen::{Service, http},
     server::NamedService,
@@ -19,7 +21,10 @@ use tonic::{
 use warren_api::v1::peer_server::PeerServer;
 
 use crate::{
-    authorize_raft_rpc::may_act_as_leader, local_member_state::LocalMember, options::PeerCaller,
+    authorize_raft_rpc::may_act_as_leader,
+    local_member_state::{CurrentMember, LocalMember},
+    options::PeerCaller,
+    peer_pool::MAX_MESSAGE_BYTES,
     peer_service::PeerService,
 };
 
@@ -31,27 +36,22 @@ const MAX_LEARNER_BYTES: usize = 9 << 20;
 /// The `Peer` gRPC service with request size limits, to be mounted on the agent's peer listener.
 #[derive(Debug, Clone)]
 pub struct SizeLimitedPeerService {
-    member: Arc<LocalMember>,
-    service: PeerServer<PeerService>,
+    current: watch::Receiver<CurrentMember>,
 }
 
 impl SizeLimitedPeerService {
-    pub(crate) const fn new(member: Arc<LocalMember>, service: PeerServer<PeerService>) -> Self {
-        Self { member, service }
+    pub(crate) const fn new(current: watch::Receiver<CurrentMember>) -> Self {
+        Self { current }
     }
+}
 
-    /// Returns the caller's size limit in bytes, or `None` if the caller may send snapshots.
-    fn size_limit(&self, caller: Option<&PeerCaller>) -> Option<usize> {
-        let Some(PeerCaller { agent, .. }) = caller else { return Some(MAX_NON_MEMBER_BYTES) };
-        let membership = self.member.membership();
-        match (membership.voters.contains(agent), membership.nodes.contains_key(agent)) {
-            (true, _) => None,
-            (false, true) => Some(MAX_LEARNER_BYTES),
-            // A member that was offline or has just joined may not know its leader yet.
-            (false, false) if may_act_as_leader(&self.member, *agent) => None,
-            (false, false) => Some(MAX_NON_MEMBER_BYTES),
-        }
+/// Returns the caller's size limit in bytes, or `None` if the caller may send snapshots.
+fn size_limit(member: &LocalMember, caller: Option<&PeerCaller>) -> Option<usize> {
+    let Some(PeerCaller { agent, .. }) = caller else { return Some(MAX_NON_MEMBER_BYTES) };
+    if may_act_as_leader(member, *agent) {
+        return None;
     }
+    Some(if member.membership().nodes.contains_key(agent) { MAX_LEARNER_BYTES } else { MAX_NON_MEMBER_BYTES })
 }
 
 impl NamedService for SizeLimitedPeerService {
@@ -63,15 +63,23 @@ impl Service<http::Request<Body>> for SizeLimitedPeerService {
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Service::<http::Request<Body>>::poll_ready(&mut self.service, context)
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let request = match self.size_limit(request.extensions().get()) {
+        let current = self.current.borrow().clone();
+        let member = match current {
+            Ok(member) => member,
+            Err(cause) => return Box::pin(ready(Ok(Status::unavailable(&*cause).into_http()))),
+        };
+        let request = match size_limit(&member, request.extensions().get()) {
             Some(limit) => request.map(|body| Body::new(Limited::new(body, limit))),
             None => request,
         };
-        self.service.call(request)
+        PeerServer::new(PeerService::new(member))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+            .call(request)
     }
 }

@@ -15,6 +15,7 @@ pub const GROUP_VOTERS: &str = "warren_group_voters";
 pub const GROUP_MEMBERS: &str = "warren_group_members";
 pub const GROUP_QUORUM: &str = "warren_group_has_quorum";
 pub const RAFT_STOPPED: &str = "warren_raft_stopped";
+pub const RAFT_REPAIRS_TOTAL: &str = "warren_raft_repairs_total";
 pub const GROUP_PEER_REQUESTS_REJECTED_TOTAL: &str = "warren_group_peer_requests_rejected_total";
 pub const GROUP_PROPOSALS_TOTAL: &str = "warren_group_proposals_total";
 
@@ -96,7 +97,13 @@ pub const CATALOG: &[MetricInfo] = &[
         name: RAFT_STOPPED,
         kind: MetricKind::Gauge,
         labels: &[],
-        help: "Whether Raft has stopped on this member (1) or not (0). Raft stops if the disk is full or faulty, or if the member was left out of a group recovery.",
+        help: "Whether Raft has stopped on this member (1) or not (0). Raft stops while the disk is full, read-only or faulty.",
+    },
+    MetricInfo {
+        name: RAFT_REPAIRS_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["reason"],
+        help: "Number of automatic repairs of Raft on this member, by reason: restart, corrupt_log, diverged_log, follower_rollback, superseded, epoch_started or grant_declined.",
     },
     MetricInfo {
         name: GROUP_PROPOSALS_TOTAL,
@@ -108,6 +115,10 @@ pub const CATALOG: &[MetricInfo] = &[
         name: GROUP_PEER_REQUESTS_REJECTED_TOTAL,
         kind: MetricKind::Counter,
         labels: &["reason"],
-        help: "Number of requests from peers that this agent rejected, by reason: revoked, not_a_member, not_a_voter, newer_epoch, stale_epoch, log_lost or misaddressed.",
+        help: "Number of requests from peers that this agent rejected, by reason: revoked, not_a_member, not_a_voter, newer_epoch, stale_epoch, log_lost, log_behind, duplicate_process or misaddressed.",
     },
 ];
+
+pub(crate) fn count_repair(reason: &'static str) {
+    metrics::counter!(RAFT_REPAIRS_TOTAL, "reason" => reason).increment(1);
+}

@@ -42,6 +42,8 @@ struct PooledPeer {
     /// A newer address that the peer itself announced, used until the membership changes. Members can
     /// therefore still elect a leader after all of their addresses change at once.
     announced_address: Option<String>,
+    /// The announced address has failed, so the listed one is being tried. A clone may have announced it.
+    prefers_listed: bool,
     channel: Option<Channel>,
     failures: u8,
     /// How long the peer takes to acknowledge entries.
@@ -79,7 +81,8 @@ impl PeerPool {
             }
             pooled.channel = None;
         }
-        let address = pooled.announced_address.as_deref().unwrap_or(address);
+        let address =
+            pooled.announced_address.as_deref().filter(|_| !pooled.prefers_listed).unwrap_or(address);
         let channel = pooled.channel.get_or_insert_with(|| self.dialer.channel(peer, address));
         client_with_limits(self.dialer.with_fallback(peer, address, channel.clone().into()))
     }
@@ -102,9 +105,11 @@ impl PeerPool {
     pub(crate) fn update_address(&self, peer: AgentId, address: &str) {
         let mut peers = self.peers.lock();
         let pooled = peers.entry(peer).or_default();
-        if pooled.announced_address.as_deref().or(pooled.listed_address.as_deref()) != Some(address) {
+        let announced = pooled.announced_address.as_deref().filter(|_| !pooled.prefers_listed);
+        if announced.or(pooled.listed_address.as_deref()) != Some(address) {
             tracing::info!(%peer, address, "peer address changed");
             pooled.announced_address = Some(address.to_owned());
+            (pooled.prefers_listed, pooled.failures) = (false, 0);
             pooled.channel = None;
         }
     }
@@ -141,6 +146,7 @@ impl PeerPool {
         if pooled.failures >= MAX_CONSECUTIVE_FAILURES {
             tracing::debug!(%peer, "reconnecting to peer");
             pooled.failures = 0;
+            pooled.prefers_listed = !pooled.prefers_listed;
             pooled.channel = None;
         }
     }

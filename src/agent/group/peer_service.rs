@@ -8,10 +8,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, interval, timeout},
-};
+use tokio::time::{Instant, interval, timeout};
 use tonic::{Request, Response, Status, Streaming};
 use warren_api::v1::{self, peer_server::Peer};
 use warren_core::{
@@ -29,9 +26,10 @@ use crate::{
     membership::{self, JoiningMember},
     metrics::GROUP_PEER_REQUESTS_REJECTED_TOTAL,
     options::PeerCaller,
+    ping::{applied_digest, ping_peer},
     pre_vote::live_leader,
     raft_network::{InstallSnapshotHeader, SNAPSHOT_CHUNK_BYTES},
-    raft_types::{RaftNode, RaftSnapshot, Types, Vote},
+    raft_types::{LogId, RaftNode, RaftSnapshot, Types, Vote},
     route_to_leader,
     rpc_epoch_fence::{self, FenceError, IncomingRpc, LogIdentity},
     store::sha256,
@@ -44,6 +42,8 @@ const MAX_SNAPSHOT_BYTES: u64 = 512 << 20;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for Raft to process a peer's RPC.
 const RAFT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a member has to respond at its current address before another address is accepted for it.
+const INCUMBENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Upper limit on the timeout that a forwarded proposal may request.
 const MAX_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of the name, address and version in a join request, in bytes.
@@ -56,13 +56,11 @@ const MAX_PROPOSAL_BYTES: usize = 8 << 20;
 #[derive(Debug, Clone)]
 pub(crate) struct PeerService {
     member: Arc<LocalMember>,
-    /// Snapshots are buffered in memory, so only one is received at a time.
-    snapshot_permits: Arc<Semaphore>,
 }
 
 impl PeerService {
     pub(crate) fn new(member: Arc<LocalMember>) -> Self {
-        Self { member, snapshot_permits: Arc::new(Semaphore::new(1)) }
+        Self { member }
     }
 
     /// Returns the caller's ID after checking its certificate, envelope, revocation and epoch.
@@ -91,13 +89,12 @@ impl PeerService {
         }
         let v1::Envelope { epoch, from_log_id, to_log_id: to_log, .. } =
             envelope.cloned().unwrap_or_default();
-        let node = member.membership().nodes.remove(&caller);
-        let recorded_log = node.as_ref().map_or(0, |node| node.log_id);
         let from = LogIdentity { epoch, log_id: from_log_id };
-        let rpc = IncomingRpc { caller, from, to_log, recorded_log, is_join };
+        let rpc = IncomingRpc { caller, from, to_log, is_join };
         let checked = rpc_epoch_fence::check_epoch_and_log_ids(me, member.log.identity(), rpc);
         if let Err(FenceError::NewerEpoch { epoch, group, .. }) = &checked {
-            member.trust.record_epoch_claim(caller, *epoch, *group, node.is_some());
+            let is_member = member.membership().nodes.contains_key(&caller);
+            member.trust.record_epoch_claim(caller, *epoch, *group, is_member);
         }
         checked.map(|()| caller).map_err(|fenced| {
             count_rejection(fenced.reason());
@@ -144,6 +141,51 @@ impl PeerService {
         let message =
             format!("agent {caller} claims an implausible term ({claimed}); the current term is {own}");
         Err(reject_and_count("term", message))
+    }
+
+    /// Rejects a leader's `entries` if they contradict committed ones, and has the supervisor empty the log.
+    fn check_same_history(
+        &self,
+        vote: &Vote,
+        entries: impl IntoIterator<Item = LogId>,
+    ) -> Result<(), Status> {
+        if self.member.log.has_diverged_from(vote, entries) {
+            self.member.diverged_in_term.get_or_init(|| term_check::vote_term(vote));
+        }
+        match self.member.diverged_in_term.get() {
+            Some(_) => Err(Status::unavailable("this agent's Raft log has diverged and is being replaced")),
+            None => Ok(()),
+        }
+    }
+
+    /// Rejects a vote request if granting it could elect a leader that lacks committed entries, which Raft's
+    /// own check misses once this member has forgotten them.
+    fn check_candidate_log(&self, caller: AgentId, last: Option<LogId>) -> Result<(), Status> {
+        let LocalMember { log, trust, .. } = &*self.member;
+        let term = |last: Option<LogId>| last.map_or(0, |last| last.leader_id.term);
+        if term(log.last_log_id()).max(term(last)) < log.resync_term()
+            || trust.lacks_committed_entries(log.identity().epoch, last.map_or(0, |last| last.index))
+        {
+            return Err(reject_and_count("log_behind", format!("agent {caller} may lack committed entries")));
+        }
+        Ok(())
+    }
+
+    /// Rejects a member's join request while another process with its identity responds at the current
+    /// address. Otherwise, a clone and its original would keep taking the address from each other.
+    async fn check_only_process(
+        &self,
+        caller: AgentId,
+        node: RaftNode,
+        process_id: u64,
+    ) -> Result<(), Status> {
+        let any_log = RaftNode { log_id: 0, ..node };
+        let incumbent = ping_peer(&self.member, caller, &any_log, INCUMBENT_TIMEOUT).await;
+        if incumbent.is_some_and(|incumbent| incumbent.process_id != process_id) {
+            count_rejection("duplicate_process");
+            return Err(Status::unavailable(format!("another process is running as agent {caller}")));
+        }
+        Ok(())
     }
 
     /// Awaits `work`, which syncs the disk, and calls `on_tick` at every heartbeat interval. The leader is
@@ -208,6 +250,9 @@ impl PeerService {
         }
         let signed = SignedRequest::decode(change_request, signature)
             .map_err(|e| Status::invalid_argument(e.to_string()))?;
+        if let Err(error) = signed.check_epoch(self.member.log.identity().epoch) {
+            return Err(Status::failed_precondition(error.to_string()));
+        }
         let checked = gateway_signed_request::verify_signature_and_age(&self.member, &signed);
         Ok(checked.map(|()| (signed.to_leader_request(), true)).inspect_err(|rejection| {
             count_rejection(rejection.reason());
@@ -216,7 +261,7 @@ impl PeerService {
     }
 
     fn parse_join_request(&self, request: v1::JoinRequest, agent: AgentId) -> Result<JoiningMember, Status> {
-        let v1::JoinRequest { envelope, name, peer_address, version, feature_level: level } = request;
+        let v1::JoinRequest { envelope, name, peer_address, version, feature_level: level, .. } = request;
         let fits = |text: &str| text.len() <= MAX_JOIN_FIELD_BYTES;
         let port =
             peer_address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
@@ -251,6 +296,8 @@ impl Peer for PeerService {
         let rpc: AppendEntriesRequest<Types> =
             self.decode_or_stop_raft(caller, &request.get_ref().payload).await?;
         self.check_vote_term_and_sender(caller, &rpc.vote)?;
+        let entries = rpc.entries.iter().map(|entry| entry.log_id);
+        self.check_same_history(&rpc.vote, rpc.prev_log_id.into_iter().chain(entries))?;
         let from_current_leader = rpc.vote >= self.member.raft.metrics().borrow().vote;
         let on_tick = || {
             if from_current_leader {
@@ -270,6 +317,7 @@ impl Peer for PeerService {
         self.require_voter(caller)?;
         let rpc: VoteRequest<u64> = decode_json(&request.get_ref().payload)?;
         self.check_vote_term_and_sender(caller, &rpc.vote)?;
+        self.check_candidate_log(caller, rpc.last_log_id)?;
         let response = with_raft_timeout(self.member.raft.vote(rpc)).await?.map_err(raft_stopped_status)?;
         if response.vote_granted {
             self.member.election_timer.reset(Instant::now());
@@ -290,7 +338,8 @@ impl Peer for PeerService {
         self.adopt_epoch(first.envelope.as_ref()).await?;
         let head: InstallSnapshotHeader = decode_json(&first.head)?;
         self.check_vote_term_and_sender(caller, &head.vote)?;
-        let Ok(_permit) = self.snapshot_permits.try_acquire() else {
+        self.check_same_history(&head.vote, head.meta.last_log_id)?;
+        let Ok(_permit) = self.member.snapshot_permits.try_acquire() else {
             return Err(Status::resource_exhausted("another snapshot transfer is in progress"));
         };
         tracing::info!(peer = %caller, bytes = first.size, "receiving Raft snapshot");
@@ -333,6 +382,7 @@ impl Peer for PeerService {
         use v1::join_response::Outcome;
         let caller = request.extensions().get::<PeerCaller>().copied();
         let caller = self.check_caller(caller, request.get_ref().envelope.as_ref(), true)?;
+        let process_id = request.get_ref().process_id;
         let joining = self.parse_join_request(request.into_inner(), caller)?;
         let rejection_response = |rejection: ProposalRejection| {
             Ok(Response::new(v1::JoinResponse { outcome: Some(Outcome::Refused(rejection.to_string())) }))
@@ -341,7 +391,9 @@ impl Peer for PeerService {
         if self.member.state().departed.contains(&caller) {
             return rejection_response(ProposalRejection::Departed(caller));
         }
-        if self.member.membership().nodes.contains_key(&caller) {
+        // This needs no quorum, because the caller may be the voter that the quorum is missing.
+        if let Some(node) = self.member.membership().nodes.remove(&caller) {
+            self.check_only_process(caller, node, process_id).await?;
             self.member.pool.update_address(caller, &joining.node.address);
         }
         if !self.member.is_leader() {
@@ -384,13 +436,16 @@ impl Peer for PeerService {
         self.member.peers.record_incoming_ping(caller, now);
         let term = self.member.raft.metrics().borrow().current_term;
         let last_log = self.member.log.last_log_id().map(|last| encode_json(&last)).transpose()?;
+        let applied = applied_digest(&self.member);
         Ok(Response::new(v1::PingResponse {
             term,
             leader: live_leader(&self.member).map(|leader| leader.to_string()).unwrap_or_default(),
-            applied: self.member.applied_state.borrow().applied.map_or(0, |id| id.index),
+            applied: applied.index,
+            request_digest: applied.digest,
+            process_id: self.member.context.process_id,
             reachable_peers: self.member.peers.reachable_peers(now).iter().map(ToString::to_string).collect(),
             last_log: last_log.unwrap_or_default(),
-            shutting_down: self.member.shutting_down.load(Relaxed),
+            shutting_down: self.member.context.shutting_down.load(Relaxed),
             feature_level: self.member.tuning.level.number(),
             leadership_confirmed: match self.member.status() {
                 RaftStatus::Leader => Some(true),

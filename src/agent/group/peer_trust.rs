@@ -1,13 +1,16 @@
-//! Trust information from outside the Raft log: revocations, signing keys and voters from the gateway, and
-//! peers' claims of a later epoch. None of it depends on quorum.
+//! Trust information from outside the Raft log: revocations, signing keys, voters and epoch grants from the
+//! gateway, and peers' claims of a later epoch. None of it depends on quorum.
 
 use std::{collections::BTreeSet, time::Duration};
 
-use parking_lot::Mutex;
-use tokio::{sync::watch, time::Instant};
+use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
 use tonic::Status;
-use warren_core::id::AgentId;
-use warren_identity::gateway_request_signing::is_valid_signature;
+use warren_core::{
+    epoch_grant::SignedGrant,
+    id::{AgentId, GroupId},
+};
+use warren_identity::gateway_request_signing::{is_valid_grant, is_valid_signature};
 
 use crate::{
     epoch_claims::EpochClaims, persisted_gateway_trust::PersistedTrust,
@@ -18,6 +21,9 @@ use crate::{
 const CLAIM_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of revoked agents listed in one log message.
 const MAX_LOGGED_AGENTS: usize = 8;
+/// How long a gateway's commit index blocks the election of a shorter log. A member with the missing entries
+/// has this long to return. After that they count as lost, and the gateway restores the config.
+const COMMIT_FLOOR_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What a gateway tells a member about whom to trust.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -30,11 +36,17 @@ pub struct TrustUpdate {
     pub voters: BTreeSet<AgentId>,
     /// Public keys (Ed25519, 32 bytes) that verify gateways' requests. An empty list changes nothing.
     pub signers: Vec<[u8; 32]>,
+    /// The last grant that a survivor is known to have started. Members of earlier epochs rejoin.
+    pub active_grant: Option<SignedGrant>,
+    /// A grant for this member to start a new epoch as the only voter.
+    pub pending_grant: Option<SignedGrant>,
+    /// A log index that a majority has applied in `epoch`, or 0 if unknown.
+    pub committed_index: u64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct PeerTrust {
-    state: watch::Sender<TrustState>,
+    state: RwLock<TrustState>,
     /// When this member last logged a warning that a peer claims a later epoch.
     claim_logged_at: Mutex<Option<Instant>>,
     /// The voters in this member's own log.
@@ -46,32 +58,58 @@ struct TrustState {
     persisted: PersistedTrust,
     claims: EpochClaims,
     gateway_voters: BTreeSet<AgentId>,
+    pending_grant: Option<SignedGrant>,
+    declined_epoch: u64,
+    commit_floor: Option<CommitFloor>,
+}
+
+/// A log index that a gateway knows to be committed.
+#[derive(Debug, Clone, Copy)]
+struct CommitFloor {
+    epoch: u64,
+    index: u64,
+    received_at: Instant,
 }
 
 impl PeerTrust {
-    /// Starts from the state that was read from disk.
-    pub(crate) fn new(persisted: PersistedTrust) -> Self {
-        Self {
-            state: watch::Sender::new(TrustState { persisted, ..TrustState::default() }),
-            claim_logged_at: Mutex::default(),
-            local_voters: Mutex::default(),
-        }
+    /// Adds the state that was read from disk.
+    pub(crate) fn restore(&self, stored: &PersistedTrust) {
+        self.state.write().persisted.merge_stored(stored);
     }
 
     /// Applies an update from a gateway, in memory only. This member never revokes itself (`me`).
-    pub(crate) fn update(&self, update: &TrustUpdate, me: AgentId, is_member: impl Fn(&AgentId) -> bool) {
+    pub(crate) fn update(
+        &self,
+        update: &TrustUpdate,
+        group: GroupId,
+        me: AgentId,
+        is_member: impl Fn(&AgentId) -> bool,
+    ) {
         let others: Vec<_> = update.revoked.iter().copied().filter(|agent| *agent != me).collect();
-        let mut added = Vec::new();
-        self.state.send_modify(|state| {
-            added = state.persisted.revoked.add(&others, is_member);
-            state.claims.set_gateway_epoch(update.epoch);
-            if !update.voters.is_empty() {
-                state.gateway_voters.clone_from(&update.voters);
-            }
-            if !update.signers.is_empty() {
-                state.persisted.signers.clone_from(&update.signers);
-            }
+        let mut state = self.state.write();
+        let added = state.persisted.revoked.add(&others, is_member);
+        if !update.voters.is_empty() {
+            state.gateway_voters.clone_from(&update.voters);
+        }
+        if !update.signers.is_empty() {
+            state.persisted.signers.clone_from(&update.signers);
+        }
+        let [active, pending] = [update.active_grant, update.pending_grant].map(|signed| {
+            let signers = &state.persisted.signers;
+            signed.filter(|signed| {
+                signed.grant.group == group && signers.iter().any(|signer| is_valid_grant(signed, signer))
+            })
         });
+        if let Some(active) = active.filter(|active| active.grant.epoch > state.persisted.active_epoch()) {
+            state.persisted.active_grant = active.to_bytes();
+        }
+        state.pending_grant = pending;
+        state.claims.set_gateway_epoch(update.epoch.max(active.map_or(0, |active| active.grant.epoch)));
+        let (epoch, index) = (update.epoch, update.committed_index);
+        if state.commit_floor.is_none_or(|floor| (floor.epoch, floor.index) < (epoch, index)) {
+            state.commit_floor = Some(CommitFloor { epoch, index, received_at: Instant::now() });
+        }
+        drop(state);
         if !added.is_empty() {
             let named: Vec<_> = added.iter().take(MAX_LOGGED_AGENTS).map(ToString::to_string).collect();
             tracing::info!(
@@ -84,16 +122,16 @@ impl PeerTrust {
 
     /// Returns the part of this state that must survive a restart.
     pub(crate) fn persisted(&self) -> PersistedTrust {
-        self.state.borrow().persisted.clone()
+        self.state.read().persisted.clone()
     }
 
     pub(crate) fn is_revoked(&self, agent: AgentId) -> bool {
-        self.state.borrow().persisted.revoked.contains(agent)
+        self.state.read().persisted.revoked.contains(agent)
     }
 
     /// Returns whether a gateway signed these bytes, or `None` if no gateway has sent its keys yet.
     pub(crate) fn verify_gateway_signature(&self, message: &[u8], signature: &[u8]) -> Option<bool> {
-        let state = self.state.borrow();
+        let state = self.state.read();
         let signers = &state.persisted.signers;
         let verifies = || signers.iter().any(|signer| is_valid_signature(message, signature, signer));
         (!signers.is_empty()).then(verifies)
@@ -110,15 +148,15 @@ impl PeerTrust {
 
     /// Returns whether the gateway considers `agent` a voter, or `None` if no gateway has sent the voters.
     pub(crate) fn is_voter_per_gateway(&self, agent: AgentId) -> Option<bool> {
-        let state = self.state.borrow();
+        let state = self.state.read();
         (!state.gateway_voters.is_empty()).then(|| state.gateway_voters.contains(&agent))
     }
 
     /// Records that peer `by` claims the group is at `epoch`, which is later than this member's epoch `own`.
-    /// Claims by non-members are only logged.
+    /// Claims by agents that neither this member nor the gateway knows are only logged.
     pub(crate) fn record_epoch_claim(&self, by: AgentId, epoch: u64, own: u64, is_member: bool) {
-        if is_member {
-            self.state.send_if_modified(|state| state.claims.record_claim(by, epoch));
+        if is_member || self.is_voter_per_gateway(by) == Some(true) {
+            self.state.write().claims.record_claim(by, epoch);
         }
         let now = Instant::now();
         let mut logged_at = self.claim_logged_at.lock();
@@ -126,40 +164,56 @@ impl PeerTrust {
             *logged_at = Some(now);
             tracing::warn!(
                 peer = %by, peer_epoch = epoch, local_epoch = own,
-                "peer claims the group was recovered without this agent, waiting for the gateway to confirm"
+                "peer claims that the group continued without this agent, waiting for the gateway to confirm"
             );
         }
     }
 
-    /// Handles an RPC error from `peer`, which must be a member. If `status` reports an epoch later than this
-    /// member's epoch `own`, records it as that peer's claim.
+    /// Handles an RPC error from `peer`, which this member chose to contact. If `status` reports an epoch
+    /// later than this member's epoch `own`, records it as that peer's claim.
     pub(crate) fn record_epoch_from_rejection(&self, peer: AgentId, status: &Status, own: u64) {
         if let Some(later) = newer_epoch_in_status(status, own) {
             self.record_epoch_claim(peer, later, own, true);
         }
     }
 
-    /// Waits until a voter and the gateway agree that the group was recovered without this member. Returns
-    /// the new epoch.
-    pub(crate) async fn wait_until_superseded(
-        &self,
-        voters: impl Fn() -> BTreeSet<AgentId>,
-        own_epoch: impl Fn() -> u64,
-    ) -> u64 {
-        let mut changes = self.state.subscribe();
-        loop {
-            let voters = voters();
-            let confirmed = {
-                let state = changes.borrow_and_update();
-                let is_voter = |by| voters.contains(&by) && !state.persisted.revoked.contains(by);
-                state.claims.confirmed_epoch(own_epoch(), is_voter)
-            };
-            if let Some(epoch) = confirmed {
-                return epoch;
-            }
-            if changes.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
+    /// Returns the group's epoch according to the gateway, if a peer has claimed it too.
+    pub(crate) fn confirmed_epoch(&self) -> Option<u64> {
+        let state = self.state.read();
+        state.claims.confirmed_epoch(|by| !state.persisted.revoked.contains(by))
+    }
+
+    /// Removes and returns the pending grant, unless its epoch is known to have started. A survivor that was
+    /// restored from a backup must not start the same epoch again. `own` is this member's epoch.
+    pub(crate) fn take_pending_grant(&self, own: u64) -> Option<SignedGrant> {
+        let mut state = self.state.write();
+        let (started, declined) = (state.claims.gateway_epoch(), state.declined_epoch);
+        let pending = state.pending_grant.take();
+        pending
+            .filter(|signed| signed.grant.epoch > started && ![own, declined].contains(&signed.grant.epoch))
+    }
+
+    pub(crate) fn record_declined(&self, epoch: u64) {
+        self.state.write().declined_epoch = epoch;
+    }
+
+    /// Returns the epoch of the last grant that this member declined, or 0.
+    pub(crate) fn declined_epoch(&self) -> u64 {
+        self.state.read().declined_epoch
+    }
+
+    /// Returns the grant that started `epoch`, if this member has it.
+    pub(crate) fn grant_for_epoch(&self, epoch: u64) -> Option<SignedGrant> {
+        self.state.read().persisted.grants().find(|signed| signed.grant.epoch == epoch)
+    }
+
+    /// Returns whether a gateway has recently reported committed entries of `epoch` beyond `last_index`. A
+    /// candidate with such a log can win only if voters have gone back in time.
+    pub(crate) fn lacks_committed_entries(&self, epoch: u64, last_index: u64) -> bool {
+        self.state.read().commit_floor.is_some_and(|floor| {
+            floor.epoch == epoch
+                && floor.index > last_index
+                && floor.received_at.elapsed() < COMMIT_FLOOR_TIMEOUT
+        })
     }
 }

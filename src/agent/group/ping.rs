@@ -9,9 +9,10 @@ use warren_api::v1;
 use warren_core::id::AgentId;
 
 use crate::{
+    divergence::{AppliedDigest, LeaderLog, compare_with_leader},
     local_member_state::{LocalMember, RaftStatus},
     peer_table::PeerReport,
-    raft_types::RaftNode,
+    raft_types::{LogId, RaftNode},
 };
 
 /// Time between two pings to the same peer.
@@ -36,12 +37,14 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             let Some(node) = nodes.get(&peer).cloned() else { continue };
             let member = member.clone();
             pings.spawn(async move {
+                let committed = member.log.commit_index();
                 let request = ping_peer(&member, peer, &node, PING_TIMEOUT);
                 let response = member.stop.run_until_cancelled(request).await.flatten();
                 let now = Instant::now();
                 match response {
                     Some(response) => {
                         member.peers.record_ping_response(peer, PeerReport::from_response(&response), now);
+                        check_leader_log(&member, peer, &response, committed).await;
                     }
                     None => member.peers.record_missed_ping(peer, now),
                 }
@@ -50,6 +53,37 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
     }
     pings.close();
     pings.wait().await;
+}
+
+/// If `peer` is this member's leader, checks that their logs agree. `committed` is this member's commit index
+/// from before the ping.
+async fn check_leader_log(member: &LocalMember, peer: AgentId, response: &v1::PingResponse, committed: u64) {
+    let is_leader = member.status() == RaftStatus::Follower(peer)
+        && response.leadership_confirmed == Some(true)
+        && response.term == member.log.term();
+    if !is_leader {
+        return;
+    }
+    let Ok(leader_last) = serde_json::from_slice::<LogId>(&response.last_log) else { return };
+    let leader = AppliedDigest { index: response.applied, digest: response.request_digest };
+    match compare_with_leader(applied_digest(member), committed, leader, leader_last.index) {
+        LeaderLog::Consistent => {}
+        LeaderLog::Behind
+            if member.log.last_log_id() > Some(leader_last) && member.trust.is_local_voter(member.me()) =>
+        {
+            tracing::warn!(leader = %peer, "leader has lost committed entries, starting an election");
+            // An error means that Raft has stopped.
+            let _ = member.raft.trigger().elect().await;
+        }
+        LeaderLog::Behind | LeaderLog::Diverged => {
+            member.diverged_in_term.get_or_init(|| response.term);
+        }
+    }
+}
+
+pub(crate) fn applied_digest(member: &LocalMember) -> AppliedDigest {
+    let current = member.applied_state.borrow();
+    AppliedDigest { index: current.applied.map_or(0, |id| id.index), digest: current.state.request_digest() }
 }
 
 /// Pings one peer. Returns `None` if the peer is revoked, or if the RPC fails or times out.

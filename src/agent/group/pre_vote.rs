@@ -224,7 +224,7 @@ fn next_action(
 ) -> ElectionAction {
     let stopped = matches!(member.status(), RaftStatus::Stopped(_));
     let idle = metrics.state == ServerState::Leader || stopped || member.is_transferring_leadership();
-    if idle || !membership.voters.contains(&member.me()) {
+    if idle || !membership.voters.contains(&member.me()) || !member.may_campaign() {
         return ElectionAction::Wait(POLL_INTERVAL);
     }
     // A vote may be on its way to the disk.
@@ -238,7 +238,7 @@ fn next_action(
     let rank = election_rank(&membership.voters, member.me(), last_leader);
     let mut wait =
         (wait.duration(member.timing, member.leader_lease(), rank) * backoff_factor).min(MAX_ELECTION_DELAY);
-    if member.shutting_down.load(Relaxed) {
+    if member.context.shutting_down.load(Relaxed) {
         wait += member.timing.shutdown_election_delay();
     }
     match wait.checked_sub(member.election_timer.last_reset().elapsed()) {

@@ -16,6 +16,7 @@ use warren_api::v1;
 use warren_core::id::AgentId;
 
 use crate::{
+    metrics::count_repair,
     peer_pool::{MAX_MESSAGE_BYTES, PeerPool},
     peer_trust::PeerTrust,
     raft_types::{Fatal, RaftNode, RaftSnapshot, SnapshotMeta, Types, Vote, agent_id},
@@ -54,6 +55,8 @@ pub(crate) struct RaftConnection {
     me: AgentId,
     id: u64,
     node: RaftNode,
+    /// Index of the last entry that the peer has acknowledged on this connection.
+    acknowledged: Option<u64>,
 }
 
 /// The header that precedes a snapshot's data.
@@ -68,7 +71,7 @@ impl RaftNetworkFactory<Types> for PeerNetwork {
 
     async fn new_client(&mut self, target: u64, node: &RaftNode) -> RaftConnection {
         let Self { pool, log, trust, me } = self.clone();
-        RaftConnection { pool, log, trust, me, id: target, node: node.clone() }
+        RaftConnection { pool, log, trust, me, id: target, node: node.clone(), acknowledged: None }
     }
 }
 
@@ -93,6 +96,23 @@ impl RaftNetwork<Types> for RaftConnection {
         let timed_out = elapsed >= rpc_timeout * 9 / 10;
         if let Some(peer) = peer.filter(|_| has_entries && (response.is_ok() || timed_out)) {
             self.pool.record_append(peer, elapsed, response.is_ok());
+        }
+        let previous = rpc.prev_log_id.map(|id| id.index);
+        match response {
+            Ok(AppendEntriesResponse::Success) => {
+                self.acknowledged = rpc.entries.last().map(|entry| entry.log_id.index).or(previous);
+            }
+            // openraft then searches for the last common entry, and replicates from there.
+            Ok(AppendEntriesResponse::Conflict) if previous <= self.acknowledged => {
+                count_repair("follower_rollback");
+                let acknowledged_index = self.acknowledged.take();
+                tracing::warn!(
+                    peer = peer.map(tracing::field::display),
+                    acknowledged_index,
+                    "peer has lost entries that it acknowledged, replicating them again"
+                );
+            }
+            _ => {}
         }
         response
     }
@@ -164,18 +184,23 @@ impl RaftConnection {
 
     /// Rejects a response with a higher term unless the term is plausible and comes from a voter, because
     /// Raft steps down when it sees one.
-    fn check_response_term<T: RaftResponse>(&self, peer: AgentId, reply: T) -> Result<T, Status> {
+    fn check_response_term<T: RaftResponse>(&self, peer: AgentId, mut reply: T) -> Result<T, Status> {
         let own = self.log.term();
-        let higher = reply.vote().map(term_check::vote_term).filter(|claimed| *claimed > own);
-        match higher {
-            Some(claimed)
-                if !term_check::is_plausible_term(claimed, own) || !self.trust.is_local_voter(peer) =>
-            {
+        if let Some(vote) = reply.vote_mut().filter(|vote| term_check::vote_term(vote) > own) {
+            let claimed = term_check::vote_term(vote);
+            if !term_check::is_plausible_term(claimed, own) || !self.trust.is_local_voter(peer) {
                 tracing::warn!(%peer, peer_term = claimed, local_term = own, "peer reported an implausible Raft term");
-                Err(Status::permission_denied(format!("agent {peer} claims an implausible term ({claimed})")))
+                return Err(Status::permission_denied(format!(
+                    "agent {peer} claims an implausible term ({claimed})"
+                )));
             }
-            _ => Ok(reply),
+            // A clone of this member won that term. openraft would adopt the vote and lead without an
+            // election.
+            if vote.leader_id().voted_for() == Some(self.me.number()) {
+                vote.committed = false;
+            }
         }
+        Ok(reply)
     }
 
     async fn send_rpc<T: DeserializeOwned + RaftResponse>(

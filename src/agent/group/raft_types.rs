@@ -9,6 +9,7 @@ use std::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use warren_core::{
+    epoch_grant::RaftReport,
     id::AgentId,
     state::{Proposal, ProposalResult},
 };
@@ -53,6 +54,43 @@ pub(crate) struct ApplyResult(pub(crate) Option<ProposalResult>);
 /// Converts a Raft node ID to an agent ID. Returns `None` for a number that no agent can have.
 pub(crate) fn agent_id(id: u64) -> Option<AgentId> {
     AgentId::from_number(id)
+}
+
+/// Returns whether a log has progressed far enough for its member to take part in the group. That is the case
+/// if `membership` lists this very log, and the entry `last` is not from before `resync_term`.
+///
+/// While a member copies the leader's log, it passes through old memberships that list its previous log.
+pub(crate) fn is_admitted(
+    me: AgentId,
+    log_id: u64,
+    resync_term: u64,
+    last: Option<LogId>,
+    membership: &StoredMembership,
+) -> bool {
+    let node = membership.membership().get_node(&me.number());
+    node.is_some_and(|node| [0, log_id].contains(&node.log_id))
+        && last.is_some_and(|last| last.leader_id.term >= resync_term)
+}
+
+/// Describes a log for the gateway. A log that [is not admitted](is_admitted) has no voters.
+pub(crate) fn describe_log(
+    me: AgentId,
+    log_id: u64,
+    resync_term: u64,
+    last: Option<LogId>,
+    membership: &StoredMembership,
+) -> RaftReport {
+    let admitted = is_admitted(me, log_id, resync_term, last, membership);
+    let mut configs = membership.membership().get_joint_config().iter().rev().filter(|_| admitted);
+    let mut next_config = || configs.next().into_iter().flatten().copied().filter_map(agent_id).collect();
+    RaftReport {
+        log_id,
+        last_log_term: last.map_or(0, |last| last.leader_id.term),
+        last_log_index: last.map_or(0, |last| last.index),
+        voters: next_config(),
+        outgoing_voters: next_config(),
+        ..RaftReport::default()
+    }
 }
 
 /// The voters and learners of a Raft membership, by agent ID.

@@ -1,35 +1,32 @@
-//! Quorum recovery: turns one surviving member into the whole group after a majority is permanently lost. It
-//! works on the log of a stopped agent, in a single transaction.
+//! Quorum recovery: makes one surviving member the only voter of a new epoch, in a single transaction. A
+//! running agent does this with an epoch grant, and `warren recover` does it on the log of a stopped agent.
 //!
-//! The survivor keeps its whole log, including entries that were not known to be committed. It appends a
-//! membership with itself as the only voter, and a removal for every other member. The epoch increases, which
-//! fences the former members.
+//! The survivor keeps the effect of its whole log, including entries that were not known to be committed. The
+//! other members become learners. The new epoch fences them until they have discarded their logs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::{Path, PathBuf},
+    path::Path,
+    sync::Arc,
     time::Duration,
 };
 
 use futures_util::future::join_all;
-use openraft::{CommittedLeaderId, EntryPayload, Membership};
 use tokio::time::timeout;
 use tonic::Request;
 use warren_api::v1::{self, peer_client::PeerClient};
 use warren_core::{
     id::{AgentId, GroupId},
-    state::{GroupCommand, GroupState, Proposal, RequestId},
+    state::GroupState,
 };
 
 use crate::{
     error::OpenLogError,
     options::PeerDialer,
-    raft_types::{LogEntry, LogId, RaftMembership, RaftNode, Vote},
-    store::{OfflineLog, StoredRaftState},
+    persisted_gateway_trust::PersistedTrust,
+    raft_types::{RaftMembership, RaftNode},
+    store::{AppliedState, DATABASE_FILE, LogLocation, OfflineLog, StoredRaftState},
 };
-
-/// The author that history and the audit log record for a recovery.
-const AUTHOR: &str = "warren recover";
 
 /// What a surviving member's Raft log contains, and what recovering the group from it would change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +40,7 @@ pub struct RecoveryPlan {
     pub alone: bool,
     /// Whether this member is a voter.
     pub voter: bool,
-    /// The group's later epoch, if the group was recovered without this member.
+    /// The group's later epoch, if a gateway has reported that the group continued without this member.
     pub superseded_by: Option<u64>,
     /// Every member that appears in the log, including this one.
     pub members: Vec<RecoveryMember>,
@@ -77,9 +74,7 @@ impl RecoveryPlan {
 /// The Raft log of a stopped agent, locked against other processes.
 #[derive(Debug)]
 pub struct Survivor {
-    path: PathBuf,
-    disk: OfflineLog,
-    stored: StoredRaftState,
+    log: OfflineLog,
     nodes: BTreeMap<AgentId, RaftNode>,
     plan: RecoveryPlan,
 }
@@ -92,12 +87,24 @@ impl Survivor {
     /// Fails if the log is missing, in use, corrupt, too new or owned by another agent, or if its epoch is
     /// implausible.
     pub fn open(dir: &Path, group: GroupId, me: AgentId) -> Result<Self, OpenLogError> {
-        let (path, disk, stored) = OfflineLog::open(dir, group, me)?;
-        let Some(next_epoch) = stored.identity.recovery_epoch(stored.superseded_by) else {
-            return Err(OpenLogError::ImplausibleEpoch { path, epoch: stored.identity.epoch });
+        let path = dir.join(DATABASE_FILE);
+        if !path.exists() {
+            return Err(OpenLogError::NoLog { path });
+        }
+        let log = LogLocation::Directory(dir.to_owned()).open_offline(group, me)?;
+        let stored = &log.stored;
+        if stored.last.is_none() && stored.fallback.is_none() {
+            return Err(OpenLogError::NoLog { path });
+        }
+        let known_epoch = stored.trust.grants().map(|signed| signed.grant.epoch).max().unwrap_or(0);
+        let Some(next_epoch) = stored.identity.recovery_epoch(known_epoch) else {
+            return Err(OpenLogError::ImplausibleEpoch {
+                path,
+                epoch: stored.identity.epoch.max(known_epoch),
+            });
         };
-        let (plan, nodes) = plan_recovery(group, me, &stored, next_epoch);
-        Ok(Self { path, disk, stored, nodes, plan })
+        let (plan, nodes) = plan_recovery(group, me, stored, next_epoch);
+        Ok(Self { log, nodes, plan })
     }
 
     /// Returns what [`Self::recover`] would do.
@@ -109,7 +116,7 @@ impl Survivor {
     pub async fn responding_voters(&self, dialer: &dyn PeerDialer, ping_timeout: Duration) -> Vec<AgentId> {
         let RecoveryPlan { group, me, .. } = self.plan;
         let is_candidate = |member: &&RecoveryMember| {
-            member.voter && member.agent != me && !self.stored.trust.revoked.contains(member.agent)
+            member.voter && member.agent != me && !self.log.stored.trust.revoked.contains(member.agent)
         };
         let others = self.plan.members.iter().filter(is_candidate);
         let pings = others.map(|other| async move {
@@ -119,7 +126,7 @@ impl Survivor {
                 from: me.to_string(),
                 to: other.agent.to_string(),
                 epoch: self.plan.epoch,
-                from_log_id: self.stored.identity.log_id,
+                from_log_id: self.log.stored.identity.log_id,
                 to_log_id: self.nodes.get(&other.agent).map_or(0, |node| node.log_id),
             };
             let ping = client.ping(Request::new(v1::PingRequest { envelope: Some(envelope) }));
@@ -128,18 +135,55 @@ impl Survivor {
         join_all(pings).await.into_iter().flatten().collect()
     }
 
-    /// Makes this member the whole group. `at_ms` is the Unix time in milliseconds, and `random` generates
-    /// request IDs. Does nothing if this member is already the only voter.
+    /// Makes this member the only voter. Does nothing if it already is.
     ///
     /// # Errors
     ///
     /// Fails if the log cannot be written.
-    pub fn recover(mut self, at_ms: u64, random: impl FnMut() -> u128) -> Result<RecoveryPlan, OpenLogError> {
-        if !self.plan.alone {
-            let (vote, entries) = recovery_entries(&self.plan, &self.nodes, at_ms, random);
-            self.disk.write_recovery(&self.path, self.plan.next_epoch, vote, &entries)?;
+    pub fn recover(self) -> Result<RecoveryPlan, OpenLogError> {
+        let Self { log, mut nodes, plan } = self;
+        if !plan.alone {
+            // The agent announces its current address when it starts.
+            let node =
+                RaftNode { log_id: log.stored.identity.log_id, ..nodes.remove(&plan.me).unwrap_or_default() };
+            let (fallback, trust) = (log.stored.fallback.clone(), log.stored.trust.clone());
+            continue_alone(log, plan.next_epoch, (plan.me, node), fallback, &trust)?;
         }
-        Ok(self.plan)
+        Ok(plan)
+    }
+}
+
+/// Rewrites the log so that this member, given with its node, is the only voter of `epoch`. If the log has
+/// not caught up since it was discarded, the group continues from `fallback`.
+pub(crate) fn continue_alone(
+    log: OfflineLog,
+    epoch: u64,
+    (me, node): (AgentId, RaftNode),
+    fallback: Option<Arc<GroupState>>,
+    trust: &PersistedTrust,
+) -> Result<(), OpenLogError> {
+    let (state, mut membership) = final_state(me, &log.stored, fallback);
+    for (agent, record) in &state.members {
+        let node = RaftNode { address: record.peer_address.clone(), name: record.name.clone(), log_id: 0 };
+        membership.nodes.entry(*agent).or_insert(node);
+    }
+    membership.nodes.insert(me, node);
+    let nodes = membership.nodes.into_iter().map(|(agent, node)| (agent.number(), node)).collect();
+    log.start_epoch(epoch, &state, nodes, trust)
+}
+
+/// Returns the state and the membership after the whole log, or `fallback` if the log has not caught up.
+fn final_state(
+    me: AgentId,
+    stored: &StoredRaftState,
+    fallback: Option<Arc<GroupState>>,
+) -> (Arc<GroupState>, RaftMembership) {
+    let replayed = stored.replay(u64::MAX);
+    let has_caught_up = replayed.has_caught_up(me, stored.identity.log_id, stored.resync_term);
+    let AppliedState { state, membership, .. } = replayed;
+    match fallback.filter(|_| !has_caught_up) {
+        Some(fallback) => (fallback, RaftMembership::default()),
+        None => (state, RaftMembership::from_stored(&membership)),
     }
 }
 
@@ -150,17 +194,7 @@ fn plan_recovery(
     stored: &StoredRaftState,
     next_epoch: u64,
 ) -> (RecoveryPlan, BTreeMap<AgentId, RaftNode>) {
-    let (mut state, mut membership) = (GroupState::clone(&stored.state), stored.membership.clone());
-    for entry in stored.log.values() {
-        match &entry.payload {
-            EntryPayload::Blank => {}
-            EntryPayload::Normal(proposal) => drop(state.apply(proposal)),
-            EntryPayload::Membership(newer) => {
-                membership = openraft::StoredMembership::new(Some(entry.log_id), newer.clone());
-            }
-        }
-    }
-    let membership = RaftMembership::from_stored(&membership.into());
+    let (state, membership) = final_state(me, stored, stored.fallback.clone());
     let voters = &membership.voters;
     let all_agents: BTreeSet<AgentId> =
         membership.nodes.keys().chain(state.members.keys()).chain([&me]).copied().collect();
@@ -175,42 +209,20 @@ fn plan_recovery(
             voter: voters.contains(&agent),
         }
     });
-    let last = stored.last;
+    let superseded_by = Some(stored.trust.active_epoch()).filter(|active| *active > stored.identity.epoch);
     let plan = RecoveryPlan {
         group,
         me,
         epoch: stored.identity.epoch,
         next_epoch,
-        alone: voters.iter().eq([&me]) && !membership.joint && stored.superseded_by.is_none(),
+        alone: voters.iter().eq([&me]) && !membership.joint && superseded_by.is_none(),
         voter: voters.contains(&me),
-        superseded_by: stored.superseded_by,
+        superseded_by,
         members: members.collect(),
         revision: state.revision,
-        term: stored.vote.map_or(0, |vote| vote.leader_id.term).max(last.leader_id.term),
-        last_log: last.index,
+        term: stored.term(),
+        last_log: stored.last.map_or(0, |last| last.index),
         committed: stored.committed,
     };
     (plan, membership.nodes)
-}
-
-/// Returns the vote and the log entries that make the survivor the only member.
-fn recovery_entries(
-    plan: &RecoveryPlan,
-    nodes: &BTreeMap<AgentId, RaftNode>,
-    at_ms: u64,
-    mut random: impl FnMut() -> u128,
-) -> (Vote, Vec<LogEntry>) {
-    let me = plan.me.number();
-    let leader = CommittedLeaderId::new(plan.term.saturating_add(1), me);
-    let node = nodes.get(&plan.me).cloned().unwrap_or_default();
-    let alone = Membership::new(vec![[me].into()], BTreeMap::from([(me, node)]));
-    let others = plan.members.iter().filter(|member| member.agent != plan.me);
-    let leaving = others.map(|other| {
-        let (request, command) = (RequestId(random()), GroupCommand::Leave { member: other.agent });
-        EntryPayload::Normal(Proposal { request, author: AUTHOR.to_owned(), via_agent: None, at_ms, command })
-    });
-    let payloads = std::iter::once(EntryPayload::Membership(alone)).chain(leaving);
-    let entries = (plan.last_log + 1..).zip(payloads);
-    let entries = entries.map(|(index, payload)| LogEntry { log_id: LogId::new(leader, index), payload });
-    (Vote::new(plan.term.saturating_add(1), me), entries.collect())
 }

@@ -17,6 +17,10 @@ impl RevocationList {
         self.0.contains(&agent)
     }
 
+    pub(crate) fn agents(&self) -> &[AgentId] {
+        &self.0
+    }
+
     /// Adds revoked agents and returns those that were not listed yet.
     ///
     /// A full list evicts its oldest non-members first. Otherwise, anyone with a registration token could

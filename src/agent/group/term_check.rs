@@ -21,11 +21,11 @@ pub(crate) const fn is_plausible_term(claimed: u64, own: u64) -> bool {
 
 /// A Raft RPC response, which may report a higher term than the request had.
 pub(crate) trait RaftResponse {
-    fn vote(&self) -> Option<&Vote>;
+    fn vote_mut(&mut self) -> Option<&mut Vote>;
 }
 
 impl RaftResponse for AppendEntriesResponse<u64> {
-    fn vote(&self) -> Option<&Vote> {
+    fn vote_mut(&mut self) -> Option<&mut Vote> {
         match self {
             Self::HigherVote(vote) => Some(vote),
             Self::Success | Self::PartialSuccess(_) | Self::Conflict => None,
@@ -34,14 +34,14 @@ impl RaftResponse for AppendEntriesResponse<u64> {
 }
 
 impl RaftResponse for VoteResponse<u64> {
-    fn vote(&self) -> Option<&Vote> {
-        Some(&self.vote)
+    fn vote_mut(&mut self) -> Option<&mut Vote> {
+        Some(&mut self.vote)
     }
 }
 
 impl RaftResponse for SnapshotResponse<u64> {
-    fn vote(&self) -> Option<&Vote> {
-        Some(&self.vote)
+    fn vote_mut(&mut self) -> Option<&mut Vote> {
+        Some(&mut self.vote)
     }
 }
 

@@ -1,57 +1,120 @@
 //! Builds and publishes this member's [`GroupView`], and the gauges derived from it.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::{sync::watch, time::Instant};
 use warren_core::{
+    epoch_grant::RaftReport,
     group_view::{GroupView, MembershipRole},
     id::AgentId,
     state::HealthState,
+    status::ConditionKind,
 };
 
 use crate::{
-    local_member_state::{LocalMember, RaftStatus},
+    local_member_state::{LocalMember, MemberContext, RaftStatus},
     metrics::{
         GROUP_MEMBERS, GROUP_QUORUM, GROUP_REVISION, GROUP_VOTERS, RAFT_APPLIED_INDEX, RAFT_COMMITTED_INDEX,
         RAFT_IS_LEADER, RAFT_LAST_LOG_INDEX, RAFT_LEADER_CHANGES_TOTAL, RAFT_STOPPED, RAFT_TERM,
     },
-    raft_types::{RaftMembership, RaftMetrics, StoredMembership, agent_id},
-    store::AppliedState,
+    raft_types::{RaftMembership, StoredMembership, agent_id, describe_log},
+    store::StoredRaftState,
 };
 
-/// How often the group view is rebuilt when there is no Raft event. A timer is needed because a peer's
-/// failure raises no event.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
-/// Minimum time between two updates. Raft's metrics change with every message.
-const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Why the member stopped: `None` while it runs, `Some(None)` after a requested stop, and `Some(Some(cause))`
-/// after a failure.
-pub(crate) type StopCause = Option<Option<String>>;
-
-/// Publishes the view until the member stops, then reports why it stopped.
-pub(crate) async fn publish_updates(
-    member: Arc<LocalMember>,
+/// Publishes one view across restarts of the member.
+#[derive(Debug)]
+pub(crate) struct ViewPublisher {
     view: watch::Sender<Arc<GroupView>>,
-    stop_cause: watch::Sender<StopCause>,
-) {
-    let mut log = member.raft.metrics();
-    let mut current = member.applied_state.clone();
-    let mut leader = None;
-    loop {
-        let metrics = log.borrow_and_update().clone();
-        let now = current.borrow_and_update().clone();
-        member.trust.set_local_voters(RaftMembership::from_stored(&metrics.membership_config).voters);
-        let next = build_view(&member, &metrics, now);
-        if next.leader.is_some() && next.leader != leader {
-            leader = next.leader;
-            metrics::counter!(RAFT_LEADER_CHANGES_TOTAL).increment(1);
-            tracing::info!(leader = leader.map(tracing::field::display), term = next.term, "leader changed");
+    context: Arc<MemberContext>,
+    last_leader: Option<AgentId>,
+}
+
+impl ViewPublisher {
+    pub(crate) fn new(me: AgentId, context: Arc<MemberContext>) -> Self {
+        let view = watch::Sender::new(Arc::new(GroupView::new(me, Arc::default())));
+        Self { view, context, last_leader: None }
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<GroupView>> {
+        self.view.subscribe()
+    }
+
+    pub(crate) fn current(&self) -> Arc<GroupView> {
+        self.view.borrow().clone()
+    }
+
+    /// Publishes the view of a running member.
+    pub(crate) fn publish_running(&mut self, member: &LocalMember) {
+        let has_caught_up = member.has_caught_up();
+        let mut next = build_view(member);
+        if has_caught_up {
+            *self.context.fallback.lock() = None;
+        } else {
+            next = self.hide_incomplete_log(next);
         }
-        view.send_if_modified(|published| {
+        if next.leader.is_some() && next.leader != self.last_leader {
+            self.last_leader = next.leader;
+            metrics::counter!(RAFT_LEADER_CHANGES_TOTAL).increment(1);
+            let leader = next.leader.map(tracing::field::display);
+            tracing::info!(leader, term = next.term, "leader changed");
+        }
+        self.publish(next);
+    }
+
+    /// Publishes the committed state of a log on which Raft cannot start.
+    pub(crate) fn publish_stored(&self, stored: &StoredRaftState) {
+        let (me, log_id) = (self.current().me, stored.identity.log_id);
+        let committed = stored.replay(stored.committed);
+        let has_caught_up = committed.has_caught_up(me, log_id, stored.resync_term);
+        let membership = stored.replay(u64::MAX).membership;
+        let next = GroupView {
+            epoch: stored.identity.epoch,
+            term: stored.term(),
+            roles: member_roles(&committed.membership),
+            last_log: stored.last.map_or(0, |last| last.index),
+            committed: stored.committed,
+            applied: stored.committed,
+            raft: describe_log(me, log_id, stored.resync_term, stored.last, &membership),
+            ..GroupView::new(me, committed.state)
+        };
+        self.publish(if has_caught_up { next } else { self.hide_incomplete_log(next) });
+    }
+
+    /// Publishes that Raft is not running, and keeps the last config. `failure` is `None` for a planned
+    /// restart.
+    pub(crate) fn publish_stopped(&self, failure: Option<&str>) {
+        let mut next = GroupView::clone(&self.current());
+        (next.leader, next.quorum) = (None, false);
+        next.reachable_peers.clear();
+        next.exited_peers.clear();
+        set_failure(&mut next, failure);
+        self.publish(next);
+    }
+
+    /// Replaces the state of a log that has not caught up with the fallback state, if there is one. Such a
+    /// view has no epoch, so gateways do not count it as a vote on the group's config.
+    fn hide_incomplete_log(&self, view: GroupView) -> GroupView {
+        let Some(state) = self.context.fallback.lock().clone() else { return view };
+        let raft = RaftReport { log_id: view.raft.log_id, failed: view.raft.failed, ..RaftReport::default() };
+        let mut hidden = GroupView {
+            epoch: 0,
+            quorum: false,
+            roles: BTreeMap::new(),
+            last_log: 0,
+            committed: 0,
+            applied: 0,
+            state,
+            raft,
+            ..view
+        };
+        hidden.conditions.raise(ConditionKind::Resynchronizing, "");
+        hidden
+    }
+
+    fn publish(&self, mut next: GroupView) {
+        next.raft.grant = self.context.trust.grant_for_epoch(next.epoch);
+        next.raft.declined_epoch = self.context.trust.declined_epoch();
+        self.view.send_if_modified(|published| {
             let changed = views_differ(published, &next);
             if changed {
                 update_gauges(&next);
@@ -59,47 +122,11 @@ pub(crate) async fn publish_updates(
             }
             changed
         });
-        // Report the stop after publishing the last view, so that a stopped member never appears as the
-        // leader.
-        if let Err(fatal) = &metrics.running_state {
-            let fenced = member.fence_error();
-            let cause = (!member.stop.is_cancelled())
-                .then(|| fenced.map_or_else(|| fatal.to_string(), |fenced| fenced.to_string()));
-            if let Some(cause) = &cause {
-                tracing::error!(
-                    error = cause,
-                    "Raft stopped; this agent no longer participates in its group"
-                );
-            }
-            stop_cause.send_replace(Some(cause));
-            return;
-        }
-        sleep(MIN_UPDATE_INTERVAL).await;
-        tokio::select! {
-            // An error means that the Raft task has exited. The next iteration reads why from its metrics.
-            _ = log.changed() => {}
-            _ = current.changed() => {}
-            () = sleep(REFRESH_INTERVAL) => {}
-            () = member.stop.cancelled() => {
-                stop_cause.send_replace(Some(None));
-                return;
-            }
-        }
     }
 }
 
-/// Returns the view of a member that has just opened its log.
-pub(crate) fn initial_view(member: &LocalMember) -> GroupView {
-    let current = member.applied_state.borrow().clone();
-    GroupView {
-        epoch: member.log.identity().epoch,
-        roles: member_roles(&current.membership),
-        applied: current.applied.map_or(0, |id| id.index),
-        ..GroupView::new(member.me(), current.state)
-    }
-}
-
-fn build_view(member: &LocalMember, metrics: &RaftMetrics, current: AppliedState) -> GroupView {
+fn build_view(member: &LocalMember) -> GroupView {
+    let (metrics, current) = (member.metrics(), member.applied_state.borrow().clone());
     let status = member.status();
     let leader = match status {
         RaftStatus::Leader | RaftStatus::LeaderWithoutQuorum => Some(member.me()),
@@ -109,23 +136,11 @@ fn build_view(member: &LocalMember, metrics: &RaftMetrics, current: AppliedState
         }
         RaftStatus::Uninitialized | RaftStatus::Stopped(_) => None,
     };
-    let error = match &status {
-        RaftStatus::Stopped(cause) => cause.as_str().into(),
-        _ => "".into(),
-    };
-    GroupView {
-        me: member.me(),
+    let mut view = GroupView {
         epoch: member.log.identity().epoch,
         leader,
         term: metrics.current_term,
-        quorum: match status {
-            RaftStatus::Leader => true,
-            RaftStatus::Follower(leader) => member.peers.leader_has_quorum(leader),
-            RaftStatus::Uninitialized
-            | RaftStatus::LeaderWithoutQuorum
-            | RaftStatus::Leaderless
-            | RaftStatus::Stopped(_) => false,
-        },
+        quorum: member.has_quorum(),
         // Use committed roles, because an uncommitted promotion is lost if the leader dies.
         roles: member_roles(&current.membership),
         reachable_peers: member.peers.reachable_peers(Instant::now()).into_iter().collect(),
@@ -133,11 +148,19 @@ fn build_view(member: &LocalMember, metrics: &RaftMetrics, current: AppliedState
         last_log: metrics.last_log_index.unwrap_or(0),
         committed: member.log.commit_index(),
         applied: current.applied.map_or(0, |id| id.index),
-        raft: Default::default(),
-        error,
-        conditions: Default::default(),
-        state: current.state,
+        raft: member.describe_log(),
+        ..GroupView::new(member.me(), current.state)
+    };
+    if let RaftStatus::Stopped(cause) = &status {
+        set_failure(&mut view, Some(cause));
     }
+    view
+}
+
+fn set_failure(view: &mut GroupView, failure: Option<&str>) {
+    view.raft.failed = failure.is_some();
+    view.error = failure.unwrap_or_default().into();
+    view.conditions.set(ConditionKind::RaftStopped, failure);
 }
 
 /// Returns each member's role. A member that is being promoted or demoted counts as a learner.
@@ -156,6 +179,7 @@ fn views_differ(one: &GroupView, two: &GroupView) -> bool {
         || scalars(one) != scalars(two)
         || one.roles != two.roles
         || one.error != two.error
+        || one.raft != two.raft
         || one.conditions != two.conditions
         || one.reachable_peers != two.reachable_peers
         || one.exited_peers != two.exited_peers

@@ -193,18 +193,11 @@ impl Agent {
         tasks.spawn(background.renewal.run(serving.clone()));
         tasks.spawn(background.vault_client.run(serving.clone()));
         tasks.spawn(background.condition_task.run(serving.clone()));
-        let raft_stopped = group.stopped();
-        tokio::pin!(raft_stopped);
-        let mut is_raft_running = true;
         loop {
             tokio::select! {
                 () = drain.cancelled() => break,
                 () = stop.cancelled() => break,
                 Some(()) = reload.recv() => reload_config(&config, &reloadable_config),
-                cause = &mut raft_stopped, if is_raft_running => {
-                    is_raft_running = false;
-                    log_raft_stopped(cause);
-                }
             }
         }
         conditions.raise(ConditionKind::ShuttingDown, "draining");
@@ -281,15 +274,6 @@ fn reload_config(config: &AgentConfig, reloadable_config: &watch::Sender<Arc<Rel
         }
         Err(error) => tracing::error!(%error, "failed to reload the config file; keeping the current config"),
     }
-}
-
-fn log_raft_stopped(cause: Option<String>) {
-    // Keep running: serving sessions matters more than accepting config changes.
-    let cause = cause.unwrap_or_else(|| "shutdown requested".to_owned());
-    tracing::error!(
-        error = cause,
-        "Raft stopped, so the agent is serving sessions with the last known config; fix the error and restart the agent"
-    );
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ use warren_api::{
     },
 };
 use warren_core::{
+    epoch_grant::SignedGrant,
     group_view::GroupView,
     host_usage::HostUsage,
     id::{AgentId, Name},
@@ -336,7 +337,7 @@ impl Control for ControlService {
     }
 }
 
-/// Converts a trust update. Malformed IDs are skipped, so that the valid ones still take effect.
+/// Converts a trust update. Malformed IDs and grants are skipped, so that the valid ones still take effect.
 fn parse_trust_update(request: &v1::UpdateTrustRequest) -> TrustUpdate {
     let parse_ids = |ids: &[String]| ids.iter().filter_map(|id| id.parse().ok()).collect::<Vec<AgentId>>();
     TrustUpdate {
@@ -344,6 +345,9 @@ fn parse_trust_update(request: &v1::UpdateTrustRequest) -> TrustUpdate {
         epoch: request.epoch,
         voters: parse_ids(&request.voters).into_iter().collect(),
         signers: request.signers.iter().filter_map(|key| key[..].try_into().ok()).collect(),
+        active_grant: SignedGrant::from_bytes(&request.active_grant).ok().flatten(),
+        pending_grant: SignedGrant::from_bytes(&request.pending_grant).ok().flatten(),
+        committed_index: request.committed_index,
     }
 }
 

@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 use tokio_util::sync::CancellationToken;
 use warren_api::v1;
 use warren_core::{backoff::Backoff, group_view::GroupView, id::AgentId, message_formatting};
@@ -26,6 +29,11 @@ use crate::{
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for one attempt to join through the known peers.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often an agent without quorum asks a gateway for its peers' current addresses.
+const CUT_OFF_DISCOVERY_INTERVAL: Duration = Duration::from_secs(4);
+/// How often an agent with quorum registers its address again. A clone or a restore of the gateway's store
+/// may have replaced it.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The task that joins the group and advertises the agent's address.
 #[derive(Debug)]
@@ -45,6 +53,8 @@ pub(crate) struct MembershipTask {
 #[derive(Debug, PartialEq, Eq)]
 struct Discovery {
     bootstrap: bool,
+    /// The epoch in which to bootstrap the group, or 0 for a new group.
+    epoch: u64,
     peers: Vec<(AgentId, String)>,
     /// IDs of the other agents that have had the group's log.
     log_holders: Vec<String>,
@@ -86,12 +96,20 @@ impl MembershipTask {
         }
     }
 
-    /// Joins the group and advertises the address. Never returns.
+    /// Joins the group and advertises the address, and does so again whenever the group is out of reach.
+    /// Never returns.
     async fn join_and_advertise(&self) {
         self.join_with_retry().await;
         wait_until_member(self.group.watch_view(), self.me).await;
         tracing::info!(agent = %self.me, address = self.address, "joined the group");
-        std::future::pending().await
+        let mut discovered_at = Instant::now();
+        loop {
+            sleep(CUT_OFF_DISCOVERY_INTERVAL).await;
+            if !current_view(&self.group).quorum || discovered_at.elapsed() >= DISCOVERY_INTERVAL {
+                self.join_with_retry().await;
+                discovered_at = Instant::now();
+            }
+        }
     }
 
     /// Joins the group or updates this member's address, retrying until it succeeds.
@@ -124,11 +142,14 @@ impl MembershipTask {
             Err(rejection @ GatewayRequestError::Rejected { .. }) => return Err(rejection.into()),
             discovered => discovered,
         };
+        if let Ok(discovery) = &discovered {
+            self.group.set_peer_hints(&discovery.peers);
+        }
         if !has_log {
             let discovery = discovered?;
             if discovery.bootstrap {
                 tracing::info!("bootstrapping the group");
-                return Ok(self.group.bootstrap().await?);
+                return Ok(self.group.bootstrap_at(discovery.epoch).await?);
             }
             if discovery.peers.is_empty() {
                 return Err(MembershipError::NoPeers);
@@ -226,6 +247,7 @@ fn parse_discovery(response: v1::DiscoverResponse, me: AgentId) -> Discovery {
     let peers = response.peers.into_iter().filter_map(|peer| Some((peer.id.parse().ok()?, peer.address)));
     Discovery {
         bootstrap: response.bootstrap,
+        epoch: response.epoch,
         peers: peers.filter(|(id, _)| *id != me).collect(),
         log_holders: response.log_holders,
     }
@@ -247,6 +269,7 @@ mod tests {
             parsed,
             Discovery {
                 bootstrap: false,
+                epoch: 0,
                 peers: vec![(other, "10.0.0.2:7400".into())],
                 log_holders: Vec::new()
             }

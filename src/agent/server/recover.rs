@@ -16,7 +16,6 @@ use crate::{
     identity::{AgentIdentity, DataDir, StoredIdentityError},
     peers::TlsPeerDialer,
     targets::EgressPolicy,
-    time::now_ms,
 };
 
 /// Timeout for reaching the other voters.
@@ -89,12 +88,12 @@ impl StoppedAgent {
         Ok(self.survivor.responding_voters(&dialer, PEER_TIMEOUT).await)
     }
 
-    /// Makes this agent the group's only member, in a single transaction.
+    /// Makes this agent the group's only voter, in a single transaction.
     ///
     /// # Errors
     ///
     /// Fails if the Raft log cannot be updated.
     pub fn recover(self) -> Result<RecoveryPlan, RecoverError> {
-        Ok(self.survivor.recover(now_ms(), rand::random)?)
+        Ok(self.survivor.recover()?)
     }
 }

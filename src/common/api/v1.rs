@@ -2488,11 +2488,11 @@ pub struct Envelope {
     pub to: ::prost::alloc::string::String,
     /// The group's epoch as known to the sender: 1 after bootstrap, higher after each recovery, and 0 if the sender has no
     /// log. Requests from other epochs are rejected. If the sender's epoch is older, the error includes the current one in
-    /// the `warren-epoch` metadata.
+    /// the `warren-epoch` metadata, and the grant that started it, if any, in `warren-grant-bin`.
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
     /// IDs of the sender's log and of the log that it expects the recipient to have. 0 if unknown. A member that has lost
-    /// its log restarts with a different log ID and is rejected.
+    /// its log restarts with a different log ID, and receives nothing until it has joined again as a learner.
     #[prost(uint64, tag = "5")]
     pub from_log_id: u64,
     #[prost(uint64, tag = "6")]
@@ -2641,6 +2641,10 @@ pub struct JoinRequest {
     /// Highest feature level that the agent supports. The request is rejected if it is lower than the group's level.
     #[prost(uint32, tag = "5")]
     pub feature_level: u32,
+    /// Random ID of the sender's process. A member's address is not changed while another process with the same identity
+    /// still responds at the current one.
+    #[prost(uint64, tag = "6")]
+    pub process_id: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinResponse {
@@ -2721,6 +2725,13 @@ pub struct PingResponse {
     /// Set only by the leader: whether a majority has recently acknowledged its leadership.
     #[prost(bool, optional, tag = "8")]
     pub leadership_confirmed: ::core::option::Option<bool>,
+    /// Random ID of the recipient's process.
+    #[prost(uint64, tag = "9")]
+    pub process_id: u64,
+    /// Digest of the latest requests that the recipient has applied, as of `applied`. A follower whose digest differs from
+    /// the leader's at the same index discards its log.
+    #[prost(uint64, tag = "10")]
+    pub request_digest: u64,
 }
 /// Generated client implementations.
 pub mod peer_client {
@@ -2891,7 +2902,8 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Peer", "Propose"));
             self.inner.unary(req, path, codec).await
         }
-        /// Requests to join the group. Followers respond with `not_leader` and the leader's address.
+        /// Requests to join the group, or announces a member's address. Followers respond with `not_leader` and the leader's
+        /// address.
         pub async fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
@@ -2992,7 +3004,8 @@ pub mod peer_server {
             tonic::Response<super::PeerProposalResponse>,
             tonic::Status,
         >;
-        /// Requests to join the group. Followers respond with `not_leader` and the leader's address.
+        /// Requests to join the group, or announces a member's address. Followers respond with `not_leader` and the leader's
+        /// address.
         async fn join(
             &self,
             request: tonic::Request<super::JoinRequest>,

@@ -208,6 +208,12 @@ impl GroupState {
         selector.is_all() || self.members.get(&agent).is_some_and(matches)
     }
 
+    /// Returns a digest of the IDs of the latest requests. Members that have applied the same log have the
+    /// same digest, whichever version they run.
+    pub fn request_digest(&self) -> u64 {
+        self.requests.iter().fold(0, |digest, (id, _)| digest.rotate_left(1) ^ (id.0 ^ (id.0 >> 64)) as u64)
+    }
+
     /// The health of `resource` as seen from `member`.
     pub fn resource_status(&self, member: AgentId, resource: &Name) -> HealthState {
         let health = self.resource_health.get(&member).and_then(|resources| resources.get(resource));

@@ -1,4 +1,4 @@
-//! `warren recover`: makes a stopped agent the only member of a group that has lost quorum.
+//! `warren recover`: makes a stopped agent the only voter of a group that has lost quorum.
 
 use std::path::PathBuf;
 
@@ -50,7 +50,7 @@ pub(crate) async fn run(args: RecoverArgs, format: OutputFormat) -> anyhow::Resu
     for line in view.warning() {
         print_stderr(line);
     }
-    if !args.yes && !confirm("Make this agent the only member of the group? [y/N]", false)? {
+    if !args.yes && !confirm("Make this agent the only voter of the group? [y/N]", false)? {
         return Err(CliError::usage("canceled; use --yes to recover without confirmation").into());
     }
     tokio::task::spawn_blocking(move || agent.recover()).await??;
@@ -58,8 +58,9 @@ pub(crate) async fn run(args: RecoverArgs, format: OutputFormat) -> anyhow::Resu
     format.show_result(
         &view,
         format_args!(
-            "Recovery complete. This agent is now the only member of the group (epoch {}). Start it, then revoke each lost \
-             agent with `warren agents revoke AGENT`. Until you do, the gateway still counts those agents as voters.",
+            "Recovery complete. This agent is now the only voter of the group (epoch {}). Start it. Once a \
+             gateway is reachable, confirm the recovery with `warren groups recover GROUP --agent AGENT`, and the \
+             other agents rejoin by themselves.",
             view.next_epoch
         ),
     )
@@ -70,7 +71,7 @@ fn refusal_reason(agent: &StoppedAgent, reachable: usize) -> Option<String> {
     let recovery = agent.recovery_plan();
     if let Some(epoch) = recovery.superseded_by {
         return Some(format!(
-            "the group was already recovered without this agent (epoch {epoch}); move its data directory aside and enroll it again"
+            "the group was already recovered without this agent (epoch {epoch}); start this agent, and it rejoins by itself"
         ));
     }
     if !recovery.voter {

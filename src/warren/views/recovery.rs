@@ -12,7 +12,7 @@ pub(crate) struct RecoveryView {
     pub(crate) recovered: bool,
     group: String,
     group_id: String,
-    /// The ID of the agent that becomes the only member.
+    /// The ID of the agent that becomes the only voter.
     survivor: String,
     epoch: u64,
     pub(crate) next_epoch: u64,
@@ -30,6 +30,7 @@ struct RecoveryMemberView {
     address: String,
     voter: bool,
     reachable: bool,
+    /// Whether the agent's Raft log is kept.
     retained: bool,
 }
 
@@ -64,7 +65,7 @@ impl RecoveryView {
         let uncommitted = self.last_log.saturating_sub(self.committed);
         let mut lines = vec![
             format!(
-                "Agent {} will become the only member of group {} (epoch {}):",
+                "Agent {} will become the only voter of group {} (epoch {}):",
                 self.survivor, self.group, self.next_epoch
             ),
             format!(
@@ -80,7 +81,7 @@ impl RecoveryView {
             let (id, name, address) = (&member.id, &member.name, &member.address);
             let reachable_note = if member.reachable { " is STILL REACHABLE and" } else { "" };
             lines.push(format!(
-                "  Agent {name} ({id}) at {address}{reachable_note} will be removed permanently. It can only rejoin as a new agent."
+                "  Agent {name} ({id}) at {address}{reachable_note} will lose its vote. When it returns, it discards its Raft log and rejoins."
             ));
         }
         lines

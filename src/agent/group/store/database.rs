@@ -6,17 +6,18 @@ use std::{
     fs::{self, File, OpenOptions, TryLockError},
     io,
     path::Path,
+    sync::Arc,
 };
 
 use redb::{
     Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, StorageError, TableDefinition,
-    backends::FileBackend,
+    backends::{FileBackend, InMemoryBackend},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use thiserror::Error;
 use warren_core::{
     id::{AgentId, GroupId},
-    state::FeatureLevel,
+    state::{FeatureLevel, GroupState},
 };
 use warren_identity::permissions;
 
@@ -28,6 +29,7 @@ use crate::{
     error::OpenLogError,
     persisted_gateway_trust::PersistedTrust,
     raft_types::{LogEntry, LogId, Vote},
+    rpc_epoch_fence::LogIdentity,
 };
 
 const LOG_TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
@@ -47,6 +49,7 @@ const VOTE_KEY: &str = "vote";
 const PURGED_KEY: &str = "purged";
 const COMMITTED_KEY: &str = "committed";
 const TRUST_KEY: &str = "trust";
+const FALLBACK_KEY: &str = "fallback";
 const SNAPSHOT_META_KEY: &str = "snapshot-meta";
 const SNAPSHOT_DATA_KEY: &str = "snapshot-data";
 
@@ -77,6 +80,10 @@ pub(crate) enum DiskError {
 }
 
 impl DiskError {
+    pub(crate) const fn needs_upgrade(&self) -> bool {
+        matches!(self, Self::NewerVersion { .. })
+    }
+
     /// Returns whether the stored data is corrupt, as opposed to inaccessible or too new.
     pub(super) fn is_corruption(&self) -> bool {
         match self {
@@ -108,6 +115,10 @@ pub(super) enum WriteOp {
     Committed(Vec<u8>),
     Header(Vec<u8>),
     Trust(Vec<u8>),
+    /// Stores or deletes the fallback state.
+    Fallback(Option<Vec<u8>>),
+    /// Deletes everything.
+    Clear,
 }
 
 /// The full contents of the database.
@@ -120,6 +131,7 @@ pub(super) struct DatabaseContents {
     pub(super) log: BTreeMap<u64, (LogEntry, usize)>,
     pub(super) snapshot: Option<VerifiedSnapshot>,
     pub(super) trust: PersistedTrust,
+    pub(super) fallback: Option<Arc<GroupState>>,
 }
 
 /// The open database. Each transaction uses two-phase commit, syncing its data before its commit record. A
@@ -143,13 +155,14 @@ pub(super) struct LogHeader {
     pub(super) format: u32,
     pub(super) group: GroupId,
     pub(super) agent: AgentId,
-    /// The log's random ID, chosen when the file was created.
+    /// The log's random ID, chosen when the log was created.
     pub(super) log_id: u64,
     /// The epoch of the last recovery, or 0 if the group was never recovered.
     pub(super) epoch: u64,
-    /// The group's new epoch, if the group was recovered without this member.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) superseded: Option<u64>,
+    /// The term of the leader whose log this member began to copy after deleting its own entries, or 0. Until
+    /// the log reaches that term, it may lack committed entries, so the member does not vote.
+    #[serde(default)]
+    pub(super) resync_term: u64,
     /// The group's feature level.
     #[serde(default)]
     pub(super) level: FeatureLevel,
@@ -158,7 +171,12 @@ pub(super) struct LogHeader {
 impl LogHeader {
     pub(super) fn new(group: GroupId, agent: AgentId, log_id: u64) -> Self {
         let level = FeatureLevel::OLDEST;
-        Self { format: BASE_FORMAT, group, agent, log_id, epoch: 0, superseded: None, level }
+        Self { format: BASE_FORMAT, group, agent, log_id, epoch: 0, resync_term: 0, level }
+    }
+
+    /// Returns the log's ID and epoch. The epoch is 0 until the log has entries or has adopted an epoch.
+    pub(super) fn identity(&self, has_entries: bool) -> LogIdentity {
+        LogIdentity { epoch: self.epoch.max(u64::from(has_entries)), log_id: self.log_id }
     }
 
     /// Serializes the header. The format number follows the feature level, so that versions that do not
@@ -189,6 +207,19 @@ impl RaftDatabase {
             }
             error => to_open_error(path, error),
         })
+    }
+
+    /// Opens a copy of a database file in memory. redb writes to every file that it opens, and must repair
+    /// one that was not closed.
+    pub(super) fn from_bytes(bytes: Vec<u8>) -> Result<Self, DiskError> {
+        let open = Box::new(move || {
+            let copy = InMemoryBackend::new();
+            copy.set_len(bytes.len() as u64)
+                .and_then(|()| copy.write(0, &bytes))
+                .map_err(StorageError::Io)?;
+            open_database(copy, &SyncFailedFlag::default())
+        });
+        Self::open_and_create_tables(open, SyncFailedFlag::default())
     }
 
     #[cfg(test)]
@@ -262,7 +293,8 @@ impl RaftDatabase {
         }
         let (vote, committed) = (self.read_json(VOTE_KEY)?, self.read_json(COMMITTED_KEY)?);
         let trust = self.read_json(TRUST_KEY)?.unwrap_or_default();
-        Ok(DatabaseContents { vote, purged, committed, log, snapshot, trust })
+        let fallback = self.read_json::<GroupState>(FALLBACK_KEY)?.map(Arc::new);
+        Ok(DatabaseContents { vote, purged, committed, log, snapshot, trust, fallback })
     }
 
     /// Applies all operations in one transaction, which is durable when this returns. After
@@ -311,7 +343,7 @@ pub(super) fn to_open_error(path: &Path, error: DiskError) -> OpenLogError {
     let path = path.to_owned();
     if error.is_corruption() {
         OpenLogError::Corrupt { path, source: Box::new(error) }
-    } else if matches!(error, DiskError::NewerVersion { .. }) {
+    } else if error.needs_upgrade() {
         OpenLogError::NewerVersion { path, source: Box::new(error) }
     } else {
         OpenLogError::Disk { path, source: Box::new(error) }
@@ -378,6 +410,12 @@ fn commit_ops<'a>(db: &Database, ops: impl Iterator<Item = &'a WriteOp>) -> Resu
                 WriteOp::Committed(log_id) => drop(meta.insert(COMMITTED_KEY, log_id.as_slice())?),
                 WriteOp::Header(header) => drop(meta.insert(HEADER_KEY, header.as_slice())?),
                 WriteOp::Trust(trust) => drop(meta.insert(TRUST_KEY, trust.as_slice())?),
+                WriteOp::Fallback(Some(state)) => drop(meta.insert(FALLBACK_KEY, state.as_slice())?),
+                WriteOp::Fallback(None) => drop(meta.remove(FALLBACK_KEY)?),
+                WriteOp::Clear => {
+                    log.retain(|_, _| false)?;
+                    meta.retain(|_, _| false)?;
+                }
             }
         }
     }

@@ -16,6 +16,7 @@ use super::{
     writer::LogWriter,
 };
 use crate::{
+    divergence::contradicts_committed,
     persisted_gateway_trust::PersistedTrust,
     raft_types::{LogEntry, LogId, StorageError, Types, Vote, agent_id},
     rpc_epoch_fence::LogIdentity,
@@ -43,8 +44,8 @@ struct LogCache {
     committed: Option<LogId>,
     header: LogHeader,
     trust: PersistedTrust,
-    /// The group's new epoch, if the group was recovered without this member.
-    superseded_by: Option<u64>,
+    /// The database holds a fallback state.
+    has_fallback: bool,
 }
 
 impl LogCache {
@@ -55,8 +56,9 @@ impl LogCache {
 
 impl LogStore {
     pub(super) fn new(loaded: DatabaseContents, header: LogHeader, writer: LogWriter) -> Self {
-        let DatabaseContents { vote, purged, committed, log: entries, trust, .. } = loaded;
-        let cache = LogCache { entries, purged, vote, committed, header, trust, superseded_by: None };
+        let DatabaseContents { vote, purged, committed, log: entries, trust, fallback, .. } = loaded;
+        let cache =
+            LogCache { entries, purged, vote, committed, header, trust, has_fallback: fallback.is_some() };
         Self { cache: Arc::new(Mutex::new(cache)), metadata_lock: Arc::default(), writer }
     }
 
@@ -68,11 +70,40 @@ impl LogStore {
     /// Returns the log's ID and epoch. The epoch is 0 while the log is empty.
     pub(crate) fn identity(&self) -> LogIdentity {
         let cache = self.cache.lock();
-        let epoch = match cache.header.epoch {
-            0 => u64::from(cache.has_entries()),
-            recovered => recovered,
-        };
-        LogIdentity { epoch, log_id: cache.header.log_id }
+        cache.header.identity(cache.has_entries())
+    }
+
+    /// See [`LogHeader::resync_term`].
+    pub(crate) fn resync_term(&self) -> u64 {
+        self.cache.lock().header.resync_term
+    }
+
+    /// Keeps Raft from resuming a leadership that an earlier process won. Call this before Raft starts.
+    ///
+    /// That process may have written more entries than this log has, if the log is a copy or a backup.
+    /// Leading in the same term would give different entries the same log ID.
+    pub(crate) fn renounce_leadership(&self) {
+        let mut cache = self.cache.lock();
+        let me = cache.header.agent.number();
+        if let Some(vote) = cache.vote.as_mut().filter(|vote| vote.leader_id().voted_for() == Some(me)) {
+            vote.committed = false;
+        }
+    }
+
+    /// Returns whether a leader with `vote` has `entries` that contradict this member's committed ones. A
+    /// deposed leader never does, because Raft ignores it.
+    pub(crate) fn has_diverged_from(&self, vote: &Vote, entries: impl IntoIterator<Item = LogId>) -> bool {
+        let cache = self.cache.lock();
+        let is_current = cache.vote.is_none_or(|own| *vote >= own);
+        let Some(committed) = cache.committed.max(cache.purged).filter(|_| is_current) else { return false };
+        entries.into_iter().any(|theirs| {
+            let own = cache.entries.get(&theirs.index).map(|(entry, _)| entry.log_id);
+            contradicts_committed(
+                theirs,
+                committed,
+                own.or(cache.purged.filter(|id| id.index == theirs.index)),
+            )
+        })
     }
 
     /// Durably adopts the epoch of the leader that sends the first entries. Does nothing if the log has an
@@ -82,7 +113,7 @@ impl LogStore {
             return Ok(());
         }
         self.update_header(|header| LogHeader { epoch, ..header }).await?;
-        tracing::info!(epoch, "switching to a new epoch because the group was recovered");
+        tracing::info!(epoch, "adopted the group's epoch");
         Ok(())
     }
 
@@ -108,6 +139,12 @@ impl LogStore {
         let error = DiskError::NewerVersion { what: what.to_owned(), source };
         // An error means that the writer has already stopped.
         let _ = self.writer.fail_later_writes(Arc::new(error)).await;
+    }
+
+    /// Simulates a disk failure: every later write fails.
+    #[cfg(test)]
+    pub(crate) async fn fail_disk(&self) {
+        self.writer.close().await;
     }
 
     /// Returns the persisted trust data.
@@ -142,19 +179,13 @@ impl LogStore {
         self.cache.lock().vote.and_then(|vote| vote.leader_id().voted_for()).and_then(agent_id)
     }
 
-    /// Records, in memory only, that the group was recovered without this member and is now at epoch `later`.
-    pub(crate) fn mark_superseded(&self, later: u64) {
-        self.cache.lock().superseded_by = Some(later);
-    }
-
-    pub(crate) fn superseded_by(&self) -> Option<u64> {
-        self.cache.lock().superseded_by
-    }
-
-    /// Persists that this member is fenced, so that it stays fenced after a restart.
-    pub(crate) async fn save_superseded(&self) -> Result<(), Arc<DiskError>> {
-        let superseded = self.superseded_by();
-        self.update_header(|header| LogHeader { superseded, ..header }).await
+    /// Deletes the fallback state from the disk, if it is there.
+    pub(crate) async fn delete_fallback(&self) -> Result<(), Arc<DiskError>> {
+        if self.cache.lock().has_fallback {
+            self.writer.write_and_sync(WriteOp::Fallback(None)).await?;
+            self.cache.lock().has_fallback = false;
+        }
+        Ok(())
     }
 
     /// Returns the ID of the last entry, even if that entry has been compacted.

@@ -1,118 +1,154 @@
-//! Access to a stopped agent's database, for [quorum recovery](crate::recover).
+//! Reads and rewrites the database while Raft is not running. Each rewrite is one transaction, so a crash
+//! leaves either the old log or the new one.
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
+use openraft::{CommittedLeaderId, Membership};
 use warren_core::{
     id::{AgentId, GroupId},
     state::GroupState,
 };
 
 use super::{
-    DATABASE_FILE,
     database::{self, DiskError, LogHeader, RaftDatabase, WriteOp, to_json},
+    snapshot::VerifiedSnapshot,
+    state_machine::AppliedState,
 };
 use crate::{
     error::OpenLogError,
     persisted_gateway_trust::PersistedTrust,
-    raft_types::{LogEntry, LogId, StoredMembership, Vote},
+    raft_types::{LogEntry, LogId, RaftNode, StoredMembership, Vote},
     rpc_epoch_fence::LogIdentity,
 };
 
-/// The Raft database of a stopped agent. The agent cannot start while this value holds the database open.
+/// A database that Raft is not using. No member can start on it while this value exists.
 #[derive(Debug)]
 pub(crate) struct OfflineLog {
+    path: PathBuf,
     disk: RaftDatabase,
     header: LogHeader,
-    /// The snapshot's last entry, if the snapshot extends beyond the log.
-    snapshot_end: Option<LogId>,
+    pub(crate) stored: StoredRaftState,
 }
 
-/// The Raft state that a stopped agent's database contains.
+/// The Raft state in a database.
 #[derive(Debug)]
 pub(crate) struct StoredRaftState {
     pub(crate) identity: LogIdentity,
-    pub(crate) superseded_by: Option<u64>,
+    /// See [`LogHeader::resync_term`].
+    pub(crate) resync_term: u64,
     pub(crate) trust: PersistedTrust,
-    /// The state as of the last snapshot.
-    pub(crate) state: Arc<GroupState>,
-    pub(crate) membership: StoredMembership,
+    /// The state that the member served before it discarded its log, until the new log has caught up.
+    pub(crate) fallback: Option<Arc<GroupState>>,
+    snapshot: AppliedState,
     /// Entries after the snapshot.
-    pub(crate) log: BTreeMap<u64, LogEntry>,
-    pub(crate) last: LogId,
-    pub(crate) vote: Option<Vote>,
+    log: BTreeMap<u64, LogEntry>,
+    pub(crate) last: Option<LogId>,
+    vote: Option<Vote>,
     pub(crate) committed: u64,
 }
 
+impl StoredRaftState {
+    /// Returns the state after applying the entries up to and including index `last`.
+    pub(crate) fn replay(&self, last: u64) -> AppliedState {
+        let mut replayed = self.snapshot.clone();
+        for (_, entry) in self.log.range(..=last) {
+            replayed.apply(entry.clone());
+        }
+        replayed
+    }
+
+    /// Returns the highest term that the member has seen.
+    pub(crate) fn term(&self) -> u64 {
+        self.vote.map_or(0, |vote| vote.leader_id.term).max(self.last.map_or(0, |last| last.leader_id.term))
+    }
+}
+
 impl OfflineLog {
-    pub(crate) fn open(
-        dir: &Path,
+    pub(super) fn load(
+        mut disk: RaftDatabase,
+        path: PathBuf,
         group: GroupId,
         me: AgentId,
-    ) -> Result<(PathBuf, Self, StoredRaftState), OpenLogError> {
-        let path = dir.join(DATABASE_FILE);
-        let open_error = |error| database::to_open_error(&path, error);
-        if !path.exists() {
-            return Err(OpenLogError::NoLog { path });
-        }
-        let mut disk = RaftDatabase::open(dir, &path)?;
+    ) -> Result<Self, OpenLogError> {
         let header = disk.init_or_check_header(&path, group, me)?;
-        let mut loaded = disk.load().map_err(open_error)?;
-        let snapshot = loaded.snapshot;
-        let snapshot_at = snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
+        let mut loaded = disk.load().map_err(|error| database::to_open_error(&path, error))?;
+        let snapshot = loaded.snapshot.as_ref().map(AppliedState::from_snapshot).unwrap_or_default();
         let last = loaded.log.last_key_value().map(|(_, (entry, _))| entry.log_id).max(loaded.purged);
-        let snapshot_end = snapshot_at.filter(|_| snapshot_at > last);
-        let Some(last) = last.max(snapshot_at) else {
-            return Err(OpenLogError::NoLog { path });
-        };
-        let log = loaded.log.split_off(&snapshot_at.map_or(0, |id| id.index + 1));
-        let (state, membership) =
-            snapshot.map(|snapshot| (snapshot.state, snapshot.meta.last_membership)).unwrap_or_default();
+        let last = last.max(snapshot.applied);
+        let log = loaded.log.split_off(&snapshot.applied.map_or(0, |id| id.index + 1));
         let stored = StoredRaftState {
-            identity: LogIdentity { epoch: header.epoch.max(1), log_id: header.log_id },
-            superseded_by: header.superseded,
+            identity: header.identity(last.is_some()),
+            resync_term: header.resync_term,
             trust: loaded.trust,
-            state,
-            membership,
+            fallback: loaded.fallback,
             log: log.into_iter().map(|(index, (entry, _))| (index, entry)).collect(),
             last,
             vote: loaded.vote,
-            committed: loaded.committed.max(snapshot_at).map_or(0, |id| id.index),
+            committed: loaded.committed.max(snapshot.applied).map_or(0, |id| id.index),
+            snapshot,
         };
-        Ok((path, Self { disk, header, snapshot_end }, stored))
+        Ok(Self { path, disk, header, stored })
     }
 
-    /// Appends `entries` as committed, and stores the new vote and epoch, in one transaction.
-    pub(crate) fn write_recovery(
-        &mut self,
-        path: &Path,
+    /// Replaces the log with a snapshot of `state` in `epoch`. This member becomes the only voter, and the
+    /// other `nodes` become learners. `nodes` must include this member.
+    pub(crate) fn start_epoch(
+        self,
         epoch: u64,
-        vote: Vote,
-        entries: &[LogEntry],
+        state: &Arc<GroupState>,
+        nodes: BTreeMap<u64, RaftNode>,
+        trust: &PersistedTrust,
     ) -> Result<(), OpenLogError> {
-        let header = LogHeader { epoch, superseded: None, ..self.header.clone() };
-        let ops = || {
-            let written = entries.iter().map(|entry| Ok((entry.log_id.index, to_json("entry", entry)?)));
-            let mut ops = vec![
-                WriteOp::Vote(to_json("vote", &vote)?),
-                WriteOp::Append(written.collect::<Result<_, DiskError>>()?),
-                WriteOp::Header(header.to_json()?),
-            ];
-            if let Some(end) = self.snapshot_end {
-                // Otherwise there would be a gap between the log's last entry and the first new one.
-                ops.insert(0, WriteOp::Purge { index: end.index, log_id: to_json("purged", &end)? });
-            }
-            if let Some(last) = entries.last() {
-                ops.push(WriteOp::Committed(to_json("committed", &last.log_id)?));
-            }
-            Ok(ops)
-        };
-        let written = ops().and_then(|ops| self.disk.write(ops.iter()));
-        written.map_err(|error| database::to_open_error(path, error))?;
-        self.header = header;
-        Ok(())
+        let (me, term) = (self.header.agent.number(), self.stored.term().saturating_add(1));
+        let index = self.stored.last.map_or(1, |last| last.index + 1);
+        let last = LogId::new(CommittedLeaderId::new(term, me), index);
+        let membership = StoredMembership::new(Some(last), Membership::new(vec![[me].into()], nodes));
+        let header = LogHeader { epoch, resync_term: 0, ..self.header };
+        self.replace_log(&header, trust, || {
+            let snapshot = VerifiedSnapshot::from_state(state, Some(last), &membership)?;
+            Ok(vec![
+                WriteOp::Vote(to_json("vote", &Vote::new(term, me))?),
+                WriteOp::Snapshot(snapshot.encode()?, Some(index)),
+                WriteOp::Purge { index, log_id: to_json("purged", &last)? },
+                WriteOp::Committed(to_json("committed", &last)?),
+            ])
+        })
+    }
+
+    /// Replaces the log with an empty one that has a new ID, so that the member must join as a learner.
+    pub(crate) fn discard(self, fallback: &GroupState, trust: &PersistedTrust) -> Result<(), OpenLogError> {
+        let log_id = rand::random_range(1..=u64::MAX);
+        let header = LogHeader { log_id, epoch: 0, resync_term: 0, ..self.header };
+        self.replace_log(&header, trust, || Ok(vec![WriteOp::Fallback(Some(to_json("state", fallback)?))]))
+    }
+
+    /// Deletes all entries, so that the leader of `term` sends its own. The member keeps its vote and its
+    /// role, so it needs no membership change, for which the leader might have no quorum.
+    pub(crate) fn delete_entries(
+        self,
+        term: u64,
+        fallback: &GroupState,
+        trust: &PersistedTrust,
+    ) -> Result<(), OpenLogError> {
+        let header = LogHeader { epoch: self.stored.identity.epoch, resync_term: term, ..self.header };
+        let vote = self.stored.vote.unwrap_or_default();
+        self.replace_log(&header, trust, || {
+            let fallback = WriteOp::Fallback(Some(to_json("state", fallback)?));
+            Ok(vec![WriteOp::Vote(to_json("vote", &vote)?), fallback])
+        })
+    }
+
+    fn replace_log(
+        mut self,
+        header: &LogHeader,
+        trust: &PersistedTrust,
+        contents: impl FnOnce() -> Result<Vec<WriteOp>, DiskError>,
+    ) -> Result<(), OpenLogError> {
+        let written = contents().and_then(|contents| {
+            let (header, trust) = (header.to_json()?, to_json("trust", trust)?);
+            let first = [WriteOp::Clear, WriteOp::Header(header), WriteOp::Trust(trust)];
+            self.disk.write(first.iter().chain(&contents))
+        });
+        written.map_err(|error| database::to_open_error(&self.path, error))
     }
 }

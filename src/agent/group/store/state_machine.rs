@@ -9,7 +9,7 @@ use openraft::{
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use warren_core::state::GroupState;
+use warren_core::{id::AgentId, state::GroupState};
 
 use super::{
     database::{DiskError, WriteOp},
@@ -19,6 +19,7 @@ use super::{
 };
 use crate::raft_types::{
     ApplyResult, LogEntry, LogId, RaftSnapshot, SnapshotMeta, StorageError, StoredMembership, Types,
+    is_admitted,
 };
 
 /// The group's state as of the last applied log entry. Applying an entry copies the state only if a reader
@@ -28,6 +29,36 @@ pub(crate) struct AppliedState {
     pub(crate) state: Arc<GroupState>,
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: Arc<StoredMembership>,
+}
+
+impl AppliedState {
+    pub(super) fn from_snapshot(saved: &VerifiedSnapshot) -> Self {
+        Self {
+            state: saved.state.clone(),
+            applied: saved.meta.last_log_id,
+            membership: Arc::new(saved.meta.last_membership.clone()),
+        }
+    }
+
+    pub(super) fn apply(&mut self, entry: LogEntry) -> ApplyResult {
+        self.applied = Some(entry.log_id);
+        match entry.payload {
+            EntryPayload::Blank => ApplyResult(None),
+            EntryPayload::Normal(proposal) => {
+                ApplyResult(Some(Arc::make_mut(&mut self.state).apply(&proposal)))
+            }
+            EntryPayload::Membership(membership) => {
+                self.membership = Arc::new(StoredMembership::new(Some(entry.log_id), membership));
+                ApplyResult(None)
+            }
+        }
+    }
+
+    /// Returns whether this state includes everything that was committed before the log was created or
+    /// emptied.
+    pub(crate) fn has_caught_up(&self, me: AgentId, log_id: u64, resync_term: u64) -> bool {
+        is_admitted(me, log_id, resync_term, self.applied, &self.membership)
+    }
 }
 
 /// A handle to the state machine. Clones share one state.
@@ -40,11 +71,7 @@ pub(crate) struct StateMachine {
 
 impl StateMachine {
     pub(super) fn new(snapshot: Option<VerifiedSnapshot>, writer: LogWriter) -> Self {
-        let current = snapshot.as_ref().map_or_else(AppliedState::default, |saved| AppliedState {
-            state: saved.state.clone(),
-            applied: saved.meta.last_log_id,
-            membership: Arc::new(saved.meta.last_membership.clone()),
-        });
+        let current = snapshot.as_ref().map(AppliedState::from_snapshot).unwrap_or_default();
         let snapshot = Arc::new(Mutex::new(snapshot));
         Self { current: Arc::new(watch::Sender::new(current)), snapshot, writer }
     }
@@ -79,21 +106,8 @@ impl RaftStateMachine<Types> for StateMachine {
         I::IntoIter: OptionalSend,
     {
         let mut results = Vec::new();
-        self.current.send_modify(|current| {
-            for entry in entries {
-                current.applied = Some(entry.log_id);
-                results.push(match entry.payload {
-                    EntryPayload::Blank => ApplyResult(None),
-                    EntryPayload::Normal(proposal) => {
-                        ApplyResult(Some(Arc::make_mut(&mut current.state).apply(&proposal)))
-                    }
-                    EntryPayload::Membership(membership) => {
-                        current.membership = Arc::new(StoredMembership::new(Some(entry.log_id), membership));
-                        ApplyResult(None)
-                    }
-                });
-            }
-        });
+        self.current
+            .send_modify(|current| results.extend(entries.into_iter().map(|entry| current.apply(entry))));
         Ok(results)
     }
 

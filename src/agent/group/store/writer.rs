@@ -16,7 +16,9 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use super::database::{DiskError, RaftDatabase, WriteOp};
-use crate::{disk_latency::DiskLatency, metrics::RAFT_APPEND_DURATION, raft_types::Types};
+use crate::{
+    disk_latency::DiskLatency, error::format_error_chain, metrics::RAFT_APPEND_DURATION, raft_types::Types,
+};
 
 /// Maximum number of queued jobs. A full queue applies backpressure to Raft.
 const MAX_QUEUED_JOBS: usize = 1_024;
@@ -131,6 +133,19 @@ impl LogWriter {
         self.failure.borrow().clone()
     }
 
+    /// Returns the error that has stopped the writer for good, if there is one.
+    pub(crate) fn fatal_error(&self) -> Option<Arc<DiskError>> {
+        let error = self.progress.borrow().clone().err();
+        // The sender is dropped when the file is closed or the thread panics.
+        error.or_else(|| self.progress.has_changed().is_err().then(|| Arc::new(DiskError::Closed)))
+    }
+
+    /// Makes the next write that finds the disk full fail instead of waiting.
+    pub(crate) fn stop_waiting_for_space(&self) {
+        // An error means that the thread has ended.
+        let _ = self.closing.send(());
+    }
+
     /// Returns how long the current write has been running, or zero if there is none.
     pub(crate) fn current_write_duration(&self) -> Duration {
         let since = self.timing.lock().since;
@@ -174,8 +189,7 @@ impl LogWriter {
     /// Writes the queued jobs and closes the file, so that it can be opened again.
     pub(crate) async fn close(&self) {
         let (reply, outcome) = oneshot::channel();
-        // An error means that the thread has ended.
-        let _ = self.closing.send(());
+        self.stop_waiting_for_space();
         if self.enqueue(JobKind::Close, Completion::Reply(reply)).await.is_ok() {
             // An error means that the thread has ended and the file is closed.
             let _ = outcome.await;
@@ -317,7 +331,7 @@ impl WriterThread {
     }
 
     fn record_fatal_error(&self, error: Arc<DiskError>) {
-        let message = format_with_cause(&error);
+        let message = format_error_chain(&*error);
         tracing::error!(error = message, "stopping Raft because the Raft log could not be written");
         self.failure.send_replace(Some(message.into()));
         drop(self.progress.send_replace(Err(error)));
@@ -329,7 +343,7 @@ impl WriterThread {
             match self.disk.write(ops.iter().chain(&self.committed)) {
                 Err(error @ DiskError::Full(_)) => {
                     if self.failure.borrow().is_none() {
-                        let message = format_with_cause(&error);
+                        let message = format_error_chain(&error);
                         tracing::error!(error = message, "pausing Raft until disk space is available");
                         self.failure.send_replace(Some(message.into()));
                     }
@@ -347,12 +361,5 @@ impl WriterThread {
                 failed => return failed,
             }
         }
-    }
-}
-
-fn format_with_cause(error: &DiskError) -> String {
-    match std::error::Error::source(error) {
-        Some(cause) => format!("{error}: {cause}"),
-        None => error.to_string(),
     }
 }

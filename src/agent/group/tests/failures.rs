@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use warren_core::state::{AppliedProposal, HealthState};
+use warren_core::{
+    group_view::GroupView,
+    state::{AppliedProposal, HealthState},
+    status::ConditionKind,
+};
 
 use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource};
 use crate::ProposeError;
@@ -149,26 +153,62 @@ async fn dead_member_can_be_removed_but_quorum_is_protected() {
 async fn disk_failure_stops_only_that_member() {
     let cluster = TestCluster::with_voters(3).await;
     let broken = cluster.leader().await;
-    let group = cluster.group(broken).clone();
-    group.fail_disk().await;
-    let failed = cluster.put_resource(broken, 1, "db").await.unwrap_err();
-    assert_eq!(failed.reason(), "stopped", "{failed}");
-    let cause = group.stopped().await.unwrap();
-    assert!(cause.contains("closed"), "{cause}");
-    let last = group.watch_view().borrow().clone();
+    assert!(cluster.put_resource(broken, 1, "db").await.unwrap().is_ok());
+    cluster.wait_for_view(broken, "up to date", |view| has_resource(view, "db")).await;
+    // A directory in place of the lock file keeps the log from being opened again.
+    let lock = cluster.dir(broken).join("group.lock");
+    std::fs::rename(&lock, lock.with_extension("old")).unwrap();
+    std::fs::create_dir(&lock).unwrap();
+    cluster.group(broken).member().unwrap().log.fail_disk().await;
+    let stopped = |view: &GroupView| view.conditions.contains(ConditionKind::RaftStopped);
+    let last = cluster.wait_for_view(broken, "stopped", stopped).await;
     assert_eq!(
-        (last.leader, last.quorum),
-        (None, false),
+        (last.leader, last.quorum, last.raft.failed),
+        (None, false, true),
         "a stopped member must not report itself as the leader"
     );
+    assert!(has_resource(&last, "db"));
+    let failed = cluster.put_resource(broken, 2, "web").await.unwrap_err();
+    assert_eq!(failed.reason(), "stopped", "{failed}");
     let other = *cluster.running.keys().find(|number| **number != broken).unwrap();
-    assert!(cluster.put_resource(other, 1, "db").await.unwrap().is_ok());
+    assert!(cluster.put_resource(other, 2, "web").await.unwrap().is_ok());
     // The broken member still listens, but must not look alive.
     cluster
         .wait_for_view(other, "marking the member down", |view| {
             view.state.members[&agent(broken)].health.status == HealthState::Down
         })
         .await;
+    std::fs::remove_dir(&lock).unwrap();
+    cluster.wait_for_view(broken, "back", |view| has_resource(view, "web") && !stopped(view)).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_restarts_after_raft_task_panics() {
+    let cluster = TestCluster::with_voters(1).await;
+    let member = cluster.group(1).member().unwrap();
+    member.raft.external_request(|_| panic!("injected by the test"));
+    cluster.wait_for_view(1, "stopped", |view| view.conditions.contains(ConditionKind::RaftStopped)).await;
+    cluster.wait_for_view(1, "back", |view| view.quorum && view.conditions.is_empty()).await;
+    assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok());
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_starts_with_last_config_on_unwritable_disk() {
+    let mut cluster = TestCluster::with_voters(1).await;
+    assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok());
+    let address = cluster.stop(1).await;
+    let lock = cluster.dir(1).join("group.lock");
+    std::fs::remove_file(&lock).unwrap();
+    std::fs::create_dir(&lock).unwrap();
+    let group = cluster.start_at(1, address).await;
+    let view = group.watch_view().borrow().clone();
+    assert!(has_resource(&view, "db") && view.conditions.contains(ConditionKind::RaftStopped), "{view:?}");
+    assert!(group.has_log(), "it must not bootstrap the group again");
+    std::fs::remove_dir(&lock).unwrap();
+    cluster.wait_for_view(1, "back", |view| view.quorum && view.conditions.is_empty()).await;
+    assert!(cluster.put_resource(1, 2, "web").await.unwrap().is_ok());
     cluster.shutdown().await;
 }
 

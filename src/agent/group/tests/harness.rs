@@ -24,7 +24,9 @@ use warren_core::{
     state::{ConfigEdit, GroupCommand, ProposalResult, RequestId},
 };
 
-use crate::{Group, Options, PeerCaller, PeerDialer, ProposeError, RaftProfile, options::Tuning};
+use crate::{
+    Group, Options, PeerCaller, PeerDialer, ProposeError, RaftProfile, options::Tuning, store::LogLocation,
+};
 
 /// Timeout for anything that must eventually happen. Generous, because other tests share the machine.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -101,7 +103,9 @@ impl TestCluster {
         let address = listener.local_addr().unwrap();
         let options = self.options(number, address);
         let dialer = Arc::new(PlaintextDialer(agent(number).to_string()));
-        let group = Group::open_with_tuning(options, dialer, self.tuning).await.unwrap();
+        let group = Group::open_at(LogLocation::Directory(self.dir(number)), options, dialer, self.tuning)
+            .await
+            .unwrap();
         let (cut, cut_ways, id) = (self.isolated.clone(), self.blocked_links.clone(), self.id);
         let admit = move |mut request: Request<()>| {
             let caller =
@@ -161,6 +165,10 @@ impl TestCluster {
     /// Blocks RPCs from `from` to `to`, but not in the other direction.
     pub(super) fn block_link(&self, from: u64, to: u64) {
         self.blocked_links.lock().insert((agent(from), agent(to)));
+    }
+
+    pub(super) fn unblock_links(&self) {
+        self.blocked_links.lock().clear();
     }
 
     /// Stops a member and closes all its connections. Returns the address where it listened.

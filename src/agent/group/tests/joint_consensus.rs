@@ -11,7 +11,8 @@ use super::harness::{TestCluster, agent, voter_count};
 /// Starts demoting a voter, and abandons the change in joint consensus.
 async fn begin_demotion(cluster: &TestCluster, leader: u64, voter: u64) {
     let change = ChangeMembers::RemoveVoters([agent(voter).number()].into());
-    let mut changing = pin!(cluster.group(leader).raft().change_membership(change, true));
+    let member = cluster.group(leader).member().unwrap();
+    let mut changing = pin!(member.raft.change_membership(change, true));
     assert!(poll!(&mut changing).is_pending());
 }
 

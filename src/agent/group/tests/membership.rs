@@ -32,7 +32,6 @@ async fn single_member_group_keeps_state_across_restart() {
         group.propose(RequestId(3), "ann", put_resource_command("x", "x:1"), TEST_TIMEOUT).await,
         Err(ProposeError::Stopped(_))
     ));
-    assert_eq!(group.stopped().await, None);
 
     let started = Instant::now();
     let group = cluster.start_at(1, address).await;

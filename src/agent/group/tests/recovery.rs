@@ -1,37 +1,184 @@
-//! Tests for the loss of one member's log, and for quorum recovery.
+//! Tests for logs that are lost or go back in time, for epoch grants, and for offline recovery.
 
-use std::{fs, sync::Arc, time::Duration};
+use std::{fs, net::SocketAddr, time::Duration};
 
-use tokio::time::Instant;
-use warren_core::{group_view::GroupView, state::AppliedProposal};
+use warren_core::{
+    epoch_grant::{EpochGrant, GrantReason, SignedGrant},
+    group_view::GroupView,
+    state::AppliedProposal,
+    status::ConditionKind,
+};
+use warren_identity::TokenKey;
 
 use super::harness::{PlaintextDialer, TEST_TIMEOUT, TestCluster, agent, has_resource, voter_count};
-use crate::{Group, JoinError, OpenLogError, ProposeError, Survivor, TrustUpdate, store::DATABASE_FILE};
+use crate::{OpenLogError, Survivor, TrustUpdate, store::DATABASE_FILE};
+
+const LATER_EPOCH: u64 = 1_000_007;
 
 fn open_survivor(cluster: &TestCluster, number: u64) -> Result<Survivor, OpenLogError> {
     Survivor::open(&cluster.dir(number), cluster.id, agent(number))
 }
 
+fn sign_grant(cluster: &TestCluster, key: &TokenKey, survivor: u64, reason: GrantReason) -> SignedGrant {
+    let view = cluster.group(survivor).watch_view().borrow().clone();
+    key.sign_grant(EpochGrant {
+        group: cluster.id,
+        base_epoch: view.epoch,
+        epoch: LATER_EPOCH,
+        survivor: agent(survivor),
+        survivor_log_id: view.raft.log_id,
+        reason,
+        issued_at_ms: 1,
+    })
+}
+
+fn trust_in(key: &TokenKey) -> TrustUpdate {
+    TrustUpdate { signers: vec![*key.verifier().public_key()], ..TrustUpdate::default() }
+}
+
+/// Restarts a member, and returns a copy of its database from in between.
+async fn back_up(cluster: &mut TestCluster, number: u64) -> Vec<u8> {
+    let address = cluster.stop(number).await;
+    let backup = fs::read(cluster.dir(number).join(DATABASE_FILE)).unwrap();
+    cluster.start_at(number, address).await;
+    backup
+}
+
+async fn start_from(cluster: &mut TestCluster, number: u64, address: SocketAddr, database: &[u8]) {
+    fs::write(cluster.dir(number).join(DATABASE_FILE), database).unwrap();
+    cluster.start_at(number, address).await;
+}
+
+/// Creates a resource through `number`, and waits until every running member has it.
+async fn replicate(cluster: &TestCluster, number: u64, name: &str) {
+    let request = rand::random();
+    let created = async {
+        while !matches!(cluster.put_resource(number, request, name).await, Ok(Ok(_))) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, created).await.unwrap();
+    for number in cluster.running.keys() {
+        cluster.wait_for_view(*number, name, |view| has_resource(view, name)).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_with_lost_log_cannot_rejoin() {
+async fn member_with_lost_or_corrupt_log_rejoins_as_learner() {
     let mut cluster = TestCluster::with_voters(3).await;
-    assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok());
-    let wiped = cluster.follower().await;
-    let address = cluster.stop(wiped).await;
-    fs::remove_file(cluster.dir(wiped).join(DATABASE_FILE)).unwrap();
-    let group = cluster.start_at(wiped, address).await;
-    let refused = group.join(&cluster.peers(), TEST_TIMEOUT).await;
-    let names_cause = matches!(&refused, Err(JoinError::Rejected { reason, .. }) if reason.contains("has lost its Raft log"));
-    assert!(names_cause, "{refused:?}");
-    // The leader keeps sending to the wiped member, which accepts nothing.
-    let leader = cluster.leader().await;
-    assert!(cluster.put_resource(leader, 2, "web").await.unwrap().is_ok());
-    assert!(!group.has_log());
-    assert!(cluster.remove(leader, agent(wiped)).await.unwrap().is_ok());
-    cluster.stop(wiped).await;
-    cluster.join(4).await;
+    replicate(&cluster, 1, "db").await;
+    // An empty file is a new log.
+    for (number, database) in [(1, &b""[..]), (2, &[7; 8_192][..])] {
+        let old_log = cluster.group(number).watch_view().borrow().raft.log_id;
+        let address = cluster.stop(number).await;
+        start_from(&mut cluster, number, address, database).await;
+        assert!(!cluster.group(number).has_log());
+        cluster.group(number).join(&cluster.peers(), TEST_TIMEOUT).await.unwrap();
+        let votes = |view: &GroupView| voter_count(view) == 3 && has_resource(view, "db");
+        assert_ne!(cluster.wait_for_view(number, "a voter again", votes).await.raft.log_id, old_log);
+    }
+    replicate(&cluster, 2, "web").await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn either_of_two_voters_catches_up_after_rollback() {
+    let mut cluster = TestCluster::with_voters(2).await;
+    for (restores_leader, name) in [(false, "db"), (true, "web")] {
+        let restored = if restores_leader { cluster.leader().await } else { cluster.follower().await };
+        let backup = back_up(&mut cluster, restored).await;
+        replicate(&cluster, restored, name).await;
+        let address = cluster.stop(restored).await;
+        start_from(&mut cluster, restored, address, &backup).await;
+        cluster.wait_for_view(restored, "caught up", |view| has_resource(view, name) && view.quorum).await;
+    }
+    replicate(&cluster, 1, "app").await;
+    cluster.shutdown().await;
+}
+
+/// Two of three members go back in time and continue without the third, which has other committed entries.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn diverged_member_adopts_leaders_log() {
+    let mut cluster = TestCluster::with_voters(3).await;
+    let backups = [back_up(&mut cluster, 1).await, back_up(&mut cluster, 2).await];
+    replicate(&cluster, 3, "forgotten").await;
+    let old_term = cluster.group(3).watch_view().borrow().term;
+    let addresses = [cluster.stop(1).await, cluster.stop(2).await, cluster.stop(3).await];
+    start_from(&mut cluster, 1, addresses[0], &backups[0]).await;
+    start_from(&mut cluster, 2, addresses[1], &backups[1]).await;
+    // In a later term, the two win against the third.
+    while cluster.group(cluster.leader().await).watch_view().borrow().term <= old_term + 1 {
+        back_up(&mut cluster, 1).await;
+        back_up(&mut cluster, 2).await;
+    }
+    replicate(&cluster, 1, "db").await;
+    cluster.start_at(3, addresses[2]).await;
+    let view = cluster.wait_for_view(3, "caught up", |view| has_resource(view, "db") && view.quorum).await;
+    assert!(!has_resource(&view, "forgotten"), "{view:?}");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survivor_of_two_continues_and_other_rejoins() {
+    let mut cluster = TestCluster::with_voters(2).await;
+    let key = TokenKey::generate().unwrap();
+    replicate(&cluster, 1, "db").await;
+    let address = cluster.stop(1).await;
+    cluster.wait_for_view(2, "without quorum", |view| !view.quorum && view.raft.voters.len() == 2).await;
+    let grant = Some(sign_grant(&cluster, &key, 2, GrantReason::TieBreak));
+    // Saving the update may race with the restart that it causes.
+    let _ = cluster.group(2).update_trust(&TrustUpdate { pending_grant: grant, ..trust_in(&key) }).await;
+    let view = cluster.wait_for_view(2, "alone", |view| view.quorum && view.epoch == LATER_EPOCH).await;
+    assert_eq!((view.raft.grant, voter_count(&view), view.roles.len()), (grant, 1, 2));
+    replicate(&cluster, 2, "web").await;
+
+    // The other member discards its log, and keeps its config until it has a new one, even across a restart.
+    cluster.block_link(2, 1);
+    let returned = cluster.start_at(1, address).await;
+    let _ = returned
+        .update_trust(&TrustUpdate { active_grant: grant, voters: [agent(2)].into(), ..trust_in(&key) })
+        .await;
+    let resyncing = |view: &GroupView| view.conditions.contains(ConditionKind::Resynchronizing);
+    assert!(has_resource(&*cluster.wait_for_view(1, "resynchronizing", resyncing).await, "db"));
+    cluster.stop(1).await;
+    let view = cluster.start_at(1, address).await.watch_view().borrow().clone();
+    assert!(resyncing(&view) && has_resource(&view, "db") && view.raft.voters.is_empty(), "{view:?}");
+    cluster.unblock_links();
+    let votes = |view: &GroupView| voter_count(view) == 2 && view.epoch == LATER_EPOCH;
+    let view = cluster.wait_for_view(1, "a voter again", votes).await;
+    assert!(has_resource(&view, "web") && !resyncing(&view) && view.raft.grant == grant, "{view:?}");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_of_three_voters_declines_tie_break() {
+    let cluster = TestCluster::with_voters(3).await;
+    let key = TokenKey::generate().unwrap();
+    cluster.isolate(3);
+    cluster.wait_for_view(3, "without quorum", |view| !view.quorum).await;
+    let forged = Some(sign_grant(&cluster, &TokenKey::generate().unwrap(), 3, GrantReason::Admin));
+    for pending_grant in [forged, Some(sign_grant(&cluster, &key, 3, GrantReason::TieBreak))] {
+        cluster.group(3).update_trust(&TrustUpdate { pending_grant, ..trust_in(&key) }).await.unwrap();
+    }
+    let view = cluster.wait_for_view(3, "declining", |view| view.raft.declined_epoch == LATER_EPOCH).await;
+    assert_eq!(view.epoch, 1);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_find_each_other_after_all_addresses_change() {
+    let mut cluster = TestCluster::with_voters(2).await;
+    for number in [1, 2] {
+        cluster.stop(number).await;
+    }
+    for number in [1, 2] {
+        cluster.start(number).await;
+    }
+    cluster.group(1).set_peer_hints(&cluster.peers());
+    replicate(&cluster, 1, "db").await;
+    let address = cluster.running[&2].address.to_string();
     cluster
-        .wait_for_view(4, "one of three voters", |view| voter_count(view) == 3 && has_resource(view, "web"))
+        .wait_for_view(1, "up to date", |view| view.state.members[&agent(2)].peer_address == address)
         .await;
     cluster.shutdown().await;
 }
@@ -60,17 +207,16 @@ async fn recovery_keeps_state_and_fences_former_members() {
     // Opening the log changes nothing.
     drop(before);
     assert_eq!(open_survivor(&cluster, 1).unwrap().plan(), &recovery);
-    open_survivor(&cluster, 1).unwrap().recover(7, rand::random).unwrap();
+    open_survivor(&cluster, 1).unwrap().recover().unwrap();
     let again = open_survivor(&cluster, 1).unwrap();
     assert!(again.plan().alone, "{:?}", again.plan());
-    again.recover(8, rand::random).unwrap();
+    again.recover().unwrap();
 
     cluster.start_at(1, addresses[0]).await;
     let alone =
-        |view: &GroupView| view.is_leader() && view.quorum && view.epoch == epoch && view.roles.len() == 1;
+        |view: &GroupView| view.is_leader() && view.quorum && view.epoch == epoch && voter_count(view) == 1;
     let view = cluster.wait_for_view(1, "alone", alone).await;
-    assert_eq!(view.state.members.keys().collect::<Vec<_>>(), [&agent(1)]);
-    assert_eq!(view.state.departed, [agent(2), agent(3)]);
+    assert_eq!((view.state.members.len(), view.roles.len(), view.state.departed.len()), (3, 3, 0));
     assert_eq!(
         cluster.put_resource(1, 1, "db").await,
         Ok(Ok(AppliedProposal { revision: 1 })),
@@ -78,38 +224,20 @@ async fn recovery_keeps_state_and_fences_former_members() {
     );
     assert_eq!(cluster.put_resource(1, 2, "web").await, Ok(Ok(AppliedProposal { revision: 2 })));
 
-    // The two other members form a majority of the old group. They stop once they have contacted the new
-    // group and the gateway confirms its epoch.
-    let returned = Instant::now();
+    // The two other members form a majority of the old group. They give it up once they have contacted the
+    // new group and the gateway confirms its epoch.
     for number in [2, 3] {
-        let group = cluster.start_at(number, addresses[usize::try_from(number).unwrap() - 1]).await;
-        group.update_trust(&TrustUpdate { epoch, ..TrustUpdate::default() }).await.unwrap();
-        let cause = tokio::time::timeout(TEST_TIMEOUT, group.stopped()).await.unwrap().unwrap();
-        assert!(cause.contains("the group was recovered without it"), "{cause}");
-        let refused = cluster.put_resource(number, 3, "old").await;
-        assert!(matches!(refused, Err(ProposeError::Stopped(_))), "{refused:?}");
-        assert!(!cluster.group(number).watch_view().borrow().error.is_empty());
+        cluster.start_at(number, addresses[usize::try_from(number).unwrap() - 1]).await;
     }
-    println!("both shut out after {:?}", returned.elapsed());
-    let address = cluster.stop(2).await;
-    let (options, dialer) = (cluster.options(2, address), Arc::new(PlaintextDialer(agent(2).to_string())));
-    let refused = Group::open(options, dialer).await.map(drop);
-    assert!(
-        matches!(refused, Err(OpenLogError::Superseded { epoch: 1, newer, .. }) if newer == epoch),
-        "{refused:?}"
-    );
-    let out = open_survivor(&cluster, 2).unwrap();
-    assert_eq!((out.plan().superseded_by, out.plan().next_epoch / 1_000_000), (Some(epoch), 2));
-    drop(out);
-    cluster.stop(3).await;
+    for number in [2, 3] {
+        // Saving the update may race with the restart that it causes.
+        let _ = cluster.group(number).update_trust(&TrustUpdate { epoch, ..TrustUpdate::default() }).await;
+        cluster.wait_for_view(number, "back", |view| view.epoch == epoch && has_resource(view, "web")).await;
+    }
 
     // New members receive the epoch with the log, and persist it.
     cluster.join(4).await;
-    cluster
-        .wait_for_view(4, "a voter", |view| {
-            voter_count(view) == 2 && view.epoch == epoch && !has_resource(view, "old")
-        })
-        .await;
+    cluster.wait_for_view(4, "a voter", |view| voter_count(view) == 4 && view.epoch == epoch).await;
     let address = cluster.stop(4).await;
     cluster.start_at(4, address).await;
     cluster.wait_for_view(4, "back", |view| view.quorum && view.epoch == epoch).await;
@@ -123,8 +251,7 @@ async fn two_recovered_survivors_get_different_epochs() {
     for number in 1..=3 {
         cluster.stop(number).await;
     }
-    let [one, two] =
-        [1, 2].map(|number| open_survivor(&cluster, number).unwrap().recover(7, rand::random).unwrap());
+    let [one, two] = [1, 2].map(|number| open_survivor(&cluster, number).unwrap().recover().unwrap());
     assert_ne!(one.next_epoch, two.next_epoch);
     cluster.shutdown().await;
 }

@@ -68,13 +68,12 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Returns the process exit code: 2 for a configuration error, 3 if the token was rejected or the group
-    /// was recovered without this agent, and 1 otherwise.
+    /// Returns the process exit code: 2 for a configuration error, 3 if the token was rejected, and 1
+    /// otherwise.
     pub const fn exit_code(&self) -> u8 {
         match self {
             Self::Ca { .. } | Self::Enroll(EnrollError::NoToken | EnrollError::TokenFile { .. }) => 2,
-            Self::Enroll(EnrollError::Rejected(_) | EnrollError::WrongTokenType)
-            | Self::Group(OpenLogError::Superseded { .. }) => 3,
+            Self::Enroll(EnrollError::Rejected(_) | EnrollError::WrongTokenType) => 3,
             Self::Identity(_) | Self::Tls(_) | Self::Listen { .. } | Self::Enroll(_) | Self::Group(_) => 1,
         }
     }

@@ -64,6 +64,5 @@ async fn truncated_file_is_rejected() {
     for length in [1, 100, 4_096, bytes.len() / 2, bytes.len() - 4_096, bytes.len() - 1] {
         let error = dump_database(&bytes[..length]).await.unwrap_err();
         assert!(matches!(error, OpenLogError::Corrupt { .. }), "{length} bytes: {error}");
-        assert!(error.to_string().contains("enroll it again"), "{error}");
     }
 }

@@ -74,7 +74,7 @@ impl FaultyDisk {
     }
 
     /// Returns the contents after the process is killed, which loses no writes.
-    fn contents_after_kill(&self) -> Vec<u8> {
+    pub(crate) fn contents_after_kill(&self) -> Vec<u8> {
         self.0.lock().current.clone()
     }
 }

@@ -11,7 +11,7 @@ use warren_core::state::GroupState;
 
 use super::{GROUP, ME, entry, log_id_at};
 use crate::store::{
-    DATABASE_FILE, OfflineLog, OpenLogError, RaftStore,
+    DATABASE_FILE, LogLocation, OpenLogError, RaftStore,
     database::{RaftDatabase, WriteOp, to_json},
     open,
 };
@@ -93,14 +93,12 @@ async fn recovery_after_snapshot_leaves_no_log_gap() {
     let (meta, data) = snapshot();
     store.state_machine.install_snapshot(&meta, Box::new(data.into())).await.unwrap();
     store.writer.close().await;
-    let (path, mut offline, remains) = OfflineLog::open(dir.path(), GROUP, ME).unwrap();
-    assert_eq!(remains.last, log_id_at(SNAPSHOT_INDEX));
-    offline.write_recovery(&path, 2, Vote::new(9, ME.number()), &[entry(SNAPSHOT_INDEX + 1)]).unwrap();
-    drop(offline);
+    let offline = LogLocation::Directory(dir.path().to_owned()).open_offline(GROUP, ME).unwrap();
+    assert_eq!(offline.stored.last, Some(log_id_at(SNAPSHOT_INDEX)));
+    let (state, trust) = (offline.stored.replay(u64::MAX).state, offline.stored.trust.clone());
+    offline.start_epoch(2, &state, [(ME.number(), Default::default())].into(), &trust).unwrap();
     let mut store = open(dir.path(), GROUP, ME).unwrap();
     let state = store.log.get_log_state().await.unwrap();
-    assert_eq!(
-        (state.last_purged_log_id, state.last_log_id),
-        (Some(log_id_at(SNAPSHOT_INDEX)), Some(log_id_at(SNAPSHOT_INDEX + 1)))
-    );
+    assert_eq!(state.last_purged_log_id, state.last_log_id);
+    assert_eq!(state.last_log_id.map(|id| id.index), Some(SNAPSHOT_INDEX + 1));
 }

@@ -22,7 +22,7 @@ use crate::{
     Group, Options, RaftProfile,
     options::Tuning,
     raft_types::RaftMetrics,
-    store::{self, FaultyDisk},
+    store::{FaultyDisk, LogLocation},
     tests::harness::{caller_from_user_agent, put_resource_command, voter_count},
 };
 
@@ -86,7 +86,6 @@ impl SimHost {
             *starts
         };
         let disk = self.disk.lock().clone();
-        let store = store::open_in_memory(disk, GROUP, self.agent())?;
         let options = Options {
             group: GROUP,
             me: self.agent(),
@@ -99,8 +98,9 @@ impl SimHost {
         // Snapshot often, so that returning members need one.
         let tuning = Tuning { snapshot_interval: 40, retained_entries: 10, ..Tuning::default() };
         let group =
-            Group::start_with_store(options, Arc::new(SimDialer(self.agent())), tuning, store).await?;
-        let (raft, view) = (group.raft().metrics(), group.watch_view());
+            Group::open_at(LogLocation::Memory(disk), options, Arc::new(SimDialer(self.agent())), tuning)
+                .await?;
+        let (raft, view) = (group.member()?.raft.metrics(), group.watch_view());
         *self.watchers.lock() = Some(MemberWatchers { raft, view });
         let admit = |mut request: Request<()>| {
             let caller =

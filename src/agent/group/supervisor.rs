@@ -1,0 +1,408 @@
+//! Runs the local member, and restarts it when it fails or when its log must be rewritten.
+//!
+//! ```text
+//!    ┌──────────────── back off ◀── failed: panic, disk error
+//!    ▼                                 │
+//! open the log ─▶ run the member ──────┤
+//!    ▲                                 │
+//!    └── rewrite the log ◀── epoch grant, superseded, diverged
+//! ```
+//! The view outlives each member, so sessions are served from the last config throughout. A rewrite is one
+//! transaction, and its cause is detected again if it fails, so a crash at any point is harmless.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64},
+    },
+    time::Duration,
+};
+
+use openraft::{Config, SnapshotPolicy};
+use tokio::{
+    sync::{Mutex, RwLock, Semaphore, watch},
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+use warren_core::{
+    backoff::Backoff,
+    epoch_grant::{GrantDeclined, SignedGrant},
+};
+
+use crate::{
+    autopilot,
+    error::{OpenLogError, format_error_chain},
+    join,
+    local_member_state::{CurrentMember, ElectionTimer, LocalMember, MAX_PROPOSALS, MemberContext},
+    metadata_persistence,
+    metrics::count_repair,
+    options::{Options, RaftTiming, Tuning},
+    peer_pool::PeerPool,
+    peer_table::PeerTable,
+    persisted_gateway_trust::PersistedTrust,
+    ping, pre_vote,
+    raft_network::PeerNetwork,
+    raft_types::{Raft, RaftMembership, RaftNode, describe_log},
+    recover,
+    store::{LogLocation, LogWriter, RaftStore},
+    view_publisher::ViewPublisher,
+};
+
+/// How long stopping a member waits for each component.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for sending a whole snapshot, in milliseconds.
+const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
+/// How often the member is checked when there is no Raft event. A peer's failure raises none.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum time between two updates of the view. Raft's metrics change with every message.
+const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(5);
+/// Minimum delay before a failed member is restarted. A random delay is added to it.
+const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);
+/// Upper bound of the random delay.
+const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(4);
+/// A member that ran for this long resets the backoff.
+const STABLE_UPTIME: Duration = Duration::from_secs(60);
+
+/// Owns the local member.
+#[derive(Debug)]
+pub(crate) struct Supervisor {
+    pub(crate) options: Options,
+    pub(crate) tuning: Tuning,
+    pub(crate) location: LogLocation,
+    pub(crate) pool: Arc<PeerPool>,
+    pub(crate) context: Arc<MemberContext>,
+    pub(crate) view: ViewPublisher,
+    pub(crate) current: watch::Sender<CurrentMember>,
+    pub(crate) shutdown: CancellationToken,
+}
+
+/// A member with its background tasks.
+#[derive(Debug)]
+pub(crate) struct RunningMember {
+    member: Arc<LocalMember>,
+    writer: LogWriter,
+    tasks: JoinSet<()>,
+}
+
+/// Why a member must stop.
+#[derive(Debug)]
+enum StopReason {
+    Shutdown,
+    Failed(String),
+    /// The leader sent data from a newer version, so restarting would not help.
+    NeedsUpgrade(String),
+    Rewrite(LogRewrite),
+}
+
+/// A change to the log that can only be made while Raft is stopped.
+#[derive(Debug)]
+enum LogRewrite {
+    /// Continue as the only voter.
+    StartEpoch(SignedGrant),
+    /// The group has moved on to this epoch.
+    Superseded(u64),
+    /// The committed entries contradict those of the leader of this term.
+    Diverged(u64),
+}
+
+impl Supervisor {
+    /// Starts the first member. If the disk is unusable, publishes what can be read from it and returns the
+    /// cause as the inner error.
+    ///
+    /// # Errors
+    ///
+    /// Fails if retrying cannot help.
+    pub(crate) async fn start(&mut self) -> Result<Result<RunningMember, String>, OpenLogError> {
+        let error = match self.start_member().await {
+            Ok(running) => return Ok(Ok(running)),
+            Err(error) if error.is_permanent() => return Err(error),
+            Err(error) => format_error_chain(&error),
+        };
+        let (group, me) = (self.options.group, self.options.me);
+        match self.location.run_blocking(move |location| location.read_only(group, me)).await {
+            Ok(stored) => {
+                self.context.trust.restore(&stored.trust);
+                self.context.fallback.lock().clone_from(&stored.fallback);
+                self.view.publish_stored(&stored);
+            }
+            Err(error) if error.is_permanent() => return Err(error),
+            Err(error) => tracing::warn!(error = format_error_chain(&error), "no saved config to serve"),
+        }
+        self.publish_stopped(Some(&error));
+        Ok(Err(error))
+    }
+
+    /// Keeps a member running until shutdown. `started` is the result of [`Self::start`].
+    pub(crate) async fn run(mut self, mut started: Result<RunningMember, String>) {
+        let mut backoff = Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_BACKOFF, STABLE_UPTIME);
+        let mut logged_failure = None;
+        loop {
+            let reason = match started {
+                Ok(running) => {
+                    if logged_failure.take().is_some() {
+                        count_repair("restart");
+                        tracing::info!("Raft restarted");
+                    }
+                    let since = Instant::now();
+                    let reason = self.supervise(running).await;
+                    if since.elapsed() >= STABLE_UPTIME {
+                        backoff.record_uptime(since.elapsed());
+                    }
+                    reason
+                }
+                Err(cause) => StopReason::Failed(cause),
+            };
+            let failure = match reason {
+                StopReason::Shutdown => return,
+                StopReason::NeedsUpgrade(cause) => {
+                    tracing::error!(error = cause, "Raft stopped, serving the last known config");
+                    return self.shutdown.cancelled().await;
+                }
+                StopReason::Failed(cause) => Some(cause),
+                StopReason::Rewrite(rewrite) => {
+                    self.rewrite_log(rewrite).await.err().map(|error| format_error_chain(&error))
+                }
+            };
+            if let Some(cause) = failure {
+                self.publish_stopped(Some(&cause));
+                if logged_failure.as_ref() != Some(&cause) {
+                    tracing::error!(
+                        error = cause,
+                        "Raft stopped, serving the last known config and retrying"
+                    );
+                }
+                logged_failure = Some(cause);
+                let delay = MIN_RESTART_DELAY + backoff.next_delay(rand::random());
+                self.shutdown.run_until_cancelled(sleep(delay)).await;
+            }
+            if self.shutdown.is_cancelled() {
+                return;
+            }
+            started = self.start_member().await.map_err(|error| format_error_chain(&error));
+        }
+    }
+
+    /// Publishes the member's view until the member must stop, then stops it.
+    async fn supervise(&mut self, mut running: RunningMember) -> StopReason {
+        let member = running.member.clone();
+        let (mut metrics, mut applied) = (member.raft.metrics(), member.applied_state.clone());
+        let reason = loop {
+            metrics.mark_unchanged();
+            applied.mark_unchanged();
+            if let Some(reason) = running.failure().or_else(|| self.needed_rewrite(&member)) {
+                break reason;
+            }
+            self.publish_running(&member);
+            sleep(MIN_UPDATE_INTERVAL).await;
+            tokio::select! {
+                () = self.shutdown.cancelled() => break StopReason::Shutdown,
+                // An error means that the Raft task has exited, which the next iteration detects.
+                _ = metrics.changed() => {}
+                _ = applied.changed() => {}
+                () = sleep(REFRESH_INTERVAL) => {}
+            }
+        };
+        match &reason {
+            StopReason::Shutdown => drop(self.current.send_replace(Err("shutting down".into()))),
+            StopReason::Failed(cause) | StopReason::NeedsUpgrade(cause) => self.publish_stopped(Some(cause)),
+            StopReason::Rewrite(_) => self.publish_stopped(None),
+        }
+        running.stop().await;
+        reason
+    }
+
+    fn needed_rewrite(&self, member: &LocalMember) -> Option<StopReason> {
+        let (trust, epoch) = (&self.context.trust, member.log.identity().epoch);
+        if let Some(signed) = trust.take_pending_grant(epoch) {
+            match signed.grant.check(member.me(), epoch, member.has_quorum(), &member.describe_log()) {
+                Ok(()) => return Some(StopReason::Rewrite(LogRewrite::StartEpoch(signed))),
+                Err(reason) => self.decline(&signed, reason),
+            }
+        }
+        // A member without a log adopts whichever epoch it joins.
+        let superseded = trust.confirmed_epoch().filter(|later| epoch > 0 && *later > epoch);
+        let diverged = member.diverged_in_term.get().copied();
+        superseded.map(LogRewrite::Superseded).or(diverged.map(LogRewrite::Diverged)).map(StopReason::Rewrite)
+    }
+
+    async fn rewrite_log(&self, rewrite: LogRewrite) -> Result<(), OpenLogError> {
+        let (group, me) = (self.options.group, self.options.me);
+        let (served, trust) = (self.view.current().state.clone(), self.context.trust.persisted());
+        let location = &self.location;
+        match rewrite {
+            LogRewrite::StartEpoch(signed) => return self.start_epoch(signed, trust).await,
+            LogRewrite::Superseded(epoch) => {
+                tracing::warn!(epoch, "group continued without this agent, rejoining with a new Raft log");
+                location
+                    .run_blocking(move |disk| disk.open_offline(group, me)?.discard(&served, &trust))
+                    .await?;
+                count_repair("superseded");
+            }
+            LogRewrite::Diverged(term) => {
+                tracing::warn!(
+                    term,
+                    "committed Raft log differs from the leader's, copying the leader's log"
+                );
+                let delete = move |disk: &LogLocation| {
+                    disk.open_offline(group, me)?.delete_entries(term, &served, &trust)
+                };
+                location.run_blocking(delete).await?;
+                count_repair("diverged_log");
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the grant again, now that no more entries can arrive, and starts its epoch.
+    async fn start_epoch(&self, signed: SignedGrant, trust: PersistedTrust) -> Result<(), OpenLogError> {
+        let (group, me, grant) = (self.options.group, self.options.me, signed.grant);
+        let (name, address) = (self.options.name.clone(), self.context.address.lock().clone());
+        let fallback = self.context.fallback.lock().clone();
+        let start = move |disk: &LogLocation| {
+            let log = disk.open_offline(group, me)?;
+            let (stored, replayed) = (&log.stored, log.stored.replay(u64::MAX));
+            let log_id = stored.identity.log_id;
+            let report = describe_log(me, log_id, stored.resync_term, stored.last, &replayed.membership);
+            if let Err(reason) = grant.check(me, stored.identity.epoch, false, &report) {
+                return Ok(Err(reason));
+            }
+            let trust = PersistedTrust { started_grant: signed.to_bytes(), ..trust };
+            let own = (me, RaftNode { address, name, log_id });
+            recover::continue_alone(log, grant.epoch, own, fallback, &trust).map(Ok)
+        };
+        match self.location.run_blocking(start).await? {
+            Ok(()) => {
+                count_repair("epoch_started");
+                let reason = grant.reason.as_str();
+                tracing::warn!(epoch = grant.epoch, reason, "started a new epoch as the only voter");
+            }
+            Err(reason) => self.decline(&signed, reason),
+        }
+        Ok(())
+    }
+
+    fn decline(&self, signed: &SignedGrant, reason: GrantDeclined) {
+        count_repair("grant_declined");
+        tracing::warn!(epoch = signed.grant.epoch, %reason, "declined an epoch grant");
+        self.context.trust.record_declined(signed.grant.epoch);
+    }
+
+    async fn start_member(&mut self) -> Result<RunningMember, OpenLogError> {
+        let (group, me) = (self.options.group, self.options.me);
+        let opened = self.location.run_blocking(move |disk| disk.open_or_replace(group, me)).await?;
+        let RaftStore { log, state_machine, writer, fallback } = opened;
+        let trust = self.context.trust.clone();
+        trust.restore(&log.persisted_trust());
+        // If the file was deleted or replaced under a running agent, the last view is still worth serving.
+        let served = self.view.current();
+        let served =
+            (served.applied > 0 || self.context.fallback.lock().is_some()).then(|| served.state.clone());
+        *self.context.fallback.lock() = fallback.or(served);
+        let (applied_state, timing) = (state_machine.watch(), self.options.profile.timing());
+        let network = PeerNetwork { pool: self.pool.clone(), log: log.clone(), trust: trust.clone(), me };
+        log.renounce_leadership();
+        let start_raft = async {
+            let config = raft_config(&self.options, timing, self.tuning).validate()?;
+            let raft = Raft::new(me.number(), Arc::new(config), network, log.clone(), state_machine).await?;
+            // Once this returns, the Raft task is running and its metrics reflect the log.
+            raft.is_initialized().await?;
+            Ok::<_, Box<dyn std::error::Error + Send + Sync>>(raft)
+        };
+        let raft = match Box::pin(start_raft).await {
+            Ok(raft) => raft,
+            Err(source) => {
+                writer.close().await;
+                return Err(OpenLogError::Start { source });
+            }
+        };
+        let member = Arc::new(LocalMember {
+            options: self.options.clone(),
+            context: self.context.clone(),
+            timing,
+            tuning: self.tuning,
+            raft,
+            log,
+            applied_state,
+            pool: self.pool.clone(),
+            election_timer: ElectionTimer::new(Instant::now()),
+            peers: PeerTable::default(),
+            trust,
+            membership_lock: Mutex::new(()),
+            write_gate: RwLock::new(()),
+            proposal_permits: Semaphore::new(MAX_PROPOSALS),
+            snapshot_permits: Semaphore::new(1),
+            elections_started: AtomicU64::new(0),
+            transferring: AtomicBool::new(false),
+            diverged_in_term: std::sync::OnceLock::new(),
+            stop: CancellationToken::new(),
+        });
+        let mut tasks = JoinSet::new();
+        tasks.spawn(pre_vote::run(member.clone()));
+        tasks.spawn(ping::run(member.clone()));
+        tasks.spawn(autopilot::run(member.clone()));
+        tasks.spawn(join::announce_while_cut_off(member.clone()));
+        tasks.spawn(metadata_persistence::run(member.clone()));
+        self.publish_running(&member);
+        drop(self.current.send_replace(Ok(member.clone())));
+        Ok(RunningMember { member, writer, tasks })
+    }
+
+    fn publish_running(&mut self, member: &LocalMember) {
+        let RaftMembership { voters, .. } = member.membership();
+        self.context.trust.set_local_voters(voters);
+        self.view.publish_running(member);
+    }
+
+    fn publish_stopped(&self, failure: Option<&str>) {
+        drop(self.current.send_replace(Err(failure.unwrap_or("restarting").into())));
+        self.view.publish_stopped(failure);
+    }
+}
+
+impl RunningMember {
+    /// Returns why the member can no longer run, if it cannot. A full disk only pauses it.
+    fn failure(&mut self) -> Option<StopReason> {
+        if let Some(error) = self.writer.fatal_error() {
+            let cause = format_error_chain(&*error);
+            let reason = if error.needs_upgrade() { StopReason::NeedsUpgrade } else { StopReason::Failed };
+            return Some(reason(cause));
+        }
+        let metrics = self.member.raft.metrics();
+        let fatal = metrics.borrow().running_state.as_ref().err().map(ToString::to_string);
+        // A panic drops the sender without updating the metrics.
+        let has_panicked = metrics.has_changed().is_err()
+            || std::iter::from_fn(|| self.tasks.try_join_next()).any(|task| task.is_err());
+        fatal.or_else(|| has_panicked.then(|| "a Raft task panicked".to_owned())).map(StopReason::Failed)
+    }
+
+    /// Stops Raft and closes the log, so that it can be opened again.
+    async fn stop(mut self) {
+        self.member.stop.cancel();
+        // Raft cannot stop while it waits for a write to a full disk.
+        self.writer.stop_waiting_for_space();
+        if timeout(STOP_TIMEOUT, self.member.raft.shutdown()).await.is_err() {
+            tracing::warn!("timed out stopping Raft");
+        }
+        self.tasks.shutdown().await;
+        if timeout(STOP_TIMEOUT, self.writer.close()).await.is_err() {
+            tracing::warn!("timed out closing the Raft log");
+        }
+    }
+}
+
+fn raft_config(options: &Options, timing: RaftTiming, tuning: Tuning) -> Config {
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    Config {
+        cluster_name: options.group.to_string(),
+        heartbeat_interval: millis(timing.heartbeat),
+        election_timeout_min: millis(timing.election_min),
+        election_timeout_max: millis(timing.election_max),
+        install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(tuning.snapshot_interval.max(1)),
+        max_in_snapshot_log_to_keep: tuning.retained_entries,
+        // The `pre_vote` module starts elections.
+        enable_elect: false,
+        ..Config::default()
+    }
+}
