@@ -51,7 +51,10 @@ pub(super) async fn send_busy_targets(
 /// Returns the busy targets that connected agents other than `receiver` report. An agent speaks only for the
 /// resources that select it.
 fn busy_elsewhere(group: &GroupObservation, receiver: AgentId) -> Vec<BusyTarget> {
-    let Some(view) = &group.view else { return Vec::new() };
+    // The list is part of the group's config, which an agent must not see before it has joined.
+    let Some(view) = group.view.as_ref().filter(|view| view.members.contains_key(&receiver)) else {
+        return Vec::new();
+    };
     let mut merged = BTreeMap::<_, bool>::new();
     for (id, agent) in
         group.members.iter().filter(|(id, agent)| **id != receiver && !agent.tunnels.is_empty())
