@@ -230,6 +230,20 @@ fn agents_without_a_usable_peer_port_join_through_the_relay() {
 }
 
 #[test]
+fn agent_that_reaches_only_a_follower_needs_no_approval() {
+    let mut site = Site::builder().start();
+    let (url, env) = (site.url(), LaunchEnv::default());
+    let leader = launch(&site, &env, "leader", &url, &site.create_token(&[]), &["--peer-listen", "off"]);
+    add_when_ready(&mut site, leader);
+    let token = site.create_token(&["--allow-relay"]);
+    let follower = launch(&site, &env, "follower", &url, &token, &["--peer-listen", "127.0.0.1:0"]);
+    add_when_ready(&mut site, follower);
+    site.wait_for_members(2);
+    site.add_agent("default-token", &[]);
+    site.wait_for_members(3);
+}
+
+#[test]
 #[ignore = "needs PostgreSQL"]
 fn relay_connects_agents_on_different_gateways() {
     let postgres = Postgres::start(&[]);

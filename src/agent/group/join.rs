@@ -157,21 +157,29 @@ async fn try_all_peers(
     // A peer that rejects the request may be lying or stale. Its rejection counts only if no other peer
     // accepts.
     let mut rejection = None;
-    let mut requests = 0;
+    let (mut requests, mut redirected_by, mut unreachable_leader) = (0, None, false);
     while let Some((peer, address)) = queue.pop_front() {
         requests += 1;
         if requests > MAX_REQUESTS_PER_ROUND || Instant::now() >= deadline {
             break;
         }
-        match send_join_request(member, peer, &address, deadline).await {
+        // A new agent may be able to reach a follower, but not the leader.
+        let forward = !member.log.has_entries() && unreachable_leader;
+        let reply = send_join_request(member, peer, &address, forward, deadline).await;
+        if let Some(follower) = redirected_by.take().filter(|_| matches!(reply, JoinReply::Unavailable(_))) {
+            queue.extend((!unreachable_leader).then_some(follower));
+            unreachable_leader = true;
+        }
+        match reply {
             JoinReply::Joined => return JoinRoundOutcome::Joined,
-            JoinReply::Redirect { id, address } => {
+            JoinReply::Redirect { id, address: leader_address } => {
                 last = format!("{peer} redirected to leader {id}");
                 // Each response adds at most one peer, and the number of requests is limited, so the round
                 // ends.
                 if id != member.me() {
                     queue.retain(|(other, _)| *other != id);
-                    queue.push_front((id, address));
+                    queue.push_front((id, leader_address));
+                    redirected_by = Some((peer, address));
                 }
             }
             JoinReply::Unavailable(reason) => last = format!("{peer}: {reason}"),
@@ -228,6 +236,7 @@ async fn send_join_request(
     member: &LocalMember,
     peer: AgentId,
     address: &str,
+    forward: bool,
     deadline: Instant,
 ) -> JoinReply {
     if member.trust.is_revoked(peer) {
@@ -243,6 +252,8 @@ async fn send_join_request(
         peer_address: member.address(),
         version: member.options.version.clone(),
         feature_level: member.tuning.level.number(),
+        forward,
+        forwarded_for: None,
     });
     request.set_timeout(JOIN_REQUEST_TIMEOUT);
     let mut client = member.pool.unpooled_client(peer, address);

@@ -277,6 +277,36 @@ impl PeerService {
         Ok(JoiningMember { agent, node, version, level: FeatureLevel::capped_to_newest(level) })
     }
 
+    /// Passes a new agent's join request on to the leader. Reaching any member is enough to join, and the
+    /// gateway's relay then connects the new member with the others.
+    async fn forward_join(&self, request: v1::JoinRequest) -> Result<Response<v1::JoinResponse>, Status> {
+        let member = &self.member;
+        let leader = live_leader(member).and_then(|id| Some((id, member.membership().nodes.remove(&id)?)));
+        let Some((leader, node)) = leader else { return Ok(Response::new(self.leader_hint())) };
+        let envelope = member.pool.envelope(leader, member.log.identity(), node.log_id);
+        let forwarded = v1::JoinRequest { envelope, forwarded_for: request.envelope, ..request };
+        let mut client = member.pool.client(leader, &node.address);
+        let response = timeout(membership::MEMBERSHIP_CHANGE_TIMEOUT, client.join(forwarded)).await;
+        // The leader's errors are about this member, so they must not look like a rejection of the caller.
+        let failed =
+            |cause: &str| Status::unavailable(format!("failed to forward the request to {leader}: {cause}"));
+        let response =
+            response.map_err(|_| failed("timed out"))?.map_err(|status| failed(status.message()))?;
+        Ok(Response::new(response.into_inner()))
+    }
+
+    /// Returns the agent for which `forwarder` sent a join request. It must not be a member yet, so that no
+    /// member can change another's address or log ID.
+    fn check_forwarded_join(&self, forwarder: AgentId, original: &v1::Envelope) -> Result<AgentId, Status> {
+        self.require_voter(forwarder)?;
+        let is_new = |joiner: &AgentId| {
+            !self.member.trust.is_revoked(*joiner) && !self.member.membership().nodes.contains_key(joiner)
+        };
+        original.from.parse().ok().filter(is_new).ok_or_else(|| {
+            reject_and_count("misaddressed", "only a new agent's join request can be forwarded".to_owned())
+        })
+    }
+
     fn leader_hint(&self) -> v1::JoinResponse {
         let membership = self.member.membership();
         let leader = live_leader(&self.member).and_then(|leader| {
@@ -382,8 +412,17 @@ impl Peer for PeerService {
         use v1::join_response::Outcome;
         let caller = request.extensions().get::<PeerCaller>().copied();
         let caller = self.check_caller(caller, request.get_ref().envelope.as_ref(), true)?;
-        let process_id = request.get_ref().process_id;
-        let joining = self.parse_join_request(request.into_inner(), caller)?;
+        let mut request = request.into_inner();
+        let caller = match request.forwarded_for.take() {
+            Some(original) => {
+                let joiner = self.check_forwarded_join(caller, &original)?;
+                (request.envelope, request.forward) = (Some(original), false);
+                joiner
+            }
+            None => caller,
+        };
+        let process_id = request.process_id;
+        let joining = self.parse_join_request(request.clone(), caller)?;
         let rejection_response = |rejection: ProposalRejection| {
             Ok(Response::new(v1::JoinResponse { outcome: Some(Outcome::Refused(rejection.to_string())) }))
         };
@@ -397,7 +436,11 @@ impl Peer for PeerService {
             self.member.pool.update_address(caller, &joining.node.address);
         }
         if !self.member.is_leader() {
-            return Ok(Response::new(self.leader_hint()));
+            return if request.forward {
+                self.forward_join(request).await
+            } else {
+                Ok(Response::new(self.leader_hint()))
+            };
         }
         let deadline = Instant::now() + membership::MEMBERSHIP_CHANGE_TIMEOUT;
         let outcome = match membership::add_member(&self.member, &joining, deadline).await {

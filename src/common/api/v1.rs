@@ -2645,6 +2645,12 @@ pub struct JoinRequest {
     /// still responds at the current one.
     #[prost(uint64, tag = "6")]
     pub process_id: u64,
+    /// Asks a follower to forward the request to the leader, which the sender cannot reach. Only for a first join.
+    #[prost(bool, tag = "7")]
+    pub forward: bool,
+    /// In a forwarded request, the envelope of the agent that is joining. Only voters can forward requests.
+    #[prost(message, optional, tag = "8")]
+    pub forwarded_for: ::core::option::Option<Envelope>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinResponse {

@@ -85,8 +85,7 @@ async fn invalid_join_and_snapshot_requests_are_rejected() {
         name: "x".into(),
         peer_address: peer_address.into(),
         version: String::new(),
-        feature_level: 0,
-        process_id: 0,
+        ..Default::default()
     };
     for address in ["", "host", ":1", "host:0", "host:x"] {
         let refused = client.join(join(address)).await.unwrap_err();
