@@ -3,7 +3,8 @@
 use std::{fs, net::SocketAddr, time::Duration};
 
 use warren_testkit::{
-    GROUP, LaunchEnv, Postgres, Process, Site, caller, disk::SmallDisk, eventually, http, target,
+    GROUP, LaunchEnv, Postgres, Process, Site, alert_receivers::WebhookReceiver, caller, disk::SmallDisk,
+    eventually, http, target,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -128,7 +129,10 @@ fn agent_restarts_on_a_full_or_read_only_disk() {
 #[ignore = "needs PostgreSQL"]
 fn gateway_restarts_while_postgres_is_unreachable() {
     let postgres = Postgres::start(&[]);
-    let (mut site, echo, token) = start_site(&["--store", &postgres.create_database("warren")]);
+    let (hook, config) = (WebhookReceiver::start(&[]), tempfile::NamedTempFile::new().unwrap());
+    fs::write(&config, format!("notify: [{{name: ops, webhook: {{url: '{}'}}}}]", hook.url())).unwrap();
+    let (store, config) = (postgres.create_database("warren"), config.path().to_str().unwrap());
+    let (mut site, echo, token) = start_site(&["--store", &store, "--config", config]);
     site.run(&["groups", "create", "other"]).assert_success();
     let mut revoked = site.start_agent("revoked", &site.create_token_for("other", &[]), &[]);
     let revoked_id = revoked.process.wait_ready()["id"].as_str().unwrap().to_owned();
@@ -152,6 +156,9 @@ fn gateway_restarts_while_postgres_is_unreachable() {
     assert!(refused.stderr.contains("invalid token"), "{refused:?}");
     eventually("the revoked agent is refused", TIMEOUT, || {
         revoked.process.log().contains("has been revoked").then_some(())
+    });
+    eventually("the outage is reported by webhook", TIMEOUT, || {
+        hook.requests().into_iter().find(|request| request.body.contains("store is unreachable"))
     });
 
     postgres.launch();

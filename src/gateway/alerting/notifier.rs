@@ -53,6 +53,8 @@ pub struct Notifier {
     published: String,
     lease: Option<LeaseState>,
     deliveries: JoinSet<(Name, DeliveryOutcome)>,
+    /// See [`Self::without_store`].
+    uses_store: bool,
 }
 
 /// State that only the holder of the notifier lease has.
@@ -96,7 +98,15 @@ impl Notifier {
             published: String::new(),
             lease: None,
             deliveries: JoinSet::new(),
+            uses_store: true,
         }
+    }
+
+    /// Makes the notifier send only its gateway's alerts, without the lease and with its state in memory.
+    /// This is for alerts about the store itself.
+    #[must_use]
+    pub fn without_store(self) -> Self {
+        Self { uses_store: false, lease: Some(LeaseState::default()), ..self }
     }
 
     /// Runs until `stop` is canceled, then releases the lease so that another gateway can take over.
@@ -123,12 +133,20 @@ impl Notifier {
             }
             failed = result.is_err();
         }
-        if self.lease.is_some() && self.store.is_shared() {
+        if self.uses_store && self.lease.is_some() && self.store.is_shared() {
             drop(timeout(LEASE_RELEASE_TIMEOUT, self.store.notifier().release_lease(self.gateway)).await);
         }
     }
 
     async fn tick(&mut self, now_ms: u64) -> Result<(), StoreError> {
+        if !self.uses_store {
+            let mut evaluation = LocalEvaluation::default();
+            evaluation.observed.gateway = (self.gateway_alerts)();
+            self.enqueue_alert_changes(evaluation, now_ms);
+            self.batch_queued_alerts(now_ms);
+            self.start_deliveries(now_ms);
+            return Ok(());
+        }
         let evaluation = self.evaluate_groups(now_ms);
         let is_shared = self.store.is_shared();
         if is_shared {
@@ -142,8 +160,12 @@ impl Notifier {
             self.enqueue_alert_changes(evaluation, now_ms);
         }
         self.batch_queued_alerts(now_ms);
-        if self.save_state().await? {
-            self.start_deliveries(now_ms);
+        match self.save_state().await {
+            Ok(false) => {}
+            Ok(true) => self.start_deliveries(now_ms),
+            // No other gateway can take over, so a full disk only risks a duplicate after a restart.
+            Err(error) if !is_shared && error.is_read_only() => self.start_deliveries(now_ms),
+            Err(error) => return Err(error),
         }
         Ok(())
     }
@@ -201,7 +223,11 @@ impl Notifier {
             return Ok(false);
         }
         if self.lease.is_none() {
-            let saved = self.store.notifier().load_state().await?;
+            let saved = match self.store.notifier().load_state().await {
+                // SQLite cannot open its file on a full or read-only disk.
+                Err(error) if error.is_read_only() => BTreeMap::new(),
+                saved => saved?,
+            };
             info!("notifier lease acquired; this gateway now sends notifications");
             self.lease = Some(LeaseState::restore(&saved, &self.receivers));
         }
@@ -298,7 +324,9 @@ impl Notifier {
         let Some(lease) = &mut self.lease else { return };
         for name in self.receivers.names() {
             let outbox = lease.outboxes.entry(name.clone()).or_default();
-            metrics::set_pending_groups(name.as_str(), outbox.pending_group_count());
+            if self.uses_store {
+                metrics::set_pending_groups(name.as_str(), outbox.pending_group_count());
+            }
             if outbox.start_batch_if_due(now_ms, new_notification_id) {
                 lease.mark_outbox_unsaved(name);
             }

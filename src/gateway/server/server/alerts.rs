@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use warren_alerting::{Alert, Notifier};
+use warren_core::status::ConditionKind;
 
 use super::GatewayComponents;
 
@@ -12,16 +13,28 @@ const CERTIFICATE_EXPIRY_THRESHOLD: Duration = Duration::from_secs(14 * 86_400);
 
 /// Runs the notifier until the gateway starts draining.
 pub(super) async fn run_notifier(components: GatewayComponents) {
-    let (registry, store) = (components.registry.clone(), components.state.store.clone());
-    let (gateway, receivers) = (components.record.id, components.receivers.clone());
-    let stop = components.shutdown.drain.clone();
-    let gateway_alerts = Box::new(move || {
-        let mut alerts = certificate_alerts(&components);
-        let conditions = components.registry.gateway_conditions().current();
-        alerts.extend(Alert::for_gateway_conditions(gateway, &components.record.url, &conditions));
-        alerts
-    });
-    Notifier::new(registry, store, gateway, receivers, gateway_alerts).run(stop).await;
+    let notifier = |select: fn(&Alert) -> bool| {
+        let (registry, store) = (components.registry.clone(), components.state.store.clone());
+        let (receivers, source) = (components.receivers.clone(), components.clone());
+        let alerts = Box::new(move || gateway_alerts(&source).into_iter().filter(select).collect::<Vec<_>>());
+        Notifier::new(registry, store, components.record.id, receivers, alerts)
+    };
+    let shared = notifier(|alert| !is_store_outage(alert));
+    let local = notifier(is_store_outage).without_store();
+    let stop = &components.shutdown.drain;
+    tokio::join!(Box::pin(shared.run(stop.clone())), Box::pin(local.run(stop.clone())));
+}
+
+fn is_store_outage(alert: &Alert) -> bool {
+    let kind = ConditionKind::from_code(&alert.condition);
+    matches!(kind, Some(ConditionKind::StoreUnreachable | ConditionKind::StoreReadOnly))
+}
+
+fn gateway_alerts(components: &GatewayComponents) -> Vec<Alert> {
+    let mut alerts = certificate_alerts(components);
+    let conditions = components.registry.gateway_conditions().current();
+    alerts.extend(Alert::for_gateway_conditions(components.record.id, &components.record.url, &conditions));
+    alerts
 }
 
 fn certificate_alerts(components: &GatewayComponents) -> Vec<Alert> {
