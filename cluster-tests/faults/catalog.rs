@@ -332,7 +332,7 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         number: 36,
         fault: "A connected agent's certificate expires and cannot be renewed",
         injection: "Certificates expire after one minute, and a relay refuses new connections",
-        expected: "Sessions continue and the agent logs a warning. When the agent can connect again, it re-enrolls with its token.",
+        expected: "Sessions continue and the agent logs a warning. When the agent can connect again, it renews the expired certificate.",
         coverage: Measured(
             e2e_only(NO_REQUIREMENTS, identities::certificate_expires),
             "`certificates`; `agent`: `expired_agent_reenrolls_with_same_id`",
@@ -361,10 +361,10 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         number: 39,
         fault: "Two machines use the same identity",
         injection: "A second agent is started from a copy of a running agent's data directory",
-        expected: "The newer process stays connected to the gateway. The older process logs the identity conflict within 2 s.",
+        expected: "The original stays connected to the gateway. The copy is refused, and logs the identity conflict within 2 s.",
         coverage: Measured(
             e2e_only(NO_REQUIREMENTS, identities::duplicate_identity),
-            "`proxy`: `later_boot_wins_between_processes_with_same_identity`",
+            "`proxy`: `running_original_keeps_its_identity`",
         ),
     },
     FaultCase {

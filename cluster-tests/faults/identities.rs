@@ -34,11 +34,9 @@ pub(super) fn duplicate_identity(recorder: &mut Recorder) {
     let echo = site.create_resource("echo", target::echo());
     let copied = (site.leader_index() + 1) % 3;
     let start = Instant::now();
-    let mut duplicate = site.copy_agent(copied, "twin");
-    eventually("the duplicate is ready", WAIT_TIMEOUT, || duplicate.process.is_ready().then_some(()));
-    eventually("the original logs the conflict", WAIT_TIMEOUT, || {
-        let log = site.agents[copied].process.log();
-        log.contains("another process is using this agent's identity").then_some(())
+    let duplicate = site.copy_agent(copied, "twin");
+    eventually("the duplicate logs the conflict", WAIT_TIMEOUT, || {
+        duplicate.process.log().contains("another process is using this agent's identity").then_some(())
     });
     recorder.check_duration(
         "startup and conflict report",
@@ -46,15 +44,16 @@ pub(super) fn duplicate_identity(recorder: &mut Recorder) {
         Duration::from_secs(2),
         WAIT_TIMEOUT,
     );
-    let duplicate_metrics = duplicate.process.address("metrics");
+    let original_metrics = site.agents[copied].process.address("metrics");
     let reconnects =
-        || http::sum_samples(&http::metrics(duplicate_metrics), "warren_agent_reconnects_total", "") as usize;
+        || http::sum_samples(&http::metrics(original_metrics), "warren_agent_reconnects_total", "") as usize;
     let before = reconnects();
-    // The older process keeps trying to reconnect during this time.
+    // The copy keeps trying to reconnect during this time.
     assert_holds("callers are served", Duration::from_secs(7), || caller::open_echo(echo).is_ok());
-    recorder.check_count("tunnels lost by the newer process", reconnects() - before, 0);
+    recorder.check_count("tunnels lost by the connected process", reconnects() - before, 0);
     write_until_acknowledged(&site, "after");
-    site.agents[copied].process.kill();
+    drop(duplicate);
+    site.run(&["agents", "clear-clone", &site.agents[copied].id]).assert_success();
     site.wait_for_members(3);
 }
 
@@ -84,8 +83,8 @@ pub(super) fn certificate_expires(recorder: &mut Recorder) {
     relay.cut(CloseMode::Reset);
     let healed = Instant::now();
     eventually("the agent reconnects", WAIT_TIMEOUT, || caller::open_echo(echo).ok());
-    eventually("the agent re-enrolls", WAIT_TIMEOUT, || {
-        agent.log().contains("re-enrolled with the same ID").then_some(())
+    eventually("the agent renews", WAIT_TIMEOUT, || {
+        agent.log().contains("certificate renewed").then_some(())
     });
     recorder.check_duration(
         "recovery once renewal is possible",

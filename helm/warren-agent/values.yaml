@@ -40,6 +40,8 @@ ca:
 
 # Volume for each agent's identity and Raft log. An agent that loses its volume enrolls again with a new ID.
 persistence:
+  # Set to false to use an emptyDir instead. Every new pod then enrolls again, so create the token with --ephemeral.
+  enabled: true
   size: 1Gi
   # Defaults to the cluster's default StorageClass. Prefer local disks, because every config change is synced to disk.
   storageClass: ""

@@ -137,6 +137,11 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
+        {{- if not .Values.persistence.enabled }}
+        - name: data
+          emptyDir:
+            sizeLimit: {{ .Values.persistence.size }}
+        {{- end }}
         {{- with .Values.siteKey }}
         {{- if .secret }}
         - name: site-key
@@ -240,6 +245,7 @@ spec:
           labelSelector:
             matchLabels:
               {{- include "warren-agent.selector" . | nindent 14 }}
+  {{- if .Values.persistence.enabled }}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -253,3 +259,4 @@ spec:
         resources:
           requests:
             storage: {{ .Values.persistence.size }}
+  {{- end }}

@@ -1,4 +1,7 @@
 //! Renews the agent's certificate halfway through its lifetime, without interrupting tunnels or sessions.
+//!
+//! If the certificate has expired or a gateway rejects it, the agent proves that it has the key instead. That
+//! covers a long outage, a missed CA rotation, and a gateway whose store was restored from a backup.
 
 use std::{
     sync::Arc,
@@ -6,11 +9,15 @@ use std::{
 };
 
 use jiff::Timestamp;
-use tokio::{sync::mpsc, time::sleep};
+use tokio::{
+    sync::{mpsc, watch},
+    time::sleep,
+};
 use tokio_util::sync::CancellationToken;
 use warren_api::v1;
-use warren_core::{backoff::Backoff, message_formatting};
+use warren_core::{backoff::Backoff, message_formatting, status::ConditionKind};
 use warren_identity::{Validity, ca::CLOCK_SKEW_ALLOWANCE};
+use warren_net::conditions::ProcessConditions;
 
 use crate::{
     config::RegistrationToken,
@@ -21,7 +28,11 @@ use crate::{
 };
 
 /// Maximum sleep before checking the wall clock again, since it can jump.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Backoff while the agent has no certificate that gateways accept.
+const URGENT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(15), Duration::MAX);
+/// Reason code: this ephemeral agent was removed because it stayed offline.
+const SWEPT: &str = "swept";
 /// Minimum interval between renewals, however short the certificate's lifetime.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of attempts to confirm a renewal. If all fail, the next tunnel's handshake confirms it.
@@ -35,18 +46,24 @@ pub(crate) struct RenewalTask {
     client: FailoverClient,
     /// Notified after each renewal.
     renewed: mpsc::Sender<()>,
-    reenrollment: Option<Reenrollment>,
+    late: LateRenewal,
+    /// Canceled when the agent must stop and enroll again.
+    swept: CancellationToken,
 }
 
-/// What an agent needs to replace an expired certificate by enrolling again. It uses the same key and gets
-/// the same ID, so it keeps its Raft log and its membership.
+/// What an agent needs to replace a certificate that gateways no longer accept. It keeps its key and its ID,
+/// and so its Raft log and its membership.
 #[derive(Debug)]
-pub(crate) struct Reenrollment {
-    /// A client that presents no certificate.
+pub(crate) struct LateRenewal {
+    /// A client that presents no certificate, which would fail the handshake.
     pub(crate) client: FailoverClient,
-    /// The registration token. A token file is read again on each attempt, because it may have been replaced.
-    pub(crate) token: RegistrationToken,
+    /// The registration token, which replaces an admin's approval after the grace period. A token file is
+    /// read again on each attempt, because it may have been replaced.
+    pub(crate) token: Option<RegistrationToken>,
     pub(crate) name: String,
+    /// Changes whenever a gateway rejects the certificate.
+    pub(crate) rejections: watch::Receiver<()>,
+    pub(crate) conditions: ProcessConditions,
 }
 
 impl RenewalTask {
@@ -55,29 +72,41 @@ impl RenewalTask {
         identity: Arc<AgentIdentity>,
         client: FailoverClient,
         renewed: mpsc::Sender<()>,
+        late: LateRenewal,
     ) -> Self {
-        Self { identity, client, renewed, reenrollment: None }
+        Self { identity, client, renewed, late, swept: CancellationToken::new() }
     }
 
-    /// Enables re-enrollment, for an agent that was stopped or disconnected until its certificate expired.
-    pub(crate) fn with_reenrollment(self, reenrollment: Option<Reenrollment>) -> Self {
-        Self { reenrollment, ..self }
+    /// Returns the token that is canceled when the agent must stop and enroll again.
+    pub(crate) fn swept_token(&self) -> CancellationToken {
+        self.swept.clone()
     }
 
     pub(crate) async fn run(self, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => {}
-            () = self.renew_loop() => {}
+            () = self.swept.cancelled() => {}
+            () = Box::pin(self.renew_loop()) => {}
         }
     }
 
     async fn renew_loop(&self) {
+        let mut rejections = self.late.rejections.clone();
+        // If new certificates are rejected too, renewing faster will not help.
+        let mut pause = Backoff::new(MIN_RENEWAL_INTERVAL, Duration::from_secs(300), Duration::MAX);
         while let Some(schedule) = self.compute_renewal_schedule() {
-            while let Some(wait) = schedule.time_until_due(SystemTime::now()) {
-                sleep(wait.min(CLOCK_CHECK_INTERVAL)).await;
+            let mut is_rejected = false;
+            while let Some(wait) = schedule.time_until_due(SystemTime::now()).filter(|_| !is_rejected) {
+                is_rejected = sleep_unless_rejected(wait.min(CLOCK_CHECK_INTERVAL), &mut rejections).await;
             }
-            self.renew_with_retry(&schedule).await;
-            self.confirm_renewal().await;
+            if self.renew_with_retry(&schedule, is_rejected, &mut rejections).await {
+                self.late.conditions.clear(ConditionKind::CertificateExpired);
+                rejections.mark_unchanged();
+                self.confirm_renewal().await;
+                if is_rejected {
+                    sleep(pause.next_delay(rand::random())).await;
+                }
+            }
             sleep(MIN_RENEWAL_INTERVAL).await;
         }
     }
@@ -99,40 +128,79 @@ impl RenewalTask {
         }
     }
 
-    async fn renew_with_retry(&self, schedule: &RenewalSchedule) {
-        let mut backoff = schedule.retry_backoff();
-        while let Err(error) = self.renew().await {
-            let refused = matches!(error, RenewalError::Gateway(GatewayRequestError::Rejected { .. }));
-            let error = error_chain(&error);
-            let wait = backoff.next_delay(rand::random()).max(MIN_RENEWAL_INTERVAL);
-            let now = SystemTime::now();
+    /// Retries until the certificate is renewed. Returns `false` instead if a gateway refuses a renewal that
+    /// is not due yet.
+    async fn renew_with_retry(
+        &self,
+        schedule: &RenewalSchedule,
+        mut is_rejected: bool,
+        rejections: &mut watch::Receiver<()>,
+    ) -> bool {
+        let (mut backoff, mut urgent_backoff) = (schedule.retry_backoff(), URGENT_BACKOFF);
+        if schedule.urgency(SystemTime::now()) == RenewalUrgency::Expired {
+            self.late.conditions.raise(ConditionKind::CertificateExpired, "renewing it");
+        }
+        loop {
+            let urgency = schedule.urgency(SystemTime::now());
+            let is_late = is_rejected || urgency == RenewalUrgency::Expired;
+            let result = if is_late { self.renew_late().await } else { self.renew().await };
+            let Err(error) = result else { return true };
+            let refusal = match &error {
+                RenewalError::Gateway(GatewayRequestError::Rejected { reason, .. }) => Some(reason.as_str()),
+                _ => None,
+            };
+            if refusal == Some(SWEPT) {
+                self.prepare_to_enroll_again();
+            }
+            let (error, now) = (error_chain(&error), SystemTime::now());
+            let remaining = schedule.validity.remaining(now);
+            let wait = match is_late {
+                true => urgent_backoff.next_delay(rand::random()),
+                false => backoff.next_delay(rand::random()).min(remaining),
+            };
+            let wait = wait.max(MIN_RENEWAL_INTERVAL);
             let retry_in = message_formatting::display_duration(wait);
-            match schedule.urgency(now) {
-                RenewalUrgency::Normal | RenewalUrgency::ExpiringSoon if refused => {
-                    let expires_in = message_formatting::display_duration(schedule.validity.remaining(now));
-                    tracing::error!(error, %retry_in, %expires_in, "gateway refused to renew the certificate");
+            let expires_in = message_formatting::display_duration(remaining);
+            match urgency {
+                RenewalUrgency::Expired => {
+                    self.late.conditions.raise(ConditionKind::CertificateExpired, &error);
+                    tracing::error!(error, %retry_in, "certificate has expired and renewal failed, retrying");
+                }
+                _ if refusal.is_some() => {
+                    tracing::error!(error, %expires_in, "gateway refused to renew the certificate");
+                    if schedule.time_until_due(now).is_some() {
+                        return false;
+                    }
                 }
                 RenewalUrgency::Normal => {
                     tracing::info!(error, %retry_in, "certificate renewal failed, retrying")
                 }
                 RenewalUrgency::ExpiringSoon => {
-                    let expires_in = message_formatting::display_duration(schedule.validity.remaining(now));
                     tracing::warn!(error, %retry_in, %expires_in, "certificate expires soon and renewal failed, retrying");
                 }
-                RenewalUrgency::Expired => match self.reenroll().await {
-                    Ok(()) => return,
-                    Err(reenroll_error) => {
-                        tracing::error!(error = error_chain(&reenroll_error), renewal_error = error, %retry_in, "certificate has expired and re-enrollment failed; restart the agent with a valid \
-             registration token for its group (the agent will keep its ID and data)")
-                    }
-                },
             }
-            sleep(wait).await;
+            is_rejected |= sleep_unless_rejected(wait, rejections).await;
         }
     }
 
-    /// Tells a gateway that the new certificate is stored. From then on, the gateway treats any use of the
-    /// previous certificate as a cloned agent.
+    /// Gives up the identity of an ephemeral agent that a gateway has removed, if it has a token to enroll
+    /// with.
+    fn prepare_to_enroll_again(&self) {
+        if self.late.token.is_none() {
+            return tracing::error!("this ephemeral agent was removed; restart it with a registration token");
+        }
+        match self.identity.abandon() {
+            Ok(()) => {
+                tracing::warn!("this ephemeral agent was removed while it was offline, enrolling again");
+                self.swept.cancel();
+            }
+            Err(error) => {
+                tracing::error!(error = error_chain(&error), "failed to discard the agent's identity")
+            }
+        }
+    }
+
+    /// Tells a gateway that the new certificate is in use.
     async fn confirm_renewal(&self) {
         for _ in 0..CONFIRM_ATTEMPTS {
             let pending = self
@@ -152,9 +220,34 @@ impl RenewalTask {
     }
 
     async fn renew(&self) -> Result<(), RenewalError> {
-        let csr = self.identity.create_csr()?;
-        let request = v1::RenewRequest { csr: csr.into() };
-        let response = self.client.call_any_gateway(|mut client| {
+        self.request_renewal(&self.client, v1::RenewRequest::default()).await
+    }
+
+    /// Renews without presenting the certificate in the handshake. After the grace period, tries the token.
+    async fn renew_late(&self) -> Result<(), RenewalError> {
+        let (certificate, name) = (self.identity.certificate.leaf().to_vec().into(), self.late.name.clone());
+        let request = v1::RenewRequest { certificate, name, ..Default::default() };
+        let result = self.request_renewal(&self.late.client, request).await;
+        if let (Err(RenewalError::Gateway(GatewayRequestError::AwaitingApproval { .. })), Some(token)) =
+            (&result, &self.late.token)
+        {
+            match self.reenroll(token).await {
+                Ok(()) => return Ok(()),
+                Err(error) => {
+                    tracing::debug!(error = error_chain(&error), "failed to re-enroll with the token")
+                }
+            }
+        }
+        result
+    }
+
+    async fn request_renewal(
+        &self,
+        client: &FailoverClient,
+        request: v1::RenewRequest,
+    ) -> Result<(), RenewalError> {
+        let request = v1::RenewRequest { csr: self.identity.create_csr()?.into(), ..request };
+        let response = client.call_any_gateway(|mut client| {
             let request = request.clone();
             async move { client.renew(request).await }
         });
@@ -168,11 +261,9 @@ impl RenewalTask {
 
     /// Enrolls again with the registration token. If the gateway has forgotten this agent and assigns another
     /// ID, the certificate is rejected because it does not match the stored identity.
-    async fn reenroll(&self) -> Result<(), RenewalError> {
-        let reenrollment = self.reenrollment.as_ref().ok_or(RenewalError::NoToken)?;
-        let csr = self.identity.create_csr()?;
-        let request = enroll::build_enroll_request(&reenrollment.token, csr, &reenrollment.name)?;
-        let response = enroll::send_enroll_request(&reenrollment.client, &request).await?;
+    async fn reenroll(&self, token: &RegistrationToken) -> Result<(), RenewalError> {
+        let request = enroll::build_enroll_request(token, self.identity.create_csr()?, &self.late.name)?;
+        let response = enroll::send_enroll_request(&self.late.client, &request).await?;
         let (ids, issued) = enroll::parse_enroll_response(response)?;
         self.install_certificate(&issued)?;
         tracing::warn!(agent = %ids.agent, "agent re-enrolled with the same ID after its certificate expired");
@@ -187,6 +278,14 @@ impl RenewalTask {
     }
 }
 
+/// Sleeps for `wait`. Returns `true` as soon as a gateway rejects the certificate.
+async fn sleep_unless_rejected(wait: Duration, rejections: &mut watch::Receiver<()>) -> bool {
+    tokio::select! {
+        () = sleep(wait) => false,
+        Ok(()) = rejections.changed() => true,
+    }
+}
+
 /// The agent could not obtain a new certificate.
 #[derive(Debug, thiserror::Error)]
 enum RenewalError {
@@ -196,8 +295,6 @@ enum RenewalError {
     Identity(#[from] StoredIdentityError),
     #[error(transparent)]
     Enroll(#[from] EnrollError),
-    #[error("no registration token is configured")]
-    NoToken,
 }
 
 /// The renewal schedule of one certificate.
@@ -306,11 +403,33 @@ mod tests {
         assert!(RenewalSchedule::new(validity, 0).time_until_due(now - 30 * DAY).is_some());
     }
 
+    fn renewal_task(
+        gateway: &FakeGateway,
+        identity: &Arc<AgentIdentity>,
+        token: &str,
+    ) -> (RenewalTask, mpsc::Receiver<()>) {
+        let client = |client_cert| {
+            let tls = GatewayTls::new(identity.gateway_cas.clone(), None, client_cert, ALPN).unwrap();
+            FailoverClient::new(vec![gateway.url.parse().unwrap()], Arc::new(Direct), tls)
+        };
+        let late = LateRenewal {
+            client: client(None),
+            token: Some(RegistrationToken::from(token.to_owned())),
+            name: "a".into(),
+            rejections: watch::channel(()).1,
+            conditions: ProcessConditions::default(),
+        };
+        let (renewed_tx, renewed) = mpsc::channel(1);
+        (
+            RenewalTask::new(identity.clone(), client(Some(identity.certificate.clone())), renewed_tx, late),
+            renewed,
+        )
+    }
+
     #[tokio::test]
     async fn expired_agent_reenrolls_with_same_id() {
         let site = Arc::new(TestSite::new());
         let gateway = FakeGateway::start(site.clone(), 1).await;
-        let gateways = vec![gateway.url.parse().unwrap()];
         let identity = site.create_identity(1, 1);
         let expired = site.issue_certificate_at(
             &identity.create_csr().unwrap(),
@@ -319,36 +438,23 @@ mod tests {
             SystemTime::now() - DAY,
         );
         identity.replace_certificate(&expired).unwrap();
-        let (renewed_tx, mut renewed) = mpsc::channel(1);
-        let tls =
-            |client_cert| GatewayTls::new(identity.gateway_cas.clone(), None, client_cert, ALPN).unwrap();
-        let failover =
-            FailoverClient::new(gateways.clone(), Arc::new(Direct), tls(Some(identity.certificate.clone())));
-        let renewal = RenewalTask::new(identity.clone(), failover, renewed_tx);
+        let (renewal, _) = renewal_task(&gateway, &identity, "old");
         let schedule = renewal.compute_renewal_schedule().unwrap();
         assert_eq!(schedule.urgency(SystemTime::now()), RenewalUrgency::Expired);
         renewal.renew().await.unwrap_err();
-        assert_eq!(renewal.reenroll().await.unwrap_err().to_string(), "no registration token is configured");
-        let reenrollment_with = |token: &str| {
-            let failover = FailoverClient::new(gateways.clone(), Arc::new(Direct), tls(None));
-            Some(Reenrollment {
-                client: failover,
-                token: RegistrationToken::from(token.to_owned()),
-                name: "a".into(),
-            })
-        };
-        let renewal = renewal.with_reenrollment(reenrollment_with("old"));
-        let refused = renewal.reenroll().await.unwrap_err().to_string();
-        assert!(refused.contains("token_rotated"), "{refused}");
+        // This gateway has no grace period.
+        let refused = renewal.renew_late().await.unwrap_err().to_string();
+        assert!(refused.contains("warren agents approve agt-1"), "{refused}");
 
-        let renewal = renewal.with_reenrollment(reenrollment_with(VALID_TOKEN));
-        renewal.renew_with_retry(&schedule).await;
+        let (renewal, mut renewed) = renewal_task(&gateway, &identity, VALID_TOKEN);
+        assert!(Box::pin(renewal.renew_with_retry(&schedule, false, &mut watch::channel(()).1)).await);
         assert_eq!(renewed.try_recv(), Ok(()));
         assert!(identity.validity().unwrap().remaining(SystemTime::now()) > Duration::ZERO);
         renewal.renew().await.unwrap();
         // This gateway assigns a new id each time. The agent refuses an id that is not its own.
         let before = identity.certificate.leaf();
-        let other = renewal.reenroll().await.unwrap_err().to_string();
+        let other =
+            renewal.reenroll(&RegistrationToken::from(VALID_TOKEN.to_owned())).await.unwrap_err().to_string();
         assert!(other.contains("data directory is inconsistent"), "{other}");
         assert_eq!(identity.certificate.leaf(), before);
     }
@@ -359,11 +465,7 @@ mod tests {
         let gateway = FakeGateway::start(site.clone(), 1).await;
         let identity = site.create_identity(1, 1);
         let before = identity.certificate.leaf();
-        let client_cert = Some(identity.certificate.clone());
-        let tls = GatewayTls::new(identity.gateway_cas.clone(), None, client_cert, ALPN).unwrap();
-        let failover = FailoverClient::new(vec![gateway.url.parse().unwrap()], Arc::new(Direct), tls);
-        let (renewed_tx, mut renewed) = mpsc::channel(1);
-        let renewal = RenewalTask::new(identity.clone(), failover, renewed_tx);
+        let (renewal, mut renewed) = renewal_task(&gateway, &identity, VALID_TOKEN);
         renewal.renew().await.unwrap();
         renewal.renew().await.unwrap();
         assert_eq!(gateway.renewal_count(), 2);

@@ -42,7 +42,7 @@ use crate::{
     log_buffer::LogBuffer,
     membership_task::current_view,
     probes::{HealthReport, Prober, busy_targets_from_proto},
-    system_usage,
+    revocation_proofs, system_usage,
     targets::RemoteReports,
     time::now_ms,
     tunnel_verified_flag::TunnelVerification,
@@ -269,7 +269,11 @@ impl Control for ControlService {
     ) -> Result<Response<v1::UpdateTrustResponse>, Status> {
         let updated = self.context.group.update_trust(&parse_trust_update(request.get_ref())).await;
         updated.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Response::new(v1::UpdateTrustResponse {}))
+        let (path, received) =
+            (self.context.identity.revocations_path(), request.into_inner().revocation_proofs);
+        let exchanged =
+            tokio::task::spawn_blocking(move || revocation_proofs::exchange(&path, &received)).await;
+        Ok(Response::new(v1::UpdateTrustResponse { revocation_proofs: exchanged.unwrap_or_default() }))
     }
 
     async fn export_config(

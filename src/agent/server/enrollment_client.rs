@@ -9,12 +9,16 @@ use thiserror::Error;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::{
-    Code, Response, Status,
+    Code, Request, Response, Status,
+    service::{Interceptor, interceptor::InterceptedService},
     transport::{Channel, Endpoint},
 };
 use tower::service_fn;
 use warren_api::v1::enrollment_client::EnrollmentClient;
-use warren_core::message_formatting;
+use warren_core::{
+    instance::{AgentInstance, INSTANCE_HEADER},
+    message_formatting,
+};
 use warren_identity::tls;
 use warren_net::{
     dial::{Connector, DialError},
@@ -62,12 +66,31 @@ pub(crate) struct FailoverClient {
     gateways: Vec<GatewayUrl>,
     connector: Arc<dyn Connector>,
     tls: GatewayTls,
+    instance: InstanceMetadata,
+}
+
+/// Identifies this process in each request, once the agent is enrolled.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct InstanceMetadata(Option<String>);
+
+impl Interceptor for InstanceMetadata {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(value) = self.0.as_ref().and_then(|text| text.parse().ok()) {
+            request.metadata_mut().insert(INSTANCE_HEADER, value);
+        }
+        Ok(request)
+    }
 }
 
 impl FailoverClient {
     /// Creates the client. `tls` must offer [`ALPN`].
     pub(crate) fn new(gateways: Vec<GatewayUrl>, connector: Arc<dyn Connector>, tls: GatewayTls) -> Self {
-        Self { gateways, connector, tls }
+        Self { gateways, connector, tls, instance: InstanceMetadata::default() }
+    }
+
+    /// Identifies this process to gateways, so that they can tell a restart from a restore or a clone.
+    pub(crate) fn with_instance(self, instance: &AgentInstance) -> Self {
+        Self { instance: InstanceMetadata(Some(instance.to_string())), ..self }
     }
 
     /// Tries the gateways in order until one accepts the request. Each attempt takes at most 35 s, including
@@ -77,7 +100,7 @@ impl FailoverClient {
     /// revocation is returned immediately.
     pub(crate) async fn call_any_gateway<T, F>(
         &self,
-        call: impl Fn(EnrollmentClient<Channel>) -> F,
+        call: impl Fn(EnrollmentClient<InterceptedService<Channel, InstanceMetadata>>) -> F,
     ) -> Result<T, GatewayRequestError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -108,7 +131,7 @@ impl FailoverClient {
     async fn call_gateway<T, F>(
         &self,
         gateway: &GatewayUrl,
-        call: impl Fn(EnrollmentClient<Channel>) -> F,
+        call: impl Fn(EnrollmentClient<InterceptedService<Channel, InstanceMetadata>>) -> F,
     ) -> Result<T, GatewayRequestError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -119,7 +142,8 @@ impl FailoverClient {
             .await
             .map_err(|_| timeout_error(gateway, "HTTP/2 handshake", HANDSHAKE_TIMEOUT))?
             .map_err(|error| unreachable_error(gateway, error_chain(&error)))?;
-        let response = timeout(REQUEST_TIMEOUT, call(EnrollmentClient::new(channel))).await;
+        let client = EnrollmentClient::with_interceptor(channel, self.instance.clone());
+        let response = timeout(REQUEST_TIMEOUT, call(client)).await;
         let response = response.map_err(|_| timeout_error(gateway, "request", REQUEST_TIMEOUT))?;
         response
             .map(Response::into_inner)

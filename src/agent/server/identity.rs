@@ -7,7 +7,8 @@
 //! | `ca-bundle.pem` | The CA certificates for gateways and peers | With `agent.crt` |
 //! | `agent.json` | The agent and group IDs | Last, which completes enrollment |
 //! | `pending-approval` | The gateway's message | While enrollment waits for approval |
-//! | `boot-id` | The ID of the last start | On each start |
+//! | `boot-id` | The IDs of the latest starts | On each start |
+//! | `agent.revocations` | Signed proofs of the group's revocations | When a gateway sends new ones |
 //! | `peer.port`, `peer.address` | The address advertised to peers | On each start that detects it |
 //! | `leave-requested` | A request to leave the group on shutdown | By the uninstaller |
 //! | `left-group` | The ID of an agent that has left its group | On leaving; the next start enrolls again |
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use warren_core::{
     id::{AgentId, GroupId},
+    instance::AgentInstance,
     message_formatting::error_chain,
 };
 use warren_group::Group;
@@ -182,20 +184,14 @@ impl DataDir {
         self.write_line("peer.address", address)
     }
 
-    /// Generates and stores a boot ID that is greater than those of all earlier starts of this agent.
-    ///
-    /// The high bits are milliseconds since the Unix epoch, so the ID increases even if the directory was
-    /// restored from a backup. The low bits are random. The stored ID guards against a clock that was set
-    /// back.
-    pub(crate) fn next_boot_id(&self, now: SystemTime, random: u64) -> Result<u64, StoredIdentityError> {
-        const RANDOM_BITS: u32 = 20;
-        let path = self.path("boot-id");
-        let last: u64 = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
-        let ms = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let ms = u64::try_from(ms).unwrap_or(u64::MAX).max((last >> RANDOM_BITS) + 1);
-        let boot = (ms << RANDOM_BITS) | (random >> (64 - RANDOM_BITS));
-        owner_only_file::write_private(&path, format!("{boot}\n").as_bytes())?;
-        Ok(boot)
+    /// Returns this process's place in the history of the directory, and stores it. If that fails, the agent
+    /// still runs, and gateways report its next start as a restore.
+    pub(crate) fn next_instance(&self, now: SystemTime, random: u64) -> AgentInstance {
+        let last = fs::read_to_string(self.path("boot-id")).ok().and_then(|text| text.trim().parse().ok());
+        let now_ms = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        let instance = AgentInstance::after(last, u64::try_from(now_ms).unwrap_or_default(), random);
+        warn_if_not_saved(self.write_line("boot-id", &instance));
+        instance
     }
 
     /// Writes the pending-approval message for `doctor` and the installer to read, or removes it if `message`
@@ -248,9 +244,15 @@ impl DataDir {
             source,
         };
         Group::delete_log(&self.0).map_err(failed)?;
-        for name in
-            ["agent.json", "agent.key", "agent.crt", "ca-bundle.pem", PENDING_APPROVAL_FILE, LEFT_GROUP_FILE]
-        {
+        for name in [
+            "agent.json",
+            "agent.key",
+            "agent.crt",
+            "agent.revocations",
+            "ca-bundle.pem",
+            PENDING_APPROVAL_FILE,
+            LEFT_GROUP_FILE,
+        ] {
             remove_if_present(&self.path(name)).map_err(failed)?;
         }
         Ok(Some(left))
@@ -352,6 +354,15 @@ impl AgentIdentity {
         Ok(())
     }
 
+    /// Makes the agent's next start discard this identity and enroll again.
+    pub(crate) fn abandon(&self) -> Result<(), StoredIdentityError> {
+        self.data_dir.mark_left_group(self.ids.agent)
+    }
+
+    pub(crate) fn revocations_path(&self) -> PathBuf {
+        self.data_dir.path("agent.revocations")
+    }
+
     /// Checks that the certificate names this agent. An expired one is accepted, so that the agent can still
     /// open its Raft log and re-enroll.
     fn check_agent_id(&self, certificate: &SwappableKey, now: SystemTime) -> Result<(), StoredIdentityError> {
@@ -416,14 +427,14 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(temp.path()).unwrap();
         let now = UNIX_EPOCH + Duration::from_millis(1_800_000_000_000);
-        let first = data_dir.next_boot_id(now, u64::MAX).unwrap();
-        let second = data_dir.next_boot_id(now - Duration::from_secs(3_600), 0).unwrap();
+        let first = data_dir.next_instance(now, u64::MAX).boot_id;
+        let second = data_dir.next_instance(now - Duration::from_secs(3_600), 0).boot_id;
         assert!(second > first, "the clock was set back");
-        let later = data_dir.next_boot_id(now + Duration::from_secs(1), 0).unwrap();
+        let later = data_dir.next_instance(now + Duration::from_secs(1), 0).boot_id;
         assert!(later > second);
         // An older copy of the data directory that starts later still gets a greater ID.
         fs::write(data_dir.path("boot-id"), first.to_string()).unwrap();
-        assert!(data_dir.next_boot_id(now + Duration::from_secs(2), 0).unwrap() > later);
+        assert!(data_dir.next_instance(now + Duration::from_secs(2), 0).boot_id > later);
     }
 
     #[test]

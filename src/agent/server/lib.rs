@@ -43,6 +43,7 @@ pub mod metrics;
 mod peers;
 mod probes;
 mod recover;
+mod revocation_proofs;
 mod self_decommission;
 mod session_spans;
 mod sessions;

@@ -12,6 +12,7 @@ use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
+    instance::AgentInstance,
     message_formatting,
     uplink::{self, DisconnectReason, UplinkCommand},
 };
@@ -70,9 +71,10 @@ pub(crate) struct TunnelContext {
     /// `None` if the relay is turned off.
     pub(crate) relay: Option<RelayEndpoint>,
     pub(crate) bundles: Bundles,
-    /// Increases with every start, so that a gateway can tell which of two processes with the same identity
-    /// is newer.
-    pub(crate) boot_id: u64,
+    /// Identifies this process, so that a gateway can tell it from another one with the same identity.
+    pub(crate) instance: AgentInstance,
+    /// Notified whenever a gateway rejects the agent's certificate, which a renewal may fix.
+    pub(crate) certificate_rejected: watch::Sender<()>,
 }
 
 /// The set of connected tunnels, used to drain and close them.

@@ -1455,9 +1455,16 @@ pub struct UpdateTrustRequest {
     /// A log index that a majority has applied in `epoch`. A member with a shorter log has gone back in time.
     #[prost(uint64, tag = "12")]
     pub committed_index: u64,
+    /// Signed proofs of the latest revocations in the group (at most 1024), which the agent stores.
+    #[prost(bytes = "bytes", repeated, tag = "15")]
+    pub revocation_proofs: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UpdateTrustResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateTrustResponse {
+    /// The stored proofs that the request did not contain (at most 1024). The gateway's store may have forgotten them.
+    #[prost(bytes = "bytes", repeated, tag = "15")]
+    pub revocation_proofs: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogRequest {
     /// Return only lines after this line number. 0 returns the most recent lines.
@@ -3489,6 +3496,13 @@ pub struct EnrollResponse {
 pub struct RenewRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub csr: ::prost::bytes::Bytes,
+    /// The agent's DER certificate, if the gateway does not accept it in the TLS handshake, for example because it has
+    /// expired. The CSR must then be for the same key, which proves that the agent has that key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub certificate: ::prost::bytes::Bytes,
+    /// Display name of the agent, in case the gateway's store has forgotten it.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewResponse {
@@ -3660,6 +3674,7 @@ pub mod enrollment_client {
             self.inner.unary(req, path, codec).await
         }
         /// Issues a new certificate for the agent's identity. Agents renew halfway through the certificate's lifetime.
+        /// After the grace period, it returns `awaiting_approval` like `Enroll`.
         pub async fn renew(
             &mut self,
             request: impl tonic::IntoRequest<super::RenewRequest>,
@@ -3775,6 +3790,7 @@ pub mod enrollment_server {
             request: tonic::Request<super::EnrollRequest>,
         ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status>;
         /// Issues a new certificate for the agent's identity. Agents renew halfway through the certificate's lifetime.
+        /// After the grace period, it returns `awaiting_approval` like `Enroll`.
         async fn renew(
             &self,
             request: tonic::Request<super::RenewRequest>,
@@ -4517,7 +4533,7 @@ pub struct Agent {
     /// Whether the agent is revoked automatically when it stays offline.
     #[prost(bool, tag = "12")]
     pub ephemeral: bool,
-    /// When a gateway last had a tunnel from the agent, to within a minute. Absent if the agent has never connected.
+    /// When a gateway last had a tunnel from the agent, to within five minutes. Absent if the agent has never connected.
     #[prost(message, optional, tag = "13")]
     pub last_seen_time: ::core::option::Option<::prost_types::Timestamp>,
     /// When the agent was last found to have been restored from a backup or snapshot. Absent if that has not happened.
@@ -4646,6 +4662,14 @@ pub struct ApproveAgentRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ApproveAgentResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClearAgentCloneRequest {
+    /// Agent name or ID.
+    #[prost(string, tag = "1")]
+    pub agent: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClearAgentCloneResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeAgentRequest {
     /// Agent name or ID.
@@ -7344,8 +7368,9 @@ pub mod agents_client {
         }
         /// Approve an agent
         ///
-        /// Lets an agent finish enrolling if its registration token requires approval, and join its group through the
-        /// gateway's relay if it cannot reach the other agents directly. Approving an agent again has no effect.
+        /// Lets an agent finish enrolling if its registration token requires approval, join its group through the gateway's
+        /// relay if it cannot reach the other agents directly, and renew a certificate that expired longer ago than the grace
+        /// period. Approving an agent again has no effect.
         pub async fn approve(
             &mut self,
             request: impl tonic::IntoRequest<super::ApproveAgentRequest>,
@@ -7365,6 +7390,34 @@ pub mod agents_client {
             let path = http::uri::PathAndQuery::from_static("/warren.v1.Agents/Approve");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Agents", "Approve"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Clear an agent's clone flag
+        ///
+        /// Confirms that only one copy of the agent's identity remains, so that this copy can renew its certificate. The flag
+        /// is set again if a second copy connects. If the flag is not set, the request has no effect.
+        pub async fn clear_clone(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ClearAgentCloneRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ClearAgentCloneResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Agents/ClearClone",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Agents", "ClearClone"));
             self.inner.unary(req, path, codec).await
         }
         /// Revoke an agent
@@ -7467,13 +7520,25 @@ pub mod agents_server {
         >;
         /// Approve an agent
         ///
-        /// Lets an agent finish enrolling if its registration token requires approval, and join its group through the
-        /// gateway's relay if it cannot reach the other agents directly. Approving an agent again has no effect.
+        /// Lets an agent finish enrolling if its registration token requires approval, join its group through the gateway's
+        /// relay if it cannot reach the other agents directly, and renew a certificate that expired longer ago than the grace
+        /// period. Approving an agent again has no effect.
         async fn approve(
             &self,
             request: tonic::Request<super::ApproveAgentRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ApproveAgentResponse>,
+            tonic::Status,
+        >;
+        /// Clear an agent's clone flag
+        ///
+        /// Confirms that only one copy of the agent's identity remains, so that this copy can renew its certificate. The flag
+        /// is set again if a second copy connects. If the flag is not set, the request has no effect.
+        async fn clear_clone(
+            &self,
+            request: tonic::Request<super::ClearAgentCloneRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ClearAgentCloneResponse>,
             tonic::Status,
         >;
         /// Revoke an agent
@@ -7904,6 +7969,51 @@ pub mod agents_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ApproveSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Agents/ClearClone" => {
+                    #[allow(non_camel_case_types)]
+                    struct ClearCloneSvc<T: Agents>(pub Arc<T>);
+                    impl<
+                        T: Agents,
+                    > tonic::server::UnaryService<super::ClearAgentCloneRequest>
+                    for ClearCloneSvc<T> {
+                        type Response = super::ClearAgentCloneResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ClearAgentCloneRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Agents>::clear_clone(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ClearCloneSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -15,6 +15,7 @@ pub mod epoch_grant;
 pub mod group_view;
 pub mod host_usage;
 pub mod id;
+pub mod instance;
 pub mod keyed_rate_limit;
 pub mod log_format;
 pub mod message_formatting;

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyUsagePurpose};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyUsagePurpose};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use thiserror::Error;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -29,7 +29,7 @@ pub use csr_parser::{AgentCsr, MAX_CSR_BYTES};
 pub use issue::{
     IssuedCertificate, agent_dns_name, agent_server_name, gateway_dns_name, gateway_server_name,
 };
-pub use serial::is_successor_of;
+pub use serial::serial_sequence;
 
 /// Validity period of a root certificate.
 pub const ROOT_LIFETIME: Duration = Duration::from_secs(10 * 365 * SECONDS_PER_DAY);
@@ -104,7 +104,7 @@ impl CertificateAuthority {
     /// Fails if key generation or signing fails.
     pub fn generate(now: SystemTime) -> Result<Self, CaError> {
         let key = PrivateKey::generate()?;
-        let serial = serial::generate(None);
+        let serial = serial::generate(now, 0);
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
         // Two roots exist during a rotation. Their names must differ, or a verifier may try the wrong one.
@@ -156,6 +156,30 @@ impl CertificateAuthority {
         }
         self.extra_roots.push(root);
         Ok(())
+    }
+
+    /// Returns a PEM cross-certificate (RFC 5280, section 3.2) in which this CA vouches for `successor`. With
+    /// it, a client that trusts only this CA can verify the successor's certificates.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the successor's certificate is malformed or signing fails.
+    pub fn cross_sign(&self, successor: &Self) -> Result<String, CaError> {
+        let (_, parsed) =
+            X509Certificate::from_der(&successor.certificate).map_err(|_| CaError::InvalidRoot)?;
+        let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
+        let mut params = CertificateParams::default();
+        params.distinguished_name = rcgen::DistinguishedName::new();
+        params.distinguished_name.push(DnType::CommonName, name.ok_or(CaError::InvalidRoot)?);
+        params.serial_number = Some(serial::generate(successor.validity.not_before, 0));
+        // No path length limit, because the successor will vouch for its own successor.
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params.not_before = successor.validity.not_before.into();
+        params.not_after = successor.validity.not_after.into();
+        let sign_error = |source| CaError::Sign { source };
+        let issuer = Issuer::from_ca_cert_der(&self.certificate, self.key.pair()).map_err(sign_error)?;
+        Ok(to_pem(params.signed_by(successor.key.pair(), &issuer).map_err(sign_error)?.der()))
     }
 
     /// Returns the active root certificate.

@@ -13,6 +13,7 @@
 //! | [`tls`] | Builds client and server TLS configurations |
 //! | [`gateway_request_signing`] | Proves that a change request came from a gateway |
 //! | [`checkpoint_signing`] | Proves that a gateway acknowledged a config |
+//! | [`revocation_proof`] | Proves that a gateway revoked an agent |
 //! | [`oidc_token_validation`], [`cookie`] | Single sign-on and browser sessions |
 //! | [`s3_access_key`] | Derives S3 credentials from a token |
 //! | [`site_secret_encryption`] | Encrypts secrets for a site's agents |
@@ -35,6 +36,7 @@ pub mod permissions;
 pub mod private_key;
 mod random;
 pub mod registration_token;
+pub mod revocation_proof;
 pub mod s3_access_key;
 pub mod site_secret_encryption;
 pub mod tls;
@@ -43,7 +45,7 @@ pub use ca::{AgentCsr, CaError, CertificateAuthority, IssuedCertificate, SealedC
 pub use cookie::{BrowserSession, CookieKey};
 pub use gateway_store_encryption::{OperatorKey, SealError};
 pub use oidc_token_validation::{IdTokenError, Jwks};
-pub use peer_identity::{GatewayIdentity, IdentityError, PeerIdentity, Validity};
+pub use peer_identity::{GatewayIdentity, IdentityError, PeerIdentity, UnverifiedCertificate, Validity};
 pub use private_key::{KeyError, PrivateKey};
 pub use registration_token::{TokenClaims, TokenError, TokenKey, TokenVerifier};
 pub use s3_access_key::AccessKeys;

@@ -6,6 +6,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use aws_lc_rs::digest;
 use rustls_pki_types::CertificateDer;
 use thiserror::Error;
 use warren_core::id::{AgentId, GatewayId, GroupId};
@@ -30,7 +31,7 @@ pub enum IdentityError {
     NotAnAgent,
     #[error("the certificate contains {count} identities; expected exactly one")]
     Ambiguous { count: usize },
-    #[error("the certificate of agent {agent} expired {} ago; enroll the agent again", format_whole_seconds(*ago))]
+    #[error("the certificate of agent {agent} expired {} ago", format_whole_seconds(*ago))]
     Expired { agent: AgentId, ago: Duration },
     #[error("the certificate of agent {agent} does not become valid for another {}; check for clock skew", format_whole_seconds(*wait))]
     NotYetValid { agent: AgentId, wait: Duration },
@@ -167,6 +168,36 @@ impl PeerIdentity {
             return Ok(());
         }
         Err(IdentityError::GroupMismatch { agent: self.agent, group: self.group, expected })
+    }
+}
+
+/// The content of an agent's certificate, which may be expired or forged. See
+/// [`TrustStore::has_issued`](crate::TrustStore::has_issued).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnverifiedCertificate {
+    pub identity: PeerIdentity,
+    /// SHA-256 of the public key, like [`crate::AgentCsr::key_hash`].
+    pub key_hash: Vec<u8>,
+    /// The text passed to [`crate::AgentCsr::with_attributes`]. Empty if there was none.
+    pub attributes: String,
+}
+
+impl UnverifiedCertificate {
+    /// Parses a DER certificate.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate is malformed or does not have exactly one agent URI.
+    pub fn parse(der: &[u8]) -> Result<Self, IdentityError> {
+        let certificate = parse_certificate(der)?;
+        let (group, agent) = read_group_and_agent(&certificate)?;
+        let (serial, validity) =
+            (hex_serial(certificate.raw_serial()), Validity::from_certificate(&certificate)?);
+        let key_hash = digest::digest(&digest::SHA256, &certificate.public_key().subject_public_key.data);
+        let unit = certificate.subject().iter_organizational_unit().next();
+        let attributes = unit.and_then(|unit| unit.as_str().ok()).unwrap_or_default().to_owned();
+        let identity = PeerIdentity { group, agent, serial, validity };
+        Ok(Self { identity, key_hash: key_hash.as_ref().to_vec(), attributes })
     }
 }
 

@@ -9,7 +9,7 @@ use hyper::{
     Request, Response, StatusCode, Uri,
     body::Incoming,
     client::conn::http1,
-    header::{self, HeaderValue},
+    header::{self, HeaderName, HeaderValue},
 };
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
@@ -74,7 +74,22 @@ pub async fn dial_with_token(
     connector: &dyn Connector,
     authorization: HeaderValue,
 ) -> Result<DialedStream, DialError> {
-    let gateway = TunnelUrl { authorization: Some(authorization), ..TunnelUrl::parse(url)? };
+    dial_with_header(url, tls, connector, header::AUTHORIZATION, authorization).await
+}
+
+/// Like [`dial`], with an additional header in the upgrade request.
+///
+/// # Errors
+///
+/// Fails like [`dial`].
+pub async fn dial_with_header(
+    url: &str,
+    tls: Arc<ClientConfig>,
+    connector: &dyn Connector,
+    name: HeaderName,
+    value: HeaderValue,
+) -> Result<DialedStream, DialError> {
+    let gateway = TunnelUrl { header: Some((name, value)), ..TunnelUrl::parse(url)? };
     connect_and_upgrade(&gateway, gateway.server_name()?, tls, connector).await
 }
 
@@ -131,9 +146,8 @@ struct TunnelUrl {
     /// The host and optional port as written in the URL. Used for the `Host` header and in errors.
     authority: String,
     path: String,
-    /// The `Authorization` header of a caller that authenticates with a token. `None` for agents and
-    /// gateways, which use a client certificate.
-    authorization: Option<HeaderValue>,
+    /// An additional request header, such as a caller's `Authorization`.
+    header: Option<(HeaderName, HeaderValue)>,
 }
 
 impl TunnelUrl {
@@ -157,7 +171,7 @@ impl TunnelUrl {
             port: authority.port_u16().unwrap_or(443),
             authority: authority.to_string(),
             path,
-            authorization: None,
+            header: None,
         })
     }
 }
@@ -192,8 +206,8 @@ async fn request_upgrade(gateway: &TunnelUrl, stream: TlsStream) -> Result<Diale
         .header(header::SEC_WEBSOCKET_KEY, &key)
         .body(Empty::<Bytes>::new())
         .map_err(|_| DialError::Url { url: format!("https://{}{}", gateway.authority, gateway.path) })?;
-    if let Some(authorization) = &gateway.authorization {
-        request.headers_mut().insert(header::AUTHORIZATION, authorization.clone());
+    if let Some((name, value)) = &gateway.header {
+        request.headers_mut().insert(name.clone(), value.clone());
     }
     let exchange = async {
         let response = sender.send_request(request).await.map_err(upgrade_failed)?;

@@ -2,8 +2,8 @@
 //! certificate and discover their group.
 //!
 //! Anyone on the network can call this service. Each request is therefore limited in time and size, and
-//! reaches the store only with a token or certificate that a gateway signed. Each credential has its own rate
-//! limit. Every rejection has a reason code in `warren-reason`.
+//! changes the store only with a token, certificate or key that a gateway knows. Each credential has its own
+//! rate limit. Every rejection has a reason code in `warren-reason`.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -14,7 +14,7 @@ use std::{
 use parking_lot::Mutex;
 use rand::Rng;
 use tonic::{Code, Request, Response};
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 use warren_api::v1::{
     ConfirmRequest, ConfirmResponse, DiscoverRequest, DiscoverResponse, EnrollRequest, EnrollResponse,
     LeaveRequest, LeaveResponse, RenewRequest, RenewResponse,
@@ -23,6 +23,7 @@ use warren_api::v1::{
 };
 use warren_core::{
     id::{AgentId, Name},
+    instance::{AgentInstance, INSTANCE_HEADER},
     keyed_rate_limit::RateLimit,
     message_formatting::error_chain,
     preauth_admission::client_source_address,
@@ -33,7 +34,7 @@ use warren_identity::{
 };
 use warren_proxy::{
     client_info::ClientInfo,
-    clone_detection,
+    clone_detection::{IdentityEvent, IdentityTracker, Standing, cloned_identity_message},
     metrics::{self, count_rejected_request},
     registry::Registry,
     view_store,
@@ -49,9 +50,12 @@ use crate::{
 };
 
 mod audit_dedup;
+mod certificate_attributes;
+mod late_renewal;
 mod rebootstrap;
 
 use audit_dedup::AuditDeduplicator;
+use certificate_attributes::CertificateAttributes;
 
 /// Maximum request size in bytes, which is ample for a token and a CSR.
 pub(crate) const MAX_REQUEST_BYTES: usize = 32 * 1024;
@@ -70,6 +74,8 @@ pub(crate) struct EnrollmentService {
     ca: Ca,
     token_key: Arc<TokenKey>,
     certificate_lifetime: Duration,
+    certificate_grace_period: Duration,
+    tracker: IdentityTracker,
     audit_dedup: Mutex<AuditDeduplicator>,
     /// Limits requests per source address and credential (the ID of a token or an agent).
     rate_limit: Mutex<RateLimit<(String, IpAddr)>>,
@@ -83,6 +89,8 @@ impl EnrollmentService {
             ca: context.ca.clone(),
             token_key: context.token_key.clone(),
             certificate_lifetime: context.config.certificate_lifetime,
+            certificate_grace_period: context.config.certificate_grace_period,
+            tracker: IdentityTracker::new(context.registry.clone(), context.store.clone()),
             audit_dedup: Mutex::default(),
             rate_limit: Mutex::new(RateLimit::per_second(context.config.limits.enrollments_per_second)),
         }
@@ -124,8 +132,9 @@ impl EnrollmentService {
             }
             return Err(awaiting_approval_error(enrolled.agent, &enrolled.group));
         }
-        let request = request.with_predecessor(&claims.id.to_string());
-        let (issued, bundle) = self.issue_certificate(&request, enrolled.group.id, enrolled.agent).await?;
+        let record =
+            self.store.agents().get(enrolled.agent).await?.ok_or_else(|| revoked_error(enrolled.agent))?;
+        let (issued, bundle) = self.issue_certificate(request, &record).await?;
         let (agent, group) = (enrolled.agent, enrolled.group);
         info!(%agent, group = group.label(), name = %new_agent.name, remote_addr = %from, repeated = enrolled.already_enrolled, "agent enrolled");
         audit_writer::write(
@@ -172,15 +181,28 @@ impl EnrollmentService {
         }
     }
 
-    async fn renew(&self, params: RenewRequest, client: &ClientInfo) -> Result<RenewResponse, Problem> {
-        let (agent, identity) = self.authenticate_agent(client).await?;
-        let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
-        if agent.cloned_s.is_some() {
-            let advice = clone_detection::cloned_identity_message(agent.id);
-            return Err(Problem::new(Code::PermissionDenied, "identity_cloned", advice));
+    async fn renew(
+        &self,
+        params: RenewRequest,
+        client: &ClientInfo,
+        instance: Option<AgentInstance>,
+    ) -> Result<RenewResponse, Problem> {
+        let is_late = !params.certificate.is_empty();
+        let (agent, request) = if is_late {
+            Box::pin(self.authorize_late_renewal(&params, client.address, instance)).await?
+        } else {
+            let (agent, identity, standing) = self.authenticate_agent(client, instance).await?;
+            require_holder(&agent, standing)?;
+            (
+                agent,
+                AgentCsr::parse(&params.csr).map_err(certificate_error)?.with_predecessor(&identity.serial),
+            )
+        };
+        let (issued, bundle) = self.issue_certificate(request, &agent).await?;
+        if is_late {
+            let detail = "renewed an expired or unknown certificate, because the agent has its key";
+            self.tracker.report(IdentityEvent::RenewedLate, &agent, detail).await;
         }
-        let request = request.with_predecessor(&identity.serial);
-        let (issued, bundle) = self.issue_certificate(&request, agent.group, agent.id).await?;
         debug!(agent = %agent.id, serial = issued.serial, "certificate renewed");
         Ok(RenewResponse {
             not_after_s: unix_seconds(issued.validity.not_after),
@@ -193,9 +215,10 @@ impl EnrollmentService {
         &self,
         request: DiscoverRequest,
         client: &ClientInfo,
+        instance: Option<AgentInstance>,
     ) -> Result<DiscoverResponse, Problem> {
         check_peer_address(&request.peer_address)?;
-        let (agent, _) = self.authenticate_agent(client).await?;
+        let (agent, ..) = self.authenticate_agent(client, instance).await?;
         self.store.agents().set_peer_address(agent.id, &request.peer_address).await?;
         if !request.name.is_empty() {
             let name = parse_agent_name(&request.name)?;
@@ -243,8 +266,14 @@ impl EnrollmentService {
     }
 
     /// Revokes the calling agent at its own request. A background task then removes it from its group.
-    async fn leave(&self, client: &ClientInfo) -> Result<LeaveResponse, Problem> {
-        let (agent, _) = self.authenticate_agent(client).await?;
+    async fn leave(
+        &self,
+        client: &ClientInfo,
+        instance: Option<AgentInstance>,
+    ) -> Result<LeaveResponse, Problem> {
+        let (agent, _, standing) = self.authenticate_agent(client, instance).await?;
+        // Uninstalling a copy must not revoke the original.
+        require_holder(&agent, standing)?;
         self.store.agents().revoke(agent.id, now_s()).await?;
         self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
@@ -255,29 +284,39 @@ impl EnrollmentService {
     }
 
     /// Authenticates an agent by its client certificate, checks in the store that it is not revoked, and
-    /// records which certificate it presented.
+    /// records its process and certificate. Fails if another process is connected with the same identity.
     async fn authenticate_agent<'c>(
         &self,
         client: &'c ClientInfo,
-    ) -> Result<(AgentRecord, &'c PeerIdentity), Problem> {
+        instance: Option<AgentInstance>,
+    ) -> Result<(AgentRecord, &'c PeerIdentity, Standing), Problem> {
         let identity = client.identity.as_ref().map_err(|error| identity_error(error.clone()))?;
         identity.check_validity(SystemTime::now()).map_err(identity_error)?;
         self.check_rate_limit(identity.agent.to_string(), client.address)?;
         let agent =
             self.store.agents().get(identity.agent).await?.filter(|agent| agent.group == identity.group);
-        let Some(agent) = agent else {
-            let message = format!(
-                "agent {} is not registered with this gateway and must be re-enrolled",
-                identity.agent
-            );
-            return Err(Problem::new(Code::PermissionDenied, "unknown_agent", message));
-        };
-        if agent.revoked_s.is_some() {
-            return Err(revoked_error(agent.id));
+        let agent = agent.ok_or_else(|| unknown_agent_error(identity.agent))?;
+        self.require_unrevoked(&agent)?;
+        if agent.awaits_approval() {
+            return Err(unknown_agent_error(agent.id));
         }
-        let agent =
-            clone_detection::record_certificate(&self.store, agent, &identity.serial, now_s()).await?;
-        Ok((agent, identity))
+        let standing = Box::pin(self.tracker.observe(&agent, instance, Some(identity))).await;
+        if standing == Standing::Refused {
+            require_holder(&agent, standing)?;
+        }
+        Ok((agent, identity, standing))
+    }
+
+    fn require_unrevoked(&self, agent: &AgentRecord) -> Result<(), Problem> {
+        if agent.history.is_swept {
+            let message = format!("ephemeral agent {} was removed because it stayed offline", agent.id);
+            return Err(Problem::new(Code::PermissionDenied, "swept", message));
+        }
+        // The registry remembers revocations that a restored store has lost.
+        match agent.revoked_s.is_some() || self.registry.is_revoked(agent.id) {
+            true => Err(revoked_error(agent.id)),
+            false => Ok(()),
+        }
     }
 
     /// Records a request's result in the metrics and converts it to a response. Denying an agent that has a
@@ -314,22 +353,33 @@ impl EnrollmentService {
     /// Issues a certificate and returns it with the PEM bundle of CA certificates.
     async fn issue_certificate(
         &self,
-        request: &AgentCsr,
-        group: warren_core::id::GroupId,
-        agent: AgentId,
+        request: AgentCsr,
+        agent: &AgentRecord,
     ) -> Result<(IssuedCertificate, String), Problem> {
+        let group = self.store.groups().get(agent.group).await?.ok_or_else(|| revoked_error(agent.id))?;
+        let attributes = CertificateAttributes::new(&group, agent).to_string();
+        let request = request.with_predecessor(&agent.serial).with_attributes(attributes);
         let authority = self.ca.current();
         let issued = authority
-            .issue_agent(request, group, agent, SystemTime::now(), self.certificate_lifetime)
+            .issue_agent(&request, agent.group, agent.id, SystemTime::now(), self.certificate_lifetime)
             .map_err(certificate_error)?;
         let (expires_s, generation) = (unix_seconds(issued.validity.not_after), authority.generation());
-        let recorded = self
+        match self
             .store
             .agents()
-            .record_issued_certificate(agent, &issued.serial, expires_s, generation)
-            .await?;
-        // Withhold the certificate if the agent was revoked meanwhile.
-        if recorded { Ok((issued, authority.bundle_pem())) } else { Err(revoked_error(agent)) }
+            .record_issued_certificate(agent.id, &issued.serial, expires_s, generation)
+            .await
+        {
+            Ok(true) => {}
+            // Withhold the certificate if the agent was revoked meanwhile.
+            Ok(false) => return Err(revoked_error(agent.id)),
+            // A read-only store must not let agents expire. It adopts the certificate when it is next
+            // presented.
+            Err(error) => {
+                warn!(agent = %agent.id, error = error_chain(&error), "issued a certificate that the store could not record");
+            }
+        }
+        Ok((issued, authority.bundle_pem()))
     }
 }
 
@@ -343,26 +393,30 @@ impl Enrollment for EnrollmentService {
 
     async fn renew(&self, request: Request<RenewRequest>) -> RpcResult<RenewResponse> {
         let client = mark_received_and_identify(&request)?;
-        let result = Self::renew(self, request.into_inner(), &client).await;
+        let instance = agent_instance(&request);
+        let result = Box::pin(Self::renew(self, request.into_inner(), &client, instance)).await;
         self.record_and_respond("renew", &client, result).await
     }
 
     async fn confirm(&self, request: Request<ConfirmRequest>) -> RpcResult<ConfirmResponse> {
         let client = mark_received_and_identify(&request)?;
         // Authenticating the agent also records which certificate it presented.
-        let result = self.authenticate_agent(&client).await.map(|_| ConfirmResponse {});
+        let instance = agent_instance(&request);
+        let result = self.authenticate_agent(&client, instance).await.map(|_| ConfirmResponse {});
         self.record_and_respond("confirm", &client, result).await
     }
 
     async fn discover(&self, request: Request<DiscoverRequest>) -> RpcResult<DiscoverResponse> {
         let client = mark_received_and_identify(&request)?;
-        let result = self.discover_peers(request.into_inner(), &client).await;
+        let instance = agent_instance(&request);
+        let result = self.discover_peers(request.into_inner(), &client, instance).await;
         self.record_and_respond("discover", &client, result).await
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> RpcResult<LeaveResponse> {
         let client = mark_received_and_identify(&request)?;
-        let result = Self::leave(self, &client).await;
+        let instance = agent_instance(&request);
+        let result = Self::leave(self, &client, instance).await;
         self.record_and_respond("leave", &client, result).await
     }
 }
@@ -372,6 +426,24 @@ fn mark_received_and_identify<T>(request: &Request<T>) -> Result<ClientInfo, Pro
         received.cancel();
     }
     request.extensions().get().cloned().ok_or_else(missing_address_error)
+}
+
+fn agent_instance<T>(request: &Request<T>) -> Option<AgentInstance> {
+    request.metadata().get(INSTANCE_HEADER)?.to_str().ok()?.parse().ok()
+}
+
+fn require_holder(agent: &AgentRecord, standing: Standing) -> Result<(), Problem> {
+    match standing {
+        Standing::Holder => Ok(()),
+        Standing::Rival | Standing::Refused => {
+            Err(Problem::new(Code::PermissionDenied, "identity_cloned", cloned_identity_message(agent.id)))
+        }
+    }
+}
+
+fn unknown_agent_error(agent: AgentId) -> Problem {
+    let message = format!("agent {agent} is not registered with this gateway");
+    Problem::new(Code::PermissionDenied, "unknown_agent", message)
 }
 
 fn identity_error(error: IdentityError) -> Problem {

@@ -32,7 +32,7 @@ pub(super) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(super) static METHODS: [MethodSpec; 55] = [
+pub(super) static METHODS: [MethodSpec; 56] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
@@ -51,6 +51,7 @@ pub(super) static METHODS: [MethodSpec; 55] = [
     operator_method("Agents/GetLog").routed_by(RoutingTarget::ConnectedAgent).read_only(),
     operator_method("Agents/Drill").with_fanout(),
     admin_method("Agents/Approve"),
+    admin_method("Agents/ClearClone"),
     admin_method("Agents/Revoke").routed_by(RoutingTarget::Agent),
     operator_method("Resources/Create").routed_by(RoutingTarget::Group),
     viewer_method("Resources/List").routed_by(RoutingTarget::Group),

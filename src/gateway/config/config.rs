@@ -56,6 +56,12 @@ pub struct GatewayConfig {
     pub ingress: IngressConfig,
     #[serde(serialize_with = "config_dump::duration")]
     pub certificate_lifetime: Duration,
+    /// How long after its certificate has expired an agent may renew it without approval.
+    #[serde(serialize_with = "config_dump::duration")]
+    pub certificate_grace_period: Duration,
+    /// How long an ephemeral agent may be offline, while its group is online, before it is removed.
+    #[serde(serialize_with = "config_dump::duration")]
+    pub ephemeral_timeout: Duration,
     #[serde(serialize_with = "config_dump::duration")]
     pub token_lifetime: Duration,
     /// Upper limit on the lifetime of caller tokens. `None` allows tokens that never expire.
@@ -293,6 +299,8 @@ impl Default for GatewayConfig {
                 dead_peer_timeout: warren_net::keepalive::DEFAULT_DEAD_PEER_TIMEOUT,
             },
             certificate_lifetime: Duration::from_secs(7 * 86_400),
+            certificate_grace_period: Duration::from_secs(90 * 86_400),
+            ephemeral_timeout: Duration::from_secs(300),
             token_lifetime: Duration::from_secs(3_600),
             max_caller_lifetime: None,
             audit_retention: Duration::from_secs(400 * 86_400),

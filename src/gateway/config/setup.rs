@@ -187,7 +187,8 @@ impl ServerCertificate {
         let validity = self.key.validity().map_err(CaError::from)?;
         let authority = self.ca.current();
         let issuer = issuer_name(&self.key.leaf()).map_err(CaError::from)?;
-        if now < validity.renew_at() && issuer == authority.gateway_root().subject_name()? {
+        let is_fresh = validity.contains(now) && now < validity.renew_at();
+        if is_fresh && issuer == authority.gateway_root().subject_name()? {
             return Ok(false);
         }
         let (issued, key) = authority.issue_gateway(self.gateway, &self.names, now, GATEWAY_LIFETIME)?;

@@ -28,6 +28,7 @@ use crate::registry::{AgentTunnel, Registry};
 mod busy_target_sender;
 mod checkpoint_sender;
 mod member_trust_update;
+mod revocation_proofs;
 mod snapshot_stream;
 
 use snapshot_stream::SnapshotReader;
@@ -117,6 +118,7 @@ async fn send_trust_updates(
     let group = registry.get_or_create_group(tunnel.group);
     let mut changes = group.watch();
     let (mut revocations_read, mut agents, mut last_sent) = (None, Vec::new(), None);
+    let mut proofs = Vec::new();
     loop {
         changes.mark_unchanged();
         let revocations = group.revocation_count();
@@ -125,6 +127,7 @@ async fn send_trust_updates(
                 Ok(found) => {
                     (revocations_read, agents) = (Some(revocations), found);
                     agents.retain(|agent| agent.revoked_s.is_some());
+                    proofs = revocation_proofs::sign(registry, &agents);
                 }
                 Err(error) => log_update_failure_and_wait(tunnel, &error).await,
             }
@@ -132,6 +135,7 @@ async fn send_trust_updates(
         let (view, voters, signer) = (group.view(), group.electorate(), registry.signer_public_key());
         let (mut update, recheck_after) =
             member_trust_update::build_trust_update(&agents, view.as_deref(), &voters, signer, now_s());
+        update.revocation_proofs.clone_from(&proofs);
         member_trust_update::add_grants(&mut update, &group.grants(), tunnel.agent);
         // The index changes with every log entry. An agent needs it only to check its log when it connects.
         let is_same = |last: &v1::UpdateTrustRequest| {
@@ -139,7 +143,11 @@ async fn send_trust_updates(
         };
         if !last_sent.as_ref().is_some_and(is_same) {
             match timeout(TRUST_UPDATE_TIMEOUT, client.update_trust(update.clone())).await {
-                Ok(Ok(_)) => last_sent = Some(update),
+                Ok(Ok(response)) => {
+                    last_sent = Some(update);
+                    let returned = response.into_inner().revocation_proofs;
+                    revocation_proofs::relearn(registry, store, tunnel.group, &returned).await;
+                }
                 Ok(Err(status)) => log_update_failure_and_wait(tunnel, &status).await,
                 Err(elapsed) => log_update_failure_and_wait(tunnel, &elapsed).await,
             }

@@ -1,209 +1,233 @@
-//! Detects when an agent's identity has been cloned, by tracking its chain of certificates.
+//! Tracks which process holds each agent's identity, and tells a restore from a clone.
 //!
-//! ```text
-//! token ─▶ A ─▶ B ─▶ C    Each certificate names its predecessor. The store has the last one seen.
-//!               └──▶ D    Once C has been presented, a process that presents A, B or D is a clone.
-//! ```
-//! A lost renewal response is harmless: the agent still presents B, and gets another certificate that
-//! replaces B.
+//! Every tunnel request and enrollment call names the agent's process and certificate. The `verdict` module
+//! compares them with the store's record. This module gathers the evidence, and saves and reports the result.
 
-use tracing::warn;
-use warren_core::id::AgentId;
-use warren_identity::ca::is_successor_of;
-use warren_store::{AgentRecord, Result, Store, audit_writer};
+use std::{error::Error, time::Duration};
 
-/// How long the previous certificate is tolerated after its successor is first seen, in seconds. Requests can
-/// be delayed by a slow gateway or proxy, and gateways' clocks may differ.
-const PREVIOUS_CERT_GRACE_S: u64 = 300;
-/// Maximum number of compare-and-swap attempts when several gateways see the same agent at once.
-const MAX_SWAP_ATTEMPTS: usize = 3;
+use futures_util::future::join_all;
+use tokio::time::timeout;
+use tracing::{debug, warn};
+use warren_core::{
+    id::AgentId,
+    instance::{AgentInstance, MAX_BOOT_ID},
+    status::ConditionKind,
+};
+use warren_identity::{PeerIdentity, ca::serial_sequence};
+use warren_store::{AgentRecord, Result, Store, audit_writer, clock::now_s};
+use warren_tunnel::{CloseReason, echo::check_echo};
 
-/// How a presented certificate relates to the last one recorded for the agent.
+use crate::{
+    metrics,
+    registry::{AgentTunnel, Registry},
+};
+
+mod verdict;
+
+pub use verdict::Standing;
+use verdict::{Finding, Sighting, judge};
+
+/// How long a process has to show that it is still running. A restart after a power loss waits this long.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a request waits for its verdict to be saved. A slow store must not delay tunnels.
+const SAVE_WAIT: Duration = Duration::from_millis(500);
+/// Maximum number of compare-and-swap attempts when several requests of one agent arrive at once.
+const MAX_SWAP_ATTEMPTS: usize = 4;
+
+/// Something that happened to an agent's identity without an admin's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PresentedCert {
-    /// It is the recorded certificate.
-    Current,
-    /// It replaces the recorded certificate.
-    Successor,
-    /// It was replaced within the grace period.
-    RecentlyReplaced,
-    /// It was replaced long ago, so a second process holds the identity.
+pub enum IdentityEvent {
     Cloned,
+    Restored,
+    /// The store did not know the agent's certificate.
+    CertificateAdopted,
+    /// The store did not know the agent.
+    AgentAdopted,
+    /// The store did not know the agent's group.
+    GroupAdopted,
+    /// The store did not know that the agent was revoked.
+    RevocationRelearned,
+    /// An expired or untrusted certificate was renewed.
+    RenewedLate,
+    /// An ephemeral agent was revoked because it stayed offline.
+    Swept,
 }
 
-fn classify_certificate(agent: &AgentRecord, serial: &str, now_s: u64) -> PresentedCert {
-    if serial == agent.last_credential {
-        PresentedCert::Current
-    } else if agent.last_credential.is_empty() || is_successor_of(serial, &agent.last_credential) {
-        PresentedCert::Successor
-    } else if now_s < agent.last_credential_s + PREVIOUS_CERT_GRACE_S {
-        PresentedCert::RecentlyReplaced
-    } else {
-        PresentedCert::Cloned
+impl IdentityEvent {
+    /// Exports every event's counter as 0, because `rate()` misses the first increment of a new series.
+    pub(crate) fn register_metrics() {
+        let all = [
+            Self::Cloned,
+            Self::Restored,
+            Self::CertificateAdopted,
+            Self::AgentAdopted,
+            Self::GroupAdopted,
+            Self::RevocationRelearned,
+            Self::RenewedLate,
+            Self::Swept,
+        ];
+        all.into_iter().for_each(|event| metrics::count_identity_events(event.names().0, 0));
     }
-}
 
-/// Returns whether [`record_certificate`] would change the store.
-pub(crate) fn certificate_needs_recording(agent: &AgentRecord, serial: &str, now_s: u64) -> bool {
-    match classify_certificate(agent, serial, now_s) {
-        PresentedCert::Current | PresentedCert::RecentlyReplaced => false,
-        PresentedCert::Successor => true,
-        PresentedCert::Cloned => agent.cloned_s.is_none(),
-    }
-}
-
-/// Records that `agent` presented the certificate with this serial number, and flags the agent if that
-/// reveals a clone. Returns the agent's record, with the clone flag up to date.
-///
-/// # Errors
-///
-/// Fails if the store cannot be read or written.
-pub async fn record_certificate(
-    store: &Store,
-    mut agent: AgentRecord,
-    serial: &str,
-    now_s: u64,
-) -> Result<AgentRecord> {
-    for _ in 0..MAX_SWAP_ATTEMPTS {
-        match classify_certificate(&agent, serial, now_s) {
-            PresentedCert::Current | PresentedCert::RecentlyReplaced => break,
-            PresentedCert::Successor => {
-                if store
-                    .agents()
-                    .swap_last_credential(agent.id, &agent.last_credential, serial, now_s)
-                    .await?
-                {
-                    break;
-                }
-                let Some(latest) = store.agents().get(agent.id).await? else { break };
-                agent = latest;
-            }
-            PresentedCert::Cloned => {
-                if agent.cloned_s.is_none() && store.agents().mark_cloned(agent.id, now_s).await? {
-                    let advice = cloned_identity_message(agent.id);
-                    warn!(agent = %agent.id, group = %agent.group, name = %agent.name, serial, current_serial = agent.last_credential, "{advice}");
-                    let subject = format!("{} {}", agent.id, agent.name);
-                    audit_writer::write(store, "gateway", "agents.clone-detected", &subject, &advice).await;
-                }
-                agent.cloned_s = agent.cloned_s.or(Some(now_s));
-                break;
-            }
+    /// Returns the metric label and the audit log action.
+    const fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Cloned => ("cloned", "agents.clone-detected"),
+            Self::Restored => ("restored", "agents.restore-detected"),
+            Self::CertificateAdopted => ("certificate_adopted", "agents.adopt-certificate"),
+            Self::AgentAdopted => ("agent_adopted", "agents.adopt"),
+            Self::GroupAdopted => ("group_adopted", "groups.adopt"),
+            Self::RevocationRelearned => ("revocation_relearned", "agents.relearn-revocation"),
+            Self::RenewedLate => ("renewed_late", "agents.renew-late"),
+            Self::Swept => ("swept", "agents.sweep"),
         }
     }
-    Ok(agent)
+
+    const fn shows_store_rollback(self) -> bool {
+        matches!(
+            self,
+            Self::CertificateAdopted | Self::AgentAdopted | Self::GroupAdopted | Self::RevocationRelearned
+        )
+    }
+}
+
+/// Checks agents' requests against the store, and reports [`IdentityEvent`]s. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct IdentityTracker {
+    registry: Registry,
+    store: Store,
+}
+
+impl IdentityTracker {
+    pub const fn new(registry: Registry, store: Store) -> Self {
+        Self { registry, store }
+    }
+
+    /// Records that a process presented `agent`'s identity, and returns what that process may do. Takes at
+    /// most three seconds. A store failure is only logged, because a later request brings the same evidence.
+    pub async fn observe(
+        &self,
+        agent: &AgentRecord,
+        instance: Option<AgentInstance>,
+        certificate: Option<&PeerIdentity>,
+    ) -> Standing {
+        let incumbent = match &instance {
+            Some(instance) => self.find_other_live_process(agent, instance.boot_id).await,
+            None => None,
+        };
+        let serial = certificate.map(|certificate| certificate.serial.clone());
+        let sighting = Sighting { instance, serial, incumbent, is_established: false };
+        let verdict = judge(agent, &sighting, now_s());
+        if verdict.standing == Standing::Holder && incumbent.is_some() {
+            self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Fenced);
+        }
+        let unrecorded =
+            certificate.filter(|it| serial_sequence(&it.serial) > serial_sequence(&agent.serial));
+        if verdict.record != *agent || unrecorded.is_some() {
+            let (tracker, agent, unrecorded) = (self.clone(), agent.clone(), unrecorded.cloned());
+            let address = audit_writer::client_address();
+            let saving = tokio::spawn(async move {
+                let save = Box::pin(tracker.save(&agent, &sighting, unrecorded.as_ref()));
+                let saved = match address {
+                    Some(address) => audit_writer::with_client_address(address, save).await,
+                    None => save.await,
+                };
+                if let Err(error) = saved {
+                    debug!(agent = %agent.id, error = &error as &dyn Error, "failed to record the agent's process and certificate");
+                }
+            });
+            drop(timeout(SAVE_WAIT, saving).await);
+        }
+        verdict.standing
+    }
+
+    /// Checks a tunnel whose process is not the recorded one. If it still answers, its successor at another
+    /// gateway is a clone.
+    pub(crate) async fn check_established(&self, tunnel: &AgentTunnel) -> Result<()> {
+        let Some(agent) = self.store.agents().get(tunnel.agent).await? else { return Ok(()) };
+        let boot_id = tunnel.hello.boot_id & MAX_BOOT_ID;
+        // The echo comes second, so that an answer shows that both processes ran at the same time.
+        if agent.history.boot_id == boot_id || check_echo(&tunnel.handle, LIVENESS_TIMEOUT).await.is_err() {
+            return Ok(());
+        }
+        let instance = Some(AgentInstance { boot_id, ancestors: Vec::new() });
+        let sighting = Sighting { instance, serial: None, incumbent: None, is_established: true };
+        self.try_save(&agent, &sighting).await.map(drop)
+    }
+
+    /// Logs, counts and audits an event. `detail` says what was observed.
+    pub async fn report(&self, event: IdentityEvent, agent: &AgentRecord, detail: &str) {
+        let (label, action) = event.names();
+        metrics::count_identity_events(label, 1);
+        warn!(agent = %agent.id, group = %agent.group, name = %agent.name, event = label, "{detail}");
+        if event.shows_store_rollback() {
+            let detail = format!("agent {}: {detail}", agent.id);
+            self.registry.gateway_conditions().raise(ConditionKind::StoreRolledBack, &detail);
+        }
+        let subject = format!("{} {}", agent.id, agent.name);
+        audit_writer::write(&self.store, "gateway", action, &subject, detail).await;
+    }
+
+    /// Returns the boot ID of another process with this identity that answers on a tunnel to this gateway.
+    async fn find_other_live_process(&self, agent: &AgentRecord, boot_id: u64) -> Option<u64> {
+        let mut tunnels = self.registry.agent_tunnels(agent.group, agent.id);
+        tunnels.retain(|tunnel| tunnel.hello.boot_id & MAX_BOOT_ID != boot_id);
+        let echoes =
+            join_all(tunnels.iter().map(|tunnel| check_echo(&tunnel.handle, LIVENESS_TIMEOUT))).await;
+        let answered = echoes.iter().position(|echo| echo.is_ok())?;
+        Some(tunnels[answered].hello.boot_id & MAX_BOOT_ID)
+    }
+
+    async fn save(
+        &self,
+        agent: &AgentRecord,
+        sighting: &Sighting,
+        unrecorded: Option<&PeerIdentity>,
+    ) -> Result<()> {
+        let agents = self.store.agents();
+        if let Some(certificate) = unrecorded {
+            let expires = certificate.validity.not_after.duration_since(std::time::UNIX_EPOCH);
+            let expires_s = expires.unwrap_or_default().as_secs();
+            if agents.adopt_certificate(agent, &certificate.serial, expires_s).await? {
+                let detail = "adopted a valid certificate that is newer than the store's record";
+                self.report(IdentityEvent::CertificateAdopted, agent, detail).await;
+            }
+        }
+        let mut agent = agent.clone();
+        for _ in 0..MAX_SWAP_ATTEMPTS {
+            if self.try_save(&agent, sighting).await? {
+                break;
+            }
+            let Some(latest) = agents.get(agent.id).await? else { break };
+            agent = latest;
+        }
+        Ok(())
+    }
+
+    /// Saves and reports the verdict on a sighting. Returns `false` if `agent` is out of date.
+    async fn try_save(&self, agent: &AgentRecord, sighting: &Sighting) -> Result<bool> {
+        let verdict = judge(agent, sighting, now_s());
+        if verdict.record != *agent && !self.store.agents().swap_identity(agent, &verdict.record).await? {
+            return Ok(false);
+        }
+        let (event, detail) = match verdict.finding {
+            Some(Finding::Cloned) => (IdentityEvent::Cloned, cloned_identity_message(agent.id)),
+            Some(Finding::Restored) => {
+                let detail = "agent started from an older copy of its data directory; if it was not restored \
+                              from a backup or restarted on a full disk, revoke it";
+                (IdentityEvent::Restored, detail.to_owned())
+            }
+            None => return Ok(true),
+        };
+        self.report(event, agent, &detail).await;
+        Ok(true)
+    }
 }
 
 /// Returns the message that explains a cloned identity and how to fix it.
 pub fn cloned_identity_message(agent: AgentId) -> String {
     format!(
-        "two agents are using the identity {agent} because a data directory was cloned or restored from a \
-         backup, so the certificate will not be renewed; revoke the agent, clear its data directory and \
-         enroll it again"
+        "two agents are using the identity {agent} because its data directory was copied; stop the copy and \
+         clear the clone flag, or revoke the agent if the copy is not yours"
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use warren_store::AuditFilter;
-
-    use super::*;
-    use crate::testing;
-
-    const NOW: u64 = 1_800_000_000;
-    const WEEK: u64 = 7 * 86_400;
-
-    /// Issues a certificate that replaces `before`, and returns its serial number.
-    fn issue_successor(before: &str) -> String {
-        use warren_identity::{AgentCsr, CertificateAuthority, PrivateKey};
-        let now = std::time::UNIX_EPOCH + std::time::Duration::from_secs(NOW);
-        let csr = PrivateKey::generate().unwrap().csr_der().unwrap();
-        let request = AgentCsr::parse(&csr).unwrap().with_predecessor(before);
-        let day = std::time::Duration::from_secs(86_400);
-        let authority = CertificateAuthority::generate(now).unwrap();
-        authority
-            .issue_agent(&request, testing::test_group_id(), testing::test_agent_id(1), now, day)
-            .unwrap()
-            .serial
-    }
-
-    async fn enroll_agent(store: &Store) -> (AgentId, String) {
-        let agent = testing::test_agent_id(1);
-        (agent, testing::enroll_agents(store, &[agent]).await.to_string())
-    }
-
-    #[tokio::test]
-    async fn lost_renewal_responses_are_not_a_clone() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = testing::open_test_store(&dir).await;
-        let (id, token) = enroll_agent(&store).await;
-        let present = async |serial: &str, now_s| {
-            let agent = store.agents().get(id).await.unwrap().unwrap();
-            record_certificate(&store, agent, serial, now_s).await.unwrap().cloned_s
-        };
-        // Two of every three renewal responses get lost.
-        let mut presented = issue_successor(&token);
-        for week in 0..6 {
-            assert_eq!(present(&presented, NOW + week * WEEK).await, None);
-            let issued = [0; 3].map(|_| issue_successor(&presented));
-            for retry in 1..4 {
-                assert_eq!(present(&presented, NOW + week * WEEK + retry * 3_600).await, None);
-            }
-            presented = issued[usize::try_from(week).unwrap() % 3].clone();
-        }
-        // A request with the previous certificate arrives late.
-        assert_eq!(present(&presented, NOW + 6 * WEEK).await, None);
-        let next = issue_successor(&presented);
-        assert_eq!(present(&next, NOW + 6 * WEEK).await, None);
-        assert_eq!(present(&presented, NOW + 6 * WEEK + 35).await, None);
-        assert_eq!(store.agents().get(id).await.unwrap().unwrap().last_credential, next);
-        assert!(store.audit_log().query(&AuditFilter::newest(9)).await.unwrap().is_empty());
-    }
-
-    #[tokio::test]
-    async fn parallel_renewals_are_detected_in_either_order() {
-        for thief_first in [false, true] {
-            let dir = tempfile::tempdir().unwrap();
-            let store = testing::open_test_store(&dir).await;
-            let (id, token) = enroll_agent(&store).await;
-            let present = async |serial: &str, now_s| {
-                let agent = store.agents().get(id).await.unwrap().unwrap();
-                record_certificate(&store, agent, serial, now_s).await.unwrap().cloned_s
-            };
-            let first = issue_successor(&token);
-            assert_eq!(present(&first, NOW).await, None);
-            // The owner and the thief both renew the same certificate, which looks like a lost response.
-            let (owner, thief) = (issue_successor(&first), issue_successor(&first));
-            assert_eq!(present(&first, NOW + WEEK / 2).await, None);
-            let (one, other) = if thief_first { (thief, owner) } else { (owner, thief) };
-            assert_eq!(present(&one, NOW + WEEK).await, None);
-            let noticed = Some(NOW + WEEK + 3_600);
-            assert_eq!(present(&other, NOW + WEEK + 3_600).await, noticed);
-            assert_eq!(present(&one, NOW + WEEK + 7_200).await, noticed, "both holders stay flagged");
-            assert_eq!(present(&other, NOW + WEEK + 7_200).await, noticed);
-            let audit = store.audit_log().query(&AuditFilter::newest(9)).await.unwrap();
-            let [entry] = &audit[..] else { panic!("{} audit entries", audit.len()) };
-            assert_eq!(entry.action, "agents.clone-detected");
-            assert!(
-                entry.outcome.contains(&id.to_string()) && entry.outcome.contains("revoke the agent"),
-                "{}",
-                entry.outcome
-            );
-        }
-    }
-
-    #[tokio::test]
-    async fn agent_without_recorded_certificate_is_accepted() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = testing::open_test_store(&dir).await;
-        let (id, token) = enroll_agent(&store).await;
-        assert!(store.agents().swap_last_credential(id, &token, "", NOW).await.unwrap());
-        let agent = store.agents().get(id).await.unwrap().unwrap();
-        assert!(certificate_needs_recording(&agent, "ab", NOW + WEEK));
-        assert_eq!(record_certificate(&store, agent, "ab", NOW + WEEK).await.unwrap().cloned_s, None);
-        assert_eq!(store.agents().get(id).await.unwrap().unwrap().last_credential, "ab");
-        assert!(
-            !store.agents().swap_last_credential(id, &token, "cd", NOW).await.unwrap(),
-            "another gateway was faster"
-        );
-    }
 }

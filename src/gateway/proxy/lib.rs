@@ -13,6 +13,7 @@
 //! `warren_core::balance` decides which agent gets a session.
 
 pub mod agent_control_client;
+pub mod agent_monitor;
 pub mod callers;
 pub mod checkpoint_store;
 pub mod client_info;

@@ -54,6 +54,8 @@ pub const ACCESS_LOG_ENTRIES_TOTAL: &str = "warren_gateway_access_log_entries_to
 pub const ENROLLMENT_REQUESTS_TOTAL: &str = "warren_gateway_enrollment_requests_total";
 /// Steps in the life of epoch grants.
 pub const EPOCH_GRANTS_TOTAL: &str = "warren_gateway_epoch_grants_total";
+/// Events in the life of agents' identities.
+pub const IDENTITY_EVENTS_TOTAL: &str = "warren_gateway_identity_events_total";
 /// Agents whose identity has been cloned.
 pub const CLONED_AGENTS: &str = "warren_gateway_cloned_agents";
 /// Resource listeners that are refusing connections.
@@ -212,6 +214,12 @@ pub const CATALOG: &[MetricInfo] = &[
         "Number of requests that agents made to the enrollment API, by method (enroll, renew, confirm, discover or leave) and result.",
     ),
     metric(
+        IDENTITY_EVENTS_TOTAL,
+        Counter,
+        &["event"],
+        "Number of changes that the gateway detected or made to agent identities, by event: cloned, restored, certificate_adopted, agent_adopted, group_adopted, revocation_relearned, renewed_late or swept.",
+    ),
+    metric(
         CLONED_AGENTS,
         Gauge,
         &["group"],
@@ -328,6 +336,10 @@ pub fn count_enrollment_request(method: &'static str, result: &str) {
 /// Counts a step in the life of an epoch grant.
 pub(crate) fn count_epoch_grant(event: &'static str, reason: &'static str) {
     counter!(EPOCH_GRANTS_TOTAL, "event" => event, "reason" => reason).increment(1);
+}
+
+pub(crate) fn count_identity_events(event: &'static str, count: u64) {
+    counter!(IDENTITY_EVENTS_TOTAL, "event" => event).increment(count);
 }
 
 /// Sets the number of cloned agents in a group.

@@ -351,6 +351,18 @@ impl Registry {
         groups.values().filter(|group| group.exists_in_store()).map(|group| group.id).collect()
     }
 
+    /// Returns one agent's tunnels.
+    pub(crate) fn agent_tunnels(&self, group: GroupId, agent: AgentId) -> Vec<Arc<AgentTunnel>> {
+        let mut tunnels = self.get_group(group).map(|group| group.tunnels()).unwrap_or_default();
+        tunnels.retain(|tunnel| tunnel.agent == agent);
+        tunnels
+    }
+
+    /// Returns the key that signs proofs of revocation.
+    pub(crate) fn revocation_signer(&self) -> Option<&TokenKey> {
+        self.inner.signer.get().map(Arc::as_ref)
+    }
+
     /// Returns the tunnels of all groups.
     pub fn tunnels(&self) -> Vec<Arc<AgentTunnel>> {
         self.all_groups().iter().flat_map(|group| group.tunnels()).collect()

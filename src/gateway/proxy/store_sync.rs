@@ -21,8 +21,8 @@ pub struct StoreSync {
     store: Store,
     registry: Registry,
     ingress: Ingress,
-    /// Sequence number of the last revocation that was read.
-    last_revocation: u64,
+    /// The last revocation that was read.
+    last_revocation: Option<Revocation>,
     change_counter: Option<u64>,
     counter_without_snapshots: Option<u64>,
     /// The last read failed. Used to log an outage only once.
@@ -35,7 +35,7 @@ impl StoreSync {
             store,
             registry,
             ingress,
-            last_revocation: 0,
+            last_revocation: None,
             change_counter: None,
             counter_without_snapshots: None,
             store_unavailable: false,
@@ -98,14 +98,18 @@ impl StoreSync {
     }
 
     async fn apply_revocations(&mut self) -> Result<(), StoreError> {
-        for Revocation { number, group, agent } in
-            self.store.agents().revocations_after(self.last_revocation).await?
-        {
+        let after = self.last_revocation.map_or(0, |last| last.number.saturating_sub(1));
+        let mut revocations = self.store.agents().revocations_after(after).await?;
+        if self.last_revocation.is_some() && revocations.first() != self.last_revocation.as_ref() {
+            // The store was restored from a backup, and is reusing sequence numbers.
+            revocations = self.store.agents().revocations_after(0).await?;
+        }
+        let known = std::mem::replace(&mut self.last_revocation, revocations.last().copied());
+        for Revocation { group, agent, .. } in revocations.into_iter().filter(|read| Some(*read) != known) {
             let closed = self.registry.disconnect_agent(group, agent, CloseReason::Revoked);
             if closed > 0 {
                 info!(%group, %agent, tunnels = closed, "agent was revoked; closing its tunnels");
             }
-            self.last_revocation = self.last_revocation.max(number);
         }
         Ok(())
     }

@@ -13,13 +13,16 @@ use std::{
 
 use axum::{
     body::Body,
-    http::{Request, Response, StatusCode},
+    http::{Request, Response, StatusCode, header::SEC_WEBSOCKET_KEY},
 };
 use thiserror::Error;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
-use warren_core::id::{AgentId, GatewayId, GroupId};
+use warren_core::{
+    id::{AgentId, GatewayId, GroupId},
+    instance::INSTANCE_HEADER,
+};
 use warren_identity::{IdentityError, PeerIdentity};
 use warren_net::keyed_limiter::KeyedLimiter;
 use warren_store::{AgentRecord, Store, StoreError, clock::now_s, with_cached_reads};
@@ -31,7 +34,8 @@ use warren_tunnel::{
 };
 
 use crate::{
-    agent_control_client, clone_detection,
+    agent_control_client,
+    clone_detection::{IdentityTracker, Standing},
     metrics::{RejectionReason, count_rejection},
     peer_relay::PeerRelay,
     registry::{AgentLiveness, AgentTunnel, Registry, TunnelAdmissionError},
@@ -90,8 +94,10 @@ enum AgentTunnelRejection {
     NoIdentity(IdentityError),
     #[error("agent {0} has been revoked and must be enrolled as a new agent")]
     Revoked(AgentId),
-    #[error("agent {0} is unknown to this gateway and must be enrolled again")]
+    #[error("agent {0} is unknown to this gateway, or is awaiting approval")]
     Unknown(AgentId),
+    #[error("another process is connected with the identity {0}")]
+    IdentityInUse(AgentId),
     #[error("gateway is shutting down; connect to another gateway")]
     Stopping,
     #[error("the agent is out of service for a drill ({}s remaining)", .0.as_secs() + 1)]
@@ -182,7 +188,17 @@ impl AgentTunnels {
         if self.inner.draining.is_cancelled() {
             return Err(AgentTunnelRejection::Stopping);
         }
-        self.inner.authorize_agent(identity).await?;
+        let record = self.inner.authorize_agent(identity).await?;
+        // `doctor` asks without a WebSocket key. It presents the certificate on disk, which may be out of
+        // date.
+        if request.headers().contains_key(SEC_WEBSOCKET_KEY) {
+            let instance =
+                request.headers().get(INSTANCE_HEADER).and_then(|it| it.to_str().ok()?.parse().ok());
+            let tracker = IdentityTracker::new(self.inner.registry.clone(), self.inner.store.clone());
+            if Box::pin(tracker.observe(&record, instance, Some(identity))).await == Standing::Refused {
+                return Err(AgentTunnelRejection::IdentityInUse(identity.agent));
+            }
+        }
         if let Some(left) = self.inner.registry.drill_disconnect_remaining(identity.group, identity.agent) {
             return Err(AgentTunnelRejection::Drill(left));
         }
@@ -201,7 +217,7 @@ impl AgentTunnels {
 impl AgentTunnelsInner {
     /// Checks the agent in the store, since the in-memory revocation list may lag slightly. While the store
     /// is unavailable, its local copy decides.
-    async fn authorize_agent(&self, identity: &PeerIdentity) -> Result<(), AgentTunnelRejection> {
+    async fn authorize_agent(&self, identity: &PeerIdentity) -> Result<AgentRecord, AgentTunnelRejection> {
         if self.registry.is_revoked(identity.agent) {
             return Err(AgentTunnelRejection::Revoked(identity.agent));
         }
@@ -209,29 +225,10 @@ impl AgentTunnelsInner {
             Ok(Some(record)) if record.revoked_s.is_some() => {
                 Err(AgentTunnelRejection::Revoked(identity.agent))
             }
-            Ok(Some(record)) if record.group == identity.group => {
-                self.spawn_clone_check(record, identity.serial.clone());
-                Ok(())
-            }
+            Ok(Some(record)) if record.group == identity.group && record.is_admitted() => Ok(record),
             Ok(_) => Err(AgentTunnelRejection::Unknown(identity.agent)),
             Err(error) => Err(AgentTunnelRejection::Store(error)),
         }
-    }
-
-    /// Records the agent's certificate for clone detection, in a separate task so that the tunnel does not
-    /// wait for the store.
-    fn spawn_clone_check(&self, record: AgentRecord, serial: String) {
-        let now_s = now_s();
-        if !clone_detection::certificate_needs_recording(&record, &serial, now_s) {
-            return;
-        }
-        let store = self.store.clone();
-        self.tasks.spawn(async move {
-            let agent = record.id;
-            if let Err(error) = clone_detection::record_certificate(&store, record, &serial, now_s).await {
-                debug!(%agent, error = &error as &dyn Error, "failed to record the agent's current certificate");
-            }
-        });
     }
 
     async fn handshake_and_run(self: Arc<Self>, upgrading: PendingUpgrade, identity: PeerIdentity) {
@@ -406,6 +403,7 @@ impl AgentTunnelRejection {
             Self::NoIdentity(error) => RejectionReason::Identity(error.reason()),
             Self::Revoked(_) => RejectionReason::Revoked,
             Self::Unknown(_) => RejectionReason::UnknownAgent,
+            Self::IdentityInUse(_) => RejectionReason::NotAdmitted("identity_in_use"),
             Self::Stopping => RejectionReason::Stopping,
             Self::Drill(_) => RejectionReason::NotAdmitted(TunnelAdmissionError::Drill.as_str()),
             Self::TunnelLimit { .. } => RejectionReason::TunnelLimit,
@@ -422,6 +420,7 @@ impl AgentTunnelRejection {
             Self::Stopping | Self::Drill(_) | Self::TunnelLimit { .. } | Self::Store(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
+            Self::IdentityInUse(_) => StatusCode::CONFLICT,
             Self::Upgrade(_) => StatusCode::BAD_REQUEST,
         };
         tunnel_handshake_drain::rejection_response(status, self.metric_reason().as_str(), &self.to_string())

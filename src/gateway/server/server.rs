@@ -46,6 +46,7 @@ use warren_identity::{
 };
 use warren_net::preauth_pool::Pool;
 use warren_proxy::{
+    agent_monitor::AgentMonitor,
     callers::{Callers, CallersConfig},
     dispatch::{DispatchLimits, Dispatcher, ShutdownPhases},
     epoch_grants,
@@ -283,6 +284,9 @@ impl Gateway {
             tokio::spawn(background::watch_ca(components.clone())),
             tokio::spawn(background::watch_caller_certificate(components.caller_certificate.clone())),
             tokio::spawn(store_sync.run()),
+            tokio::spawn(
+                AgentMonitor::new(registry.clone(), store.clone(), info.id, config.ephemeral_timeout).run(),
+            ),
             tokio::spawn(monitor.run()),
             tokio::spawn(degraded::watch_conditions(
                 registry.clone(),

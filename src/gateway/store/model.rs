@@ -123,6 +123,46 @@ pub struct AgentRecord {
     pub ephemeral: bool,
     /// Whether the agent may join its group through the gateway's relay.
     pub allow_relay: bool,
+    pub history: AgentHistory,
+}
+
+/// What gateways have observed of an agent's processes and certificates. A boot ID of 0 means none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AgentHistory {
+    /// SHA-256 of the public key that the agent enrolled with.
+    pub key_hash: Vec<u8>,
+    /// The process that holds the identity.
+    pub boot_id: u64,
+    /// When that process was first seen.
+    pub boot_s: u64,
+    /// The process that held the identity before it.
+    pub previous_boot_id: u64,
+    /// The last process of another copy of the identity: one that a restore abandoned, or a clone.
+    pub rival_boot_id: u64,
+    /// The serial of that copy's certificate, if it differs from the holder's.
+    pub rival_serial: String,
+    /// When the agent's data directory was last found to have gone back in time.
+    pub restored_s: Option<u64>,
+    /// When a gateway last had a tunnel from the agent. Up to five minutes old while the agent is connected.
+    pub last_seen_s: Option<u64>,
+    /// Whether an admin has approved one renewal after the grace period.
+    pub is_renewal_approved: bool,
+    /// Whether the agent was revoked only because it is ephemeral and stayed offline.
+    pub is_swept: bool,
+    /// Whether the store had forgotten the agent, and this record was rebuilt from its certificate.
+    pub is_adopted: bool,
+}
+
+/// An agent that enrolled after the backup from which the store was restored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForgottenAgent {
+    pub id: AgentId,
+    pub group: GroupId,
+    pub name: Name,
+    /// SHA-256 of its public key.
+    pub key_hash: [u8; 32],
+    pub ephemeral: bool,
+    pub allow_relay: bool,
 }
 
 impl AgentRecord {
@@ -187,9 +227,7 @@ pub enum EnrollRejection {
         "this private key belongs to a revoked agent; clear the agent's data directory and enroll it again"
     )]
     AgentRevoked,
-    #[error(
-        "the identity of agent {0} was cloned; revoke the agent, clear its data directory and enroll it again"
-    )]
+    #[error("the identity of agent {0} was cloned; an admin must clear the flag or revoke the agent")]
     AgentCloned(AgentId),
     #[error("too many agents in this group are pending approval ({0}); approve or revoke some of them first")]
     TooManyPending(u32),

@@ -5,6 +5,7 @@
 
 use crate::Store;
 
+mod agent_history;
 pub mod agents;
 pub mod alert_observations;
 pub mod audit_log;

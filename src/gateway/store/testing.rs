@@ -3,7 +3,7 @@
 
 use warren_core::id::{AgentId, GroupId, Name, TokenId};
 
-use crate::{GroupRecord, NewAgent, Store, StoreLocation, TokenRecord};
+use crate::{AgentHistory, AgentRecord, GroupRecord, NewAgent, Store, StoreLocation, TokenRecord};
 
 pub fn test_group_id() -> GroupId {
     GroupId::from_random(1)
@@ -15,6 +15,29 @@ pub fn test_agent_id(number: u64) -> AgentId {
 
 pub fn name(text: &str) -> Name {
     text.parse().unwrap()
+}
+
+/// Returns the record of an agent of the test group that has no certificate yet.
+pub fn test_agent_record(id: AgentId) -> AgentRecord {
+    AgentRecord {
+        id,
+        group: test_group_id(),
+        name: name("a"),
+        serial: String::new(),
+        not_after_s: 0,
+        peer_address: String::new(),
+        version: String::new(),
+        enrolled_s: 1,
+        revoked_s: None,
+        last_credential: String::new(),
+        last_credential_s: 0,
+        cloned_s: None,
+        approved_s: None,
+        ca_generation: 0,
+        ephemeral: false,
+        allow_relay: false,
+        history: AgentHistory::default(),
+    }
 }
 
 /// Opens a SQLite store in `dir` that contains the test group.

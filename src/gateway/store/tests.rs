@@ -340,7 +340,11 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
         !enroll(1, token_id, late).await.unwrap().awaits_approval,
         "a retry after a lost response succeeds"
     );
-    assert!(store.agents().swap_last_credential(one, &token_id.to_string(), "ab", late).await.unwrap());
+    let before = store.agents().get(one).await.unwrap().unwrap();
+    let mut after = before.clone();
+    after.last_credential = "ab".into();
+    assert!(store.agents().swap_identity(&before, &after).await.unwrap());
+    assert!(!store.agents().swap_identity(&before, &after).await.unwrap(), "another gateway was faster");
     assert_eq!(
         store.agents().get(one).await.unwrap().unwrap().ca_generation,
         1,

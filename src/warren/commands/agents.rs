@@ -14,7 +14,7 @@ use crate::{
     exit::CliError,
     output::{OutputFormat, PaginationArgs, RowList, confirm, print, print_stderr},
     value_parsers::parse_lifetime,
-    views::{AgentView, ChangeOutput},
+    views::{AgentView, ChangeOutput, DisplayTime},
 };
 
 mod wait_drained;
@@ -64,8 +64,10 @@ pub(crate) enum AgentsCommand {
         #[arg(long, value_name = "LEVEL")]
         level: Option<Level>,
     },
-    /// Approve an agent that is waiting to enroll, or to join through the gateway's relay
+    /// Approve an agent that is waiting to enroll, to use the gateway's relay, or to renew its certificate
     Approve(AgentSelector),
+    /// Clear an agent's clone flag after all but one copy of the agent have been stopped
+    ClearClone(AgentSelector),
     /// Resume routing new sessions to a drained or disabled agent
     Enable(AgentSelector),
     /// Stop routing new sessions to an agent until it is enabled again
@@ -130,6 +132,12 @@ pub(crate) struct AgentSelector {
 struct ApprovedAgent<'a> {
     id: &'a str,
     approved: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct ClearedAgent<'a> {
+    id: &'a str,
+    cloned: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -210,6 +218,13 @@ pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat
             let message =
                 format_args!("Approved agent {}. It will join its group within 20 seconds.", selector.agent);
             format.show_result(&ApprovedAgent { id: &agent, approved: true }, message)
+        }
+        AgentsCommand::ClearClone(selector) => {
+            let agent = selector.resolve_id(&api).await?;
+            with_deadline(api.agents().clear_clone(v1::ClearAgentCloneRequest { agent: agent.clone() }))
+                .await?;
+            let message = format_args!("Agent {} is no longer marked as cloned.", selector.agent);
+            format.show_result(&ClearedAgent { id: &agent, cloned: false }, message)
         }
         AgentsCommand::Enable(selector) => {
             set_admin_state(&api, selector, v1::AdminState::Enabled, false, format).await
@@ -311,7 +326,12 @@ impl AgentSelector {
         let response = with_deadline(api.agents().list(request)).await?;
         let ids = matching_agent_ids(&response.agents, &self.agent);
         let describe = |agent: &v1::Agent| {
-            format!("{} ({})", agent.id, if agent.tunnels > 0 { "online" } else { "offline" })
+            let last_seen = DisplayTime::from(agent.last_seen_time);
+            match (agent.tunnels, last_seen.is_known()) {
+                (0, true) => format!("{} (offline, last seen {})", agent.id, last_seen.relative()),
+                (0, false) => format!("{} (offline, never connected)", agent.id),
+                _ => format!("{} (online)", agent.id),
+            }
         };
         let candidates: Vec<_> =
             response.agents.iter().filter(|agent| ids.contains(&agent.id)).map(describe).collect();

@@ -9,7 +9,7 @@ use std::{
 
 use serde::Serialize;
 use tokio::{sync::watch, time::timeout};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use warren_agent::{
     Agent, AgentConfig, AgentInfo, ConfigOverrides, LogBuffer, ProxyUrl, RegistrationToken, ReloadableConfig,
     UplinkStatus,
@@ -48,10 +48,27 @@ pub(crate) fn run(args: &AgentArgs) -> anyhow::Result<()> {
     if args.dump_config {
         return output::print(&config.dump());
     }
-    runtime::run_server(config.threads, serve(args, config))
+    let swept = CancellationToken::new();
+    runtime::run_server(config.threads, serve(args, config, swept.clone()))?;
+    if swept.is_cancelled() { restart() } else { Ok(()) }
 }
 
-async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> {
+/// Replaces this process with a new one, which enrolls as a new agent.
+#[cfg(unix)]
+fn restart() -> anyhow::Result<()> {
+    use std::{env, os::unix::process::CommandExt, process::Command};
+    let error = Command::new(env::current_exe()?).args(env::args_os().skip(1)).exec();
+    Err(anyhow::Error::new(error).context("failed to restart the agent; start it again to enroll it"))
+}
+
+/// Fails, so that the service manager starts a new process, which enrolls as a new agent.
+#[cfg(not(unix))]
+fn restart() -> anyhow::Result<()> {
+    anyhow::bail!("this ephemeral agent was removed from its group; start it again to enroll it")
+}
+
+/// Runs the agent. Cancels `swept` if it stopped in order to enroll again.
+async fn serve(args: &AgentArgs, mut config: AgentConfig, swept: CancellationToken) -> anyhow::Result<()> {
     let filter = config.reloadable.log_filter.as_deref().unwrap_or(DEFAULT_LOG_FILTER);
     let gauges = config.metrics.map(|_| GaugeRetention::Forever);
     let logs = LogBuffer::default();
@@ -78,6 +95,12 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig) -> anyhow::Result<()> 
         // The agent is still waiting for a gateway or for approval, so there is nothing to drain.
         () = signals.drain.cancelled() => return Ok(()),
     };
+    let (until_swept, stop_agent) = (agent.wait_until_swept(), stop.clone());
+    let _swept_task = AbortOnDropHandle::new(tokio::spawn(async move {
+        until_swept.await;
+        swept.cancel();
+        stop_agent.cancel();
+    }));
     // This cannot fail, because nothing else sets the cell.
     let _ = site.set(agent.status_reader());
     let exporter = exporter.map(|exporter| exporter.start(otlp_resource(agent.info(), &agent_name)));

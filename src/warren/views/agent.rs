@@ -22,6 +22,10 @@ pub(crate) struct AgentView {
     certificate_expires: DisplayTime,
     /// When the gateway first detected another process using this agent's identity.
     clone_detected: DisplayTime,
+    /// When the agent was last found to have been restored from a backup.
+    restore_detected: DisplayTime,
+    last_seen: DisplayTime,
+    ephemeral: bool,
     conditions: Vec<ConditionView>,
 }
 
@@ -41,6 +45,9 @@ impl From<v1::Agent> for AgentView {
             enrolled: DisplayTime::from(agent.enroll_time),
             certificate_expires: DisplayTime::from(agent.certificate_expire_time),
             clone_detected: DisplayTime::from(agent.clone_detect_time),
+            restore_detected: DisplayTime::from(agent.restore_detect_time),
+            last_seen: DisplayTime::from(agent.last_seen_time),
+            ephemeral: agent.ephemeral,
         }
     }
 }
@@ -98,6 +105,15 @@ impl View for AgentView {
         page.field("peer address", &self.peer_address);
         page.field("enrolled", self.enrolled.absolute_and_relative());
         page.field("certificate expires", self.certificate_expires.absolute_and_relative());
+        if self.tunnels == 0 && self.last_seen.is_known() {
+            page.field("last seen", self.last_seen.absolute_and_relative());
+        }
+        if self.ephemeral {
+            page.field("ephemeral", "yes");
+        }
+        if self.restore_detected.is_known() {
+            page.field("restore detected", self.restore_detected.absolute_and_relative());
+        }
         if self.clone_detected.is_known() {
             page.field("clone detected", self.clone_detected.absolute_and_relative());
         }

@@ -24,7 +24,7 @@ use super::{Agent, BackgroundTasks, conditions::ConditionTask};
 use crate::{
     advertise_address::initial_peer_address,
     applications::ApplicationClient,
-    cert_renewal::{Reenrollment, RenewalTask},
+    cert_renewal::{LateRenewal, RenewalTask},
     config::{AgentConfig, RegistrationToken, ReloadableConfig},
     config_checkpoint::ConfigCheckpoints,
     control_service::ControlContext,
@@ -142,16 +142,18 @@ pub(super) async fn build(
         GatewayTls::new(identity.gateway_cas.clone(), extra_ca.clone(), client_cert, alpn)
     };
     let client_cert = || Some(identity.certificate.clone());
-    let failover = |tls| FailoverClient::new(config.gateways.clone(), connector.clone(), tls);
+    let instance = data_dir.next_instance(SystemTime::now(), rand::random());
+    let failover =
+        |tls| FailoverClient::new(config.gateways.clone(), connector.clone(), tls).with_instance(&instance);
     let client = failover(tls(client_cert(), enrollment_client::ALPN)?);
     let (renewed_tx, renewed) = mpsc::channel(1);
-    let reenrollment = match config.token.clone() {
-        Some(token) => {
-            // Re-enrollment presents no certificate, because an expired one would fail the handshake.
-            let client = failover(tls(None, enrollment_client::ALPN)?);
-            Some(Reenrollment { client, token, name: config.name.clone() })
-        }
-        None => None,
+    let (certificate_rejected, rejections) = watch::channel(());
+    let late_renewal = LateRenewal {
+        client: failover(tls(None, enrollment_client::ALPN)?),
+        token: config.token.clone(),
+        name: config.name.clone(),
+        rejections,
+        conditions: conditions.clone(),
     };
     let (usage_monitor, usage) = UsageMonitor::new(config.data_dir.clone());
     let tunnel_config = TunnelConfig {
@@ -176,7 +178,8 @@ pub(super) async fn build(
         .with_diagnostics(live.subscribe(), health_checker.prober(), log_buffer),
         relay,
         bundles: Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default()),
-        boot_id: data_dir.next_boot_id(SystemTime::now(), rand::random())?,
+        instance,
+        certificate_rejected,
     };
     let (uplink, tunnels, uplink_status) = Uplink::new(tunnel_context, config.tunnels);
     let membership = MembershipTask {
@@ -221,7 +224,7 @@ pub(super) async fn build(
         disk_monitor,
         membership,
         declaration,
-        renewal: RenewalTask::new(identity, client, renewed_tx).with_reenrollment(reenrollment),
+        renewal: RenewalTask::new(identity, client, renewed_tx, late_renewal),
         vault_client,
     };
 

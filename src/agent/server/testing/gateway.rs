@@ -238,6 +238,11 @@ impl v1::enrollment_server::Enrollment for Enrollment {
         &self,
         request: tonic::Request<v1::RenewRequest>,
     ) -> Result<tonic::Response<v1::RenewResponse>, Status> {
+        if !request.get_ref().certificate.is_empty() {
+            let mut status = Status::unavailable("agt-1 needs approval");
+            status.metadata_mut().insert("warren-reason", "awaiting_approval".parse().unwrap());
+            return Err(status);
+        }
         let agent = authenticated_agent(&request)?;
         if self.0.state.lock().is_cloned {
             let mut status = Status::permission_denied("identity was copied");

@@ -1,10 +1,12 @@
 //! The lifecycle of one tunnel, from dial to close.
 
+use hyper::header::{HeaderName, HeaderValue};
 use tokio::sync::mpsc;
-use warren_core::uplink::DisconnectReason;
+use warren_core::{instance::INSTANCE_HEADER, uplink::DisconnectReason};
 use warren_net::{dial::DialError, tls::TlsFailure};
 use warren_tunnel::{
-    CloseReason, Hello, IncomingSession, SessionKind, TunnelClosed, TunnelHandle, dial::dial, peer_relay,
+    CloseReason, Hello, IncomingSession, SessionKind, TunnelClosed, TunnelHandle, dial::dial_with_header,
+    peer_relay,
 };
 
 use super::{ConnectedTunnels, TunnelContext};
@@ -18,6 +20,8 @@ use crate::{
 /// The HTTP status with which a gateway reports a missing client certificate.
 const UNAUTHORIZED: u16 = 401;
 const FORBIDDEN: u16 = 403;
+/// The HTTP status with which a gateway reports that another process has this agent's identity.
+const CONFLICT: u16 = 409;
 
 /// An event from a tunnel, with the indexes that identify the tunnel and its connection attempt.
 #[derive(Debug)]
@@ -54,19 +58,29 @@ impl TunnelTask {
     pub(super) async fn run(self) {
         let (reason, detail) = match self.dial_and_serve().await {
             Ok(closed) => (disconnect_reason_for_close(closed.reason), closed.to_string()),
-            Err(error) => (disconnect_reason_for_dial_error(&error), self.describe_dial_error(&error)),
+            Err(error) => {
+                if let DialError::Rejected { status: FORBIDDEN, .. }
+                | DialError::Tls { failure: TlsFailure::ClientCertificateRejected(_), .. } = &error
+                {
+                    self.context.certificate_rejected.send_replace(());
+                }
+                (disconnect_reason_for_dial_error(&error), self.describe_dial_error(&error))
+            }
         };
         self.send_event(TunnelEvent::Ended { reason, detail }).await;
     }
 
     async fn dial_and_serve(&self) -> Result<TunnelClosed, DialError> {
-        let TunnelContext { connector, tls, bundles, boot_id, .. } = &self.context;
+        let TunnelContext { connector, tls, bundles, instance, .. } = &self.context;
         let (tls, inspection) = tls.client_config();
-        let dialed = dial(&self.gateway.to_string(), tls, connector.as_ref()).await;
+        let (url, name) = (self.gateway.to_string(), HeaderName::from_static(INSTANCE_HEADER));
+        // Digits and commas are always a valid header value.
+        let value = HeaderValue::try_from(instance.to_string()).unwrap_or(HeaderValue::from_static(""));
+        let dialed = dial_with_header(&url, tls, connector.as_ref(), name, value).await;
         inspection.warn_if_inspected(&self.gateway);
         let dialed = dialed?;
         let mut hello =
-            Hello::new(*boot_id, self.connection_seq, u16::try_from(self.slot).unwrap_or(u16::MAX));
+            Hello::new(instance.boot_id, self.connection_seq, u16::try_from(self.slot).unwrap_or(u16::MAX));
         if self.context.relay.is_some() {
             hello.features |= peer_relay::FEATURE;
         }
@@ -163,6 +177,7 @@ fn disconnect_reason_for_dial_error(error: &DialError) -> DisconnectReason {
         DialError::Rejected { status: FORBIDDEN, body } if body.contains("revoked") => {
             DisconnectReason::Revoked
         }
+        DialError::Rejected { status: CONFLICT, .. } => DisconnectReason::Fenced,
         DialError::Rejected { status: UNAUTHORIZED | FORBIDDEN, .. } => DisconnectReason::Unauthorized,
         DialError::Tls { failure: TlsFailure::ClientCertificateRejected(_), .. } => {
             DisconnectReason::Unauthorized

@@ -126,8 +126,9 @@ condition_kinds! {
             "if its data directory is gone for good, revoke the old agent by its ID",
             "warren agents revoke {agent}";
         CertificateExpired: Critical "certificate_expired", "certificate expired",
-            "start the agent and check its clock; after the renewal grace period, give it a new registration \
-             token";
+            "start the agent and check its clock; after the renewal grace period, approve the agent or give it \
+             a new registration token",
+            "warren agents approve {agent}";
         ProxyRejected: Critical "proxy_rejected", "the proxy rejected the connection to the gateway",
             "check the proxy's credentials and allow the gateway's address in the proxy", "warren doctor";
         ShuttingDown: Critical "shutting_down", "shutting down", "wait for the agent to restart";
@@ -145,7 +146,11 @@ condition_kinds! {
             "enable the agent to return it to service", "warren agents enable {agent}";
         InDrill: Info "in_drill", "out of service for a drill", "wait for the drill to end";
         Cloned: Warning "cloned", "identity is in use on more than one host",
-            "stop the copy and empty its data directory, then clear the flag";
+            "stop the copy and empty its data directory, then clear the flag; if the copy is not yours, revoke \
+             the agent",
+            "warren agents clear-clone {agent}";
+        Restored: Info "restored", "data directory went back in time",
+            "expected after a restore, or a restart on a full disk; otherwise, revoke the agent";
         DiskUnwritable: Warning "disk_unwritable", "cannot write to its data directory",
             "free disk space or make the data directory writable";
         RaftStopped: Warning "raft_stopped", "Raft has stopped",
@@ -228,8 +233,8 @@ condition_kinds! {
         StoreReadOnly: Warning "store_read_only", "store is read-only",
             "free disk space or make the database writable; sessions continue, but admin changes and \
              enrollment fail";
-        StoreRolledBack: Warning "store_rolled_back", "store was restored from an older backup",
-            "repeat the revocations and other admin changes that were made after the backup";
+        StoreRolledBack: Warning "store_rolled_back", "store had lost or missed recent changes",
+            "if it was restored from a backup, repeat the admin changes that were made after the backup";
         GatewayDiskUnwritable: Warning "gateway_disk_unwritable", "cannot write to its data directory",
             "free disk space or make the data directory writable";
     }

@@ -4,7 +4,7 @@ use aws_lc_rs::digest;
 use rcgen::{CertificateSigningRequestParams, PKCS_ECDSA_P256_SHA256, PublicKey, PublicKeyData};
 use rustls_pki_types::{CertificateSigningRequestDer, pem::PemObject};
 
-use super::CaError;
+use super::{CaError, serial_sequence};
 
 /// Maximum size of a CSR, in bytes.
 pub const MAX_CSR_BYTES: usize = 16 * 1024;
@@ -13,7 +13,9 @@ pub const MAX_CSR_BYTES: usize = 16 * 1024;
 #[derive(Debug, Clone)]
 pub struct AgentCsr {
     pub(super) public_key: PublicKey,
-    pub(super) predecessor: Option<String>,
+    /// The greatest sequence number among the certificates that the new one replaces.
+    pub(super) predecessor: u64,
+    pub(super) attributes: Option<String>,
 }
 
 impl AgentCsr {
@@ -41,13 +43,17 @@ impl AgentCsr {
         if key.algorithm() != &PKCS_ECDSA_P256_SHA256 || key.der_bytes().len() != 65 {
             return Err(CaError::UnsupportedKeyType);
         }
-        Ok(Self { public_key: key, predecessor: None })
+        Ok(Self { public_key: key, predecessor: 0, attributes: None })
     }
 
-    /// Records which credential the new certificate replaces, such as the previous certificate's serial
-    /// number. It is encoded in the new serial number, where [`super::is_successor_of`] can check it.
-    pub fn with_predecessor(self, predecessor: &str) -> Self {
-        Self { predecessor: Some(predecessor.to_owned()), ..self }
+    /// Orders the new certificate after the one with this `serial`. See [`serial_sequence`].
+    pub fn with_predecessor(self, serial: &str) -> Self {
+        Self { predecessor: self.predecessor.max(serial_sequence(serial).unwrap_or(0)), ..self }
+    }
+
+    /// Adds text that the CA vouches for to the new certificate, as its subject's organizational unit.
+    pub fn with_attributes(self, attributes: String) -> Self {
+        Self { attributes: Some(attributes), ..self }
     }
 
     /// Returns the SHA-256 hash of the public key, which identifies a retried request.

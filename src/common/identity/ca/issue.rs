@@ -29,7 +29,7 @@ const MIN_LIFETIME: Duration = Duration::from_secs(60);
 pub struct IssuedCertificate {
     pub pem: String,
     pub der: CertificateDer<'static>,
-    /// The serial number in lowercase hex. See [`super::is_successor_of`] for what an agent's serial encodes.
+    /// The serial number in lowercase hex. See [`super::serial_sequence`] for what it encodes.
     pub serial: String,
     pub validity: Validity,
 }
@@ -75,8 +75,11 @@ impl CertificateAuthority {
     ) -> Result<IssuedCertificate, CaError> {
         let names = vec![uri_san(peer_identity::agent_uri(group, agent))?, dns_san(agent_dns_name(agent))?];
         let usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
-        let params = leaf_params(&agent.to_string(), names, usages);
-        let serial = serial::generate(request.predecessor.as_deref());
+        let mut params = leaf_params(&agent.to_string(), names, usages);
+        if let Some(attributes) = &request.attributes {
+            params.distinguished_name.push(DnType::OrganizationalUnitName, attributes.as_str());
+        }
+        let serial = serial::generate(now, request.predecessor);
         sign(self, params, &request.public_key, serial, now, lifetime)
     }
 
@@ -104,7 +107,7 @@ impl CertificateAuthority {
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let params = leaf_params(&id.to_string(), sans, usages);
         let key = PrivateKey::generate()?;
-        Ok((sign(self, params, key.pair(), serial::generate(None), now, lifetime)?, key))
+        Ok((sign(self, params, key.pair(), serial::generate(now, 0), now, lifetime)?, key))
     }
 }
 

@@ -1,60 +1,47 @@
 //! Certificate serial numbers.
 //!
-//! The second half of an agent's serial is a hash of its predecessor: the certificate that it replaces, or
-//! the token that the agent enrolled with. This shows whether one certificate directly replaces another, even
-//! if several renewal responses were lost in between.
+//! A serial holds a sequence number: the issue time in milliseconds, or one more than its predecessor's if
+//! that is greater. An agent's certificates are therefore ordered even if a gateway's clock was set back, or
+//! its store has forgotten some of them.
 
-use aws_lc_rs::digest;
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use rcgen::SerialNumber;
 
 use crate::random::random;
 
 const SERIAL_BYTES: usize = 16;
-const PREDECESSOR_TAG_BYTES: usize = SERIAL_BYTES / 2;
+const MAX_SEQUENCE: u64 = (1 << 56) - 1;
+/// The first byte of every serial. It makes the number positive, with exactly 32 hex digits.
+const MARKER: u64 = 0x40 << 56;
 
-/// Returns whether the certificate with `serial` was issued to replace `predecessor`, the value passed to
-/// [`AgentCsr::with_predecessor`](super::AgentCsr::with_predecessor).
-pub fn is_successor_of(serial: &str, predecessor: &str) -> bool {
-    serial.len() == 2 * SERIAL_BYTES && serial.ends_with(&hex::encode(predecessor_tag(predecessor)))
+/// Returns the sequence number in a hex serial, or `None` if the text is not a serial. Of two certificates of
+/// one agent, the one with the greater number was issued later.
+pub fn serial_sequence(serial: &str) -> Option<u64> {
+    let high = serial.get(..SERIAL_BYTES).filter(|_| serial.len() == 2 * SERIAL_BYTES)?;
+    Some(u64::from_str_radix(high, 16).ok()? & MAX_SEQUENCE)
 }
 
-/// Generates a serial with at least 62 random bits. The top two bits are `01`, so the number is positive and
-/// has exactly 32 hex digits.
-pub(super) fn generate(predecessor: Option<&str>) -> SerialNumber {
-    let mut bytes = random::<SERIAL_BYTES>();
-    bytes[0] = bytes[0] & 0x7f | 0x40;
-    if let Some(predecessor) = predecessor {
-        bytes[SERIAL_BYTES - PREDECESSOR_TAG_BYTES..].copy_from_slice(&predecessor_tag(predecessor));
-    }
-    SerialNumber::from_slice(&bytes)
-}
-
-fn predecessor_tag(predecessor: &str) -> [u8; PREDECESSOR_TAG_BYTES] {
-    let hash = digest::digest(&digest::SHA256, predecessor.as_bytes());
-    std::array::from_fn(|index| hash.as_ref()[index])
+/// Generates a serial with 64 random bits, whose sequence number is greater than `after`.
+pub(super) fn generate(now: SystemTime, after: u64) -> SerialNumber {
+    let now_ms = u64::try_from(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(0);
+    let sequence = now_ms.max(after + 1).min(MAX_SEQUENCE);
+    SerialNumber::from_slice(&[(MARKER | sequence).to_be_bytes(), random::<8>()].concat())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::peer_identity::hex_serial;
 
     #[test]
-    fn serial_identifies_only_its_direct_predecessor() {
-        let serial = |predecessor| hex_serial(generate(predecessor).as_ref());
-        let first = serial(Some("tok-1"));
-        let [second, sibling] = [serial(Some(&first)), serial(Some(&first))];
-        assert!(
-            is_successor_of(&first, "tok-1")
-                && is_successor_of(&second, &first)
-                && is_successor_of(&sibling, &first)
-        );
-        assert_ne!(second, sibling);
-        assert!(
-            !is_successor_of(&second, "tok-1")
-                && !is_successor_of(&second, &sibling)
-                && !is_successor_of(&first, &second)
-        );
-        assert!(!is_successor_of(&serial(None), &first) && !is_successor_of("", ""));
+    fn sequence_increases_even_if_clock_is_set_back() {
+        let sequence = |now_ms, after| {
+            serial_sequence(&hex_serial(generate(UNIX_EPOCH + Duration::from_millis(now_ms), after).as_ref()))
+        };
+        assert_eq!((sequence(900, 7), sequence(5, 900)), (Some(900), Some(901)));
+        assert_eq!((serial_sequence(""), serial_sequence("tok-0123456789")), (None, None));
     }
 }

@@ -21,7 +21,10 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use warren_core::id::GroupId;
 
 use super::{TlsError, crypto_provider, roots_from_pem};
-use crate::{ca::ROOT_NAME_PREFIX, peer_identity::PeerIdentity};
+use crate::{
+    ca::ROOT_NAME_PREFIX,
+    peer_identity::{PeerIdentity, Validity},
+};
 
 /// The roots that may sign a peer's certificate. A [`swap`](Self::swap) takes effect with the next handshake.
 #[derive(Debug)]
@@ -59,6 +62,14 @@ impl TrustStore {
     /// Returns a verifier of the server's chain and name, for a client that adds its own checks.
     pub fn server_verifier(self: &Arc<Self>) -> Arc<dyn ServerCertVerifier> {
         ServerVerifier::new(self.clone(), None)
+    }
+
+    /// Returns whether a trusted root signed this DER client certificate, even if it has expired since.
+    pub fn has_issued(&self, der: &[u8]) -> bool {
+        let Ok(validity) = Validity::from_der(der) else { return false };
+        let at =
+            UnixTime::since_unix_epoch(validity.not_after.duration_since(UNIX_EPOCH).unwrap_or_default());
+        self.current.load().clients.verify_client_cert(&CertificateDer::from(der), &[], at).is_ok()
     }
 
     /// Replaces the roots, starting with the next handshake.

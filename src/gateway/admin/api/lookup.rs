@@ -3,6 +3,7 @@
 use warren_core::id::{AgentId, GroupId, Name, TokenId};
 use warren_store::{
     AgentRecord, CallerRecord, CustomerRecord, CustomerRef, GroupRecord, Scope, TokenRecord, UserRecord,
+    clock::format_timestamp,
 };
 
 use warren_proxy::view_store;
@@ -82,19 +83,27 @@ impl ScopedApi {
             0 => Err(Problem::not_found("agent", text)),
             1 => Ok(agents.remove(0)),
             _ => {
-                let describe = |agent: &AgentRecord| {
-                    let is_online = self.context.registry.is_agent_connected(agent.group, agent.id);
-                    let state = match is_online {
-                        true => "online",
-                        false if self.context.peers.is_standalone() => "offline",
-                        false => "offline or connected to another gateway",
-                    };
-                    format!("{} ({state})", agent.id)
-                };
-                let ids: Vec<String> = agents.iter().map(describe).collect();
+                let mut ids = Vec::new();
+                for agent in &agents {
+                    ids.push(self.describe_namesake(agent).await?);
+                }
                 Err(Problem::ambiguous("agent", text, &ids))
             }
         }
+    }
+
+    /// Describes an agent well enough to tell it from another one with the same name.
+    async fn describe_namesake(&self, agent: &AgentRecord) -> Result<String, Problem> {
+        let Some(group) = self.store.group(agent.group).await? else { return Ok(agent.id.to_string()) };
+        let store = self.store.checked_for_group(&group)?;
+        let is_online = self.context.registry.is_agent_connected(agent.group, agent.id)
+            || store.is_shared() && store.agents().connected_to_any_gateway().await?.contains(&agent.id);
+        let state = match agent.history.last_seen_s {
+            _ if is_online => "online".to_owned(),
+            Some(seen_s) => format!("offline, last seen {}", format_timestamp(seen_s)),
+            None => "offline, never connected".to_owned(),
+        };
+        Ok(format!("{} ({state}; group {})", agent.id, group.label()))
     }
 
     /// Finds a registration token by ID, and its group.

@@ -1,8 +1,8 @@
 //! Tests of the `Enrollment` service.
 use tonic::{Code, Status};
 use warren_api::v1::{
-    ApproveAgentRequest, CreateGroupRequest, CreateTokenRequest, GetAgentRequest, ListAgentsRequest,
-    RevokeAgentRequest, RotateTokensRequest,
+    ApproveAgentRequest, ClearAgentCloneRequest, CreateGroupRequest, CreateTokenRequest, GetAgentRequest,
+    ListAgentsRequest, RevokeAgentRequest, RotateTokensRequest,
 };
 use warren_core::id::{AgentId, GroupId, TokenId};
 use warren_identity::{PrivateKey, TokenClaims, TokenKey, peer_identity::Validity};
@@ -123,7 +123,7 @@ async fn renewal_requires_valid_unrevoked_certificate() {
     let gateway = gateway_with_group().await;
     let token = gateway.create_registration_token("site", 0).await;
     let enrolled = enrolled_identity(&gateway.enroll_with_token(&token, "a", &generate_key()).await.unwrap());
-    let csr = || RenewRequest { csr: generate_key().csr_der().unwrap().into() };
+    let csr = || RenewRequest { csr: generate_key().csr_der().unwrap().into(), ..Default::default() };
     let renewed = gateway.agent(enrolled.clone()).renew(csr()).await.unwrap().into_inner();
     let record = gateway.context.store.agents().get(enrolled.agent).await.unwrap().unwrap();
     assert_ne!(record.serial, enrolled.serial);
@@ -149,40 +149,80 @@ async fn renewal_requires_valid_unrevoked_certificate() {
 }
 
 #[tokio::test]
-async fn cloned_identity_cannot_renew_and_is_reported() {
+async fn copy_of_cloned_identity_cannot_renew_until_flag_is_cleared() {
     let gateway = gateway_with_group().await;
     let (token, own) = (gateway.create_registration_token("site", 0).await, generate_key());
-    let first = enrolled_identity(&gateway.enroll_with_token(&token, "a", &own).await.unwrap());
-    let renew = async |with: &PeerIdentity| {
-        let request = RenewRequest { csr: own.csr_der().unwrap().into() };
-        let renewed = gateway.agent(with.clone()).renew(request).await?;
-        Ok::<_, Status>(parse_identity(&renewed.into_inner().certificate))
+    let identity = enrolled_identity(&gateway.enroll_with_token(&token, "a", &own).await.unwrap());
+    let renew = async |instance: &str| {
+        let mut request =
+            Request::new(RenewRequest { csr: own.csr_der().unwrap().into(), ..Default::default() });
+        request.metadata_mut().insert(INSTANCE_HEADER, instance.parse().unwrap());
+        gateway.agent(identity.clone()).renew(request).await
     };
-    // Two renewals with one certificate are allowed, because the first response may have been lost.
-    let (owner, thief) = (renew(&first).await.unwrap(), renew(&first).await.unwrap());
-    gateway.agent(owner.clone()).confirm(ConfirmRequest {}).await.unwrap();
-    renew(&thief).await.unwrap();
-    let (store, agent) = (&gateway.context.store, owner.agent);
-    let long_ago = now_s() - 600;
-    assert!(
-        store.agents().swap_last_credential(agent, &owner.serial, &owner.serial, long_ago).await.unwrap()
-    );
-    for holder in [&thief, &owner, &thief] {
-        let rejected = renew(holder).await.unwrap_err();
-        assert_eq!(code_and_reason(&rejected), (Code::PermissionDenied, "identity_cloned"));
-        assert!(rejected.message().contains(&format!("two agents are using the identity {agent}")));
-    }
+    let agent = identity.agent.to_string();
+    let wait_for = async |action: &str| {
+        let is_audited = async || {
+            let audit = gateway.context.store.audit_log().query(&AuditFilter::newest(100)).await.unwrap();
+            audit.iter().any(|entry| entry.action == action)
+        };
+        let audited = async {
+            while !is_audited().await {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), audited).await.expect(action);
+    };
+    // Two copies of the directory of process 1 take turns.
+    renew("2,1").await.unwrap();
+    renew("3,1").await.unwrap();
+    wait_for("agents.restore-detected").await;
+    renew("4,2,1").await.unwrap();
+    wait_for("agents.clone-detected").await;
+    let rejected = renew("5,3,1").await.unwrap_err();
+    assert_eq!(code_and_reason(&rejected), (Code::PermissionDenied, "identity_cloned"));
     let again = gateway.enroll_with_token(&token, "a", &own).await.unwrap_err();
-    assert_eq!(
-        code_and_reason(&again),
-        (Code::PermissionDenied, "identity_cloned"),
-        "the key is compromised"
-    );
-    let request = GetAgentRequest { agent: agent.to_string() };
-    assert!(gateway.admin().agents().get(request).await.unwrap().into_inner().clone_detect_time.is_some());
-    let audit = store.audit_log().query(&AuditFilter::newest(100)).await.unwrap();
-    let count = |action: &str| audit.iter().filter(|entry| entry.action == action).count();
-    assert_eq!((count("agents.clone-detected"), count("agents.renew")), (1, 1), "{audit:?}");
+    assert_eq!(code_and_reason(&again), (Code::PermissionDenied, "identity_cloned"));
+    renew("6,4,2,1").await.unwrap();
+    let shown = gateway.admin().agents().get(GetAgentRequest { agent: agent.clone() }).await.unwrap();
+    assert!(shown.into_inner().clone_detect_time.is_some());
+    gateway.admin().agents().clear_clone(ClearAgentCloneRequest { agent }).await.unwrap();
+    renew("7,5,3,1").await.unwrap();
+}
+
+#[tokio::test]
+async fn late_renewal_needs_the_key_and_then_approval() {
+    let gateway = gateway_with_group().await;
+    let (token, own) = (gateway.create_registration_token("site", 0).await, generate_key());
+    let identity = enrolled_identity(&gateway.enroll_with_token(&token, "a", &own).await.unwrap());
+    let PeerIdentity { group, agent, .. } = identity;
+    let day = Duration::from_secs(86_400);
+    let parse = |key: &PrivateKey| AgentCsr::parse(&key.csr_der().unwrap()).unwrap();
+    let issued_ago = |days: u32| {
+        let issued_at = SystemTime::now() - days * day;
+        gateway.context.ca.current().issue_agent(&parse(&own), group, agent, issued_at, day).unwrap()
+    };
+    let service = EnrollmentService::new(&gateway.context);
+    let renew = async |certificate: IssuedCertificate, key: &PrivateKey| {
+        let (csr, certificate) = (key.csr_der().unwrap().into(), certificate.der.to_vec().into());
+        let request = RenewRequest { csr, certificate, name: "a".into() };
+        let authorized =
+            Box::pin(service.authorize_late_renewal(&request, ([192, 0, 2, 1], 9).into(), None)).await;
+        authorized.map_or_else(|problem| problem.reason.to_string(), |_| "ok".to_owned())
+    };
+    let other_key = generate_key();
+    assert_eq!(renew(issued_ago(90), &own).await, "ok");
+    assert_eq!(renew(issued_ago(90), &other_key).await, "key_mismatch");
+    let other_ca = warren_identity::CertificateAuthority::generate(SystemTime::now()).unwrap();
+    let forged = other_ca.issue_agent(&parse(&other_key), group, agent, SystemTime::now(), day).unwrap();
+    assert_eq!(renew(forged, &other_key).await, "unknown_agent");
+    assert_eq!(renew(issued_ago(92), &own).await, "awaiting_approval");
+    gateway.admin().agents().approve(ApproveAgentRequest { agent: agent.to_string() }).await.unwrap();
+    assert_eq!(renew(issued_ago(92), &own).await, "ok");
+    let agents = gateway.context.store.agents();
+    agents.revoke_automatically(agent, true, now_s()).await.unwrap();
+    assert_eq!(renew(issued_ago(2), &own).await, "swept");
+    agents.revoke(agent, now_s()).await.unwrap();
+    assert_eq!(renew(issued_ago(2), &own).await, "revoked");
 }
 
 #[tokio::test]
@@ -212,7 +252,10 @@ async fn agent_gets_no_certificate_until_approved() {
     let ambiguous = approve("a").await.unwrap_err();
     assert!(ambiguous.message().contains("ambiguous"), "two agents have that name");
     for agent in [first, second] {
-        assert!(ambiguous.message().contains(&format!("{} (offline)", agent.id)), "{ambiguous}");
+        assert!(
+            ambiguous.message().contains(&format!("{} (offline, never connected", agent.id)),
+            "{ambiguous}"
+        );
     }
     approve(&first.id).await.unwrap();
     approve(&first.id).await.unwrap();

@@ -8,11 +8,11 @@ use warren_api::{
     convert::{self, SnapshotMember},
     time,
     v1::{
-        Agent, AgentLog, ApproveAgentRequest, ApproveAgentResponse, ChangeResponse, DrillAgentRequest,
-        DrillAgentResponse, GetAgentLogRequest, GetAgentRequest, ListAgentsRequest, ListAgentsResponse,
-        RemoveMember, RevokeAgentRequest, RevokeAgentResponse, SetAgentAdminStateRequest,
-        SetAgentTierRequest, SetAgentWeightRequest, SetIntent, SetTier, SetWeight, agents_server::Agents,
-        change_request::Command,
+        Agent, AgentLog, ApproveAgentRequest, ApproveAgentResponse, ChangeResponse, ClearAgentCloneRequest,
+        ClearAgentCloneResponse, DrillAgentRequest, DrillAgentResponse, GetAgentLogRequest, GetAgentRequest,
+        ListAgentsRequest, ListAgentsResponse, RemoveMember, RevokeAgentRequest, RevokeAgentResponse,
+        SetAgentAdminStateRequest, SetAgentTierRequest, SetAgentWeightRequest, SetIntent, SetTier, SetWeight,
+        agents_server::Agents, change_request::Command,
     },
 };
 use warren_core::state::{MAX_TIER, MAX_WEIGHT, MemberAdminState};
@@ -139,7 +139,9 @@ impl Agents for AdminServices {
         let apply = |api: ScopedApi, actor: Actor, params: ApproveAgentRequest| async move {
             let agent = api.find_agent(&params.agent).await?;
             let group = api.load_agent_group(&agent).await?;
-            if api.store.checked_for_group(&group)?.agents().approve(agent.id, now_s()).await? {
+            let agents = api.store.checked_for_group(&group)?.agents();
+            let may_renew = agents.approve_renewal(agent.id, now_s()).await?;
+            if agents.approve(agent.id, now_s()).await? || may_renew {
                 info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "agent approved");
                 return Ok(ApproveAgentResponse {});
             }
@@ -153,6 +155,21 @@ impl Agents for AdminServices {
             Ok(ApproveAgentResponse {})
         };
         self.run_audited_change(request, "agents.approve", apply, |params| params.agent.clone()).await
+    }
+
+    async fn clear_clone(
+        &self,
+        request: Request<ClearAgentCloneRequest>,
+    ) -> RpcResult<ClearAgentCloneResponse> {
+        let apply = |api: ScopedApi, actor: Actor, params: ClearAgentCloneRequest| async move {
+            let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
+            if api.store.checked_for_group(&group)?.agents().clear_clone(agent.id).await? {
+                info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "clone flag cleared");
+                api.audit.record_old_value("cloned");
+            }
+            Ok(ClearAgentCloneResponse {})
+        };
+        self.run_audited_change(request, "agents.clear-clone", apply, |params| params.agent.clone()).await
     }
 
     async fn revoke(&self, request: Request<RevokeAgentRequest>) -> RpcResult<RevokeAgentResponse> {
@@ -255,8 +272,11 @@ fn agent_to_proto(overview: &GroupOverview, agent: &AgentRecord) -> Agent {
     Agent {
         labels: labels.map(ToString::to_string).collect(),
         ephemeral: agent.ephemeral,
-        last_seen_time: None,
-        restore_detect_time: None,
+        last_seen_time: match overview.tunnel_count(agent.id) {
+            0 => agent.history.last_seen_s.and_then(time::from_seconds),
+            _ => time::from_seconds(now_s()),
+        },
+        restore_detect_time: agent.history.restored_s.and_then(time::from_seconds),
         id: agent.id.to_string(),
         name: agent.name.to_string(),
         // The label includes the customer, because group names are unique only per customer.

@@ -230,7 +230,7 @@ impl Control for FakeAgent {
         request: Request<UpdateTrustRequest>,
     ) -> Result<Response<UpdateTrustResponse>, Status> {
         self.trust_updates.send_replace(request.into_inner());
-        Ok(Response::new(UpdateTrustResponse {}))
+        Ok(Response::new(UpdateTrustResponse::default()))
     }
 
     async fn export_config(

@@ -215,7 +215,7 @@ impl TestGateway {
 
     pub(crate) async fn renew(&self, site: &FakeSite) -> Result<RenewResponse, Status> {
         let key = PrivateKey::generate().unwrap();
-        let request = RenewRequest { csr: key.csr_der().unwrap().into() };
+        let request = RenewRequest { csr: key.csr_der().unwrap().into(), ..Default::default() };
         self.agent(site.identity.clone()).renew(request).await.map(tonic::Response::into_inner)
     }
 }

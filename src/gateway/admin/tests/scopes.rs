@@ -173,6 +173,7 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         // Only stop a drill, since starting one on a group's only agent is rejected.
         "Agents/Drill" => DrillAgentRequest { agent, duration: None, disconnect: false }.encode_to_vec(),
         "Agents/Approve" => ApproveAgentRequest { agent }.encode_to_vec(),
+        "Agents/ClearClone" => ClearAgentCloneRequest { agent }.encode_to_vec(),
         "Agents/Revoke" => RevokeAgentRequest { agent, force: true }.encode_to_vec(),
         "Resources/Create" => {
             let target = "evil.corp:1".into();

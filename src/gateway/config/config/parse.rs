@@ -60,6 +60,9 @@ pub(super) fn parse_config(
     config.threads = root.parse_with_override("threads", overrides.threads.as_deref());
     set_duration(&mut root, "agent_wait_timeout", &mut config.agent_wait_timeout, Duration::ZERO..=MINUTE);
     set_duration(&mut root, "certificate_lifetime", &mut config.certificate_lifetime, MINUTE..=90 * DAY);
+    let grace_period = &mut config.certificate_grace_period;
+    set_duration(&mut root, "certificate_grace_period", grace_period, Duration::ZERO..=3_650 * DAY);
+    set_duration(&mut root, "ephemeral_timeout", &mut config.ephemeral_timeout, MINUTE / 6..=30 * DAY);
     set_duration(&mut root, "token_lifetime", &mut config.token_lifetime, MINUTE..=365 * DAY);
     let mut max_caller_lifetime = Duration::ZERO;
     set_duration(&mut root, "max_caller_lifetime", &mut max_caller_lifetime, MINUTE..=3_650 * DAY);

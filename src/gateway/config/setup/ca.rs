@@ -10,6 +10,9 @@
 //! all agents trust it. Agents receive it with their next certificate. Gateways keep presenting certificates
 //! from the old root until the rotation finishes, because users and new agents have only that root in their
 //! CA file. Each step changes one setting in the store, which every gateway reloads.
+//!
+//! In the last step, the old root cross-signs the new one. An agent that was offline during the rotation can
+//! then still verify the gateway, and gets the new root with its next certificate.
 
 use std::{
     error::Error,
@@ -32,6 +35,8 @@ use super::{SetupError, write_public_file};
 
 /// Key of the store setting that holds the CA.
 pub(super) const CA_SETTING: &str = "authority";
+/// How many rotations an offline agent may miss.
+const MAX_CROSS_CERTIFICATES: usize = 3;
 
 /// The CA as saved in the store: the active root and, during a rotation, the next one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +49,9 @@ pub(super) struct StoredCa {
     pub(super) generation: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) next: Option<NextRoot>,
+    /// PEM certificates that link the active root to the earlier ones, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    cross_certificates: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +74,7 @@ const fn initial_generation() -> u64 {
 
 impl StoredCa {
     pub(super) fn new(root: StoredRoot) -> Self {
-        Self { root, generation: initial_generation(), next: None }
+        Self { root, generation: initial_generation(), next: None, cross_certificates: Vec::new() }
     }
 
     pub(super) fn from_json(text: &str) -> Result<Self, SetupError> {
@@ -91,9 +99,14 @@ impl StoredCa {
         Some(Self { next, generation: self.generation + 1, ..self })
     }
 
-    /// Replaces the active root with the next one. Returns `None` if no rotation is in progress.
-    pub(super) fn finish_rotation(self) -> Option<Self> {
-        Some(Self { root: self.next?.root, generation: self.generation + 1, next: None })
+    /// Replaces the active root with the next one, which it cross-signs first.
+    pub(super) fn finish_rotation(self, operator_key: &OperatorKey) -> Result<Self, SetupError> {
+        let root = self.next.ok_or(SetupError::NoRotation)?.root;
+        let mut cross_certificates = self.cross_certificates;
+        cross_certificates
+            .insert(0, self.root.decrypt(operator_key)?.cross_sign(&root.decrypt(operator_key)?)?);
+        cross_certificates.truncate(MAX_CROSS_CERTIFICATES);
+        Ok(Self { root, generation: self.generation + 1, next: None, cross_certificates })
     }
 }
 
@@ -130,6 +143,8 @@ pub struct CaSnapshot {
     distributing: bool,
     agent_issuer: CertificateAuthority,
     gateway_issuer: CertificateAuthority,
+    /// The PEM cross-certificates that follow a gateway's own certificate in its chain.
+    cross_chain: String,
 }
 
 impl Ca {
@@ -202,8 +217,9 @@ impl CaSnapshot {
             }
             gateway_issuer.add_trusted_root(&root.certificate_pem)?;
         }
+        let cross_chain = stored.cross_certificates.concat();
         let distributing = stored.next.is_some_and(|next| !next.signs);
-        Ok(Self { generation: stored.generation, distributing, agent_issuer, gateway_issuer })
+        Ok(Self { generation: stored.generation, distributing, agent_issuer, gateway_issuer, cross_chain })
     }
 
     /// Returns the generation, which each rotation step increments.
@@ -244,7 +260,9 @@ impl CaSnapshot {
         now: SystemTime,
         lifetime: Duration,
     ) -> Result<(IssuedCertificate, PrivateKey), CaError> {
-        self.gateway_issuer.issue_gateway(gateway, names, now, lifetime)
+        let (mut issued, key) = self.gateway_issuer.issue_gateway(gateway, names, now, lifetime)?;
+        issued.pem += &self.cross_chain;
+        Ok((issued, key))
     }
 
     /// Returns the root that signs gateway certificates.

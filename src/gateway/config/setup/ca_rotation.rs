@@ -123,7 +123,7 @@ async fn run_rotation_command(
         RotationCommand::Finish { force } => {
             let RotationStatus { stage, pending_agents } = RotationStatus::load(store, &stored).await?;
             let is_complete = stage == RotationStage::Signing && pending_agents.is_empty();
-            let updated = stored.finish_rotation().ok_or(SetupError::NoRotation)?;
+            let updated = stored.finish_rotation(&load_operator_key(&config.operator_key, true)?)?;
             if !is_complete && !force {
                 return Err(SetupError::RotationIncomplete { stage, behind: pending_agents.len() });
             }

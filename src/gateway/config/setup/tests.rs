@@ -106,13 +106,8 @@ async fn renew_agent_certificate(state: &GatewayState, agent: AgentId) -> String
             .await
             .unwrap()
     );
-    assert!(
-        store
-            .agents()
-            .swap_last_credential(agent, &record.last_credential, &issued.serial, now_s())
-            .await
-            .unwrap()
-    );
+    let presented = warren_store::AgentRecord { last_credential: issued.serial.clone(), ..record.clone() };
+    assert!(store.agents().swap_identity(&record, &presented).await.unwrap());
     issuer_name(&issued.der).unwrap()
 }
 

@@ -12,12 +12,12 @@ use warren_core::{
 use warren_store::AgentRecord;
 
 /// Maximum number of revoked agents per update. Members remember those from earlier updates.
-const MAX_REVOKED: usize = 1_024;
+pub(super) const MAX_REVOKED: usize = 1_024;
 /// Delay before members are told of a revocation, in seconds. A group with quorum removes the revoked member
 /// well within this time, and a group of two needs that member's vote to do so.
 const REVOCATION_DELAY_S: u64 = 3;
-/// How long a revoked agent stays on the revocation list after its certificate expires, in seconds. This
-/// allows for clocks at a site that run behind.
+/// How long a swept ephemeral agent stays on the revocation list after its certificate expires, in seconds.
+/// This allows for clocks at a site that run behind.
 const MAX_CLOCK_SKEW_S: u64 = 86_400;
 
 /// Builds the trust update for a group from its `agents`. Also returns the time until the next delayed
@@ -40,15 +40,18 @@ pub(super) fn build_trust_update(
         if announce_s > now_s {
             let wait = announce_s - now_s;
             recheck_after = Some(recheck_after.map_or(wait, |recheck_after| recheck_after.min(wait)));
-        } else if agent.not_after_s + MAX_CLOCK_SKEW_S > now_s {
+        } else if is_permanently_listed(agent) || agent.not_after_s + MAX_CLOCK_SKEW_S > now_s {
             revoked.push(agent);
         }
     }
     // List current members first, then the latest revocations. Anyone with a registration token could fill
     // the list by enrolling agents that then get revoked.
     let is_member = |agent: &AgentRecord| view.is_some_and(|view| view.members.contains_key(&agent.id));
-    revoked.sort_by_key(|agent| (!is_member(agent), std::cmp::Reverse(agent.revoked_s), agent.id));
+    revoked.sort_by_key(|agent| {
+        (!is_member(agent), agent.history.is_swept, std::cmp::Reverse(agent.revoked_s), agent.id)
+    });
     let update = UpdateTrustRequest {
+        revocation_proofs: Vec::new(),
         revoked: revoked.iter().take(MAX_REVOKED).map(|agent| agent.id.to_string()).collect(),
         epoch: settled.epoch,
         voters: settled.voters.iter().map(ToString::to_string).collect(),
@@ -66,9 +69,15 @@ pub(super) fn add_grants(update: &mut UpdateTrustRequest, grants: &GrantLedger, 
     update.pending_grant = bytes(grants.pending.filter(|signed| signed.grant.survivor == agent)).into();
 }
 
+/// Returns whether a revocation matters even after the certificate has expired, because a gateway whose store
+/// has forgotten the revocation would renew it.
+pub(super) fn is_permanently_listed(agent: &AgentRecord) -> bool {
+    !agent.history.is_swept && (agent.approved_s != Some(0) || agent.history.is_adopted)
+}
+
 #[cfg(test)]
 mod tests {
-    use warren_store::testing::{name, test_agent_id, test_group_id};
+    use warren_store::testing::{test_agent_id, test_agent_record};
 
     use super::*;
     use crate::testing::snapshot;
@@ -76,24 +85,9 @@ mod tests {
     const NOW_S: u64 = 1_000_000;
 
     fn agent_record(number: u64, revoked_s: Option<u64>, not_after_s: u64) -> AgentRecord {
-        AgentRecord {
-            id: test_agent_id(number),
-            group: test_group_id(),
-            name: name("a"),
-            serial: String::new(),
-            not_after_s,
-            peer_address: String::new(),
-            version: String::new(),
-            enrolled_s: 1,
-            revoked_s,
-            last_credential: String::new(),
-            last_credential_s: 0,
-            cloned_s: None,
-            approved_s: None,
-            ca_generation: 0,
-            ephemeral: false,
-            allow_relay: false,
-        }
+        let mut agent = AgentRecord { revoked_s, not_after_s, ..test_agent_record(test_agent_id(number)) };
+        agent.history.is_swept = true;
+        agent
     }
 
     fn ids(numbers: &[u64]) -> Vec<String> {
@@ -117,6 +111,12 @@ mod tests {
         assert_eq!((request.epoch, request.voters.len(), request.signers.len()), (1, 2, 1));
         let (request, _) = build_trust_update(&agents, None, &VoterSet::default(), None, NOW_S);
         assert_eq!((request.revoked, request.epoch, request.voters.len()), (ids(&[4, 5, 2]), 0, 0));
+    }
+
+    #[test]
+    fn admins_revocation_outlives_the_certificate() {
+        let agents = [AgentRecord { revoked_s: Some(1), ..test_agent_record(test_agent_id(1)) }];
+        assert_eq!(build_trust_update(&agents, None, &VoterSet::default(), None, NOW_S).0.revoked, ids(&[1]));
     }
 
     #[test]

@@ -36,7 +36,9 @@ const CA_RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 const CALLER_CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of groups to process before yielding to other tasks.
 const GROUPS_PER_YIELD: usize = 16;
-const CERTIFICATE_RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Interval between checks of the gateway's certificate. It is short because the wall clock jumps when a
+/// suspended host resumes.
+const CERTIFICATE_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Periodically updates group status and metrics, and renews the gateway's certificate. Runs until aborted
 /// and never waits for the store.

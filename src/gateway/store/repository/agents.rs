@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use warren_core::id::{AgentId, GroupId, Name};
+use warren_core::id::{AgentId, GroupId, Name, TokenId};
 
 use crate::{
-    AgentRecord, Result, Revocation,
+    AgentHistory, AgentRecord, Result, Revocation,
     db::{Database, DbRow, ListCache, Transaction, not_found, sql},
 };
 
@@ -68,8 +68,8 @@ impl AgentRepository<'_> {
     ) -> Result<bool> {
         let renewed = sql(
             "record a certificate",
-            "UPDATE agents SET serial = $1, not_after_s = $2, issued_generation = $4 WHERE id = $3 AND revoked_s IS NULL \
-             AND (approved_s IS NULL OR approved_s > 0)",
+            "UPDATE agents SET serial = $1, not_after_s = $2, issued_generation = $4, renewal_approval = 0 \
+             WHERE id = $3 AND revoked_s IS NULL AND (approved_s IS NULL OR approved_s > 0)",
         )
         .bind(serial)
         .bind(not_after_s)
@@ -96,51 +96,6 @@ impl AgentRepository<'_> {
         .execute(self.db)
         .await?;
         Ok(approved > 0)
-    }
-
-    /// Records that the agent now connects with certificate `serial` instead of `before`. Returns `false` if
-    /// `before` is no longer the recorded credential, because another gateway changed it first.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn swap_last_credential(
-        self,
-        id: AgentId,
-        before: &str,
-        serial: &str,
-        now_s: u64,
-    ) -> Result<bool> {
-        let swapped = sql(
-            "record an agent's current certificate",
-            "UPDATE agents SET last_credential = $1, last_credential_s = $2, \
-             confirmed_generation = CASE WHEN serial = $1 THEN issued_generation ELSE confirmed_generation END \
-             WHERE id = $3 AND last_credential = $4",
-        )
-        .bind(serial)
-        .bind(now_s)
-        .bind(id)
-        .bind(before)
-        .execute(self.db)
-        .await?;
-        Ok(swapped > 0)
-    }
-
-    /// Records that the agent's identity was cloned. Returns `false` if that was already known.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn mark_cloned(self, id: AgentId, now_s: u64) -> Result<bool> {
-        let marked = sql(
-            "mark an agent as cloned",
-            "UPDATE agents SET cloned_s = $1 WHERE id = $2 AND cloned_s IS NULL",
-        )
-        .bind(now_s)
-        .bind(id)
-        .execute(self.db)
-        .await?;
-        Ok(marked > 0)
     }
 
     /// Sets an agent's display name.
@@ -197,10 +152,14 @@ impl AgentRepository<'_> {
     pub async fn revoke(self, id: AgentId, now_s: u64) -> Result<bool> {
         let mut tx = self.db.begin(REVOKE).await?;
         let revoked = revoke_in_transaction(&mut tx, id, now_s).await?;
-        let exists =
-            sql(REVOKE, "SELECT id FROM agents WHERE id = $1").bind(id).fetch_optional_row(&mut tx).await?;
-        tx.commit_and_notify_if(revoked).await?;
-        exists.map(|_| revoked).ok_or_else(|| not_found("agent", id))
+        // An ephemeral agent that was already swept may no longer enroll again by itself.
+        let found =
+            sql(REVOKE, "UPDATE agents SET swept = 0 WHERE id = $1").bind(id).execute(&mut tx).await?;
+        match revoked {
+            true => tx.commit_and_notify().await?,
+            false => tx.commit().await?,
+        }
+        if found > 0 { Ok(revoked) } else { Err(not_found("agent", id)) }
     }
 
     /// Lists the revocations whose sequence number is greater than `after` (0 for all), in order.
@@ -265,5 +224,18 @@ fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
         ca_generation: row.number("confirmed_generation")?,
         ephemeral: row.number::<u32>("ephemeral")? > 0,
         allow_relay: row.number::<u32>("allow_relay")? > 0,
+        history: AgentHistory {
+            key_hash: row.hash("key_hash")?.to_vec(),
+            boot_id: row.number("boot_id")?,
+            boot_s: row.number("boot_s")?,
+            previous_boot_id: row.number("previous_boot_id")?,
+            rival_boot_id: row.number("rival_boot_id")?,
+            rival_serial: row.text("rival_serial")?,
+            restored_s: row.number_optional("restored_s")?,
+            last_seen_s: row.number_optional("last_seen_s")?,
+            is_renewal_approved: row.number::<u32>("renewal_approval")? == 2,
+            is_swept: row.number::<u32>("swept")? > 0,
+            is_adopted: row.parse_optional::<TokenId>("token")?.is_none(),
+        },
     })
 }

@@ -147,7 +147,7 @@ async fn count_pending_approvals(tx: &mut Transaction, group: GroupId) -> Result
 /// The agent that is already enrolled with a given key.
 struct ExistingAgent {
     id: AgentId,
-    token: TokenId,
+    token: Option<TokenId>,
     revoked: bool,
     cloned: bool,
     /// The serial of the certificate that the agent last presented, or its registration token's ID if it has
@@ -161,7 +161,7 @@ impl ExistingAgent {
     /// Whether the agent enrolled with this token, needed approval and has not presented a certificate yet.
     fn is_in_approval_flow(&self, token: TokenId) -> bool {
         let has_connected = self.last_credential != token.to_string();
-        self.token == token && self.approved_s.is_some() && !has_connected && !self.revoked
+        self.token == Some(token) && self.approved_s.is_some() && !has_connected && !self.revoked
     }
 }
 
@@ -173,7 +173,7 @@ async fn find_by_key(tx: &mut Transaction, agent: &NewAgent) -> Result<Option<Ex
         let approved_s = row.number_optional("approved_s")?;
         Ok(ExistingAgent {
             id: row.parse("id")?,
-            token: row.parse("token")?,
+            token: row.parse_optional("token")?,
             revoked: is_set("revoked_s")?,
             cloned: is_set("cloned_s")?,
             last_credential: row.text("last_credential")?,

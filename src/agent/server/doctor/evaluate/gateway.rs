@@ -242,8 +242,8 @@ pub(in crate::doctor) fn auth_check(
         Err(DialError::Tls { failure: failure @ TlsFailure::ClientCertificateRejected(_), .. }) => {
             return CheckKind::Auth.failed(
                 failure.to_string(),
-                "the agent's certificate has expired or was issued by a different gateway; clear the data \
-                 directory and enroll with a new token",
+                "the agent's certificate has expired or was issued by a different CA; start the agent, which \
+                 renews it, and check the agent's log if that fails",
             );
         }
         Err(error) => {

@@ -93,12 +93,10 @@ pub(super) fn certificate_check(
     }
     if let Ok(ago) = now.duration_since(not_after) {
         let message = format!("{agent}, certificate expired {} ago", format_duration(ago));
-        let hint = "restart the agent with a new registration token (`warren tokens create`); the agent keeps its ID and group membership";
+        let hint = "start the agent, which renews the certificate; after the grace period (90 days by default), \
+                    run `warren agents approve` or give the agent a new registration token";
         return match has_token {
-            true => CheckKind::Identity.warning(message).with_hint(
-                "the agent will re-enroll automatically if its registration token is still valid; \
-                 otherwise, restart it with a new token",
-            ),
+            true => CheckKind::Identity.warning(message).with_hint(hint),
             false => CheckKind::Identity.failed(message, hint),
         };
     }

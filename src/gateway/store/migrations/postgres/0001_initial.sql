@@ -57,8 +57,9 @@ CREATE TABLE agents (
     id TEXT COLLATE "C" NOT NULL PRIMARY KEY,
     group_id TEXT NOT NULL REFERENCES groups (id) DEFERRABLE,
     name TEXT COLLATE "C" NOT NULL,
-    -- Enrollment is idempotent: the same token and key identify the same agent.
-    token TEXT NOT NULL REFERENCES tokens (id) DEFERRABLE,
+    -- Enrollment is idempotent: the same token and key identify the same agent. NULL if the store had
+    -- forgotten the agent, and the record was rebuilt from its certificate.
+    token TEXT REFERENCES tokens (id) DEFERRABLE,
     key_hash BYTEA NOT NULL,
     serial TEXT NOT NULL DEFAULT '',
     not_after_s BIGINT NOT NULL DEFAULT 0,
@@ -69,7 +70,7 @@ CREATE TABLE agents (
     -- Serial of the last certificate that the agent presented, or its token ID until it presents one.
     last_credential TEXT NOT NULL DEFAULT '',
     last_credential_s BIGINT NOT NULL DEFAULT 0,
-    -- When a superseded certificate was presented, which shows that the identity has been cloned.
+    -- When a second copy of the identity was detected.
     cloned_s BIGINT,
     -- 0 while awaiting approval, NULL if the token does not require approval.
     approved_s BIGINT,
@@ -79,6 +80,19 @@ CREATE TABLE agents (
     -- Copied from the token at enrollment.
     ephemeral BIGINT NOT NULL DEFAULT 0,
     allow_relay BIGINT NOT NULL DEFAULT 0,
+    -- The process that holds the identity, since when, and the process before it. 0 if unknown.
+    boot_id BIGINT NOT NULL DEFAULT 0,
+    boot_s BIGINT NOT NULL DEFAULT 0,
+    previous_boot_id BIGINT NOT NULL DEFAULT 0,
+    -- The process and certificate of another copy: one that a restore abandoned, or a clone.
+    rival_boot_id BIGINT NOT NULL DEFAULT 0,
+    rival_serial TEXT NOT NULL DEFAULT '',
+    restored_s BIGINT,
+    last_seen_s BIGINT,
+    -- For a renewal after the grace period: 1 if the agent has requested one, 2 if an admin has approved it.
+    renewal_approval BIGINT NOT NULL DEFAULT 0,
+    -- 1 if the agent was revoked only because it is ephemeral and stayed offline.
+    swept BIGINT NOT NULL DEFAULT 0,
     UNIQUE (token, key_hash)
 );
 CREATE INDEX agents_by_group ON agents (group_id);
@@ -220,6 +234,8 @@ CREATE TABLE gateways (
     url TEXT NOT NULL,
     address TEXT NOT NULL,
     version TEXT NOT NULL,
+    -- The IDs of the agents that have a tunnel to it, separated by spaces.
+    connected_agents TEXT NOT NULL DEFAULT '',
     last_seen_s BIGINT NOT NULL
 );
 

@@ -1,0 +1,59 @@
+//! Keeps the signed proofs of the group's revocations, for a gateway whose store has forgotten them.
+//!
+//! The proofs are opaque to the agent. The file has one per line in Base64, newest first.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use warren_identity::owner_only_file;
+
+const MAX_STORED: usize = 4_096;
+/// Maximum number of proofs in a request or a response.
+const MAX_PER_MESSAGE: usize = 1_024;
+const MAX_PROOF_BYTES: usize = 128;
+
+/// Serializes the updates from several gateways.
+static FILE_LOCK: Mutex<()> = Mutex::new(());
+
+/// Adds the `received` proofs to the file, and returns the stored ones that are not among them. Blocks on
+/// file I/O. A write error is only logged, because the gateway sends the proofs again.
+pub(crate) fn exchange(path: &Path, received: &[Bytes]) -> Vec<Bytes> {
+    let _guard = FILE_LOCK.lock();
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let stored: BTreeSet<&str> = text.lines().collect();
+    let received = received.iter().take(MAX_PER_MESSAGE).filter(|proof| proof.len() <= MAX_PROOF_BYTES);
+    let received: Vec<String> = received.map(|proof| STANDARD.encode(proof)).collect();
+    let known: BTreeSet<&str> = received.iter().map(String::as_str).collect();
+    let others: Vec<&str> = text.lines().filter(|line| !known.contains(line)).collect();
+    if !known.is_subset(&stored) {
+        let lines: Vec<&str> =
+            received.iter().map(String::as_str).chain(others.iter().copied()).take(MAX_STORED).collect();
+        if let Err(error) = owner_only_file::write_private(path, lines.join("\n").as_bytes()) {
+            tracing::warn!(%error, "failed to save the proofs of revocation");
+        }
+    }
+    others
+        .iter()
+        .take(MAX_PER_MESSAGE)
+        .filter_map(|line| STANDARD.decode(line).ok())
+        .map(Bytes::from)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proofs_that_the_gateway_omits_are_returned() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("revocations");
+        let proofs = ["one", "two"].map(Bytes::from);
+        assert!(exchange(&path, &proofs[..1]).is_empty());
+        assert_eq!(exchange(&path, &proofs[1..]), proofs[..1]);
+        assert!(exchange(&path, &proofs).is_empty());
+        assert_eq!(exchange(&path, &[]).len(), 2);
+    }
+}

@@ -1,0 +1,187 @@
+//! Renewal for an agent whose certificate the gateway does not accept.
+//!
+//! The certificate may have expired, or be from a CA that was rotated out. Or the store was restored from a
+//! backup that predates the CA, the agent or its group. The agent then sends the certificate in its request,
+//! with a CSR for the same key. This is the only place where such a certificate has any effect.
+
+use std::net::SocketAddr;
+
+use tonic::Code;
+use warren_api::v1::RenewRequest;
+use warren_core::{instance::AgentInstance, message_formatting::display_duration};
+use warren_identity::{
+    AgentCsr, PeerIdentity, UnverifiedCertificate,
+    ca::{CLOCK_SKEW_ALLOWANCE, serial_sequence},
+};
+use warren_proxy::clone_detection::IdentityEvent;
+use warren_store::{
+    AgentRecord, CustomerRecord, ForgottenAgent, GroupRecord, StoreError, audit_writer, clock::now_s,
+};
+
+use super::{
+    AWAITING_APPROVAL, CertificateAttributes, EnrollmentService, awaiting_approval_error, certificate_error,
+    identity_error, parse_agent_name, require_holder, revoked_error, unix_seconds, unknown_agent_error,
+};
+use crate::error::Problem;
+
+/// How long a forgotten agent waits for the known agents of its group to connect, in seconds. They know
+/// whether it is a member, or was revoked. This exceeds an agent's longest redial delay.
+const WITNESS_WAIT_S: u64 = 40;
+
+impl EnrollmentService {
+    /// Returns the agent that may renew, and its verified CSR.
+    pub(super) async fn authorize_late_renewal(
+        &self,
+        params: &RenewRequest,
+        from: SocketAddr,
+        instance: Option<AgentInstance>,
+    ) -> Result<(AgentRecord, AgentCsr), Problem> {
+        let certificate = UnverifiedCertificate::parse(&params.certificate).map_err(identity_error)?;
+        let (claimed, is_genuine) = (&certificate.identity, self.ca.trust().has_issued(&params.certificate));
+        // Anyone can forge a certificate for any ID, so those share one limit per source address.
+        self.check_rate_limit(if is_genuine { claimed.agent.to_string() } else { String::new() }, from)?;
+        let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
+        if certificate.key_hash != request.key_hash() {
+            let message = "the certificate signing request is not for the certificate's key";
+            return Err(Problem::new(Code::PermissionDenied, "key_mismatch", message));
+        }
+        let agent = match self.store.agents().get(claimed.agent).await? {
+            Some(agent) if is_genuine || agent.history.key_hash == certificate.key_hash => agent,
+            None if is_genuine && !self.registry.is_revoked(claimed.agent) => {
+                self.adopt(&certificate, &request, &params.name).await?
+            }
+            _ => return Err(unknown_agent_error(claimed.agent)),
+        };
+        self.require_unrevoked(&agent)?;
+        let claimed_expiry_s = unix_seconds(claimed.validity.not_after);
+        let expiry_s = if is_genuine { claimed_expiry_s } else { claimed_expiry_s.min(agent.not_after_s) };
+        let is_within_grace = now_s() <= expiry_s + self.certificate_grace_period.as_secs();
+        let is_being_adopted = agent.history.is_adopted && agent.serial.is_empty();
+        if agent.awaits_approval() {
+            let group = self.store.groups().get(agent.group).await?.ok_or_else(|| revoked_error(agent.id))?;
+            if !(is_being_adopted
+                && is_within_grace
+                && self.is_safe_to_admit(&agent, &group, claimed).await?)
+            {
+                return Err(awaiting_approval_error(agent.id, &group));
+            }
+            self.store.agents().approve(agent.id, now_s()).await?;
+        }
+        let is_unrecorded = serial_sequence(&claimed.serial) > serial_sequence(&agent.serial);
+        let presented = Some(claimed).filter(|_| !is_being_adopted && (is_genuine || !is_unrecorded));
+        require_holder(&agent, self.tracker.observe(&agent, instance, presented).await)?;
+        if !(is_within_grace || is_being_adopted || agent.history.is_renewal_approved) {
+            return Err(self.request_approval(&agent).await?);
+        }
+        if is_unrecorded && !is_genuine {
+            let detail = "replaced a certificate from a CA that the store does not know; if the CA was rotated \
+                          after the backup, rotate it again";
+            self.tracker.report(IdentityEvent::CertificateAdopted, &agent, detail).await;
+        }
+        let request = if is_genuine { request.with_predecessor(&claimed.serial) } else { request };
+        Ok((agent, request))
+    }
+
+    /// Records that an agent needs approval to renew, and returns the error that makes it retry.
+    async fn request_approval(&self, agent: &AgentRecord) -> Result<Problem, StoreError> {
+        if self.store.agents().request_renewal(agent.id).await? {
+            let (actor, subject) = (format!("agent {}", agent.id), format!("{} {}", agent.id, agent.name));
+            audit_writer::write(&self.store, &actor, "agents.renew", &subject, "awaiting approval").await;
+        }
+        let message = format!(
+            "an admin must approve agent {} because its certificate expired longer ago than the grace period ({})",
+            agent.id,
+            display_duration(self.certificate_grace_period)
+        );
+        Ok(Problem::new(Code::Unavailable, AWAITING_APPROVAL, message))
+    }
+
+    /// Rebuilds the record of a forgotten agent from its genuine certificate, and its group's if necessary.
+    /// The agent then awaits approval.
+    async fn adopt(
+        &self,
+        certificate: &UnverifiedCertificate,
+        request: &AgentCsr,
+        name: &str,
+    ) -> Result<AgentRecord, Problem> {
+        let PeerIdentity { group, agent: id, .. } = certificate.identity;
+        let attributes =
+            CertificateAttributes::parse(&certificate.attributes).ok_or_else(|| unknown_agent_error(id))?;
+        let CertificateAttributes { group_name, customer, ephemeral, allow_relay } = attributes;
+        let name = parse_agent_name(name)?;
+        let is_group_forgotten = self.store.groups().get(group).await?.is_none();
+        if is_group_forgotten {
+            let record =
+                GroupRecord { id: group, name: group_name, customer, created_s: now_s(), generation: 1 };
+            if let Err(problem) = self.adopt_group(&record).await {
+                self.audit_rejection(&format!("agent {id}"), "renew", &record.label(), &problem).await;
+                return Err(problem);
+            }
+        }
+        let forgotten =
+            ForgottenAgent { id, group, name, key_hash: request.key_hash(), ephemeral, allow_relay };
+        let is_new = self.store.agents().adopt(&forgotten, now_s()).await?;
+        let agent = self.store.agents().get(id).await?.ok_or_else(|| unknown_agent_error(id))?;
+        if is_group_forgotten {
+            let detail = "recreated the agent's group, which the store had forgotten; approve the agent, or delete \
+                          the group if it was deleted after the backup";
+            self.tracker.report(IdentityEvent::GroupAdopted, &agent, detail).await;
+        } else if is_new {
+            let detail = "recreated the record of an agent that has a valid certificate";
+            self.tracker.report(IdentityEvent::AgentAdopted, &agent, detail).await;
+        }
+        Ok(agent)
+    }
+
+    async fn adopt_group(&self, group: &GroupRecord) -> Result<(), Problem> {
+        let create = async {
+            if let Some(owner) = &group.customer
+                && self.store.customers().get(owner.id).await?.is_none()
+            {
+                let customer = CustomerRecord { id: owner.id, name: owner.name.clone(), created_s: now_s() };
+                self.store.customers().create(&customer).await?;
+            }
+            self.store.groups().create(group).await
+        };
+        match create.await {
+            Ok(()) => self.registry.set_group_record(group),
+            // Another agent of the group was faster.
+            Err(_) if self.store.groups().get(group.id).await?.is_some() => {}
+            Err(StoreError::AlreadyExists { what, name }) => {
+                let message = format!(
+                    "cannot recreate the agent's group, because {what} `{name}` was deleted or a new one has its \
+                     name; delete the new one, or enroll the agent again"
+                );
+                return Err(Problem::new(Code::PermissionDenied, "unknown_group", message));
+            }
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    /// Returns whether a forgotten agent may return without an admin's approval. It may have been revoked, or
+    /// its group deleted, after the backup.
+    async fn is_safe_to_admit(
+        &self,
+        agent: &AgentRecord,
+        group: &GroupRecord,
+        certificate: &PeerIdentity,
+    ) -> Result<bool, StoreError> {
+        let view = self.registry.group(group.id).and_then(|observed| observed.view.clone());
+        if view.is_some_and(|view| view.members.contains_key(&agent.id)) {
+            return Ok(true);
+        }
+        let was_group_recreated =
+            group.created_s > unix_seconds(certificate.validity.not_before + CLOCK_SKEW_ALLOWANCE);
+        let mut others = self.store.agents().list_in_group(group.id).await?;
+        others.retain(AgentRecord::is_admitted);
+        let connected = self.store.agents().connected_to_any_gateway().await?;
+        let is_witness = |other: &AgentRecord| {
+            let is_connected =
+                connected.contains(&other.id) || self.registry.is_agent_connected(group.id, other.id);
+            is_connected && !other.history.is_adopted
+        };
+        let is_abandoned = now_s() >= agent.enrolled_s + WITNESS_WAIT_S && !others.iter().any(is_witness);
+        Ok(!was_group_recreated && (others.is_empty() || is_abandoned))
+    }
+}

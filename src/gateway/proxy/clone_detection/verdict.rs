@@ -1,0 +1,272 @@
+//! Decides whether a process that presents an agent's identity is its holder, a restored copy or a clone.
+//!
+//! ```text
+//! P1 ─▶ P2 ─▶ P3      Each process knows its ancestors, and each certificate is newer than the last.
+//!  └──▶ P4            P4 does not know P3, so the directory was restored, and P3's line is abandoned.
+//! ```
+//! Going back in time is not an attack. A clone is proven only if two processes answer at the same time, or
+//! if an abandoned line returns. A thief with an old copy is thus reported as a restore at first, and as a
+//! clone as soon as the original connects.
+
+use warren_core::instance::AgentInstance;
+use warren_identity::ca::serial_sequence;
+use warren_store::AgentRecord;
+
+/// How long a process may still present its previous certificate, in seconds. Requests can be delayed by a
+/// slow gateway or proxy, and gateways' clocks may differ.
+const PREVIOUS_CERTIFICATE_GRACE_S: u64 = 300;
+/// How long after a restart a request from an earlier process counts as delayed, in seconds.
+const PREVIOUS_PROCESS_GRACE_S: u64 = 30;
+
+/// What a process may do with the identity that it presents.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standing {
+    /// It holds the identity, and displaces any other process.
+    Holder,
+    /// It is the copy of a cloned agent. It may serve while the holder is absent, but cannot renew.
+    Rival,
+    /// Another process with this identity is connected.
+    Refused,
+}
+
+/// One appearance of an agent's identity.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Sighting {
+    /// `None` for a client that is not a running agent, such as `doctor`.
+    pub(super) instance: Option<AgentInstance>,
+    /// The serial of the presented certificate, if it is known to be genuine.
+    pub(super) serial: Option<String>,
+    /// The boot ID of another process with this identity that has just answered.
+    pub(super) incumbent: Option<u64>,
+    /// The process has just answered on an existing tunnel. Its ancestors are unknown.
+    pub(super) is_established: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Finding {
+    Restored,
+    Cloned,
+}
+
+#[derive(Debug)]
+pub(super) struct IdentityVerdict {
+    pub(super) standing: Standing,
+    /// The agent's record, updated with the sighting.
+    pub(super) record: AgentRecord,
+    pub(super) finding: Option<Finding>,
+}
+
+pub(super) fn judge(agent: &AgentRecord, sighting: &Sighting, now_s: u64) -> IdentityVerdict {
+    let history = &agent.history;
+    let boot_id = sighting.instance.as_ref().map_or(history.boot_id, |instance| instance.boot_id);
+    let serial = sighting.serial.as_deref().filter(|serial| serial_sequence(serial).is_some());
+    let is_same_process = boot_id == history.boot_id;
+    // The nearest known ancestor decides which line a process belongs to.
+    let known_ancestor = sighting.instance.as_ref().and_then(|instance| {
+        let mut line = [instance.boot_id].into_iter().chain(instance.ancestors.iter().copied());
+        line.find(|id| *id != 0 && [history.boot_id, history.rival_boot_id].contains(id))
+    });
+    let is_rival = known_ancestor.is_some_and(|id| id != history.boot_id)
+        || serial == Some(history.rival_serial.as_str());
+    let is_continuation = history.boot_id == 0
+        || sighting.instance.as_ref().is_none_or(|instance| instance.may_descend_from(history.boot_id));
+    let unless_incumbent = |standing| if sighting.incumbent.is_some() { Standing::Refused } else { standing };
+    let unchanged = |standing| IdentityVerdict { standing, record: agent.clone(), finding: None };
+
+    let mut record = agent.clone();
+    if agent.cloned_s.is_some() {
+        let is_holder_connected = sighting.incumbent == Some(history.boot_id);
+        if is_rival || !is_continuation || is_holder_connected {
+            return unchanged(unless_incumbent(Standing::Rival));
+        }
+        set_process(&mut record, boot_id, now_s);
+        set_certificate(&mut record, serial, now_s);
+        return IdentityVerdict { standing: Standing::Holder, record, finding: None };
+    }
+    let is_delayed = boot_id < history.boot_id && now_s < history.boot_s + PREVIOUS_PROCESS_GRACE_S;
+    if is_delayed && !sighting.is_established {
+        return unchanged(unless_incumbent(Standing::Holder));
+    }
+    let has_outlived_successor = sighting.is_established && boot_id == history.previous_boot_id;
+    if is_rival || has_outlived_successor {
+        // This line was there first, so it keeps the identity.
+        record.cloned_s = Some(now_s);
+        (record.history.rival_boot_id, record.history.rival_serial) = match is_same_process {
+            true => (0, agent.last_credential.clone()),
+            false => (history.boot_id, String::new()),
+        };
+        set_process(&mut record, boot_id, now_s);
+        set_certificate(&mut record, serial, now_s);
+        return IdentityVerdict { standing: Standing::Holder, record, finding: Some(Finding::Cloned) };
+    }
+    if let Some(incumbent) = sighting.incumbent {
+        record.cloned_s = Some(now_s);
+        (record.history.rival_boot_id, record.history.rival_serial) = (boot_id, String::new());
+        set_process(&mut record, incumbent, now_s);
+        return IdentityVerdict { standing: Standing::Refused, record, finding: Some(Finding::Cloned) };
+    }
+    let has_older_certificate =
+        serial.is_some_and(|serial| serial_sequence(serial) < serial_sequence(&agent.last_credential));
+    if has_older_certificate
+        && is_same_process
+        && now_s < agent.last_credential_s + PREVIOUS_CERTIFICATE_GRACE_S
+    {
+        return unchanged(Standing::Holder);
+    }
+    // If an established process is unknown, it is the store that has missed something.
+    let has_older_process = !is_continuation && !sighting.is_established;
+    if has_older_process {
+        record.history.rival_boot_id = history.boot_id;
+    }
+    if has_older_certificate {
+        record.history.rival_serial.clone_from(&agent.last_credential);
+    }
+    let finding = (has_older_process || has_older_certificate).then_some(Finding::Restored);
+    if finding.is_some() {
+        record.history.restored_s = Some(now_s);
+    }
+    set_process(&mut record, boot_id, now_s);
+    set_certificate(&mut record, serial, now_s);
+    IdentityVerdict { standing: Standing::Holder, record, finding }
+}
+
+fn set_process(record: &mut AgentRecord, boot_id: u64, now_s: u64) {
+    let history = &mut record.history;
+    if history.boot_id != boot_id {
+        (history.previous_boot_id, history.boot_id, history.boot_s) = (history.boot_id, boot_id, now_s);
+    }
+}
+
+fn set_certificate(record: &mut AgentRecord, serial: Option<&str>, now_s: u64) {
+    if let Some(serial) = serial.filter(|serial| *serial != record.last_credential) {
+        (record.last_credential, record.last_credential_s) = (serial.to_owned(), now_s);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_store::testing::{test_agent_id, test_agent_record};
+
+    use super::{
+        Finding::{Cloned, Restored},
+        Standing::{Holder, Refused, Rival},
+        *,
+    };
+
+    const HOUR_S: u64 = 3_600;
+
+    /// A request from the process `line[0]`, whose ancestors follow, with the certificate number `sequence`.
+    fn request(line: &[u64], sequence: u64) -> Sighting {
+        let instance = Some(AgentInstance { boot_id: line[0], ancestors: line[1..].to_vec() });
+        Sighting { instance, serial: Some(format!("40{sequence:014x}{:016x}", 0)), ..Sighting::default() }
+    }
+
+    fn beside(incumbent: u64, sighting: Sighting) -> Sighting {
+        Sighting { incumbent: Some(incumbent), ..sighting }
+    }
+
+    fn established(boot_id: u64) -> Sighting {
+        Sighting { serial: None, is_established: true, ..request(&[boot_id], 0) }
+    }
+
+    /// Plays sightings that are `interval_s` apart, starting with a new agent's process 1 and certificate 1.
+    #[track_caller]
+    fn play(interval_s: u64, steps: &[(Sighting, Standing, Option<Finding>)]) {
+        let mut agent = judge(&test_agent_record(test_agent_id(1)), &request(&[1], 1), 0).record;
+        for (step, (sighting, standing, finding)) in (1..).zip(steps) {
+            let verdict = judge(&agent, sighting, HOUR_S + step * interval_s);
+            assert_eq!((verdict.standing, verdict.finding), (*standing, *finding), "step {step}: {agent:?}");
+            agent = verdict.record;
+        }
+    }
+
+    #[test]
+    fn restarts_and_renewals_that_the_store_missed_are_accepted() {
+        let steps = [(request(&[4, 3, 2, 1], 9), Holder, None), (established(7), Holder, None)];
+        play(HOUR_S, &steps);
+    }
+
+    #[test]
+    fn delayed_requests_are_ignored() {
+        let steps = [
+            (request(&[1], 2), Holder, None),
+            (request(&[1], 1), Holder, None),
+            (request(&[2, 1], 2), Holder, None),
+            (request(&[1], 2), Holder, None),
+            (beside(2, request(&[1], 2)), Refused, None),
+            (request(&[2, 1], 2), Holder, None),
+        ];
+        play(1, &steps);
+    }
+
+    #[test]
+    fn repeated_restores_are_not_a_clone() {
+        let steps = [
+            (request(&[2, 1], 3), Holder, None),
+            (request(&[3, 1], 1), Holder, Some(Restored)),
+            (request(&[3, 1], 4), Holder, None),
+            (request(&[4, 1], 1), Holder, Some(Restored)),
+            (request(&[5, 4, 1], 5), Holder, None),
+        ];
+        play(1, &steps);
+        play(HOUR_S, &steps);
+    }
+
+    #[test]
+    fn certificate_that_could_not_be_saved_is_not_a_clone() {
+        let steps = [
+            (request(&[1], 2), Holder, None),
+            (request(&[2, 1], 1), Holder, Some(Restored)),
+            (request(&[2, 1], 3), Holder, None),
+            (request(&[3, 2, 1], 3), Holder, None),
+        ];
+        play(HOUR_S, &steps);
+    }
+
+    #[test]
+    fn running_original_keeps_its_identity() {
+        let steps = [
+            (beside(1, request(&[2, 1], 1)), Refused, Some(Cloned)),
+            (beside(1, request(&[3, 1], 1)), Refused, None),
+            (request(&[1], 2), Holder, None),
+            (request(&[4, 2, 1], 1), Rival, None),
+            (beside(4, request(&[5, 1], 2)), Holder, None),
+        ];
+        play(1, &steps);
+    }
+
+    #[test]
+    fn clone_at_another_gateway_is_detected() {
+        let steps = [
+            (request(&[2, 1], 1), Holder, None),
+            (established(1), Holder, Some(Cloned)),
+            (established(2), Rival, None),
+            (request(&[2, 1], 1), Rival, None),
+        ];
+        play(1, &steps);
+    }
+
+    #[test]
+    fn thief_with_old_copy_is_displaced_when_original_returns() {
+        let steps = [
+            (request(&[2, 1], 2), Holder, None),
+            (request(&[3, 1], 1), Holder, Some(Restored)),
+            (request(&[3, 1], 3), Holder, None),
+            (beside(3, request(&[4, 2, 1], 2)), Holder, Some(Cloned)),
+            (beside(4, request(&[3, 1], 3)), Refused, None),
+            (request(&[5, 3, 1], 3), Rival, None),
+        ];
+        play(HOUR_S, &steps);
+    }
+
+    #[test]
+    fn copies_of_one_running_process_are_told_apart_by_certificate() {
+        let steps = [
+            (request(&[1], 3), Holder, None),
+            (request(&[1], 2), Holder, Some(Restored)),
+            (request(&[1], 3), Holder, Some(Cloned)),
+            (request(&[1], 2), Rival, None),
+        ];
+        play(HOUR_S, &steps);
+    }
+}
