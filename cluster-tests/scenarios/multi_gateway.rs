@@ -373,3 +373,24 @@ fn rolling_gateway_restart_fails_no_caller_with_multiple_addresses() {
     );
     assert!(slowest.elapsed < MAX_OPEN_LATENCY, "{slowest:?}");
 }
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn copy_of_an_agent_at_another_gateway_is_detected() {
+    let mut cluster = GatewayCluster::without_agents(Postgres::start(&[]), 2);
+    let id = cluster.site.add_agent("agent-1", &[]).id.clone();
+    let (site, data) = (&cluster.site, cluster.site.path("copy/data"));
+    std::fs::create_dir_all(site.path("copy")).unwrap();
+    let copied = Command::new("cp").arg("-a").arg(site.agents[0].data_dir()).arg(&data).status();
+    assert!(copied.unwrap().success());
+    let env = [
+        ("WARREN_URL", cluster.others[0].url.clone()),
+        ("WARREN_CA", site.ca_path()),
+        ("WARREN_DATA_DIR", data.display().to_string()),
+        ("WARREN_PEER_LISTEN", "127.0.0.1:0".to_owned()),
+    ];
+    let _copy = site.launch_agent("copy", vec!["agent".to_owned()], &env);
+    eventually("the clone is detected", TIMEOUT, || {
+        site.run_json(&["agents", "show", &id])["clone_detected"].is_string().then_some(())
+    });
+}

@@ -24,6 +24,11 @@ impl Default for LaunchEnv {
 }
 
 impl LaunchEnv {
+    /// Returns the environment variables, for a command that a test runs itself.
+    pub fn variables(self) -> Vec<(String, String)> {
+        self.env
+    }
+
     /// Makes processes listen on `0.0.0.0`.
     pub fn listen_on_all_addresses(self) -> Self {
         Self { address: Ipv4Addr::UNSPECIFIED.into(), ..self }

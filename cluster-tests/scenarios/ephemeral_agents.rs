@@ -1,0 +1,81 @@
+//! Containers without a volume replace their predecessors by themselves.
+
+use std::{fs, time::Duration};
+
+use warren_testkit::{AgentProcess, GROUP, Site, assert_holds, caller, eventually, poll_until, target};
+
+const TIMEOUT: Duration = Duration::from_secs(45);
+
+#[test]
+fn only_container_is_replaced_by_its_namesake() {
+    let (mut site, token) = ephemeral_site(1, "5m");
+    let echo = site.create_resource("echo", target::echo());
+    site.agents[0].process.kill();
+    fs::remove_dir_all(site.agents[0].data_dir()).unwrap();
+    site.agents = vec![site.start_agent("agent-0", &token, &[])];
+    wait_until_only_members(&mut site);
+    eventually("the port serves again", TIMEOUT, || caller::open_echo(echo).ok());
+}
+
+#[test]
+fn all_containers_are_replaced_at_once_under_new_names() {
+    let (mut site, token) = ephemeral_site(2, "5m");
+    let echo = site.create_resource("echo", target::echo());
+    site.agents.clear();
+    site.agents = ["f3a9", "77c1"].map(|name| site.start_agent(name, &token, &[])).into();
+    wait_until_only_members(&mut site);
+    eventually("the port serves again", TIMEOUT, || caller::open_echo(echo).ok());
+    site.create_resource("after", target::echo());
+}
+
+#[test]
+fn swept_agent_enrolls_again_but_revoked_one_does_not() {
+    let (mut site, _) = ephemeral_site(3, "10s");
+    let (swept, revoked) = (site.agents[1].id.clone(), site.agents[2].id.clone());
+    site.run(&["agents", "revoke", &revoked]).assert_success();
+    site.agents[1].process.kill();
+    eventually("the offline agent is removed", TIMEOUT, || site.member(&swept).is_null().then_some(()));
+    site.agents[1].restart();
+    eventually("it has a new ID", TIMEOUT, || {
+        (site.agents[1].process.wait_ready()["id"] != *swept).then_some(())
+    });
+    let revoked_agent = site.agents.remove(2);
+    wait_until_only_members(&mut site);
+    eventually("the revoked agent has asked to renew", TIMEOUT, || {
+        revoked_agent.process.log().contains("gateway refused to renew").then_some(())
+    });
+    assert_eq!(site.run_json(&["agents", "list"]).as_array().unwrap().len(), 4);
+}
+
+#[test]
+fn outage_of_the_whole_site_removes_nobody() {
+    let (mut site, _) = ephemeral_site(2, "10s");
+    site.agents.iter_mut().for_each(|agent| agent.process.kill());
+    assert_holds("nobody is removed", Duration::from_secs(13), || !site.gateway.log().contains("swept"));
+    site.agents.iter_mut().for_each(AgentProcess::restart);
+    wait_until_only_members(&mut site);
+    assert_eq!(site.run_json(&["agents", "list"]).as_array().unwrap().len(), 2);
+}
+
+/// Starts `count` ephemeral agents, and returns their token too.
+fn ephemeral_site(count: usize, timeout: &str) -> (Site, String) {
+    let mut site = Site::builder().gateway_config(&format!("ephemeral_timeout: {timeout}\n")).start();
+    let token = site.create_token(&["--ephemeral"]);
+    site.agents =
+        (0..count).map(|number| site.start_agent(&format!("agent-{number}"), &token, &[])).collect();
+    wait_until_only_members(&mut site);
+    // The gateway looks once a second, and is quicker to remove an agent that it saw leave.
+    assert_holds("the agents stay", Duration::from_millis(1_500), || !site.gateway.log().contains("swept"));
+    (site, token)
+}
+
+/// Waits until the site's agents are active, and the group has no others.
+fn wait_until_only_members(site: &mut Site) {
+    for agent in &mut site.agents {
+        agent.id = agent.process.wait_ready()["id"].as_str().unwrap().to_owned();
+    }
+    site.wait_for_members(site.agents.len());
+    let is_clean = || (site.status()["members"].as_array()?.len() == site.agents.len()).then_some(());
+    let cleaned = poll_until(TIMEOUT, is_clean);
+    assert!(cleaned.is_some(), "{}", site.run_text(&["groups", "status", GROUP]).stdout);
+}
