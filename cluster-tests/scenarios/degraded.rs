@@ -122,7 +122,7 @@ fn agent_restarts_on_a_full_or_read_only_disk() {
     restart_with("no-blocks", &|| disk.fill(), &|| disk.free_space());
     restart_with("no-inodes", &|| disk.exhaust_inodes(), &|| disk.remount("nr_inodes=1000"));
     let audit = site.run_json(&["audit", "list"]).to_string();
-    assert!(!audit.contains("clone"), "{audit}");
+    assert!(!audit.contains("-detected"), "{audit}");
 }
 
 #[test]

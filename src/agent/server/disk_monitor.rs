@@ -1,10 +1,10 @@
-//! Reports a data directory that cannot be written, and saves the certificate once it can be again.
+//! Reports a data directory that cannot be written, and catches up on the skipped writes afterward.
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::{task::spawn_blocking, time::sleep};
 use tokio_util::sync::CancellationToken;
-use warren_core::{message_formatting::error_chain, status::ConditionKind};
+use warren_core::{instance::AgentInstance, message_formatting::error_chain, status::ConditionKind};
 use warren_net::conditions::ProcessConditions;
 
 use crate::identity::{AgentIdentity, DataDir};
@@ -14,20 +14,13 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The task that owns [`ConditionKind::DiskUnwritable`].
 #[derive(Debug, Clone)]
 pub(crate) struct DiskMonitor {
-    data_dir: DataDir,
-    identity: Arc<AgentIdentity>,
-    conditions: ProcessConditions,
+    pub(crate) data_dir: DataDir,
+    pub(crate) identity: Arc<AgentIdentity>,
+    pub(crate) instance: AgentInstance,
+    pub(crate) conditions: ProcessConditions,
 }
 
 impl DiskMonitor {
-    pub(crate) fn new(
-        data_dir: DataDir,
-        identity: Arc<AgentIdentity>,
-        conditions: ProcessConditions,
-    ) -> Self {
-        Self { data_dir, identity, conditions }
-    }
-
     pub(crate) async fn run(self, stop: CancellationToken) {
         let probes = async {
             loop {
@@ -45,7 +38,13 @@ impl DiskMonitor {
 
     fn probe(&self) {
         let error = match self.data_dir.check_writable() {
-            Ok(()) => self.identity.save_certificate().err().map(|error| error_chain(&error)),
+            Ok(()) => {
+                let saved = self
+                    .identity
+                    .save_certificate()
+                    .and_then(|()| self.data_dir.save_instance(&self.instance));
+                saved.err().map(|error| error_chain(&error))
+            }
             Err(error) => Some(error.to_string()),
         };
         self.conditions.set(ConditionKind::DiskUnwritable, error.as_deref());

@@ -185,13 +185,20 @@ impl DataDir {
     }
 
     /// Returns this process's place in the history of the directory, and stores it. If that fails, the agent
-    /// still runs, and gateways report its next start as a restore.
+    /// still runs, and gateways report its next start as a restore unless [`Self::save_instance`] succeeds.
     pub(crate) fn next_instance(&self, now: SystemTime, random: u64) -> AgentInstance {
         let last = fs::read_to_string(self.path("boot-id")).ok().and_then(|text| text.trim().parse().ok());
         let now_ms = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let instance = AgentInstance::after(last, u64::try_from(now_ms).unwrap_or_default(), random);
-        warn_if_not_saved(self.write_line("boot-id", &instance));
+        warn_if_not_saved(self.save_instance(&instance));
         instance
+    }
+
+    /// Stores this process's place in the history of the directory, unless it is already stored.
+    pub(crate) fn save_instance(&self, instance: &AgentInstance) -> Result<(), StoredIdentityError> {
+        let is_saved =
+            fs::read_to_string(self.path("boot-id")).is_ok_and(|text| text.trim() == instance.to_string());
+        if is_saved { Ok(()) } else { self.write_line("boot-id", instance) }
     }
 
     /// Writes the pending-approval message for `doctor` and the installer to read, or removes it if `message`

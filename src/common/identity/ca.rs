@@ -29,7 +29,7 @@ pub use csr_parser::{AgentCsr, MAX_CSR_BYTES};
 pub use issue::{
     IssuedCertificate, agent_dns_name, agent_server_name, gateway_dns_name, gateway_server_name,
 };
-pub use serial::serial_sequence;
+pub use serial::{is_unrecorded_serial, serial_sequence};
 
 /// Validity period of a root certificate.
 pub const ROOT_LIFETIME: Duration = Duration::from_secs(10 * 365 * SECONDS_PER_DAY);

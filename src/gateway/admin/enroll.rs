@@ -39,7 +39,9 @@ use warren_proxy::{
     registry::Registry,
     view_store,
 };
-use warren_store::{AgentRecord, EnrollRejection, GroupRecord, NewAgent, Store, audit_writer, clock::now_s};
+use warren_store::{
+    AgentRecord, EnrollRejection, GroupRecord, NewAgent, Store, audit_writer, clock::now_s, with_cached_reads,
+};
 use warren_tunnel::CloseReason;
 
 use crate::{
@@ -360,9 +362,12 @@ impl EnrollmentService {
         let attributes = CertificateAttributes::new(&group, agent).to_string();
         let request = request.with_predecessor(&agent.serial).with_attributes(attributes);
         let authority = self.ca.current();
-        let issued = authority
-            .issue_agent(&request, agent.group, agent.id, SystemTime::now(), self.certificate_lifetime)
-            .map_err(certificate_error)?;
+        let issue = |request: &AgentCsr| {
+            authority
+                .issue_agent(request, agent.group, agent.id, SystemTime::now(), self.certificate_lifetime)
+                .map_err(certificate_error)
+        };
+        let mut issued = issue(&request)?;
         let (expires_s, generation) = (unix_seconds(issued.validity.not_after), authority.generation());
         match self
             .store
@@ -377,6 +382,7 @@ impl EnrollmentService {
             // presented.
             Err(error) => {
                 warn!(agent = %agent.id, error = error_chain(&error), "issued a certificate that the store could not record");
+                issued = issue(&request.with_predecessor(&issued.serial).unrecorded())?;
             }
         }
         Ok((issued, authority.bundle_pem()))
@@ -394,7 +400,9 @@ impl Enrollment for EnrollmentService {
     async fn renew(&self, request: Request<RenewRequest>) -> RpcResult<RenewResponse> {
         let client = mark_received_and_identify(&request)?;
         let instance = agent_instance(&request);
-        let result = Box::pin(Self::renew(self, request.into_inner(), &client, instance)).await;
+        // A certificate grants nothing by itself, because every connection checks for revocation.
+        let result =
+            with_cached_reads(Box::pin(Self::renew(self, request.into_inner(), &client, instance))).await;
         self.record_and_respond("renew", &client, result).await
     }
 

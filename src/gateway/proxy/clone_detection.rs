@@ -13,7 +13,10 @@ use warren_core::{
     instance::{AgentInstance, MAX_BOOT_ID},
     status::ConditionKind,
 };
-use warren_identity::{PeerIdentity, ca::serial_sequence};
+use warren_identity::{
+    PeerIdentity,
+    ca::{is_unrecorded_serial, serial_sequence},
+};
 use warren_store::{AgentRecord, Result, Store, audit_writer, clock::now_s};
 use warren_tunnel::{CloseReason, echo::check_echo};
 
@@ -188,7 +191,9 @@ impl IdentityTracker {
         if let Some(certificate) = unrecorded {
             let expires = certificate.validity.not_after.duration_since(std::time::UNIX_EPOCH);
             let expires_s = expires.unwrap_or_default().as_secs();
-            if agents.adopt_certificate(agent, &certificate.serial, expires_s).await? {
+            if agents.adopt_certificate(agent, &certificate.serial, expires_s).await?
+                && !is_unrecorded_serial(&certificate.serial)
+            {
                 let detail = "adopted a valid certificate that is newer than the store's record";
                 self.report(IdentityEvent::CertificateAdopted, agent, detail).await;
             }

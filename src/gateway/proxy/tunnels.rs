@@ -226,7 +226,11 @@ impl AgentTunnelsInner {
                 Err(AgentTunnelRejection::Revoked(identity.agent))
             }
             Ok(Some(record)) if record.group == identity.group && record.is_admitted() => Ok(record),
-            Ok(_) => Err(AgentTunnelRejection::Unknown(identity.agent)),
+            // The local copy may not have the agent yet, so only the database can call it unknown.
+            Ok(_) => match self.store.changes().counter().await {
+                Ok(_) => Err(AgentTunnelRejection::Unknown(identity.agent)),
+                Err(error) => Err(AgentTunnelRejection::Store(error)),
+            },
             Err(error) => Err(AgentTunnelRejection::Store(error)),
         }
     }

@@ -143,6 +143,12 @@ pub(super) async fn build(
     };
     let client_cert = || Some(identity.certificate.clone());
     let instance = data_dir.next_instance(SystemTime::now(), rand::random());
+    let disk_monitor = DiskMonitor {
+        data_dir: data_dir.clone(),
+        identity: identity.clone(),
+        instance: instance.clone(),
+        conditions: conditions.clone(),
+    };
     let failover =
         |tls| FailoverClient::new(config.gateways.clone(), connector.clone(), tls).with_instance(&instance);
     let client = failover(tls(client_cert(), enrollment_client::ALPN)?);
@@ -195,7 +201,6 @@ pub(super) async fn build(
         attributes: config.attributes(),
         conditions: conditions.clone(),
     };
-    let disk_monitor = DiskMonitor::new(data_dir.clone(), identity.clone(), conditions.clone());
     let decommission =
         Decommission { group: group.clone(), enrollment_client: client.clone(), data_dir, agent_id: info.id };
     let status_reader = StatusReader {

@@ -16,6 +16,7 @@ pub struct AgentCsr {
     /// The greatest sequence number among the certificates that the new one replaces.
     pub(super) predecessor: u64,
     pub(super) attributes: Option<String>,
+    pub(super) is_unrecorded: bool,
 }
 
 impl AgentCsr {
@@ -43,12 +44,18 @@ impl AgentCsr {
         if key.algorithm() != &PKCS_ECDSA_P256_SHA256 || key.der_bytes().len() != 65 {
             return Err(CaError::UnsupportedKeyType);
         }
-        Ok(Self { public_key: key, predecessor: 0, attributes: None })
+        Ok(Self { public_key: key, predecessor: 0, attributes: None, is_unrecorded: false })
     }
 
     /// Orders the new certificate after the one with this `serial`. See [`serial_sequence`].
     pub fn with_predecessor(self, serial: &str) -> Self {
         Self { predecessor: self.predecessor.max(serial_sequence(serial).unwrap_or(0)), ..self }
+    }
+
+    /// Marks the new certificate as one that the store cannot record. Its absence from the store is then no
+    /// sign of a restored backup.
+    pub fn unrecorded(self) -> Self {
+        Self { is_unrecorded: true, ..self }
     }
 
     /// Adds text that the CA vouches for to the new certificate, as its subject's organizational unit.

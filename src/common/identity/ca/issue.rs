@@ -79,7 +79,10 @@ impl CertificateAuthority {
         if let Some(attributes) = &request.attributes {
             params.distinguished_name.push(DnType::OrganizationalUnitName, attributes.as_str());
         }
-        let serial = serial::generate(now, request.predecessor);
+        let serial = match request.is_unrecorded {
+            true => serial::generate_unrecorded(now, request.predecessor),
+            false => serial::generate(now, request.predecessor),
+        };
         sign(self, params, &request.public_key, serial, now, lifetime)
     }
 
