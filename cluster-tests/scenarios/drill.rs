@@ -49,6 +49,25 @@ fn disconnect_drill_causes_no_failed_or_interrupted_sessions() {
 }
 
 #[test]
+fn disconnect_drill_names_the_sessions_it_stalls() {
+    let site = Site::with_agents(2);
+    site.create_resource("tested", target::echo());
+    let (mut session, _) = caller::open_echo(site.create_resource("plc", target::echo())).unwrap();
+    let record = site.sessions("plc").remove(0);
+    let (id, agent) = (record["id"].as_str().unwrap(), record["agent_id"].as_str().unwrap());
+    let drill =
+        ["drill", GROUP, "--agent", agent, "--resource", "tested", "--disconnect", "--duration", "1s"];
+    let output = site.run(&drill);
+    let report = output.try_json().unwrap_or_else(|| panic!("{output:?}"));
+    let stalled = &report["stalled_sessions"];
+    assert_eq!(stalled.as_array().map(Vec::len), Some(1), "{report}");
+    assert!(stalled[0]["id"] == id && stalled[0]["resource"] == "plc", "{report}");
+    let (before, _) = output.stderr.split_once("Disconnecting").unwrap();
+    assert!(before.contains(&format!("session {id} to plc")), "{output:?}");
+    caller::round_trip(&mut session, b"still here").unwrap();
+}
+
+#[test]
 fn agent_returns_to_service_after_drill_command_is_killed_or_interrupted() {
     let site = Site::with_agents(2);
     let echo = site.create_resource("echo", target::echo());

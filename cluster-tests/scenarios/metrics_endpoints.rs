@@ -103,7 +103,7 @@ fn exported_metrics_match_documentation() {
 }
 
 #[test]
-fn agent_is_ready_once_it_has_tunnel_or_group() {
+fn agent_is_ready_only_while_it_can_serve() {
     let mut site = Site::builder().start();
     // No other process uses this loopback address, so the port stays free until the agent takes it.
     let metrics = TcpListener::bind("127.0.0.2:0").unwrap().local_addr().unwrap();
@@ -131,11 +131,11 @@ fn agent_is_ready_once_it_has_tunnel_or_group() {
     agent.process.wait_ready();
     eventually("it is ready", Duration::from_secs(5), || (status("/readyz") == 200).then_some(()));
 
-    // The gateway is down. A rollout on the site must not wait for it.
     site.kill_gateway();
     agent.restart();
-    eventually("a member is ready by itself", Duration::from_secs(20), || {
-        (status("/readyz") == 200).then_some(())
+    eventually("a member without a tunnel says so", Duration::from_secs(20), || {
+        let (status, body) = http::get(metrics, "/readyz").ok()?;
+        (status == 503 && body.contains("[no_tunnel]") && !body.contains("[not_joined]")).then_some(())
     });
     assert!(!agent.process.is_ready(), "the ready file also requires a tunnel");
     site.restart_gateway();

@@ -21,7 +21,7 @@ groups:
       - alert: WarrenGroupAtRisk
         expr: |
           (
-            count by (group) (max by (group, agent) (warren_gateway_agent_serving) == 1) == 1
+            count by (group) (max by (group, agent, id) (warren_gateway_agent_serving) == 1) == 1
             and on (group)
             max by (group) (sum by (group, job, instance) (warren_gateway_agents{status!="awaiting_setup"})) > 1
           )
@@ -48,6 +48,10 @@ groups:
       - alert: WarrenGroupNoQuorum
         expr: |
           max by (group) (warren_group_has_quorum * on (job, instance) group_left (group) warren_agent_info) == 0
+          or (
+            max by (group) (warren_gateway_group_condition{condition="no_quorum"})
+            unless on (group) warren_gateway_group_state{state=~"healthy|at_risk"} == 1
+          )
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -56,28 +60,92 @@ groups:
           runbook: Restore the failed voters. If a majority is permanently lost, run `warren groups recover`.
           docs: docs/reference/alerts.md#warrengroupnoquorum
 
-      - alert: WarrenResourceUnreachable
-        expr: |
-          max by (group, resource) (warren_agent_resource_health * on (job, instance) group_left (group) warren_agent_info) == 0
+      - alert: WarrenGroupDegraded
+        expr: max by (group, condition) (warren_gateway_group_condition{severity="warning", condition!="no_quorum"})
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Resource {{ $labels.resource }} in group {{ $labels.group }} is unreachable
-          description: Health checks are failing on every agent. The target is down or blocked by an egress policy.
-          runbook: Run `warren groups status {{ $labels.group }}` to see the error from each agent, then check the target.
+          summary: Group {{ $labels.group }} is degraded ({{ $labels.condition }})
+          description: Sessions continue, but config changes may be rejected.
+          runbook: Run `warren groups status {{ $labels.group }}` to see the cause and the fix.
+          docs: docs/reference/alerts.md#warrengroupdegraded
+
+      # Either every gateway that has a serving agent says so, or every agent that Prometheus scrapes does.
+      - alert: WarrenResourceUnreachable
+        expr: |
+          (
+            max by (group, resource, condition) (warren_gateway_resource_condition{condition!="port_unavailable"})
+            and on (group, resource)
+            count by (group, resource) (
+              max by (group, resource, job, instance) (warren_gateway_resource_condition{condition!="port_unavailable"})
+            )
+            >= on (group) group_left ()
+            count by (group) (sum by (group, job, instance) (warren_gateway_agents{status=~"active|degraded"}) > 0)
+          )
+          or
+          (
+            max by (group, resource, condition) (
+              warren_agent_resource_condition * on (job, instance) group_left (group) warren_agent_info
+            )
+            and on (group, resource)
+            max by (group, resource) (warren_agent_resource_health * on (job, instance) group_left (group) warren_agent_info) == 0
+          )
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Resource {{ $labels.resource }} in group {{ $labels.group }} is unreachable ({{ $labels.condition }})
+          description: No agent can serve the resource, so callers cannot connect to it.
+          runbook: Run `warren resources show {{ $labels.resource }} --group {{ $labels.group }}` to see the cause and the fix.
           docs: docs/reference/alerts.md#warrenresourceunreachable
+
+      - alert: WarrenResourcePortUnavailable
+        expr: max by (group, resource) (warren_gateway_resource_condition{condition="port_unavailable"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The port of resource {{ $labels.resource }} in group {{ $labels.group }} is not listening
+          description: A gateway cannot bind the port. If another process holds it, callers reach that process instead.
+          runbook: Run `warren resources show {{ $labels.resource }} --group {{ $labels.group }}` to find the address. Stop the process that holds it, or move the resource to another port.
+          docs: docs/reference/alerts.md#warrenresourceportunavailable
 
   - name: warren-agents
     rules:
       - alert: WarrenAgentNotResponding
-        expr: max by (group, agent) (warren_gateway_agent_serving) == 0
+        expr: max by (group, agent, id) (warren_gateway_agent_serving) == 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: Agent {{ $labels.agent }} in group {{ $labels.group }} is not responding
           description: The agent has no working tunnel to any gateway. New sessions are routed to the other agents.
-          runbook: Check that the agent is running, then run `warren doctor` on its host.
+          runbook: Run `warren agents show {{ $labels.id }}` to see the cause and the fix.
           docs: docs/reference/alerts.md#warrenagentnotresponding
+
+      - alert: WarrenAgentNotJoined
+        expr: |
+          max by (group, agent, id, condition) (
+            warren_gateway_agent_condition{condition=~"not_joined|awaiting_approval|relay_approval_required"}
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Agent {{ $labels.agent }} has not joined group {{ $labels.group }} ({{ $labels.condition }})
+          description: The agent is waiting for approval or cannot join the other agents, so it serves no sessions.
+          runbook: Run `warren groups status {{ $labels.group }}` to see the cause and the fix.
+          docs: docs/reference/alerts.md#warrenagentnotjoined
+
+      # Clones and expiring certificates have their own alerts.
+      - alert: WarrenAgentDegraded
+        expr: |
+          max by (group, agent, id, condition) (
+            warren_gateway_agent_condition{severity="warning", condition!~"cloned|certificate_expiring"}
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Agent {{ $labels.agent }} in group {{ $labels.group }} is degraded ({{ $labels.condition }})
+          description: The agent still serves sessions, but needs attention.
+          runbook: Run `warren agents show {{ $labels.id }}` to see the cause and the fix.
+          docs: docs/reference/alerts.md#warrenagentdegraded
 
       - alert: WarrenAgentPartitioned
         expr: |
@@ -262,6 +330,30 @@ groups:
           runbook: Request `/livez` on the metrics address, and check the service and its log.
           docs: docs/reference/alerts.md#warrenprocessdown
 
+      # The other critical conditions have their own alerts.
+      - alert: WarrenProcessNotReady
+        expr: max by (job, instance, condition) (warren_condition{condition=~"not_enrolled|revoked|not_accepting"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} at {{ $labels.instance }} is not ready ({{ $labels.condition }})"
+          description: The process is running, but cannot serve sessions.
+          runbook: Request `/readyz` on the metrics address to see the cause and the fix.
+          docs: docs/reference/alerts.md#warrenprocessnotready
+
+      - alert: WarrenGatewayDegraded
+        expr: |
+          max by (job, instance, condition) (
+            warren_condition{scope="gateway", severity="warning", condition!="resource_ports_unavailable"}
+          )
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Gateway {{ $labels.instance }} is degraded ({{ $labels.condition }})
+          description: The gateway still serves sessions, but has a problem with its store or its data directory.
+          runbook: Request `/readyz` on the metrics address to see the cause and the fix.
+          docs: docs/reference/alerts.md#warrengatewaydegraded
+
       # Agent certificates are valid for 7 days and renewed halfway through. Gateway certificates last 90 days, and the CA 10 years.
       - alert: WarrenCertificateExpiringSoon
         expr: |
@@ -292,8 +384,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Cloned agent identity detected in group {{ $labels.group }}
-          description: An agent's key is in use on more than one host, or its data directory was restored from an old backup. Its certificate will not be renewed.
-          runbook: Find the agent with `warren agents list --group {{ $labels.group }}`. Revoke it, clear its data directory and re-enroll it.
+          description: An agent's key is in use on more than one host. The copy cannot renew its certificate.
+          runbook: Find the agent with `warren agents list --group {{ $labels.group }}`. Stop the copy, then run `warren agents clear-clone ID`.
           docs: docs/reference/alerts.md#warrenagentidentitycloned
 
       - alert: WarrenAuditEntriesDropped

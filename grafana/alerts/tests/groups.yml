@@ -187,6 +187,8 @@ tests:
       - {series: 'warren_agent_info{job="warren-agent", instance="a2", group="site", agent="agent-2", id="2"}', values: '1x120'}
       - {series: 'warren_agent_resource_health{job="warren-agent", instance="a1", resource="db"}', values: '1x9 0x19 1x60'}
       - {series: 'warren_agent_resource_health{job="warren-agent", instance="a2", resource="db"}', values: '1x9 0.5x1 0x17 1x60'}
+      - {series: 'warren_agent_resource_condition{job="warren-agent", instance="a1", resource="db", condition="target_down"}', values: '_x10 1x19 stale'}
+      - {series: 'warren_agent_resource_condition{job="warren-agent", instance="a1", resource="files", condition="target_down"}', values: '1x120'}
       - {series: 'warren_agent_resource_health{job="warren-agent", instance="a1", resource="files"}', values: '0x120'}
       - {series: 'warren_agent_resource_health{job="warren-agent", instance="a2", resource="files"}', values: '1x120'}
     promql_expr_test:

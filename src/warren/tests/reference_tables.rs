@@ -1,10 +1,13 @@
-//! Keeps the generated tables in `docs/reference/cli.md` and `docs/reference/metrics.md` in sync with the code.
+//! Keeps the generated tables in `docs/reference` in sync with the code.
 //! Run `UPDATE=1 cargo test -p warren reference_tables` to regenerate them.
 
 use std::{env, fs};
 
 use clap::{Command, CommandFactory};
-use warren_core::metric_description::MetricKind;
+use warren_core::{
+    metric_description::MetricKind,
+    status::{ConditionKind, ConditionScope},
+};
 
 use super::repo_root;
 use crate::{cli::Cli, metrics_catalog};
@@ -30,6 +33,32 @@ fn cli_reference_matches_the_code() {
 #[test]
 fn metrics_reference_matches_the_code() {
     check_tables("docs/reference/metrics.md", &[("metrics", metric_table())]);
+}
+
+#[test]
+fn conditions_reference_matches_the_code() {
+    let scopes =
+        [ConditionScope::Agent, ConditionScope::Group, ConditionScope::Resource, ConditionScope::Gateway];
+    check_tables(
+        "docs/reference/conditions.md",
+        &scopes.map(|scope| (scope.as_str(), condition_table(scope))),
+    );
+}
+
+fn condition_table(scope: ConditionScope) -> String {
+    let mut table = String::from("| Code | Severity | Meaning | Fix | Command |\n|---|---|---|---|---|\n");
+    for kind in ConditionKind::ALL.iter().filter(|kind| kind.scope() == scope) {
+        let command = kind.command().map(|command| format!("`{command}`")).unwrap_or_default();
+        let command =
+            command.replace("{group}", "GROUP").replace("{agent}", "ID").replace("{resource}", "RESOURCE");
+        let (code, severity) = (kind.code(), kind.severity().as_str());
+        table.push_str(&format!(
+            "| `{code}` | {severity} | {} | {} | {command} |\n",
+            kind.summary(),
+            kind.advice()
+        ));
+    }
+    table
 }
 
 /// Asserts that `page` contains each named table, or rewrites the page if `UPDATE` is set.

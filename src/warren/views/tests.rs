@@ -60,7 +60,8 @@ fn agent_renders_as_table_and_json() {
         to_json(&agent()),
         json!({"id": "agt-1", "name": "site-a", "group": "site", "status": "active", "tunnels": 2, "sessions": 0,
                "version": "0.1.0", "peer_address": "10.0.0.1:7400", "enrolled": null, "certificate_expires": null,
-               "clone_detected": null, "restore_detected": null, "last_seen": null, "ephemeral": false})
+               "clone_detected": null, "restore_detected": null, "last_seen": null, "ephemeral": false,
+               "labels": [], "conditions": []})
     );
 }
 
