@@ -34,7 +34,7 @@ use warren_identity::{
 };
 use warren_proxy::{
     client_info::ClientInfo,
-    clone_detection::{IdentityEvent, IdentityTracker, Standing, cloned_identity_message},
+    clone_detection::{IdentityAccess, IdentityEvent, IdentityTracker, cloned_identity_message},
     metrics::{self, count_rejected_request},
     registry::Registry,
     view_store,
@@ -193,8 +193,8 @@ impl EnrollmentService {
         let (agent, request) = if is_late {
             Box::pin(self.authorize_late_renewal(&params, client.address, instance)).await?
         } else {
-            let (agent, identity, standing) = self.authenticate_agent(client, instance).await?;
-            require_holder(&agent, standing)?;
+            let (agent, identity, access) = self.authenticate_agent(client, instance).await?;
+            require_holder(&agent, access)?;
             (
                 agent,
                 AgentCsr::parse(&params.csr).map_err(certificate_error)?.with_predecessor(&identity.serial),
@@ -273,9 +273,9 @@ impl EnrollmentService {
         client: &ClientInfo,
         instance: Option<AgentInstance>,
     ) -> Result<LeaveResponse, Problem> {
-        let (agent, _, standing) = self.authenticate_agent(client, instance).await?;
+        let (agent, _, access) = self.authenticate_agent(client, instance).await?;
         // Uninstalling a copy must not revoke the original.
-        require_holder(&agent, standing)?;
+        require_holder(&agent, access)?;
         self.store.agents().revoke(agent.id, now_s()).await?;
         self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
@@ -291,7 +291,7 @@ impl EnrollmentService {
         &self,
         client: &'c ClientInfo,
         instance: Option<AgentInstance>,
-    ) -> Result<(AgentRecord, &'c PeerIdentity, Standing), Problem> {
+    ) -> Result<(AgentRecord, &'c PeerIdentity, IdentityAccess), Problem> {
         let identity = client.identity.as_ref().map_err(|error| identity_error(error.clone()))?;
         identity.check_validity(SystemTime::now()).map_err(identity_error)?;
         self.check_rate_limit(identity.agent.to_string(), client.address)?;
@@ -302,11 +302,11 @@ impl EnrollmentService {
         if agent.awaits_approval() {
             return Err(unknown_agent_error(agent.id));
         }
-        let standing = Box::pin(self.tracker.observe(&agent, instance, Some(identity))).await;
-        if standing == Standing::Refused {
-            require_holder(&agent, standing)?;
+        let access = Box::pin(self.tracker.observe(&agent, instance, Some(identity))).await;
+        if access == IdentityAccess::Refused {
+            require_holder(&agent, access)?;
         }
-        Ok((agent, identity, standing))
+        Ok((agent, identity, access))
     }
 
     fn require_unrevoked(&self, agent: &AgentRecord) -> Result<(), Problem> {
@@ -440,10 +440,10 @@ fn agent_instance<T>(request: &Request<T>) -> Option<AgentInstance> {
     request.metadata().get(INSTANCE_HEADER)?.to_str().ok()?.parse().ok()
 }
 
-fn require_holder(agent: &AgentRecord, standing: Standing) -> Result<(), Problem> {
-    match standing {
-        Standing::Holder => Ok(()),
-        Standing::Rival | Standing::Refused => {
+fn require_holder(agent: &AgentRecord, access: IdentityAccess) -> Result<(), Problem> {
+    match access {
+        IdentityAccess::Holder => Ok(()),
+        IdentityAccess::Secondary | IdentityAccess::Refused => {
             Err(Problem::new(Code::PermissionDenied, "identity_cloned", cloned_identity_message(agent.id)))
         }
     }

@@ -120,7 +120,10 @@ impl GroupRules<'_> {
                 cause.map(|cause| alert(AlertKind::AgentDegraded, cause, &member.reason))
             }
             MemberStatus::AwaitingSetup => {
-                let cause = member.conditions.get(ConditionKind::NotJoined);
+                let cause = member
+                    .conditions
+                    .worst()
+                    .filter(|_| member.conditions.contains(ConditionKind::NotJoined));
                 cause.map(|cause| alert(AlertKind::AgentDegraded, cause, &member.reason))
             }
             _ => None,

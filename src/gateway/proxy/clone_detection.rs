@@ -1,6 +1,6 @@
 //! Tracks which process holds each agent's identity, and tells a restore from a clone.
 //!
-//! Every tunnel request and enrollment call names the agent's process and certificate. The `verdict` module
+//! Every tunnel request and enrollment call names the agent's process and certificate. The `classify` module
 //! compares them with the store's record. This module gathers the evidence, and saves and reports the result.
 
 use std::{error::Error, time::Duration};
@@ -25,14 +25,14 @@ use crate::{
     registry::{AgentTunnel, Registry},
 };
 
-mod verdict;
+mod classify;
 
-pub use verdict::Standing;
-use verdict::{Finding, Sighting, judge};
+pub use classify::IdentityAccess;
+use classify::{IdentityAnomaly, PresentedIdentity, classify_identity};
 
 /// How long a process has to show that it is still running. A restart after a power loss waits this long.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a request waits for its verdict to be saved. A slow store must not delay tunnels.
+/// How long a request waits for its decision to be saved. A slow store must not delay tunnels.
 const SAVE_WAIT: Duration = Duration::from_millis(500);
 /// Maximum number of compare-and-swap attempts when several requests of one agent arrive at once.
 const MAX_SWAP_ATTEMPTS: usize = 4;
@@ -113,24 +113,24 @@ impl IdentityTracker {
         agent: &AgentRecord,
         instance: Option<AgentInstance>,
         certificate: Option<&PeerIdentity>,
-    ) -> Standing {
+    ) -> IdentityAccess {
         let incumbent = match &instance {
             Some(instance) => self.find_other_live_process(agent, instance.boot_id).await,
             None => None,
         };
         let serial = certificate.map(|certificate| certificate.serial.clone());
-        let sighting = Sighting { instance, serial, incumbent, is_established: false };
-        let verdict = judge(agent, &sighting, now_s());
-        if verdict.standing == Standing::Holder && incumbent.is_some() {
+        let presented = PresentedIdentity { instance, serial, incumbent, is_established: false };
+        let decision = classify_identity(agent, &presented, now_s());
+        if decision.access == IdentityAccess::Holder && incumbent.is_some() {
             self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Fenced);
         }
         let unrecorded =
             certificate.filter(|it| serial_sequence(&it.serial) > serial_sequence(&agent.serial));
-        if verdict.record != *agent || unrecorded.is_some() {
+        if decision.record != *agent || unrecorded.is_some() {
             let (tracker, agent, unrecorded) = (self.clone(), agent.clone(), unrecorded.cloned());
             let address = audit_writer::client_address();
             let saving = tokio::spawn(async move {
-                let save = Box::pin(tracker.save(&agent, &sighting, unrecorded.as_ref()));
+                let save = Box::pin(tracker.save(&agent, &presented, unrecorded.as_ref()));
                 let saved = match address {
                     Some(address) => audit_writer::with_client_address(address, save).await,
                     None => save.await,
@@ -141,7 +141,7 @@ impl IdentityTracker {
             });
             drop(timeout(SAVE_WAIT, saving).await);
         }
-        verdict.standing
+        decision.access
     }
 
     /// Checks a tunnel whose process is not the recorded one. If it still answers, its successor at another
@@ -154,8 +154,8 @@ impl IdentityTracker {
             return Ok(());
         }
         let instance = Some(AgentInstance { boot_id, ancestors: Vec::new() });
-        let sighting = Sighting { instance, serial: None, incumbent: None, is_established: true };
-        self.try_save(&agent, &sighting).await.map(drop)
+        let presented = PresentedIdentity { instance, serial: None, incumbent: None, is_established: true };
+        self.try_save(&agent, &presented).await.map(drop)
     }
 
     /// Logs, counts and audits an event. `detail` says what was observed.
@@ -184,7 +184,7 @@ impl IdentityTracker {
     async fn save(
         &self,
         agent: &AgentRecord,
-        sighting: &Sighting,
+        presented: &PresentedIdentity,
         unrecorded: Option<&PeerIdentity>,
     ) -> Result<()> {
         let agents = self.store.agents();
@@ -200,7 +200,7 @@ impl IdentityTracker {
         }
         let mut agent = agent.clone();
         for _ in 0..MAX_SWAP_ATTEMPTS {
-            if self.try_save(&agent, sighting).await? {
+            if self.try_save(&agent, presented).await? {
                 break;
             }
             let Some(latest) = agents.get(agent.id).await? else { break };
@@ -209,17 +209,17 @@ impl IdentityTracker {
         Ok(())
     }
 
-    /// Saves and reports the verdict on a sighting. Returns `false` if `agent` is out of date.
-    async fn try_save(&self, agent: &AgentRecord, sighting: &Sighting) -> Result<bool> {
-        let verdict = judge(agent, sighting, now_s());
-        if verdict.record != *agent && !self.store.agents().swap_identity(agent, &verdict.record).await? {
+    /// Saves and reports the decision on a request. Returns `false` if `agent` is out of date.
+    async fn try_save(&self, agent: &AgentRecord, presented: &PresentedIdentity) -> Result<bool> {
+        let decision = classify_identity(agent, presented, now_s());
+        if decision.record != *agent && !self.store.agents().swap_identity(agent, &decision.record).await? {
             return Ok(false);
         }
-        let (event, detail) = match verdict.finding {
-            Some(Finding::Cloned) => (IdentityEvent::Cloned, cloned_identity_message(agent.id)),
-            Some(Finding::Restored) => {
-                let detail = "agent started from an older copy of its data directory; if it was not restored \
-                              from a backup or restarted on a full disk, revoke it";
+        let (event, detail) = match decision.anomaly {
+            Some(IdentityAnomaly::Cloned) => (IdentityEvent::Cloned, cloned_identity_message(agent.id)),
+            Some(IdentityAnomaly::Restored) => {
+                let detail = "agent started from an older copy of its data directory; this is expected \
+                              after a restore from a backup, or a restart on a full disk";
                 (IdentityEvent::Restored, detail.to_owned())
             }
             None => return Ok(true),
@@ -233,6 +233,6 @@ impl IdentityTracker {
 pub fn cloned_identity_message(agent: AgentId) -> String {
     format!(
         "two agents are using the identity {agent} because its data directory was copied; stop the copy and \
-         clear the clone flag, or revoke the agent if the copy is not yours"
+         clear the clone flag, or treat the agent's key as stolen if the copy is not yours"
     )
 }

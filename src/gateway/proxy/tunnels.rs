@@ -35,7 +35,7 @@ use warren_tunnel::{
 
 use crate::{
     agent_control_client,
-    clone_detection::{IdentityTracker, Standing},
+    clone_detection::{IdentityAccess, IdentityTracker},
     metrics::{RejectionReason, count_rejection},
     peer_relay::PeerRelay,
     registry::{AgentLiveness, AgentTunnel, Registry, TunnelAdmissionError},
@@ -195,7 +195,7 @@ impl AgentTunnels {
             let instance =
                 request.headers().get(INSTANCE_HEADER).and_then(|it| it.to_str().ok()?.parse().ok());
             let tracker = IdentityTracker::new(self.inner.registry.clone(), self.inner.store.clone());
-            if Box::pin(tracker.observe(&record, instance, Some(identity))).await == Standing::Refused {
+            if Box::pin(tracker.observe(&record, instance, Some(identity))).await == IdentityAccess::Refused {
                 return Err(AgentTunnelRejection::IdentityInUse(identity.agent));
             }
         }

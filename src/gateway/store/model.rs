@@ -227,7 +227,7 @@ pub enum EnrollRejection {
         "this private key belongs to a revoked agent; clear the agent's data directory and enroll it again"
     )]
     AgentRevoked,
-    #[error("the identity of agent {0} was cloned; an admin must clear the flag or revoke the agent")]
+    #[error("the identity of agent {0} was cloned; an admin must stop the copy and clear the flag")]
     AgentCloned(AgentId),
     #[error("too many agents in this group are pending approval ({0}); approve or revoke some of them first")]
     TooManyPending(u32),

@@ -149,9 +149,20 @@ fn select_agents<'a>(
         return Ok(members);
     }
     let find = |name: &String| {
-        let found = status.members.iter().find(|member| member.id == *name || member.name == *name);
-        found
-            .ok_or_else(|| CliError::not_found(format!("agent `{name}` not found in group {}", status.group)))
+        let named: Vec<_> =
+            status.members.iter().filter(|member| member.id == *name || member.name == *name).collect();
+        let describe = |member: &&v1::GroupMember| {
+            format!("{} ({})", member.id, if member.tunnels > 0 { "online" } else { "offline" })
+        };
+        match named[..] {
+            [member] => Ok(member),
+            [] => Err(CliError::not_found(format!("agent `{name}` not found in group {}", status.group))),
+            _ => Err(CliError::usage(format!(
+                "group {} has more than one agent named `{name}`; specify one by ID: {}",
+                status.group,
+                named.iter().map(describe).collect::<Vec<_>>().join(", ")
+            ))),
+        }
     };
     requested.iter().map(find).collect()
 }

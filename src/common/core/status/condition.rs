@@ -146,11 +146,11 @@ condition_kinds! {
             "enable the agent to return it to service", "warren agents enable {agent}";
         InDrill: Info "in_drill", "out of service for a drill", "wait for the drill to end";
         Cloned: Warning "cloned", "identity is in use on more than one host",
-            "stop the copy and empty its data directory, then clear the flag; if the copy is not yours, revoke \
-             the agent",
+            "stop the copy and empty its data directory, then clear the flag; if the copy is not yours, treat \
+             the agent's key as stolen",
             "warren agents clear-clone {agent}";
         Restored: Info "restored", "data directory went back in time",
-            "expected after a restore, or a restart on a full disk; otherwise, revoke the agent";
+            "expected after a restore, or a restart on a full disk; otherwise, find out who changed it";
         DiskUnwritable: Warning "disk_unwritable", "cannot write to its data directory",
             "free disk space or make the data directory writable";
         RaftStopped: Warning "raft_stopped", "Raft has stopped",

@@ -156,8 +156,11 @@ impl PeerReachability {
 impl MemberObservations {
     /// Whether the member counts toward quorum. Peers' reports decide if there are any, because the member
     /// may be connected to another gateway.
-    pub(super) const fn counts_toward_quorum(&self) -> bool {
-        if self.reachability.peers_reporting > 0 {
+    pub(super) fn counts_toward_quorum(&self) -> bool {
+        let cannot_vote = [ConditionKind::RaftStopped, ConditionKind::Resynchronizing];
+        if self.tunnels > 0 && cannot_vote.into_iter().any(|kind| self.reported.contains(kind)) {
+            false
+        } else if self.reachability.peers_reporting > 0 {
             self.reachability.reachable_from > 0
         } else {
             self.tunnels > 0

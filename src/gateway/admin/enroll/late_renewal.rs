@@ -168,7 +168,8 @@ impl EnrollmentService {
         certificate: &PeerIdentity,
     ) -> Result<bool, StoreError> {
         let view = self.registry.group(group.id).and_then(|observed| observed.view.clone());
-        if view.is_some_and(|view| view.members.contains_key(&agent.id)) {
+        let is_member = |id| view.as_ref().is_some_and(|view| view.members.contains_key(&id));
+        if is_member(agent.id) {
             return Ok(true);
         }
         let was_group_recreated =
@@ -179,7 +180,7 @@ impl EnrollmentService {
         let is_witness = |other: &AgentRecord| {
             let is_connected =
                 connected.contains(&other.id) || self.registry.is_agent_connected(group.id, other.id);
-            is_connected && !other.history.is_adopted
+            is_connected && is_member(other.id) && !other.history.is_adopted
         };
         let is_abandoned = now_s() >= agent.enrolled_s + WITNESS_WAIT_S && !others.iter().any(is_witness);
         Ok(!was_group_recreated && (others.is_empty() || is_abandoned))

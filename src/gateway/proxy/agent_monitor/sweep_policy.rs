@@ -84,7 +84,9 @@ pub(super) fn sweep_reason(
         return Some(SweepReason::ReplacedBy(replacement.agent.id));
     }
     let timeout = timeout.max(wait);
-    online.iter().any(|other| witnessed(other) >= timeout).then_some(SweepReason::OfflineFor(timeout))
+    // Otherwise, a stolen ordinary token would be enough to take over the group during an outage of the site.
+    let mut trusted = online.iter().filter(|other| other.is_member || other.agent.ephemeral);
+    trusted.any(|other| witnessed(other) >= timeout).then_some(SweepReason::OfflineFor(timeout))
 }
 
 #[cfg(test)]
@@ -138,7 +140,7 @@ mod tests {
             ),
             ("sibling", lost(12), member(&namesake, 900), None),
             ("older namesake", lost(12), member(&elder, 12), None),
-            ("not ephemeral", lost(12), waiting(&durable, 12), None),
+            ("stolen ordinary token", lost(9_999), waiting(&durable, 9_999), None),
         ];
         for (case, offline, online, expected) in cases {
             assert_eq!(sweep_reason(&offline, &[online], seconds(300)), expected, "{case}");

@@ -7,6 +7,7 @@ use std::{
 
 use warren_api::convert::{self, Snapshot};
 use warren_core::{
+    config::HealthCheckMode,
     group_view::MembershipRole,
     id::{AgentId, Name},
     state::HealthState,
@@ -79,7 +80,7 @@ impl GroupFacts {
                 let agent = EnrolledAgent {
                     name: record.name.clone(),
                     enrolled_s: record.enrolled_s,
-                    last_seen_s: None,
+                    last_seen_s: record.history.last_seen_s,
                     not_after_s: record.not_after_s,
                     cloned: record.cloned_s.is_some(),
                 };
@@ -302,7 +303,11 @@ fn evaluate_resources(
         let selected = selected_agents(view, name, serving);
         // A resource that selects a single agent has no failover by design.
         let has_failover = || view.members.keys().filter(|id| view.selects(**id, name)).nth(1).is_some();
-        let is_down = |id: &&AgentId| down_by_resource.get(name).is_some_and(|down| down.contains(*id));
+        let is_down = |id: &&AgentId| match known.resource.probe {
+            // Without health checks, a failed session makes a target suspect, and nothing makes it down.
+            HealthCheckMode::Off => view.resource_status(**id, name) != HealthState::Up,
+            _ => down_by_resource.get(name).is_some_and(|down| down.contains(*id)),
+        };
         match selected.len() - selected.iter().filter(is_down).count() {
             // The group's own condition covers every resource.
             _ if serving.is_empty() => {}

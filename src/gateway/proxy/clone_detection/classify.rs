@@ -20,18 +20,18 @@ const PREVIOUS_PROCESS_GRACE_S: u64 = 30;
 
 /// What a process may do with the identity that it presents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum IdentityAccess {
     /// It holds the identity, and displaces any other process.
     Holder,
     /// It is the copy of a cloned agent. It may serve while the holder is absent, but cannot renew.
-    Rival,
+    Secondary,
     /// Another process with this identity is connected.
     Refused,
 }
 
-/// One appearance of an agent's identity.
+/// What a request or tunnel shows about the process behind it.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Sighting {
+pub(super) struct PresentedIdentity {
     /// `None` for a client that is not a running agent, such as `doctor`.
     pub(super) instance: Option<AgentInstance>,
     /// The serial of the presented certificate, if it is known to be genuine.
@@ -43,51 +43,56 @@ pub(super) struct Sighting {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Finding {
+pub(super) enum IdentityAnomaly {
     Restored,
     Cloned,
 }
 
 #[derive(Debug)]
-pub(super) struct IdentityVerdict {
-    pub(super) standing: Standing,
-    /// The agent's record, updated with the sighting.
+pub(super) struct IdentityDecision {
+    pub(super) access: IdentityAccess,
+    /// The agent's record, updated with the request.
     pub(super) record: AgentRecord,
-    pub(super) finding: Option<Finding>,
+    pub(super) anomaly: Option<IdentityAnomaly>,
 }
 
-pub(super) fn judge(agent: &AgentRecord, sighting: &Sighting, now_s: u64) -> IdentityVerdict {
+pub(super) fn classify_identity(
+    agent: &AgentRecord,
+    presented: &PresentedIdentity,
+    now_s: u64,
+) -> IdentityDecision {
     let history = &agent.history;
-    let boot_id = sighting.instance.as_ref().map_or(history.boot_id, |instance| instance.boot_id);
-    let serial = sighting.serial.as_deref().filter(|serial| serial_sequence(serial).is_some());
+    let boot_id = presented.instance.as_ref().map_or(history.boot_id, |instance| instance.boot_id);
+    let serial = presented.serial.as_deref().filter(|serial| serial_sequence(serial).is_some());
     let is_same_process = boot_id == history.boot_id;
     // The nearest known ancestor decides which line a process belongs to.
-    let known_ancestor = sighting.instance.as_ref().and_then(|instance| {
+    let known_ancestor = presented.instance.as_ref().and_then(|instance| {
         let mut line = [instance.boot_id].into_iter().chain(instance.ancestors.iter().copied());
         line.find(|id| *id != 0 && [history.boot_id, history.rival_boot_id].contains(id))
     });
     let is_rival = known_ancestor.is_some_and(|id| id != history.boot_id)
         || serial == Some(history.rival_serial.as_str());
     let is_continuation = history.boot_id == 0
-        || sighting.instance.as_ref().is_none_or(|instance| instance.may_descend_from(history.boot_id));
-    let unless_incumbent = |standing| if sighting.incumbent.is_some() { Standing::Refused } else { standing };
-    let unchanged = |standing| IdentityVerdict { standing, record: agent.clone(), finding: None };
+        || presented.instance.as_ref().is_none_or(|instance| instance.may_descend_from(history.boot_id));
+    let unless_incumbent =
+        |access| if presented.incumbent.is_some() { IdentityAccess::Refused } else { access };
+    let unchanged = |access| IdentityDecision { access, record: agent.clone(), anomaly: None };
 
     let mut record = agent.clone();
     if agent.cloned_s.is_some() {
-        let is_holder_connected = sighting.incumbent == Some(history.boot_id);
+        let is_holder_connected = presented.incumbent == Some(history.boot_id);
         if is_rival || !is_continuation || is_holder_connected {
-            return unchanged(unless_incumbent(Standing::Rival));
+            return unchanged(unless_incumbent(IdentityAccess::Secondary));
         }
         set_process(&mut record, boot_id, now_s);
         set_certificate(&mut record, serial, now_s);
-        return IdentityVerdict { standing: Standing::Holder, record, finding: None };
+        return IdentityDecision { access: IdentityAccess::Holder, record, anomaly: None };
     }
     let is_delayed = boot_id < history.boot_id && now_s < history.boot_s + PREVIOUS_PROCESS_GRACE_S;
-    if is_delayed && !sighting.is_established {
-        return unchanged(unless_incumbent(Standing::Holder));
+    if is_delayed && !presented.is_established {
+        return unchanged(unless_incumbent(IdentityAccess::Holder));
     }
-    let has_outlived_successor = sighting.is_established && boot_id == history.previous_boot_id;
+    let has_outlived_successor = presented.is_established && boot_id == history.previous_boot_id;
     if is_rival || has_outlived_successor {
         // This line was there first, so it keeps the identity.
         record.cloned_s = Some(now_s);
@@ -97,13 +102,21 @@ pub(super) fn judge(agent: &AgentRecord, sighting: &Sighting, now_s: u64) -> Ide
         };
         set_process(&mut record, boot_id, now_s);
         set_certificate(&mut record, serial, now_s);
-        return IdentityVerdict { standing: Standing::Holder, record, finding: Some(Finding::Cloned) };
+        return IdentityDecision {
+            access: IdentityAccess::Holder,
+            record,
+            anomaly: Some(IdentityAnomaly::Cloned),
+        };
     }
-    if let Some(incumbent) = sighting.incumbent {
+    if let Some(incumbent) = presented.incumbent {
         record.cloned_s = Some(now_s);
         (record.history.rival_boot_id, record.history.rival_serial) = (boot_id, String::new());
         set_process(&mut record, incumbent, now_s);
-        return IdentityVerdict { standing: Standing::Refused, record, finding: Some(Finding::Cloned) };
+        return IdentityDecision {
+            access: IdentityAccess::Refused,
+            record,
+            anomaly: Some(IdentityAnomaly::Cloned),
+        };
     }
     let has_older_certificate =
         serial.is_some_and(|serial| serial_sequence(serial) < serial_sequence(&agent.last_credential));
@@ -111,23 +124,23 @@ pub(super) fn judge(agent: &AgentRecord, sighting: &Sighting, now_s: u64) -> Ide
         && is_same_process
         && now_s < agent.last_credential_s + PREVIOUS_CERTIFICATE_GRACE_S
     {
-        return unchanged(Standing::Holder);
+        return unchanged(IdentityAccess::Holder);
     }
     // If an established process is unknown, it is the store that has missed something.
-    let has_older_process = !is_continuation && !sighting.is_established;
+    let has_older_process = !is_continuation && !presented.is_established;
     if has_older_process {
         record.history.rival_boot_id = history.boot_id;
     }
     if has_older_certificate {
         record.history.rival_serial.clone_from(&agent.last_credential);
     }
-    let finding = (has_older_process || has_older_certificate).then_some(Finding::Restored);
-    if finding.is_some() {
+    let anomaly = (has_older_process || has_older_certificate).then_some(IdentityAnomaly::Restored);
+    if anomaly.is_some() {
         record.history.restored_s = Some(now_s);
     }
     set_process(&mut record, boot_id, now_s);
     set_certificate(&mut record, serial, now_s);
-    IdentityVerdict { standing: Standing::Holder, record, finding }
+    IdentityDecision { access: IdentityAccess::Holder, record, anomaly }
 }
 
 fn set_process(record: &mut AgentRecord, boot_id: u64, now_s: u64) {
@@ -148,35 +161,39 @@ mod tests {
     use warren_store::testing::{test_agent_id, test_agent_record};
 
     use super::{
-        Finding::{Cloned, Restored},
-        Standing::{Holder, Refused, Rival},
+        IdentityAccess::{Holder, Refused, Secondary},
+        IdentityAnomaly::{Cloned, Restored},
         *,
     };
 
     const HOUR_S: u64 = 3_600;
 
     /// A request from the process `line[0]`, whose ancestors follow, with the certificate number `sequence`.
-    fn request(line: &[u64], sequence: u64) -> Sighting {
+    fn request(line: &[u64], sequence: u64) -> PresentedIdentity {
         let instance = Some(AgentInstance { boot_id: line[0], ancestors: line[1..].to_vec() });
-        Sighting { instance, serial: Some(format!("40{sequence:014x}{:016x}", 0)), ..Sighting::default() }
+        PresentedIdentity {
+            instance,
+            serial: Some(format!("40{sequence:014x}{:016x}", 0)),
+            ..PresentedIdentity::default()
+        }
     }
 
-    fn beside(incumbent: u64, sighting: Sighting) -> Sighting {
-        Sighting { incumbent: Some(incumbent), ..sighting }
+    fn beside(incumbent: u64, presented: PresentedIdentity) -> PresentedIdentity {
+        PresentedIdentity { incumbent: Some(incumbent), ..presented }
     }
 
-    fn established(boot_id: u64) -> Sighting {
-        Sighting { serial: None, is_established: true, ..request(&[boot_id], 0) }
+    fn established(boot_id: u64) -> PresentedIdentity {
+        PresentedIdentity { serial: None, is_established: true, ..request(&[boot_id], 0) }
     }
 
-    /// Plays sightings that are `interval_s` apart, starting with a new agent's process 1 and certificate 1.
+    /// Plays requests that are `interval_s` apart, starting with a new agent's process 1 and certificate 1.
     #[track_caller]
-    fn play(interval_s: u64, steps: &[(Sighting, Standing, Option<Finding>)]) {
-        let mut agent = judge(&test_agent_record(test_agent_id(1)), &request(&[1], 1), 0).record;
-        for (step, (sighting, standing, finding)) in (1..).zip(steps) {
-            let verdict = judge(&agent, sighting, HOUR_S + step * interval_s);
-            assert_eq!((verdict.standing, verdict.finding), (*standing, *finding), "step {step}: {agent:?}");
-            agent = verdict.record;
+    fn play(interval_s: u64, steps: &[(PresentedIdentity, IdentityAccess, Option<IdentityAnomaly>)]) {
+        let mut agent = classify_identity(&test_agent_record(test_agent_id(1)), &request(&[1], 1), 0).record;
+        for (step, (presented, access, anomaly)) in (1..).zip(steps) {
+            let decision = classify_identity(&agent, presented, HOUR_S + step * interval_s);
+            assert_eq!((decision.access, decision.anomaly), (*access, *anomaly), "step {step}: {agent:?}");
+            agent = decision.record;
         }
     }
 
@@ -229,7 +246,7 @@ mod tests {
             (beside(1, request(&[2, 1], 1)), Refused, Some(Cloned)),
             (beside(1, request(&[3, 1], 1)), Refused, None),
             (request(&[1], 2), Holder, None),
-            (request(&[4, 2, 1], 1), Rival, None),
+            (request(&[4, 2, 1], 1), Secondary, None),
             (beside(4, request(&[5, 1], 2)), Holder, None),
         ];
         play(1, &steps);
@@ -240,8 +257,8 @@ mod tests {
         let steps = [
             (request(&[2, 1], 1), Holder, None),
             (established(1), Holder, Some(Cloned)),
-            (established(2), Rival, None),
-            (request(&[2, 1], 1), Rival, None),
+            (established(2), Secondary, None),
+            (request(&[2, 1], 1), Secondary, None),
         ];
         play(1, &steps);
     }
@@ -254,7 +271,7 @@ mod tests {
             (request(&[3, 1], 3), Holder, None),
             (beside(3, request(&[4, 2, 1], 2)), Holder, Some(Cloned)),
             (beside(4, request(&[3, 1], 3)), Refused, None),
-            (request(&[5, 3, 1], 3), Rival, None),
+            (request(&[5, 3, 1], 3), Secondary, None),
         ];
         play(HOUR_S, &steps);
     }
@@ -265,7 +282,7 @@ mod tests {
             (request(&[1], 3), Holder, None),
             (request(&[1], 2), Holder, Some(Restored)),
             (request(&[1], 3), Holder, Some(Cloned)),
-            (request(&[1], 2), Rival, None),
+            (request(&[1], 2), Secondary, None),
         ];
         play(HOUR_S, &steps);
     }
