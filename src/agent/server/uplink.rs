@@ -149,8 +149,8 @@ impl Uplink {
         self.outage.subscribe()
     }
 
-    /// Runs until `stop` is canceled. This does not close the tunnels: see [`ConnectedTunnels::close`]. A message on
-    /// `renewed` signals a new certificate.
+    /// Runs until `stop` is canceled. This does not close the tunnels: see [`ConnectedTunnels::close`]. A
+    /// message on `renewed` signals a new certificate.
     pub(crate) async fn run(mut self, mut renewed: mpsc::Receiver<()>, stop: CancellationToken) {
         self.machine.handle_timeout(Instant::now());
         loop {

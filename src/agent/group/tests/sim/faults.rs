@@ -1,23 +1,88 @@
-//! Injects random partitions, delays and crashes into the simulation.
+//! Injects random partitions, delays, crashes, rollbacks and clones into the simulation.
 
-use std::{sync::Arc, time::Duration};
+use std::{cell::RefCell, sync::Arc, time::Duration};
 
 use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
 use turmoil::Sim;
 
-use super::host::SimHost;
+use super::host::{SimHost, SimSite};
+
+/// The faults of one run, in addition to partitions and delays.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FaultPlan {
+    Crashes,
+    /// Crashes and cut uplinks that last long enough for a tie-break.
+    TieBreaks,
+    /// Crashes. Partitioned peers use the relay, and the partitions never heal.
+    Relay,
+    /// Crashes, and one member is restored from a backup or loses its log.
+    RollbackOne,
+    /// Crashes, and all members are restored from backups of different ages.
+    RollbackAll,
+    /// A copy of one member runs at another address for a while.
+    Clone,
+}
+
+impl FaultPlan {
+    /// Each plan with the group sizes that it runs on.
+    pub(super) const ALL: [(Self, u64); 12] = [
+        (Self::Crashes, 5),
+        (Self::Crashes, 3),
+        (Self::TieBreaks, 2),
+        (Self::TieBreaks, 2),
+        (Self::Relay, 3),
+        (Self::Relay, 2),
+        (Self::RollbackOne, 3),
+        (Self::RollbackOne, 2),
+        (Self::RollbackAll, 3),
+        (Self::RollbackAll, 2),
+        (Self::Clone, 3),
+        (Self::Clone, 2),
+    ];
+
+    /// How long faults are injected, in simulated time.
+    pub(super) const fn duration(self) -> Duration {
+        Duration::from_secs(if matches!(self, Self::TieBreaks) { 30 } else { 10 })
+    }
+}
 
 pub(super) struct FaultInjector {
     rng: StdRng,
-    names: Vec<String>,
+    plan: FaultPlan,
+    site: Arc<SimSite>,
+    hosts: Vec<Arc<SimHost>>,
+    /// The latest backup of each host's disk.
+    backups: Vec<Vec<u8>>,
+    clone: Option<Arc<SimHost>>,
+    /// The pairs of hosts that are partitioned, in either direction.
+    cut_links: RefCell<Vec<[String; 2]>>,
+    /// The number of faults that are left before the plan's rollback or clone.
+    countdown: Option<u32>,
     next: Duration,
     history: Vec<String>,
 }
 
 impl FaultInjector {
-    pub(super) fn new(rng: StdRng, hosts: &[Arc<SimHost>]) -> Self {
-        let names = hosts.iter().map(|host| host.name()).collect();
-        Self { rng, names, next: Duration::ZERO, history: Vec::new() }
+    pub(super) fn new(
+        mut rng: StdRng,
+        plan: FaultPlan,
+        site: Arc<SimSite>,
+        hosts: Vec<Arc<SimHost>>,
+    ) -> Self {
+        let backups = hosts.iter().map(|host| host.back_up()).collect();
+        let countdown = Some(rng.random_range(2..7));
+        Self {
+            rng,
+            plan,
+            site,
+            hosts,
+            backups,
+            clone: None,
+            cut_links: RefCell::default(),
+            countdown,
+            next: Duration::ZERO,
+            history: Vec::new(),
+        }
     }
 
     pub(super) fn describe_history(&self) -> String {
@@ -25,24 +90,72 @@ impl FaultInjector {
     }
 
     /// Injects the next fault if it is due.
-    pub(super) fn inject_if_due(&mut self, sim: &mut Sim<'_>, hosts: &[Arc<SimHost>]) {
+    pub(super) fn inject_if_due(&mut self, sim: &mut Sim<'_>) {
         if sim.elapsed() < self.next {
             return;
         }
-        self.next = sim.elapsed() + Duration::from_millis(self.rng.random_range(100..1_500));
-        let host = hosts.choose(&mut self.rng).unwrap();
-        let (one, other) = (host.name(), self.names.choose(&mut self.rng).unwrap().clone());
-        let done = match self.rng.random_range(0..10) {
+        let longest_ms = if self.plan == FaultPlan::TieBreaks { 7_000 } else { 1_500 };
+        self.next = sim.elapsed() + Duration::from_millis(self.rng.random_range(100..longest_ms));
+        let index = self.rng.random_range(0..self.hosts.len());
+        let is_due = self.countdown == Some(0);
+        self.countdown = self.countdown.and_then(|left| left.checked_sub(1));
+        let done = match self.plan {
+            FaultPlan::RollbackOne if is_due => self.roll_back_one(sim, index),
+            FaultPlan::RollbackAll if is_due => self.roll_back_all(sim),
+            FaultPlan::Clone if is_due => self.start_clone(sim, index),
+            _ => {
+                if self.rng.random_bool(0.3) {
+                    self.backups[index] = self.hosts[index].back_up();
+                }
+                self.inject_common_fault(sim, index)
+            }
+        };
+        // With a partition between two other members, each copy can complete a quorum with one of them.
+        if let Some(original) = self.clone.as_ref().map(|clone| clone.original_name())
+            && self.cut_links.borrow().iter().any(|link| !link.contains(&original))
+        {
+            self.accept_loss();
+        }
+        self.history.push(format!("{:.1} s {done}", sim.elapsed().as_secs_f64()));
+    }
+
+    /// Ends all faults and restarts all crashed hosts.
+    pub(super) fn heal_all(&mut self, sim: &mut Sim<'_>) {
+        if let Some(clone) = self.clone.take() {
+            clone.crash(sim, &mut self.rng);
+        }
+        if self.plan != FaultPlan::Relay {
+            self.heal_partitions(sim);
+        }
+        sim.set_max_message_latency(Duration::from_millis(10));
+        self.hosts.iter().filter(|host| !host.is_running()).for_each(|host| host.restart(sim));
+    }
+
+    fn inject_common_fault(&mut self, sim: &mut Sim<'_>, index: usize) -> String {
+        let host = self.hosts[index].clone();
+        let (one, other) = (host.name(), self.hosts.choose(&mut self.rng).unwrap().name());
+        let is_tie_break = self.plan == FaultPlan::TieBreaks;
+        match self.rng.random_range(0..10) {
             0 => {
-                self.other_hosts(&one).for_each(|other| sim.partition(one.as_str(), other));
+                self.isolate(sim, &one);
                 format!("{one} alone")
             }
-            1 if one != other => {
+            1 | 7 if is_tie_break => {
+                self.isolate(sim, &one);
+                self.site.gateway.cut_uplink(host.agent());
+                format!("{one} alone and without uplink")
+            }
+            3 if is_tie_break => {
+                self.site.gateway.cut_uplink(host.agent());
+                format!("{one} without uplink")
+            }
+            1 if one != other && self.plan != FaultPlan::Relay => {
                 sim.partition_oneway(one.as_str(), other.as_str());
+                self.cut_links.borrow_mut().push([one.clone(), other.clone()]);
                 format!("{one} not heard by {other}")
             }
-            2 if one != other => {
-                sim.partition(one.as_str(), other.as_str());
+            1 | 2 if one != other => {
+                self.partition(sim, &one, &other);
                 format!("{one} and {other} apart")
             }
             3 => {
@@ -50,42 +163,76 @@ impl FaultInjector {
                 sim.set_max_message_latency(latency);
                 format!("up to {latency:?}")
             }
-            4 | 5 if host.is_running() => {
-                host.lose_power(&mut self.rng);
-                sim.crash(one.as_str());
+            4 | 5 if host.is_running() && self.plan != FaultPlan::Clone => {
+                host.crash(sim, &mut self.rng);
                 format!("{one} dies")
             }
-            4..=6 => match hosts.iter().find(|host| !host.is_running()) {
+            4..=6 => match self.hosts.iter().find(|host| !host.is_running()) {
                 Some(dead) => {
-                    sim.bounce(dead.name());
+                    dead.restart(sim);
                     format!("{} starts", dead.name())
                 }
-                None => return,
+                None => "nothing".to_owned(),
             },
             _ => {
                 self.heal_partitions(sim);
                 "all connected".to_owned()
             }
-        };
-        self.history.push(format!("{:.1} s {done}", sim.elapsed().as_secs_f64()));
+        }
     }
 
-    /// Heals all partitions and restarts all crashed hosts.
-    pub(super) fn heal_all(&mut self, sim: &mut Sim<'_>, hosts: &[Arc<SimHost>]) {
-        self.heal_partitions(sim);
-        sim.set_max_message_latency(Duration::from_millis(10));
-        for host in hosts.iter().filter(|host| !host.is_running()) {
-            sim.bounce(host.name());
+    fn roll_back_one(&mut self, sim: &mut Sim<'_>, index: usize) -> String {
+        // After a tie-break, this member may be the only voter.
+        if self.site.gateway.grants_issued() > 0 {
+            self.accept_loss();
+        }
+        let is_lost = self.rng.random_bool(0.3);
+        let backup = if is_lost { Vec::new() } else { self.backups[index].clone() };
+        self.hosts[index].restore(sim, backup);
+        format!("{} {}", self.hosts[index].name(), if is_lost { "loses its log" } else { "is restored" })
+    }
+
+    fn roll_back_all(&self, sim: &mut Sim<'_>) -> String {
+        self.accept_loss();
+        self.hosts.iter().zip(&self.backups).for_each(|(host, backup)| host.restore(sim, backup.clone()));
+        "all are restored".to_owned()
+    }
+
+    fn start_clone(&mut self, sim: &mut Sim<'_>, index: usize) -> String {
+        let original = self.hosts[index].name();
+        self.clone = Some(self.hosts[index].start_clone(sim));
+        // Peers accept the clone's address only while they cannot reach the original.
+        if self.rng.random_bool(0.7) {
+            self.isolate(sim, &original);
+            self.next = sim.elapsed() + Duration::from_secs(4);
+        }
+        format!("{original} is cloned")
+    }
+
+    fn accept_loss(&self) {
+        self.site.oracle.accept_loss();
+        self.site.gateway.accept_rollback();
+    }
+
+    fn isolate(&self, sim: &Sim<'_>, one: &str) {
+        let others = self.hosts.iter().map(|host| host.name()).filter(|other| other != one);
+        others.for_each(|other| self.partition(sim, one, &other));
+    }
+
+    fn partition(&self, sim: &Sim<'_>, one: &str, other: &str) {
+        sim.partition(one, other);
+        self.cut_links.borrow_mut().push([one.to_owned(), other.to_owned()]);
+        if self.plan == FaultPlan::Relay {
+            self.site.relayed.add(one, other);
         }
     }
 
     fn heal_partitions(&self, sim: &Sim<'_>) {
-        for one in &self.names {
-            self.other_hosts(one).for_each(|other| sim.repair(one.as_str(), other));
+        for (index, one) in self.hosts.iter().enumerate() {
+            self.hosts[..index].iter().for_each(|other| sim.repair(one.name(), other.name()));
         }
-    }
-
-    fn other_hosts(&self, one: &str) -> impl Iterator<Item = &str> {
-        self.names.iter().map(String::as_str).filter(move |other| *other != one)
+        self.cut_links.borrow_mut().clear();
+        self.site.relayed.clear();
+        self.site.gateway.repair_uplinks();
     }
 }

@@ -3,105 +3,149 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use openraft::ServerState;
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use tokio::{sync::watch, time::sleep};
-use tonic::{Request, Status, service::interceptor::InterceptedService, transport::Server};
-use warren_core::{
-    group_view::GroupView,
-    id::{AgentId, GroupId},
-    state::{GroupState, RequestId},
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
 };
+use tonic::{Request, Status, service::interceptor::InterceptedService, transport::Server};
+use turmoil::Sim;
+use warren_core::{group_view::GroupView, id::AgentId, state::Revision};
 
 use super::{
-    net::{KEEPALIVE, PORT, SimDialer, listen},
-    oracle::Oracle,
+    gateway::{GROUP, SimGateway},
+    net::{KEEPALIVE, PORT, RelayedLinks, SimDialer, host_name, listen},
+    oracle::{EditOutcome, Oracle},
 };
 use crate::{
-    Group, Options, RaftProfile,
+    Group, Options, ProposeError, RaftProfile,
     options::Tuning,
-    raft_types::RaftMetrics,
     store::{FaultyDisk, LogLocation},
-    tests::harness::{caller_from_user_agent, put_resource_command, voter_count},
+    tests::harness::caller_from_user_agent,
 };
 
-const GROUP: GroupId = GroupId::from_random(1);
-/// Number of distinct resources that the client edits. Few, so that the state stays small.
-const RESOURCE_COUNT: u64 = 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a host fetches the gateway's trust update.
+const TRUST_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What all hosts share.
+pub(super) struct SimSite {
+    pub(super) size: u64,
+    pub(super) oracle: Oracle,
+    pub(super) gateway: SimGateway,
+    pub(super) relayed: RelayedLinks,
+}
 
 pub(super) struct SimHost {
     number: u64,
-    size: u64,
+    /// A clone has no uplink and no client.
+    is_clone: bool,
     seed: u64,
     starts: Mutex<u64>,
     disk: Mutex<FaultyDisk>,
-    oracle: Arc<Oracle>,
-    watchers: Mutex<Option<MemberWatchers>>,
-}
-
-/// Receivers for a running member's Raft metrics and view.
-struct MemberWatchers {
-    raft: watch::Receiver<RaftMetrics>,
-    view: watch::Receiver<Arc<GroupView>>,
+    site: Arc<SimSite>,
+    view: Mutex<Option<watch::Receiver<Arc<GroupView>>>>,
 }
 
 impl SimHost {
-    pub(super) fn new(number: u64, size: u64, seed: u64, oracle: Arc<Oracle>) -> Self {
+    pub(super) fn new(number: u64, seed: u64, site: Arc<SimSite>) -> Arc<Self> {
         let disk = Mutex::new(FaultyDisk::new(Vec::new(), usize::MAX));
-        let (starts, watchers) = (Mutex::new(0), Mutex::new(None));
-        Self { number, size, seed, starts, disk, oracle, watchers }
+        Arc::new(Self {
+            number,
+            is_clone: false,
+            seed,
+            starts: Mutex::new(0),
+            disk,
+            site,
+            view: Mutex::new(None),
+        })
+    }
+
+    pub(super) fn add_to(self: &Arc<Self>, sim: &mut Sim<'_>) {
+        let host = self.clone();
+        sim.host(self.name(), move || host.clone().run());
     }
 
     pub(super) fn name(&self) -> String {
-        format!("host-{}", self.number)
+        if self.is_clone { "clone".to_owned() } else { host_name(self.number) }
     }
 
-    fn agent(&self) -> AgentId {
+    /// Returns the name of the host that this one was cloned from, or else its own.
+    pub(super) fn original_name(&self) -> String {
+        host_name(self.number)
+    }
+
+    pub(super) fn agent(&self) -> AgentId {
         AgentId::from_random(self.number)
     }
 
-    fn address(&self) -> String {
-        format!("{}:{PORT}", self.name())
-    }
-
     pub(super) fn is_running(&self) -> bool {
-        self.watchers.lock().is_some()
+        self.view.lock().is_some()
     }
 
     /// Simulates a power loss, which may drop unsynced writes.
-    pub(super) fn lose_power(&self, rng: &mut impl Rng) {
-        *self.watchers.lock() = None;
-        let mut disk = self.disk.lock();
-        let left = disk.contents_after_power_loss(rng);
-        *disk = FaultyDisk::new(left, usize::MAX);
+    pub(super) fn crash(&self, sim: &mut Sim<'_>, rng: &mut impl Rng) {
+        let left = self.disk.lock().contents_after_power_loss(rng);
+        self.replace_disk(left);
+        sim.crash(self.name());
+    }
+
+    pub(super) fn restart(&self, sim: &mut Sim<'_>) {
+        sim.bounce(self.name());
+    }
+
+    pub(super) fn back_up(&self) -> Vec<u8> {
+        self.disk.lock().contents_after_kill()
+    }
+
+    /// Restarts the host from `backup`.
+    pub(super) fn restore(&self, sim: &mut Sim<'_>, backup: Vec<u8>) {
+        self.replace_disk(backup);
+        self.restart(sim);
+    }
+
+    pub(super) fn start_clone(&self, sim: &mut Sim<'_>) -> Arc<Self> {
+        let clone = Arc::new(Self {
+            number: self.number,
+            is_clone: true,
+            seed: self.seed,
+            starts: Mutex::new(1),
+            disk: Mutex::new(FaultyDisk::new(self.back_up(), usize::MAX)),
+            site: self.site.clone(),
+            view: Mutex::new(None),
+        });
+        clone.add_to(sim);
+        clone
+    }
+
+    fn replace_disk(&self, contents: Vec<u8>) {
+        *self.view.lock() = None;
+        *self.disk.lock() = FaultyDisk::new(contents, usize::MAX);
     }
 
     /// Starts the member, joins the group and runs the client until the host crashes.
-    pub(super) async fn run(self: Arc<Self>) -> turmoil::Result {
+    async fn run(self: Arc<Self>) -> turmoil::Result {
         let starts = {
             let mut starts = self.starts.lock();
             *starts += 1;
             *starts
         };
-        let disk = self.disk.lock().clone();
         let options = Options {
             group: GROUP,
             me: self.agent(),
-            name: self.name(),
-            peer_address: self.address(),
+            name: host_name(self.number),
+            peer_address: format!("{}:{PORT}", self.name()),
             version: "1".into(),
             data_dir: PathBuf::new(),
             profile: RaftProfile::Lan,
         };
         // Snapshot often, so that returning members need one.
-        let tuning = Tuning { snapshot_interval: 40, retained_entries: 10, ..Tuning::default() };
-        let group =
-            Group::open_at(LogLocation::Memory(disk), options, Arc::new(SimDialer(self.agent())), tuning)
-                .await?;
-        let (raft, view) = (group.member()?.raft.metrics(), group.watch_view());
-        *self.watchers.lock() = Some(MemberWatchers { raft, view });
+        let tuning = Tuning { snapshot_interval: 25, retained_entries: 5, ..Tuning::default() };
+        let location = LogLocation::Memory(self.disk.lock().clone());
+        let dialer = SimDialer { me: self.agent(), host: self.name(), relayed: self.site.relayed.clone() };
+        let group = Group::open_at(location, options, Arc::new(dialer), tuning).await?;
+        *self.view.lock() = Some(group.watch_view());
         let admit = |mut request: Request<()>| {
             let caller =
                 caller_from_user_agent(&request, GROUP).ok_or_else(|| Status::unauthenticated("nobody"))?;
@@ -114,112 +158,138 @@ impl SimHost {
             .http2_keepalive_interval(Some(KEEPALIVE))
             .http2_keepalive_timeout(Some(KEEPALIVE));
         tokio::spawn(async move { server.add_service(service).serve_with_incoming(incoming).await });
-        self.bootstrap_or_join(&group).await;
-        let rng = StdRng::seed_from_u64(self.seed.wrapping_add(starts));
-        self.run_client(&group, rng).await;
+        if !self.is_clone {
+            tokio::spawn(self.clone().forward_trust_updates(group.clone()));
+        }
+        self.bootstrap_or_join(&group, starts).await;
+        if self.is_clone {
+            std::future::pending::<()>().await;
+        }
+        self.run_client(&group, StdRng::seed_from_u64(self.seed.wrapping_add(starts))).await;
         Ok(())
     }
 
-    async fn bootstrap_or_join(&self, group: &Group) {
-        if self.number == 1 && !group.has_log() {
+    async fn forward_trust_updates(self: Arc<Self>, group: Group) {
+        let mut sent = None;
+        loop {
+            let update = self.site.gateway.trust_update(self.agent());
+            if let Some(update) = update.as_ref().filter(|_| update != sent) {
+                // An update that cannot be saved is in effect all the same.
+                let _ = group.update_trust(update).await;
+            }
+            sent = update;
+            sleep(TRUST_INTERVAL).await;
+        }
+    }
+
+    async fn bootstrap_or_join(&self, group: &Group, starts: u64) {
+        if (self.number, starts) == (1, 1) {
             group.bootstrap().await.unwrap();
             return;
         }
-        let others = (1..=self.size).filter(|number| *number != self.number);
-        let others: Vec<_> =
-            others.map(|number| (AgentId::from_random(number), format!("host-{number}:{PORT}"))).collect();
-        while let Err(error) = group.join(&others, Duration::from_secs(5)).await {
-            tracing::debug!(%error, "again");
+        let others = (1..=self.site.size).filter(|number| *number != self.number);
+        let others: Vec<_> = others
+            .map(|number| (AgentId::from_random(number), format!("{}:{PORT}", host_name(number))))
+            .collect();
+        group.set_peer_hints(&others);
+        // Like the agent, a member that has a log and has not moved leaves the announcing to the group.
+        while (self.is_clone || !group.has_log())
+            && group.join(&others, Duration::from_secs(5)).await.is_err()
+        {
             sleep(Duration::from_millis(100)).await;
         }
     }
 
     async fn run_client(&self, group: &Group, mut rng: StdRng) {
+        let SimSite { oracle, gateway, size, .. } = &*self.site;
         loop {
-            sleep(Duration::from_millis(rng.random_range(20..400))).await;
-            if !self.oracle.wants_edits() {
+            sleep(Duration::from_millis(rng.random_range(20..400 * size))).await;
+            let epoch = group.watch_view().borrow().epoch;
+            if !oracle.wants_edits() {
                 continue;
             }
             if rng.random_bool(0.3) {
-                let floor = self.oracle.min_readable_revision();
-                if let Ok(state) = group.read_linearizable(REQUEST_TIMEOUT).await {
-                    self.oracle.check_read(floor, state.revision);
+                let floor = oracle.min_readable_revision();
+                if let Ok(state) = group.read_linearizable(REQUEST_TIMEOUT).await
+                    && gateway.is_writable(epoch)
+                {
+                    oracle.check_read(floor, state.revision);
                 }
                 continue;
             }
-            let faults_ended = self.oracle.have_faults_ended();
-            let edit = self.oracle.begin_edit();
-            let command =
-                put_resource_command(&format!("r{}", edit % RESOURCE_COUNT), &format!("db:{}", edit + 1));
-            let request = RequestId(edit.into());
-            // Retry with the same ID while the outcome is unknown. The edit must still be applied only once.
-            let mut answer =
-                group.propose(request, &edit.to_string(), command.clone(), REQUEST_TIMEOUT).await;
-            for _ in 0..rng.random_range(0..4) {
-                if !answer.as_ref().is_err_and(crate::ProposeError::may_still_be_applied) {
-                    break;
+            let edit = oracle.begin_edit();
+            let outcome = match self.propose_edit(group, edit, rng.random_range(0..4)).await {
+                Some(Ok(revision)) if self.is_acknowledged(group, epoch, edit, revision).await => {
+                    EditOutcome::Acknowledged(revision)
                 }
-                let again = group.propose(request, &edit.to_string(), command.clone(), REQUEST_TIMEOUT).await;
-                // An error of the second attempt says nothing about the first.
-                if again.is_ok() {
-                    answer = again;
-                }
+                Some(Err(error)) if !error.may_still_be_applied() => EditOutcome::Failed,
+                _ => EditOutcome::Unknown,
+            };
+            oracle.record_outcome(edit, outcome);
+        }
+    }
+
+    /// Proposes an edit, and retries it with the same ID while the outcome is unknown. It must still be
+    /// applied only once. Returns `None` if the group rejects it.
+    async fn propose_edit(
+        &self,
+        group: &Group,
+        edit: u64,
+        retries: u32,
+    ) -> Option<Result<Revision, ProposeError>> {
+        let view = group.watch_view().borrow().clone();
+        let signed = self.site.gateway.sign_edit(edit, &view);
+        let mut answer = group.propose_signed(&signed, REQUEST_TIMEOUT).await;
+        for _ in 0..retries {
+            if !answer.as_ref().is_err_and(ProposeError::may_still_be_applied) {
+                break;
             }
-            match answer {
-                Ok(Err(refusal)) => self.oracle.record_rejection(edit, &refusal.to_string()),
-                Ok(Ok(accepted)) => {
-                    self.oracle.record_edit_result(edit, &Ok(accepted.revision));
-                    if faults_ended {
-                        self.oracle.record_recovery();
-                    }
-                }
-                Err(error) => self.oracle.record_edit_result(edit, &Err(error)),
+            let again = group.propose_signed(&signed, REQUEST_TIMEOUT).await;
+            // An error of the second attempt says nothing about the first.
+            if again.is_ok() {
+                answer = again;
             }
         }
+        match answer {
+            Ok(Ok(applied)) => Some(Ok(applied.revision)),
+            Ok(Err(rejection)) => {
+                self.site.oracle.record_rejection(edit, &rejection.to_string());
+                None
+            }
+            Err(error) => Some(Err(error)),
+        }
+    }
+
+    /// Asks the gateway to acknowledge an edit that was proposed in `epoch`.
+    async fn is_acknowledged(&self, group: &Group, epoch: u64, edit: u64, revision: Revision) -> bool {
+        let mut views = group.watch_view();
+        let is_applied =
+            timeout(REQUEST_TIMEOUT, views.wait_for(|view| view.state.revision >= revision)).await.is_ok();
+        let view = views.borrow().clone();
+        is_applied && view.epoch == epoch && self.site.gateway.acknowledge(&view, revision, &edit.to_string())
     }
 
     /// Reports this member's leadership and state to the oracle.
     pub(super) fn report_to_oracle(&self) {
-        let mut watchers = self.watchers.lock();
-        let Some(MemberWatchers { raft, view }) = watchers.as_mut() else { return };
-        if raft.has_changed().unwrap_or(false) {
-            let metrics = raft.borrow_and_update();
-            if metrics.state == ServerState::Leader {
-                self.oracle.check_leader(metrics.current_term, self.agent());
-            }
-        }
-        if view.has_changed().unwrap_or(false) {
-            self.oracle.check_state(self.agent(), &view.borrow_and_update().state);
+        let mut view = self.view.lock();
+        if let Some(view) = view.as_mut().filter(|view| view.has_changed().unwrap_or(false)) {
+            self.site.oracle.check_view(&view.borrow_and_update());
         }
     }
 
-    pub(super) fn state(&self) -> Arc<GroupState> {
-        self.with_view(|view| view.state.clone()).unwrap_or_default()
-    }
-
-    /// Returns the number of voters in this member's view.
-    pub(super) fn voter_count(&self) -> u64 {
-        self.with_view(|view| voter_count(view) as u64).unwrap_or(0)
+    pub(super) fn view(&self) -> Option<Arc<GroupView>> {
+        self.view.lock().as_ref().map(|view| view.borrow().clone())
     }
 
     pub(super) fn describe(&self) -> String {
-        let shown = self.with_view(|view| {
-            let GroupView { leader, term, quorum, last_log, applied, error, state, .. } = view;
-            format!("{leader:?} {term} {quorum} {last_log} {applied} {} {error}", state.revision)
+        let shown = self.view().map(|view| {
+            let GroupView { me, epoch, leader, term, quorum, applied, conditions, state, raft, .. } = &*view;
+            format!(
+                "{me} epoch {epoch} leader {leader:?} term {term} quorum {quorum} last {}/{} applied {applied} \
+                 revision {} voters {:?} {:?} {conditions:?}",
+                raft.last_log_term, raft.last_log_index, state.revision, raft.voters, raft.outgoing_voters
+            )
         });
         format!("{}: {}", self.name(), shown.unwrap_or_else(|| "down".to_owned()))
     }
-
-    fn with_view<T>(&self, read: impl FnOnce(&GroupView) -> T) -> Option<T> {
-        self.watchers.lock().as_ref().map(|watchers| read(&watchers.view.borrow()))
-    }
-}
-
-/// Returns whether all members are running, follow one leader and have the same state.
-pub(super) fn have_converged(hosts: &[Arc<SimHost>]) -> bool {
-    let summary = |host: &Arc<SimHost>| {
-        host.with_view(|view| (view.leader, view.applied, view.state.clone(), view.quorum))
-    };
-    let Some(first) = summary(&hosts[0]) else { return false };
-    first.0.is_some() && first.3 && hosts.iter().all(|host| summary(host).as_ref() == Some(&first))
 }

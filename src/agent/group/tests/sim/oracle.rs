@@ -1,15 +1,17 @@
-//! Checks the safety properties that must hold under any faults: one leader per term, one history, no lost
+//! Checks the safety properties that must hold under any faults: one history per epoch, one writer, no lost
 //! writes and no stale reads.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use warren_core::{
+    group_view::GroupView,
     id::AgentId,
-    state::{GroupState, Revision},
+    state::{GroupState, MAX_HISTORY_ENTRIES, Revision},
 };
 
-use crate::ProposeError;
+/// Clients pause at this revision until the faults end, so that the final history has every edit.
+const MAX_REVISION: Revision = MAX_HISTORY_ENTRIES as Revision - 30;
 
 /// Records every edit and every state that a member publishes.
 #[derive(Debug, Default)]
@@ -17,19 +19,31 @@ pub(super) struct Oracle(Mutex<ObservedHistory>);
 
 #[derive(Debug, Default)]
 struct ObservedHistory {
-    edits: BTreeMap<u64, EditOutcome>,
-    /// The edit that produced each revision.
-    history: BTreeMap<Revision, u64>,
-    leaders: BTreeMap<u64, AgentId>,
+    edits: BTreeMap<u64, ObservedEdit>,
+    /// The edit that produced each revision, by epoch and revision.
+    history: BTreeMap<(u64, Revision), u64>,
+    /// The leader that had a quorum, by epoch and term.
+    leaders: BTreeMap<(u64, u64), AgentId>,
+    highest_revision: Revision,
+    highest_acknowledged: Revision,
     reads: u64,
-    awaiting_recovery: Option<bool>,
+    have_faults_ended: bool,
+    has_recovered: bool,
+    /// Every copy of some changes was rolled back, so only convergence is checked.
+    accepts_loss: bool,
     violation: Option<String>,
 }
 
+#[derive(Debug, Clone, Copy)]
+struct ObservedEdit {
+    /// The highest revision that was acknowledged before the edit began.
+    floor: Revision,
+    began_after_faults: bool,
+    outcome: EditOutcome,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum EditOutcome {
-    /// In progress, or its client crashed.
-    Pending,
+pub(super) enum EditOutcome {
     Acknowledged(Revision),
     /// Definitely failed, so the edit must never be applied.
     Failed,
@@ -39,14 +53,9 @@ enum EditOutcome {
 
 impl ObservedHistory {
     fn record_violation(&mut self, what: String) {
-        self.violation.get_or_insert(what);
-    }
-
-    fn acknowledged(&self) -> impl Iterator<Item = (u64, Revision)> {
-        self.edits.iter().filter_map(|(edit, outcome)| match outcome {
-            EditOutcome::Acknowledged(revision) => Some((*edit, *revision)),
-            _ => None,
-        })
+        if !self.accepts_loss {
+            self.violation.get_or_insert(what);
+        }
     }
 }
 
@@ -55,138 +64,130 @@ impl Oracle {
     pub(super) fn begin_edit(&self) -> u64 {
         let mut observed = self.0.lock();
         let edit = observed.edits.len() as u64 + 1;
-        observed.edits.insert(edit, EditOutcome::Pending);
+        let (floor, began_after_faults) = (observed.highest_acknowledged, observed.have_faults_ended);
+        observed
+            .edits
+            .insert(edit, ObservedEdit { floor, began_after_faults, outcome: EditOutcome::Unknown });
         edit
     }
 
-    pub(super) fn record_edit_result(&self, edit: u64, answer: &Result<Revision, ProposeError>) {
-        let outcome = match answer {
-            Ok(revision) => EditOutcome::Acknowledged(*revision),
-            Err(error) if error.may_still_be_applied() => EditOutcome::Unknown,
-            Err(_) => EditOutcome::Failed,
-        };
-        self.0.lock().edits.insert(edit, outcome);
+    pub(super) fn record_outcome(&self, edit: u64, outcome: EditOutcome) {
+        let mut observed = self.0.lock();
+        let begun = observed.edits[&edit];
+        if let EditOutcome::Acknowledged(revision) = outcome {
+            if revision <= begun.floor || observed.edits.values().any(|other| other.outcome == outcome) {
+                observed.record_violation(format!("two writers: edit {edit} repeats revision {revision}"));
+            }
+            observed.highest_acknowledged = observed.highest_acknowledged.max(revision);
+            observed.has_recovered |= begun.began_after_faults;
+        }
+        observed.edits.insert(edit, ObservedEdit { outcome, ..begun });
     }
 
     pub(super) fn record_rejection(&self, edit: u64, why: &str) {
-        self.0.lock().record_violation(format!("edit {edit} was refused: {why}"));
+        self.0.lock().violation.get_or_insert(format!("edit {edit} was rejected: {why}"));
+    }
+
+    pub(super) fn accept_loss(&self) {
+        self.0.lock().accepts_loss = true;
     }
 
     /// Returns the lowest revision that a linearizable read starting now may return.
     pub(super) fn min_readable_revision(&self) -> Revision {
-        self.0.lock().acknowledged().map(|(_, revision)| revision).max().unwrap_or(0)
+        self.0.lock().highest_acknowledged
     }
 
     pub(super) fn check_read(&self, floor: Revision, found: Revision) {
         let mut observed = self.0.lock();
         observed.reads += 1;
         if found < floor {
-            observed.record_violation(format!(
-                "a read found revision {found}, and {floor} had been acknowledged before it"
-            ));
+            observed
+                .record_violation(format!("a read found revision {found} after {floor} was acknowledged"));
         }
     }
 
-    pub(super) fn check_leader(&self, term: u64, leader: AgentId) {
-        let mut observed = self.0.lock();
-        let first = *observed.leaders.entry(term).or_insert(leader);
-        if first != leader {
-            observed.record_violation(format!("{first} and {leader} lead in term {term}"));
+    /// Checks a member's view. Each term has one leader, and all states of an epoch are prefixes of one
+    /// history.
+    pub(super) fn check_view(&self, view: &GroupView) {
+        let GroupView { me, epoch, term, ref state, .. } = *view;
+        // A member that is resynchronizing shows an old state, without an epoch.
+        if epoch == 0 {
+            return;
         }
-    }
-
-    /// Checks a member's state. All states must be prefixes of one history that contains each edit at most
-    /// once.
-    pub(super) fn check_state(&self, member: AgentId, state: &GroupState) {
         let mut observed = self.0.lock();
-        for entry in &state.history {
-            let Ok(edit) = entry.author.parse() else { continue };
-            let revision = entry.revision;
-            match observed.history.insert(revision, edit) {
-                Some(known) if known != edit => {
-                    observed.record_violation(format!(
-                        "revision {revision} is edit {known}, and {edit} at {member}"
-                    ));
-                }
-                Some(_) => {}
-                None => {
-                    if let Some((other, _)) =
-                        observed.history.iter().find(|(other, made)| **made == edit && **other != revision)
-                    {
-                        let message = format!("edit {edit} made revisions {other} and {revision}");
-                        observed.record_violation(message);
-                    }
-                }
+        if view.is_leader() && view.quorum {
+            let first = *observed.leaders.entry((epoch, term)).or_insert(me);
+            if first != me {
+                observed.record_violation(format!("{first} and {me} lead in term {term} of epoch {epoch}"));
+            }
+        }
+        observed.highest_revision = observed.highest_revision.max(state.revision);
+        for (revision, edit) in edits_in(state) {
+            if let Some(known) =
+                observed.history.insert((epoch, revision), edit).filter(|known| *known != edit)
+            {
+                observed.record_violation(format!("revision {revision} is edit {known}, and {edit} at {me}"));
             }
         }
     }
 
     /// Records that fault injection has ended, so edits must succeed from now on.
     pub(super) fn record_faults_ended(&self) {
-        self.0.lock().awaiting_recovery = Some(true);
-    }
-
-    /// Records that an edit started after the faults was acknowledged.
-    pub(super) fn record_recovery(&self) {
-        let mut observed = self.0.lock();
-        if observed.awaiting_recovery == Some(true) {
-            observed.awaiting_recovery = Some(false);
-        }
-    }
-
-    /// Returns whether fault injection has ended.
-    pub(super) fn have_faults_ended(&self) -> bool {
-        self.0.lock().awaiting_recovery.is_some()
+        self.0.lock().have_faults_ended = true;
     }
 
     /// Returns whether clients should keep making edits.
     pub(super) fn wants_edits(&self) -> bool {
-        self.0.lock().awaiting_recovery != Some(false)
+        let observed = self.0.lock();
+        if observed.have_faults_ended {
+            !observed.has_recovered
+        } else {
+            observed.highest_revision < MAX_REVISION
+        }
     }
 
+    /// Returns whether an edit that began after the faults was acknowledged.
     pub(super) fn has_recovered(&self) -> bool {
-        !self.wants_edits()
+        self.0.lock().has_recovered
     }
 
     pub(super) fn violation(&self) -> Option<String> {
         self.0.lock().violation.clone()
     }
 
-    pub(super) fn describe(&self) -> String {
-        let observed = self.0.lock();
-        format!(
-            "{} edits, {} revisions, terms {:?}",
-            observed.edits.len(),
-            observed.history.len(),
-            observed.leaders.keys()
-        )
-    }
-
     /// Checks the converged state against the outcome of every edit.
     pub(super) fn check_final_state(&self, state: &GroupState) -> Result<String, String> {
         let observed = self.0.lock();
-        let made: BTreeMap<u64, Revision> =
-            observed.history.iter().map(|(revision, edit)| (*edit, *revision)).collect();
-        for (edit, revision) in observed.acknowledged() {
-            if made.get(&edit) != Some(&revision) {
-                let found = made.get(&edit);
-                return Err(format!("edit {edit} was acknowledged as revision {revision}, and is {found:?}"));
+        let mut made = BTreeMap::new();
+        for (revision, edit) in edits_in(state) {
+            if let Some(other) = made.insert(edit, revision) {
+                return Err(format!("edit {edit} made revisions {other} and {revision}"));
             }
         }
-        let refused = observed.edits.iter().filter(|(_, outcome)| **outcome == EditOutcome::Failed);
-        if let Some((edit, _)) = refused.clone().find(|(edit, _)| made.contains_key(*edit)) {
-            return Err(format!("edit {edit} was refused for good, and is revision {}", made[edit]));
+        let oldest = state.history.front().map_or(0, |entry| entry.revision);
+        let mut acknowledged = 0;
+        for (edit, ObservedEdit { outcome, .. }) in &observed.edits {
+            match (*outcome, made.get(edit)) {
+                (EditOutcome::Acknowledged(revision), found) => {
+                    acknowledged += 1;
+                    if found != Some(&revision) && revision >= oldest && !observed.accepts_loss {
+                        return Err(format!(
+                            "edit {edit} was acknowledged as revision {revision}, and is {found:?}"
+                        ));
+                    }
+                }
+                (EditOutcome::Failed, Some(revision)) => {
+                    return Err(format!("edit {edit} failed for good, and is revision {revision}"));
+                }
+                (EditOutcome::Failed | EditOutcome::Unknown, _) => {}
+            }
         }
-        if state.revision != observed.history.last_key_value().map_or(0, |(revision, _)| *revision) {
-            return Err(format!("the state ends at revision {}", state.revision));
-        }
-        let acknowledged = observed.acknowledged().count();
-        Ok(format!(
-            "{acknowledged} of {} edits acknowledged, {} refused, {} reads, {} terms",
-            observed.edits.len(),
-            refused.count(),
-            observed.reads,
-            observed.leaders.len()
-        ))
+        let (edits, reads, terms) = (observed.edits.len(), observed.reads, observed.leaders.len());
+        Ok(format!("{acknowledged} of {edits} edits acknowledged, {reads} reads, {terms} terms"))
     }
+}
+
+/// Returns the revision and the number of each edit in the history.
+fn edits_in(state: &GroupState) -> impl Iterator<Item = (Revision, u64)> {
+    state.history.iter().filter_map(|entry| Some((entry.revision, entry.author.parse().ok()?)))
 }
