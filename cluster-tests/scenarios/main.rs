@@ -63,6 +63,7 @@ mod peer_relay;
 mod port_limits;
 mod preconnect;
 mod quick_start;
+mod raft_repair;
 mod rebootstrap;
 mod record_layer;
 mod recover;
