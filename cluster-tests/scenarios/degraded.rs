@@ -49,7 +49,8 @@ fn wait_for_condition(process: &mut Process, code: &str, is_raised: bool) {
 fn assert_rejects_changes(site: &Site, message: &str) {
     let revision = site.status()["revision"].clone();
     let update = ["resources", "update", "echo", "--group", GROUP, "--target", "127.0.0.1:9"];
-    for change in [&["groups", "create", "rejected"][..], &update] {
+    let create = ["resources", "create", "rejected", "--group", GROUP, "--target", "127.0.0.1:9"];
+    for change in [&["groups", "create", "rejected"][..], &update, &create] {
         let output = site.run(change);
         assert!(output.code != 0 && output.stderr.contains(message), "{change:?}: {output:?}");
     }

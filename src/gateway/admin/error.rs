@@ -4,7 +4,6 @@ use std::borrow::Cow;
 
 use thiserror::Error;
 use tonic::{Code, Status, metadata::MetadataValue};
-use tracing::error;
 use warren_api::{convert::ConvertError, v1};
 use warren_core::{
     destination::DestinationError,
@@ -160,6 +159,9 @@ impl From<StoreError> for Problem {
 
 impl From<IngressError> for Problem {
     fn from(error: IngressError) -> Self {
+        if let IngressError::Store(error) = error {
+            return error.into();
+        }
         let code = match &error {
             IngressError::InvalidAddress { .. } => Code::InvalidArgument,
             IngressError::InUse { .. }
@@ -169,11 +171,7 @@ impl From<IngressError> for Problem {
             IngressError::Bind { .. } | IngressError::NotLocal { .. } | IngressError::Quarantined { .. } => {
                 Code::FailedPrecondition
             }
-            IngressError::Stopping => Code::Unavailable,
-            IngressError::Store(_) => {
-                error!(error = error_chain(&error), "failed to save the address of a resource's listener");
-                Code::Unavailable
-            }
+            IngressError::Stopping | IngressError::Store(_) => Code::Unavailable,
         };
         if matches!(error, IngressError::InvalidAddress { .. }) {
             return Self::invalid_field("listen", &error).with_reason(error.reason());

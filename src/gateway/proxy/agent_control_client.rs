@@ -167,7 +167,8 @@ async fn send_trust_updates(
 }
 
 async fn log_update_failure_and_wait(tunnel: &AgentTunnel, error: &(dyn Error + Send + Sync + 'static)) {
-    warn!(agent = %tunnel.agent, error = error as &dyn Error, "failed to send trust update to agent, retrying");
+    // An agent with an unwritable disk applies each update, but rejects it until it can be saved.
+    warren_net::sampled!(warn, agent = %tunnel.agent, error = error as &dyn Error, "failed to send trust update to agent, retrying");
     sleep(RETRY_INTERVAL).await;
 }
 

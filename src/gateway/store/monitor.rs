@@ -20,7 +20,6 @@ use tokio::{
     time::{Instant, error::Elapsed, sleep, timeout},
 };
 use tracing::{debug, warn};
-use warren_core::message_formatting::error_chain;
 
 use crate::{
     Result, Store, StoreError, StoreLocation,
@@ -167,7 +166,7 @@ impl Store {
 
     fn set_down(&self, error: &StoreError) {
         self.database.set_down(true);
-        let error = error_chain(error);
+        let error = root_cause(error);
         self.set_health(match self.is_shared() {
             true => StoreHealth::Unreachable { error },
             false => StoreHealth::ReadOnly { error },
@@ -236,7 +235,7 @@ impl StoreProber {
         self.next_write_probe = Instant::now() + WRITE_PROBE_INTERVAL;
         match database.probe_write().await {
             Err(error) if error.is_read_only() => {
-                self.store.set_health(StoreHealth::ReadOnly { error: error_chain(&error) });
+                self.store.set_health(StoreHealth::ReadOnly { error: root_cause(&error) });
                 // A connection stays read-only after the database or the file system has become writable.
                 database.close_idle_connections().await;
             }
@@ -311,4 +310,13 @@ impl ReplicaRefresher {
         self.saved = saving.await??;
         Ok(())
     }
+}
+
+/// Returns the message of the database or the operating system, without the layers around it.
+fn root_cause(error: &StoreError) -> String {
+    let mut cause: &dyn Error = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    cause.to_string()
 }
