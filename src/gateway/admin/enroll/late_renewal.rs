@@ -65,7 +65,7 @@ impl EnrollmentService {
             {
                 return Err(awaiting_approval_error(agent.id, &group));
             }
-            self.store.agents().approve(agent.id, now_s()).await?;
+            self.store.agents().waive_approval(agent.id).await?;
         }
         let is_unrecorded = serial_sequence(&claimed.serial) > serial_sequence(&agent.serial);
         let presented = Some(claimed).filter(|_| !is_being_adopted && (is_genuine || !is_unrecorded));

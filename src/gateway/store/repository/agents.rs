@@ -80,6 +80,20 @@ impl AgentRepository<'_> {
         Ok(renewed > 0)
     }
 
+    /// Lets an agent that awaits approval continue as if it had never needed one. Unlike [`Self::approve`],
+    /// this does not admit it to the gateway's relay, which only an admin may do.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn waive_approval(self, id: AgentId) -> Result<()> {
+        sql("admit an agent", "UPDATE agents SET approved_s = NULL WHERE id = $1 AND approved_s = 0")
+            .bind(id)
+            .execute(self.db)
+            .await
+            .map(drop)
+    }
+
     /// Approves an agent, which lets it finish enrolling and join through the gateway's relay. Returns `false`
     /// if it is unknown, revoked or already approved.
     ///
