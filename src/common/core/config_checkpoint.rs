@@ -97,8 +97,10 @@ pub fn detect_rollback(
     if behind <= known.voters.len() / 2 {
         return None;
     }
+    // A voter that has lost nothing comes first, so that a liar cannot both complete the majority and survive.
     let (survivor, _) = voters().max_by_key(|(_, voter)| {
-        (voter.epoch > 0, has_config(voter), voter.lineage.latest().number, voter.epoch, voter.last_log)
+        let progress = (voter.lineage.latest().number, voter.epoch, voter.last_log);
+        (voter.epoch > 0, has_config(voter), !is_behind(voter), progress)
     })?;
     Some(LogRollback { survivor: *survivor })
 }

@@ -77,6 +77,12 @@ fn rollback_is_detected_whatever_the_index_and_revision() {
 }
 
 #[test]
+fn liar_that_completes_the_majority_is_not_the_survivor() {
+    let liar = VoterProgress { lineage: lineage(1..=ACKNOWLEDGED + 9), ..voter(3, 3, false) };
+    assert_eq!(survivor(3, &[voter(20, 20, false), voter(3, 3, false), liar]), Some(0));
+}
+
+#[test]
 fn only_a_later_or_diverged_checkpoint_is_missing_from_the_store() {
     let stored = checkpoint(1);
     let held = |issued_at_ms, lineage| ConfigCheckpoint { issued_at_ms, lineage, ..checkpoint(1) };
