@@ -127,7 +127,7 @@ async fn send_trust_updates(
                 Ok(found) => {
                     (revocations_read, agents) = (Some(revocations), found);
                     agents.retain(|agent| agent.revoked_s.is_some());
-                    proofs = revocation_proofs::sign(registry, &agents);
+                    proofs = revocation_proofs::sign(registry, &agents, &proofs);
                 }
                 Err(error) => log_update_failure_and_wait(tunnel, &error).await,
             }

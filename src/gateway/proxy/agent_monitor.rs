@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, info};
 use warren_core::{
+    destination::Target,
     id::{AgentId, GatewayId, GroupId},
     instance::MAX_BOOT_ID,
     quorum_view::VoterSet,
@@ -91,6 +92,12 @@ fn take_if_due(last: &mut Option<Instant>, period: Duration) -> bool {
         *last = Some(Instant::now());
     }
     is_due
+}
+
+/// Returns whether an address that an agent reports may be stored. PostgreSQL rejects some text, and one failed
+/// write ends the round for every group.
+fn is_peer_address(address: &str) -> bool {
+    !address.contains(char::is_control) && address.parse::<Target>().is_ok()
 }
 
 impl AgentMonitor {
@@ -233,7 +240,7 @@ impl AgentMonitor {
                 }
                 let address = report.members.get(&agent.id).map(|member| &member.peer_address);
                 if let Some(address) =
-                    address.filter(|address| agent.peer_address.is_empty() && !address.is_empty())
+                    address.filter(|address| agent.peer_address.is_empty() && is_peer_address(address))
                 {
                     self.store.agents().set_peer_address(agent.id, address).await?;
                     agent.peer_address.clone_from(address);
@@ -320,7 +327,9 @@ impl AgentMonitor {
                 })
             })
             .collect();
-        let members = observed.members.values().filter(|member| !member.tunnels.is_empty());
+        // An outsider with a default token must neither hasten nor prevent a removal.
+        let trusted = online.iter().filter(|other| other.is_member || other.agent.ephemeral);
+        let members = trusted.filter_map(|other| observed.members.get(&other.agent.id));
         let reports: Vec<_> = members.filter_map(|member| member.snapshot.as_deref()).collect();
         let gone = candidates.iter().filter_map(|&agent| {
             let (id, presence) = (agent.id, self.presence.get(&agent.id)?);
@@ -348,5 +357,15 @@ impl AgentMonitor {
             conditions.clear(ConditionKind::StoreRolledBack);
             self.rolled_back_at = None;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_valid_peer_address_is_relearned() {
+        assert_eq!(["a:7400", "[::1]:7400", "", "a\0:7400"].map(is_peer_address), [true, true, false, false]);
     }
 }

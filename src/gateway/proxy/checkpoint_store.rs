@@ -130,7 +130,7 @@ pub async fn wait_until_saved(
     loop {
         let status = registry.checkpoint_status(group);
         let is_reported =
-            status.reports.values().any(|report| has_change(report) && status.is_up_to_date(report));
+            status.member_reports().any(|report| has_change(report) && status.is_up_to_date(report));
         let voters = &status.known.voters;
         let has_majority = status.reports.keys().filter(|id| voters.contains(*id)).count() > voters.len() / 2;
         if status.agreed.as_deref().is_some_and(&has_change) {

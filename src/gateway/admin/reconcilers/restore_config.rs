@@ -133,7 +133,7 @@ async fn start_new_epoch(
         return Ok(());
     }
     let epoch = registry.known_epoch(group);
-    if epoch > status.known.epoch && status.reports.values().any(|report| report.epoch == epoch) {
+    if epoch > status.known.epoch && status.member_reports().any(|report| report.epoch == epoch) {
         // A survivor has just started a new epoch.
         return Ok(());
     }

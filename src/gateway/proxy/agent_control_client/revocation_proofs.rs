@@ -1,7 +1,7 @@
 //! Leaves signed proofs of revocations with a group's agents, and relearns those that the store has
 //! forgotten.
 
-use std::{cmp::Reverse, error::Error};
+use std::{cmp::Reverse, collections::BTreeMap, error::Error};
 
 use bytes::Bytes;
 use tracing::warn;
@@ -16,12 +16,19 @@ use crate::{
     registry::Registry,
 };
 
-/// Signs the latest revocations among `revoked`.
-pub(super) fn sign(registry: &Registry, revoked: &[AgentRecord]) -> Vec<Bytes> {
+/// Signs the latest revocations among `revoked`. Reuses the `earlier` result, because anyone with a
+/// registration token can cause revocations, and each one updates every tunnel of the group.
+pub(super) fn sign(registry: &Registry, revoked: &[AgentRecord], earlier: &[Bytes]) -> Vec<Bytes> {
     let Some(key) = registry.revocation_signer() else { return Vec::new() };
     let mut listed: Vec<_> = revoked.iter().filter(|agent| is_permanently_listed(agent)).collect();
     listed.sort_by_key(|agent| Reverse(agent.revoked_s));
-    listed.iter().take(MAX_REVOKED).map(|agent| key.sign_revocation(agent.group, agent.id).into()).collect()
+    let earlier: BTreeMap<AgentId, &Bytes> =
+        earlier.iter().filter_map(|proof| Some((claimed_agent(proof)?, proof))).collect();
+    let proofs = listed.iter().take(MAX_REVOKED).map(|agent| match earlier.get(&agent.id) {
+        Some(proof) => Bytes::clone(proof),
+        None => key.sign_revocation(agent.group, agent.id).into(),
+    });
+    proofs.collect()
 }
 
 /// Revokes the agents that the proofs from an agent of `group` name. Stops at the first invalid proof.

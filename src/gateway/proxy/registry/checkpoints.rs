@@ -73,6 +73,16 @@ impl CheckpointStatus {
         snapshot.config.lineage.includes(self.acknowledged())
     }
 
+    /// Returns the reports of the known voters and the agreed members. Anyone with a registration token can
+    /// send the others.
+    pub fn member_reports(&self) -> impl Iterator<Item = &Arc<Snapshot>> {
+        let reports = self.reports.iter().filter(move |(id, _)| {
+            self.known.voters.contains(*id)
+                || self.agreed.iter().any(|agreed| agreed.members.contains_key(*id))
+        });
+        reports.map(|(_, report)| report)
+    }
+
     /// Returns the rollback that the reports suggest. They may merely be late, so call
     /// [`Registry::confirm_rollback`] before acting on it.
     pub fn suspected_rollback(&self) -> Option<LogRollback> {
@@ -131,7 +141,7 @@ impl CheckpointStatus {
     }
 
     fn is_any_agent_up_to_date(&self) -> bool {
-        self.reports.values().any(|report| self.is_up_to_date(report))
+        self.member_reports().any(|report| self.is_up_to_date(report))
     }
 }
 
@@ -327,5 +337,28 @@ fn voter_progress(report: &Snapshot) -> VoterProgress {
         last_log: report.raft.last_log_index,
         quorum: report.quorum,
         lineage: report.config.lineage.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_store::testing::test_agent_id;
+
+    use super::*;
+    use crate::testing::snapshot;
+
+    #[test]
+    fn outsider_cannot_vouch_for_a_change() {
+        let report = |number| (test_agent_id(number), Arc::new(snapshot(number, &[1, 2, 9], &[])));
+        let status = CheckpointStatus {
+            stored: None,
+            known: VoterSet::default(),
+            agreed: Some(Arc::new(snapshot(1, &[1, 2], &[]))),
+            reports: [2, 9].map(report).into(),
+            missing_from_store: None,
+            listeners_digest: None,
+        };
+        let witnesses: Vec<_> = status.member_reports().map(|report| report.member).collect();
+        assert_eq!(witnesses, [test_agent_id(2)]);
     }
 }

@@ -210,7 +210,7 @@ fn member_observations(
         draining: seen.is_some_and(|seen| seen.tunnels.iter().any(|tunnel| tunnel.draining)),
         in_drill: seen.is_some_and(|seen| seen.in_drill),
         health: member.map_or(HealthState::Up, |member| member.health.status),
-        reachability: member.map(|_| peer_reachability(members, id)).unwrap_or_default(),
+        reachability: member.and(view).map(|view| peer_reachability(view, members, id)).unwrap_or_default(),
         usage: snapshot.map(|own| own.usage).unwrap_or_default(),
         resources_down: 0,
         revisions_behind: view
@@ -224,10 +224,11 @@ fn member_observations(
     }
 }
 
-/// Summarizes what the other connected agents report about agent `id`.
-fn peer_reachability(members: Option<&ObservedAgents>, id: AgentId) -> PeerReachability {
-    let others =
-        members.into_iter().flatten().filter(|(other, seen)| **other != id && seen.serving_tunnels() > 0);
+/// Summarizes what the other connected members report about agent `id`.
+fn peer_reachability(view: &Snapshot, members: Option<&ObservedAgents>, id: AgentId) -> PeerReachability {
+    let others = members.into_iter().flatten().filter(|(other, seen)| {
+        **other != id && view.members.contains_key(*other) && seen.serving_tunnels() > 0
+    });
     let reports = others.filter_map(|(_, seen)| {
         let own = seen.snapshot.as_deref()?;
         Some((own.reachable_peers.as_ref()?, &own.exited_peers))
@@ -439,6 +440,14 @@ mod tests {
         }
         let cut_off = health_of_third([(true, Some(&[2])), (true, Some(&[1])), (true, Some(&[]))]);
         assert_eq!(cut_off.status, MemberStatus::Degraded, "{}", cut_off.reason);
+    }
+
+    #[test]
+    fn outsider_cannot_call_a_member_unreachable() {
+        let reports = [(true, None), (true, None), (true, Some(&[][..]))];
+        let observed = observed_group(snapshot(1, &[1, 2], &[]), reports);
+        let evaluation = evaluate_group(Some(&observed), &Default::default());
+        assert_eq!(evaluation.reachability[&test_agent_id(1)].peers_reporting, 0);
     }
 
     #[test]

@@ -181,9 +181,13 @@ impl GroupEntryState {
             return ResourceAvailability::Available;
         }
         // Without quorum, the replicated results of agents that have exited are never updated.
-        let connected = || self.members.values().filter(|member| !member.tunnels.is_empty());
+        let connected = || {
+            self.members
+                .iter()
+                .filter(|(id, member)| !member.tunnels.is_empty() && view.members.contains_key(*id))
+        };
         let has_exited = |id: &AgentId| {
-            connected().all(|member| member.snapshot().is_some_and(|own| own.exited_peers.contains(id)))
+            connected().all(|(_, member)| member.snapshot().is_some_and(|own| own.exited_peers.contains(id)))
         };
         let mut selected = view.members.keys().filter(|id| view.selects(**id, resource) && !has_exited(id));
         let everywhere = selected.all(|id| view.resource_status(*id, resource) == HealthState::Down);
