@@ -225,7 +225,7 @@ fn offline_log_holders(registry: &Registry, status: &CheckpointStatus) -> Option
     }
     let holders = members.iter().filter(|(id, _)| !registry.is_revoked(**id));
     let holders: Vec<_> = holders.map(|(id, member)| format!("{id} ({})", member.name)).collect();
-    (!holders.is_empty()).then(|| format!("offline: {}", holders.join(", ")))
+    (!holders.is_empty()).then(|| holders.join(", "))
 }
 
 fn describe(revision: u64, status: &CheckpointStatus) -> String {
