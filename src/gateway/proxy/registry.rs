@@ -307,8 +307,13 @@ impl Registry {
 
     /// Restores a group's voters and last agreed view, as read from the store.
     pub fn restore_view(&self, group: GroupId, mut electorate: VoterSet, view: Option<Snapshot>) {
-        electorate.voters.retain(|voter| !self.is_revoked(*voter));
-        self.get_or_create_group(group).restore_view(electorate, view);
+        let mut revoked = view.as_ref().map(Snapshot::voters).unwrap_or_default();
+        revoked.extend(&electorate.voters);
+        revoked.retain(|voter| self.is_revoked(*voter));
+        electorate.voters.retain(|voter| !revoked.contains(voter));
+        let entry = self.get_or_create_group(group);
+        entry.state.lock().revoked.extend(revoked);
+        entry.restore_view(electorate, view);
         self.notify_changed();
     }
 

@@ -1,7 +1,7 @@
 //! The registry's entry for one group: its agents, their tunnels and the load balancer.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -47,6 +47,8 @@ pub(crate) struct GroupEntry {
 pub(super) struct GroupEntryState {
     pub(super) members: BTreeMap<AgentId, AgentEntry>,
     pub(super) quorum_view: QuorumView<Arc<Snapshot>>,
+    /// Revoked agents, which the others report as voters until the group has removed them.
+    pub(super) revoked: BTreeSet<AgentId>,
     /// The group's epoch grants, as last read from the store.
     pub(super) grants: GrantLedger,
     /// The gateway's view of the group. It outlives the tunnels, so that listeners stay open during an
@@ -78,6 +80,7 @@ impl GroupEntry {
         let state = GroupEntryState {
             members: BTreeMap::new(),
             quorum_view: QuorumView::default(),
+            revoked: BTreeSet::new(),
             grants: GrantLedger::default(),
             view: None,
             checkpoint: CheckpointState::default(),
@@ -190,6 +193,7 @@ impl GroupEntry {
                 state.balancer.on_disconnect(id, Instant::now());
             }
             if let Some(agent) = agent {
+                state.revoked.insert(agent);
                 state.quorum_view.remove_revoked_voter(agent);
                 state.recompute_view();
             }

@@ -119,6 +119,11 @@ impl GroupEntry {
 impl GroupEntryState {
     /// Recomputes the view. Call this whenever an agent reports, connects or disconnects.
     pub(super) fn recompute_view(&mut self) {
+        // An agreed report may still list a revoked voter. It never reports again, so a majority that counts
+        // it could be out of reach for good.
+        for agent in &self.quorum_view.voter_set().voters & &self.revoked {
+            self.quorum_view.remove_revoked_voter(agent);
+        }
         let present = self.members.iter().filter(|(_, member)| !member.tunnels.is_empty());
         let latest = present.filter_map(|(id, member)| Some((*id, member.latest.as_ref()?)));
         // An agent whose Raft has stopped says so itself. Its snapshot is stale, but the agent counts as

@@ -186,6 +186,23 @@ async fn one_voter_cannot_mark_others_down() {
 }
 
 #[tokio::test]
+async fn revoked_voter_of_two_does_not_block_agreement() {
+    let registry = Registry::default();
+    let (one, two) =
+        (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
+    for tunnel in [&one.tunnel, &two.tunnel] {
+        registry.apply_snapshot(tunnel, Snapshot { applied: 90, ..snapshot(1, &[1, 2], &["db"]) });
+    }
+    // The remaining agent's latest report still lists both voters.
+    registry.disconnect_agent(test_group_id(), test_agent_id(2), CloseReason::Revoked);
+    registry.apply_snapshot(&one.tunnel, Snapshot { applied: 95, ..snapshot(1, &[1], &["db"]) });
+    let electorate = registry.electorate(test_group_id());
+    assert_eq!(electorate.applied, 95);
+    assert!(electorate.voters.iter().eq([&test_agent_id(1)]), "{electorate:?}");
+    assert!(registry.is_view_agreed(test_group_id()));
+}
+
+#[tokio::test]
 async fn recovered_view_is_agreed_once_former_voters_are_revoked() {
     let registry = Registry::default();
     let (one, two) =
