@@ -120,8 +120,10 @@ impl FsyncFault {
         tracer.arg(process.pid().to_string()).stdin(Stdio::null()).stderr(Stdio::piped());
         let mut tracer = tracer.spawn().expect("strace is installed");
         let stderr = BufReader::new(tracer.stderr.take().expect("output is piped"));
-        let attached = stderr.lines().map_while(Result::ok).any(|line| line.contains("attached"));
-        assert!(attached, "strace cannot be attached");
+        let mut lines = stderr.lines().map_while(Result::ok);
+        assert!(lines.any(|line| line.contains("attached")), "strace cannot be attached");
+        // strace reports each new thread, and would die of SIGPIPE if the pipe were closed.
+        std::thread::spawn(move || lines.for_each(drop));
         Self { tracer }
     }
 }
