@@ -549,6 +549,8 @@ mod tests {
 
     #[tokio::test]
     async fn slow_acquire_is_logged_at_debug_level() {
+        // With only one subscriber, tracing lets a thread without it disable a callsite for all threads.
+        let _second_subscriber = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
         let log = tempfile::NamedTempFile::new().unwrap();
         let subscriber = tracing_subscriber::fmt().with_env_filter("sqlx::pool::acquire=debug");
         let _guard = tracing::subscriber::set_default(subscriber.with_writer(log.reopen().unwrap()).finish());

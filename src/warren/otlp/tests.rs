@@ -1,6 +1,12 @@
 //! Tests of span export against a fake collector.
 
-use std::{fs, io, net::SocketAddr, path::Path, sync::Arc, time::SystemTime};
+use std::{
+    fs, io,
+    net::SocketAddr,
+    path::Path,
+    sync::{Arc, OnceLock},
+    time::SystemTime,
+};
 
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
@@ -13,7 +19,10 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 use tonic::{Request, Response, Status, transport::Server};
-use tracing::subscriber::DefaultGuard;
+use tracing::{
+    Dispatch,
+    subscriber::{DefaultGuard, NoSubscriber},
+};
 use warren_core::{
     id::GatewayId,
     trace::{SpanId, SpanSide, TraceId},
@@ -151,6 +160,10 @@ struct CapturedLog(Arc<Mutex<Vec<u8>>>);
 
 impl CapturedLog {
     fn capture() -> (Self, DefaultGuard) {
+        // While only one subscriber exists, tracing asks the current thread whether a new callsite is enabled,
+        // and caches the answer for all threads. A test without a subscriber would disable it for this one.
+        static SECOND_SUBSCRIBER: OnceLock<Dispatch> = OnceLock::new();
+        SECOND_SUBSCRIBER.get_or_init(|| Dispatch::new(NoSubscriber::new()));
         let log = Self::default();
         let lines = log.clone();
         let subscriber = tracing_subscriber::fmt()
