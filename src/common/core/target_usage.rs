@@ -1,4 +1,4 @@
-//! Decides when an open session stands in for a TCP health check.
+//! Decides when an open session counts as a TCP health check.
 //!
 //! An embedded device may have only one connection slot. While a caller holds it, every check fails although
 //! the device works, and a check of a full device can even evict one of its clients. So:
@@ -45,7 +45,7 @@ pub fn device_warning(resource: &Resource) -> Option<String> {
 pub enum Occupancy {
     /// It is not known yet whether the target accepts another connection.
     InUse,
-    /// The sessions stand in for health checks.
+    /// The sessions count as health checks.
     Full,
 }
 
@@ -113,7 +113,7 @@ impl TargetUsage {
         }
     }
 
-    /// Begins a check, or returns `None` if a session stands in for it. `others` is the highest occupancy that
+    /// Begins a check, or returns `None` if a session counts as one. `others` is the highest occupancy that
     /// another agent reports.
     pub fn begin_check(&self, others: Option<Occupancy>) -> Option<CheckStart> {
         let is_covered = if self.sessions > 0 { self.is_device } else { others == Some(Occupancy::Full) };

@@ -191,7 +191,7 @@ impl AgentMonitor {
         for tunnel in local.values() {
             let Some(agent) = self.admitted(tunnel) else {
                 if self.store.agents().get(tunnel.agent).await?.is_none() {
-                    // The agent is told why when it reconnects, and then proves its identity again.
+                    // The agent receives the reason when it reconnects, and then authenticates again.
                     info!(agent = %tunnel.agent, "closing the tunnels of an agent that is not in the store");
                     self.registry.disconnect_agent(tunnel.group, tunnel.agent, CloseReason::Recycled);
                 }

@@ -51,7 +51,7 @@ const MAX_CONCURRENT_RPCS: u32 = 300;
 const RPC_TIMEOUT: Duration = Duration::from_secs(90);
 /// Capacity of the queue of authenticated connections that are waiting to be served.
 const ACCEPT_QUEUE_LEN: usize = 16;
-/// Stands in for the source address of relayed connections, which share one allowance of handshakes.
+/// Placeholder source address for relayed connections, which share one allowance of handshakes.
 const RELAY_SOURCE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// A connection to the peer port, or a stream through the relay.

@@ -70,7 +70,7 @@ impl Prober {
         Ok(self.applications.services.probe(service, time_limit).await?)
     }
 
-    /// Checks a TCP target, unless a session stands in for the check (see [`warren_core::target_usage`]).
+    /// Checks a TCP target, unless a session counts as the check (see [`warren_core::target_usage`]).
     async fn probe_tcp(&self, name: &Name, target: &Target, time_limit: Duration) -> Result<(), DialFailure> {
         let connections = &self.targets.connections;
         let was_healthy =

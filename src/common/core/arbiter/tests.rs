@@ -102,7 +102,7 @@ fn grants_are_automatic_only_if_nothing_is_lost() {
         ("the survivor's disk is full", evidence(two, &[], &[(1, disk_full)]), None),
         ("the survivor went back in time", evidence(two, &[], &[(1, behind(two))]), None),
         ("a third voter was being added", evidence(two, &[], &[(1, report(three))]), failover),
-        ("a stranger is all that is left", evidence(two, &[], &[(8, report(&[2, 8]))]), None),
+        ("only a non-member is connected", evidence(two, &[], &[(8, report(&[2, 8]))]), None),
         ("two of three are lost", evidence(three, &[], &[(1, report(three))]), None),
         ("one of three claims to be one of two", evidence(three, &[], &[(1, report(two))]), None),
         ("three shrank to two", evidence(three, &[3], &[(1, report(two))]), tie_break),

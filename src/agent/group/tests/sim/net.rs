@@ -34,7 +34,7 @@ pub(super) fn host_name(number: u64) -> String {
     format!("host-{number}")
 }
 
-/// The pairs of hosts that connect through the relay. This stands in for the agent's path selection.
+/// The pairs of hosts that connect through the relay. This replaces the agent's path selection.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RelayedLinks(Arc<Mutex<BTreeSet<(String, String)>>>);
 
