@@ -21,6 +21,7 @@ mod console;
 mod crash_resets;
 mod degraded;
 mod demo;
+mod differential;
 mod doctor;
 mod drain;
 mod drain_migration;
