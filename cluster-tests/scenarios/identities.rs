@@ -114,6 +114,27 @@ fn agent_restored_with_an_expired_certificate_is_not_a_clone() {
 }
 
 #[test]
+#[ignore = "needs libfaketime"]
+fn flagged_agent_that_is_restored_renews_without_an_admin() {
+    let (mut site, clock, echo) = site_in_the_past(8, "");
+    let (id, data, snapshot) = (site.agents[0].id.clone(), site.agents[0].data_dir(), site.path("snapshot"));
+    site.agents[0].process.kill();
+    copy_dir(&data, &snapshot);
+    site.agents[0].restart();
+    site.agents[0].process.wait_ready();
+    eventually("the original is connected", TIMEOUT, || caller::open_echo(echo).ok());
+    let copy = site.copy_agent(0, "copy");
+    wait_for_audit(&site, "agents.clone-detected");
+    drop(copy);
+    site.agents[0].process.kill();
+    copy_dir(&snapshot, &data);
+    // The snapshot's certificate has expired by now.
+    renew_at(&mut site, &clock, 0);
+    eventually("sessions are served", TIMEOUT, || caller::open_echo(echo).ok());
+    assert!(show(&site, &id)["clone_detected"].is_string(), "the flag stays for an admin to see");
+}
+
+#[test]
 fn running_copy_is_refused_and_the_flag_can_be_cleared() {
     let mut site = Site::with_agents(2);
     let echo = site.create_resource("echo", target::echo());

@@ -193,8 +193,7 @@ impl EnrollmentService {
         let (agent, request) = if is_late {
             Box::pin(self.authorize_late_renewal(&params, client.address, instance)).await?
         } else {
-            let (agent, identity, access) = self.authenticate_agent(client, instance).await?;
-            require_holder(&agent, access)?;
+            let (agent, identity, _) = self.authenticate_agent(client, instance).await?;
             (
                 agent,
                 AgentCsr::parse(&params.csr).map_err(certificate_error)?.with_predecessor(&identity.serial),
@@ -275,7 +274,9 @@ impl EnrollmentService {
     ) -> Result<LeaveResponse, Problem> {
         let (agent, _, access) = self.authenticate_agent(client, instance).await?;
         // Uninstalling a copy must not revoke the original.
-        require_holder(&agent, access)?;
+        if access != IdentityAccess::Holder {
+            return Err(cloned_error(agent.id));
+        }
         self.store.agents().revoke(agent.id, now_s()).await?;
         self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Revoked);
         info!(agent = %agent.id, group = %agent.group, name = %agent.name, "agent left its group and was revoked");
@@ -304,7 +305,7 @@ impl EnrollmentService {
         }
         let access = Box::pin(self.tracker.observe(&agent, instance, Some(identity))).await;
         if access == IdentityAccess::Refused {
-            require_holder(&agent, access)?;
+            return Err(cloned_error(agent.id));
         }
         Ok((agent, identity, access))
     }
@@ -440,13 +441,8 @@ fn agent_instance<T>(request: &Request<T>) -> Option<AgentInstance> {
     request.metadata().get(INSTANCE_HEADER)?.to_str().ok()?.parse().ok()
 }
 
-fn require_holder(agent: &AgentRecord, access: IdentityAccess) -> Result<(), Problem> {
-    match access {
-        IdentityAccess::Holder => Ok(()),
-        IdentityAccess::Secondary | IdentityAccess::Refused => {
-            Err(Problem::new(Code::PermissionDenied, "identity_cloned", cloned_identity_message(agent.id)))
-        }
-    }
+fn cloned_error(agent: AgentId) -> Problem {
+    Problem::new(Code::PermissionDenied, "identity_cloned", cloned_identity_message(agent))
 }
 
 fn unknown_agent_error(agent: AgentId) -> Problem {

@@ -66,8 +66,8 @@ pub struct AgentMonitor {
     /// The agents that are not revoked, by group.
     groups: BTreeMap<GroupId, BTreeMap<AgentId, AgentRecord>>,
     change_counter: u64,
-    /// The agents that were connected to this gateway when that was last saved.
-    published: BTreeSet<AgentId>,
+    /// The agents that were connected to this gateway when that was last saved, with their boot IDs.
+    published: BTreeMap<AgentId, u64>,
     /// The agents of the groups that have ephemeral agents.
     presence: BTreeMap<AgentId, AgentPresence>,
     reloaded_at: Option<Instant>,
@@ -110,7 +110,7 @@ impl AgentMonitor {
             ephemeral_timeout,
             groups: BTreeMap::new(),
             change_counter: 0,
-            published: BTreeSet::new(),
+            published: BTreeMap::new(),
             presence: BTreeMap::new(),
             reloaded_at: None,
             electorates_checked_at: None,
@@ -198,7 +198,7 @@ impl AgentMonitor {
                 continue;
             };
             let is_recorded = agent.history.boot_id == tunnel.hello.boot_id & MAX_BOOT_ID;
-            if !is_recorded && agent.cloned_s.is_none() && checks.len() < MAX_CLONE_CHECKS {
+            if !is_recorded && checks.len() < MAX_CLONE_CHECKS {
                 checks.push(self.tracker.check_established(tunnel));
             }
         }
@@ -207,13 +207,16 @@ impl AgentMonitor {
 
     /// Saves when agents were last seen, and tells the other gateways which ones are connected here.
     async fn publish_presence(&mut self, local: &LocalAgents, republish: bool) -> Result<()> {
-        let connected: BTreeSet<AgentId> = local.keys().copied().collect();
+        let connected: BTreeMap<AgentId, u64> =
+            local.iter().map(|(id, tunnel)| (*id, tunnel.hello.boot_id & MAX_BOOT_ID)).collect();
         if self.store.is_shared() && (republish || connected != self.published) {
             self.store.agents().publish_connected(self.gateway, &connected).await?;
         }
+        let [current, previous] =
+            [&connected, &self.published].map(|agents| agents.keys().copied().collect::<BTreeSet<_>>());
         let seen: Vec<AgentId> = match take_if_due(&mut self.last_seen_saved_at, LAST_SEEN_INTERVAL) {
-            true => connected.union(&self.published).copied().collect(),
-            false => connected.symmetric_difference(&self.published).copied().collect(),
+            true => current.union(&previous).copied().collect(),
+            false => current.symmetric_difference(&previous).copied().collect(),
         };
         self.store.agents().mark_seen(&seen, now_s()).await?;
         self.published = connected;

@@ -32,8 +32,8 @@ use classify::{IdentityAnomaly, PresentedIdentity, classify_identity};
 
 /// How long a process has to show that it is still running. A restart after a power loss waits this long.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a request waits for its decision to be saved. A slow store must not delay tunnels.
-const SAVE_WAIT: Duration = Duration::from_millis(500);
+/// How long a request waits for a store operation. A slow store must not delay tunnels.
+const STORE_WAIT: Duration = Duration::from_millis(500);
 /// Maximum number of compare-and-swap attempts when several requests of one agent arrive at once.
 const MAX_SWAP_ATTEMPTS: usize = 4;
 
@@ -119,7 +119,9 @@ impl IdentityTracker {
             None => None,
         };
         let serial = certificate.map(|certificate| certificate.serial.clone());
-        let presented = PresentedIdentity { instance, serial, incumbent, is_established: false };
+        let is_holder_online = self.is_holder_online(agent, instance.as_ref()).await;
+        let presented =
+            PresentedIdentity { instance, serial, incumbent, is_holder_online, is_established: false };
         let decision = classify_identity(agent, &presented, now_s());
         if decision.access == IdentityAccess::Holder && incumbent.is_some() {
             self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Fenced);
@@ -139,13 +141,13 @@ impl IdentityTracker {
                     debug!(agent = %agent.id, error = &error as &dyn Error, "failed to record the agent's process and certificate");
                 }
             });
-            drop(timeout(SAVE_WAIT, saving).await);
+            drop(timeout(STORE_WAIT, saving).await);
         }
         decision.access
     }
 
     /// Checks a tunnel whose process is not the recorded one. If it still answers, its successor at another
-    /// gateway is a clone.
+    /// gateway is a clone. Disconnects a known copy if the holder is at another gateway.
     pub(crate) async fn check_established(&self, tunnel: &AgentTunnel) -> Result<()> {
         let Some(agent) = self.store.agents().get(tunnel.agent).await? else { return Ok(()) };
         let boot_id = tunnel.hello.boot_id & MAX_BOOT_ID;
@@ -154,7 +156,12 @@ impl IdentityTracker {
             return Ok(());
         }
         let instance = Some(AgentInstance { boot_id, ancestors: Vec::new() });
-        let presented = PresentedIdentity { instance, serial: None, incumbent: None, is_established: true };
+        let is_holder_online = self.is_holder_online(&agent, instance.as_ref()).await;
+        let presented =
+            PresentedIdentity { instance, is_holder_online, is_established: true, ..Default::default() };
+        if classify_identity(&agent, &presented, now_s()).access == IdentityAccess::Refused {
+            self.registry.disconnect_agent(agent.group, agent.id, CloseReason::Fenced);
+        }
         self.try_save(&agent, &presented).await.map(drop)
     }
 
@@ -169,6 +176,20 @@ impl IdentityTracker {
         }
         let subject = format!("{} {}", agent.id, agent.name);
         audit_writer::write(&self.store, "gateway", action, &subject, detail).await;
+    }
+
+    /// Returns whether the holder of a cloned identity, if it is not `instance`, has a tunnel to any gateway of
+    /// a shared store. Returns `false` if the store does not answer in time.
+    async fn is_holder_online(&self, agent: &AgentRecord, instance: Option<&AgentInstance>) -> bool {
+        let holder = agent.history.boot_id;
+        if agent.cloned_s.is_none()
+            || !self.store.is_shared()
+            || instance.is_some_and(|it| it.boot_id == holder)
+        {
+            return false;
+        }
+        let connected = timeout(STORE_WAIT, self.store.agents().connected_processes()).await;
+        matches!(connected, Ok(Ok(processes)) if processes.contains(&(agent.id, holder)))
     }
 
     /// Returns the boot ID of another process with this identity that answers on a tunnel to this gateway.

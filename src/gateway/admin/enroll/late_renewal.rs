@@ -13,14 +13,14 @@ use warren_identity::{
     AgentCsr, PeerIdentity, UnverifiedCertificate,
     ca::{CLOCK_SKEW_ALLOWANCE, serial_sequence},
 };
-use warren_proxy::clone_detection::IdentityEvent;
+use warren_proxy::clone_detection::{IdentityAccess, IdentityEvent};
 use warren_store::{
     AgentRecord, CustomerRecord, ForgottenAgent, GroupRecord, StoreError, audit_writer, clock::now_s,
 };
 
 use super::{
     AWAITING_APPROVAL, CertificateAttributes, EnrollmentService, awaiting_approval_error, certificate_error,
-    identity_error, parse_agent_name, require_holder, revoked_error, unix_seconds, unknown_agent_error,
+    cloned_error, identity_error, parse_agent_name, revoked_error, unix_seconds, unknown_agent_error,
 };
 use crate::error::Problem;
 
@@ -69,7 +69,9 @@ impl EnrollmentService {
         }
         let is_unrecorded = serial_sequence(&claimed.serial) > serial_sequence(&agent.serial);
         let presented = Some(claimed).filter(|_| !is_being_adopted && (is_genuine || !is_unrecorded));
-        require_holder(&agent, self.tracker.observe(&agent, instance, presented).await)?;
+        if self.tracker.observe(&agent, instance, presented).await == IdentityAccess::Refused {
+            return Err(cloned_error(agent.id));
+        }
         if !(is_within_grace || is_being_adopted || agent.history.is_renewal_approved) {
             return Err(self.request_approval(&agent).await?);
         }

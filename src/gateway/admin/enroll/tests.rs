@@ -149,7 +149,7 @@ async fn renewal_requires_valid_unrevoked_certificate() {
 }
 
 #[tokio::test]
-async fn copy_of_cloned_identity_cannot_renew_until_flag_is_cleared() {
+async fn copy_of_cloned_identity_renews_alone_but_cannot_revoke_it() {
     let gateway = gateway_with_group().await;
     let (token, own) = (gateway.create_registration_token("site", 0).await, generate_key());
     let identity = enrolled_identity(&gateway.enroll_with_token(&token, "a", &own).await.unwrap());
@@ -178,7 +178,10 @@ async fn copy_of_cloned_identity_cannot_renew_until_flag_is_cleared() {
     wait_for("agents.restore-detected").await;
     renew("4,2,1").await.unwrap();
     wait_for("agents.clone-detected").await;
-    let rejected = renew("5,3,1").await.unwrap_err();
+    renew("5,3,1").await.expect("no other copy is connected");
+    let mut leave = Request::new(LeaveRequest {});
+    leave.metadata_mut().insert(INSTANCE_HEADER, "5,3,1".parse().unwrap());
+    let rejected = gateway.agent(identity.clone()).leave(leave).await.unwrap_err();
     assert_eq!(code_and_reason(&rejected), (Code::PermissionDenied, "identity_cloned"));
     let again = gateway.enroll_with_token(&token, "a", &own).await.unwrap_err();
     assert_eq!(code_and_reason(&again), (Code::PermissionDenied, "identity_cloned"));

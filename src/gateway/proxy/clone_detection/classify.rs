@@ -7,6 +7,9 @@
 //! Going back in time is not an attack. A clone is proven only if two processes answer at the same time, or
 //! if an abandoned line returns. A thief with an old copy is thus reported as a restore at first, and as a
 //! clone as soon as the original connects.
+//!
+//! The clone flag gives one line precedence, but never locks out the only process that is left. That process
+//! may be the original restored from a backup, which nothing distinguishes from a copy.
 
 use warren_core::instance::AgentInstance;
 use warren_identity::ca::serial_sequence;
@@ -23,7 +26,8 @@ const PREVIOUS_PROCESS_GRACE_S: u64 = 30;
 pub enum IdentityAccess {
     /// It holds the identity, and displaces any other process.
     Holder,
-    /// It is the copy of a cloned agent. It may serve while the holder is absent, but cannot renew.
+    /// It is another copy of a cloned agent. It serves and renews while the holder is absent, but cannot
+    /// revoke the identity.
     Secondary,
     /// Another process with this identity is connected.
     Refused,
@@ -38,6 +42,8 @@ pub(super) struct PresentedIdentity {
     pub(super) serial: Option<String>,
     /// The boot ID of another process with this identity that has just answered.
     pub(super) incumbent: Option<u64>,
+    /// The recorded holder has a tunnel to some gateway. Only looked up for an agent that is flagged as cloned.
+    pub(super) is_holder_online: bool,
     /// The process has just answered on an existing tunnel. Its ancestors are unknown.
     pub(super) is_established: bool,
 }
@@ -78,21 +84,33 @@ pub(super) fn classify_identity(
         |access| if presented.incumbent.is_some() { IdentityAccess::Refused } else { access };
     let unchanged = |access| IdentityDecision { access, record: agent.clone(), anomaly: None };
 
+    let has_outlived_successor = presented.is_established && boot_id == history.previous_boot_id;
+
     let mut record = agent.clone();
     if agent.cloned_s.is_some() {
-        let is_holder_connected = presented.incumbent == Some(history.boot_id);
-        if is_rival || !is_continuation || is_holder_connected {
-            return unchanged(unless_incumbent(IdentityAccess::Secondary));
-        }
-        set_process(&mut record, boot_id, now_s);
+        // A process whose ancestor is still running is a copy of it.
+        let is_senior_running = presented.incumbent.is_some_and(|incumbent| {
+            incumbent == history.boot_id
+                || presented.instance.as_ref().is_some_and(|instance| instance.descends_from(incumbent))
+        });
+        let access = if !is_rival && !is_senior_running && (is_continuation || has_outlived_successor) {
+            if has_outlived_successor {
+                record.history.rival_boot_id = history.boot_id;
+            }
+            set_process(&mut record, boot_id, now_s);
+            IdentityAccess::Holder
+        } else if presented.incumbent.is_some() || presented.is_holder_online {
+            return unchanged(IdentityAccess::Refused);
+        } else {
+            IdentityAccess::Secondary
+        };
         set_certificate(&mut record, serial, now_s);
-        return IdentityDecision { access: IdentityAccess::Holder, record, anomaly: None };
+        return IdentityDecision { access, record, anomaly: None };
     }
     let is_delayed = boot_id < history.boot_id && now_s < history.boot_s + PREVIOUS_PROCESS_GRACE_S;
     if is_delayed && !presented.is_established {
         return unchanged(unless_incumbent(IdentityAccess::Holder));
     }
-    let has_outlived_successor = presented.is_established && boot_id == history.previous_boot_id;
     if is_rival || has_outlived_successor {
         // This line was there first, so it keeps the identity.
         record.cloned_s = Some(now_s);
@@ -182,6 +200,10 @@ mod tests {
         PresentedIdentity { incumbent: Some(incumbent), ..presented }
     }
 
+    fn while_holder_online(presented: PresentedIdentity) -> PresentedIdentity {
+        PresentedIdentity { is_holder_online: true, ..presented }
+    }
+
     fn established(boot_id: u64) -> PresentedIdentity {
         PresentedIdentity { serial: None, is_established: true, ..request(&[boot_id], 0) }
     }
@@ -257,10 +279,62 @@ mod tests {
         let steps = [
             (request(&[2, 1], 1), Holder, None),
             (established(1), Holder, Some(Cloned)),
-            (established(2), Secondary, None),
-            (request(&[2, 1], 1), Secondary, None),
+            (while_holder_online(established(2)), Refused, None),
+            (while_holder_online(request(&[2, 1], 1)), Refused, None),
+            // A second copy looks like a restart, until the original answers again.
+            (while_holder_online(request(&[3, 1], 1)), Holder, None),
+            (while_holder_online(established(1)), Holder, None),
+            (while_holder_online(established(3)), Refused, None),
+            (request(&[3, 1], 1), Secondary, None),
         ];
         play(1, &steps);
+    }
+
+    #[test]
+    fn flagged_agent_that_is_restored_serves_until_the_holder_returns() {
+        let steps = [
+            (request(&[2, 1], 2), Holder, None),
+            (beside(2, request(&[3, 2, 1], 2)), Refused, Some(Cloned)),
+            (request(&[4, 1], 1), Secondary, None),
+            (request(&[4, 1], 3), Secondary, None),
+            (beside(4, request(&[5, 4, 1], 3)), Refused, None),
+            (beside(4, request(&[6, 2, 1], 2)), Holder, None),
+            (beside(6, request(&[4, 1], 3)), Refused, None),
+        ];
+        play(1, &steps);
+    }
+
+    /// Plays every sequence of five events. `line` is the running process and its ancestors.
+    #[test]
+    fn only_running_process_is_never_refused_and_its_copy_always_is() {
+        const EVENTS: u64 = 6;
+        for (sequence, interval_s) in (0..EVENTS.pow(5)).flat_map(|it| [(it, 1), (it, HOUR_S)]) {
+            let mut agent = test_agent_record(test_agent_id(1));
+            agent = classify_identity(&agent, &request(&[1], 1), 0).record;
+            let (mut line, mut backup, mut store_backup) = (vec![1], vec![1], agent.clone());
+            for step in 0..5 {
+                let (boot_id, now_s) = (u64::from(step) + 2, HOUR_S + u64::from(step) * interval_s);
+                let start = |directory: &[u64]| [&[boot_id], directory].concat();
+                match sequence / EVENTS.pow(step) % EVENTS {
+                    0 => (line, backup) = (start(&line), line.clone()),
+                    1 => line = start(&backup),
+                    2 => store_backup = agent.clone(),
+                    3 => agent = store_backup.clone(),
+                    // A copy runs while the original is cut off.
+                    4 => agent = classify_identity(&agent, &request(&start(&line), 1), now_s).record,
+                    _ => {
+                        let copy =
+                            classify_identity(&agent, &beside(line[0], request(&start(&line), 1)), now_s);
+                        assert_eq!(copy.access, Refused, "{sequence}, step {step}: {agent:?}");
+                        assert!(copy.record.cloned_s.is_some(), "{sequence}, step {step}: {agent:?}");
+                        agent = copy.record;
+                    }
+                }
+                let decision = classify_identity(&agent, &request(&line, 1), now_s);
+                assert_ne!(decision.access, Refused, "{sequence}, step {step}: {agent:?}");
+                agent = decision.record;
+            }
+        }
     }
 
     #[test]
