@@ -234,8 +234,7 @@ impl FloodFixture {
         mariadb.sql(&format!(
             "CREATE DATABASE shop; CREATE USER app@'%' IDENTIFIED BY '{PASSWORD}'; GRANT ALL ON shop.* TO app@'%'"
         ));
-        // Pre-opened sessions would add to the database's connection count.
-        let limits = format!("limits: {{unauthenticated_connections: {POOL_SIZE}, preconnect: 0}}\n");
+        let limits = format!("limits: {{unauthenticated_connections: {POOL_SIZE}}}\n");
         let mut site = Site::builder().gateway_config(&limits).start();
         let [orders, shop] = [postgres.port(), mariadb.port()].map(|port| format!("127.0.0.1:{port}"));
         add_agent(&mut site, &orders, &shop);

@@ -62,7 +62,7 @@ mod outbound_proxies;
 mod outbound_proxies_http_client;
 mod peer_relay;
 mod port_limits;
-mod preconnect;
+mod postgres_sessions;
 mod quick_start;
 mod raft_repair;
 mod rebootstrap;

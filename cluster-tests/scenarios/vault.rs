@@ -67,8 +67,7 @@ impl VaultFixture {
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
-    /// Waits until `count` agents can log in. A caller's query is no proof, since it may use a preconnected
-    /// session.
+    /// Waits until `count` agents can log in.
     fn wait_for_successful_probes(&self, count: usize) {
         eventually("every member logs in", TIMEOUT, || {
             let probes = self.site.run(&["resources", "test", "shop"]).try_json()?;

@@ -15,7 +15,6 @@ use tokio::{
     net::TcpStream,
     time::timeout,
 };
-use warren_core::id::{AgentId, GroupId, Name};
 use warren_net::tls::TlsStream;
 use warren_tunnel::SessionStream;
 
@@ -147,29 +146,12 @@ pub trait AuthorizedCaller: Send + Sync {
 
     /// Replaces the resource's [cached greeting](FrontendContext::cached_greeting).
     fn update_cached_greeting(&self, greeting: Bytes);
-
-    /// Takes a session that was opened in advance for this caller, and the bytes that it has received.
-    fn take_preconnected(&self, options: &PreconnectOptions) -> Option<(Box<dyn AgentSession>, Bytes)>;
-
-    /// Records a successful login. `was_hit` is whether it used a preconnected session. If it did not, the
-    /// gateway opens one in advance for the next login.
-    fn replenish_preconnected(&self, options: PreconnectOptions, was_hit: bool);
-
-    /// Returns whether any caller has preconnected sessions to the resource.
-    fn has_preconnected(&self) -> bool;
-
-    /// Closes all preconnected sessions to the resource, to free the server's connection slots. Returns
-    /// whether there were any.
-    async fn close_preconnected_sessions(&self) -> bool;
 }
 
 /// An open session to the backend. Dropping it resets the session.
 pub trait AgentSession: Debug + Send {
     /// Returns the stream to the backend, for the rest of the login.
     fn stream(&mut self) -> &mut SessionStream;
-
-    /// Returns the session's resource and agent, or `None` if it was forwarded to a peer gateway.
-    fn route(&self) -> Option<SessionRoute>;
 
     /// Makes [`FrontendContext::forward_cancel`] accept `key` until this session ends.
     fn register_cancel_key(&mut self, key: &[u8]);
@@ -234,38 +216,6 @@ pub enum HandshakeFailure {
     Timeout,
     /// The client relies on a capability in the cached greeting that the server no longer has.
     OutdatedGreeting,
-}
-
-/// The resource and the agent of a session.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SessionRoute {
-    pub group: GroupId,
-    pub resource: Name,
-    pub agent: AgentId,
-}
-
-/// Describes a session that the gateway can open before a caller's next login.
-#[derive(Debug, Clone)]
-pub struct PreconnectOptions {
-    /// The preface with which the session is opened. Only a login by the same caller with the same preface
-    /// can use the session.
-    pub preface: Bytes,
-    /// Decides from the bytes received so far whether the session can be given to a client.
-    pub readiness: fn(&[u8]) -> Readiness,
-    /// How long an unused session stays open.
-    pub idle_timeout: Duration,
-    /// Whether a session that expires unused is replaced.
-    pub renew_when_idle: bool,
-    /// The protocol's termination message, sent before an unused session is closed. May be empty.
-    pub terminate: &'static [u8],
-}
-
-/// Whether a preconnected session can be given to a client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Readiness {
-    Pending,
-    Ready,
-    Failed,
 }
 
 /// Counts a client that did not authenticate in time, and returns its rejection.

@@ -34,11 +34,11 @@ pub mod site_account;
 pub mod sqlserver;
 pub mod stream;
 
-/// Creates the gateway's side of a protocol. It may hold caches, so a gateway creates it once.
+/// Creates the gateway's side of a protocol.
 pub fn frontend_for(protocol: LoginProtocol) -> Box<dyn Frontend> {
     match protocol {
         LoginProtocol::Postgres => Box::new(postgres::PostgresFrontend),
-        LoginProtocol::Mysql => Box::new(mysql::MysqlFrontend::default()),
+        LoginProtocol::Mysql => Box::new(mysql::MysqlFrontend),
         LoginProtocol::Sqlserver => Box::new(sqlserver::SqlServerFrontend),
         LoginProtocol::Ldap => Box::new(ldap::LdapFrontend),
     }

@@ -22,7 +22,6 @@ mod greeting;
 mod handshake_response;
 mod kill_rewriter;
 mod kill_scanner;
-mod ok_cache;
 mod packet;
 #[cfg(test)]
 mod tests;

@@ -155,8 +155,6 @@ pub struct GatewayLimits {
     pub connections: usize,
     pub tunnels: usize,
     pub sessions: usize,
-    /// Maximum number of sessions opened in advance for a client that logs in repeatedly.
-    pub preconnect: usize,
     /// Enrollment rate limit for each registration token or agent, per source address.
     pub enrollments_per_second: u32,
 }
@@ -321,7 +319,6 @@ impl Default for GatewayConfig {
                 connections: 20_000,
                 tunnels: 10_000,
                 sessions: 100_000,
-                preconnect: 8,
                 enrollments_per_second: 20,
             },
             notify: Vec::new(),

@@ -100,8 +100,6 @@ pub struct CallersConfig {
     pub public_port: Option<u16>,
     /// Limits the connections that have not authenticated yet.
     pub unauthenticated: Pool,
-    /// Maximum number of preconnected sessions per caller and set of login parameters. 0 disables them.
-    pub max_preconnected: usize,
 }
 
 /// What the login server, the HTTP frontend and caller tunnels all depend on. Cheap to clone.
@@ -135,7 +133,7 @@ impl Callers {
         let rejections = Arc::new(RejectionReporter { registry, sessions: dispatcher.sessions().clone() });
         let tasks = TaskTracker::new();
         let services = CallerServices { authenticator, resolver, rejections, dispatcher, tasks, draining };
-        let logins = Arc::new(LoginServer::new(services.clone(), &config.tls, config.max_preconnected));
+        let logins = Arc::new(LoginServer::new(services.clone(), &config.tls));
         let http = Arc::new(HttpFrontend::new(
             services.clone(),
             &config.tls,

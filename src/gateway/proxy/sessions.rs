@@ -186,8 +186,8 @@ impl SessionLog {
         recorder
     }
 
-    /// Starts the record of a pre-opened session. It is not listed until [`SessionRecorder::assign_caller`].
-    pub(crate) fn begin_preconnected(
+    /// Starts the record of a session that the gateway opens for itself. It is neither listed nor traced.
+    pub(crate) fn begin_internal(
         &self,
         key: &ResourceKey,
         meters: &Arc<SessionMeters>,
@@ -195,7 +195,7 @@ impl SessionLog {
     ) -> SessionRecorder {
         let label = meters.label.clone();
         let mut recorder = self.new_recorder(key, label, Some(meters), None, caller, rand::random());
-        recorder.is_preconnected = true;
+        recorder.is_internal = true;
         recorder
     }
 
@@ -247,7 +247,7 @@ impl SessionLog {
             id,
             trace,
             unlisted,
-            is_preconnected: false,
+            is_internal: false,
             drop_is_disconnect: false.into(),
         }
     }

@@ -426,7 +426,6 @@ impl GatewayComponents {
             trust_source_networks: config.trust_source_networks,
             public_port: config.public_url.as_ref().map(|url| url.port()),
             unauthenticated: unauthenticated_pool(config.limits.unauthenticated_connections),
-            max_preconnected: config.limits.preconnect,
         };
         let callers =
             Callers::new(callers_config, store.clone(), registry.clone(), dispatcher.clone(), drain.clone());

@@ -90,12 +90,6 @@ impl HandshakeResponse {
         Some(self)
     }
 
-    /// Encodes only the fields on which the server's `OK_Packet` depends.
-    pub fn cache_key(&self) -> Vec<u8> {
-        let (plugin, attributes) = Default::default();
-        Self { plugin, attributes, ..self.clone().without_credentials() }.to_payload()
-    }
-
     /// Sets the site's user and default database, and adds `caller` as a connection attribute.
     pub(super) fn apply_account(&mut self, user: &str, database: Option<&str>, caller: &str) {
         self.user = user.as_bytes().to_vec();

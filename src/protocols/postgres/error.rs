@@ -5,15 +5,12 @@ use bytes::Bytes;
 use super::message;
 use crate::rejection::{Rejection, RejectionKind};
 
-/// The SQLSTATE `too_many_connections`.
-pub(super) const TOO_MANY_CONNECTIONS: &str = "53300";
-
 pub(super) fn encode_rejection(rejection: &Rejection) -> Bytes {
     let sqlstate = match rejection.kind {
         RejectionKind::InvalidToken => "28P01",
         RejectionKind::Forbidden => "28000",
         RejectionKind::Protocol => "08P01",
-        RejectionKind::Overloaded => TOO_MANY_CONNECTIONS,
+        RejectionKind::Overloaded => "53300",
         RejectionKind::Unavailable => "57P03",
     };
     // `V` is the severity that is never localized.

@@ -8,9 +8,9 @@ use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 use warren_net::tls::{TlsStream, channel_binding};
 
 use super::{
-    ALPN, TERMINATE,
+    ALPN,
     client_exchange::{ClientLoginError, read_first_packet, request_password},
-    error::{TOO_MANY_CONNECTIONS, encode_rejection},
+    error::encode_rejection,
     scram_server::{SCRAM_USER_PREFIX, ScramProof, ScramVerifier, request_scram_proof},
     startup::{FirstPacket, Startup},
     startup_response::{StartupStatus, find_cancel_key},
@@ -19,8 +19,7 @@ use crate::{
     frontend::{
         AUTHENTICATION_TIMEOUT, AgentSession, AuthorizedCaller, ClientConnection, ClientCredential,
         Established, Frontend, FrontendContext, HandshakeError, HandshakeFailure, LOGIN_TIMEOUT,
-        PreconnectOptions, Readiness, ResourceHint, TLS_HANDSHAKE, TokenProof, close_gracefully,
-        send_rejection, timeout_rejection,
+        ResourceHint, TLS_HANDSHAKE, TokenProof, close_gracefully, send_rejection, timeout_rejection,
     },
     rejection::{Rejection, RejectionKind},
     stream::{ByteStream, DynStream, ProxyStream},
@@ -32,11 +31,6 @@ const MAX_STARTUP_PACKETS: usize = 3;
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of bytes that are buffered while waiting for `ReadyForQuery`.
 const MAX_RESPONSE_LEN: usize = 32 << 10;
-/// Maximum size, in bytes, of a startup message for which sessions are preconnected.
-const MAX_PRECONNECT_STARTUP_LEN: usize = 2_000;
-/// How long an unused preconnected session stays open. It must be less than the 5 seconds that `DROP
-/// DATABASE` waits for other sessions to end.
-const PRECONNECT_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(crate) struct PostgresFrontend;
@@ -214,7 +208,7 @@ async fn start_session(
     caller: &dyn AuthorizedCaller,
     startup: &Startup,
 ) -> Option<Box<dyn AgentSession>> {
-    match acquire_session(caller, startup).await {
+    match open_session(caller, startup).await {
         Ok((mut session, response)) => {
             if let Some(key) = find_cancel_key(&response) {
                 session.register_cancel_key(key);
@@ -230,34 +224,7 @@ async fn start_session(
     }
 }
 
-/// Takes a preconnected session or opens a new one. Also returns the server's response to the login.
-async fn acquire_session(
-    caller: &dyn AuthorizedCaller,
-    startup: &Startup,
-) -> Result<(Box<dyn AgentSession>, Bytes), Rejection> {
-    let preconnect = preconnect_options(startup);
-    if let Some(options) = &preconnect
-        && let Some(preconnected) = caller.take_preconnected(options)
-    {
-        caller.replenish_preconnected(options.clone(), true);
-        return Ok(preconnected);
-    }
-    // Preconnected sessions that fill the server now may be gone when its error arrives.
-    let had_preconnected = caller.has_preconnected();
-    let (session, response) = open_session(caller, startup).await?;
-    if let StartupStatus::Rejected(sqlstate) = StartupStatus::parse(&response) {
-        if sqlstate == TOO_MANY_CONNECTIONS
-            && (caller.close_preconnected_sessions().await || had_preconnected)
-        {
-            session.finish();
-            return open_session(caller, startup).await;
-        }
-    } else if let Some(options) = preconnect {
-        caller.replenish_preconnected(options, false);
-    }
-    Ok((session, response))
-}
-
+/// Opens a session. Also returns the server's response to the login.
 async fn open_session(
     caller: &dyn AuthorizedCaller,
     startup: &Startup,
@@ -265,7 +232,9 @@ async fn open_session(
     let mut session = caller.open_session(startup.to_packet()).await?;
     let mut response = BytesMut::new();
     let read_until_ready = async {
-        while response.len() < MAX_RESPONSE_LEN && readiness(&response) == Readiness::Pending {
+        while response.len() < MAX_RESPONSE_LEN
+            && StartupStatus::parse(&response) == StartupStatus::Incomplete
+        {
             // If the session has ended, the copy that follows reports it.
             let Ok(Some(chunk)) = session.stream().recv_bytes().await else { break };
             response.extend_from_slice(&chunk);
@@ -273,31 +242,6 @@ async fn open_session(
     };
     let _ = timeout(READY_TIMEOUT, read_until_ready).await;
     Ok((session, response.freeze()))
-}
-
-/// Returns the options for opening a session in advance for logins like this one. Returns `None` for a
-/// replication connection or an oversized startup message.
-fn preconnect_options(startup: &Startup) -> Option<PreconnectOptions> {
-    let preface = startup.to_packet();
-    if startup.is_replication() || preface.len() > MAX_PRECONNECT_STARTUP_LEN {
-        return None;
-    }
-    Some(PreconnectOptions {
-        preface,
-        readiness,
-        idle_timeout: PRECONNECT_IDLE_TIMEOUT,
-        // Otherwise the database could never be dropped.
-        renew_when_idle: false,
-        terminate: &TERMINATE,
-    })
-}
-
-fn readiness(response: &[u8]) -> Readiness {
-    match StartupStatus::parse(response) {
-        StartupStatus::Incomplete => Readiness::Pending,
-        StartupStatus::Ready => Readiness::Ready,
-        StartupStatus::Rejected(_) => Readiness::Failed,
-    }
 }
 
 async fn forward_cancel(packet: Bytes, gateway: &dyn FrontendContext) {

@@ -239,8 +239,6 @@ fn parse_limits_section(mut section: SectionReader<'_>, config: &mut GatewayConf
     count(&mut section, "connections", &mut limits.connections);
     count(&mut section, "tunnels", &mut limits.tunnels);
     count(&mut section, "sessions", &mut limits.sessions);
-    let preconnect = section.integer("preconnect", 0..=256);
-    set_if_some(&mut limits.preconnect, preconnect.and_then(|number| usize::try_from(number).ok()));
     let enrollments = section.integer("enrollments_per_second", 1..=100_000);
     set_if_some(&mut limits.enrollments_per_second, enrollments.and_then(|rate| rate.try_into().ok()));
     section.finish();

@@ -29,12 +29,10 @@ use crate::{metrics::count_rejected_request, sessions::ResourceKey};
 mod authorized_caller;
 mod frontend_context;
 mod greeting_cache;
-mod preconnect;
 
 use authorized_caller::LoginCaller;
 use frontend_context::ConnectionContext;
 use greeting_cache::GreetingCache;
-use preconnect::Preconnector;
 
 /// Maximum number of query cancellations with a valid key per second from one address. Bursts may be twice
 /// that.
@@ -48,7 +46,6 @@ pub(super) struct LoginServer {
     protocols: BTreeMap<LoginProtocol, ProtocolHandler>,
     tls12: Arc<ServerConfig>,
     greetings: GreetingCache,
-    preconnector: Arc<Preconnector>,
     cancel_limiter: Mutex<RateLimit<IpAddr>>,
 }
 
@@ -59,9 +56,7 @@ struct ProtocolHandler {
 }
 
 impl LoginServer {
-    /// Creates the server. `max_preconnected` limits the idle sessions per caller and set of login
-    /// parameters.
-    pub(super) fn new(services: CallerServices, tls: &ServerConfig, max_preconnected: usize) -> Self {
+    pub(super) fn new(services: CallerServices, tls: &ServerConfig) -> Self {
         let protocols = LoginProtocol::ALL.map(|protocol| {
             let (frontend, mut tls) = (frontend_for(protocol), tls.clone());
             tls.alpn_protocols = frontend.alpn().iter().map(|id| id.as_bytes().to_vec()).collect();
@@ -71,7 +66,6 @@ impl LoginServer {
             protocols: protocols.into(),
             tls12: warren_identity::tls::tls12_only_config(tls),
             greetings: GreetingCache::new(&services),
-            preconnector: Arc::new(Preconnector::new(&services, max_preconnected)),
             cancel_limiter: Mutex::new(RateLimit::per_second(CANCELS_PER_SECOND)),
             services,
         }

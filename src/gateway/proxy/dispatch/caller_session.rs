@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::debug;
-use warren_core::{id::AgentId, state::Revision, trace::TraceId};
+use warren_core::{id::AgentId, trace::TraceId};
 use warren_protocols::{backend, stream::ProxyStream};
 use warren_tunnel::{
     IncomingSession, ResetReason, SessionStream,
@@ -45,8 +45,6 @@ pub(crate) enum SessionPurpose {
     Cancel(Bytes),
     /// One HTTP request.
     Request { preface: Bytes, is_idempotent: bool },
-    /// A login opened in advance for a future caller. Failures do not count against the agent.
-    Preconnect(Bytes),
     /// A request for the server greeting that an agent has cached. The session reaches no target and does not
     /// appear in the session list.
     CachedGreeting,
@@ -140,24 +138,6 @@ impl Dispatcher {
         }
     }
 
-    /// Assigns a pre-opened session to its caller, and adds it to the session list.
-    pub(crate) fn assign_preconnected(&self, session: &CallerSession, key: &ResourceKey, from: SocketAddr) {
-        session.recorder.assign_caller(from);
-        self.inner.group_meters(key.group).record_open_duration(Duration::ZERO);
-    }
-
-    /// Returns whether the agent could still get a new session for the resource, and the resource is still at
-    /// `revision`.
-    pub(crate) fn agent_can_serve(
-        &self,
-        key: &ResourceKey,
-        member: Option<AgentId>,
-        revision: Revision,
-    ) -> bool {
-        let group = self.inner.registry.get_or_create_group(key.group);
-        member.is_some_and(|member| group.agent_can_serve(member, &key.resource, revision))
-    }
-
     /// Spawns a task that opens and relays a session requested over a caller's own tunnel. The session is
     /// reset when `revoked` resolves.
     pub(crate) fn spawn_tunneled_session(
@@ -206,12 +186,6 @@ impl SessionPurpose {
             Self::Request { preface, is_idempotent } => {
                 SessionOpenOptions { is_idempotent: *is_idempotent, ..inner.default_options(preface) }
             }
-            Self::Preconnect(preface) => SessionOpenOptions {
-                agent_wait_timeout: Duration::ZERO,
-                may_forward: false,
-                is_best_effort: true,
-                ..inner.default_options(preface)
-            },
             Self::Cancel(preface) => SessionOpenOptions {
                 agent_wait_timeout: CANCEL_TIMEOUT,
                 open_timeout: CANCEL_TIMEOUT,
@@ -234,9 +208,9 @@ impl DispatcherInner {
     ) -> (SessionRecorder, Result<OpenedSession, DispatchError>) {
         let started = Instant::now();
         let meters = self.group_meters(key.group);
-        let is_preconnect = matches!(purpose, SessionPurpose::Preconnect(_) | SessionPurpose::CachedGreeting);
-        let recorder = match is_preconnect {
-            true => self.sessions.begin_preconnected(key, &meters, caller.from),
+        let is_internal = matches!(purpose, SessionPurpose::CachedGreeting);
+        let recorder = match is_internal {
+            true => self.sessions.begin_internal(key, &meters, caller.from),
             false => self.sessions.begin(key, &meters, caller.from, rand::random()),
         };
         recorder.set_caller_name(caller.name.clone());
@@ -246,7 +220,7 @@ impl DispatcherInner {
             opened = Box::pin(self.open_with_retries(source, &recorder, key, caller.from, options)) => opened,
             () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
         };
-        if opened.is_ok() && !is_preconnect {
+        if opened.is_ok() && !is_internal {
             meters.record_open_duration(started.elapsed());
         }
         (recorder, opened)

@@ -135,21 +135,6 @@ impl GroupEntry {
         }
         remote
     }
-
-    /// Returns whether the agent is selected, healthy and enabled for the resource, and the resource is still at
-    /// `revision`.
-    pub(crate) fn agent_can_serve(&self, agent: AgentId, resource: &Name, revision: Revision) -> bool {
-        let state = self.state.lock();
-        let (Some(view), Some(member)) = (&state.view, state.members.get(&agent)) else { return false };
-        let candidate =
-            balancer_candidate(view, resource, agent, member, state.agent_in_drill(Instant::now()));
-        view.resources.get(resource).is_some_and(|known| known.revision == revision)
-            && view.selects(agent, resource)
-            && candidate.admin_state == MemberAdminState::Enabled
-            && candidate.tunnels == TunnelAvailability::Serving
-            && candidate.health == HealthState::Up
-            && state.balancer.ejected_until(agent, Instant::now()).is_none()
-    }
 }
 
 impl GroupEntryState {

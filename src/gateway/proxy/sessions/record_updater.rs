@@ -1,7 +1,6 @@
 //! Updates one session's record as the session progresses.
 
 use std::{
-    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -30,8 +29,8 @@ pub struct SessionRecorder {
     pub(super) trace: [u8; 16],
     /// Holds the session's record until it is added to the session list.
     pub(super) unlisted: Mutex<Option<ActiveSession>>,
-    /// The session was pre-opened, and is listed only once it has a caller.
-    pub(super) is_preconnected: bool,
+    /// The gateway opened the session for itself, so it is neither listed nor traced.
+    pub(super) is_internal: bool,
     /// Whether dropping the recorder records a caller disconnect, rather than a gateway shutdown.
     pub(super) drop_is_disconnect: AtomicBool,
 }
@@ -56,13 +55,6 @@ impl SessionRecorder {
         self.update(|active| active.record.detail = request);
     }
 
-    /// Assigns a pre-opened session to a caller, and adds it to the session list.
-    pub(crate) fn assign_caller(&self, caller: SocketAddr) {
-        self.update(|active| (active.record.caller, active.record.opened) = (caller, SystemTime::now()));
-        self.publish_as_open();
-        self.update_and_emit_attempt_spans(|_| {});
-    }
-
     pub(crate) fn treat_drop_as_disconnect(&self) {
         self.drop_is_disconnect.store(true, Relaxed);
     }
@@ -75,7 +67,7 @@ impl SessionRecorder {
 
     /// Records that the session is being tried on this agent.
     pub(crate) fn record_attempt_started(&self, member: AgentId, name: String) {
-        if !self.is_preconnected {
+        if !self.is_internal {
             self.publish_as_open();
         }
         self.update(|active| {
@@ -95,7 +87,7 @@ impl SessionRecorder {
             active.push_attempt(attempt);
             active.meter = Some(meter);
         };
-        if self.is_preconnected { self.update(change) } else { self.update_and_emit_attempt_spans(change) }
+        if self.is_internal { self.update(change) } else { self.update_and_emit_attempt_spans(change) }
     }
 
     /// Like [`Self::record_opened`], for a reused session. Bytes that `meter` has already counted are

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use warren_core::config::LoginProtocol;
 use warren_protocols::{
-    frontend::{AgentSession, AliasResolver, AuthorizedCaller, PreconnectOptions, SessionRoute},
+    frontend::{AgentSession, AliasResolver, AuthorizedCaller},
     rejection::{Rejection, RejectionKind},
     stream::ProxyStream,
 };
@@ -17,7 +17,7 @@ use super::{LoginServer, scoped_cancel_key};
 use crate::{
     callers::revocation::ResourceAccess,
     dispatch::{CallerSession, CancelTarget, Dispatcher, OpenFailure, SessionPurpose},
-    sessions::{ResourceKey, SessionFailure},
+    sessions::SessionFailure,
 };
 
 pub(super) struct LoginCaller {
@@ -60,23 +60,6 @@ impl AuthorizedCaller for LoginCaller {
     fn update_cached_greeting(&self, greeting: Bytes) {
         self.server.greetings.update(&self.access.resource_key, greeting);
     }
-
-    fn take_preconnected(&self, options: &PreconnectOptions) -> Option<(Box<dyn AgentSession>, Bytes)> {
-        let (session, received) = self.server.preconnector.take(&self.access, options)?;
-        Some((self.wrap_session(session), received))
-    }
-
-    fn replenish_preconnected(&self, options: PreconnectOptions, was_hit: bool) {
-        self.server.preconnector.record_login(&self.access, options, was_hit);
-    }
-
-    fn has_preconnected(&self) -> bool {
-        self.server.preconnector.has_sessions(&self.access.resource_key)
-    }
-
-    async fn close_preconnected_sessions(&self) -> bool {
-        self.server.preconnector.close_idle_sessions(&self.access.resource_key).await
-    }
 }
 
 impl LoginSession {
@@ -90,11 +73,6 @@ impl LoginSession {
 impl AgentSession for LoginSession {
     fn stream(&mut self) -> &mut SessionStream {
         self.session.agent_stream()
-    }
-
-    fn route(&self) -> Option<SessionRoute> {
-        let ResourceKey { group, resource } = self.access.resource_key.clone();
-        Some(SessionRoute { group, resource, agent: self.session.agent_id()? })
     }
 
     fn register_cancel_key(&mut self, key: &[u8]) {

@@ -24,7 +24,9 @@ use crate::{
 };
 
 /// Minimum time between two requests to the agents for one resource's server greeting.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the client that causes a refresh waits for it, before it gets the old greeting.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum time before a request that returned no greeting is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the entry of an unused or deleted resource is kept.
@@ -73,11 +75,14 @@ impl GreetingCache {
         self.table.update(key, greeting);
     }
 
-    /// Returns the greeting for an unauthenticated client. Waits only while the first one is being fetched.
+    /// Returns the greeting for an unauthenticated client.
+    ///
+    /// Waits while the first one is being fetched, or if this call causes a refresh.
     pub(super) async fn get(&self, key: &ResourceKey, remote_addr: SocketAddr) -> Option<Bytes> {
         let (revision, _) = self.dispatcher.watch_resource(key)?;
         let (state, must_fetch) = self.table.lookup(key, revision, Instant::now());
         let mut current = state.subscribe();
+        let is_fetching = matches!(*current.borrow_and_update(), GreetingState::Fetching);
         if must_fetch {
             // In its own task, because other clients wait for the result even if this one is evicted.
             let (dispatcher, key) = (self.dispatcher.clone(), key.clone());
@@ -90,10 +95,12 @@ impl GreetingCache {
                 });
             });
         }
-        let is_fetching = matches!(*current.borrow_and_update(), GreetingState::Fetching);
         if is_fetching {
             // This fails only if the resource changed and the task ended.
             let _ = current.changed().await;
+        } else if must_fetch {
+            // The cached greeting may be hours old, and from before an upgrade of the server.
+            let _ = timeout(REFRESH_TIMEOUT, current.changed()).await;
         }
         match &*current.borrow() {
             GreetingState::Cached(greeting) => Some(greeting.clone()),
@@ -175,7 +182,7 @@ mod tests {
         assert_eq!(fetches(1, REFRESH_INTERVAL), 0);
         assert_eq!(fetches(1, REFRESH_INTERVAL * 2), 1);
         let state = |revision| table.lookup(&resource_key, revision, start).0;
-        assert!(matches!(*state(1).borrow(), GreetingState::Cached(_)), "clients do not wait for a refresh");
+        assert!(matches!(*state(1).borrow(), GreetingState::Cached(_)), "kept during a refresh");
         assert!(matches!(*state(2).borrow(), GreetingState::Fetching), "the target might have changed");
     }
 }

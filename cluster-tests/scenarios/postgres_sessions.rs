@@ -1,4 +1,4 @@
-//! Preconnected database sessions, and their behavior with connection limits, DNS changes and late cancels.
+//! PostgreSQL sessions and their behavior with connection limits, DNS changes and late cancels.
 
 use std::{
     fs,
@@ -19,7 +19,7 @@ const CONNECTION_SLOTS: usize = 7;
 const SETTINGS: [&str; 2] = ["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"];
 
 impl PostgresFixture {
-    /// Runs a query with `program` as the `application_name`, so that it matches no preconnected session.
+    /// Runs a query with `program` as the `application_name`.
     fn query_as(&self, program: &str, sql: &str) -> Result<String, String> {
         let output = self.psql(&self.token, &format!("application_name={program}"), sql).output();
         stdout_or_stderr(&output.map_err(|error| error.to_string())?)
@@ -50,59 +50,6 @@ impl PostgresFixture {
     }
 }
 
-/// Selects the PIDs of the backends that were preconnected for `psql` and have not run a query yet.
-const PRECONNECTED_PIDS_QUERY: &str =
-    "SELECT pid FROM pg_stat_activity WHERE application_name = 'psql (etl)' AND query = ''";
-
-#[test]
-#[ignore = "needs PostgreSQL"]
-fn repeated_login_uses_preconnected_session() {
-    let fixture = PostgresFixture::new(&[PASSWORD]);
-    for _ in 0..3 {
-        // A preconnected session expires after 3 s, so a busy machine may need several attempts.
-        eventually("the next caller gets a preconnected session", TIMEOUT, || {
-            let waiting = fixture.query_as("other", PRECONNECTED_PIDS_QUERY).unwrap();
-            let own = fixture.query("SELECT pg_backend_pid()");
-            waiting.lines().any(|pid| pid == own).then_some(())
-        });
-    }
-    eventually("preconnected sessions are not listed", TIMEOUT, || {
-        fixture.query("SELECT 1");
-        let waiting = fixture.query_as("other", PRECONNECTED_PIDS_QUERY).unwrap();
-        let listed = fixture.site.run_json(&["sessions", "list"]);
-        (!waiting.is_empty() && listed.as_array()?.is_empty()).then_some(())
-    });
-
-    // Preconnected sessions must not prevent a recently used database from being dropped.
-    for number in 0..3 {
-        fixture.database.sql(&format!("CREATE DATABASE passing_{number} OWNER app"));
-        let named = format!("dbname=passing_{number}");
-        let query = || stdout_or_stderr(&fixture.psql(&fixture.token, &named, "SELECT 1").output().unwrap());
-        (0..3).for_each(|_| assert_eq!(query().unwrap(), "1"));
-        fixture.database.sql(&format!("DROP DATABASE passing_{number}"));
-    }
-
-    // A preconnected session has the same settings as a new one.
-    let settings_query =
-        "SELECT current_user, current_setting('application_name'), current_setting('work_mem')";
-    assert_eq!(fixture.query(settings_query), "app|psql (etl)|4MB");
-    fixture
-        .site
-        .run(&[
-            "resources",
-            "update",
-            "shop",
-            "--postgres",
-            "user=app,password=secret:shop,database=postgres",
-        ])
-        .assert_success();
-    assert_eq!(
-        fixture.query("SELECT current_database()"),
-        "postgres",
-        "sessions with the old settings are discarded"
-    );
-}
-
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn resetting_same_password_causes_no_login_failure() {
@@ -116,9 +63,9 @@ fn resetting_same_password_causes_no_login_failure() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn preconnected_sessions_yield_connection_slots_to_callers() {
+fn callers_can_use_the_free_connection_slots() {
     let fixture = PostgresFixture::with_few_connection_slots(1);
-    // Each login leaves a preconnected session behind. The last slot is left for the agent's health check.
+    // The last slot is left for the agent's health check.
     let sleepers = (1..CONNECTION_SLOTS)
         .map(|number| fixture.start_sleep_query_as(&format!("sleeper-{number}")).unwrap());
     fixture.terminate_sleep_queries(sleepers.collect());
@@ -159,7 +106,7 @@ fn server_at_connection_limit_stays_healthy() {
 /// Simulates a planned switchover, in which the old primary stays up but becomes read-only.
 #[test]
 #[ignore = "needs PostgreSQL and root"]
-fn preconnected_sessions_follow_dns_change() {
+fn next_login_follows_dns_change() {
     let old_primary = Postgres::start(&SETTINGS);
     let next = Postgres::start_at(old_primary.port(), &["listen_addresses=127.0.0.2", SETTINGS[1]]);
     next.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
@@ -182,8 +129,7 @@ fn preconnected_sessions_follow_dns_change() {
     let is_read_only = "SHOW default_transaction_read_only";
     (0..5).for_each(|_| assert_eq!(fixture.query(is_read_only), "on"));
     point_dns_at("127.0.0.2");
-    assert_holds("preconnected sessions expire", Duration::from_secs(10), || true);
-    (0..50).for_each(|_| assert_eq!(fixture.query(is_read_only), "off"));
+    (0..10).for_each(|_| assert_eq!(fixture.query(is_read_only), "off"));
 }
 
 /// A minimal PostgreSQL client.
