@@ -8,9 +8,10 @@
 use std::{error::Error, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::select_ok;
 use prost::Message;
 use thiserror::Error;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{debug, warn};
 use warren_api::{
     convert::{DecodedCheckpoint, Snapshot},
@@ -30,13 +31,13 @@ use crate::{
     view_store,
 };
 
-/// How long a committed change waits for its checkpoint, if an agent has reported the change.
-const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a committed change waits for any agent to report it.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a committed change waits for its checkpoint. A silent tunnel is noticed sooner.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(6);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How many agents are asked for a config in one attempt.
-const MAX_SOURCES: usize = 3;
+const MAX_SOURCES: u32 = 3;
+/// Delay before the next agent is asked too.
+const HEDGE_DELAY: Duration = Duration::from_millis(100);
 
 /// Why a checkpoint could not be saved or read.
 #[derive(Debug, Error)]
@@ -116,39 +117,48 @@ pub async fn update(registry: &Registry, store: &Store, group: GroupId) -> Resul
     result
 }
 
-/// Waits until a committed change, which `has_change` recognizes, is in the store's checkpoint.
+/// Waits until the committed change `request`, which was made after version number `after`, is in the store's
+/// checkpoint. Returns `false` if it is not there in time, in which case the change may have been lost.
 ///
-/// If the store is not writable or no majority reports to this gateway, it is enough that one agent has the
-/// change. Returns `false` if none has, in which case the change may have been lost in a rollback.
+/// A commit is not proof enough, because a clone of a voter lets Raft form two quorums. Each checkpoint
+/// includes the previous one, so only one of their histories is acknowledged. If the store is not writable, or
+/// no majority responds to this gateway, the report of a majority or of one member has to do.
 pub async fn wait_until_saved(
     registry: &Registry,
     store: &Store,
     group: GroupId,
-    has_change: impl Fn(&Snapshot) -> bool,
+    request: RequestId,
+    after: u64,
 ) -> bool {
-    let (started, mut changes) = (Instant::now(), registry.watch_group(group));
-    loop {
+    let (deadline, mut changes) = (Instant::now() + SAVE_TIMEOUT, registry.watch_group(group));
+    let is_saved = || {
+        let stored = registry.stored_checkpoint(group);
+        stored.is_some_and(|stored| stored.checkpoint.lineage.includes_request(request, after))
+    };
+    while !is_saved() {
         let status = registry.checkpoint_status(group);
-        let is_reported =
-            status.member_reports().any(|report| has_change(report) && status.is_up_to_date(report));
-        let voters = &status.known.voters;
-        let has_majority = status.reports.keys().filter(|id| voters.contains(*id)).count() > voters.len() / 2;
-        if status.agreed.as_deref().is_some_and(&has_change) {
-            match timeout(SAVE_TIMEOUT, update(registry, store, group)).await {
-                Ok(Ok(())) => return true,
+        let has_change = |view: &Snapshot| {
+            view.config.lineage.includes_request(request, after) && status.is_up_to_date(view)
+        };
+        if status.agreed.as_deref().is_some_and(has_change) {
+            match timeout_at(deadline, update(registry, store, group)).await {
+                Ok(Ok(())) if is_saved() => break,
+                Ok(Ok(())) | Err(_) => {}
                 Ok(Err(CheckpointError::Store(error))) => {
                     warn!(%group, error = &error as &dyn Error, "acknowledging a change without a checkpoint");
-                    return true;
+                    break;
                 }
                 Ok(Err(error)) => debug!(%group, error = &error as &dyn Error, "failed to save a checkpoint"),
-                Err(_) => debug!(%group, "saving a checkpoint timed out"),
             }
+        } else if !registry.is_majority_responding(group)
+            && status.member_reports().any(|own| has_change(own))
+        {
+            warn!(%group, reason = "no majority responds", "acknowledging a change without a checkpoint");
+            break;
         }
-        if is_reported && (!has_majority || started.elapsed() >= SAVE_TIMEOUT) {
-            warn!(%group, has_majority, "acknowledging a change without a checkpoint");
-            return true;
-        }
-        if started.elapsed() >= REPORT_TIMEOUT {
+        if Instant::now() >= deadline {
+            count_checkpoint_failure("confirm");
+            warn!(%group, "change not acknowledged because it is in no checkpoint");
             return false;
         }
         tokio::select! {
@@ -156,6 +166,7 @@ pub async fn wait_until_saved(
             () = sleep(RETRY_INTERVAL) => {}
         }
     }
+    true
 }
 
 /// Prepares the store for restoring a group's config, and returns the encoded config of its checkpoint.
@@ -193,20 +204,24 @@ async fn save_agreed_config(
     let next = ConfigCheckpoint { listeners_digest: content_digest(&listeners), ..next };
     let sources = status.reports.iter().filter(|(_, report)| report.config.lineage.includes(next.version()));
     let mut sources: Vec<_> = sources.map(|(id, _)| *id).collect();
-    // Voters come first, in random order, so that one that stalls cannot delay every checkpoint.
+    // Voters come first, in random order, so that the load is spread.
     sources.sort_by_cached_key(|id| (!status.known.voters.contains(id), rand::random::<u32>()));
-    let mut failure = CheckpointError::NoSource;
-    for agent in sources.into_iter().take(MAX_SOURCES) {
-        let requested = Bytes::copy_from_slice(&next.config_digest);
-        match read_config(registry, group, agent, requested, &next.config_digest).await {
-            Ok(export) => {
-                let content = CheckpointContent { config: export.config.into(), listeners };
-                return replace(registry, store, &status, registry.sign_checkpoint(next), content).await;
-            }
-            Err(error) => failure = error,
-        }
+    if sources.is_empty() {
+        return Err(CheckpointError::NoSource);
     }
-    Err(failure)
+    // A request to an agent that has just died stays open for as long as its tunnel may resume.
+    let digest = next.config_digest;
+    let reads = (0..MAX_SOURCES).zip(sources).map(|(position, agent)| {
+        Box::pin(async move {
+            if position > 0 {
+                sleep(HEDGE_DELAY * position).await;
+            }
+            read_config(registry, group, agent, Bytes::copy_from_slice(&digest), &digest).await
+        })
+    });
+    let config = select_ok(reads).await?.0.config.into();
+    replace(registry, store, &status, registry.sign_checkpoint(next), CheckpointContent { config, listeners })
+        .await
 }
 
 /// Brings a checkpoint that `agent` holds back into the store.

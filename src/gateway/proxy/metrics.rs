@@ -81,7 +81,7 @@ pub const CATALOG: &[MetricInfo] = &[
         CHECKPOINT_FAILURES_TOTAL,
         Counter,
         &["operation"],
-        "Number of failed attempts to save a config checkpoint in the store, send it to an agent or restore from it (save, send or restore).",
+        "Number of failed attempts to save a config checkpoint in the store, confirm a change with it, send it to an agent or restore from it (save, confirm, send or restore).",
     ),
     metric(
         UNAVAILABLE_LISTENERS,
@@ -383,7 +383,7 @@ pub fn count_config_restore(target: &'static str) {
     counter!(CONFIG_RESTORES_TOTAL, "target" => target).increment(1);
 }
 
-/// Counts a failed checkpoint `operation`: `save`, `send` or `restore`.
+/// Counts a failed checkpoint `operation`: `save`, `confirm`, `send` or `restore`.
 pub fn count_checkpoint_failure(operation: &'static str) {
     counter!(CHECKPOINT_FAILURES_TOTAL, "operation" => operation).increment(1);
 }

@@ -38,7 +38,11 @@ impl GroupState {
                     return Err(ProposalRejection::Stale { expected, actual: self.revision });
                 }
                 let config = self.config_after(change)?;
-                self.commit_config(config, proposal);
+                // Even an edit that changes nothing gets a version, by which its gateway recognizes it.
+                self.record_config_version(&config, proposal.request);
+                if config != self.config {
+                    self.append_revision(config, proposal);
+                }
             }
             GroupCommand::AdminState { member, admin_state, force } => {
                 // An unknown member is reported as such, not as the last one.
@@ -114,8 +118,10 @@ impl GroupState {
             && let Some(resource) = self.declared_resource(declaration)
             && let Ok(config) =
                 self.config_after(&ConfigEdit::PutResource { name: declaration.resource.clone(), resource })
+            && config != self.config
         {
-            self.commit_config(config, proposal);
+            self.record_config_version(&config, proposal.request);
+            self.append_revision(config, proposal);
         }
         self.clear_unselected_health(member);
         Ok(())
@@ -150,14 +156,6 @@ impl GroupState {
             return Err(ProposalRejection::TooManyResources(MAX_RESOURCES));
         }
         Ok(config)
-    }
-
-    /// Makes `config` the newest revision, unless it changes nothing.
-    fn commit_config(&mut self, config: GroupConfig, proposal: &Proposal) {
-        if config != self.config {
-            self.record_config_version(&config, proposal.request);
-            self.append_revision(config, proposal);
-        }
     }
 
     pub(super) fn append_revision(&mut self, config: GroupConfig, proposal: &Proposal) {

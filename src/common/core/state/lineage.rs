@@ -44,6 +44,12 @@ impl ConfigLineage {
         version.number <= self.forgotten || self.versions.contains(&version)
     }
 
+    /// Returns whether the config includes the change that `request` made some time after version number
+    /// `after`.
+    pub fn includes_request(&self, request: RequestId, after: u64) -> bool {
+        self.forgotten > after || self.versions.iter().any(|version| version.stamp == request.stamp())
+    }
+
     /// Returns the latest [`MAX_REPORTED_VERSIONS`] versions.
     #[must_use]
     pub fn recent(&self) -> Self {

@@ -6,7 +6,7 @@ use rand::Rng;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use warren_api::{
-    convert::{Snapshot, config_version_to_proto},
+    convert::{self, Snapshot, config_version_to_proto},
     v1::{
         ChangeRequest, ConfigChange, change_request::Command, config_change::Change,
         propose_response::Outcome,
@@ -19,7 +19,7 @@ use warren_core::{
 };
 use warren_proxy::{
     checkpoint_store,
-    registry::{GroupRequestError, Registry},
+    registry::{CheckpointStatus, GroupRequestError, Registry},
     view_store,
 };
 use warren_store::{GroupRecord, audit_writer::ProvisionalEntry};
@@ -108,40 +108,37 @@ impl ScopedApi {
         command: Command,
     ) -> Result<u64, Problem> {
         let (registry, store) = (&self.context.registry, self.store.checked_for_group(group)?);
-        if matches!(command, Command::Remove(_)) {
-            return Ok(self.commit(group, actor, command).await?.1);
-        }
-        if !self.context.peers.is_standalone() {
+        let needs_checkpoint = !matches!(command, Command::Remove(_));
+        if needs_checkpoint && !self.context.peers.is_standalone() {
             // A peer gateway may have acknowledged a change a moment ago.
             checkpoint_store::load(registry, store, group.id).await?;
         }
-        let before =
-            registry.checkpoint_status(group.id).agreed.map_or(0, |view| view.config.lineage.latest().number);
-        let is_config_change = matches!(command, Command::Config(_));
-        let (id, revision) = self.commit(group, actor, command).await?;
-        let epoch = registry.electorate(group.id).epoch;
-        // Only a config change that changes nothing has no version. A later epoch may reuse its revision.
-        let has_change = |view: &Snapshot| {
-            let lineage = &view.config.lineage;
-            is_config_change && view.epoch <= epoch && view.revision >= revision
-                || lineage.versions.iter().any(|version| version.stamp == id.stamp())
-                || lineage.forgotten > before
-        };
-        if checkpoint_store::wait_until_saved(registry, store, group.id, has_change).await {
+        let status = registry.checkpoint_status(group.id);
+        if let Some(revision) = revision_if_unchanged(&status, &command) {
             return Ok(revision);
         }
-        let message = "the group accepted the change, but no agent has reported it since; the change may still be \
-                       applied";
+        let agreed = status.agreed.as_ref().map_or(0, |view| view.config.lineage.latest().number);
+        let before = agreed.max(status.acknowledged().number);
+        let (id, epoch, revision) = self.commit(group, actor, command).await?;
+        if !needs_checkpoint
+            || checkpoint_store::wait_until_saved(registry, store, group.id, id, before).await
+        {
+            // This comes last, because a later epoch may have merged the change from a history that had lost.
+            epoch_fence::acknowledge(store, group.id, epoch, revision).await?;
+            return Ok(revision);
+        }
+        let message = "the group accepted the change, but a majority of its agents has not confirmed it; the \
+                       change may still be applied";
         Err(Problem { maybe_applied: true, ..Problem::new(Code::Unavailable, "unconfirmed", message) })
     }
 
-    /// Has the group commit `command`. Returns the request's ID and the config revision after the change.
+    /// Has the group commit `command`. Returns the request's ID, the epoch, and the new config revision.
     async fn commit(
         &self,
         group: &GroupRecord,
         actor: &Actor,
         command: Command,
-    ) -> Result<(RequestId, u64), Problem> {
+    ) -> Result<(RequestId, u64, u64), Problem> {
         let (deadline, author) = (Instant::now() + FEATURE_LEVEL_TIMEOUT, actor.0.label());
         let (registry, store) = (&self.context.registry, self.store.checked_for_group(group)?);
         loop {
@@ -162,10 +159,7 @@ impl ScopedApi {
                     sleep(FEATURE_LEVEL_RETRY_INTERVAL).await
                 }
                 Err(problem) => return Err(self.refine_no_agent_error(group, problem).await),
-                Ok(revision) => {
-                    epoch_fence::acknowledge(store, group.id, epoch, revision).await?;
-                    return Ok((id, revision));
-                }
+                Ok(revision) => return Ok((id, epoch, revision)),
             }
         }
     }
@@ -220,6 +214,31 @@ impl ScopedApi {
         };
         let _ = timeout(SNAPSHOT_WAIT_TIMEOUT, wait).await;
     }
+}
+
+/// Returns the current revision if `command` repeats what a working group has already had acknowledged.
+///
+/// Each proposal takes a place in the lineage, so a tool that applies the same config every minute would soon
+/// push out the versions that a merge after a rollback needs.
+fn revision_if_unchanged(status: &CheckpointStatus, command: &Command) -> Option<u64> {
+    let Command::Config(ConfigChange { expected_revision, change: Some(change) }) = command else {
+        return None;
+    };
+    let agreed = status.agreed.as_ref()?;
+    let is_unchanged = match change {
+        Change::Replace(document) => **document == *agreed.document,
+        Change::Put(put) => agreed.resources.iter().any(|(name, entry)| {
+            name.as_str() == put.name && convert::resource(name, &entry.resource, 0) == *put
+        }),
+        _ => false,
+    };
+    let is_current = |view: &Snapshot| view.config.lineage.latest() == status.acknowledged();
+    let is_settled = is_current(agreed)
+        && !status.is_rolled_back()
+        && status.member_reports().all(|report| is_current(report))
+        && status.member_reports().any(|report| report.quorum);
+    let is_expected = expected_revision.is_none_or(|expected| expected == agreed.revision);
+    (is_unchanged && is_settled && is_expected).then_some(agreed.revision)
 }
 
 /// Describes what `revision` changed, for the audit log. Returns nothing if other changes were made at the

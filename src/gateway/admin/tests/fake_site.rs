@@ -32,7 +32,7 @@ use warren_core::{
     quorum_view::VoterSet,
     state::{GroupCommand, GroupState, Proposal, RequestId},
 };
-use warren_identity::PeerIdentity;
+use warren_identity::{PeerIdentity, checkpoint_signing::content_digest};
 use warren_tunnel::{Budget, CloseReason, Hello, OpenResult, SessionKind, TunnelHandle, echo};
 
 use super::gateway::TestGateway;
@@ -210,7 +210,10 @@ impl Control for FakeAgent {
     async fn watch(&self, _request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let views = WatchStream::new(self.view.subscribe());
         let report = SelfReport { site_key: site_public_key().to_string(), ..Default::default() };
-        let snapshots = views.map(move |view| Ok(convert::snapshot_to_proto(&view, report.clone())));
+        let snapshots = views.map(move |view| {
+            let config_digest = content_digest(&view.state.export_config().to_bytes()).to_vec().into();
+            Ok(GroupSnapshot { config_digest, ..convert::snapshot_to_proto(&view, report.clone()) })
+        });
         Ok(Response::new(Box::pin(snapshots)))
     }
 
@@ -237,7 +240,8 @@ impl Control for FakeAgent {
         &self,
         _: Request<v1::ExportConfigRequest>,
     ) -> Result<Response<v1::ExportConfigResponse>, Status> {
-        Err(Status::not_found("this agent reports no config digest"))
+        let config = self.view.borrow().state.export_config().to_bytes().into();
+        Ok(Response::new(v1::ExportConfigResponse { config, ..Default::default() }))
     }
 
     async fn save_checkpoint(

@@ -61,6 +61,17 @@ impl Registry {
         AgreedMembership { epoch: known.epoch, applied: known.applied, revision, voters, members }
     }
 
+    /// Returns whether a majority of the group's voters runs Raft and responds on a tunnel to this gateway.
+    pub(crate) fn is_majority_responding(&self, group: GroupId) -> bool {
+        let Some(group) = self.get_group(group) else { return false };
+        let state = group.state.lock();
+        let voters = &state.quorum_view.voter_set().voters;
+        let can_confirm = |member: &AgentEntry| {
+            is_responding(member) && member.snapshot().is_none_or(|own| own.error.is_empty())
+        };
+        voters.iter().filter(|id| state.members.get(*id).is_some_and(can_confirm)).count() > voters.len() / 2
+    }
+
     /// Returns the group's agents that respond on a tunnel to this gateway. Their grants are not verified.
     pub(crate) fn local_contacts(&self, group: GroupId) -> BTreeMap<AgentId, AgentContact> {
         let stored = self.stored_checkpoint(group).map(|stored| stored.checkpoint.version());

@@ -41,6 +41,20 @@ fn put(name: &str, port: u16) -> GroupCommand {
     GroupCommand::Config { expected: None, change }
 }
 
+#[test]
+fn request_is_recognized_only_in_its_own_history() {
+    let mut requests = Requests::default();
+    let base = requests.after(&GroupState::default(), &[put("db", 1)]);
+    // Requests 2 and 3 create the same revision, and request 4 changes nothing.
+    let forks = [put("db", 2), put("db", 3), put("db", 1)].map(|edit| requests.after(&base, &[edit]));
+    assert_eq!(forks.each_ref().map(|fork| fork.revision), [2, 2, 1]);
+    for (own, fork) in (2..).zip(&forks) {
+        let included: Vec<_> =
+            (2..=4).filter(|id| fork.lineage.includes_request(RequestId(*id), 1)).collect();
+        assert_eq!(included, [own]);
+    }
+}
+
 fn delete(name: &str) -> GroupCommand {
     GroupCommand::Config {
         expected: None,
