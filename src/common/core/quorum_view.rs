@@ -13,7 +13,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::id::AgentId;
+use crate::{epoch_grant::RaftReport, id::AgentId};
 
 #[cfg(test)]
 mod tests;
@@ -177,6 +177,17 @@ impl<V: Clone> QuorumView<V> {
             (Some(claim), Agreement::Minority) => claim.applied,
             _ => self.voter_set.applied,
         }
+    }
+
+    /// Returns whether a report must be left out of [`Self::tally_reports`] for now. A granted epoch counts
+    /// once the store has activated it, and the member has applied its membership.
+    pub fn is_premature(&self, report: &AgentReport, raft: &RaftReport) -> bool {
+        let is_granted = raft.grant.is_some_and(|signed| signed.grant.epoch == report.epoch);
+        let has_applied_log =
+            report.voters == raft.voters && (report.quorum || report.applied >= raft.last_log_index);
+        is_granted
+            && report.epoch > self.voter_set.epoch
+            && (report.epoch > self.granted_epoch() || !has_applied_log)
     }
 
     /// Updates the view from the latest `reports` of all connected agents that are not revoked.

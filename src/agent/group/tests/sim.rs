@@ -4,15 +4,15 @@
 //!  faults ──▶ turmoil ──▶ host (Group, tonic server and client, disk in memory) × 2, 3 or 5
 //!                          │ edits, reads, views         ▲ grants, relay
 //!                          ├──────▶ oracle               │
-//!                          └──────▶ gateway (the real arbiter, and a model of the rest)
+//!                          └──────▶ gateway (the real decisions, and a model of the I/O)
 //! ```
 //! The test runs `WARREN_SIM_SEEDS` seeds, starting at `WARREN_SIM_FROM`. A seed fixes the [`FaultPlan`], the
 //! faults and the network delays, but not the members' random timers or tokio's branch order. A failing seed
 //! may therefore need several runs to fail again.
 //!
-//! The gateway here has no config checkpoints, so Raft alone must keep every acknowledged change. That is
-//! waived only after all members or the only voter were rolled back, and when a clone and its original can
-//! vote in separate quorums.
+//! Under all faults, no two edits are acknowledged with one revision, and no acknowledged edit is lost. Raft's
+//! own guarantees are checked too, until a fault breaks its assumptions: all members or the only voter are
+//! rolled back, or a member is cloned.
 //!
 //! Other tests cover TLS, the writer thread and the real database file (`store/tests/crash.rs`).
 
@@ -114,7 +114,7 @@ impl Simulation {
                     && view.state == first.state
             })
         };
-        self.site.gateway.is_writable(first.epoch) && self.hosts.iter().all(agrees)
+        self.site.gateway.has_settled_on(&first) && self.hosts.iter().all(agrees)
     }
 
     fn step(&mut self) -> Result<(), String> {

@@ -128,19 +128,10 @@ impl GroupEntryState {
         let latest = present.filter_map(|(id, member)| Some((*id, member.latest.as_ref()?)));
         // An agent whose Raft has stopped says so itself. Its snapshot is stale, but the agent counts as
         // connected.
-        let (running, stopped): (Vec<_>, Vec<_>) =
+        let (mut running, stopped): (Vec<_>, Vec<_>) =
             latest.partition(|(_, latest)| latest.snapshot.error.is_empty());
-        // A granted epoch counts once the store has activated it, and the member has applied its membership.
-        let (settled_epoch, granted_epoch) =
-            (self.quorum_view.voter_set().epoch, self.quorum_view.granted_epoch());
-        let is_premature = |AgentSnapshot { report, snapshot, .. }: &AgentSnapshot| {
-            let is_granted = snapshot.raft.grant.is_some_and(|signed| signed.grant.epoch == report.epoch);
-            let has_applied_log = report.voters == snapshot.raft.voters
-                && (report.quorum || report.applied >= snapshot.raft.last_log_index);
-            is_granted && report.epoch > settled_epoch && (report.epoch > granted_epoch || !has_applied_log)
-        };
-        let running = running.into_iter().filter(|(_, latest)| !is_premature(latest));
-        let running = running.map(|(id, latest)| (id, &latest.report, &latest.snapshot));
+        running.retain(|(_, latest)| !self.quorum_view.is_premature(&latest.report, &latest.snapshot.raft));
+        let running = running.into_iter().map(|(id, latest)| (id, &latest.report, &latest.snapshot));
         self.quorum_view.tally_reports(running, stopped.into_iter().map(|(id, _)| id));
         let (base, claimed) = match self.quorum_view.effective_view() {
             EffectiveView::Unknown => return,

@@ -1,6 +1,6 @@
 //! Injects random partitions, delays, crashes, rollbacks and clones into the simulation.
 
-use std::{cell::RefCell, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
 use turmoil::Sim;
@@ -54,8 +54,6 @@ pub(super) struct FaultInjector {
     /// The latest backup of each host's disk.
     backups: Vec<Vec<u8>>,
     clone: Option<Arc<SimHost>>,
-    /// The pairs of hosts that are partitioned, in either direction.
-    cut_links: RefCell<Vec<[String; 2]>>,
     /// The number of faults that are left before the plan's rollback or clone.
     countdown: Option<u32>,
     next: Duration,
@@ -78,7 +76,6 @@ impl FaultInjector {
             hosts,
             backups,
             clone: None,
-            cut_links: RefCell::default(),
             countdown,
             next: Duration::ZERO,
             history: Vec::new(),
@@ -110,12 +107,6 @@ impl FaultInjector {
                 self.inject_common_fault(sim, index)
             }
         };
-        // With a partition between two other members, each copy can complete a quorum with one of them.
-        if let Some(original) = self.clone.as_ref().map(|clone| clone.original_name())
-            && self.cut_links.borrow().iter().any(|link| !link.contains(&original))
-        {
-            self.accept_loss();
-        }
         self.history.push(format!("{:.1} s {done}", sim.elapsed().as_secs_f64()));
     }
 
@@ -151,7 +142,6 @@ impl FaultInjector {
             }
             1 if one != other && self.plan != FaultPlan::Relay => {
                 sim.partition_oneway(one.as_str(), other.as_str());
-                self.cut_links.borrow_mut().push([one.clone(), other.clone()]);
                 format!("{one} not heard by {other}")
             }
             1 | 2 if one != other => {
@@ -184,7 +174,7 @@ impl FaultInjector {
     fn roll_back_one(&mut self, sim: &mut Sim<'_>, index: usize) -> String {
         // After a tie-break, this member may be the only voter.
         if self.site.gateway.grants_issued() > 0 {
-            self.accept_loss();
+            self.site.oracle.allow_forks();
         }
         let is_lost = self.rng.random_bool(0.3);
         let backup = if is_lost { Vec::new() } else { self.backups[index].clone() };
@@ -193,12 +183,14 @@ impl FaultInjector {
     }
 
     fn roll_back_all(&self, sim: &mut Sim<'_>) -> String {
-        self.accept_loss();
+        self.site.oracle.allow_forks();
         self.hosts.iter().zip(&self.backups).for_each(|(host, backup)| host.restore(sim, backup.clone()));
         "all are restored".to_owned()
     }
 
     fn start_clone(&mut self, sim: &mut Sim<'_>, index: usize) -> String {
+        // Both copies can lead, or complete a quorum with different members.
+        self.site.oracle.allow_forks();
         let original = self.hosts[index].name();
         self.clone = Some(self.hosts[index].start_clone(sim));
         // Peers accept the clone's address only while they cannot reach the original.
@@ -209,11 +201,6 @@ impl FaultInjector {
         format!("{original} is cloned")
     }
 
-    fn accept_loss(&self) {
-        self.site.oracle.accept_loss();
-        self.site.gateway.accept_rollback();
-    }
-
     fn isolate(&self, sim: &Sim<'_>, one: &str) {
         let others = self.hosts.iter().map(|host| host.name()).filter(|other| other != one);
         others.for_each(|other| self.partition(sim, one, &other));
@@ -221,7 +208,6 @@ impl FaultInjector {
 
     fn partition(&self, sim: &Sim<'_>, one: &str, other: &str) {
         sim.partition(one, other);
-        self.cut_links.borrow_mut().push([one.to_owned(), other.to_owned()]);
         if self.plan == FaultPlan::Relay {
             self.site.relayed.add(one, other);
         }
@@ -231,7 +217,6 @@ impl FaultInjector {
         for (index, one) in self.hosts.iter().enumerate() {
             self.hosts[..index].iter().for_each(|other| sim.repair(one.name(), other.name()));
         }
-        self.cut_links.borrow_mut().clear();
         self.site.relayed.clear();
         self.site.gateway.repair_uplinks();
     }

@@ -11,7 +11,11 @@ use tokio::{
 };
 use tonic::{Request, Status, service::interceptor::InterceptedService, transport::Server};
 use turmoil::Sim;
-use warren_core::{group_view::GroupView, id::AgentId, state::Revision};
+use warren_core::{
+    group_view::GroupView,
+    id::AgentId,
+    state::{ProposalRejection, Revision},
+};
 
 use super::{
     gateway::{GROUP, SimGateway},
@@ -69,11 +73,6 @@ impl SimHost {
 
     pub(super) fn name(&self) -> String {
         if self.is_clone { "clone".to_owned() } else { host_name(self.number) }
-    }
-
-    /// Returns the name of the host that this one was cloned from, or else its own.
-    pub(super) fn original_name(&self) -> String {
-        host_name(self.number)
     }
 
     pub(super) fn agent(&self) -> AgentId {
@@ -160,6 +159,7 @@ impl SimHost {
         tokio::spawn(async move { server.add_service(service).serve_with_incoming(incoming).await });
         if !self.is_clone {
             tokio::spawn(self.clone().forward_trust_updates(group.clone()));
+            tokio::spawn(self.clone().forward_restores(group.clone()));
         }
         self.bootstrap_or_join(&group, starts).await;
         if self.is_clone {
@@ -219,7 +219,7 @@ impl SimHost {
             }
             let edit = oracle.begin_edit();
             let outcome = match self.propose_edit(group, edit, rng.random_range(0..4)).await {
-                Some(Ok(revision)) if self.is_acknowledged(group, epoch, edit, revision).await => {
+                Some(Ok(revision)) if self.is_acknowledged(epoch, edit, revision).await => {
                     EditOutcome::Acknowledged(revision)
                 }
                 Some(Err(error)) if !error.may_still_be_applied() => EditOutcome::Failed,
@@ -230,7 +230,7 @@ impl SimHost {
     }
 
     /// Proposes an edit, and retries it with the same ID while the outcome is unknown. It must still be
-    /// applied only once. Returns `None` if the group rejects it.
+    /// applied only once. Returns `None` if the gateway or the group rejects it.
     async fn propose_edit(
         &self,
         group: &Group,
@@ -238,7 +238,7 @@ impl SimHost {
         retries: u32,
     ) -> Option<Result<Revision, ProposeError>> {
         let view = group.watch_view().borrow().clone();
-        let signed = self.site.gateway.sign_edit(edit, &view);
+        let signed = self.site.gateway.sign_edit(edit, &view)?;
         let mut answer = group.propose_signed(&signed, REQUEST_TIMEOUT).await;
         for _ in 0..retries {
             if !answer.as_ref().is_err_and(ProposeError::may_still_be_applied) {
@@ -252,6 +252,7 @@ impl SimHost {
         }
         match answer {
             Ok(Ok(applied)) => Some(Ok(applied.revision)),
+            Ok(Err(ProposalRejection::RolledBack)) => None,
             Ok(Err(rejection)) => {
                 self.site.oracle.record_rejection(edit, &rejection.to_string());
                 None
@@ -260,13 +261,28 @@ impl SimHost {
         }
     }
 
-    /// Asks the gateway to acknowledge an edit that was proposed in `epoch`.
-    async fn is_acknowledged(&self, group: &Group, epoch: u64, edit: u64, revision: Revision) -> bool {
-        let mut views = group.watch_view();
-        let is_applied =
-            timeout(REQUEST_TIMEOUT, views.wait_for(|view| view.state.revision >= revision)).await.is_ok();
-        let view = views.borrow().clone();
-        is_applied && view.epoch == epoch && self.site.gateway.acknowledge(&view, revision, &edit.to_string())
+    /// Waits for the gateway to acknowledge an edit that was proposed in `epoch`.
+    async fn is_acknowledged(&self, epoch: u64, edit: u64, revision: Revision) -> bool {
+        let gateway = &self.site.gateway;
+        let is_saved = async {
+            while !gateway.is_saved(edit) {
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        timeout(REQUEST_TIMEOUT, is_saved).await.is_ok()
+            && gateway.record_commit(self.agent(), epoch, revision)
+    }
+
+    /// Proposes the checkpoint's config whenever the gateway finds that the group lacks it.
+    async fn forward_restores(self: Arc<Self>, group: Group) {
+        loop {
+            let view = group.watch_view().borrow().clone();
+            if let Some(signed) = self.site.gateway.sign_restore(&view) {
+                // The gateway asks again if this fails.
+                let _ = group.propose_signed(&signed, REQUEST_TIMEOUT).await;
+            }
+            sleep(TRUST_INTERVAL).await;
+        }
     }
 
     /// Reports this member's leadership and state to the oracle.

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use warren_core::{
     group_view::GroupView,
     id::AgentId,
-    state::{GroupState, MAX_HISTORY_ENTRIES, Revision},
+    state::{GroupState, MAX_HISTORY_ENTRIES, RequestId, Revision},
 };
 
 /// Clients pause at this revision until the faults end, so that the final history has every edit.
@@ -29,8 +29,8 @@ struct ObservedHistory {
     reads: u64,
     have_faults_ended: bool,
     has_recovered: bool,
-    /// Every copy of some changes was rolled back, so only convergence is checked.
-    accepts_loss: bool,
+    /// A fault has broken Raft's assumptions, so the members' logs may contradict each other.
+    may_fork: bool,
     violation: Option<String>,
 }
 
@@ -52,8 +52,9 @@ pub(super) enum EditOutcome {
 }
 
 impl ObservedHistory {
-    fn record_violation(&mut self, what: String) {
-        if !self.accepts_loss {
+    /// Records a violation of a guarantee that Raft gives without the gateway's help.
+    fn record_raft_violation(&mut self, what: String) {
+        if !self.may_fork {
             self.violation.get_or_insert(what);
         }
     }
@@ -76,7 +77,9 @@ impl Oracle {
         let begun = observed.edits[&edit];
         if let EditOutcome::Acknowledged(revision) = outcome {
             if revision <= begun.floor || observed.edits.values().any(|other| other.outcome == outcome) {
-                observed.record_violation(format!("two writers: edit {edit} repeats revision {revision}"));
+                observed
+                    .violation
+                    .get_or_insert(format!("two writers: edit {edit} repeats revision {revision}"));
             }
             observed.highest_acknowledged = observed.highest_acknowledged.max(revision);
             observed.has_recovered |= begun.began_after_faults;
@@ -88,8 +91,8 @@ impl Oracle {
         self.0.lock().violation.get_or_insert(format!("edit {edit} was rejected: {why}"));
     }
 
-    pub(super) fn accept_loss(&self) {
-        self.0.lock().accepts_loss = true;
+    pub(super) fn allow_forks(&self) {
+        self.0.lock().may_fork = true;
     }
 
     /// Returns the lowest revision that a linearizable read starting now may return.
@@ -101,8 +104,9 @@ impl Oracle {
         let mut observed = self.0.lock();
         observed.reads += 1;
         if found < floor {
-            observed
-                .record_violation(format!("a read found revision {found} after {floor} was acknowledged"));
+            observed.record_raft_violation(format!(
+                "a read found revision {found} after {floor} was acknowledged"
+            ));
         }
     }
 
@@ -118,7 +122,8 @@ impl Oracle {
         if view.is_leader() && view.quorum {
             let first = *observed.leaders.entry((epoch, term)).or_insert(me);
             if first != me {
-                observed.record_violation(format!("{first} and {me} lead in term {term} of epoch {epoch}"));
+                observed
+                    .record_raft_violation(format!("{first} and {me} lead in term {term} of epoch {epoch}"));
             }
         }
         observed.highest_revision = observed.highest_revision.max(state.revision);
@@ -126,7 +131,9 @@ impl Oracle {
             if let Some(known) =
                 observed.history.insert((epoch, revision), edit).filter(|known| *known != edit)
             {
-                observed.record_violation(format!("revision {revision} is edit {known}, and {edit} at {me}"));
+                observed.record_raft_violation(format!(
+                    "revision {revision} is edit {known}, and {edit} at {me}"
+                ));
             }
         }
     }
@@ -164,13 +171,18 @@ impl Oracle {
                 return Err(format!("edit {edit} made revisions {other} and {revision}"));
             }
         }
+        if state.lineage.forgotten > 0 {
+            return Err("the lineage is too long to check".to_owned());
+        }
         let oldest = state.history.front().map_or(0, |entry| entry.revision);
         let mut acknowledged = 0;
         for (edit, ObservedEdit { outcome, .. }) in &observed.edits {
             match (*outcome, made.get(edit)) {
                 (EditOutcome::Acknowledged(revision), found) => {
                     acknowledged += 1;
-                    if found != Some(&revision) && revision >= oldest && !observed.accepts_loss {
+                    // A restored edit is in the lineage, but not in the history.
+                    let is_missing = found != Some(&revision) && revision >= oldest && !observed.may_fork;
+                    if is_missing || !state.lineage.includes_request(RequestId((*edit).into()), 0) {
                         return Err(format!(
                             "edit {edit} was acknowledged as revision {revision}, and is {found:?}"
                         ));
