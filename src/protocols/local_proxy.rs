@@ -10,6 +10,7 @@ use crate::http::MAX_HEADERS;
 const MAX_HEAD_LEN: usize = 8 * 1024;
 const HOP_BY_HOP: [&str; 4] = ["connection", "keep-alive", "proxy-authorization", "proxy-connection"];
 const SOCKS_VERSION: u8 = 5;
+const SOCKS_UDP_ASSOCIATE: u8 = 3;
 
 /// The proxy protocol that a client uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +50,7 @@ impl ProxyProtocol {
 ///
 /// # Errors
 ///
-/// Fails on an I/O error.
+/// Fails on an I/O error, and with [`io::ErrorKind::Unsupported`] after rejecting a request for UDP.
 pub async fn read_request(
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<Option<(String, ProxyProtocol, Vec<u8>)>> {
@@ -80,6 +81,10 @@ pub async fn read_request(
     if head[1] != 1 {
         // "Command not supported": only CONNECT is.
         socket.write_all(&[SOCKS_VERSION, 7, 0, 1, 0, 0, 0, 0, 0, 0]).await?;
+        if head[1] == SOCKS_UDP_ASSOCIATE {
+            let message = "a SOCKS client requested UDP, which is not supported; configure it to use TCP";
+            return Err(io::Error::new(io::ErrorKind::Unsupported, message));
+        }
         return Ok(None);
     }
     if !is_printable(&host) {

@@ -29,11 +29,37 @@ pub struct Target {
 pub enum DestinationError {
     #[error("invalid target `{0}`: expected HOST:PORT, such as db.corp:5432 or [fd00::1]:443")]
     InvalidTarget(String),
+    #[error("invalid target `{0}`: UDP is not supported; a target is a TCP server's HOST:PORT")]
+    Udp(String),
+    #[error(
+        "invalid target `{0}`: SQL Server instance names are not supported, because looking them up needs \
+         UDP; use HOST:PORT with the instance's TCP port. To find it, run `SELECT local_tcp_port FROM \
+         sys.dm_exec_connections WHERE session_id = @@SPID` over TCP. To keep it from changing, open TCP/IP \
+         > IPAll in SQL Server Configuration Manager, clear TCP Dynamic Ports, set TCP Port and restart the \
+         instance"
+    )]
+    NamedInstance(String),
     #[error(
         "invalid pattern `{0}`: expected a CIDR, IP address, hostname or *.suffix, optionally followed by \
          :PORT or :LOW-HIGH"
     )]
     InvalidPattern(String),
+}
+
+impl DestinationError {
+    /// Explains why `text` is not a target.
+    fn for_target(text: &str) -> Self {
+        let (shown, text) = (crate::message_formatting::redact_address(text), text.to_ascii_lowercase());
+        let has_udp_scheme = ["udp:", "udp4:", "udp6:"].iter().any(|scheme| text.starts_with(scheme));
+        if has_udp_scheme || text.ends_with("/udp") || text.ends_with(":udp") {
+            Self::Udp(shown)
+        } else if text.contains('\\') && !text.starts_with('\\') && !text.contains(":\\") {
+            // UNC and drive paths also contain backslashes.
+            Self::NamedInstance(shown)
+        } else {
+            Self::InvalidTarget(shown)
+        }
+    }
 }
 
 impl Target {
@@ -45,7 +71,7 @@ impl Target {
     pub fn new(host: &str, port: u16) -> Result<Self, DestinationError> {
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         if port == 0 || !(is_host_name(&host) || host.parse::<IpAddr>().is_ok()) {
-            return Err(DestinationError::InvalidTarget(format!("{host}:{port}")));
+            return Err(DestinationError::for_target(&format!("{host}:{port}")));
         }
         Ok(Self { host, port })
     }
@@ -86,7 +112,7 @@ impl FromStr for Target {
     type Err = DestinationError;
 
     fn from_str(text: &str) -> Result<Self, DestinationError> {
-        let invalid = || DestinationError::InvalidTarget(crate::message_formatting::redact_address(text));
+        let invalid = || DestinationError::for_target(text);
         let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
         let bare = match host.strip_prefix('[') {
             Some(rest) => rest.strip_suffix(']').ok_or_else(invalid)?,
@@ -396,6 +422,24 @@ mod tests {
         for text in ["", "db", "db:0", "db:70000", "fd00::1:443", "-x:1", "a b:1", "1.2.3:80", "[db:80"] {
             assert!(text.parse::<Target>().is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn unsupported_kinds_of_target_are_explained() {
+        for (explanation, texts) in [
+            ("UDP is not supported", &["udp://plc:161", "UDP:plc:161", "plc:161/udp", "[::1]:53/UDP"][..]),
+            ("instance names", &[r"db\SQLEXPRESS", r"db\erp:1433", r"tcp:db\erp,1433", r".\SQLEXPRESS"]),
+            ("expected HOST:PORT", &[r"\\files\share", r"C:\data", "udp-relay", "db,1433"]),
+        ] {
+            for text in texts {
+                let error = text.parse::<Target>().unwrap_err().to_string();
+                assert!(error.contains(explanation), "{text}: {error}");
+            }
+        }
+        assert!(matches!(Target::new(r"db\erp", 1433), Err(DestinationError::NamedInstance(_))));
+        assert!(
+            !r"Server=db\erp;Password=hunter2".parse::<Target>().unwrap_err().to_string().contains("hunter2")
+        );
     }
 
     #[test]

@@ -13,7 +13,7 @@ use warren_core::{
 
 mod hosts_file;
 mod login_flags;
-mod redirecting_server_hint;
+mod port_hint;
 mod resolve_and_confirm;
 
 use login_flags::LoginFlags;
@@ -264,7 +264,7 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
                 ..Default::default()
             };
             let request = request.with_spec(spec);
-            let note = redirecting_server_hint::hint_for_target(request.target.as_str());
+            let note = port_hint::hint_for_target(request.target.as_str());
             show_resource(with_deadline(resources.create(request)).await?, format)?;
             note.into_iter().for_each(print_stderr);
             Ok(())

@@ -1,7 +1,7 @@
 //! A local proxy that lets clients use the targets' private host names. One port serves both SOCKS5 (RFC
 //! 1928, without authentication) and HTTP CONNECT.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{io, net::SocketAddr, time::Duration};
 
 use tokio::{
     io::AsyncWriteExt,
@@ -40,10 +40,11 @@ pub(super) fn serve(tunnel: &ClientTunnel, address: SocketAddr) -> Result<Socket
 async fn proxy_connection(tunnel: ClientTunnel, mut socket: TcpStream) {
     let _ = socket.set_nodelay(true);
     // Close the connection after a timeout or an unsupported request.
-    let Ok(Ok(Some((destination, protocol, early_data)))) =
-        timeout(REQUEST_TIMEOUT, read_request(&mut socket)).await
-    else {
-        return;
+    let (destination, protocol, early_data) = match timeout(REQUEST_TIMEOUT, read_request(&mut socket)).await
+    {
+        Ok(Ok(Some(request))) => request,
+        Ok(Err(error)) if error.kind() == io::ErrorKind::Unsupported => return print_stderr(error),
+        _ => return,
     };
     let destination = strip_trailing_dot(&destination);
     let opened = match tunnel.open(&destination).await {
