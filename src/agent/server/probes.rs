@@ -19,7 +19,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use warren_core::{
     backoff::Backoff,
-    config::ResourceKind,
+    config::{HealthCheckMode, ResourceKind},
     destination::Target,
     group_view::GroupView,
     id::Name,
@@ -136,6 +136,7 @@ impl HealthChecker {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut reporting = JoinSet::new();
         reporting.spawn(report_health_to_group(self.group.clone(), self.scheduler.subscribe()));
+        reporting.spawn(resolve_unchecked_targets(self.prober.clone()));
         let mut samples = interval(SESSION_SAMPLE_INTERVAL);
         samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut applied, mut due, mut is_idle) = (None, None, false);
@@ -151,6 +152,7 @@ impl HealthChecker {
                     let targets =
                         view.state.config.resources.values().flat_map(|resource| resource.targets());
                     self.prober.targets.connections.retain(&targets.collect());
+                    self.prober.targets.resolved.mark_changed();
                     self.publish_busy_targets();
                 }
                 drop(view);
@@ -174,7 +176,10 @@ impl HealthChecker {
                     let changed = self.scheduler.record_dial_outcome(&outcome, Instant::now());
                     self.log_health_and_update_gauge(&outcome.resource, changed, outcome.failure.as_deref().unwrap_or_default());
                 }
-                _ = samples.tick() => is_idle = !self.sample_sessions(),
+                _ = samples.tick() => {
+                    self.publish_addresses();
+                    is_idle = !self.sample_sessions();
+                }
                 Ok(()) = self.view.changed() => {}
                 Ok(()) = self.config.changed() => self.scheduler.make_all_due(Instant::now()),
                 () = sleep_until_deadline(due) => {}
@@ -195,6 +200,19 @@ impl HealthChecker {
         self.in_use = in_use;
         self.publish_busy_targets();
         true
+    }
+
+    /// Reports the targets' addresses if they have changed.
+    fn publish_addresses(&self) {
+        let configured = || {
+            let view = self.view.borrow().clone();
+            view.state.config.resources.values().flat_map(|resource| resource.targets()).cloned().collect()
+        };
+        if let Some(addresses) = self.prober.targets.resolved.take_update(configured) {
+            self.report.send_if_modified(|report| {
+                std::mem::replace(&mut report.addresses, addresses) != report.addresses
+            });
+        }
     }
 
     /// Reports each busy target for every resource that has it, since they all lead to the same device.
@@ -277,6 +295,32 @@ impl HealthChecker {
                 HealthState::Down => 0.0,
             };
             ::metrics::gauge!(metrics::RESOURCE_HEALTH, "resource" => name.to_string()).set(gauge_value);
+        }
+    }
+}
+
+/// After each config change, looks up the new targets that have no health checks. Otherwise gateways would not
+/// know their addresses before the first session.
+async fn resolve_unchecked_targets(prober: Prober) {
+    let (mut views, mut revision) = (prober.targets.watch_view(), None);
+    loop {
+        let view = views.borrow_and_update().clone();
+        if revision.replace(view.state.revision) != Some(view.state.revision) {
+            for (name, resource) in &view.state.config.resources {
+                if resource.probe == HealthCheckMode::Off
+                    && view.state.selects(view.me, name)
+                    && let Some(target) = resource.target()
+                    && prober.targets.resolved.is_unresolved(target)
+                {
+                    let time_limit = prober.config.borrow().probe_timeout;
+                    // The first session will report a failure.
+                    let _ = prober.targets.check_allowed(target, time_limit).await;
+                }
+            }
+        }
+        drop(view);
+        if views.changed().await.is_err() {
+            return;
         }
     }
 }

@@ -21,7 +21,7 @@ use tokio::{
 };
 use warren_core::{
     config::{AgentAttributes, HealthCheckMode, Resource},
-    destination::{EgressRules, ResolvedNames, Target},
+    destination::{EgressRules, MAX_ADDRESSES, ResolvedNames, Target},
     group_view::GroupView,
     id::Name,
 };
@@ -37,6 +37,7 @@ mod half_open_healthcheck;
 mod open_connections;
 mod proxy_protocol;
 mod resolve;
+mod resolved_targets;
 mod source_address;
 
 pub(crate) use egress_policy::EgressPolicy;
@@ -44,11 +45,10 @@ pub(crate) use failed_targets::FailedTargets;
 pub(crate) use failure::{DialFailure, RuleSet};
 pub(crate) use open_connections::{BusyTargets, OpenConnections, RemoteReports};
 pub(crate) use resolve::CanonicalResolver;
+pub(crate) use resolved_targets::{ResolvedTargets, TargetAddresses};
 
 /// Maximum number of concurrent DNS lookups for targets.
 const MAX_CONCURRENT_LOOKUPS: usize = 64;
-/// Maximum number of addresses tried for one hostname.
-const MAX_ADDRESSES: usize = 8;
 /// Extra time allowed for DNS resolution, because the system resolver waits 5 s before it tries the next
 /// server. It is less than the margin that gateways add to a session's deadline.
 const DNS_GRACE_PERIOD: Duration = Duration::from_millis(700);
@@ -81,6 +81,7 @@ pub(crate) struct TargetDialer {
     own: Option<Arc<OwnDeclaration>>,
     pub(crate) failed: FailedTargets,
     pub(crate) connections: OpenConnections,
+    pub(crate) resolved: ResolvedTargets,
     /// Receives dial outcomes for resources whose probes are disabled.
     outcomes: Option<mpsc::Sender<DialOutcome>>,
 }
@@ -95,6 +96,7 @@ impl TargetDialer {
             own: None,
             failed: FailedTargets::default(),
             connections: OpenConnections::default(),
+            resolved: ResolvedTargets::default(),
             outcomes: None,
         }
     }
@@ -244,6 +246,7 @@ impl TargetDialer {
             &config.egress,
             &names,
         )?;
+        self.resolved.record(target, &addresses);
         Ok(addresses.into_iter().map(|ip| SocketAddr::new(ip, target.port())).collect())
     }
 }

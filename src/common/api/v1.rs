@@ -1222,6 +1222,19 @@ pub struct SelfReport {
     /// The targets to which the agent has open sessions, unless they are known to accept further connections.
     #[prost(message, repeated, tag = "33")]
     pub busy_targets: ::prost::alloc::vec::Vec<BusyTarget>,
+    /// The targets whose host names the agent has resolved.
+    #[prost(message, repeated, tag = "40")]
+    pub resolved_targets: ::prost::alloc::vec::Vec<ResolvedTarget>,
+}
+/// The result of an agent's latest DNS lookup of a target.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResolvedTarget {
+    /// The target's `HOST:PORT`.
+    #[prost(string, tag = "1")]
+    pub target: ::prost::alloc::string::String,
+    /// The IP addresses that the egress policy allows (at most 8).
+    #[prost(string, repeated, tag = "2")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A target that may have no connection slot left for a health check.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -17,6 +17,9 @@ mod metadata_endpoints;
 pub use denied_name_cache::{DeniedNameCache, MAX_DENIED_NAMES, ResolvedNames};
 pub use listener_match::reaches_listener;
 
+/// Maximum number of addresses that an agent uses for one host name.
+pub const MAX_ADDRESSES: usize = 8;
+
 /// The address of a resource: a host name or IP address, and a port.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Target {

@@ -12,7 +12,7 @@ use warren_core::{
 };
 
 use super::scheduler::{HealthResults, ProbeProgress};
-use crate::targets::BusyTargets;
+use crate::targets::{BusyTargets, TargetAddresses};
 
 /// What the health checker knows, in the form in which gateways receive it.
 #[derive(Debug, Clone, Default)]
@@ -23,6 +23,7 @@ pub(crate) struct HealthReport {
     /// The cause of each resource's latest failed check.
     pub(super) causes: BTreeMap<Name, ConditionKind>,
     pub(super) busy: BusyTargets,
+    pub(super) addresses: TargetAddresses,
 }
 
 impl HealthReport {
@@ -66,6 +67,11 @@ impl HealthReport {
             full: *occupancy == Occupancy::Full,
         });
         own.busy_targets = busy.collect();
+        let resolved = self.addresses.iter().map(|(target, addresses)| v1::ResolvedTarget {
+            target: target.to_string(),
+            addresses: addresses.iter().map(ToString::to_string).collect(),
+        });
+        own.resolved_targets = resolved.collect();
     }
 }
 

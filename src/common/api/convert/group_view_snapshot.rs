@@ -299,7 +299,7 @@ pub(super) fn decode_with_config(
     })
 }
 
-/// Drops the conditions and busy targets that are unknown or exceed the limits.
+/// Drops the conditions and targets that are unknown or exceed the limits.
 fn bound_self_report(report: &mut v1::SelfReport, resources: &BTreeMap<Name, Arc<SnapshotResource>>) {
     let is_known = |name: &str| name.parse::<Name>().is_ok_and(|name| resources.contains_key(&name));
     let conditions = convert::reported_conditions_from_proto(&report.conditions);
@@ -312,6 +312,13 @@ fn bound_self_report(report: &mut v1::SelfReport, resources: &BTreeMap<Name, Arc
     report.busy_targets.truncate(MAX_RESOURCES);
     report.busy_targets.retain(|busy| busy.target.len() <= MAX_FIELD_LEN && is_known(&busy.resource));
     report.busy_targets.shrink_to_fit();
+    report.resolved_targets.truncate(MAX_RESOURCES);
+    report.resolved_targets.retain(|resolved| {
+        resolved.target.len() <= MAX_FIELD_LEN
+            && resolved.addresses.len() <= warren_core::destination::MAX_ADDRESSES
+            && resolved.addresses.iter().all(|address| address.parse::<std::net::IpAddr>().is_ok())
+    });
+    report.resolved_targets.shrink_to_fit();
 }
 
 /// Returns a member in which only the fields for `attributes` are set.

@@ -1,9 +1,13 @@
 //! Resolves the name that a caller requests to one of the resources that it may use.
 //!
 //! A resource is named `GROUP/RESOURCE`, or `GROUP.RESOURCE` where a host name is expected. Its target's
-//! address also works, so that clients configured with that address need no change.
+//! address also works, so that clients configured with that address need no change. So does an IP address to
+//! which the agents resolve the target, because servers such as JMX send their clients there.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use serde::Serialize;
 use warren_core::{
@@ -76,25 +80,60 @@ impl ResourceResolver {
             self.best_matches(text, self.accessible_groups(principal), is_allowed);
         // Any customer can choose names that spell a target's address, so a short name does not take
         // precedence over one.
-        let is_address = port.is_some() || text.contains(':');
-        if is_address && !is_full_name {
-            let target = port.map_or_else(|| text.to_owned(), |port| format!("{text}:{port}"));
+        let address = port.map_or_else(|| text.to_owned(), |port| format!("{text}:{port}"));
+        let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+        if port.is_some() && !is_full_name {
             let has_target = |resource: &Resource| {
-                resource.targets().any(|address| address.to_string().eq_ignore_ascii_case(&target))
+                resource.targets().any(|target| target.to_string().eq_ignore_ascii_case(&address))
             };
             let endpoints = self.filter_endpoints(principal, has_target);
             found.extend(endpoints.into_iter().map(|endpoint| endpoint.key));
         }
+        if found.is_empty() && port.is_some() {
+            return self.resolve_by_reported_address(principal, address, port);
+        }
         found.sort();
         found.dedup();
         match found.len() {
-            1 => Ok(found.remove(0)),
             0 => Err(self.unresolved_error(principal, text.to_owned())),
-            _ => {
-                let candidates: Vec<_> = found.iter().map(|key| self.full_name(key)).collect();
-                Err(CallerError::Ambiguous { requested: text.to_owned(), candidates: candidates.join(", ") })
-            }
+            _ => self.only_match(found, text),
         }
+    }
+
+    /// Finds the allowed resource whose target the agents resolve to `requested`, if that is `IP:PORT`. This is
+    /// the last resort, so that an agent's report cannot redirect a request that the config matches.
+    fn resolve_by_reported_address(
+        &self,
+        principal: &Principal,
+        requested: String,
+        port: Option<u16>,
+    ) -> Result<ResourceKey, CallerError> {
+        let has_port = |resource: &Resource| resource.targets().any(|target| Some(target.port()) == port);
+        let same_port = self.filter_endpoints(principal, has_port);
+        let address = requested.parse::<SocketAddr>().ok();
+        let address = address.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
+        let resolves = |key: &ResourceKey| {
+            let group = self.registry.get_or_create_group(key.group);
+            address.is_some_and(|address| group.resolves_to(&key.resource, address))
+        };
+        let found: Vec<_> = same_port.iter().map(|endpoint| endpoint.key.clone()).filter(resolves).collect();
+        if !found.is_empty() {
+            return self.only_match(found, &requested);
+        }
+        let caller = principal.name.to_string();
+        Err(match same_port.into_iter().next() {
+            Some(endpoint) => CallerError::NotAllowed { caller, requested, example: endpoint.resource },
+            None => self.unresolved_error(principal, requested),
+        })
+    }
+
+    /// Returns the resource in `found`, which is not empty, unless there are several.
+    fn only_match(&self, mut found: Vec<ResourceKey>, requested: &str) -> Result<ResourceKey, CallerError> {
+        if found.len() == 1 {
+            return Ok(found.remove(0));
+        }
+        let candidates: Vec<_> = found.iter().map(|key| self.full_name(key)).collect();
+        Err(CallerError::Ambiguous { requested: requested.to_owned(), candidates: candidates.join(", ") })
     }
 
     /// Finds the allowed resources in `groups` that match `text` most specifically. Returns whether `text`

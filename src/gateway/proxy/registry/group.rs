@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -297,6 +298,20 @@ impl GroupEntry {
 
     pub(crate) fn view(&self) -> Option<Arc<Snapshot>> {
         self.state.lock().view.clone()
+    }
+
+    /// Returns whether an agent that serves `resource` has resolved one of its targets to `address`.
+    pub(crate) fn resolves_to(&self, resource: &Name, address: SocketAddr) -> bool {
+        let state = self.state.lock();
+        let Some(view) = &state.view else { return false };
+        let Some(known) = view.resources.get(resource) else { return false };
+        let targets = known.resource.targets().filter(|target| target.port() == address.port());
+        let (targets, ip) = (targets.map(ToString::to_string).collect::<Vec<_>>(), address.ip().to_string());
+        let serving = state.members.iter().filter(|(id, _)| view.selects(**id, resource));
+        serving
+            .filter_map(|(_, member)| member.snapshot())
+            .flat_map(|own| &own.self_report.resolved_targets)
+            .any(|resolved| targets.contains(&resolved.target) && resolved.addresses.contains(&ip))
     }
 
     pub(super) fn observe(&self) -> GroupObservation {
