@@ -43,7 +43,7 @@ pub type AliasResolver = Box<dyn Fn(u32) -> BoxFuture<'static, Option<u32>> + Se
 /// A connection goes through these phases:
 ///
 /// 1. **Detect.** The gateway selects the frontend by the resource's port, by SNI, or on its main port by
-///    [`Self::recognizes_first_byte`].
+///    [`Self::recognizes_first_byte`] or [`Self::alpn`].
 /// 2. **Authenticate.** [`Self::handshake`] negotiates TLS, reads the token and calls
 ///    [`FrontendContext::authenticate`]. Until that succeeds, the gateway cancels the handshake after
 ///    [`LOGIN_TIMEOUT`] or when it evicts the connection. The frontend must bound the size of what it reads.
@@ -181,7 +181,7 @@ pub trait TokenProof: Sync {
 pub enum ClientConnection {
     /// Nothing has been read yet.
     Tcp(TcpStream),
-    /// The client connected to the main port with TLS, and its SNI selected the resource.
+    /// The client connected to the main port with TLS, and its SNI or ALPN ID selected the protocol.
     Tls(Box<TlsStream>),
 }
 

@@ -177,7 +177,14 @@ impl Callers {
         ticket: Ticket,
     ) {
         let client = ClientConnection::Tcp(socket);
-        self.services.tasks.spawn(self.logins.clone().serve(protocol, client, remote_addr, None, ticket));
+        self.services.tasks.spawn(self.logins.clone().serve(
+            protocol,
+            client,
+            remote_addr,
+            None,
+            None,
+            ticket,
+        ));
     }
 
     /// Spawns a task to serve a connection to the port of a login or HTTP resource.
@@ -192,7 +199,7 @@ impl Callers {
         match self.services.dispatcher.protocol(&key) {
             Some(Protocol::Login(protocol)) => {
                 let (logins, client) = (self.logins.clone(), ClientConnection::Tcp(socket));
-                tasks.spawn(logins.serve(protocol, client, remote_addr, Some(key), ticket));
+                tasks.spawn(logins.serve(protocol, client, remote_addr, Some(key), None, ticket));
             }
             Some(Protocol::Http) => {
                 tasks.spawn(self.http.clone().serve_port(socket, remote_addr, key, ticket));

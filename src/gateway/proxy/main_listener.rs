@@ -182,9 +182,6 @@ impl MainListener {
         {
             return Ok(AcceptedConnection::Login(socket, protocol));
         }
-        if !self.callers.has_sni_routing() {
-            return Ok(AcceptedConnection::Tls(Box::new(TlsStream::accept(self.tls.clone(), socket).await?)));
-        }
         let mut route = None;
         let select_config = |hello: &ClientHello<'_>| match self.callers.route_by_sni(hello, from.ip()) {
             Some((resource, tls)) => {
@@ -329,7 +326,7 @@ fn is_grpc_path(path: &str) -> bool {
 /// The kind of connection, as determined by its first bytes.
 enum AcceptedConnection {
     Tls(Box<TlsStream>),
-    /// A TLS connection whose SNI names a resource.
+    /// A TLS connection whose SNI names a resource, or whose ALPN ID names a login protocol.
     Sni(Box<TlsStream>, SniRoute),
     /// A client of a login protocol that was detected by its first byte.
     Login(TcpStream, LoginProtocol),

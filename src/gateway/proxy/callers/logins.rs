@@ -11,7 +11,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rustls::ServerConfig;
+use rustls::{ServerConfig, server::ClientHello};
 use tokio::{io::AsyncWriteExt, time::timeout};
 use tracing::debug;
 use warren_core::{config::LoginProtocol, keyed_rate_limit::RateLimit};
@@ -78,22 +78,33 @@ impl LoginServer {
             .find(|protocol| self.protocols[protocol].frontend.recognizes_first_byte(first_byte))
     }
 
+    /// Returns the protocol whose ALPN ID a client of the main port offers.
+    pub(super) fn detect_protocol_by_alpn(&self, hello: &ClientHello<'_>) -> Option<LoginProtocol> {
+        hello.alpn()?.find_map(|offered| {
+            LoginProtocol::ALL.into_iter().find(|protocol| {
+                self.protocols[protocol].frontend.alpn().iter().any(|id| id.as_bytes() == offered)
+            })
+        })
+    }
+
     pub(super) fn tls_config(&self, protocol: LoginProtocol) -> Arc<ServerConfig> {
         self.protocols[&protocol].tls.clone()
     }
 
     /// Serves a client that has not authenticated yet. `resource` is set if the port or SNI has selected it.
+    /// `server_name` is the SNI in lowercase, if the TLS handshake is complete.
     pub(super) async fn serve(
         self: Arc<Self>,
         protocol: LoginProtocol,
         client: ClientConnection,
         remote_addr: SocketAddr,
         resource: Option<ResourceKey>,
+        server_name: Option<String>,
         mut ticket: Ticket,
     ) {
         // The handshake's state is large. This block frees it before the session starts.
         let established = {
-            let context = ConnectionContext::new(self.clone(), protocol, remote_addr, resource);
+            let context = ConnectionContext::new(self.clone(), protocol, remote_addr, resource, server_name);
             let mut handshake = self.protocols[&protocol].frontend.handshake(client, &context);
             let finished = tokio::select! {
                 biased;
@@ -159,8 +170,13 @@ impl LoginServer {
         access: ResourceAccess,
     ) -> Option<Box<dyn AgentSession>> {
         let remote_addr = access.remote_addr;
-        let context =
-            ConnectionContext::new(self.clone(), protocol, remote_addr, Some(access.resource_key.clone()));
+        let context = ConnectionContext::new(
+            self.clone(),
+            protocol,
+            remote_addr,
+            Some(access.resource_key.clone()),
+            None,
+        );
         let caller = LoginCaller { server: self.clone(), protocol, access, is_routed_by_database: false };
         let result = self.protocols[&protocol].frontend.handshake_tunneled(client, &caller, &context).await;
         report_handshake_error(result, remote_addr)

@@ -6,7 +6,8 @@
 //! cache--site-1.apps.example.com    TCP     only from allowed networks, with `trust_source_networks`
 //! ```
 //!
-//! [`warren_core::resource_hostname`] defines the host names.
+//! [`warren_core::resource_hostname`] defines the host names. A client that names no resource but offers a
+//! login protocol's ALPN ID, as PostgreSQL's direct TLS and TDS 8.0 do, selects the resource in its login.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -19,7 +20,7 @@ use axum::{
 };
 use bytes::Bytes;
 use rustls::{ServerConfig, server::ClientHello};
-use warren_core::config::{Protocol, Resource};
+use warren_core::config::{LoginProtocol, Protocol, Resource};
 use warren_net::{preauth_pool::Ticket, tls::TlsStream};
 use warren_protocols::{frontend::ClientConnection, stream::ProxyStream};
 
@@ -30,20 +31,22 @@ use crate::{
     tunnel_handshake_drain::rejection_response,
 };
 
-/// A resource that a client has selected by SNI.
+/// Where a client's SNI or ALPN ID leads.
 #[derive(Debug)]
 pub(crate) struct SniRoute {
     host: String,
-    key: ResourceKey,
-    protocol: Option<Protocol>,
+    destination: SniDestination,
+}
+
+#[derive(Debug)]
+enum SniDestination {
+    /// Without a resource, the login selects one.
+    Login(LoginProtocol, Option<ResourceKey>),
+    Http(ResourceKey),
+    Tcp(ResourceKey),
 }
 
 impl Callers {
-    /// Returns whether the gateway has a domain for the resources' host names.
-    pub(crate) fn has_sni_routing(&self) -> bool {
-        self.services.resolver.domain.is_some()
-    }
-
     /// Returns an error response if a request to the gateway itself has a `Host` in the resources' domain.
     pub(crate) fn reject_misdirected<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
@@ -68,26 +71,36 @@ impl Callers {
         })
     }
 
-    /// Returns the resource that the client's SNI selects and its TLS configuration, or `None` if the
+    /// Returns what the client's SNI or ALPN ID selects and its TLS configuration, or `None` if the
     /// connection is for the gateway itself.
     pub(crate) fn route_by_sni(
         &self,
         hello: &ClientHello<'_>,
         source_ip: IpAddr,
     ) -> Option<(SniRoute, Arc<ServerConfig>)> {
-        let host = hello.server_name()?.to_ascii_lowercase();
-        let key = self.services.resolver.resolve_host(&host)?;
+        let host = hello.server_name().unwrap_or_default().to_ascii_lowercase();
+        let by_alpn = || Some(SniDestination::Login(self.logins.detect_protocol_by_alpn(hello)?, None));
+        let destination = self.destination_of_host(&host, source_ip).or_else(by_alpn)?;
+        let tls = match destination {
+            SniDestination::Login(protocol, _) => self.logins.tls_config(protocol),
+            SniDestination::Http(_) => self.http.tls_config(),
+            SniDestination::Tcp(_) => self.tcp_tls.clone(),
+        };
+        Some((SniRoute { host, destination }, tls))
+    }
+
+    fn destination_of_host(&self, host: &str, source_ip: IpAddr) -> Option<SniDestination> {
+        let key = self.services.resolver.resolve_host(host)?;
         let routable = |resource: &Resource| match resource.protocol() {
             Some(protocol) => protocol.routes_by_host_name().then_some(Some(protocol)),
             None => self.services.resolver.allows_source_without_token(resource, source_ip).then_some(None),
         };
         let protocol = self.services.dispatcher.with_resource(&key, routable)??;
-        let tls = match protocol {
-            Some(Protocol::Login(protocol)) => self.logins.tls_config(protocol),
-            Some(Protocol::Http) => self.http.tls_config(),
-            None => self.tcp_tls.clone(),
-        };
-        Some((SniRoute { host, key, protocol }, tls))
+        Some(match protocol {
+            Some(Protocol::Login(protocol)) => SniDestination::Login(protocol, Some(key)),
+            Some(Protocol::Http) => SniDestination::Http(key),
+            None => SniDestination::Tcp(key),
+        })
     }
 
     /// Spawns a task to serve a connection that was routed by SNI.
@@ -98,17 +111,17 @@ impl Callers {
         route: SniRoute,
         ticket: Ticket,
     ) {
-        let SniRoute { host, key, protocol } = route;
+        let SniRoute { host, destination } = route;
         let tasks = &self.services.tasks;
-        match protocol {
-            Some(Protocol::Login(protocol)) => {
+        match destination {
+            SniDestination::Login(protocol, key) => {
                 let (logins, client) = (self.logins.clone(), ClientConnection::Tls(Box::new(stream)));
-                tasks.spawn(logins.serve(protocol, client, remote_addr, Some(key), ticket));
+                tasks.spawn(logins.serve(protocol, client, remote_addr, key, Some(host), ticket));
             }
-            Some(Protocol::Http) => {
+            SniDestination::Http(key) => {
                 tasks.spawn(self.http.clone().serve_sni(stream, remote_addr, host, key, ticket));
             }
-            None => {
+            SniDestination::Tcp(key) => {
                 let (dispatcher, caller) =
                     (self.services.dispatcher.clone(), CallerInfo { from: remote_addr, name: "".into() });
                 tasks.spawn(async move {

@@ -37,7 +37,7 @@ pub(super) struct ConnectionContext {
     remote_addr: SocketAddr,
     /// The resource that was selected before the handshake began.
     resource: Option<ResourceKey>,
-    /// The client's SNI in lowercase, if the frontend has accepted TLS.
+    /// The client's SNI in lowercase, once the TLS handshake has started.
     server_name: OnceLock<String>,
     authenticated: CancellationToken,
 }
@@ -48,8 +48,10 @@ impl ConnectionContext {
         protocol: LoginProtocol,
         remote_addr: SocketAddr,
         resource: Option<ResourceKey>,
+        server_name: Option<String>,
     ) -> Self {
-        let (server_name, authenticated) = (OnceLock::new(), CancellationToken::new());
+        let server_name = server_name.map_or_else(OnceLock::new, OnceLock::from);
+        let authenticated = CancellationToken::new();
         Self { server, protocol, remote_addr, resource, server_name, authenticated }
     }
 
