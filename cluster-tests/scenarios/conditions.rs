@@ -129,7 +129,7 @@ fn resource_conditions_name_their_cause() {
 fn replacement_that_cannot_join_is_not_ready_and_status_names_its_predecessor() {
     let mut site = Site::with_agents(1);
     let port = site.create_resource("echo", target::echo());
-    let old = site.agents[0].id.clone();
+    let (old, token) = (site.agents[0].id.clone(), site.create_token(&[]));
     site.agents[0].process.kill();
     site.kill_gateway();
     site.restart_gateway();
@@ -142,7 +142,7 @@ fn replacement_that_cannot_join_is_not_ready_and_status_names_its_predecessor() 
     // No other test uses this address, so the port stays free until the agent takes it.
     let metrics = TcpListener::bind("127.0.37.4:0").unwrap().local_addr().unwrap();
     let (data_dir, address) = (site.path("new/data").display().to_string(), metrics.to_string());
-    let (url, ca, token) = (site.url(), site.ca_path(), site.create_token(&[]));
+    let (url, ca) = (site.url(), site.ca_path());
     let flags = ["--data-dir", &data_dir, "--metrics", &address, "--gateway", &url, "--ca", &ca];
     let own = ["agent", "--name", "agent-1", "--peer-listen", "127.0.0.1:0", "--token", &token];
     let mut new = site.launch_agent("new", own.iter().chain(&flags).map(ToString::to_string).collect(), &[]);
@@ -176,6 +176,12 @@ fn replacement_that_cannot_join_is_not_ready_and_status_names_its_predecessor() 
     );
 
     site.run(&["agents", "revoke", &old, "--force"]).assert_success();
+    // The token predates the outage, so it may have been stolen.
+    let (approval, _) = eventually("the status asks for an approval", TIMEOUT, || {
+        condition(&site.member(&id), "replacement_approval_required")
+    });
+    assert!(approval["advice"].to_string().contains(&format!("warren agents approve {id}")), "{approval}");
+    site.run(&["agents", "approve", &id]).assert_success();
     new.process.wait_ready();
     eventually("the advice has repaired the group", TIMEOUT, || caller::open_echo(port).ok());
     assert_eq!(http::get(metrics, "/readyz").unwrap().0, 200);

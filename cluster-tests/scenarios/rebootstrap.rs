@@ -18,15 +18,23 @@ fn config_and_ports_are_restored_after_only_agent_loses_its_disk() {
     let echo = site.create_resource("echo", target::echo());
     caller::open_echo(echo).unwrap();
     let old = site.agents[0].id.clone();
+    let stolen = site.create_token(&[]);
     site.agents[0].process.kill();
     fs::remove_dir_all(site.agents[0].data_dir()).unwrap();
-    // Only an operator can confirm that the old agent will not return, by revoking it.
-    let token = site.create_token(&[]);
-    let mut new = site.start_agent("agent-2", &token, &[]);
+    let thief = site.start_agent("agent-1-new", &stolen, &[]);
     eventually("the old agent is reported as unresponsive", TIMEOUT, || {
         (site.member_status(&old) == "no_response").then_some(())
     });
+    // Only an operator can confirm that the old agent will not return, by revoking it.
     site.run(&["agents", "revoke", &old]).assert_success();
+    eventually("an agent with an older token waits for approval", TIMEOUT, || {
+        site.status().to_string().contains("replacement_approval_required").then_some(())
+    });
+    assert!(caller::open_echo(echo).is_err() && !thief.process.log().contains("bootstrapping the group"));
+    drop(thief);
+    let waiting = site.run_json(&["agents", "show", "agent-1-new"]);
+    site.run(&["agents", "revoke", waiting["id"].as_str().unwrap(), "--force"]).assert_success();
+    let mut new = site.start_agent("agent-2", &site.create_token(&[]), &[]);
     new.process.wait_ready();
     eventually("the port serves again", TIMEOUT, || caller::open_echo(echo).ok());
     let status = site.run_json(&["groups", "status", GROUP]);

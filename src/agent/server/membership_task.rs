@@ -16,8 +16,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use warren_api::v1;
-use warren_core::{backoff::Backoff, group_view::GroupView, id::AgentId, message_formatting};
+use warren_core::{
+    backoff::Backoff, group_view::GroupView, id::AgentId, message_formatting, status::ConditionKind,
+};
 use warren_group::{Group, JoinError};
+use warren_net::conditions::ProcessConditions;
 use warren_tunnel::peer_relay::APPROVAL_REQUIRED;
 
 use crate::{
@@ -47,6 +50,7 @@ pub(crate) struct MembershipTask {
     pub(crate) address: String,
     /// Detects address changes. `None` if the address is fixed.
     pub(crate) address_detector: Option<AddressDetector>,
+    pub(crate) conditions: ProcessConditions,
 }
 
 /// The gateway's response to a discovery request: bootstrap the group, or join through these peers.
@@ -142,6 +146,8 @@ impl MembershipTask {
             Err(rejection @ GatewayRequestError::Rejected { .. }) => return Err(rejection.into()),
             discovered => discovered,
         };
+        let needs_approval = matches!(discovered, Err(GatewayRequestError::AwaitingApproval { .. }));
+        self.conditions.set(ConditionKind::ReplacementApprovalRequired, needs_approval.then_some(""));
         if let Ok(discovery) = &discovered {
             self.group.set_peer_hints(&discovery.peers);
         }

@@ -37,7 +37,7 @@ use warren_proxy::{
     clone_detection::{IdentityAccess, IdentityEvent, IdentityTracker, cloned_identity_message},
     metrics::{self, count_rejected_request},
     registry::Registry,
-    view_store,
+    replacement, view_store,
 };
 use warren_store::{
     AgentRecord, EnrollRejection, GroupRecord, NewAgent, Store, audit_writer, clock::now_s, with_cached_reads,
@@ -231,11 +231,18 @@ impl EnrollmentService {
         let first_join = if request.has_log {
             // This also covers a group that was bootstrapped on site without a gateway. No other agent may
             // bootstrap it again.
-            self.store.bootstrap().mark_bootstrapped(agent.group, agent.id).await?;
+            replacement::record_log_holder(&self.registry, &self.store, &agent).await?;
             rebootstrap::FirstJoin::default()
         } else {
             rebootstrap::plan_first_join(&self.registry, &self.store, &agent).await?
         };
+        if first_join.needs_approval {
+            let message = format!(
+                "an admin must approve agent {} before it can replace the group's revoked agents",
+                agent.id
+            );
+            return Err(Problem::new(Code::Unavailable, AWAITING_APPROVAL, message));
+        }
         let bootstrap = first_join.bootstrap_epoch.is_some();
         if self.registry.electorate(agent.group).voters.is_empty() {
             // Refresh now, so that the first agent's reports are accepted before the next poll of the store.

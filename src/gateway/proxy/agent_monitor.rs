@@ -29,7 +29,7 @@ use warren_tunnel::CloseReason;
 use crate::{
     clone_detection::{IdentityEvent, IdentityTracker},
     registry::{AgentTunnel, ConditionSubject, Registry},
-    view_store,
+    replacement, view_store,
 };
 
 mod sweep_policy;
@@ -250,7 +250,7 @@ impl AgentMonitor {
                 }
             }
             let Some(voter) = voter.filter(|_| electorate.voters.is_empty()) else { continue };
-            self.store.bootstrap().mark_bootstrapped(*group, voter).await?;
+            replacement::record_log_holder(&self.registry, &self.store, &agents[&voter]).await?;
             view_store::load_into_registry(&self.registry, &self.store).await?;
             if adopted.contains(&voter) && self.registry.electorate(*group).voters.is_empty() {
                 // Every voter that the store knows was replaced after the backup.

@@ -28,6 +28,7 @@ pub mod peer_listener;
 pub mod peer_relay;
 pub mod peering;
 pub mod registry;
+pub mod replacement;
 pub mod sessions;
 pub mod store_sync;
 #[cfg(any(test, feature = "testing"))]

@@ -15,9 +15,12 @@ use warren_core::{
     id::{AgentId, GroupId},
     quorum_view::VoterSet,
 };
-use warren_store::{AgentRecord, Result, SnapshotRecord, SnapshotSummary, Store};
+use warren_store::{Result, SnapshotRecord, SnapshotSummary, Store};
 
-use crate::registry::{AgreedView, Registry};
+use crate::{
+    registry::{AgreedView, Registry},
+    replacement::{last_members, may_replace},
+};
 
 /// Delay that batches a burst of changes into one store write.
 const DEBOUNCE: Duration = Duration::from_millis(200);
@@ -157,7 +160,7 @@ pub async fn load_into_registry(registry: &Registry, store: &Store) -> Result<()
             None => match bootstrap_agent.filter(|agent| !registry.is_revoked(*agent)) {
                 // No view was saved and the bootstrap agent is revoked, so a majority of the other agents
                 // decides.
-                None if bootstrapped => (enrolled_agents(store, group).await?, None),
+                None if bootstrapped => (enrolled_agents(registry, store, group).await?, None),
                 agent => (agent.into_iter().collect(), None),
             },
         };
@@ -166,9 +169,11 @@ pub async fn load_into_registry(registry: &Registry, store: &Store) -> Result<()
     Ok(())
 }
 
-async fn enrolled_agents(store: &Store, group: GroupId) -> Result<BTreeSet<AgentId>> {
+async fn enrolled_agents(registry: &Registry, store: &Store, group: GroupId) -> Result<BTreeSet<AgentId>> {
     let agents = store.agents().list_in_group(group).await?;
-    Ok(agents.into_iter().filter(AgentRecord::is_admitted).map(|agent| agent.id).collect())
+    let members = last_members(registry, group);
+    let trusted = agents.iter().filter(|agent| agent.is_admitted() && may_replace(agent, &agents, &members));
+    Ok(trusted.map(|agent| agent.id).collect())
 }
 
 #[cfg(test)]

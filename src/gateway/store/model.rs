@@ -151,6 +151,8 @@ pub struct AgentHistory {
     pub is_swept: bool,
     /// Whether the store had forgotten the agent, and this record was rebuilt from its certificate.
     pub is_adopted: bool,
+    /// When its registration token was created, if all of the group's members were offline then.
+    pub replacement_token_s: Option<u64>,
 }
 
 /// An agent that enrolled after the backup from which the store was restored.
@@ -262,6 +264,8 @@ pub struct TokenRecord {
     pub ephemeral: bool,
     /// Whether its agents may join their group through the gateway's relay without an admin's approval.
     pub allow_relay: bool,
+    /// Whether all of the group's members were offline when the token was created.
+    pub members_offline: bool,
     pub creator: Option<Creator>,
 }
 
@@ -401,6 +405,7 @@ mod tests {
             require_approval: false,
             ephemeral: false,
             allow_relay: false,
+            members_offline: false,
             creator: None,
         };
         assert_eq!(token.state(3, 99), TokenState::Active);

@@ -73,6 +73,7 @@ pub async fn enroll_agents(store: &Store, agents: &[AgentId]) -> TokenId {
         require_approval: false,
         ephemeral: false,
         allow_relay: false,
+        members_offline: false,
         creator: None,
     };
     store.tokens().create(&token).await.unwrap();

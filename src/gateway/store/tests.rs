@@ -160,6 +160,7 @@ async fn create_token(store: &Store, number: u64, group: &GroupRecord, max_uses:
         require_approval: false,
         ephemeral: false,
         allow_relay: false,
+        members_offline: false,
         creator: None,
     };
     store.tokens().create(&token).await.unwrap();
@@ -299,6 +300,7 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
             require_approval: true,
             ephemeral: false,
             allow_relay: false,
+            members_offline: false,
             creator: None,
         };
         store.tokens().create(&record).await.unwrap();

@@ -195,6 +195,7 @@ pub(super) async fn build(
         name: config.name.clone(),
         address: info.peer_address.clone(),
         address_detector,
+        conditions: conditions.clone(),
     };
     let declaration = DeclarationTask {
         group: group.clone(),

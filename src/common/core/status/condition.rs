@@ -138,6 +138,10 @@ condition_kinds! {
             "cannot reach its group directly, and needs approval to join through the gateway's relay",
             "check that the agent is yours, then approve it; or let it reach the other agents' peer port",
             "warren agents approve {agent}";
+        ReplacementApprovalRequired: Critical "replacement_approval_required",
+            "needs approval to replace the group's revoked agents",
+            "check that the agent is yours, then approve it; it receives the group's config and sessions",
+            "warren agents approve {agent}";
         NotJoined: Critical "not_joined", "has not joined its group yet",
             "check that the group's other agents are running and have quorum", "warren groups status {group}";
         Disabled: Info "disabled", "disabled by an operator",

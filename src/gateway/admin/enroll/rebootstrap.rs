@@ -6,7 +6,11 @@
 use prost::Message;
 use warren_api::v1::GroupSnapshot;
 use warren_core::id::AgentId;
-use warren_proxy::{checkpoint_store, registry::Registry};
+use warren_proxy::{
+    checkpoint_store,
+    registry::Registry,
+    replacement::{last_members, may_replace},
+};
 use warren_store::{AgentRecord, Result, Store, clock::now_ms};
 
 /// What an agent without a Raft log should do.
@@ -16,6 +20,8 @@ pub(super) struct FirstJoin {
     pub(super) bootstrap_epoch: Option<u64>,
     /// The other agents that are known to have had the log and are not revoked.
     pub(super) log_holders: Vec<AgentId>,
+    /// No such agent is left, and this one may not replace them without an admin's approval.
+    pub(super) needs_approval: bool,
 }
 
 /// Decides whether `agent`, which has no Raft log, bootstraps its group.
@@ -27,10 +33,8 @@ pub(super) async fn plan_first_join(
     let group = agent.group;
     let agents = store.agents().list_in_group(group).await?;
     // The view is deleted when an agent is chosen, and that agent may be swept before it has bootstrapped.
-    let last_voters =
-        registry.checkpoint_status(group).stored().map(|stored| stored.voter_set.voters.clone());
-    let may_claim = may_replace(agent, &agents, |id| last_voters.iter().any(|voters| voters.contains(id)));
-    if !(may_claim && store.bootstrap().claim(group, agent.id).await?) {
+    let mut former = last_members(registry, group);
+    if !(may_replace(agent, &agents, &former) && store.bootstrap().claim(group, agent.id).await?) {
         let view = store.snapshots().get(group).await?;
         let view = view.and_then(|view| GroupSnapshot::decode(view.snapshot.as_slice()).ok());
         let members: Vec<AgentId> = match &view {
@@ -49,49 +53,23 @@ pub(super) async fn plan_first_join(
         let has_holder = active.iter().any(|id| members.contains(id));
         // Without a view, any other agent might have joined.
         let may_have_holder = view.is_none() && active.iter().any(|id| *id != agent.id);
+        former.extend(&members);
+        let is_allowed = may_replace(agent, &agents, &former);
         if members.is_empty()
             || has_holder
             || may_have_holder
-            || !(may_claim && may_replace(agent, &agents, |id| members.contains(id)))
+            || !is_allowed
             || !store.bootstrap().rebootstrap(group, agent.id).await?
         {
+            let needs_approval = !is_allowed && !active.iter().any(|id| former.contains(id));
             let log_holders =
                 active.into_iter().filter(|id| *id != agent.id && members.contains(id)).collect();
-            return Ok(FirstJoin { bootstrap_epoch: None, log_holders });
+            return Ok(FirstJoin { bootstrap_epoch: None, log_holders, needs_approval });
         }
     }
     checkpoint_store::load(registry, store, group).await?;
     let last_epoch = registry.checkpoint_status(group).stored().map(|stored| stored.voter_set.epoch);
     let ledger = store.epoch_grants().ledger(group).await?;
     let epoch = last_epoch.map_or(0, |last| ledger.next_epoch(last, now_ms()));
-    Ok(FirstJoin { bootstrap_epoch: Some(epoch), log_holders: Vec::new() })
-}
-
-/// Returns whether `agent` may take the place of the log's former holders among `agents`.
-///
-/// No admin decides when ephemeral holders are swept. An agent with a stolen default token could wait for that
-/// moment and get the group's config and sessions, so it needs an approval.
-fn may_replace(agent: &AgentRecord, agents: &[AgentRecord], was_holder: impl Fn(&AgentId) -> bool) -> bool {
-    agent.ephemeral
-        || agent.may_join_by_relay()
-        || !agents.iter().any(|other| other.history.is_swept && was_holder(&other.id))
-}
-
-#[cfg(test)]
-mod tests {
-    use warren_store::testing::{test_agent_id, test_agent_record};
-
-    use super::*;
-
-    #[test]
-    fn default_token_cannot_replace_swept_agents() {
-        let new = test_agent_record(test_agent_id(2));
-        let mut old = [AgentRecord { revoked_s: Some(1), ..test_agent_record(test_agent_id(1)) }];
-        assert!(may_replace(&new, &old, |_| true), "an admin revoked the holder");
-        old[0].history.is_swept = true;
-        assert!(!may_replace(&new, &old, |_| true));
-        assert!(may_replace(&new, &old, |_| false), "the swept agent had left the group");
-        assert!(may_replace(&AgentRecord { ephemeral: true, ..new.clone() }, &old, |_| true));
-        assert!(may_replace(&AgentRecord { approved_s: Some(1), ..new }, &old, |_| true));
-    }
+    Ok(FirstJoin { bootstrap_epoch: Some(epoch), ..FirstJoin::default() })
 }

@@ -15,6 +15,7 @@ use warren_api::{
 };
 use warren_core::{id::TokenId, message_formatting::error_chain};
 use warren_identity::TokenClaims;
+use warren_proxy::replacement::are_members_offline;
 use warren_store::{
     Creator, GroupRecord, TokenRecord,
     clock::{format_timestamp, now_s},
@@ -93,6 +94,8 @@ impl ScopedApi {
             None | Some(0) => self.context.config.token_lifetime,
             Some(seconds) => Duration::from_secs(seconds),
         };
+        let store = self.store.checked_for_group(&group)?;
+        let members_offline = are_members_offline(&self.context.registry, store, group.id).await?;
         let now_s = now_s();
         let record = TokenRecord {
             id: TokenId::from_random(rand::rng().random()),
@@ -107,6 +110,7 @@ impl ScopedApi {
             require_approval: request.require_approval,
             ephemeral: request.ephemeral,
             allow_relay: request.allow_relay,
+            members_offline,
             creator: Some(Creator::from(&actor.0)),
         };
         let claims = TokenClaims {
@@ -124,7 +128,7 @@ impl ScopedApi {
             error!(error = error_chain(&sign_error), "failed to sign registration token");
             Problem::new(Code::Internal, sign_error.reason(), sign_error.to_string())
         })?;
-        self.store.checked_for_group(&group)?.tokens().create(&record).await?;
+        store.tokens().create(&record).await?;
         let uses = record.max_uses.map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
         self.audit.record_new_value(format_args!(
             "token {}, max uses {uses}, expires {}{}{}",

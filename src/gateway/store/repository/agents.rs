@@ -250,6 +250,7 @@ fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
             is_renewal_approved: row.number::<u32>("renewal_approval")? == 2,
             is_swept: row.number::<u32>("swept")? > 0,
             is_adopted: row.parse_optional::<TokenId>("token")?.is_none(),
+            replacement_token_s: row.number_optional("replacement_token_s")?,
         },
     })
 }

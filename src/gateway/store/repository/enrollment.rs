@@ -86,8 +86,8 @@ async fn enroll_in_transaction(
     sql(
         OPERATION,
         "INSERT INTO agents (id, group_id, name, token, key_hash, version, enrolled_s, last_credential, \
-         last_credential_s, approved_s, ephemeral, allow_relay) \
-         VALUES ($1, $2, $3, $4, $5, $6, $7, $4, $7, $8, $9, $10)",
+         last_credential_s, approved_s, ephemeral, allow_relay, replacement_token_s) \
+         VALUES ($1, $2, $3, $4, $5, $6, $7, $4, $7, $8, $9, $10, $11)",
     )
     .bind(agent.id)
     .bind(agent.group)
@@ -99,6 +99,7 @@ async fn enroll_in_transaction(
     .bind(record.require_approval.then_some(0_u32))
     .bind(u32::from(record.ephemeral))
     .bind(u32::from(record.allow_relay))
+    .bind(record.members_offline.then_some(record.created_s))
     .execute(&mut *tx)
     .await?;
     Ok(Ok(EnrollmentResult {

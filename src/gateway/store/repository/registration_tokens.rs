@@ -28,8 +28,8 @@ impl TokenRepository<'_> {
         let created = sql(
             op,
             "INSERT INTO tokens (id, group_id, customer, created_s, expires_s, max_uses, generation, require_approval, \
-             creator_id, creator_name, ephemeral, allow_relay) \
-             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12 \
+             creator_id, creator_name, ephemeral, allow_relay, members_offline) \
+             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13 \
              WHERE EXISTS (SELECT 1 FROM groups WHERE id = $2 AND deleted_s IS NULL AND generation = $7)",
         )
         .bind(token.id)
@@ -43,6 +43,7 @@ impl TokenRepository<'_> {
         .bind_creator(token.creator.as_ref())
         .bind(u32::from(token.ephemeral))
         .bind(u32::from(token.allow_relay))
+        .bind(u32::from(token.members_offline))
         .execute(&mut tx)
         .await?;
         tx.commit().await?;
@@ -145,6 +146,7 @@ fn token_from_row(row: &DbRow) -> Result<TokenRecord> {
         require_approval: row.number::<u32>("require_approval")? > 0,
         ephemeral: row.number::<u32>("ephemeral")? > 0,
         allow_relay: row.number::<u32>("allow_relay")? > 0,
+        members_offline: row.number::<u32>("members_offline")? > 0,
         creator: users::creator_from_row(row)?,
     })
 }

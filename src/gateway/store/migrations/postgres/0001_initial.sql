@@ -47,6 +47,8 @@ CREATE TABLE tokens (
     ephemeral BIGINT NOT NULL DEFAULT 0,
     -- 1 if its agents may join their group through the gateway's relay without an admin's approval.
     allow_relay BIGINT NOT NULL DEFAULT 0,
+    -- 1 if all of the group's members were offline when it was created.
+    members_offline BIGINT NOT NULL DEFAULT 0,
     -- The user who issued the current token. Not a foreign key, because it outlives that user.
     creator_id TEXT,
     creator_name TEXT
@@ -93,6 +95,8 @@ CREATE TABLE agents (
     renewal_approval BIGINT NOT NULL DEFAULT 0,
     -- 1 if the agent was revoked only because it is ephemeral and stayed offline.
     swept BIGINT NOT NULL DEFAULT 0,
+    -- When its token was created, if all of the group's members were offline then.
+    replacement_token_s BIGINT,
     UNIQUE (token, key_hash)
 );
 CREATE INDEX agents_by_group ON agents (group_id);
@@ -234,7 +238,7 @@ CREATE TABLE gateways (
     url TEXT NOT NULL,
     address TEXT NOT NULL,
     version TEXT NOT NULL,
-    -- The IDs of the agents that have a tunnel to it, separated by spaces.
+    -- The agents that have a tunnel to it, as AGENT@BOOT_ID, separated by spaces.
     connected_agents TEXT NOT NULL DEFAULT '',
     last_seen_s BIGINT NOT NULL
 );
