@@ -319,8 +319,7 @@ impl EnrollmentService {
 
     fn require_unrevoked(&self, agent: &AgentRecord) -> Result<(), Problem> {
         if agent.history.is_swept {
-            let message = format!("ephemeral agent {} was removed because it stayed offline", agent.id);
-            return Err(Problem::new(Code::PermissionDenied, "swept", message));
+            return Err(swept_error(agent.id));
         }
         // The registry remembers revocations that a restored store has lost.
         match agent.revoked_s.is_some() || self.registry.is_revoked(agent.id) {
@@ -503,6 +502,11 @@ fn rejection_error(rejection: EnrollRejection) -> Problem {
 fn awaiting_approval_error(agent: AgentId, group: &GroupRecord) -> Problem {
     let message = format!("an admin must approve agent {agent} before it can join group `{}`", group.label());
     Problem::new(Code::Unavailable, AWAITING_APPROVAL, message)
+}
+
+fn swept_error(agent: AgentId) -> Problem {
+    let message = format!("ephemeral agent {agent} was removed because it stayed offline");
+    Problem::new(Code::PermissionDenied, "swept", message)
 }
 
 fn revoked_error(agent: AgentId) -> Problem {

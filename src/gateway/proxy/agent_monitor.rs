@@ -51,6 +51,10 @@ const RESTORED_CONDITION_S: u64 = 86_400;
 const ROLLBACK_CONDITION: Duration = Duration::from_secs(3_600);
 /// Maximum number of tunnels that are checked for a clone per reload.
 const MAX_CLONE_CHECKS: usize = 64;
+/// How long a swept agent's record outlives its certificate, in seconds. Members' clocks may run behind.
+const SWEPT_RETENTION_S: u64 = 86_400;
+/// Maximum number of records that are deleted per reload.
+const MAX_PURGES: usize = 100;
 
 /// One tunnel of each agent that is connected to this gateway.
 type LocalAgents = BTreeMap<AgentId, Arc<AgentTunnel>>;
@@ -98,6 +102,11 @@ fn take_if_due(last: &mut Option<Instant>, period: Duration) -> bool {
 /// write ends the round for every group.
 fn is_peer_address(address: &str) -> bool {
     !address.contains(char::is_control) && address.parse::<Target>().is_ok()
+}
+
+fn is_swept_and_expired(agent: &AgentRecord, now_s: u64) -> bool {
+    agent.history.is_swept
+        && now_s > agent.not_after_s.max(agent.revoked_s.unwrap_or(now_s)) + SWEPT_RETENTION_S
 }
 
 impl AgentMonitor {
@@ -153,7 +162,25 @@ impl AgentMonitor {
         if take_if_due(&mut self.electorates_checked_at, ELECTORATE_CHECK_INTERVAL) {
             self.repair_groups(&local).await?;
         }
-        self.sweep(&local).await
+        self.sweep(&local).await?;
+        if is_due {
+            self.purge_swept().await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the records of swept agents whose revocation no longer matters.
+    async fn purge_swept(&self) -> Result<()> {
+        let agents = self.store.agents().list().await?;
+        let due = agents.iter().filter(|agent| {
+            is_swept_and_expired(agent, now_s())
+                && !replacement::last_members(&self.registry, agent.group).contains(&agent.id)
+        });
+        let due: Vec<AgentId> = due.map(|agent| agent.id).take(MAX_PURGES).collect();
+        for id in due {
+            self.store.agents().purge_swept(id).await?;
+        }
+        Ok(())
     }
 
     fn admitted(&self, tunnel: &AgentTunnel) -> Option<&AgentRecord> {
@@ -365,7 +392,18 @@ impl AgentMonitor {
 
 #[cfg(test)]
 mod tests {
+    use warren_store::testing::{test_agent_id, test_agent_record};
+
     use super::*;
+
+    #[test]
+    fn swept_agent_is_kept_until_a_day_after_its_certificate_expires() {
+        let mut agent =
+            AgentRecord { revoked_s: Some(5), not_after_s: 9, ..test_agent_record(test_agent_id(1)) };
+        assert!(!is_swept_and_expired(&agent, u64::MAX), "an admin revoked it");
+        agent.history.is_swept = true;
+        assert_eq!([9, 10].map(|at_s| is_swept_and_expired(&agent, at_s + SWEPT_RETENTION_S)), [false, true]);
+    }
 
     #[test]
     fn only_a_valid_peer_address_is_relearned() {

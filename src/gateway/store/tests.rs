@@ -101,6 +101,7 @@ on_each_store![
     each_invalid_token_has_distinct_rejection,
     exactly_one_agent_bootstraps_group,
     revocations_are_permanent_and_ordered,
+    only_swept_agents_are_purged,
     listeners_keep_address_across_restart,
     last_admin_cannot_be_deleted,
     user_names_are_per_scope_and_deleted_with_scope,
@@ -465,6 +466,26 @@ async fn revocations_are_permanent_and_ordered(fixture: TestStore) {
     assert_eq!(changes.iter().map(|revocation| revocation.agent).collect::<Vec<_>>(), [two]);
     let unknown = AgentId::from_random(77);
     assert!(matches!(store.agents().revoke(unknown, NOW).await, Err(StoreError::NotFound { .. })));
+}
+
+async fn only_swept_agents_are_purged(fixture: TestStore) {
+    let store = &fixture.store;
+    let site = create_group(store, 1).await;
+    let token_id = create_token(store, 1, &site, None).await;
+    let mut ids = Vec::new();
+    for number in 1..=4 {
+        ids.push(enroll_agent(store, number, &site, token_id).await);
+    }
+    let [first, swept, revoked, _active] = ids[..] else { panic!() };
+    store.bootstrap().mark_bootstrapped(site.id, first).await.unwrap();
+    for (id, is_swept) in [(first, true), (swept, true), (revoked, false)] {
+        store.agents().revoke_automatically(id, is_swept, NOW).await.unwrap();
+    }
+    for id in ids {
+        store.agents().purge_swept(id).await.unwrap();
+        assert_eq!(store.agents().get(id).await.unwrap().is_none(), id == swept);
+    }
+    assert_eq!(store.agents().revocations_after(0).await.unwrap().len(), 2);
 }
 
 async fn listeners_keep_address_across_restart(fixture: TestStore) {

@@ -20,13 +20,20 @@ use warren_store::{
 
 use super::{
     AWAITING_APPROVAL, CertificateAttributes, EnrollmentService, awaiting_approval_error, certificate_error,
-    cloned_error, identity_error, parse_agent_name, revoked_error, unix_seconds, unknown_agent_error,
+    cloned_error, identity_error, parse_agent_name, revoked_error, swept_error, unix_seconds,
+    unknown_agent_error,
 };
 use crate::error::Problem;
 
 /// How long a forgotten agent waits for the known agents of its group to connect, in seconds. They know
 /// whether it is a member, or was revoked. This exceeds an agent's longest redial delay.
 const WITNESS_WAIT_S: u64 = 40;
+
+fn is_expired_ephemeral(certificate: &UnverifiedCertificate) -> bool {
+    unix_seconds(certificate.identity.validity.not_after) < now_s()
+        && CertificateAttributes::parse(&certificate.attributes)
+            .is_some_and(|attributes| attributes.ephemeral)
+}
 
 impl EnrollmentService {
     /// Returns the agent that may renew, and its verified CSR.
@@ -47,6 +54,10 @@ impl EnrollmentService {
         }
         let agent = match self.store.agents().get(claimed.agent).await? {
             Some(agent) if is_genuine || agent.history.key_hash == certificate.key_hash => agent,
+            // The record of a swept agent is deleted after its certificate has expired.
+            None if is_genuine && is_expired_ephemeral(&certificate) => {
+                return Err(swept_error(claimed.agent));
+            }
             None if is_genuine && !self.registry.is_revoked(claimed.agent) => {
                 self.adopt(&certificate, &request, &params.name).await?
             }
