@@ -254,6 +254,7 @@ async fn send_join_request(
         feature_level: member.tuning.level.number(),
         forward,
         forwarded_for: None,
+        certificate: if forward { member.pool.dialer().certificate() } else { Default::default() },
     });
     request.set_timeout(JOIN_REQUEST_TIMEOUT);
     let mut client = member.pool.unpooled_client(peer, address);

@@ -2,6 +2,7 @@
 
 use std::{fmt::Debug, path::PathBuf, str::FromStr, time::Duration};
 
+use bytes::Bytes;
 use thiserror::Error;
 use tonic::transport::Channel;
 use warren_core::{
@@ -68,6 +69,16 @@ pub trait PeerDialer: Debug + Send + Sync + 'static {
     /// relay is in use.
     fn relay_delay(&self, _peer: AgentId) -> Duration {
         Duration::ZERO
+    }
+
+    /// Returns this agent's current certificate, in DER.
+    fn certificate(&self) -> Bytes {
+        Bytes::new()
+    }
+
+    /// Returns the agent that a DER certificate names, if it is valid now and from a trusted CA.
+    fn verify_certificate(&self, _der: &[u8]) -> Option<PeerCaller> {
+        None
     }
 }
 

@@ -101,6 +101,10 @@ impl PeerPool {
         peers.into_iter().map(|peer| self.dialer.relay_delay(peer)).max().unwrap_or_default()
     }
 
+    pub(crate) fn dialer(&self) -> &dyn PeerDialer {
+        &*self.dialer
+    }
+
     /// Records a verified new address of a peer.
     pub(crate) fn update_address(&self, peer: AgentId, address: &str) {
         let mut peers = self.peers.lock();

@@ -295,15 +295,20 @@ impl PeerService {
         Ok(Response::new(response.into_inner()))
     }
 
-    /// Returns the agent for which `forwarder` sent a join request. It must not be a member yet, so that no
-    /// member can change another's address or log ID.
-    fn check_forwarded_join(&self, forwarder: AgentId, original: &v1::Envelope) -> Result<AgentId, Status> {
+    /// Returns the agent for which `forwarder` sent a join request. Its `certificate` shows that it exists.
+    /// It must not be a member yet, so that no member can change another's address or log ID.
+    fn check_forwarded_join(&self, forwarder: AgentId, certificate: &[u8]) -> Result<AgentId, Status> {
         self.require_voter(forwarder)?;
-        let is_new = |joiner: &AgentId| {
-            !self.member.trust.is_revoked(*joiner) && !self.member.membership().nodes.contains_key(joiner)
+        let member = &self.member;
+        let is_new = |joiner: &PeerCaller| {
+            joiner.group == member.options.group
+                && !member.trust.is_revoked(joiner.agent)
+                && !member.membership().nodes.contains_key(&joiner.agent)
         };
-        original.from.parse().ok().filter(is_new).ok_or_else(|| {
-            reject_and_count("misaddressed", "only a new agent's join request can be forwarded".to_owned())
+        let joiner = member.pool.dialer().verify_certificate(certificate).filter(is_new);
+        joiner.map(|joiner| joiner.agent).ok_or_else(|| {
+            let message = "a forwarded join request needs the certificate of a new agent of this group";
+            reject_and_count("misaddressed", message.to_owned())
         })
     }
 
@@ -415,7 +420,7 @@ impl Peer for PeerService {
         let mut request = request.into_inner();
         let caller = match request.forwarded_for.take() {
             Some(original) => {
-                let joiner = self.check_forwarded_join(caller, &original)?;
+                let joiner = self.check_forwarded_join(caller, &request.certificate)?;
                 (request.envelope, request.forward) = (Some(original), false);
                 joiner
             }

@@ -2671,6 +2671,9 @@ pub struct JoinRequest {
     /// In a forwarded request, the envelope of the agent that is joining. Only voters can forward requests.
     #[prost(message, optional, tag = "8")]
     pub forwarded_for: ::core::option::Option<Envelope>,
+    /// The joining agent's certificate (DER), if `forward` is set. It shows the leader that the agent is enrolled.
+    #[prost(bytes = "bytes", tag = "9")]
+    pub certificate: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinResponse {

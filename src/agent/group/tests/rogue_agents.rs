@@ -113,6 +113,22 @@ async fn revoked_voter_of_two_is_rejected_across_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn voter_cannot_add_a_member_that_has_no_certificate() {
+    let cluster = TestCluster::with_voters(2).await;
+    for (from, to) in [(1, 2), (2, 1)] {
+        let join = v1::JoinRequest {
+            envelope: envelope(cluster.id, agent(from), agent(to)),
+            forwarded_for: envelope(cluster.id, agent(9), agent(from)),
+            name: "x".into(),
+            peer_address: "h:1".into(),
+            ..Default::default()
+        };
+        assert_denied(client(&cluster, from, to).join(join).await, "needs the certificate");
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_member_is_down_and_gets_no_entries() {
     let cluster = TestCluster::with_voters(3).await;
     for number in [1, 2] {

@@ -7,9 +7,10 @@ use std::{
     io,
     net::SocketAddr,
     sync::Arc,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
+use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -21,8 +22,8 @@ use warren_core::{
     destination::{EgressDenial, Target},
     id::AgentId,
 };
-use warren_group::{PeerChannel, PeerDialer};
-use warren_identity::{TlsError, ca::agent_server_name, tls};
+use warren_group::{PeerCaller, PeerChannel, PeerDialer};
+use warren_identity::{PeerIdentity, SwappableKey, TlsError, TrustStore, ca::agent_server_name, tls};
 use warren_net::dial::connect_first;
 
 use super::{ALPN, dial_backoff::PeerBackoffs, paths::PeerPaths};
@@ -48,6 +49,8 @@ const MAX_ADDRESSES: usize = 8;
 pub(crate) struct TlsPeerDialer {
     inner: Arc<TlsPeerDialerInner>,
     paths: PeerPaths,
+    certificate: Arc<SwappableKey>,
+    roots: Arc<TrustStore>,
 }
 
 #[derive(Debug)]
@@ -67,16 +70,16 @@ impl TlsPeerDialer {
         egress: EgressPolicy,
         own_address: &str,
     ) -> Result<Self, TlsError> {
-        let (key, roots) = (identity.certificate.clone(), identity.peer_cas.clone());
+        let (certificate, roots) = (identity.certificate.clone(), identity.peer_cas.clone());
         let own_address = own_address.parse::<Target>().ok().filter(|_| own_address != RELAY_ONLY_ADDRESS);
         let inner = Arc::new(TlsPeerDialerInner {
-            tls: tls::peer_client_config(key, roots, identity.ids.group, ALPN)?,
+            tls: tls::peer_client_config(certificate.clone(), roots.clone(), identity.ids.group, ALPN)?,
             egress,
             port: own_address.map_or(DEFAULT_PEER_PORT, |own| own.port()),
             resolver: CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS),
             backoffs: Mutex::default(),
         });
-        Ok(Self { inner, paths: PeerPaths::default() })
+        Ok(Self { inner, paths: PeerPaths::default(), certificate, roots })
     }
 
     /// Falls back to the relay of `paths` when a peer cannot be reached directly.
@@ -106,6 +109,15 @@ impl PeerDialer for TlsPeerDialer {
 
     fn relay_delay(&self, peer: AgentId) -> Duration {
         self.paths.relay_delay(peer)
+    }
+
+    fn certificate(&self) -> Bytes {
+        self.certificate.leaf().to_vec().into()
+    }
+
+    fn verify_certificate(&self, der: &[u8]) -> Option<PeerCaller> {
+        let PeerIdentity { group, agent, .. } = PeerIdentity::from_leaf(der, SystemTime::now()).ok()?;
+        self.roots.has_issued(der).then_some(PeerCaller { group, agent })
     }
 }
 

@@ -76,6 +76,20 @@ async fn wrong_agent_at_peer_address_is_rejected() {
 }
 
 #[tokio::test]
+async fn forwarded_certificate_must_be_from_a_trusted_ca() {
+    let (site, other_site) = (TestSite::new(), TestSite::new());
+    let dialer = |site: &TestSite, number| {
+        let identity = site.create_identity(number, 1);
+        TlsPeerDialer::new(&identity, fixed_egress_policy(permissive_config()), "127.0.0.1:1").unwrap()
+    };
+    let leader = dialer(&site, 1);
+    let verify = |der: &[u8]| leader.verify_certificate(der).map(|caller| caller.agent);
+    assert_eq!(verify(&dialer(&site, 2).certificate()), Some(AgentId::from_random(2)));
+    assert_eq!(verify(&dialer(&other_site, 2).certificate()), None);
+    assert_eq!(verify(b""), None);
+}
+
+#[tokio::test]
 async fn egress_policy_applies_to_peer_addresses() {
     let site = TestSite::new();
     let (caller, expected_peer) = (site.create_identity(2, 1), AgentId::from_random(3));
