@@ -102,7 +102,7 @@ async fn watch_group(registry: &Registry, store: &Store, tunnel: &AgentTunnel) -
         result = snapshot_stream::apply_snapshots(registry, tunnel, reader, version_tx) => result,
         // Ends only after `apply_snapshots`, which holds the sender.
         () = snapshot_stream::persist_agent_version(store, &group, tunnel, version_rx) => Ok(()),
-        () = busy_target_sender::send_busy_targets(registry, tunnel, client.clone()) => Ok(()),
+        () = busy_target_sender::send_busy_targets(registry, store, tunnel, client.clone()) => Ok(()),
         () = checkpoint_sender::send_checkpoints(registry, store, tunnel, client.clone()) => Ok(()),
         () = send_trust_updates(registry, store, tunnel, client) => Ok(()),
     }

@@ -11,6 +11,7 @@ use warren_core::{
     config::MAX_RESOURCES,
     id::{AgentId, Name},
 };
+use warren_store::Store;
 
 use crate::registry::{AgentTunnel, GroupObservation, Registry};
 
@@ -23,6 +24,7 @@ const INTERVAL_PER_ENTRY: Duration = Duration::from_millis(2);
 /// Sends the list after each change. Never returns.
 pub(super) async fn send_busy_targets(
     registry: &Registry,
+    store: &Store,
     tunnel: &AgentTunnel,
     mut client: ControlClient<Channel>,
 ) {
@@ -30,7 +32,10 @@ pub(super) async fn send_busy_targets(
     loop {
         changes.mark_unchanged();
         let group = registry.group(tunnel.group);
-        let targets = group.as_ref().map(|group| busy_elsewhere(group, tunnel.agent)).unwrap_or_default();
+        let targets = group
+            .as_ref()
+            .map(|group| busy_elsewhere(group, tunnel.agent, store.is_shared()))
+            .unwrap_or_default();
         let entries = targets.len() + group.map_or(0, |group| group.members.len());
         if sent.as_ref() != Some(&targets) {
             let request = UpdateBusyTargetsRequest { targets: targets.clone() };
@@ -49,16 +54,17 @@ pub(super) async fn send_busy_targets(
 }
 
 /// Returns the busy targets that connected agents other than `receiver` report. An agent speaks only for the
-/// resources that select it.
-fn busy_elsewhere(group: &GroupObservation, receiver: AgentId) -> Vec<BusyTarget> {
+/// resources that select it, and only while it has a session. If there may be other gateways, this one cannot
+/// check the latter.
+fn busy_elsewhere(group: &GroupObservation, receiver: AgentId, has_peer_gateways: bool) -> Vec<BusyTarget> {
     // The list is part of the group's config, which an agent must not see before it has joined.
     let Some(view) = group.view.as_ref().filter(|view| view.members.contains_key(&receiver)) else {
         return Vec::new();
     };
     let mut merged = BTreeMap::<_, bool>::new();
-    for (id, agent) in
-        group.members.iter().filter(|(id, agent)| **id != receiver && !agent.tunnels.is_empty())
-    {
+    for (id, agent) in group.members.iter().filter(|(id, agent)| {
+        **id != receiver && !agent.tunnels.is_empty() && (agent.sessions > 0 || has_peer_gateways)
+    }) {
         for busy in agent.snapshot.iter().flat_map(|own| &own.self_report.busy_targets) {
             if busy.resource.parse::<Name>().is_ok_and(|name| view.selects(*id, &name)) {
                 *merged.entry((&busy.resource, &busy.target)).or_default() |= busy.full;

@@ -3,7 +3,7 @@
 use std::{error::Error, time::Duration};
 
 use thiserror::Error;
-use tokio::time::{error::Elapsed, sleep, timeout};
+use tokio::time::{Instant, error::Elapsed, sleep, timeout};
 use tonic::transport::Channel;
 use tracing::warn;
 use warren_api::{
@@ -21,6 +21,8 @@ use crate::{
 /// Minimum time between two checkpoints for one agent, which syncs each to disk.
 const SEND_INTERVAL: Duration = Duration::from_millis(200);
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum time before the same checkpoint is sent again. An agent that keeps reporting that it lacks the
+/// checkpoint must not cause a stream of store reads.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Error)]
@@ -42,13 +44,21 @@ pub(super) async fn send_checkpoints(
 ) {
     let group = registry.get_or_create_group(tunnel.group);
     let mut changes = group.watch();
+    let mut last_sent: Option<((u64, bool), Instant)> = None;
     loop {
         changes.mark_unchanged();
         if let Some((checkpoint, needs_config)) = registry.checkpoint_to_send(tunnel.group, tunnel.agent) {
-            if let Err(error) = send(store, &mut client, &checkpoint, needs_config).await {
-                count_checkpoint_failure("send");
-                warn!(agent = %tunnel.agent, error = &error as &dyn Error, "failed to send config checkpoint to agent, retrying");
-                sleep(RETRY_INTERVAL).await;
+            let issued_at_ms = checkpoint.checkpoint.issued_at_ms;
+            let is_repeat = last_sent.is_some_and(|((sent_ms, had_config), at)| {
+                sent_ms == issued_at_ms && (had_config || !needs_config) && at.elapsed() < RETRY_INTERVAL
+            });
+            if !is_repeat {
+                last_sent = Some(((issued_at_ms, needs_config), Instant::now()));
+                if let Err(error) = send(store, &mut client, &checkpoint, needs_config).await {
+                    count_checkpoint_failure("send");
+                    warn!(agent = %tunnel.agent, error = &error as &dyn Error, "failed to send config checkpoint to agent, retrying");
+                    sleep(RETRY_INTERVAL).await;
+                }
             }
             sleep(SEND_INTERVAL).await;
         } else {
