@@ -141,14 +141,18 @@ fn running_copy_is_refused_and_the_flag_can_be_cleared() {
     let follower = 1 - site.leader_index();
     let id = site.agents[follower].id.clone();
     let mut sessions: Vec<_> = (0..6).map(|_| caller::open_echo(echo).unwrap().0).collect();
-    let copy = site.copy_agent(follower, "copy");
+    let mut copy = site.copy_agent(follower, "copy");
     eventually("status shows the clone", TIMEOUT, || {
         site.member(&id).to_string().contains("warren agents clear-clone").then_some(())
     });
     eventually("the copy logs why it is refused", TIMEOUT, || {
         copy.process.log().contains("another process is using this agent's identity").then_some(())
     });
-    drop(copy);
+    // Uninstalling the copy must not remove the original from the group.
+    fs::write(site.path("copy/data/leave-requested"), "").unwrap();
+    copy.process.terminate();
+    eventually("the copy exits", TIMEOUT, || copy.process.exit_status());
+    assert!(copy.process.log().contains("not leaving the group"), "{}", copy.process.log());
     assert!(sessions.iter_mut().all(|session| caller::round_trip(session, b"undisturbed").is_ok()));
     site.run(&["agents", "clear-clone", &id]).assert_success();
     site.wait_for_members(2);

@@ -29,6 +29,8 @@ const LEAVE_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between leave requests.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const NOTIFY_GATEWAY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a gateway has to say whether this process is a copy.
+const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Removes this agent from its group and has its ID revoked.
 #[derive(Debug)]
@@ -88,6 +90,9 @@ impl Decommission {
     /// Leaves the group, then notifies a gateway. The peer listener must still be running. A revoked agent
     /// only notifies the gateway, because its peers no longer accept its requests.
     pub(crate) async fn run(&self, reason: LeaveReason, is_revoked: bool) {
+        if reason == LeaveReason::Uninstall && self.is_copy().await {
+            return tracing::warn!(agent = %self.agent_id, "not leaving the group, because another host is using this identity; uninstall this copy without leaving, and delete its data directory");
+        }
         let is_member = !is_revoked && self.group.has_log();
         let outcome = if is_member { self.leave_group().await } else { LeaveOutcome::Removed };
         match outcome {
@@ -115,6 +120,16 @@ impl Decommission {
             }
             LeaveOutcome::Undecided | LeaveOutcome::Refused => {}
         }
+    }
+
+    /// Returns whether a gateway says that another process holds this identity. The group cannot tell the two
+    /// apart, and would ban both.
+    async fn is_copy(&self) -> bool {
+        let request = self
+            .enrollment_client
+            .call_any_gateway(|mut client| async move { client.confirm(v1::ConfirmRequest {}).await });
+        let result = timeout(COPY_CHECK_TIMEOUT, request).await;
+        matches!(result, Ok(Err(GatewayRequestError::Rejected { reason, .. })) if reason == "identity_cloned")
     }
 
     fn mark_left_group(&self) {

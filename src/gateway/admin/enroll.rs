@@ -417,7 +417,12 @@ impl Enrollment for EnrollmentService {
         let client = mark_received_and_identify(&request)?;
         // Authenticating the agent also records which certificate it presented.
         let instance = agent_instance(&request);
-        let result = self.authenticate_agent(&client, instance).await.map(|_| ConfirmResponse {});
+        let result = match self.authenticate_agent(&client, instance).await {
+            Ok((_, _, IdentityAccess::Holder)) => Ok(ConfirmResponse {}),
+            // A copy learns from this that it must not leave the group.
+            Ok((agent, ..)) => Err(cloned_error(agent.id)),
+            Err(problem) => Err(problem),
+        };
         self.record_and_respond("confirm", &client, result).await
     }
 
