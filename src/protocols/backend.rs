@@ -14,7 +14,7 @@ use warren_tunnel::SessionStream;
 
 use crate::{
     rejection::Rejection,
-    site_account::{LoginError, SiteAccount},
+    site_account::{LoginError, ServerError, SiteAccount},
     stream::ProxyStream,
 };
 
@@ -34,8 +34,9 @@ pub const CACHED_GREETING: &[u8] = b"cached-greeting";
 ///    chosen a method, and sends nothing derived from it if that fails.
 /// 3. **Proxy.** The agent sends the server's response to the client and then copies bytes.
 ///
-/// If the server rejects the password, the agent reloads it and retries once if it has changed. A rejected
-/// password is not sent again for a minute, or at all if the server [locks accounts](Self::servers_lock_accounts).
+/// If the server rejects the password, the agent retries with a newer value of the secret, or with the last one
+/// that worked. A rejected password is not sent again for a minute, or at all if the server
+/// [locks accounts](Self::servers_lock_accounts), unless the server's password is seen to change.
 #[async_trait]
 pub trait Backend: Debug + Send + Sync {
     /// Returns the protocol's safest authentication method. If a secret's policy refuses even this method,
@@ -46,6 +47,12 @@ pub trait Backend: Debug + Send + Sync {
     /// the agent tries a password on one connection at a time, and never resends a rejected one. Other logins
     /// wait from [`BackendContext::account`] until this one ends, so the backend should call that last.
     fn servers_lock_accounts(&self) -> bool {
+        false
+    }
+
+    /// Returns whether servers block a host that abandons many connections before logging in. If so, the agent
+    /// connects only when it has a password to try.
+    fn servers_block_hosts(&self) -> bool {
         false
     }
 
@@ -107,13 +114,21 @@ pub trait BackendContext: Send + Sync {
     /// Fails if the resource's CA bundle is unavailable or its policy refuses this use.
     async fn tls(&self) -> Result<TlsSettings, LoginError>;
 
-    /// Returns the site's account, with a password that enforces its secret policy.
+    /// Returns the site's account, with a password that enforces its secret policy. Until the result of this
+    /// attempt is known, the account's other logins may have to wait.
     ///
     /// # Errors
     ///
-    /// Fails if the secret is unavailable or its policy refuses every method. The first call also fails if
-    /// the server recently rejected the password.
+    /// Fails if the secret is unavailable, its policy refuses every method, or the server recently rejected it.
     async fn account(&mut self) -> Result<SiteAccount, LoginError>;
+
+    /// Records that the server rejected the password with `error`, and opens a connection on which to try
+    /// another. Only a [`PendingLogin`] needs this, because the agent repeats other logins itself.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no other password to try, or the connection fails.
+    async fn reconnect_after_rejection(&mut self, error: ServerError) -> Result<TcpStream, LoginError>;
 
     /// Stores the server's greeting, which gateways send to clients that have not authenticated yet.
     fn record_greeting(&self, greeting: Bytes);
@@ -126,7 +141,7 @@ pub trait PendingLogin: Debug + Send {
     ///
     /// # Errors
     ///
-    /// Fails like [`Backend::log_in`], but the login is not retried.
+    /// Fails like [`Backend::log_in`], but the gateway does not try another agent.
     async fn finish(
         self: Box<Self>,
         session: &mut SessionStream,

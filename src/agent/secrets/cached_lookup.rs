@@ -26,9 +26,9 @@ use crate::{
 
 /// How long the output of an `exec:` source is cached.
 const EXEC_CACHE_TTL: Duration = Duration::from_secs(60);
-/// Minimum interval between reruns of an `exec:` source when a target rejects its secret. Without it, callers
-/// could make the agent run the command at any rate.
-const MIN_EXEC_REFRESH_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
+/// Minimum interval between two reruns of an `exec:` source that rejections cause. Without it, callers could
+/// make the agent run the command at any rate.
+const MIN_EXEC_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A secret is unavailable.
 #[derive(Debug, Clone, Error)]
@@ -89,16 +89,19 @@ impl SealedSecrets {
     ) -> Result<DecryptedSecret, SecretError> {
         let decrypted = key.open(&format!("{}/{name}", self.group), &sealed.text);
         let decrypted = decrypted.map_err(|source| SecretError::Decrypt { name: name.clone(), source })?;
-        let secret =
-            Secret::new(name.clone(), decrypted.value.into(), decrypted.policy, Some(sealed.clone()));
+        let origin = Some((sealed.clone(), key.public().clone()));
+        let secret = Secret::new(name.clone(), decrypted.value.into(), decrypted.policy, origin);
         Ok(DecryptedSecret { sealed, key: key.public().clone(), secret })
     }
 }
 
+#[derive(Clone)]
 struct CachedValue {
     value: SecretValue,
     source: SecretSource,
     read_at: Instant,
+    /// Whether the source was read because a target had rejected the secret.
+    is_refresh: bool,
 }
 
 impl SecretStore {
@@ -145,21 +148,30 @@ impl SecretStore {
         if let SecretSource::Vault(reference) = &source {
             return self.vault_client.get(reference, refresh).await.map_err(unreadable);
         }
-        let cached = self.cached_value(name, &source);
-        let max_age = if refresh { MIN_EXEC_REFRESH_INTERVAL } else { EXEC_CACHE_TTL };
-        if let (Some((value, age)), SecretSource::Exec(_)) = (&cached, &source)
-            && *age < max_age
-        {
-            return Ok(value.clone());
+        let cached = self.cache.lock().get(name).filter(|cached| cached.source == source).cloned();
+        if let (Some(cached), SecretSource::Exec(_)) = (&cached, &source) {
+            let max_age = match (refresh, cached.is_refresh) {
+                (false, _) => EXEC_CACHE_TTL,
+                (true, true) => MIN_EXEC_REFRESH_INTERVAL,
+                (true, false) => Duration::ZERO,
+            };
+            if cached.read_at.elapsed() < max_age {
+                return Ok(cached.value.clone());
+            }
         }
         match (source.read().await, cached) {
             (Ok(value), _) => {
                 let value = SecretValue::from(value);
-                let cached = CachedValue { value: value.clone(), source, read_at: Instant::now() };
+                let cached = CachedValue {
+                    value: value.clone(),
+                    source,
+                    read_at: Instant::now(),
+                    is_refresh: refresh,
+                };
                 self.cache.lock().insert(name.clone(), cached);
                 Ok(value)
             }
-            (Err(cause), Some((value, _))) => {
+            (Err(cause), Some(CachedValue { value, .. })) => {
                 tracing::warn!(secret = %name, error = %cause, "failed to read secret, using the cached value");
                 Ok(value)
             }
@@ -179,12 +191,6 @@ impl SecretStore {
         let decrypted = self.sealed.decrypt(name, sealed, &key)?;
         cache.insert(name.clone(), decrypted.clone());
         Ok(decrypted)
-    }
-
-    fn cached_value(&self, name: &Name, source: &SecretSource) -> Option<(SecretValue, Duration)> {
-        let cached = self.cache.lock();
-        let cached = cached.get(name).filter(|cached| cached.source == *source)?;
-        Some((cached.value.clone(), cached.read_at.elapsed()))
     }
 }
 

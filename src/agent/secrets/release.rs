@@ -14,6 +14,7 @@ use warren_core::{
     },
     state::StoredSecret,
 };
+use warren_identity::SitePublicKey;
 use warren_net::tls::{CertVerification, ClientCertificate, ClientCertificateError, TlsPeer};
 use warren_protocols::site_account::SecretNotAllowed;
 use zeroize::Zeroizing;
@@ -36,8 +37,9 @@ pub struct SecretValue {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     name: Name,
-    /// The encrypted form stored in the group, or `None` if the agent's config file defines the secret.
-    sealed: Option<Arc<StoredSecret>>,
+    /// The encrypted form stored in the group and the key that decrypted it, or `None` if the agent's config
+    /// file defines the secret.
+    sealed: Option<(Arc<StoredSecret>, SitePublicKey)>,
     policy: Arc<SecretPolicy>,
     value: SecretValue,
 }
@@ -81,7 +83,7 @@ impl Secret {
         name: Name,
         value: SecretValue,
         mut policy: SecretPolicy,
-        sealed: Option<Arc<StoredSecret>>,
+        sealed: Option<(Arc<StoredSecret>, SitePublicKey)>,
     ) -> Self {
         if policy.uses.is_empty() {
             policy.uses = value.kind.default_uses(policy.token_url.is_some());
@@ -165,6 +167,15 @@ impl Secret {
     /// Puts a value that was obtained with this secret, such as an access token, under the same policy.
     pub fn with_derived_value(&self, value: SecretValue) -> Self {
         Self { value, ..self.clone() }
+    }
+
+    /// Returns whether `previous`, an earlier value of this secret, may stand in for it during a rotation.
+    ///
+    /// Only the value may differ. Otherwise the old value would outlive a stricter policy, a replaced site key
+    /// or its removal from the agent's config file.
+    pub fn may_fall_back_to(&self, previous: &Self) -> bool {
+        let [key, previous_key] = [self, previous].map(|secret| secret.sealed.as_ref().map(|(_, key)| key));
+        self.name == previous.name && self.policy == previous.policy && key == previous_key
     }
 
     /// Returns whether, for `method`, [`Self::release`] verifies the server against a CA or certificate pins
@@ -328,6 +339,20 @@ mod tests {
             );
             assert!(!format!("{secret:?}").contains("hunter2"));
         }
+    }
+
+    #[test]
+    fn fallback_requires_the_same_policy_and_origin() {
+        let (new, old) = (Secret::for_test("new"), Secret::for_test("old"));
+        assert!(new.may_fall_back_to(&old));
+        assert!(!Secret { policy: Arc::default(), ..new.clone() }.may_fall_back_to(&old));
+        let seal = |secret: &Secret| {
+            let key = warren_identity::SiteKey::from_text(&warren_identity::SiteKey::generate()).unwrap();
+            let stored = StoredSecret { text: String::new(), author: String::new(), at_ms: 0 };
+            Secret { sealed: Some((Arc::new(stored), key.public().clone())), ..secret.clone() }
+        };
+        assert!(!seal(&new).may_fall_back_to(&old));
+        assert!(!seal(&new).may_fall_back_to(&seal(&old)), "the site key was replaced");
     }
 
     #[test]

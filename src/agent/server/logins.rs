@@ -2,8 +2,9 @@
 //!
 //! [`Backend`]: warren_protocols::backend::Backend
 
-use std::{io, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{net::TcpStream, time::timeout};
 use warren_core::{
@@ -26,20 +27,28 @@ use crate::{
 };
 
 mod greeting_cache;
+mod password_history;
 mod policy_enforcement;
-mod rejected_passwords;
 
 use greeting_cache::GreetingCache;
+use password_history::PasswordHistory;
 use policy_enforcement::LoginContext;
-use rejected_passwords::RejectedPasswords;
 
 /// Performs logins and login health checks. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct LoginClient {
     targets: TargetDialer,
     secrets: SecretStore,
-    rejected_passwords: RejectedPasswords,
+    passwords: Arc<Mutex<PasswordHistory>>,
     pub(crate) greetings: GreetingCache,
+}
+
+/// The caller on whose behalf the agent logs in. The default stands for a health check.
+#[derive(Debug, Default)]
+pub(crate) struct LoginCaller {
+    pub(crate) name: String,
+    /// The caller's address, if the target expects a PROXY protocol header.
+    pub(crate) proxy_source: Option<String>,
 }
 
 /// A login that has progressed far enough for the agent to accept its session.
@@ -128,21 +137,24 @@ impl LoginFailure {
 
 impl LoginClient {
     pub(crate) fn new(targets: TargetDialer, secrets: SecretStore) -> Self {
-        Self {
-            targets,
-            secrets,
-            rejected_passwords: RejectedPasswords::default(),
-            greetings: GreetingCache::default(),
-        }
+        Self { targets, secrets, passwords: Arc::default(), greetings: GreetingCache::default() }
     }
 
-    /// Logs in on `socket` as requested by the gateway's `preface`, on behalf of the caller named `caller`.
+    /// Fails if the login is bound to fail, and connecting in vain could make the server block this host.
+    pub(crate) async fn check_before_connecting(&self, resource: &LoginTarget) -> Result<(), LoginFailure> {
+        if !backend_for(resource.protocol).servers_block_hosts() {
+            return Ok(());
+        }
+        LoginContext::new(self, resource, LoginCaller::default(), Duration::ZERO).precheck_password().await
+    }
+
+    /// Logs in on `socket` as requested by the gateway's `preface`.
     pub(crate) async fn log_in(
         &self,
         socket: TcpStream,
         resource: &LoginTarget,
         preface: &[u8],
-        caller: &str,
+        caller: LoginCaller,
         time_limit: Duration,
     ) -> Result<TargetLogin, LoginFailure> {
         let context = LoginContext::new(self, resource, caller, time_limit);
@@ -155,7 +167,7 @@ impl LoginClient {
         resource: &LoginTarget,
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
-        let context = LoginContext::new(self, resource, "", time_limit);
+        let context = LoginContext::new(self, resource, LoginCaller::default(), time_limit);
         context.precheck_password().await?;
         let socket = self.targets.dial(&resource.target, time_limit).await?;
         let login = log_in_with_password_retry(socket, Operation::Probe, context, time_limit).await?;
@@ -208,7 +220,7 @@ enum Operation<'a> {
     Probe,
 }
 
-/// Runs `operation`, and retries once if the server rejects the password and the secret has changed since.
+/// Runs `operation`, and repeats it if the server rejects the password and there is another one to try.
 async fn log_in_with_password_retry(
     mut socket: TcpStream,
     operation: Operation<'_>,
@@ -218,23 +230,20 @@ async fn log_in_with_password_retry(
     let (backend, target) =
         (backend_for(context.configured_target().protocol), context.configured_target().target.to_string());
     let attempts = async move {
-        let mut may_retry = true;
         loop {
             let result = match operation {
                 Operation::LogIn { preface } => backend.log_in(socket, preface, &mut context).await,
                 Operation::Probe => backend.probe(socket, &mut context).await.map(|()| LoginOutcome::Done),
             };
-            let is_wrong_password =
-                matches!(&result, Err(LoginError::Server(error)) if error.cause == ErrorCause::Password);
-            let failure = match context.record_and_classify_result(result) {
-                Ok(outcome) => return Ok(TargetLogin { outcome, context }),
-                Err(failure) => failure,
-            };
-            if !(is_wrong_password && context.has_new_password().await? && may_retry) {
-                return Err(failure);
+            match result {
+                Err(LoginError::Server(error)) if error.cause == ErrorCause::Password => {
+                    socket = context.retry_with_other_password(error).await?;
+                }
+                result => {
+                    let outcome = context.record_and_classify_result(result)?;
+                    return Ok(TargetLogin { outcome, context });
+                }
             }
-            may_retry = false;
-            socket = context.reconnect_for_retry().await?;
         }
     };
     timeout(time_limit, attempts).await.unwrap_or(Err(LoginFailure::Timeout { target, after: time_limit }))

@@ -1,6 +1,9 @@
 //! Names and descriptions of the agent's Prometheus metrics.
 
-use warren_core::metric_description::{MetricInfo, MetricKind};
+use warren_core::{
+    id::Name,
+    metric_description::{MetricInfo, MetricKind},
+};
 pub use warren_secrets::SECRET_REFUSALS_TOTAL;
 
 pub const INFO: &str = "warren_agent_info";
@@ -15,6 +18,7 @@ pub const TARGET_FAILOVERS_TOTAL: &str = "warren_agent_target_failovers_total";
 pub const RECONNECTS_TOTAL: &str = "warren_agent_reconnects_total";
 pub const CERTIFICATE_EXPIRY: &str = "warren_agent_certificate_expiry_timestamp_seconds";
 pub const EGRESS_DENIED_TOTAL: &str = "warren_agent_egress_denied_total";
+pub const PREVIOUS_SECRET_USES_TOTAL: &str = "warren_agent_previous_secret_uses_total";
 pub const PEERS: &str = "warren_agent_peers";
 pub const RELAY_FAILURES_TOTAL: &str = "warren_agent_relay_failures_total";
 pub const PEER_CONNECTIONS_REJECTED_TOTAL: &str = "warren_agent_peer_connections_rejected_total";
@@ -100,6 +104,12 @@ pub const CATALOG: &[MetricInfo] = &[
         help: "Number of times that a secret's policy refused a use, including health checks. The `rule` label is `server`, `use`, `private_key`, `virtual_host`, `token_url`, `weak_auth`, `tls_required` or `tls_unverified`.",
     },
     MetricInfo {
+        name: PREVIOUS_SECRET_USES_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["secret"],
+        help: "Number of logins and requests that used a secret's previous value, because the target rejects the current one. It increases until a rotation is complete.",
+    },
+    MetricInfo {
         name: PEERS,
         kind: MetricKind::Gauge,
         labels: &["path"],
@@ -118,3 +128,7 @@ pub const CATALOG: &[MetricInfo] = &[
         help: "Number of connections rejected on the peer port, by reason.",
     },
 ];
+
+pub(crate) fn count_previous_secret_use(secret: &Name) {
+    ::metrics::counter!(PREVIOUS_SECRET_USES_TOTAL, "secret" => secret.to_string()).increment(1);
+}

@@ -44,7 +44,7 @@ use crate::{
     config::ReloadableConfig,
     control_service::ControlContext,
     enrollment_client::error_chain,
-    logins::{LoginClient, LoginFailure, TargetLogin},
+    logins::{LoginCaller, LoginClient, LoginFailure, TargetLogin},
     metrics,
     session_spans::{DialAttempt, SessionSummary, SessionTrace},
     target_failover::{FailoverPurpose, TargetFailover},
@@ -308,6 +308,9 @@ impl SessionHandler {
             let exchange = self.open_http_exchange(request, &one, preface, time_limit).await?;
             return Ok(SessionBackend::Application(Box::new(exchange)));
         }
+        if let Some(target) = one.login_target() {
+            self.0.logins.check_before_connecting(target).await?;
+        }
         let (start, started) = (SystemTime::now(), Instant::now());
         let dial_result = self
             .0
@@ -325,7 +328,9 @@ impl SessionHandler {
             return Ok(SessionBackend::Socket(socket, one.target().cloned()));
         };
         let remaining = time_limit.saturating_sub(elapsed);
-        let login = self.0.logins.log_in(socket, target, bytes, &request.open.caller_name, remaining).await?;
+        let proxy_source = one.proxy_protocol.then(|| request.open.caller.clone());
+        let caller = LoginCaller { name: request.open.caller_name.clone(), proxy_source };
+        let login = self.0.logins.log_in(socket, target, bytes, caller, remaining).await?;
         Ok(SessionBackend::Login(Box::new(login)))
     }
 

@@ -158,12 +158,8 @@ impl TargetDialer {
         let unknown = || DialFailure::UnknownResource(name.to_string());
         let resource = resource.ok_or_else(unknown)?;
         let target = resource.target().ok_or_else(unknown)?;
-        let mut result = self.dial(target, time_limit).await;
-        if let (true, Ok(socket)) = (resource.proxy_protocol, &mut result)
-            && let Err(source) = send_proxy_protocol_header(socket, caller).await
-        {
-            result = Err(DialFailure::Internal { target: target.clone(), source });
-        }
+        let result =
+            self.dial_for_caller(target, resource.proxy_protocol.then_some(caller), time_limit).await;
         if let (HealthCheckMode::Off, Some(outcomes)) = (resource.probe, &self.outcomes) {
             let failure = result.as_ref().err().map(ToString::to_string);
             // Dropping an outcome is harmless when the queue is already full of them.
@@ -171,6 +167,21 @@ impl TargetDialer {
                 outcomes.try_send(DialOutcome { resource: name.clone(), target: target.clone(), failure });
         }
         result
+    }
+
+    /// Like [`Self::dial`], and sends a PROXY protocol header if the caller's address `proxy_source` is set.
+    pub(crate) async fn dial_for_caller(
+        &self,
+        target: &Target,
+        proxy_source: Option<&str>,
+        time_limit: Duration,
+    ) -> Result<TcpStream, DialFailure> {
+        let mut socket = self.dial(target, time_limit).await?;
+        if let Some(caller) = proxy_source {
+            let sent = send_proxy_protocol_header(&mut socket, caller).await;
+            sent.map_err(|source| DialFailure::Internal { target: target.clone(), source })?;
+        }
+        Ok(socket)
     }
 
     /// Connects to `target` if all rules allow it. DNS resolution may exceed `time_limit` by up to

@@ -48,6 +48,11 @@ impl Backend for MysqlBackend {
         AuthMethod::ChallengeResponse
     }
 
+    /// See `max_connect_errors` in the MySQL manual.
+    fn servers_block_hosts(&self) -> bool {
+        true
+    }
+
     fn recognizes_preface(&self, preface: &[u8]) -> bool {
         preface == CONNECT_PREFACE
     }
@@ -76,12 +81,14 @@ impl Backend for MysqlBackend {
 impl PendingLogin for GreetedConnection {
     /// Sends the greeting to the frontend, which needs its connection ID to cancel queries. The frontend
     /// responds with two packets: the caller's name and the client's handshake response.
+    ///
+    /// Another password needs another connection, whose greeting is then sent too.
     async fn finish(
         self: Box<Self>,
         session: &mut SessionStream,
         agent: &mut dyn BackendContext,
     ) -> Result<LoginOutcome, LoginError> {
-        let connection = *self;
+        let mut connection = *self;
         let greeting = packet::encode(0, &connection.greeting.to_payload());
         let request = async {
             session.write_all(&greeting).await.ok()?;
@@ -91,24 +98,31 @@ impl PendingLogin for GreetedConnection {
         };
         let Ok(Some((caller, response))) = timeout(RESPONSE_TIMEOUT, request).await else {
             // Servers block a host after too many aborted handshakes (`max_connect_errors`).
-            return match connection.log_in_and_quit(agent).await {
-                Err(LoginError::Server(error)) if error.cause == ErrorCause::Password => {
-                    Err(LoginError::Server(error))
-                }
-                _ => Ok(LoginOutcome::Done),
-            };
+            return connection.log_in_and_quit(agent).await.map(|()| LoginOutcome::Done);
         };
-        let (stream, ok_packet) = connection.authenticate(response, &caller, agent).await?;
-        Ok(LoginOutcome::LoggedIn { stream: stream.into(), response: packet::encode(0, &ok_packet) })
+        loop {
+            match connection.authenticate(response.clone(), &caller, agent).await {
+                Ok((stream, ok_packet)) => {
+                    let response = packet::encode(0, &ok_packet);
+                    return Ok(LoginOutcome::LoggedIn { stream: stream.into(), response });
+                }
+                Err(LoginError::Server(error)) if error.cause == ErrorCause::Password => {
+                    let socket = agent.reconnect_after_rejection(error).await?;
+                    let greeted = timeout(AUTHENTICATION_TIMEOUT, Self::new(socket, agent)).await;
+                    connection = greeted.map_err(|_| LoginError::Timeout(AUTHENTICATION_TIMEOUT))??;
+                    // If this fails, so does the copy that follows.
+                    let _ = session.write_all(&packet::encode(0, &connection.greeting.to_payload())).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
     }
 }
 
 impl GreetedConnection {
-    async fn new(mut socket: TcpStream, agent: &mut dyn BackendContext) -> Result<Self, LoginError> {
-        // An unusable password must fail now, while the gateway can still try another agent.
-        agent.account().await?;
+    async fn new(mut socket: TcpStream, agent: &dyn BackendContext) -> Result<Self, LoginError> {
         let greeting = read_greeting(&mut socket).await.map_err(|error| match error {
-            // The same applies if the server blocks this agent's host.
+            // If the server blocks this agent's host, the gateway should try another agent.
             LoginError::Server(error) if error.cause != ErrorCause::Other => {
                 LoginError::Other(error.to_string())
             }
@@ -124,7 +138,6 @@ impl GreetedConnection {
         caller: &str,
         agent: &mut dyn BackendContext,
     ) -> Result<(TargetStream, Bytes), LoginError> {
-        // The password may have changed while the server waited for the client.
         let site_account = agent.account().await?;
         let settings = agent.tls().await?;
         let account = Account { caller, ..site_account.as_account() };
@@ -265,8 +278,8 @@ fn parse_error(payload: &Bytes) -> ServerError {
     let cause = match code {
         // Access denied.
         1045 | 1698 => ErrorCause::Password,
-        // The host is blocked or not allowed; the password has expired; the account is locked.
-        1129 | 1130 | 1820 | 1862 | 3118 | 4151 => ErrorCause::Account,
+        // The host is blocked or not allowed; the password has expired; the account is locked or blocked.
+        1129 | 1130 | 1820 | 1862 | 3118 | 3955 | 4150 | 4151 => ErrorCause::Account,
         _ => ErrorCause::Other,
     };
     let message = String::from_utf8_lossy(reader.0).into_owned();

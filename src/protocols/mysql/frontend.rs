@@ -70,7 +70,7 @@ impl Frontend for MysqlFrontend {
             let greeted = open_session(&*caller).await?;
             Ok::<_, Rejection>((caller, greeted))
         };
-        let (caller, GreetedSession { mut session, greeting }) = match opened.await {
+        let (caller, GreetedSession { mut session, mut greeting }) = match opened.await {
             Ok(opened) => opened,
             Err(rejection) => {
                 reject(&mut exchange, &mut stream, &rejection).await;
@@ -86,12 +86,14 @@ impl Frontend for MysqlFrontend {
             reject(&mut exchange, &mut stream, &settings_changed_rejection()).await;
             return Ok(None);
         };
-        let resolver =
-            session.register_connection_id_alias(offered.connection_id(), greeting.connection_id());
-        let mut stream = KillRewriter::new(stream, KillScanner::new(&offered, &response), resolver);
-        let login = forward_login(&mut stream, &mut exchange, &mut *session, caller.name(), response);
+        let scanner = KillScanner::new(&offered, &response);
+        let login =
+            forward_login(&mut stream, &mut exchange, &mut *session, caller.name(), response, &mut greeting);
         if run_login_with_timeout(login, gateway).await {
-            return Ok(Some(Established { session, client: ProxyStream::new(stream) }));
+            let resolver =
+                session.register_connection_id_alias(offered.connection_id(), greeting.connection_id());
+            let client = ProxyStream::new(KillRewriter::new(stream, scanner, resolver));
+            return Ok(Some(Established { session, client }));
         }
         session.finish();
         close_gracefully(&mut stream).await;
@@ -104,7 +106,7 @@ impl Frontend for MysqlFrontend {
         caller: &dyn AuthorizedCaller,
         gateway: &dyn FrontendContext,
     ) -> Result<Option<Box<dyn AgentSession>>, HandshakeError> {
-        let GreetedSession { mut session, greeting } = match open_session(caller).await {
+        let GreetedSession { mut session, mut greeting } = match open_session(caller).await {
             Ok(greeted) => greeted,
             Err(rejection) => {
                 send_rejection(&mut client, &packet::encode(0, &encode_greeting_error(&rejection))).await;
@@ -115,7 +117,8 @@ impl Frontend for MysqlFrontend {
             let mut exchange = ClientExchange::send_greeting(&mut client, &greeting, false).await?;
             let response = exchange.read_response(&mut client).await?.ok_or_else(malformed_response)?;
             exchange.accept_any_password(&mut client, &response).await?;
-            forward_login(&mut client, &mut exchange, &mut *session, caller.name(), response).await
+            forward_login(&mut client, &mut exchange, &mut *session, caller.name(), response, &mut greeting)
+                .await
         };
         if run_login_with_timeout(login, gateway).await {
             return Ok(Some(session));
@@ -126,13 +129,14 @@ impl Frontend for MysqlFrontend {
 }
 
 /// Sends the handshake response to the backend and the server's result to the client. Returns whether the
-/// client is logged in.
+/// client is logged in. Replaces `greeting` if the backend reconnects to try another password.
 async fn forward_login(
     client: &mut impl ByteStream,
     exchange: &mut ClientExchange,
     session: &mut dyn AgentSession,
     caller: &str,
     response: HandshakeResponse,
+    greeting: &mut Greeting,
 ) -> io::Result<bool> {
     let backend = session.stream();
     let request = [
@@ -141,12 +145,15 @@ async fn forward_login(
     ];
     // If this fails, so does the read that follows.
     let _ = backend.send_bytes(request.concat().into()).await;
-    let Ok((_, result)) = packet::read(backend, MAX_PAYLOAD_LEN).await else {
-        exchange.send_packet(client, &encode_rejection(&Rejection::session_lost())).await?;
-        return Ok(false);
-    };
-    exchange.send_packet(client, &result).await?;
-    Ok(result.first() == Some(&0))
+    while let Ok((_, payload)) = packet::read(backend, MAX_PAYLOAD_LEN).await {
+        let Some(newer) = Greeting::parse(&payload) else {
+            exchange.send_packet(client, &payload).await?;
+            return Ok(payload.first() == Some(&0));
+        };
+        *greeting = newer;
+    }
+    exchange.send_packet(client, &encode_rejection(&Rejection::session_lost())).await?;
+    Ok(false)
 }
 
 /// Runs `login` with a timeout and counts its failures. Returns whether the client is logged in.

@@ -21,9 +21,9 @@ use crate::{
 
 /// Interval at which a static secret is read again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// Minimum interval between reads of a static secret when a target rejects it. Without it, callers could make
-/// the agent query Vault at any rate.
-const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum interval between two reads of a static secret that rejections cause. Without it, callers could
+/// make the agent query Vault at any rate.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between replacements of dynamic credentials when a target rejects them. The interval
 /// doubles with each consecutive replacement, up to about an hour.
 const MIN_DYNAMIC_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
@@ -79,7 +79,7 @@ impl PathCache {
             (None, RefreshTrigger::Maintenance { .. })
             | (Some(_), RefreshTrigger::Login { refresh: false }) => DueAction::Wait,
             (Some(CachedSecret { lease: None, .. }), RefreshTrigger::Login { refresh: true }) => {
-                after(MIN_REFRESH_INTERVAL)
+                after(if self.forced_refreshes == 0 { Duration::ZERO } else { MIN_REFRESH_INTERVAL })
             }
             (Some(CachedSecret { lease: None, .. }), RefreshTrigger::Maintenance { .. }) => {
                 after(REFRESH_INTERVAL)
@@ -225,9 +225,12 @@ mod tests {
     fn refresh_after_rejected_login_is_rate_limited() {
         let begin = Instant::now();
         let at = |seconds: u64| begin + Duration::from_secs(seconds);
-        let stored = cache_with(json!({ "data": { "password": "a" } }), begin);
+        let response = json!({ "data": { "password": "a" } });
+        let mut stored = cache_with(response.clone(), begin);
+        assert_eq!(stored.due_action(REFRESH_LOGIN, begin), DueAction::Replace, "the first rejection");
+        stored.record_response(serde_json::from_value(response).unwrap(), 1, REFRESH_LOGIN, begin);
         assert_eq!(
-            [stored.due_action(REFRESH_LOGIN, at(4)), stored.due_action(REFRESH_LOGIN, at(5))],
+            [stored.due_action(REFRESH_LOGIN, at(0)), stored.due_action(REFRESH_LOGIN, at(1))],
             [DueAction::Wait, DueAction::Replace]
         );
         let maintenance = RefreshTrigger::Maintenance { token: Some(1) };

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use tokio::{net::TcpStream, sync::OwnedMutexGuard};
+use tokio::{net::TcpStream, sync::OwnedMutexGuard, time::timeout};
 use warren_core::{
     config::{LoginTarget, TargetTls},
     destination::Target,
@@ -19,9 +19,13 @@ use warren_protocols::{
 use warren_secrets::{Secret, SecretChannel, SecretPurpose};
 
 use super::{
-    LoginClient, LoginFailure,
-    rejected_passwords::{AccountKey, RETRY_DELAY},
+    LoginCaller, LoginClient, LoginFailure,
+    password_history::{AccountKey, PasswordChoice, PasswordStatus, RETRY_DELAY},
 };
+use crate::metrics;
+
+/// Maximum number of rejected passwords after which a login continues: a new one, and then the previous one.
+const MAX_RETRIES: u32 = 2;
 
 /// The state of one login.
 #[derive(Debug)]
@@ -31,11 +35,12 @@ pub(super) struct LoginContext {
     /// The login settings in effect. They equal `configured` unless the server has redirected the login to
     /// another target.
     current: LoginTarget,
-    caller: String,
+    caller: LoginCaller,
     dial_timeout: Duration,
-    /// The password that was most recently used in this login.
-    password: Option<Secret>,
-    /// If the server locks accounts, held from [`BackendContext::account`] until the result is recorded.
+    /// The password of the current attempt, once the backend has requested it.
+    password: Option<PasswordChoice>,
+    retries: u32,
+    /// Held from [`BackendContext::account`] until the result is recorded, if a rejection is likely or costly.
     attempt_permit: Option<OwnedMutexGuard<()>>,
 }
 
@@ -50,16 +55,17 @@ impl LoginContext {
     pub(super) fn new(
         logins: &LoginClient,
         resource: &LoginTarget,
-        caller: &str,
+        caller: LoginCaller,
         dial_timeout: Duration,
     ) -> Self {
         Self {
             logins: logins.clone(),
             configured: resource.clone(),
             current: resource.clone(),
-            caller: caller.to_owned(),
+            caller,
             dial_timeout,
             password: None,
+            retries: 0,
             attempt_permit: None,
         }
     }
@@ -68,10 +74,14 @@ impl LoginContext {
         &self.configured
     }
 
-    /// Fails if the password is unavailable or its policy rules out any login.
+    /// Fails if the password is unavailable or its policy rules out any login. If servers block hosts, also
+    /// fails if there is no password to try.
     pub(super) async fn precheck_password(&self) -> Result<(), LoginFailure> {
         let secret = self.load_password(false).await?;
         TargetPassword::new(secret, &self.current)?;
+        if backend_for(self.configured.protocol).servers_block_hosts() {
+            self.choose_password(false).await?;
+        }
         Ok(())
     }
 
@@ -79,7 +89,7 @@ impl LoginContext {
         backend_for(self.configured.protocol).servers_lock_accounts()
     }
 
-    /// Records a rejected password, lets the account's next login proceed, and classifies the login's error.
+    /// Records the server's verdict on the password, lets the next login proceed, and classifies the error.
     /// The inner error is a server error to pass on to the client. The outer error is a failure at the site,
     /// such as a rejected password.
     pub(super) fn record_and_classify_result(
@@ -87,20 +97,17 @@ impl LoginContext {
         result: Result<LoginOutcome, LoginError>,
     ) -> Result<Result<LoginOutcome, ServerError>, LoginFailure> {
         let _permit = self.attempt_permit.take();
-        let passwords = &self.logins.rejected_passwords;
         let error = match result {
-            Ok(outcome) => return Ok(Ok(outcome)),
+            Ok(outcome @ LoginOutcome::Pending(_)) => return Ok(Ok(outcome)),
+            Ok(outcome) => {
+                self.record_accepted();
+                return Ok(Ok(outcome));
+            }
             Err(error) => error,
         };
         let target = self.current.target.to_string();
         Err(match error {
-            LoginError::Server(error) if error.cause == ErrorCause::Password => {
-                if let Some(password) = self.password.clone() {
-                    let retry_at = (!self.server_locks_accounts()).then(|| Instant::now() + RETRY_DELAY);
-                    passwords.record_rejected(self.account_key(), password, error.clone(), retry_at);
-                }
-                self.login_rejected_failure(error)
-            }
+            LoginError::Server(error) if error.cause == ErrorCause::Password => self.record_rejected(error),
             LoginError::Server(error) => return Ok(Err(error)),
             LoginError::NotAllowed(refusal) => refusal.into(),
             LoginError::InvalidPreface(reason) => LoginFailure::InvalidPreface(reason),
@@ -115,20 +122,93 @@ impl LoginContext {
 
     /// Returns the failure for a server that has rejected the site's account.
     pub(super) fn login_rejected_failure(&self, error: ServerError) -> LoginFailure {
+        self.rejection_of(self.password.as_ref().map(|choice| &choice.password), error)
+    }
+
+    fn rejection_of(&self, password: Option<&Secret>, error: ServerError) -> LoginFailure {
         let target = self.configured.target.to_string();
-        LoginFailure::Rejected { target, user: self.user(), error: Box::new(error) }
+        LoginFailure::Rejected { target, user: self.user(password), error: Box::new(error) }
     }
 
-    /// Reloads the password, and returns whether it differs from the one that the backend was given.
-    pub(super) async fn has_new_password(&self) -> Result<bool, LoginFailure> {
-        Ok(Some(self.load_password(true).await?) != self.password)
+    fn record_accepted(&self) {
+        let Some(PasswordChoice { password, status }) = self.password.clone() else { return };
+        if status == PasswordStatus::Previous {
+            metrics::count_previous_secret_use(password.name());
+        }
+        self.logins.passwords.lock().record_accepted(self.account_key(), password);
     }
 
-    /// Connects to the configured target for another attempt.
-    pub(super) async fn reconnect_for_retry(&mut self) -> Result<TcpStream, LoginFailure> {
+    fn record_rejected(&self, error: ServerError) -> LoginFailure {
+        if let Some(PasswordChoice { password, .. }) = self.password.clone() {
+            let retry_at = (!self.server_locks_accounts()).then(|| Instant::now() + RETRY_DELAY);
+            self.logins.passwords.lock().record_rejected(
+                self.account_key(),
+                password,
+                error.clone(),
+                retry_at,
+            );
+        }
+        self.login_rejected_failure(error)
+    }
+
+    /// Records a rejected password. If there is another one to try, connects to the configured target again.
+    pub(super) async fn retry_with_other_password(
+        &mut self,
+        error: ServerError,
+    ) -> Result<TcpStream, LoginFailure> {
+        let failure = self.record_rejected(error);
+        (self.password, self.attempt_permit) = (None, None);
+        self.retries += 1;
+        if self.retries > MAX_RETRIES {
+            return Err(failure);
+        }
+        let PasswordChoice { password, status } = self.choose_password(true).await?;
         self.current.target = self.configured.target.clone();
-        self.password = None;
-        Ok(self.logins.targets.dial(&self.current.target, self.dial_timeout).await?)
+        if status == PasswordStatus::Previous {
+            let (secret, target) = (password.name(), &self.current.target);
+            tracing::warn!(%secret, %target, "new secret rejected, using its previous value");
+        }
+        self.dial(&self.current.target).await
+    }
+
+    async fn dial(&self, target: &Target) -> Result<TcpStream, LoginFailure> {
+        let source = self.caller.proxy_source.as_deref();
+        Ok(self.logins.targets.dial_for_caller(target, source, self.dial_timeout).await?)
+    }
+
+    /// Chooses the password for the next attempt. Bypasses the secret's cache if it leaves nothing to try.
+    async fn choose_password(&self, mut bypass_cache: bool) -> Result<PasswordChoice, LoginFailure> {
+        loop {
+            let current = self.load_password(bypass_cache).await?;
+            let choice = self.logins.passwords.lock().choose(&self.account_key(), &current, Instant::now());
+            match choice {
+                Ok(choice) => return Ok(choice),
+                Err(error) if bypass_cache => return Err(self.rejection_of(Some(&current), error)),
+                Err(_) => bypass_cache = true,
+            }
+        }
+    }
+
+    /// Chooses the password, after waiting for the account's other attempts if they could change the choice.
+    async fn begin_attempt(&mut self) -> Result<PasswordChoice, LoginFailure> {
+        // A recent success is no exemption from a lockout: the server's password can change at any time.
+        let locks_accounts = self.server_locks_accounts();
+        let is_exclusive =
+            |choice: &PasswordChoice| locks_accounts || choice.status != PasswordStatus::Accepted;
+        let choice = self.choose_password(false).await?;
+        if !is_exclusive(&choice) {
+            return Ok(choice);
+        }
+        let lock = self.logins.passwords.lock().attempt_lock(&self.account_key());
+        let Ok(permit) = timeout(self.dial_timeout, lock.lock_owned()).await else {
+            return Err(LoginFailure::Timeout {
+                target: self.current.target.to_string(),
+                after: self.dial_timeout,
+            });
+        };
+        let choice = self.choose_password(false).await?;
+        self.attempt_permit = is_exclusive(&choice).then_some(permit);
+        Ok(choice)
     }
 
     async fn load_password(&self, bypass_cache: bool) -> Result<Secret, LoginFailure> {
@@ -137,8 +217,8 @@ impl LoginContext {
 
     /// Returns the username to log in with: the one that came with the password, such as a dynamic Vault
     /// user, or else the one configured on the resource.
-    fn user(&self) -> String {
-        let user = self.password.as_ref().and_then(Secret::user);
+    fn user(&self, password: Option<&Secret>) -> String {
+        let user = password.and_then(Secret::user);
         user.unwrap_or(self.configured.login.user.as_str()).to_owned()
     }
 
@@ -155,8 +235,7 @@ impl BackendContext for LoginContext {
     }
 
     async fn connect(&mut self, target: Target) -> Result<TcpStream, LoginError> {
-        let socket =
-            self.logins.targets.dial(&target, self.dial_timeout).await.map_err(LoginFailure::from)?;
+        let socket = self.dial(&target).await?;
         self.current.target = target;
         Ok(socket)
     }
@@ -176,30 +255,22 @@ impl BackendContext for LoginContext {
     }
 
     async fn account(&mut self) -> Result<SiteAccount, LoginError> {
-        if self.server_locks_accounts() && self.attempt_permit.is_none() {
-            let lock = self.logins.rejected_passwords.attempt_lock(&self.account_key());
-            self.attempt_permit = Some(lock.lock_owned().await);
-        }
-        let mut secret = self.load_password(false).await?;
-        let is_first_use = self.password.replace(secret.clone()).is_none();
-        if is_first_use
-            && let Some(error) =
-                self.logins.rejected_passwords.cached_rejection(&self.account_key(), &secret, Instant::now())
-        {
-            // The password may have been changed a moment ago.
-            let reloaded = self.load_password(true).await?;
-            if reloaded == secret {
-                return Err(self.login_rejected_failure(error).into());
-            }
-            secret = reloaded;
-            self.password = Some(secret.clone());
-        }
+        // An attempt keeps its password across a redirect.
+        let choice = match self.password.clone() {
+            Some(choice) => choice,
+            None => self.begin_attempt().await?,
+        };
+        let secret = self.password.insert(choice).password.clone();
         Ok(SiteAccount {
-            user: self.user(),
+            user: self.user(Some(&secret)),
             password: Box::new(TargetPassword::new(secret, &self.current)?),
             database: self.current.login.database.as_ref().map(|database| database.as_str().to_owned()),
-            caller: self.caller.clone(),
+            caller: self.caller.name.clone(),
         })
+    }
+
+    async fn reconnect_after_rejection(&mut self, error: ServerError) -> Result<TcpStream, LoginError> {
+        Ok(self.retry_with_other_password(error).await?)
     }
 
     fn record_greeting(&self, greeting: Bytes) {

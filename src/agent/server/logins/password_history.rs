@@ -1,0 +1,247 @@
+//! Decides which password a login uses, so that a rotation neither interrupts logins nor locks the account.
+//!
+//! Servers lock an account after a few failed logins, which health checks and callers would cause within
+//! seconds. A rejected password is therefore not retried for a while. A new password is tried at once.
+//!
+//! If the secret changes before the server does, logins continue with the password that the server last
+//! accepted. As soon as the server rejects that one, the new password gets another attempt.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use tokio::sync::Mutex as AsyncMutex;
+use warren_core::config::MAX_RESOURCES;
+use warren_protocols::site_account::ServerError;
+use warren_secrets::Secret;
+
+/// How long a rejected password is not retried, if the server does not lock accounts.
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Maximum number of accepted passwords, and of rejected ones. The oldest record is evicted first.
+const MAX_RECORDS: usize = 2 * MAX_RESOURCES;
+
+/// What servers have answered to each account's passwords.
+#[derive(Debug, Default)]
+pub(super) struct PasswordHistory {
+    /// At most one record per account and secret name.
+    accepted: VecDeque<AcceptedPassword>,
+    rejected: VecDeque<RejectedPassword>,
+    attempt_locks: BTreeMap<AccountKey, Weak<AsyncMutex<()>>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct AccountKey {
+    pub(super) target: String,
+    pub(super) user: String,
+}
+
+/// The password for one login attempt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct PasswordChoice {
+    pub(super) password: Secret,
+    pub(super) status: PasswordStatus,
+}
+
+/// Why a password was chosen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PasswordStatus {
+    /// The secret's current value, which the server has accepted.
+    Accepted,
+    /// The secret's current value, which the server has not accepted yet.
+    Unconfirmed,
+    /// The last value that the server accepted. It has rejected the current one.
+    Previous,
+}
+
+#[derive(Debug)]
+struct AcceptedPassword {
+    account: AccountKey,
+    password: Secret,
+}
+
+#[derive(Debug)]
+struct RejectedPassword {
+    account: AccountKey,
+    password: Secret,
+    error: ServerError,
+    expires_at: Option<Instant>,
+}
+
+impl PasswordHistory {
+    /// Chooses between the secret's `current` value and the one that the server last accepted.
+    ///
+    /// # Errors
+    ///
+    /// Returns the server's error if it has rejected `current`, no retry is due, and there is no alternative.
+    pub(super) fn choose(
+        &mut self,
+        account: &AccountKey,
+        current: &Secret,
+        now: Instant,
+    ) -> Result<PasswordChoice, ServerError> {
+        self.rejected.retain(|record| record.expires_at.is_none_or(|expires_at| now < expires_at));
+        let accepted = self.accepted.iter().find(|record| record.is_for(account, current));
+        let accepted = accepted.map(|record| &record.password);
+        let rejected =
+            self.rejected.iter().find(|record| record.account == *account && record.password == *current);
+        let (password, status) = match (rejected, accepted) {
+            (None, Some(accepted)) if accepted == current => (current, PasswordStatus::Accepted),
+            (None, _) => (current, PasswordStatus::Unconfirmed),
+            (Some(_), Some(accepted)) if current.may_fall_back_to(accepted) => {
+                (accepted, PasswordStatus::Previous)
+            }
+            (Some(rejected), _) => return Err(rejected.error.clone()),
+        };
+        Ok(PasswordChoice { password: password.clone(), status })
+    }
+
+    pub(super) fn record_accepted(&mut self, account: AccountKey, password: Secret) {
+        self.rejected.retain(|old| old.account != account || old.password != password);
+        self.accepted.retain(|old| !old.is_for(&account, &password));
+        push_bounded(&mut self.accepted, AcceptedPassword { account, password });
+    }
+
+    /// Blocks the password until `retry_at`, or permanently if that is `None`.
+    pub(super) fn record_rejected(
+        &mut self,
+        account: AccountKey,
+        password: Secret,
+        error: ServerError,
+        retry_at: Option<Instant>,
+    ) {
+        let before = self.accepted.len();
+        self.accepted.retain(|old| old.account != account || old.password != password);
+        // If the server's password has changed, its earlier rejections no longer count.
+        let has_changed = self.accepted.len() < before;
+        self.rejected.retain(|old| {
+            let is_outdated = has_changed && old.password.name() == password.name();
+            old.account != account || !(is_outdated || old.password == password)
+        });
+        push_bounded(&mut self.rejected, RejectedPassword { account, password, error, expires_at: retry_at });
+    }
+
+    /// Returns the lock that serializes the logins to `account`, so that a burst of callers sends a wrong
+    /// password only once.
+    pub(super) fn attempt_lock(&mut self, account: &AccountKey) -> Arc<AsyncMutex<()>> {
+        self.attempt_locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = self.attempt_locks.get(account).and_then(Weak::upgrade).unwrap_or_default();
+        self.attempt_locks.insert(account.clone(), Arc::downgrade(&lock));
+        lock
+    }
+}
+
+impl AcceptedPassword {
+    fn is_for(&self, account: &AccountKey, secret: &Secret) -> bool {
+        self.account == *account && self.password.name() == secret.name()
+    }
+}
+
+fn push_bounded<T>(records: &mut VecDeque<T>, record: T) {
+    if records.len() == MAX_RECORDS {
+        records.pop_front();
+    }
+    records.push_back(record);
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_protocols::site_account::ErrorCause;
+
+    use super::*;
+
+    fn account(target: &str) -> AccountKey {
+        AccountKey { target: target.to_owned(), user: "orders".to_owned() }
+    }
+
+    fn error() -> ServerError {
+        ServerError {
+            cause: ErrorCause::Password,
+            code: "28P01".into(),
+            message: "no".into(),
+            encoded: bytes::Bytes::new(),
+        }
+    }
+
+    /// Logs in to a server that locks accounts. Returns whether that worked, and the number of rejections.
+    fn log_in(history: &mut PasswordHistory, secret: &str, server: &str) -> (bool, usize) {
+        let (account, mut rejections) = (account("dc:636"), 0);
+        while let Ok(choice) = history.choose(&account, &Secret::for_test(secret), Instant::now()) {
+            if choice.password == Secret::for_test(server) {
+                history.record_accepted(account, choice.password);
+                return (true, rejections);
+            }
+            history.record_rejected(account.clone(), choice.password, error(), None);
+            rejections += 1;
+        }
+        (false, rejections)
+    }
+
+    #[test]
+    fn rotation_in_either_order_sends_each_wrong_password_once() {
+        // The secret, the server's password, and the expected result of the next login.
+        let secret_first = [("b", "a", (true, 1)), ("b", "b", (true, 1))];
+        let server_first = [("a", "b", (false, 1)), ("b", "b", (true, 0))];
+        let typo = [("x", "a", (true, 1)), ("x", "b", (false, 2)), ("b", "b", (true, 0))];
+        let rollback = [("b", "b", (true, 0)), ("b", "a", (false, 1)), ("a", "a", (true, 0))];
+        for steps in [&secret_first[..], &server_first, &typo, &rollback] {
+            let mut history = PasswordHistory::default();
+            assert_eq!(log_in(&mut history, "a", "a"), (true, 0));
+            for &(secret, server, expected) in steps {
+                assert_eq!(log_in(&mut history, secret, server), expected, "{steps:?}");
+                assert_eq!(log_in(&mut history, secret, server), (expected.0, 0), "{steps:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn any_sequence_of_changes_is_survived_if_the_secret_changes_first() {
+        let values = ["a", "b", "c"];
+        for mut sequence in 0..4_usize.pow(6) {
+            let (mut history, mut secret, mut server) = (PasswordHistory::default(), "a", "a");
+            for _ in 0..=6 {
+                let (is_logged_in, rejections) = log_in(&mut history, secret, server);
+                assert!(is_logged_in && rejections <= 1, "{history:?}");
+                match values.get(sequence % 4) {
+                    Some(value) => secret = value,
+                    None => server = secret,
+                }
+                sequence /= 4;
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_rejected_password_is_blocked_until_the_delay_expires() {
+        let secret = Secret::for_test;
+        let (mut history, now) = (PasswordHistory::default(), Instant::now());
+        history.record_rejected(account("db:5432"), secret("old"), error(), Some(now + RETRY_DELAY));
+        let mut rejection = |target, value, now| history.choose(&account(target), &secret(value), now).err();
+        assert_eq!(rejection("db:5432", "old", now), Some(error()));
+        assert_eq!(rejection("db:5432", "new", now), None);
+        assert_eq!(rejection("db:5433", "old", now), None);
+        assert_eq!(rejection("db:5432", "old", now + RETRY_DELAY), None);
+    }
+
+    #[test]
+    fn permanent_rejection_outlasts_the_delay_and_other_passwords() {
+        let (mut history, account, secret) =
+            (PasswordHistory::default(), account("dc:636"), Secret::for_test);
+        history.record_rejected(account.clone(), secret("old"), error(), None);
+        history.record_rejected(account.clone(), secret("typo"), error(), None);
+        let later = Instant::now() + RETRY_DELAY * 10_000;
+        assert_eq!(history.choose(&account, &secret("old"), later), Err(error()));
+    }
+
+    #[test]
+    fn every_login_to_an_account_waits_for_the_previous_one() {
+        let mut history = PasswordHistory::default();
+        let mut try_lock = |target: &str| history.attempt_lock(&account(target)).try_lock_owned();
+        for _ in 0..2 {
+            let _permit = try_lock("dc1:636").unwrap();
+            assert!(try_lock("dc1:636").is_err());
+            assert!(try_lock("dc2:636").is_ok());
+        }
+    }
+}
