@@ -26,6 +26,18 @@ use crate::{
 const MAX_MESSAGE_LEN: usize = 30_000;
 /// SCRAM with fewer iterations counts as a weak method. RFC 7677, section 4, recommends this minimum.
 const MIN_SCRAM_ITERATIONS: u32 = 4_096;
+/// The generic SQLSTATEs with which connection poolers report every error.
+const POOLER_ERROR_CODES: [&str; 2] = ["08P01", "XX000"];
+/// How PgBouncer and Pgpool-II report a wrong password. Their other messages can quote a database name that
+/// the caller chose, so only a whole message counts.
+const POOLER_PASSWORD_MESSAGES: [&str; 6] = [
+    "authentication failed",
+    "password authentication failed",
+    "SASL authentication failed",
+    "md5 authentication failed",
+    "PAM authentication failed",
+    "LDAP authentication failed",
+];
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 
 #[derive(Debug)]
@@ -138,7 +150,14 @@ pub async fn log_in(
         }
         let (message_type, body) = message::read(stream, MAX_MESSAGE_LEN).await?;
         match message_type {
-            b'E' if sent_cleartext => return Err(LoginError::Server(redact_error(parse_error(&body)))),
+            b'E' if sent_cleartext => {
+                let mut error = parse_error(&body);
+                // The `ldap`, `pam` and `radius` methods report a wrong password with this generic code.
+                if error.code == "28000" {
+                    error.cause = ErrorCause::Password;
+                }
+                return Err(LoginError::Server(redact_error(error)));
+            }
             b'E' => return Err(LoginError::Server(parse_error(&body))),
             // It may quote the password.
             b'N' if sent_cleartext => {}
@@ -284,14 +303,15 @@ async fn read_sasl_message(stream: &mut TargetStream, expected: u32) -> Result<B
 }
 
 fn parse_error(body: &Bytes) -> ServerError {
-    let code = message::error_field(body, b'C');
+    let [code, text] = [b'C', b'M'].map(|field| message::error_field(body, field));
+    let is_pooler_rejection = POOLER_PASSWORD_MESSAGES.iter().any(|known| known.eq_ignore_ascii_case(&text));
     let cause = match code.as_str() {
         "28P01" => ErrorCause::Password,
+        code if POOLER_ERROR_CODES.contains(&code) && is_pooler_rejection => ErrorCause::Password,
         code if code.starts_with("28") => ErrorCause::Account,
         _ => ErrorCause::Other,
     };
-    let encoded = message::encode(b'E', &[body]);
-    ServerError { cause, code, message: message::error_field(body, b'M'), encoded }
+    ServerError { cause, code, message: text, encoded: message::encode(b'E', &[body]) }
 }
 
 fn auth_method_name(auth_code: u32) -> String {
@@ -374,6 +394,21 @@ mod tests {
             )
             .await;
             assert!(matches!(error, LoginError::ChannelBindingRequired) && received == 0, "{error}");
+        }
+    }
+
+    #[test]
+    fn wrong_password_is_recognized_behind_a_pooler() {
+        for (code, text, cause) in [
+            ("28P01", "password authentication failed for user \"app\"", ErrorCause::Password),
+            ("08P01", "SASL authentication failed", ErrorCause::Password),
+            ("08P01", "password authentication failed", ErrorCause::Password),
+            ("XX000", "md5 authentication failed", ErrorCause::Password),
+            ("28000", "no pg_hba.conf entry", ErrorCause::Account),
+            ("08P01", "no such database: SASL authentication failed", ErrorCause::Other),
+            ("08P01", "no more connections allowed (max_client_conn)", ErrorCause::Other),
+        ] {
+            assert_eq!(parse_error(&format!("C{code}\0M{text}\0\0").into()).cause, cause, "{text}");
         }
     }
 
