@@ -28,7 +28,9 @@ mod credentials;
 mod ntlm;
 mod oauth;
 mod pool;
+mod replay_body;
 mod response_counters;
+mod rotation;
 mod session_proxy;
 
 use connection::{TlsInfo, UpstreamConnection};
@@ -36,6 +38,7 @@ use credentials::ResourceSecrets;
 use oauth::AccessTokenCache;
 use pool::{ConnectionKey, ConnectionPool};
 use response_counters::ResponseCounters;
+use rotation::CredentialRotations;
 use session_proxy::ProxyState;
 pub(crate) use session_proxy::{HttpSessionProxy, IsCurrent};
 
@@ -47,6 +50,7 @@ pub(crate) struct ApplicationClient {
     pub(crate) services: LocalServices,
     pool: ConnectionPool,
     tokens: AccessTokenCache,
+    rotations: CredentialRotations,
 }
 
 /// The settings of an HTTP resource, with its connection pool key.
@@ -87,7 +91,13 @@ impl fmt::Display for Upstream {
 impl ApplicationClient {
     pub(crate) fn new(targets: TargetDialer, secrets: SecretStore, services: LocalServices) -> Self {
         let (pool, tokens) = (ConnectionPool::default(), AccessTokenCache::default());
-        Self { targets, secrets, services, pool, tokens }
+        Self { targets, secrets, services, pool, tokens, rotations: CredentialRotations::default() }
+    }
+
+    /// Forgets the earlier values of every secret for which `exists` returns false.
+    pub(crate) fn retain_secrets(&self, exists: impl Fn(&Name) -> bool + Copy) {
+        self.rotations.retain_secrets(exists);
+        self.tokens.retain_secrets(exists);
     }
 
     /// Takes a pooled connection or opens one for a session's first request. The session can carry more

@@ -140,6 +140,11 @@ impl LoginClient {
         Self { targets, secrets, passwords: Arc::default(), greetings: GreetingCache::default() }
     }
 
+    /// Forgets the earlier values of every secret for which `exists` returns false.
+    pub(crate) fn retain_secrets(&self, exists: impl Fn(&Name) -> bool) {
+        self.passwords.lock().retain_secrets(exists);
+    }
+
     /// Fails if the login is bound to fail, and connecting in vain could make the server block this host.
     pub(crate) async fn check_before_connecting(&self, resource: &LoginTarget) -> Result<(), LoginFailure> {
         if !backend_for(resource.protocol).servers_block_hosts() {

@@ -177,15 +177,30 @@ impl HealthChecker {
                     self.log_health_and_update_gauge(&outcome.resource, changed, outcome.failure.as_deref().unwrap_or_default());
                 }
                 _ = samples.tick() => {
+                    // A login that was in progress during a deletion may have recorded the value again.
+                    self.forget_deleted_secrets();
                     self.publish_addresses();
                     is_idle = !self.sample_sessions();
                 }
-                Ok(()) = self.view.changed() => {}
-                Ok(()) = self.config.changed() => self.scheduler.make_all_due(Instant::now()),
+                Ok(()) = self.view.changed() => self.forget_deleted_secrets(),
+                Ok(()) = self.config.changed() => {
+                    self.forget_deleted_secrets();
+                    self.scheduler.make_all_due(Instant::now());
+                }
                 () = sleep_until_deadline(due) => {}
             }
         }
         reporting.shutdown().await;
+    }
+
+    /// Keeps the value of a deleted secret from standing in for a later secret of the same name.
+    fn forget_deleted_secrets(&self) {
+        let view = self.view.borrow().clone();
+        let config = self.config.borrow().clone();
+        let exists =
+            |name: &Name| view.state.secrets.contains_key(name) || config.secrets.local.contains_key(name);
+        self.prober.logins.retain_secrets(exists);
+        self.prober.applications.retain_secrets(exists);
     }
 
     /// Samples the open sessions, and returns whether the set of used targets or their occupancy has changed.

@@ -1,6 +1,9 @@
 //! Checks the secret policies of an HTTP resource and produces each request's credentials.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use hyper::header::{self, HeaderName, HeaderValue};
@@ -15,13 +18,13 @@ use warren_secrets::{Secret, SecretChannel, SecretPurpose};
 use zeroize::Zeroizing;
 
 use super::{Application, ApplicationClient, UpstreamConnection, login_failure, ntlm, oauth};
-use crate::logins::LoginFailure;
+use crate::{logins::LoginFailure, metrics};
 
 /// The current values and policies of the secrets that a resource names.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ResourceSecrets {
     pub(super) tls: TlsSecrets,
-    credential: Option<Secret>,
+    pub(super) credential: Option<Secret>,
 }
 
 /// The CA and client certificate used in a TLS handshake. A connection is reused only if they are unchanged.
@@ -59,6 +62,7 @@ impl ApplicationClient {
         if let Some(credentials) = &http.credentials {
             let secret = self.secrets.get(credentials.secret(), false).await?;
             secret.precheck_policy(&application.secret_purpose(credentials, &hosts), is_tls)?;
+            self.rotations.update(&key.target, &secret, |rotation| rotation.observe(&secret, Instant::now()));
             secrets.credential = Some(secret);
         }
         Ok(secrets)
@@ -132,13 +136,7 @@ impl ApplicationClient {
         time_limit: Duration,
     ) -> Result<Secret, LoginFailure> {
         let target = &account.token_url.target;
-        let purpose = SecretPurpose {
-            recipient: Recipient::TokenEndpoint(&account.token_url),
-            usage: SecretUse::OAuthClient,
-            virtual_hosts: &[],
-            method: AuthMethod::Cleartext,
-        };
-        secret.precheck_policy(&purpose, account.token_url.is_tls)?;
+        secret.precheck_policy(&client_secret_purpose(account), account.token_url.is_tls)?;
         let slot = self.tokens.slot(account);
         let fetching = async {
             let mut cached = slot.lock().await;
@@ -146,29 +144,62 @@ impl ApplicationClient {
             if let Some(cached) = cached.as_ref().filter(|cached| cached.is_valid_for(secret)) {
                 return cached.result.clone().map_err(token_failure);
             }
-            let verification = match &secrets.tls.ca {
-                _ if !account.token_url.is_tls => None,
-                _ if secret.verifies_with_own_anchors(purpose.method) => Some(CertVerification::None),
-                // The same CA usually signs for the whole site.
-                Some(ca) => Some(ca.release_as_ca_bundle(&application.key.target)?),
-                None => Some(CertVerification::SystemRoots),
-            };
-            let stream = self
-                .connect_with_optional_tls(target, target.host(), verification, None, false, time_limit)
-                .await?;
-            let peer = stream.tls_peer();
-            let client_secret =
-                secret.release(&purpose, SecretChannel::for_connection(peer.as_ref(), target.host()))?;
-            let connection = UpstreamConnection::handshake(stream, false)
-                .await
-                .map_err(|error| login_failure(target, &error.to_string()))?;
-            let fresh = oauth::fetch_token(connection, account, secret, client_secret)
-                .await
-                .map_err(token_failure)?;
+            let previous = cached.as_ref().and_then(|cached| cached.accepted.clone());
+            let fetch =
+                |value| Box::pin(self.fetch_access_token(application, secrets, account, value, time_limit));
+            let mut fresh = fetch(secret.clone()).await?;
+            if fresh.result.is_err() {
+                // The secret is being rotated. Either its cached value or the server may be behind.
+                let latest = self.secrets.get(secret.name(), true).await?;
+                if latest != *secret {
+                    fresh = fetch(latest).await?;
+                }
+            }
+            if fresh.result.is_err()
+                && let Some(previous) =
+                    previous.filter(|previous| previous != secret && secret.may_fall_back_to(previous))
+            {
+                fresh = fetch(previous).await?;
+                if fresh.result.is_ok() {
+                    tracing::warn!(secret = %secret.name(), %target, "new secret rejected, using its previous value");
+                    metrics::count_previous_secret_use(secret.name());
+                }
+            }
+            fresh.secret = secret.clone();
             cached.insert(fresh).result.clone().map_err(token_failure)
         };
         let timed_out = |_| LoginFailure::Timeout { target: target.to_string(), after: time_limit };
         timeout(time_limit, fetching).await.map_err(timed_out)?
+    }
+
+    /// Sends `secret` to the token endpoint. A rejection is returned inside `Ok`.
+    async fn fetch_access_token(
+        &self,
+        application: &Application,
+        secrets: &ResourceSecrets,
+        account: &OAuthConfig,
+        secret: Secret,
+        time_limit: Duration,
+    ) -> Result<oauth::CachedToken, LoginFailure> {
+        let (target, purpose) = (&account.token_url.target, client_secret_purpose(account));
+        let verification = match &secrets.tls.ca {
+            _ if !account.token_url.is_tls => None,
+            _ if secret.verifies_with_own_anchors(purpose.method) => Some(CertVerification::None),
+            // The same CA usually signs for the whole site.
+            Some(ca) => Some(ca.release_as_ca_bundle(&application.key.target)?),
+            None => Some(CertVerification::SystemRoots),
+        };
+        let stream = self
+            .connect_with_optional_tls(target, target.host(), verification, None, false, time_limit)
+            .await?;
+        let peer = stream.tls_peer();
+        let client_secret =
+            secret.release(&purpose, SecretChannel::for_connection(peer.as_ref(), target.host()))?;
+        let connection = UpstreamConnection::handshake(stream, false)
+            .await
+            .map_err(|error| login_failure(target, &error.to_string()))?;
+        let fetched = oauth::fetch_token(connection, account, &secret, client_secret).await;
+        fetched.map_err(|error| login_failure(target, &error.to_string()))
     }
 }
 
@@ -219,6 +250,15 @@ impl Application {
             virtual_hosts,
             method: auth_method(credentials),
         }
+    }
+}
+
+fn client_secret_purpose(account: &OAuthConfig) -> SecretPurpose<'_> {
+    SecretPurpose {
+        recipient: Recipient::TokenEndpoint(&account.token_url),
+        usage: SecretUse::OAuthClient,
+        virtual_hosts: &[],
+        method: AuthMethod::Cleartext,
     }
 }
 

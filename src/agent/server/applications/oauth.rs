@@ -19,7 +19,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::Value;
 use thiserror::Error;
-use warren_core::config::OAuthConfig;
+use warren_core::{config::OAuthConfig, id::Name};
 use warren_secrets::Secret;
 use zeroize::Zeroizing;
 
@@ -33,6 +33,8 @@ const DEFAULT_TTL: Duration = Duration::from_secs(300);
 const MIN_TTL: Duration = Duration::from_secs(5);
 /// How long a client secret is not retried after the token endpoint has rejected it.
 const REJECTION_TTL: Duration = Duration::from_secs(30);
+/// How long an account's last accepted client secret is remembered after its token has expired.
+const SECRET_RETENTION: Duration = Duration::from_secs(86_400);
 /// The error codes of RFC 6749, section 5.2. Any other text from the server may quote the client secret.
 const ERROR_CODES: [&str; 6] = [
     "invalid_request",
@@ -45,7 +47,10 @@ const ERROR_CODES: [&str; 6] = [
 
 /// A cache of OAuth access tokens, one for each account. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(super) struct AccessTokenCache(Arc<Mutex<BTreeMap<String, Arc<TokenSlot>>>>);
+pub(super) struct AccessTokenCache(Arc<Mutex<BTreeMap<TokenKey, Arc<TokenSlot>>>>);
+
+/// The name of an account's client secret, and its other settings.
+type TokenKey = (Name, String);
 
 /// The cached token of one OAuth account. The mutex is held while a new token is fetched.
 pub(super) type TokenSlot = tokio::sync::Mutex<Option<CachedToken>>;
@@ -53,9 +58,11 @@ pub(super) type TokenSlot = tokio::sync::Mutex<Option<CachedToken>>;
 pub(super) struct CachedToken {
     /// The token, or the endpoint's rejection.
     pub(super) result: Result<Secret, OAuthTokenError>,
-    /// The client secret with which the token was requested. If its value or policy changes, the cached
-    /// result is not used.
-    secret: Secret,
+    /// The value that the client secret had when the token was requested. If its value or policy changes, the
+    /// cached result is not used.
+    pub(super) secret: Secret,
+    /// The value for which the endpoint issued the token. It differs from `secret` during a rotation.
+    pub(super) accepted: Option<Secret>,
     fetched_at: Instant,
     expires_at: Instant,
 }
@@ -98,9 +105,16 @@ impl AccessTokenCache {
         // Drop the slots of accounts that are no longer used.
         slots.retain(|_, slot| {
             Arc::strong_count(slot) > 1
-                || slot.try_lock().map_or(true, |cached| cached.as_ref().is_some_and(CachedToken::is_fresh))
+                || slot
+                    .try_lock()
+                    .map_or(true, |cached| cached.as_ref().is_some_and(CachedToken::is_retained))
         });
         slots.entry(cache_key(account)).or_default().clone()
+    }
+
+    /// Forgets the tokens and values of every client secret for which `exists` returns false.
+    pub(super) fn retain_secrets(&self, exists: impl Fn(&Name) -> bool) {
+        self.0.lock().retain(|(name, _), _| exists(name));
     }
 
     /// Drops a token that the application has rejected, unless it is very recent. Otherwise callers could
@@ -108,27 +122,28 @@ impl AccessTokenCache {
     pub(super) fn invalidate_unless_recent(&self, account: &OAuthConfig) {
         let slot = self.slot(account);
         if let Ok(mut cached) = slot.try_lock()
-            && cached.as_ref().is_some_and(|cached| cached.fetched_at.elapsed() > MIN_TTL)
+            && let Some(cached) = cached.as_mut().filter(|cached| cached.fetched_at.elapsed() > MIN_TTL)
         {
-            *cached = None;
+            cached.expires_at = Instant::now();
         }
     }
 }
 
-fn cache_key(account: &OAuthConfig) -> String {
+fn cache_key(account: &OAuthConfig) -> TokenKey {
     let scope = account.scope.as_ref().map(|scope| scope.as_str()).unwrap_or_default();
-    [&account.token_url.to_string(), account.client_id.as_str(), account.client_secret.secret.as_str(), scope]
-        .join("\n")
+    let settings = [&account.token_url.to_string(), account.client_id.as_str(), scope].join("\n");
+    (account.client_secret.secret.clone(), settings)
 }
 
 impl CachedToken {
-    fn is_fresh(&self) -> bool {
-        Instant::now() < self.expires_at
+    fn is_retained(&self) -> bool {
+        let retention = if self.accepted.is_some() { SECRET_RETENTION } else { Duration::ZERO };
+        self.expires_at.elapsed() <= retention
     }
 
     /// Returns whether this result is unexpired and was obtained with `secret`.
     pub(super) fn is_valid_for(&self, secret: &Secret) -> bool {
-        self.is_fresh() && self.secret == *secret
+        Instant::now() < self.expires_at && self.secret == *secret
     }
 }
 
@@ -167,7 +182,8 @@ pub(super) async fn fetch_token(
     let (result, ttl) = parse_token_response(response, secret).await?;
     let fetched_at = Instant::now();
     let expires_at = fetched_at.checked_add(ttl).unwrap_or(fetched_at);
-    Ok(CachedToken { result, secret: secret.clone(), fetched_at, expires_at })
+    let accepted = result.is_ok().then(|| secret.clone());
+    Ok(CachedToken { result, secret: secret.clone(), accepted, fetched_at, expires_at })
 }
 
 /// Parses the response into a token or a rejection, and how long to cache it.
@@ -213,5 +229,15 @@ mod tests {
         let describe = |error| describe_token_rejection(StatusCode::UNAUTHORIZED, Some(error));
         assert!(describe("invalid_client").ends_with("401 Unauthorized: invalid_client"));
         assert!(describe("invalid_client hunter2").ends_with("401 Unauthorized"));
+    }
+
+    #[test]
+    fn slot_of_a_deleted_secret_is_dropped() {
+        let cache = AccessTokenCache::default();
+        cache.0.lock().insert((Secret::for_test("a").name().clone(), String::new()), Arc::default());
+        for exists in [true, false] {
+            cache.retain_secrets(|_| exists);
+            assert_eq!(cache.0.lock().len(), usize::from(exists));
+        }
     }
 }

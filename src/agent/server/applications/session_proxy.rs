@@ -37,6 +37,8 @@ use super::{
 };
 use crate::logins::LoginFailure;
 
+mod rotation_retry;
+
 /// How long to wait, after a session ends, for its connection to become idle so that it can return to the
 /// pool.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -182,7 +184,7 @@ impl HttpSessionProxy {
         let has_ntlm = self.upstream.application().is_some_and(|app| app.http.has_ntlm());
         let mut must_close = has_ntlm || uses_connection_bound_auth(&head.headers);
         let retryable = retryable && body.is_end_stream();
-        let result = self.send_with_retry(head, body, &secrets, retryable).await;
+        let result = self.send_with_rotation(head, body, &secrets, retryable).await;
         must_close |= self.state.lock().must_close;
         let mut response = match result {
             Ok(mut response) => {
@@ -248,7 +250,7 @@ impl HttpSessionProxy {
     async fn send_with_retry(
         &self,
         mut head: request::Parts,
-        body: Incoming,
+        body: Body,
         secrets: &ResourceSecrets,
         may_retry: bool,
     ) -> Result<Response<Incoming>, RequestError> {
@@ -265,9 +267,7 @@ impl HttpSessionProxy {
         let mut connection = connection
             .ok_or_else(|| RequestError::Upstream("the upstream connection is closed".to_owned()))?;
         self.state.lock().must_close |= prepared.as_ref().is_some_and(|prepared| prepared.closes_connection);
-        let result = self
-            .send_with_site_credentials(&mut connection, head, body.boxed_unsync(), secrets, authority)
-            .await;
+        let result = self.send_with_site_credentials(&mut connection, head, body, secrets, authority).await;
         let (response, connection) = match (result, retry_head) {
             (Ok(response), _) => (response, connection),
             (Err(RequestError::Upstream(_)), Some(head)) => {

@@ -13,7 +13,7 @@ use std::{
 };
 
 use tokio::sync::Mutex as AsyncMutex;
-use warren_core::config::MAX_RESOURCES;
+use warren_core::{config::MAX_RESOURCES, id::Name};
 use warren_protocols::site_account::ServerError;
 use warren_secrets::Secret;
 
@@ -120,6 +120,12 @@ impl PasswordHistory {
             old.account != account || !(is_outdated || old.password == password)
         });
         push_bounded(&mut self.rejected, RejectedPassword { account, password, error, expires_at: retry_at });
+    }
+
+    /// Forgets the values of every secret for which `exists` returns false.
+    pub(super) fn retain_secrets(&mut self, exists: impl Fn(&Name) -> bool) {
+        self.accepted.retain(|record| exists(record.password.name()));
+        self.rejected.retain(|record| exists(record.password.name()));
     }
 
     /// Returns the lock that serializes the logins to `account`, so that a burst of callers sends a wrong
@@ -242,6 +248,16 @@ mod tests {
             let _permit = try_lock("dc1:636").unwrap();
             assert!(try_lock("dc1:636").is_err());
             assert!(try_lock("dc2:636").is_ok());
+        }
+    }
+
+    #[test]
+    fn deleted_secret_is_no_fallback_for_a_recreated_one() {
+        let mut history = PasswordHistory::default();
+        assert_eq!(log_in(&mut history, "a", "a"), (true, 0));
+        for exists in [true, false] {
+            history.retain_secrets(|_| exists);
+            assert_eq!(log_in(&mut history, "b", "a"), (exists, 1));
         }
     }
 }
