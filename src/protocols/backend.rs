@@ -10,10 +10,9 @@ use bytes::Bytes;
 use tokio::net::TcpStream;
 use warren_core::{config::LoginTarget, destination::Target, secret_policy::AuthMethod};
 use warren_net::tls::CertVerification;
-use warren_tunnel::SessionStream;
+use warren_tunnel::{OpenResult, ResetReason, SessionError, SessionStream};
 
 use crate::{
-    rejection::Rejection,
     site_account::{LoginError, ServerError, SiteAccount},
     stream::ProxyStream,
 };
@@ -86,12 +85,6 @@ pub trait Backend: Debug + Send + Sync {
     /// Fails like [`Self::log_in`]. A server error that concerns neither the password nor the account counts
     /// as healthy.
     async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError>;
-
-    /// Encodes the failure of a [`PendingLogin`] for the client. Only backends that return a pending login
-    /// need to implement this.
-    fn encode_rejection(&self, _rejection: &Rejection) -> Bytes {
-        Bytes::new()
-    }
 }
 
 /// What the agent offers a backend. There is one per login.
@@ -141,12 +134,25 @@ pub trait PendingLogin: Debug + Send {
     ///
     /// # Errors
     ///
-    /// Fails like [`Backend::log_in`], but the gateway does not try another agent.
+    /// Fails like [`Backend::log_in`], but the gateway does not try another agent. See [`abort_login`].
     async fn finish(
         self: Box<Self>,
         session: &mut SessionStream,
         agent: &mut dyn BackendContext,
     ) -> Result<LoginOutcome, LoginError>;
+}
+
+/// Resets an accepted session whose [`PendingLogin`] has failed, with what would otherwise have been the
+/// response to the open request.
+pub fn abort_login(session: &SessionStream, result: OpenResult, cause: &str) {
+    session.reset(ResetReason::TargetReset, &format!("{}: {cause}", result.as_str()));
+}
+
+/// Returns the result and the cause if `reset` comes from [`abort_login`].
+pub fn parse_aborted_login(reset: &SessionError) -> Option<(OpenResult, &str)> {
+    let (code, cause) = reset.detail.split_once(": ").filter(|_| reset.reason == ResetReason::TargetReset)?;
+    let mut failures = OpenResult::ALL.iter().filter(|result| **result != OpenResult::Ok);
+    Some((*failures.find(|result| result.as_str() == code)?, cause))
 }
 
 /// The result of [`Backend::log_in`].

@@ -160,6 +160,10 @@ pub trait AgentSession: Debug + Send {
     /// aliases of this caller's sessions to this resource on any gateway, and no others.
     fn register_connection_id_alias(&mut self, alias: u32, connection_id: u32) -> AliasResolver;
 
+    /// Records that the session has ended before the result of the login arrived, and returns the client's
+    /// rejection. `error` is what reading from [`Self::stream`] has returned.
+    fn fail_login(&mut self, error: &io::Error) -> Rejection;
+
     /// Closes the session normally.
     fn finish(self: Box<Self>);
 

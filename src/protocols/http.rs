@@ -43,6 +43,22 @@ pub const ALPN: [&str; 2] = ["h2", "http/1.1"];
 pub const MAX_HEADERS: usize = 256;
 /// The header that tells the application the caller's name.
 pub const CALLER_HEADER: HeaderName = HeaderName::from_static("warren-caller");
+/// Holds a session's ID. In a request, it tells the agent the ID of a request that reuses a session.
+pub const SESSION_HEADER: HeaderName = HeaderName::from_static("warren-session");
+/// Holds the message of an error from Warren, because the response to `HEAD` has no body.
+pub const ERROR_HEADER: HeaderName = HeaderName::from_static("warren-error");
+
+/// Returns whether this status from a folder or a command is a failure that is logged and explained. Others,
+/// such as 404 and 412, are part of normal operation.
+pub fn is_service_failure(status: hyper::StatusCode) -> bool {
+    status.is_server_error() || matches!(status.as_u16(), 400 | 403 | 413 | 423 | 429)
+}
+
+/// Returns an error message as a header value. Anything but printable ASCII becomes `?`.
+pub fn error_header_value(message: &str) -> hyper::header::HeaderValue {
+    let printable = message.replace(|character: char| !matches!(character, ' '..='~'), "?");
+    printable.trim().parse().unwrap_or(hyper::header::HeaderValue::from_static(""))
+}
 
 /// The session preface, which tells the agent how to send the request that follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

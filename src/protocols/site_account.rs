@@ -8,7 +8,7 @@ use warren_core::{
     id::Name,
     secret_policy::{AuthMethod, PolicyRefusal},
 };
-use warren_net::tls::{TargetTlsError, TlsPeer};
+use warren_net::tls::{TargetTlsError, TlsFailure, TlsPeer};
 
 /// The account with which an agent logs in.
 #[derive(Clone, Copy)]
@@ -110,7 +110,7 @@ pub enum LoginError {
     /// Any other reason, such as an error from an OAuth token endpoint.
     #[error("{0}")]
     Other(String),
-    #[error("connection lost during login")]
+    #[error("connection lost during login: {}", describe_io_error(.0))]
     Io(#[from] io::Error),
     #[error("the server did not respond in time")]
     Timeout(Duration),
@@ -120,6 +120,14 @@ pub enum LoginError {
     /// A failure of the [`BackendContext`](crate::backend::BackendContext), which the backend passes on.
     #[error(transparent)]
     Context(Box<dyn std::error::Error + Send + Sync>),
+}
+
+fn describe_io_error(error: &io::Error) -> String {
+    match TlsFailure::find(error) {
+        Some(failure) => failure.to_string(),
+        None if error.kind() == io::ErrorKind::UnexpectedEof => "the server closed the connection".to_owned(),
+        None => error.to_string(),
+    }
 }
 
 /// An error that the server sent.

@@ -10,21 +10,17 @@ use tokio::{net::TcpStream, time::timeout};
 use warren_core::{
     config::LoginTarget, id::Name, message_formatting, status::ConditionKind, target_health::CheckResult,
 };
-use warren_net::{sampled, tls::ClientCertificateError};
+use warren_net::tls::ClientCertificateError;
 use warren_protocols::{
-    backend::LoginOutcome,
+    backend::{LoginOutcome, abort_login},
     backend_for,
-    rejection::{Rejection, RejectionKind},
     site_account::{ErrorCause, LoginError, SecretNotAllowed, ServerError},
     stream::ProxyStream,
 };
 use warren_secrets::{SecretError, SecretStore};
 use warren_tunnel::{OpenResult, SessionStream};
 
-use crate::{
-    enrollment_client::error_chain,
-    targets::{DialFailure, TargetDialer},
-};
+use crate::targets::{DialFailure, TargetDialer};
 
 mod greeting_cache;
 mod password_history;
@@ -207,10 +203,8 @@ impl TargetLogin {
             outcome = match context.record_and_classify_result(result) {
                 Ok(outcome) => outcome,
                 Err(failure) => {
-                    let resource = context.configured_target();
-                    sampled!(warn, target = %resource.target, error = error_chain(&failure), "target login failed");
-                    let rejection = Rejection::new(RejectionKind::Unavailable, failure.to_string());
-                    break (backend_for(resource.protocol).encode_rejection(&rejection), rejection.message);
+                    abort_login(session, failure.open_result(), &failure.to_string());
+                    return Err(io::Error::new(io::ErrorKind::ConnectionRefused, failure.to_string()));
                 }
             };
         };

@@ -3,7 +3,6 @@
 
 use std::{
     borrow::Cow,
-    fmt,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -27,7 +26,11 @@ use warren_core::{
     state::Revision,
     trace::{TraceId, Tracer},
 };
-use warren_net::slot_limiter::{SlotLimiter, SlotPermit};
+use warren_net::{
+    log_sampling::failed_session_sampler,
+    sampled,
+    slot_limiter::{SlotLimiter, SlotPermit},
+};
 use warren_protocols::{
     backend::CACHED_GREETING,
     backend_for,
@@ -43,7 +46,6 @@ use crate::{
     applications::{ApplicationClient, HttpSessionProxy},
     config::ReloadableConfig,
     control_service::ControlContext,
-    enrollment_client::error_chain,
     logins::{LoginCaller, LoginClient, LoginFailure, TargetLogin},
     metrics,
     session_spans::{DialAttempt, SessionSummary, SessionTrace},
@@ -193,12 +195,14 @@ impl SessionHandler {
         let id = incoming.session();
         let trace = TraceId(incoming.request().trace);
         let traced = SessionTrace::new(&self.0.tracer, incoming.request(), gateway, id);
+        let public_id: Arc<str> = incoming.request().public_id.as_str().into();
+        let sampler = failed_session_sampler(!incoming.request().caller_name.is_empty());
         let logged_request =
             tracing::enabled!(tracing::Level::DEBUG).then(|| Box::new(incoming.request().clone()));
         let opened = tokio::select! {
             opened = self.open_target(&incoming, traced.as_deref()) => opened,
             () = incoming.canceled() => {
-                tracing::debug!(session = id, trace_id = %trace, "caller disconnected before the target connection was established");
+                tracing::debug!(session = %public_id, trace_id = %trace, "caller disconnected before the target connection was established");
                 sessions_counter("cancelled").increment(1);
                 if let Some(traced) = traced {
                     traced.export_session_span(&SessionSummary::canceled());
@@ -211,7 +215,16 @@ impl SessionHandler {
             Ok(opened) => opened,
             Err(OpenRejection { result, detail }) => {
                 let resource = &*incoming.request().name;
-                tracing::debug!(session = id, resource, trace_id = %trace, %result, error = detail, "failed to open session");
+                sampled!(
+                    in sampler,
+                    info,
+                    session = %public_id,
+                    resource,
+                    trace_id = %trace,
+                    %result,
+                    error = detail,
+                    "failed to open session"
+                );
                 sessions_counter(result.as_str()).increment(1);
                 let summary = SessionSummary::rejected(result, &detail);
                 if let Some(traced) = traced {
@@ -231,14 +244,17 @@ impl SessionHandler {
                 connection = target.map(|target| self.0.targets.connections.track(target, session.meter()));
                 splice(session, socket, ResetReason::TargetReset)
             }
-            backend => backend.relay(session).boxed(),
+            backend => backend.relay(session, public_id.clone()).boxed(),
         };
         Some(async move {
             let report = relaying.await;
             drop((permit, connection));
             tracked.finish(SessionSummary::from_report(&report));
+            if let SpliceOutcome::Socket(error) = &report.end {
+                sampled!(in sampler, info, session = %public_id, trace_id = %trace, %error, "session failed");
+            }
             if let Some(request) = logged_request {
-                log_session_end(id, &request, &report);
+                log_session_end(&request, &report);
             }
             if let Some(traced) = traced {
                 traced.export_session_span(&SessionSummary::from_report(&report));
@@ -294,7 +310,7 @@ impl SessionHandler {
                 .run(time_limit, |one, time_limit| Box::pin(self.open_backend(request, one, time_limit)))
                 .await
         };
-        Ok((permit, opened.map_err(|failure| OpenRejection::from_login_failure(name, &failure))?))
+        Ok((permit, opened?))
     }
 
     /// Connects to the only target of `one`, which is the requested resource with one of its targets.
@@ -457,7 +473,7 @@ enum SessionBackend {
 }
 
 impl SessionBackend {
-    async fn relay(self, mut session: SessionStream) -> SpliceReport {
+    async fn relay(self, mut session: SessionStream, public_id: Arc<str>) -> SpliceReport {
         match self {
             Self::Socket(socket, _) => splice(session, socket, ResetReason::TargetReset).await,
             Self::Login(login) => {
@@ -474,7 +490,7 @@ impl SessionBackend {
                 let _ = session.send_bytes(reply).await;
                 close_gracefully(session).await
             }
-            Self::Application(exchange) => Box::pin(exchange.serve(session)).await,
+            Self::Application(exchange) => Box::pin(exchange.serve(session, public_id)).await,
         }
     }
 }
@@ -554,15 +570,8 @@ struct OpenRejection {
     detail: String,
 }
 
-impl OpenRejection {
-    fn from_login_failure(resource: &dyn fmt::Display, failure: &LoginFailure) -> Self {
-        let error = error_chain(failure);
-        // Log dial failures at debug level, or every session to a down target would log a warning.
-        if matches!(failure, LoginFailure::Dial(_) | LoginFailure::AllTargets { .. }) {
-            tracing::debug!(%resource, error, "failed to connect to target");
-        } else {
-            warren_net::sampled!(warn, %resource, error, "target login failed");
-        }
+impl From<LoginFailure> for OpenRejection {
+    fn from(failure: LoginFailure) -> Self {
         Self { result: failure.open_result(), detail: failure.to_string() }
     }
 }
@@ -595,10 +604,10 @@ fn sessions_counter(result: &'static str) -> Counter {
     ::metrics::counter!(metrics::SESSIONS_TOTAL, "result" => result)
 }
 
-fn log_session_end(session: u64, request: &OpenRequest, report: &SpliceReport) {
+fn log_session_end(request: &OpenRequest, report: &SpliceReport) {
     let summary = SessionSummary::from_report(report);
     tracing::debug!(
-            session,
+            session = %request.public_id,
             resource = request.name,
             caller = request.caller,
             caller_name = request.caller_name,

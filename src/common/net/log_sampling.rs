@@ -13,15 +13,28 @@ const INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// ```text
 /// sampled!(info, remote_addr = %from, "caller rejected");
+/// sampled!(in failed_session_sampler(true), info, session, "session failed");
 /// ```
 #[macro_export]
 macro_rules! sampled {
-    ($level:ident, $($fields:tt)+) => {{
-        static SAMPLER: $crate::log_sampling::LogSampler = $crate::log_sampling::LogSampler::new();
-        if let Some(count) = SAMPLER.sample() {
+    (in $sampler:expr, $level:ident, $($fields:tt)+) => {{
+        if let Some(count) = $sampler.sample() {
             ::tracing::$level!(suppressed = (count > 0).then_some(count), $($fields)+);
         }
     }};
+    ($level:ident, $($fields:tt)+) => {{
+        static SAMPLER: $crate::log_sampling::LogSampler = $crate::log_sampling::LogSampler::new();
+        $crate::sampled!(in SAMPLER, $level, $($fields)+);
+    }};
+}
+
+/// Returns the sampler for lines about failed sessions. An authenticated caller is told its session's ID and
+/// will look for it, so such lines get a burst of 1,000 and then 50 per second.
+pub fn failed_session_sampler(is_authenticated: bool) -> &'static LogSampler {
+    static AUTHENTICATED: LogSampler =
+        LogSampler(Mutex::new(RateLimit::new(Duration::from_millis(20), 1_000)));
+    static ANONYMOUS: LogSampler = LogSampler::new();
+    if is_authenticated { &AUTHENTICATED } else { &ANONYMOUS }
 }
 
 /// The state of one call site of [`sampled!`](crate::sampled).

@@ -36,7 +36,9 @@ pub const MAX_NAME_LEN: usize = 255;
 /// Maximum length of a caller's address, in bytes.
 pub const MAX_CALLER_ADDRESS_LEN: usize = 64;
 /// Maximum length of the message in an open ack, reset, drain or close, in bytes. Longer text is truncated.
-pub const MAX_DETAIL_LEN: usize = 256;
+pub const MAX_DETAIL_LEN: usize = 1024;
+/// Maximum length of a session's public ID, in bytes.
+pub const MAX_PUBLIC_ID_LEN: usize = 64;
 /// Maximum length of a caller's name, in bytes.
 pub const MAX_CALLER_NAME_LEN: usize = 128;
 /// Maximum length of a preface in either direction, in bytes. The receiver buffers all of it.

@@ -31,8 +31,8 @@ use warren_store::Store;
 use warren_tunnel::{Budget, Config};
 
 use crate::{
-    client_info::ClientInfo, dispatch::Dispatcher, registry::Registry, sessions::ResourceKey,
-    tunnel_handshake_drain::rejection_response,
+    client_info::ClientInfo, dispatch::Dispatcher, error_response::rejection_response, registry::Registry,
+    sessions::ResourceKey,
 };
 
 mod cli_tunnels;
@@ -261,8 +261,8 @@ impl Callers {
         result.unwrap_or_else(|error| {
             let host = request.uri().host().filter(|_| kind == CallerRequestKind::Connect);
             let key = host.and_then(|host| self.services.resolver.resolve_for_rejection_record(host));
-            self.services.rejections.report_http(&error, client.address, key.as_ref());
-            error.into_response(matches!(kind, CallerRequestKind::Connect))
+            let context = self.services.rejections.report_http(&error, client.address, key.as_ref());
+            error.into_response(&context, matches!(kind, CallerRequestKind::Connect))
         })
     }
 

@@ -39,7 +39,6 @@ use warren_core::{
 };
 use warren_net::{
     keyed_limiter::Permit,
-    sampled,
     slot_limiter::{SlotLimiter, SlotPermit},
 };
 use warren_tunnel::{
@@ -252,13 +251,13 @@ impl Dispatcher {
         let recorder = inner.sessions.begin(&key, &meters, from, rand::random());
         if !inner.allows_source(&key, from.ip()) {
             let error = DispatchError::new(SessionFailure::CallerDenied, SOURCE_DENIED_DETAIL);
-            return DispatcherInner::reset_caller(caller, recorder, &key, &meters, error);
+            return DispatcherInner::reset_caller(caller, recorder, error);
         }
         let permit = match inner.limiter.try_acquire(key.group, from.ip()) {
             Ok(permit) => permit,
             Err(error) => {
                 let error = DispatchError::new(SessionFailure::SessionLimit, error.to_string());
-                return DispatcherInner::reset_caller(caller, recorder, &key, &meters, error);
+                return DispatcherInner::reset_caller(caller, recorder, error);
             }
         };
         self.inner.tasks.spawn(async move {
@@ -391,7 +390,7 @@ impl DispatcherInner {
                 meters.record_open_duration(started.elapsed());
                 Self::splice_tcp_caller(caller, opened, recorder, &key, &meters).await;
             }
-            Err(error) => Self::reset_caller(caller, recorder, &key, &meters, error),
+            Err(error) => Self::reset_caller(caller, recorder, error),
         }
     }
 
@@ -495,7 +494,7 @@ impl DispatcherInner {
             // Agent names go to authenticated callers only. A raw TCP caller is never sent the detail.
             let may_name = matches!(caller, EarlyDataSource::Socket(_)) || !recorder.caller_name().is_empty();
             let agent_label =
-                if may_name && !name.is_empty() { name.clone() } else { "the agent".to_owned() };
+                if may_name && !name.is_empty() { format!("agent {name}") } else { "the agent".to_owned() };
             recorder.record_attempt_started(agent, name);
             let request = OpenRequest {
                 deadline: options.open_timeout,
@@ -504,6 +503,7 @@ impl DispatcherInner {
                 caller: from.to_string(),
                 caller_name: recorder.caller_name(),
                 preface: preface_len(options.preface),
+                public_id: recorder.public_id(),
                 ..OpenRequest::resource(key.resource.as_str())
             };
             let timeout = options.open_timeout + self.limits.response_grace;
@@ -554,25 +554,8 @@ impl DispatcherInner {
 
     /// Records the failure and resets the caller's connection, so that the caller does not mistake it for an
     /// empty response.
-    fn reset_caller(
-        caller: TcpStream,
-        recorder: SessionRecorder,
-        key: &ResourceKey,
-        meters: &SessionMeters,
-        error: DispatchError,
-    ) {
-        let DispatchError { failure, detail } = error;
-        sampled!(
-            info,
-            session = recorder.id(),
-            group = &*meters.label,
-            resource = %key.resource,
-            trace_id = %TraceId(recorder.trace()),
-            reason = failure.as_str(),
-            detail,
-            "failed to open a session; resetting the caller's connection"
-        );
-        recorder.end(SessionOutcome::NotOpened(failure), detail);
+    fn reset_caller(caller: TcpStream, recorder: SessionRecorder, error: DispatchError) {
+        recorder.end(SessionOutcome::NotOpened(error.failure), error.detail);
         // This fails only if the caller has already disconnected.
         let _ = caller.set_zero_linger();
         drop(caller);

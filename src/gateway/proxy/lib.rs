@@ -20,6 +20,7 @@ pub mod client_info;
 pub mod clone_detection;
 pub mod dispatch;
 pub mod epoch_grants;
+mod error_response;
 pub mod group_metrics;
 pub mod ingress;
 pub mod main_listener;

@@ -33,6 +33,7 @@ use warren_tunnel::{
 
 use crate::{
     dispatch::{CANCEL_LOOKUP, Dispatcher},
+    error_response::text_response,
     metrics::{RejectionReason, count_rejection},
     peer_relay::PeerRelay,
     peering::{PeerGateways, forwarded_api, parse_forwarded_name},
@@ -133,7 +134,7 @@ impl PeerListener {
             let reason = rejection.metric_reason();
             count_rejection(reason);
             debug!(gateway = %identity.gateway, error = &rejection as &dyn Error, "rejected a tunnel from a peer gateway");
-            tunnel_handshake_drain::rejection_response(rejection.status(), reason.as_str(), &rejection.to_string())
+            text_response(rejection.status(), reason.as_str(), &rejection.to_string())
         })
     }
 

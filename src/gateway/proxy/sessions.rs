@@ -10,7 +10,7 @@ use std::{
     net::SocketAddr,
     path::Path,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::SystemTime,
@@ -18,7 +18,7 @@ use std::{
 
 use parking_lot::Mutex;
 use warren_core::{
-    id::{GroupId, Name},
+    id::{GatewayId, GroupId, Name},
     trace::SpanId,
 };
 
@@ -68,6 +68,8 @@ pub struct SessionLog {
     failed_log: Option<LineAppender<SessionRecord>>,
     /// The gateway is shutting down, and ends the remaining sessions itself.
     shutting_down: Arc<AtomicBool>,
+    /// This gateway's ID, if it has peers.
+    gateway: Arc<OnceLock<GatewayId>>,
 }
 
 #[derive(Debug, Default)]
@@ -100,6 +102,16 @@ impl SessionLogState {
 impl SessionLog {
     pub fn new(spans: SessionTracer) -> Self {
         Self { spans, ..Self::default() }
+    }
+
+    /// Appends `@GATEWAY` to the session IDs in messages and logs. Call this if the gateway may have peers.
+    pub fn qualify_ids(&self, gateway: GatewayId) {
+        self.gateway.get_or_init(|| gateway);
+    }
+
+    /// Returns the ID by which callers and operators know the session with this number.
+    pub(crate) fn public_id(&self, number: u64) -> String {
+        self.gateway.get().map_or_else(|| number.to_string(), |gateway| format!("{number}@{gateway}"))
     }
 
     pub fn with_access_log(self, access_log: AccessLog) -> Self {
@@ -247,6 +259,7 @@ impl SessionLog {
             id,
             trace,
             unlisted,
+            origin_id: None,
             is_internal: false,
             drop_is_disconnect: false.into(),
         }

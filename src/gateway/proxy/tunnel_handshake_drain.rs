@@ -1,11 +1,7 @@
-//! Handshake, drain and rejection helpers for the tunnels of agents, callers and peer gateways.
+//! Handshake and drain helpers for the tunnels of agents, callers and peer gateways.
 
 use std::time::Duration;
 
-use axum::{
-    body::Body,
-    http::{HeaderValue, Response, StatusCode, header},
-};
 use thiserror::Error;
 use tokio::time::{Instant, timeout};
 use warren_net::tls::TlsStream;
@@ -55,18 +51,4 @@ pub(crate) fn close_tunnels(tunnels: &[TunnelHandle]) {
     for tunnel in tunnels {
         tunnel.close(CloseReason::Shutdown, SHUTDOWN_DETAIL);
     }
-}
-
-/// Builds the response that rejects a request. `reason` is a stable code, and `text` is shown to the
-/// operator.
-pub(crate) fn rejection_response(status: StatusCode, reason: &'static str, text: &str) -> Response<Body> {
-    let mut response = Response::new(Body::from(format!("{text}\n")));
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
-    headers.insert("warren-reason", HeaderValue::from_static(reason));
-    // The text can quote a request or an agent.
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    warren_protocols::http::sandbox_response(headers, false);
-    response
 }

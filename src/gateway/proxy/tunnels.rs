@@ -36,6 +36,7 @@ use warren_tunnel::{
 use crate::{
     agent_control_client,
     clone_detection::{IdentityAccess, IdentityTracker},
+    error_response::text_response,
     metrics::{RejectionReason, count_rejection},
     peer_relay::PeerRelay,
     registry::{AgentLiveness, AgentTunnel, Registry, TunnelAdmissionError},
@@ -427,7 +428,7 @@ impl AgentTunnelRejection {
             Self::IdentityInUse(_) => StatusCode::CONFLICT,
             Self::Upgrade(_) => StatusCode::BAD_REQUEST,
         };
-        tunnel_handshake_drain::rejection_response(status, self.metric_reason().as_str(), &self.to_string())
+        text_response(status, self.metric_reason().as_str(), &self.to_string())
     }
 }
 

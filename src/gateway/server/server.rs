@@ -400,6 +400,7 @@ impl GatewayComponents {
         if state.store.is_shared() {
             // Start discovery before the first caller connects, because no agent may be connected here yet.
             peers.enable_peering();
+            sessions.qualify_ids(info.id);
         }
         let phases = ShutdownPhases { drain: shutdown.drain.clone(), stop: shutdown.terminate.clone() };
         let dispatcher = Dispatcher::new(registry.clone(), peers.clone(), sessions.clone(), limits, phases);

@@ -5,7 +5,7 @@
 use hyper::{HeaderMap, Method, header::HeaderName};
 
 /// Headers that applications trust because they expect only their own proxy to set them.
-const PROXY_HEADERS: [&str; 26] = [
+const PROXY_HEADERS: [&str; 27] = [
     "cf-connecting-ip",
     "client-ip",
     "fastly-client-ip",
@@ -15,6 +15,7 @@ const PROXY_HEADERS: [&str; 26] = [
     "remote-user",
     "true-client-ip",
     "warren-caller",
+    "warren-session",
     "warren-token",
     "x-client-ip",
     "x-cluster-client-ip",

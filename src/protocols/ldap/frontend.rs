@@ -20,7 +20,7 @@ use crate::{
         FrontendContext, HandshakeError, HandshakeFailure, LOGIN_TIMEOUT, ResourceHint, TLS_HANDSHAKE,
         send_rejection,
     },
-    rejection::{Rejection, RejectionKind},
+    rejection::{MAX_MESSAGE_LEN, Rejection, RejectionKind},
     stream::{DynStream, ProxyStream},
 };
 
@@ -222,6 +222,7 @@ async fn session_or_reject(
         RejectionKind::Overloaded => result_code::BUSY,
         RejectionKind::Unavailable => result_code::UNAVAILABLE,
     };
-    send_rejection(client, &codec::encode_bind_result(id, code, &rejection.full_message())).await;
+    send_rejection(client, &codec::encode_bind_result(id, code, &rejection.full_message(MAX_MESSAGE_LEN)))
+        .await;
     None
 }

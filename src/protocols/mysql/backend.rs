@@ -15,12 +15,11 @@ use warren_tunnel::SessionStream;
 
 use super::{
     CACHING_SHA2_PLUGIN, CLEAR_PASSWORD_PLUGIN, CONNECT_PREFACE, ED25519_PLUGIN, Greeting, HandshakeResponse,
-    MAX_PAYLOAD_LEN, NATIVE_PASSWORD_PLUGIN, auth, capability, error, packet,
+    MAX_PAYLOAD_LEN, NATIVE_PASSWORD_PLUGIN, auth, capability, packet,
 };
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome, PendingLogin, TlsSettings},
     reader::ByteReader,
-    rejection::Rejection,
     site_account::{Account, ErrorCause, LoginError, ServerError},
     stream::TargetStream,
 };
@@ -70,10 +69,6 @@ impl Backend for MysqlBackend {
     async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
         let connection = GreetedConnection::new(socket, agent).await?;
         connection.log_in_and_quit(agent).await
-    }
-
-    fn encode_rejection(&self, rejection: &Rejection) -> Bytes {
-        packet::encode(0, &error::encode_rejection(rejection))
     }
 }
 

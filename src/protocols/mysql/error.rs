@@ -34,8 +34,7 @@ fn encode(rejection: &Rejection, has_sqlstate: bool) -> Vec<u8> {
         RejectionKind::Protocol => (ER_HANDSHAKE_ERROR, "#08S01"),
         RejectionKind::Unavailable => (ER_SERVER_SHUTDOWN, "#08S01"),
     };
-    let mut message = rejection.full_message();
-    message.truncate(message.floor_char_boundary(MAX_MESSAGE_LEN));
+    let message = rejection.full_message(MAX_MESSAGE_LEN);
     let sqlstate = if has_sqlstate { sqlstate } else { "" };
     [&[0xff][..], &code.to_le_bytes(), sqlstate.as_bytes(), message.as_bytes()].concat()
 }

@@ -145,14 +145,19 @@ async fn forward_login(
     ];
     // If this fails, so does the read that follows.
     let _ = backend.send_bytes(request.concat().into()).await;
-    while let Ok((_, payload)) = packet::read(backend, MAX_PAYLOAD_LEN).await {
+    let error = loop {
+        let payload = match packet::read(backend, MAX_PAYLOAD_LEN).await {
+            Ok((_, payload)) => payload,
+            Err(error) => break error,
+        };
         let Some(newer) = Greeting::parse(&payload) else {
             exchange.send_packet(client, &payload).await?;
             return Ok(payload.first() == Some(&0));
         };
         *greeting = newer;
-    }
-    exchange.send_packet(client, &encode_rejection(&Rejection::session_lost())).await?;
+    };
+    let rejection = session.fail_login(&error);
+    exchange.send_packet(client, &encode_rejection(&rejection)).await?;
     Ok(false)
 }
 
@@ -173,10 +178,13 @@ async fn run_login_with_timeout(
 async fn open_session(caller: &dyn AuthorizedCaller) -> Result<GreetedSession, Rejection> {
     let mut session = caller.open_session(Bytes::from_static(CONNECT_PREFACE)).await?;
     let received = timeout(GREETING_TIMEOUT, packet::read(session.stream(), MAX_PAYLOAD_LEN)).await;
-    let payload = received.ok().and_then(Result::ok).map(|(_, payload)| payload).unwrap_or_default();
+    let received = received.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let (_, payload) = received.map_err(|error| session.fail_login(&error))?;
     let Some(greeting) = Greeting::parse(&payload) else {
+        let rejection = parse_greeting_error(&payload);
+        let rejection = rejection.unwrap_or_else(|| session.fail_login(&io::ErrorKind::InvalidData.into()));
         session.finish();
-        return Err(parse_greeting_error(&payload).unwrap_or_else(Rejection::session_lost));
+        return Err(rejection);
     };
     Ok(GreetedSession { session, greeting })
 }

@@ -129,12 +129,9 @@ fn auth_responses_match_test_vectors() {
 
 #[test]
 fn errors_have_sqlstate_only_after_the_greeting() {
-    let rejection = Rejection {
-        detail: "session 7".into(),
-        ..Rejection::new(RejectionKind::InvalidToken, "token is not known")
-    };
-    assert_eq!(error::encode_rejection(&rejection), b"\xff\x15\x04#28000token is not known (session 7)");
-    assert_eq!(error::encode_greeting_error(&rejection), b"\xff\x15\x04token is not known (session 7)");
+    let rejection = Rejection::new(RejectionKind::InvalidToken, "token is not known");
+    assert_eq!(error::encode_rejection(&rejection), b"\xff\x15\x04#28000token is not known");
+    assert_eq!(error::encode_greeting_error(&rejection), b"\xff\x15\x04token is not known");
 }
 
 #[tokio::test]

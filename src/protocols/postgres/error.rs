@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::message;
-use crate::rejection::{Rejection, RejectionKind};
+use crate::rejection::{MAX_MESSAGE_LEN, Rejection, RejectionKind};
 
 pub(super) fn encode_rejection(rejection: &Rejection) -> Bytes {
     let sqlstate = match rejection.kind {
@@ -13,15 +13,13 @@ pub(super) fn encode_rejection(rejection: &Rejection) -> Bytes {
         RejectionKind::Overloaded => "53300",
         RejectionKind::Unavailable => "57P03",
     };
+    let text = rejection.full_message(MAX_MESSAGE_LEN);
     // `V` is the severity that is never localized.
-    let mut fields = vec![(b'S', "FATAL"), (b'V', "FATAL"), (b'C', sqlstate), (b'M', &rejection.message)];
-    if !rejection.detail.is_empty() {
-        fields.push((b'D', &rejection.detail));
-    }
+    let fields = [(b'S', "FATAL"), (b'V', "FATAL"), (b'C', sqlstate), (b'M', text.as_str())];
     let mut body = Vec::new();
     for (field_type, text) in fields {
         body.push(field_type);
-        body.extend(text.bytes().filter(|byte| *byte != 0));
+        body.extend(text.bytes());
         body.push(0);
     }
     body.push(0);

@@ -235,12 +235,14 @@ async fn open_session(
         while response.len() < MAX_RESPONSE_LEN
             && StartupStatus::parse(&response) == StartupStatus::Incomplete
         {
-            // If the session has ended, the copy that follows reports it.
-            let Ok(Some(chunk)) = session.stream().recv_bytes().await else { break };
+            let Some(chunk) = session.stream().recv_bytes().await? else { break };
             response.extend_from_slice(&chunk);
         }
+        Ok::<_, std::io::Error>(())
     };
-    let _ = timeout(READY_TIMEOUT, read_until_ready).await;
+    if let Ok(Err(error)) = timeout(READY_TIMEOUT, read_until_ready).await {
+        return Err(session.fail_login(&error));
+    }
     Ok((session, response.freeze()))
 }
 

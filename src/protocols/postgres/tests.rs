@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
 use super::*;
-use crate::rejection::{Rejection, RejectionKind};
+use crate::rejection::{FailureContext, Rejection, RejectionKind};
 
 fn packet(code: u32, rest: &[u8]) -> Vec<u8> {
     let length = u32::try_from(rest.len() + 8).unwrap();
@@ -83,9 +83,13 @@ async fn token_is_requested_as_cleartext_password() {
 #[test]
 fn rejection_is_encoded_as_error_response() {
     let rejection = Rejection::new(RejectionKind::InvalidToken, "token is not\0 known");
-    let message = error::encode_rejection(&Rejection { detail: "session 7".into(), ..rejection });
+    let context = Some(FailureContext { session: "7".into(), ..FailureContext::gateway("x") });
+    let message = error::encode_rejection(&Rejection { context, ..rejection });
     assert_eq!(message[0], b'E');
-    assert_eq!(&message[5..], b"SFATAL\0VFATAL\0C28P01\0Mtoken is not known\0Dsession 7\0\0");
+    assert_eq!(
+        &message[5..],
+        b"SFATAL\0VFATAL\0C28P01\0Mtoken is not  known (Warren gateway: x, session 7)\0\0"
+    );
 }
 
 #[test]

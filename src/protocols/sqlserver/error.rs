@@ -3,10 +3,7 @@
 use bytes::Bytes;
 
 use super::packet::{self, encode_utf16};
-use crate::rejection::{Rejection, RejectionKind};
-
-/// Maximum length of an error message, in UTF-16 code units.
-const MAX_MESSAGE_LEN: usize = 1_000;
+use crate::rejection::{MAX_MESSAGE_LEN, Rejection, RejectionKind};
 
 /// Encodes a complete response message. `is_tds72` is whether the client uses TDS 7.2 or later.
 pub(super) fn encode_rejection(rejection: &Rejection, is_tds72: bool) -> Bytes {
@@ -20,7 +17,7 @@ pub(super) fn encode_rejection(rejection: &Rejection, is_tds72: bool) -> Bytes {
         // The database is not currently available.
         RejectionKind::Unavailable => (40_613, 17),
     };
-    let text: String = rejection.full_message().chars().take(MAX_MESSAGE_LEN / 2).collect();
+    let text = rejection.full_message(MAX_MESSAGE_LEN);
     let encode_with_length = |text: &str| (text.encode_utf16().count(), encode_utf16(text));
     let ((length, text), (name_length, name)) = (encode_with_length(&text), encode_with_length("warren"));
     let mut error = Vec::from(number.to_le_bytes());

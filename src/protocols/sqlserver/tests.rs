@@ -241,15 +241,12 @@ async fn preface_with_password_change_or_oversized_field_is_rejected() {
 
 #[test]
 fn login_response_reports_errors_and_redirects() {
-    let rejection = Rejection {
-        detail: "session 7".into(),
-        ..Rejection::new(RejectionKind::InvalidToken, "token is not known")
-    };
+    let rejection = Rejection::new(RejectionKind::InvalidToken, "token is not known");
     for is_tds72 in [true, false] {
         let response = LoginResponse::parse(&encode_rejection(&rejection, is_tds72)[8..], is_tds72).unwrap();
         assert_eq!(
             response.error,
-            Some(ErrorToken { number: 18_456, message: "token is not known (session 7)".to_owned() })
+            Some(ErrorToken { number: 18_456, message: "token is not known".to_owned() })
         );
         assert_eq!(response.version_offset, None);
     }

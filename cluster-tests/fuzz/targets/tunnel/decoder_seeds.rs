@@ -88,6 +88,7 @@ fn one_of_each() -> Vec<Frame> {
         caller: "10.0.0.1:5432".to_owned(),
         caller_name: "ann".to_owned(),
         preface: 200,
+        public_id: String::new(),
     };
     let point = ResumePoint { received: 10, consumed: 9, window: 4096, finished: true };
     vec![

@@ -22,8 +22,10 @@ use tokio::{
     time::timeout,
 };
 use warren_core::config::{HostHeader, HttpCredentials, HttpTls};
+use warren_net::{log_sampling::failed_session_sampler, sampled, tls::TlsFailure};
 use warren_protocols::http::{
-    MAX_HEADERS, OriginRewriter, UnsafeRequest, UpstreamRoute, is_retryable, remove_header_all_spellings,
+    CALLER_HEADER, ERROR_HEADER, MAX_HEADERS, OriginRewriter, SESSION_HEADER, UnsafeRequest, UpstreamRoute,
+    error_header_value, is_retryable, is_service_failure, remove_header_all_spellings,
     sanitize_credentialed_request, uses_connection_bound_auth,
 };
 use warren_tunnel::{
@@ -109,13 +111,13 @@ impl fmt::Debug for HttpSessionProxy {
 }
 
 impl HttpSessionProxy {
-    /// Serves the session's requests until it ends.
-    pub(crate) async fn serve(self, session: SessionStream) -> SpliceReport {
+    /// Serves the session's requests until it ends. `public_id` is the session ID of the first one.
+    pub(crate) async fn serve(self, session: SessionStream, public_id: Arc<str>) -> SpliceReport {
         let (proxy, meter) = (Arc::new(self), session.meter());
         let service_proxy = proxy.clone();
         let service = service_fn(move |request| {
-            let proxy = service_proxy.clone();
-            Box::pin(async move { proxy.handle_request(request).await })
+            let (proxy, public_id) = (service_proxy.clone(), public_id.clone());
+            Box::pin(async move { proxy.handle_request(request, &public_id).await })
         });
         let end = if proxy.is_http2 {
             let mut builder = http2::Builder::new(TokioExecutor::new());
@@ -171,8 +173,15 @@ impl HttpSessionProxy {
         copy.await.map_or_else(SpliceOutcome::Socket, |_| SpliceOutcome::Finished)
     }
 
-    async fn handle_request(&self, request: Request<Incoming>) -> Result<Response<Body>, StaleSession> {
+    async fn handle_request(
+        &self,
+        request: Request<Incoming>,
+        first_id: &str,
+    ) -> Result<Response<Body>, StaleSession> {
         let (mut head, body) = request.into_parts();
+        let later_id = head.headers.remove(SESSION_HEADER);
+        let session = later_id.as_ref().and_then(|id| id.to_str().ok()).unwrap_or(first_id);
+        let sampler = failed_session_sampler(head.headers.contains_key(CALLER_HEADER));
         if let Some(rewriter) = &self.fallback_rewriter {
             rewriter.readdress_request(&mut head, self.is_http2);
         }
@@ -188,6 +197,10 @@ impl HttpSessionProxy {
         must_close |= self.state.lock().must_close;
         let mut response = match result {
             Ok(mut response) => {
+                if self.upstream.application().is_none() && is_service_failure(response.status()) {
+                    let status = response.status().as_u16();
+                    sampled!(in sampler, info, %session, target = %self.upstream, status, "request failed");
+                }
                 must_close |= uses_connection_bound_auth(response.headers());
                 if let Some(rewriter) = &self.fallback_rewriter {
                     rewriter.make_redirects_relative(response.headers_mut());
@@ -209,7 +222,7 @@ impl HttpSessionProxy {
                 response.map(BodyExt::boxed_unsync)
             }
             Err(error) => {
-                tracing::debug!(target = %self.upstream, %error, "upstream request failed");
+                sampled!(in sampler, info, %session, target = %self.upstream, %error, "request failed");
                 error.to_response(&self.upstream)
             }
         };
@@ -365,6 +378,10 @@ impl HttpSessionProxy {
 }
 
 fn describe_error(error: &hyper::Error) -> String {
+    // A TLS 1.3 client learns only now that the server has rejected its certificate.
+    if let Some(failure) = TlsFailure::find(error) {
+        return failure.to_string();
+    }
     let source = std::error::Error::source(error).map(|source| format!(": {source}"));
     format!("{error}{}", source.unwrap_or_default())
 }
@@ -380,10 +397,12 @@ impl RequestError {
             Self::Login(_) | Self::Upstream(_) => (StatusCode::BAD_GATEWAY, "application"),
         };
         let text = format!("upstream request to {upstream} failed: {self}\n");
+        let message = error_header_value(text.trim());
         let body = Full::new(Bytes::from(text)).map_err(|never: Infallible| match never {}).boxed_unsync();
         let mut response = Response::new(body);
         *response.status_mut() = status;
         response.headers_mut().insert("warren-reason", HeaderValue::from_static(reason));
+        response.headers_mut().insert(ERROR_HEADER, message);
         response
     }
 }

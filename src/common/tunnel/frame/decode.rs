@@ -223,9 +223,19 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
             let span = f.read_array("span")?;
             let name = f.read_short_string("name", MAX_NAME_LEN)?;
             let caller = f.read_short_string("caller", MAX_CALLER_ADDRESS_LEN)?;
-            let Extensions { caller_name, preface } = f.read_extensions()?;
-            let request =
-                OpenRequest { kind, name, deadline, min_revision, trace, span, caller, caller_name, preface };
+            let Extensions { caller_name, preface, public_id } = f.read_extensions()?;
+            let request = OpenRequest {
+                kind,
+                name,
+                deadline,
+                min_revision,
+                trace,
+                span,
+                caller,
+                caller_name,
+                preface,
+                public_id,
+            };
             Frame::Open { session, request }
         }
         FrameType::OpenAck => Frame::OpenAck {

@@ -4,7 +4,7 @@ use bytes::{BufMut, BytesMut};
 
 use super::{
     Frame, HEADER_LEN, MAX_CALLER_ADDRESS_LEN, MAX_CALLER_NAME_LEN, MAX_DETAIL_LEN, MAX_NAME_LEN,
-    OpenRequest, ResumePoint, codes::FrameType, extension_type_codes,
+    MAX_PUBLIC_ID_LEN, OpenRequest, ResumePoint, codes::FrameType, extension_type_codes,
 };
 
 /// Appends one frame to `out`. Overlong text is truncated at a character boundary, so encoding cannot fail.
@@ -109,6 +109,10 @@ fn put_open(out: &mut BytesMut, request: &OpenRequest) {
         put_extension(out, extension_type_codes::CALLER_NAME, name.as_bytes());
     }
     put_preface(out, request.preface);
+    if !request.public_id.is_empty() {
+        let id = truncate_utf8(&request.public_id, MAX_PUBLIC_ID_LEN);
+        put_extension(out, extension_type_codes::PUBLIC_ID, id.as_bytes());
+    }
 }
 
 fn put_preface(out: &mut BytesMut, preface: u16) {

@@ -7,3 +7,5 @@
 pub(super) const CALLER_NAME: u16 = 1;
 /// Type code of the extension field that holds the length of the preface, as a 2-byte integer.
 pub(super) const PREFACE: u16 = 2;
+/// Type code of the extension field that holds the session's public ID, as UTF-8.
+pub(super) const PUBLIC_ID: u16 = 3;

@@ -3,7 +3,7 @@
 use bytes::Buf;
 
 use super::{
-    DecodeError, Hello, MAX_CALLER_NAME_LEN, MAX_DETAIL_LEN, MAX_PREFACE_LEN, ResumePoint,
+    DecodeError, Hello, MAX_CALLER_NAME_LEN, MAX_DETAIL_LEN, MAX_PREFACE_LEN, MAX_PUBLIC_ID_LEN, ResumePoint,
     extension_type_codes,
 };
 
@@ -18,6 +18,7 @@ pub(super) struct FieldReader<'a> {
 pub(super) struct Extensions {
     pub(super) caller_name: String,
     pub(super) preface: u16,
+    pub(super) public_id: String,
 }
 
 impl<'a> FieldReader<'a> {
@@ -68,6 +69,9 @@ impl<'a> FieldReader<'a> {
                 extension_type_codes::PREFACE => {
                     extensions.preface = Self::new(self.frame, value).u16("preface")?;
                     self.check_length("preface", extensions.preface.into(), MAX_PREFACE_LEN.into())?;
+                }
+                extension_type_codes::PUBLIC_ID => {
+                    extensions.public_id = self.decode_string(value, "public_id", MAX_PUBLIC_ID_LEN)?;
                 }
                 _ => {}
             }

@@ -29,6 +29,9 @@ pub struct OpenRequest {
     /// caller. At most [`MAX_PREFACE_LEN`](super::MAX_PREFACE_LEN). The preface is forwarded to the target
     /// unless the agent [reads it](crate::IncomingSession::read_preface).
     pub preface: u16,
+    /// The ID by which callers and operators know the session, for logs. May be empty. At most
+    /// [`MAX_PUBLIC_ID_LEN`](super::MAX_PUBLIC_ID_LEN) bytes.
+    pub public_id: String,
 }
 
 impl OpenRequest {
@@ -58,6 +61,7 @@ impl OpenRequest {
             caller: String::new(),
             caller_name: String::new(),
             preface: 0,
+            public_id: String::new(),
         }
     }
 }

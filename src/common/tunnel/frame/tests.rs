@@ -77,6 +77,7 @@ fn frame() -> impl Strategy<Value = Frame> {
                 caller: caller.0,
                 caller_name: caller.1,
                 preface: caller.2,
+                public_id: "7".repeat(usize::from(caller.2 % 65)),
             },
         });
     // Includes codes that this release does not know.
@@ -214,7 +215,7 @@ fn malformed_frames_yield_specific_errors() {
         (with(open, 16, 200), E::UnknownCode { frame: "open", field: "kind", code: 200 }),
         (with(reset.clone(), 19, 0xff), E::Utf8 { frame: "reset", field: "detail" }),
         (with(reset.clone(), 18, 4), E::Truncated { frame: "reset", field: "detail" }),
-        (with(reset, 17, 2), E::TooLong { frame: "reset", field: "detail", length: 515, max: 256 }),
+        (with(reset, 17, 4), E::TooLong { frame: "reset", field: "detail", length: 1027, max: 1024 }),
         (
             short(2, &long_preface),
             E::TooLong { frame: "open", field: "preface", length: 16_385, max: 16_384 },
@@ -236,10 +237,10 @@ fn decode_error_is_sticky() {
 
 #[test]
 fn long_detail_is_truncated_at_char_boundary() {
-    let detail = "ä".repeat(200);
+    let detail = "ä".repeat(600);
     let bytes = encoded(&Frame::Close { reason: CloseReason::Shutdown, detail });
     let frames = decode(&bytes, 100).unwrap();
-    assert_eq!(frames, [Frame::Close { reason: CloseReason::Shutdown, detail: "ä".repeat(128) }]);
+    assert_eq!(frames, [Frame::Close { reason: CloseReason::Shutdown, detail: "ä".repeat(512) }]);
 }
 
 #[test]

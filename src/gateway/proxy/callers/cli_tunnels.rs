@@ -26,7 +26,7 @@ use tokio::{
 use tracing::{debug, info};
 use warren_core::config::Protocol;
 use warren_identity::s3_access_key::access_key_id_for_hash;
-use warren_protocols::s3::KEYS_SESSION;
+use warren_protocols::{rejection::MAX_MESSAGE_LEN, s3::KEYS_SESSION};
 use warren_store::clock::now_ms;
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, IncomingSession, OpenResult, SessionKind, TunnelHandle,
@@ -246,8 +246,8 @@ impl CallerTunnels {
             },
             Err(error) => {
                 let key = services.resolver.resolve_for_rejection_record(host);
-                services.rejections.report(&error, remote_addr, key.as_ref());
-                incoming.reject(OpenResult::Denied, &error.to_string());
+                let context = services.rejections.report(&error, remote_addr, key.as_ref());
+                incoming.reject(OpenResult::Denied, &context.compose(&error.to_string(), MAX_MESSAGE_LEN));
                 return;
             }
         };

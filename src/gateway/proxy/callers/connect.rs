@@ -45,10 +45,7 @@ impl Callers {
             }
             None => {
                 let opened = access.open_session(dispatcher, SessionPurpose::Plain).await;
-                let session = opened.map_err(|error| CallerError::OpenFailed {
-                    failure: error.failure,
-                    detail: error.detail,
-                })?;
+                let session = opened.map_err(CallerError::OpenFailed)?;
                 let (upgrading, revocation) = (PendingUpgrade::from_request(request), access.revocation);
                 tasks.spawn(async move {
                     match upgrading.into_stream::<TlsStream>().await {

@@ -6,13 +6,13 @@ use axum::{
 };
 use thiserror::Error;
 use warren_protocols::{
-    rejection::{Rejection, RejectionKind},
+    rejection::{FailureContext, Rejection, RejectionKind},
     s3::SignatureError,
 };
 use warren_store::StoreError;
 use warren_tunnel::accept_websocket::UpgradeError;
 
-use crate::{sessions::SessionFailure, tunnel_handshake_drain::rejection_response};
+use crate::{dispatch::OpenFailure, error_response::failure_response};
 
 #[derive(Debug, Error)]
 pub(super) enum CallerError {
@@ -56,8 +56,8 @@ pub(super) enum CallerError {
     InvalidAccessKey,
     #[error(transparent)]
     Signature(#[from] SignatureError),
-    #[error("{detail}")]
-    OpenFailed { failure: SessionFailure, detail: String },
+    #[error("{}", .0.detail)]
+    OpenFailed(OpenFailure),
     #[error("the gateway is shutting down or restarting; try again shortly")]
     Stopping,
     #[error("the gateway has reached the maximum number of caller tunnels")]
@@ -83,7 +83,7 @@ impl CallerError {
             Self::ViewerRole { .. } => "permission_denied",
             Self::NotAllowed { .. } | Self::NoResources { .. } => "resource_not_allowed",
             Self::Ambiguous { .. } | Self::AmbiguousDatabase { .. } => "ambiguous_resource",
-            Self::OpenFailed { failure, .. } => failure.as_str(),
+            Self::OpenFailed(error) => error.failure.as_str(),
             Self::Stopping => "stopping",
             Self::TunnelLimit => "tunnel_limit",
             Self::Store(_) => "store_unavailable",
@@ -91,18 +91,35 @@ impl CallerError {
         }
     }
 
+    /// Returns whether only the holder of a real token can get this error.
+    pub(super) const fn is_after_authentication(&self) -> bool {
+        matches!(
+            self,
+            Self::TokenExpired { .. }
+                | Self::ViewerRole { .. }
+                | Self::NotAllowed { .. }
+                | Self::NoResources { .. }
+                | Self::Ambiguous { .. }
+                | Self::AmbiguousDatabase { .. }
+                | Self::UnknownHost { .. }
+                | Self::LoginUnsupported { .. }
+                | Self::TunnelLimit
+        )
+    }
+
     /// Converts this error for a client of a login protocol.
-    pub(super) fn to_rejection(&self) -> Rejection {
+    pub(super) fn to_rejection(&self, context: FailureContext) -> Rejection {
         let kind = match self {
             Self::TunnelLimit => RejectionKind::Overloaded,
             Self::Stopping | Self::Store(_) => RejectionKind::Unavailable,
             _ if self.status() == StatusCode::UNAUTHORIZED => RejectionKind::InvalidToken,
             _ => RejectionKind::Forbidden,
         };
-        match self {
-            Self::MissingToken => Rejection::new(kind, "token required; use a caller token as the password"),
-            _ => Rejection::new(kind, self.to_string()),
-        }
+        let message = match self {
+            Self::MissingToken => "token required; use a caller token as the password".to_owned(),
+            _ => self.to_string(),
+        };
+        Rejection { kind, message, context: Some(context) }
     }
 
     const fn status(&self) -> StatusCode {
@@ -124,13 +141,13 @@ impl CallerError {
             | Self::AmbiguousDatabase { .. }
             | Self::LoginUnsupported { .. }
             | Self::Upgrade(_) => StatusCode::BAD_REQUEST,
-            Self::OpenFailed { .. } => StatusCode::BAD_GATEWAY,
+            Self::OpenFailed(_) => StatusCode::BAD_GATEWAY,
             Self::Stopping | Self::TunnelLimit | Self::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
 
     /// Converts this error to an HTTP response. If `is_proxy_request` is set, a 401 becomes a 407.
-    pub(super) fn into_response(self, is_proxy_request: bool) -> Response<Body> {
+    pub(super) fn into_response(self, context: &FailureContext, is_proxy_request: bool) -> Response<Body> {
         let (status, challenge) = match self.status() {
             StatusCode::UNAUTHORIZED if is_proxy_request => {
                 (StatusCode::PROXY_AUTHENTICATION_REQUIRED, Some(header::PROXY_AUTHENTICATE))
@@ -138,7 +155,7 @@ impl CallerError {
             StatusCode::UNAUTHORIZED => (StatusCode::UNAUTHORIZED, Some(header::WWW_AUTHENTICATE)),
             status => (status, None),
         };
-        let mut response = rejection_response(status, self.reason(), &self.to_string());
+        let mut response = failure_response(status, context, &self.to_string());
         if let Some(challenge) = challenge {
             response.headers_mut().insert(challenge, HeaderValue::from_static("Basic realm=\"warren\""));
         }

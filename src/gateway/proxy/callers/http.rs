@@ -46,10 +46,11 @@ use warren_protocols::{
 
 use super::{CallerError, CallerServices, Principal, revocation::RevocationSignal};
 use crate::{
-    dispatch::SOURCE_DENIED_DETAIL, metrics::count_rejected_request, sessions::ResourceKey,
-    tunnel_handshake_drain::rejection_response,
+    dispatch::SOURCE_DENIED_DETAIL, error_response::rejection_response, metrics::count_rejected_request,
+    sessions::ResourceKey,
 };
 
+mod agent_error;
 mod agent_request;
 mod browser;
 mod command_outcome;
@@ -464,8 +465,12 @@ impl HttpConnection {
                 if has_login && matches!(error, CallerError::MissingToken) {
                     error = CallerError::NotAToken;
                 }
-                self.services().rejections.report_http(&error, self.remote_addr, Some(&self.resource_key));
-                return error.into_response(false);
+                let context = self.services().rejections.report_http(
+                    &error,
+                    self.remote_addr,
+                    Some(&self.resource_key),
+                );
+                return error.into_response(&context, false);
             }
         };
         self.authorized.cancel();

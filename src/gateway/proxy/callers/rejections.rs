@@ -2,7 +2,11 @@
 
 use std::{error::Error, net::SocketAddr};
 
-use warren_net::sampled;
+use warren_net::{
+    log_sampling::{LogSampler, failed_session_sampler},
+    sampled,
+};
+use warren_protocols::rejection::FailureContext;
 
 use super::error::CallerError;
 use crate::{
@@ -18,12 +22,29 @@ pub(super) struct RejectionReporter {
 }
 
 impl RejectionReporter {
-    /// Reports a rejected caller in the metrics, the log and the list of failed sessions.
-    pub(super) fn report(&self, error: &CallerError, remote_addr: SocketAddr, key: Option<&ResourceKey>) {
+    /// Reports a rejected caller in the metrics, the log and the list of failed sessions. Returns the context
+    /// for the caller's error message, which has a session ID only if the caller has a real token.
+    pub(super) fn report(
+        &self,
+        error: &CallerError,
+        remote_addr: SocketAddr,
+        key: Option<&ResourceKey>,
+    ) -> FailureContext {
+        static UNAUTHENTICATED: LogSampler = LogSampler::new();
         let reason = error.reason();
         count_rejected_request(reason);
+        if let CallerError::OpenFailed(failure) = error {
+            // The session has its own record and log line.
+            return (*failure.context).clone();
+        }
+        let session =
+            self.sessions.record_rejection(key, remote_addr, reason, &customer_visible_detail(error));
+        let is_authenticated = error.is_after_authentication();
+        let sampler = if is_authenticated { failed_session_sampler(true) } else { &UNAUTHENTICATED };
         sampled!(
+            in sampler,
             info,
+            %session,
             %remote_addr,
             group = key.map(|key| self.registry.group_label(key.group)).as_deref(),
             resource = key.map(|key| key.resource.as_str()),
@@ -31,9 +52,8 @@ impl RejectionReporter {
             error = error as &dyn Error,
             "caller rejected"
         );
-        if let Some(detail) = customer_visible_detail(error) {
-            self.sessions.record_rejection(key, remote_addr, reason, &detail);
-        }
+        let session = if is_authenticated { session } else { String::new() };
+        FailureContext { session, ..FailureContext::gateway(reason) }
     }
 
     /// Like [`Self::report`], for HTTP. A request without a token is the normal first step of Basic
@@ -43,20 +63,21 @@ impl RejectionReporter {
         error: &CallerError,
         remote_addr: SocketAddr,
         key: Option<&ResourceKey>,
-    ) {
+    ) -> FailureContext {
         match error {
-            CallerError::MissingToken => count_rejected_request(error.reason()),
+            CallerError::MissingToken => {
+                count_rejected_request(error.reason());
+                FailureContext::gateway(error.reason())
+            }
             _ => self.report(error, remote_addr, key),
         }
     }
 }
 
-/// Returns a description of the rejection that the resource's customer may see, or `None` if the session
-/// already has a record. The caller may belong to another customer, so the text omits the caller's name, its
-/// resources and anything that it sent.
-fn customer_visible_detail(error: &CallerError) -> Option<String> {
+/// Returns a description of the rejection that the resource's customer may see. The caller may belong to
+/// another customer, so the text omits the caller's name, its resources and anything that it sent.
+fn customer_visible_detail(error: &CallerError) -> String {
     let text = match error {
-        CallerError::OpenFailed { .. } => return None,
         CallerError::MissingToken => "the caller sent no token",
         CallerError::TokenExpired { .. } => "the token has expired",
         CallerError::ViewerRole { .. } => "the token belongs to a user with the viewer role",
@@ -76,9 +97,10 @@ fn customer_visible_detail(error: &CallerError) -> Option<String> {
         | CallerError::RegistrationToken
         | CallerError::NotAToken
         | CallerError::HttpVersion
+        | CallerError::OpenFailed(_)
         | CallerError::Stopping
         | CallerError::TunnelLimit
-        | CallerError::Store(_) => return Some(error.to_string()),
+        | CallerError::Store(_) => return error.to_string(),
     };
-    Some(text.to_owned())
+    text.to_owned()
 }

@@ -27,8 +27,8 @@ use warren_protocols::{frontend::ClientConnection, stream::ProxyStream};
 use super::Callers;
 use crate::{
     dispatch::{CallerInfo, SessionPurpose},
+    error_response::rejection_response,
     sessions::ResourceKey,
-    tunnel_handshake_drain::rejection_response,
 };
 
 /// Where a client's SNI or ALPN ID leads.

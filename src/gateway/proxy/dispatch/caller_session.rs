@@ -1,6 +1,7 @@
 //! Sessions for callers that select a resource by name, instead of connecting to the resource's port.
 
 use std::{
+    io,
     net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
@@ -10,16 +11,20 @@ use bytes::Bytes;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::debug;
 use warren_core::{id::AgentId, trace::TraceId};
-use warren_protocols::{backend, stream::ProxyStream};
+use warren_protocols::{
+    backend,
+    rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
+    stream::ProxyStream,
+};
 use warren_tunnel::{
-    IncomingSession, ResetReason, SessionStream,
+    IncomingSession, OpenResult, ResetReason, SessionError, SessionStream,
     relay::{RelayOutcome, relay},
 };
 
 use super::{
     DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, NO_PREFACE, OpenedSession, PendingStream,
-    ReusableSession, RouteSlot, SessionOpenOptions, SessionSlot, cancel_keys::CancelKeyGuard,
-    group_source_limits::SessionPermit, session_outcome_of_splice,
+    ReusableSession, RouteSlot, SessionOpenOptions, SessionSlot, attempt::AttemptError,
+    cancel_keys::CancelKeyGuard, group_source_limits::SessionPermit, session_outcome_of_splice,
 };
 use crate::sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder};
 
@@ -55,8 +60,7 @@ pub(crate) enum SessionPurpose {
 pub(crate) struct OpenFailure {
     pub(crate) failure: SessionFailure,
     pub(crate) detail: String,
-    /// The ID of the session's record, or 0 if it has none.
-    pub(crate) session: u64,
+    pub(crate) context: Box<FailureContext>,
 }
 
 /// A session that has reached its target and is ready to be joined with the caller's stream.
@@ -118,24 +122,69 @@ impl Dispatcher {
     ) -> Result<CallerSession, OpenFailure> {
         let inner = &self.inner;
         let (task, opening) = (inner.tasks.token(), inner.opening.token());
-        let permit = inner.limiter.try_acquire(key.group, caller.from.ip());
-        let permit = permit.map_err(|error| OpenFailure {
-            failure: SessionFailure::SessionLimit,
-            detail: error.to_string(),
-            session: 0,
-        })?;
         let (recorder, opened) = inner.open_and_record(source, &key, &caller, &purpose).await;
         drop(opening);
         match opened {
-            Ok(opened) => {
+            Ok((opened, permit)) => {
                 Ok(CallerSession { opened, recorder, cancel_key: None, _permit: permit, _task: task })
             }
-            Err(DispatchError { failure, detail }) => {
-                let session = recorder.id();
-                recorder.end(SessionOutcome::NotOpened(failure), detail.clone());
-                Err(OpenFailure { failure, detail, session })
-            }
+            Err(error) => Err(self.record_open_failure(&recorder, &key, error)),
         }
+    }
+
+    /// Records that `session` has ended with `error` before the result of its login arrived.
+    pub(crate) fn fail_login(
+        &self,
+        session: &CallerSession,
+        key: &ResourceKey,
+        error: &io::Error,
+    ) -> OpenFailure {
+        let agent = session.recorder.agent_label();
+        let error = match SessionError::from_io_error(error).and_then(backend::parse_aborted_login) {
+            Some((result, cause)) => {
+                let failed = AttemptError::Rejected { result, detail: cause.to_owned() };
+                DispatchError::new(failed.failure(), failed.describe(&agent))
+            }
+            None => {
+                let detail = format!("lost the connection to the site during login through {agent}: {error}");
+                DispatchError::new(SessionFailure::TunnelLost, detail)
+            }
+        };
+        self.record_open_failure(&session.recorder, key, error)
+    }
+
+    /// Returns the context for an error message to the caller of a session. The names of the customer, the
+    /// group and the resource go to authenticated callers only.
+    pub(crate) fn failure_context(
+        &self,
+        hop: FailureHop,
+        reason: &'static str,
+        key: &ResourceKey,
+        recorder: &SessionRecorder,
+    ) -> FailureContext {
+        let resource = match recorder.caller_name().is_empty() {
+            true => String::new(),
+            false => format!("{}/{}", self.inner.registry.group_label(key.group), key.resource),
+        };
+        FailureContext { hop, reason, resource, session: recorder.public_id() }
+    }
+
+    fn record_open_failure(
+        &self,
+        recorder: &SessionRecorder,
+        key: &ResourceKey,
+        error: DispatchError,
+    ) -> OpenFailure {
+        let DispatchError { failure, detail } = error;
+        let hop = match failure {
+            // The gateway enforces this limit before any agent does.
+            SessionFailure::AgentRejected(OpenResult::MaxSessions) => FailureHop::Gateway,
+            SessionFailure::AgentRejected(_) => FailureHop::Agent,
+            _ => FailureHop::Gateway,
+        };
+        let context = Box::new(self.failure_context(hop, failure.as_str(), key, recorder));
+        recorder.close(SessionOutcome::NotOpened(failure), detail.clone());
+        OpenFailure { failure, detail, context }
     }
 
     /// Spawns a task that opens and relays a session requested over a caller's own tunnel. The session is
@@ -147,30 +196,17 @@ impl Dispatcher {
         caller: CallerInfo,
         revoked: impl Future<Output = ()> + Send + 'static,
     ) {
-        let inner = self.inner.clone();
-        let opening = inner.opening.token();
-        let permit = match inner.limiter.try_acquire(key.group, caller.from.ip()) {
-            Ok(permit) => permit,
-            Err(error) => return incoming.reject(warren_tunnel::OpenResult::Busy, &error.to_string()),
-        };
+        let (dispatcher, opening) = (self.clone(), self.inner.opening.token());
         self.inner.tasks.spawn(async move {
             let source = EarlyDataSource::CallerTunnel(&incoming);
-            let (recorder, opened) =
-                inner.open_and_record(source, &key, &caller, &SessionPurpose::Plain).await;
+            let opened = dispatcher.open_with_permit(source, key, caller, SessionPurpose::Plain).await;
             drop(opening);
             match opened {
-                Ok(OpenedSession { session, slot }) => {
-                    let (outcome, detail) = tokio::select! {
-                        end = relay(incoming.accept(), session) => session_outcome_of_relay(end),
-                        // Dropping the relay resets both sides.
-                        () = revoked => revoked_outcome(),
-                    };
-                    recorder.end(outcome, detail);
-                    drop(slot);
+                Ok(session) => session.relay(incoming.accept(), revoked).await,
+                Err(OpenFailure { failure, detail, context }) => {
+                    incoming.reject(failure.open_result(), &context.compose(&detail, MAX_MESSAGE_LEN));
                 }
-                Err(error) => DispatcherInner::reject_incoming(incoming, recorder, error),
             }
-            drop(permit);
         });
     }
 }
@@ -205,7 +241,7 @@ impl DispatcherInner {
         key: &ResourceKey,
         caller: &CallerInfo,
         purpose: &SessionPurpose,
-    ) -> (SessionRecorder, Result<OpenedSession, DispatchError>) {
+    ) -> (SessionRecorder, Result<(OpenedSession, SessionPermit), DispatchError>) {
         let started = Instant::now();
         let meters = self.group_meters(key.group);
         let is_internal = matches!(purpose, SessionPurpose::CachedGreeting);
@@ -215,6 +251,12 @@ impl DispatcherInner {
         };
         recorder.set_caller_name(caller.name.clone());
         recorder.treat_drop_as_disconnect();
+        let permit = match self.limiter.try_acquire(key.group, caller.from.ip()) {
+            Ok(permit) => permit,
+            Err(error) => {
+                return (recorder, Err(DispatchError::new(SessionFailure::SessionLimit, error.to_string())));
+            }
+        };
         let options = purpose.open_options(self);
         let opened = tokio::select! {
             opened = Box::pin(self.open_with_retries(source, &recorder, key, caller.from, options)) => opened,
@@ -223,7 +265,7 @@ impl DispatcherInner {
         if opened.is_ok() && !is_internal {
             meters.record_open_duration(started.elapsed());
         }
-        (recorder, opened)
+        (recorder, opened.map(|opened| (opened, permit)))
     }
 }
 
@@ -284,6 +326,10 @@ impl RequestSession {
         self.recorder.id()
     }
 
+    pub(crate) fn recorder(&self) -> &SessionRecorder {
+        &self.recorder
+    }
+
     /// Returns what a later request needs to reuse this session.
     pub(crate) fn reusable(&self) -> &ReusableSession {
         &self.reusable
@@ -322,8 +368,6 @@ fn session_outcome_of_relay(end: RelayOutcome) -> (SessionOutcome, String) {
 
 #[cfg(test)]
 mod tests {
-    use warren_tunnel::SessionError;
-
     use super::*;
 
     #[test]

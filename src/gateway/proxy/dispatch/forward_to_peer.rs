@@ -176,6 +176,7 @@ impl SessionForwarder<'_> {
             caller: self.from.to_string(),
             caller_name: self.recorder.caller_name(),
             preface: preface_len(self.preface),
+            public_id: self.recorder.public_id(),
             ..OpenRequest::resource(path)
         };
         let open_timeout = open_timeout + self.dispatcher.limits.response_grace;

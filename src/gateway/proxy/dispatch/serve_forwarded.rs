@@ -82,7 +82,8 @@ impl DispatcherInner {
         let trace = TraceId(request.trace);
         let parent_span = SpanId::for_attempt(trace, gateway, incoming.session());
         let label = self.registry.group_label(key.group);
-        let recorder = self.sessions.begin_forwarded(&key, label.clone(), from, trace.0, parent_span);
+        let mut recorder = self.sessions.begin_forwarded(&key, label.clone(), from, trace.0, parent_span);
+        recorder.origin_id = Some(request.public_id.clone()).filter(|id| !id.is_empty());
         if !request.caller_name.is_empty() {
             recorder.set_caller_name(request.caller_name.as_str().into());
         }
@@ -138,25 +139,11 @@ impl DispatcherInner {
         }
     }
 
-    pub(super) fn reject_incoming(
-        incoming: IncomingSession,
-        recorder: SessionRecorder,
-        error: DispatchError,
-    ) {
+    fn reject_incoming(incoming: IncomingSession, recorder: SessionRecorder, error: DispatchError) {
         let DispatchError { failure, detail } = error;
-        let result = match failure {
-            SessionFailure::AgentRejected(result) => result,
-            SessionFailure::UnknownResource => OpenResult::Unknown,
-            SessionFailure::CallerDenied | SessionFailure::Rejected(_) => OpenResult::Denied,
-            SessionFailure::Stopping => OpenResult::Draining,
-            SessionFailure::NoAgent | SessionFailure::SessionLimit => OpenResult::Busy,
-            SessionFailure::TunnelLost
-            | SessionFailure::AgentTimeout
-            | SessionFailure::CallerDisconnected => OpenResult::Internal,
-        };
         let trace = TraceId(recorder.trace());
         debug!(session = recorder.id(), trace_id = %trace, reason = failure.as_str(), detail, "failed to open forwarded session");
-        incoming.reject(result, &detail);
+        incoming.reject(failure.open_result(), &detail);
         recorder.end(SessionOutcome::NotOpened(failure), detail);
     }
 }

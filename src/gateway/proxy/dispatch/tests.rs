@@ -127,13 +127,13 @@ fn reject_as_denied(incoming: IncomingSession) {
 async fn failed_session_records_agent_name() {
     let (fixture, _members) = DispatchFixture::with_agents(&[reject_as_denied]).await;
     assert!(round_trip(fixture.connect_caller().await, "hello").await.is_err());
-    assert_eq!(fixture.first_record().await.detail, "access denied by a1: by the site's rules");
+    assert_eq!(fixture.first_record().await.detail, "access denied by agent a1: by the site's rules");
 }
 
 #[tokio::test]
 async fn only_authenticated_callers_learn_the_agent_name() {
     let (fixture, _members) = DispatchFixture::with_agents(&[reject_as_denied]).await;
-    for (caller, agent) in [("etl", "a1"), ("", "the agent")] {
+    for (caller, agent) in [("etl", "agent a1"), ("", "the agent")] {
         let resource_key = ResourceKey { group: test_group_id(), resource: name("db") };
         let caller_info = CallerInfo { from: ([127, 0, 0, 1], 1).into(), name: caller.into() };
         let failed = fixture

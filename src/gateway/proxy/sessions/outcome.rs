@@ -44,6 +44,18 @@ pub enum SessionFailure {
 }
 
 impl SessionFailure {
+    /// Returns the result for rejecting a session that arrived on a caller's or a peer gateway's tunnel.
+    pub(crate) const fn open_result(self) -> OpenResult {
+        match self {
+            Self::AgentRejected(result) => result,
+            Self::UnknownResource => OpenResult::Unknown,
+            Self::CallerDenied | Self::Rejected(_) => OpenResult::Denied,
+            Self::Stopping => OpenResult::Draining,
+            Self::NoAgent | Self::SessionLimit => OpenResult::Busy,
+            Self::TunnelLost | Self::AgentTimeout | Self::CallerDisconnected => OpenResult::Internal,
+        }
+    }
+
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::AgentRejected(OpenResult::Unknown) => "unknown_resource",

@@ -13,7 +13,8 @@ use warren_core::{
     id::{AgentId, GatewayId},
     trace::TraceId,
 };
-use warren_tunnel::SessionMeter;
+use warren_net::{log_sampling::failed_session_sampler, sampled};
+use warren_tunnel::{ResetReason, SessionMeter};
 
 use super::{
     ForwardAttempt, SessionAttempt, SessionFailure, SessionLog, SessionOutcome, failed_sessions_file,
@@ -29,6 +30,8 @@ pub struct SessionRecorder {
     pub(super) trace: [u8; 16],
     /// Holds the session's record until it is added to the session list.
     pub(super) unlisted: Mutex<Option<ActiveSession>>,
+    /// The session's ID on the peer gateway that has forwarded it.
+    pub(crate) origin_id: Option<String>,
     /// The gateway opened the session for itself, so it is neither listed nor traced.
     pub(super) is_internal: bool,
     /// Whether dropping the recorder records a caller disconnect, rather than a gateway shutdown.
@@ -38,6 +41,11 @@ pub struct SessionRecorder {
 impl SessionRecorder {
     pub fn id(&self) -> u64 {
         self.id
+    }
+
+    /// Returns the ID that the caller is told, and that the logs of gateways and agents use.
+    pub(crate) fn public_id(&self) -> String {
+        self.origin_id.clone().unwrap_or_else(|| self.log.public_id(self.id))
     }
 
     pub(crate) fn trace(&self) -> [u8; 16] {
@@ -63,6 +71,19 @@ impl SessionRecorder {
         let mut name = None;
         self.update(|active| name.clone_from(&active.record.caller_name));
         name.as_deref().unwrap_or_default().to_owned()
+    }
+
+    /// Returns how messages to the caller refer to the session's agent. Only authenticated callers get its name.
+    pub(crate) fn agent_label(&self) -> String {
+        let mut label = "the agent".to_owned();
+        self.update(|active| {
+            let record = &active.record;
+            let is_authenticated = record.caller_name.as_ref().is_some_and(|name| !name.is_empty());
+            if is_authenticated && record.member.is_some() && !record.member_name.is_empty() {
+                label = format!("agent {}", record.member_name);
+            }
+        });
+        label
     }
 
     /// Records that the session is being tried on this agent.
@@ -150,7 +171,8 @@ impl SessionRecorder {
         }
     }
 
-    fn close(&self, outcome: SessionOutcome, detail: String) {
+    /// Like [`Self::end`]. Later calls of either have no effect.
+    pub(crate) fn close(&self, outcome: SessionOutcome, detail: String) {
         let closed = Some(SystemTime::now());
         let is_sampled = self.log.spans.is_sampled(self.trace);
         let mut log = self.log.state.lock();
@@ -169,8 +191,32 @@ impl SessionRecorder {
         let failed_log = self.log.failed_log.as_ref().filter(|_| should_persist);
         let failed_log = failed_log
             .map(|failed_log| (failed_log, failed_sessions_file::truncate_candidates(&active.record)));
+        let is_caller_gone = matches!(
+            outcome,
+            SessionOutcome::Reset(ResetReason::CallerDisconnected)
+                | SessionOutcome::NotOpened(SessionFailure::CallerDisconnected)
+        );
+        let failure = (outcome.is_failure() && !is_caller_gone).then(|| {
+            let record = &active.record;
+            let caller = record.caller_name.clone().filter(|name| !name.is_empty());
+            (record.resource.clone(), caller, record.detail.clone())
+        });
         let oldest = if is_listed { log.history.add(active.record) } else { None };
         drop(log);
+        if let Some((resource, caller, detail)) = failure {
+            sampled!(
+                in failed_session_sampler(caller.is_some()),
+                info,
+                session = %self.public_id(),
+                group = &*active.label,
+                %resource,
+                caller = caller.as_deref(),
+                trace_id = %TraceId(self.trace),
+                reason = outcome.as_str(),
+                detail,
+                "session failed"
+            );
+        }
         if let Some((failed_log, record)) = failed_log {
             failed_log.append(record);
         }

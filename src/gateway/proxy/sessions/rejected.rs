@@ -56,26 +56,27 @@ impl RejectionLimits {
 
 impl SessionLog {
     /// Records a rejected connection. The resource's customer can read `detail`, so it must not name anything
-    /// of another customer.
+    /// of another customer. Returns the record's ID, even if the record is suppressed.
     pub(crate) fn record_rejection(
         &self,
         resource_key: Option<&ResourceKey>,
         from: SocketAddr,
         reason: &'static str,
         detail: &str,
-    ) {
+    ) -> String {
         let unknown = || Some(ResourceKey { group: NO_GROUP, resource: "unknown".parse().ok()? });
-        let Some(key) = resource_key.cloned().or_else(unknown) else { return };
+        let Some(key) = resource_key.cloned().or_else(unknown) else { return String::new() };
         let mut record = Box::new(SessionRecord::new(0, key, from, rand::random()));
         record.closed = Some(record.opened);
         record.outcome = SessionOutcome::NotOpened(SessionFailure::Rejected(reason));
         record.detail = detail.to_owned();
         let mut log = self.state.lock();
+        log.last_id += 1;
+        record.id = log.last_id;
         if log.rejections.admit(&mut record, Instant::now()) {
-            log.last_id += 1;
-            record.id = log.last_id;
             log.history.add(record);
         }
+        self.public_id(log.last_id)
     }
 }
 

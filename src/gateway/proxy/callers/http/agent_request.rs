@@ -1,30 +1,36 @@
 //! Sends one request to an agent over a new or pooled session, and returns the response.
 
-use std::{error::Error, sync::Arc};
+use std::{error::Error, sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
-    http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header, request},
+    http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header, request, response},
 };
 use bytes::Bytes;
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Limited};
 use hyper::{
     body::{Body as _, Incoming},
     client::conn::{http1, http2},
     upgrade::{OnUpgrade, on},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::io::copy_bidirectional;
+use tokio::{io::copy_bidirectional, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
+use warren_core::message_formatting::truncate;
+use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_protocols::{
-    http::{ForwardedCaller, HttpPreface, MAX_HEADERS, is_retryable, is_upgrade_request, requires_http2},
+    http::{
+        ERROR_HEADER, ForwardedCaller, HttpPreface, MAX_HEADERS, SESSION_HEADER, error_header_value,
+        is_retryable, is_service_failure, is_upgrade_request, requires_http2,
+    },
+    rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
     s3,
 };
-use warren_tunnel::{OpenResult, ResetReason};
+use warren_tunnel::{OpenResult, ResetReason, SessionError};
 
 use super::{
-    AuthenticatedCaller, HttpConnection, MAX_HEAD_LEN, RequestPolicy, command_outcome,
+    AuthenticatedCaller, HttpConnection, MAX_HEAD_LEN, RequestPolicy, agent_error, command_outcome,
     draining_body::DrainingBody,
     pool::PooledSession,
     response_body::{StallDetector, StreamedBody},
@@ -34,8 +40,8 @@ use crate::{
     dispatch::{
         CallerInfo, OpenFailure, PendingStream, RequestSession, SessionPurpose, TOKEN_INVALID_DETAIL,
     },
+    error_response::{failure_response, rejection_response},
     sessions::{SessionFailure, SessionOutcome},
-    tunnel_handshake_drain::rejection_response,
 };
 
 /// Maximum number of retries of an idempotent request whose session was lost.
@@ -46,6 +52,8 @@ const MAX_SUMMARY_LEN: usize = 200;
 const MAX_BUFFERED_BODY_LEN: u64 = 64 << 10;
 /// The HTTP/2 receive window, in bytes. Large enough for a site with a long round trip.
 const HTTP2_WINDOW: u32 = 4 << 20;
+/// Timeout for reading the body of an agent's error response.
+const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A response, and the session that it holds until its body has been read.
 struct UpstreamResponse {
@@ -66,7 +74,7 @@ enum UpstreamError {
     NotOpened(OpenFailure),
     /// The session was lost before the application responded.
     Lost {
-        session: u64,
+        context: Box<FailureContext>,
         detail: String,
     },
 }
@@ -113,8 +121,23 @@ impl HttpConnection {
         let (mut head, reply) = response.into_parts();
         policy.rewriter.rewrite_response(&mut head);
         if policy.has_commands {
-            command_outcome::record_command_result(&mut head.headers, guard.id(), &mut summary);
+            command_outcome::record_command_result(
+                &mut head.headers,
+                &guard.recorder().public_id(),
+                &mut summary,
+            );
         }
+        let is_agent_error = match policy.is_folder || policy.has_commands {
+            true => is_service_failure(head.status),
+            false => head.status.as_u16() >= 400 && head.headers.contains_key(ERROR_HEADER),
+        };
+        let reply = match is_agent_error {
+            true => {
+                let context = self.failure_context(FailureHop::Agent, agent_error::reason(&head), &guard);
+                explain_agent_error(&mut head, reply, &context, policy.has_commands).await
+            }
+            false => reply,
+        };
         let body = match (application, reply) {
             (Some(application), reply) => {
                 let busy = self.busy.clone();
@@ -140,6 +163,15 @@ impl HttpConnection {
         Response::from_parts(head, body)
     }
 
+    fn failure_context(
+        &self,
+        hop: FailureHop,
+        reason: &'static str,
+        guard: &RequestSession,
+    ) -> FailureContext {
+        self.services().dispatcher.failure_context(hop, reason, &self.resource_key, guard.recorder())
+    }
+
     /// Sends the request, and retries if it is idempotent and its session is lost.
     async fn send_with_retries(
         &self,
@@ -163,8 +195,8 @@ impl HttpConnection {
         loop {
             let request = Request::from_parts(head.clone(), body.take().unwrap_or_default());
             match self.send_on_new_session(request, caller, preface).await {
-                Err(UpstreamError::Lost { session, detail }) if retries_left > 0 => {
-                    debug!(session, detail, "retrying request");
+                Err(UpstreamError::Lost { context, detail }) if retries_left > 0 => {
+                    debug!(session = %context.session, detail, "retrying request");
                     retries_left -= 1;
                 }
                 outcome => return outcome,
@@ -174,7 +206,11 @@ impl HttpConnection {
 
     /// Sends the request on an idle session from the pool. Returns `None` if the pool has no session to the
     /// chosen agent, or if the session fails.
-    async fn send_on_pooled(&self, request: Request<Body>, caller: &CallerInfo) -> Option<UpstreamResponse> {
+    async fn send_on_pooled(
+        &self,
+        mut request: Request<Body>,
+        caller: &CallerInfo,
+    ) -> Option<UpstreamResponse> {
         let take = |agent, revision| {
             let session = self.frontend.session_pool.take(&self.resource_key, agent, revision)?;
             let reuse_info = session.reuse_info.clone();
@@ -183,6 +219,7 @@ impl HttpConnection {
         let (mut session, guard) =
             self.services().dispatcher.reuse_session(&self.resource_key, caller, take)?;
         guard.set_request(request_summary(request.method(), request.uri()));
+        request.headers_mut().insert(SESSION_HEADER, error_header_value(&guard.recorder().public_id()));
         let result = async {
             session.sender.ready().await?;
             session.sender.send_request(request).await
@@ -205,11 +242,12 @@ impl HttpConnection {
         preface: HttpPreface,
     ) -> Result<UpstreamResponse, UpstreamError> {
         let (stream, summary) = (PendingStream::default(), request_summary(request.method(), request.uri()));
-        let lost =
-            |session, error: &hyper::Error| UpstreamError::Lost { session, detail: describe_error(error) };
         let started = start_request(request, stream.clone(), preface.is_http2).await;
         let StartedRequest { response_future, sender, client, stall_detector } =
-            started.map_err(|error| lost(0, &error))?;
+            started.map_err(|error| UpstreamError::Lost {
+                context: Box::new(FailureContext::gateway("no_response")),
+                detail: describe_error(&error),
+            })?;
         let purpose = SessionPurpose::Request {
             preface: Bytes::copy_from_slice(&preface.to_bytes()),
             is_idempotent: preface.may_retry,
@@ -232,9 +270,11 @@ impl HttpConnection {
         match read {
             Ok(response) => Ok(UpstreamResponse { response, guard }),
             Err(error) => {
-                let failure = lost(guard.id(), &error);
-                guard.end(SessionOutcome::Reset(ResetReason::TargetReset), failure.detail().to_owned());
-                Err(failure)
+                let context = Box::new(self.failure_context(FailureHop::Gateway, "no_response", &guard));
+                let (agent, cause) = (guard.recorder().agent_label(), describe_error(&error));
+                let detail = format!("lost the session through {agent} before the response arrived: {cause}");
+                guard.end(SessionOutcome::Reset(ResetReason::TargetReset), detail.clone());
+                Err(UpstreamError::Lost { context, detail })
             }
         }
     }
@@ -258,7 +298,43 @@ impl HttpConnection {
     }
 }
 
+/// Logs an error response that the agent has created, and adds `context` to it.
+async fn explain_agent_error(
+    head: &mut response::Parts,
+    reply: UpstreamBody,
+    context: &FailureContext,
+    is_command: bool,
+) -> UpstreamBody {
+    let body = match reply {
+        UpstreamBody::Buffered(bytes) => bytes,
+        // A command's output can be long.
+        streaming if is_command => return streaming,
+        UpstreamBody::Streaming(body, _client, _) => {
+            let read = timeout(ERROR_BODY_TIMEOUT, Limited::new(body, MAX_HEAD_LEN).collect()).await;
+            read.ok().and_then(Result::ok).map(|body| body.to_bytes()).unwrap_or_default()
+        }
+    };
+    let Some((body, detail)) = agent_error::add_context(head, &body, context) else {
+        return UpstreamBody::Buffered(body);
+    };
+    sampled!(
+        in failed_session_sampler(!context.resource.is_empty()),
+        info,
+        session = %context.session,
+        resource = context.resource,
+        status = head.status.as_u16(),
+        // A command's error can quote its parameters.
+        detail = (!is_command).then(|| truncate(&detail, MAX_MESSAGE_LEN).into_owned()),
+        "request failed"
+    );
+    UpstreamBody::Buffered(body)
+}
+
 fn describe_error(error: &hyper::Error) -> String {
+    if let Some(reset) = error.source().and_then(|source| SessionError::from_io_error(source.downcast_ref()?))
+    {
+        return format!("{} ({})", reset.detail, reset.reason);
+    }
     let source = error.source().map(|source| format!(": {source}")).unwrap_or_default();
     format!("{error}{source}")
 }
@@ -347,25 +423,18 @@ pub(super) async fn wait_for_revocation(revocation: Option<Arc<RevocationSignal>
 }
 
 impl UpstreamError {
-    fn detail(&self) -> &str {
-        match self {
-            Self::NotOpened(OpenFailure { detail, .. }) | Self::Lost { detail, .. } => detail,
-        }
-    }
-
     fn into_response(self, summary: &str, policy: &RequestPolicy) -> Response<Body> {
-        let (status, reason, session) = match &self {
-            Self::NotOpened(OpenFailure { failure, session, .. }) => {
-                (http_status_for_failure(*failure), failure.as_str(), *session)
+        let (status, context, detail) = match self {
+            Self::NotOpened(OpenFailure { failure, context, detail }) => {
+                (http_status_for_failure(failure), context, detail)
             }
-            Self::Lost { session, .. } => (StatusCode::BAD_GATEWAY, "no_response", *session),
+            Self::Lost { context, detail } => (StatusCode::BAD_GATEWAY, context, detail),
         };
-        let text = format!(
-            "{summary} to {} failed: {} (session {session})",
-            policy.rewriter.authority(),
-            self.detail()
-        );
-        let mut response = rejection_response(status, reason, &text);
+        let cause = match policy.is_folder || policy.has_commands {
+            true => format!("{summary} failed: {detail}"),
+            false => format!("{summary} to {} failed: {detail}", policy.rewriter.authority()),
+        };
+        let mut response = failure_response(status, &context, &cause);
         if status == StatusCode::SERVICE_UNAVAILABLE {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }

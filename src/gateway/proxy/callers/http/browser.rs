@@ -20,7 +20,7 @@ use warren_protocols::http::{BrowserPolicy, CookieScope, CredentialKind, Origin}
 use warren_store::clock::now_s;
 
 use super::{HttpConnection, RequestPolicy};
-use crate::{metrics::count_rejected_request, tunnel_handshake_drain::rejection_response};
+use crate::{error_response::rejection_response, metrics::count_rejected_request};
 
 /// Name of the session cookie. Browsers let no other host set a cookie whose name starts with `__Host-`.
 const SESSION_COOKIE: &str = "__Host-warren-session";

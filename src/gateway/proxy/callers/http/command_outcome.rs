@@ -1,9 +1,11 @@
 //! Handles command responses: returns the session ID to the caller, and records the command's result.
 
-use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
-use warren_protocols::command_result_header::COMMAND_RESULT_HEADER;
+use axum::http::{HeaderMap, HeaderValue, header};
+use warren_protocols::{
+    command_result_header::COMMAND_RESULT_HEADER,
+    http::{SESSION_HEADER, error_header_value},
+};
 
-const SESSION_HEADER: HeaderName = HeaderName::from_static("warren-session");
 /// Maximum length of a command result in a session record, in bytes.
 const MAX_RESULT_LEN: usize = 128;
 
@@ -14,12 +16,12 @@ pub(super) fn request_trailers(request: &mut HeaderMap) {
 }
 
 /// Moves the command's result from the response to the request's `summary`, and adds the session ID header.
-pub(super) fn record_command_result(response: &mut HeaderMap, session: u64, summary: &mut String) {
+pub(super) fn record_command_result(response: &mut HeaderMap, session: &str, summary: &mut String) {
     if let Some(result) = command_result(response) {
         *summary = format!("{summary}: {result}");
     }
     response.remove(COMMAND_RESULT_HEADER);
-    response.insert(SESSION_HEADER, session.into());
+    response.insert(SESSION_HEADER, error_header_value(session));
 }
 
 /// Returns the command's name and exit status from a response's headers or trailers.

@@ -5,13 +5,17 @@ use std::time::SystemTime;
 
 use axum::{
     body::{Body, to_bytes},
-    http::{HeaderValue, Request, Response, StatusCode, header, uri::Authority},
+    http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header, uri::Authority},
 };
 use warren_core::id::Name;
 use warren_identity::s3_access_key::token_hash_from_access_key_id;
-use warren_protocols::s3::{self, BUCKET_HEADER, REQUEST_ID, Signature};
+use warren_protocols::{
+    http::{SESSION_HEADER, error_header_value},
+    s3::{self, BUCKET_HEADER, REQUEST_ID, Signature},
+};
 
 use super::{CallerError, HttpConnection, draining_body::DrainingBody};
+use crate::error_response::describe_in_head;
 
 /// The `Retry-After` value, in seconds. Without it, S3 clients use up their retries within a second.
 const RETRY_AFTER_S: u32 = 5;
@@ -75,14 +79,18 @@ pub(super) async fn to_s3_error(response: Response<Body>, path: &str) -> Respons
         StatusCode::UNAUTHORIZED | StatusCode::TEMPORARY_REDIRECT => StatusCode::FORBIDDEN,
         status => status,
     };
-    let id = format!("{:016X}", rand::random::<u64>());
+    let session = head.headers.get(SESSION_HEADER).and_then(|id| id.to_str().ok());
+    let id = session.map_or_else(|| format!("{:016X}", rand::random::<u64>()), str::to_owned);
     let message = String::from_utf8_lossy(&text);
-    let text = s3::error_xml(s3::error_code(head.status, reason), message.trim(), path, &id);
+    let code = s3::error_code(head.status, reason);
+    let text = s3::error_xml(code, message.trim(), path, &id);
+    describe_in_head(&mut head, message.trim(), "");
+    head.headers.insert("x-amz-error-code", HeaderValue::from_static(code));
+    describe_in_s3_headers(&mut head.headers, message.trim(), &id);
     for name in [header::LOCATION, header::WWW_AUTHENTICATE, header::CONTENT_LENGTH] {
         head.headers.remove(name);
     }
     head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
-    head.headers.extend(id.parse().ok().map(|id: HeaderValue| (REQUEST_ID, id)));
     if head.status == StatusCode::SERVICE_UNAVAILABLE {
         head.headers.insert(header::RETRY_AFTER, RETRY_AFTER_S.into());
         head.headers.insert("x-amz-retry-after", (RETRY_AFTER_S * 1_000).into());
@@ -90,10 +98,19 @@ pub(super) async fn to_s3_error(response: Response<Body>, path: &str) -> Respons
     Response::from_parts(head, Body::from(text))
 }
 
+/// Adds an error's message to the headers that SDKs report when a response has no body, as after `HEAD`.
+pub(super) fn describe_in_s3_headers(headers: &mut HeaderMap, message: &str, request_id: &str) {
+    headers.insert(REQUEST_ID, error_header_value(request_id));
+    // SDKs print the host ID next to the request ID.
+    for name in ["x-amz-error-message", "x-amz-id-2"] {
+        headers.insert(name, error_header_value(message));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tunnel_handshake_drain::rejection_response;
+    use crate::error_response::rejection_response;
 
     #[tokio::test]
     async fn gateway_errors_become_s3_errors_and_agent_responses_are_unchanged() {
@@ -108,7 +125,12 @@ mod tests {
             assert_eq!(response.headers().contains_key("x-amz-retry-after"), expected_status == 503);
             let text = to_bytes(response.into_body(), MAX_ERROR_BODY_LEN).await.unwrap();
             let text = String::from_utf8_lossy(&text);
-            assert!(text.contains(&format!("<Code>{code}</Code><Message>a &lt;reason&gt;<")), "{text}");
+            assert!(
+                text.contains(&format!(
+                    "<Code>{code}</Code><Message>a &lt;reason&gt; (Warren gateway: {reason})<"
+                )),
+                "{text}"
+            );
         }
         let response = to_s3_error(Response::new(Body::from("content")), "/drop/a").await;
         assert_eq!(to_bytes(response.into_body(), MAX_ERROR_BODY_LEN).await.unwrap(), "content");

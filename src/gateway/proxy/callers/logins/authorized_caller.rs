@@ -1,6 +1,6 @@
 //! The gateway's [`AuthorizedCaller`] and [`AgentSession`], on top of the dispatcher.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, io, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -94,6 +94,14 @@ impl AgentSession for LoginSession {
         })
     }
 
+    fn fail_login(&mut self, error: &io::Error) -> Rejection {
+        rejection_for_open_failure(self.dispatcher.fail_login(
+            &self.session,
+            &self.access.resource_key,
+            error,
+        ))
+    }
+
     fn finish(self: Box<Self>) {
         self.session.finish();
     }
@@ -125,6 +133,5 @@ fn rejection_for_open_failure(error: OpenFailure) -> Rejection {
         }
         _ => RejectionKind::Unavailable,
     };
-    let detail = format!("Reason: {}. Warren session ID: {}.", error.failure.as_str(), error.session);
-    Rejection { kind, message: error.detail, detail }
+    Rejection { kind, message: error.detail, context: Some(*error.context) }
 }

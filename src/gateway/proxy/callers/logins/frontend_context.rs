@@ -133,8 +133,8 @@ impl FrontendContext for ConnectionContext {
             Err(error) => {
                 let resource_key =
                     addressed.or_else(|| services.resolver.resolve_for_rejection_record(hint.database));
-                services.rejections.report(&error, self.remote_addr, resource_key.as_ref());
-                Err(error.to_rejection())
+                let context = services.rejections.report(&error, self.remote_addr, resource_key.as_ref());
+                Err(error.to_rejection(context))
             }
         }
     }

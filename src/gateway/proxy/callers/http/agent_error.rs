@@ -1,0 +1,115 @@
+//! Adds the resource and the session ID to the error responses that an agent creates itself: those of folders
+//! and commands, and those for a request that got no response from the application.
+
+use axum::http::{HeaderValue, StatusCode, header, response};
+use bytes::Bytes;
+use serde_json::Value;
+use warren_protocols::{
+    http::ERROR_HEADER,
+    rejection::{FailureContext, MAX_MESSAGE_LEN},
+    s3::escape_xml,
+};
+
+use super::s3::describe_in_s3_headers;
+use crate::error_response::describe_in_head;
+
+/// Returns the stable code for an agent's error response.
+pub(super) fn reason(head: &response::Parts) -> &'static str {
+    match head.headers.get("warren-reason").map(HeaderValue::as_bytes) {
+        Some(b"secret_not_allowed") => "secret_not_allowed",
+        Some(_) => "application",
+        None => "request_failed",
+    }
+}
+
+/// Rewrites the message in an error response, in the body's own format. Returns the new body and the cause, or
+/// `None` if the response is a command's own result.
+pub(super) fn add_context(
+    head: &mut response::Parts,
+    body: &[u8],
+    context: &FailureContext,
+) -> Option<(Bytes, String)> {
+    let text = String::from_utf8_lossy(body);
+    let content_type = head.headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+    let (is_json, is_xml) =
+        content_type.map_or((false, false), |kind| (kind.contains("json"), kind.contains("xml")));
+    let in_header = head.headers.get(ERROR_HEADER).and_then(|cause| cause.to_str().ok());
+    let default_cause = in_header.unwrap_or(describe_status(head.status)).to_owned();
+    let compose = |cause: &str| context.compose(cause, MAX_MESSAGE_LEN);
+    let s3_parts =
+        text.split_once("<Message>").and_then(|(start, rest)| Some((start, rest.split_once("</Message>")?)));
+    if is_json && head.status == StatusCode::INTERNAL_SERVER_ERROR {
+        return None;
+    }
+    let (cause, body) = if is_json {
+        let Ok(Value::Object(mut fields)) = serde_json::from_str(&text) else { return None };
+        let timed_out = (head.status == StatusCode::GATEWAY_TIMEOUT).then_some("the command timed out");
+        let cause = fields.get("error").and_then(Value::as_str).or(timed_out)?.to_owned();
+        fields.insert("error".to_owned(), compose(&cause).into());
+        (cause, format!("{}\n", Value::Object(fields)))
+    } else if let Some((start, (escaped, end))) = s3_parts.filter(|_| is_xml) {
+        let entities = [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&amp;", "&")];
+        let cause = entities.into_iter().fold(escaped.to_owned(), |text, (from, to)| text.replace(from, to));
+        let body = format!("{start}<Message>{}</Message>{end}", escape_xml(&compose(&cause)));
+        (cause, body)
+    } else if is_xml && !text.is_empty() {
+        // Clients parse WebDAV's error conditions (RFC 4918, section 16).
+        (default_cause, text.to_string())
+    } else {
+        let cause = if text.trim().is_empty() { default_cause } else { text.trim().to_owned() };
+        head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+        let body = compose(&cause) + "\n";
+        (cause, body)
+    };
+    let message = compose(&cause);
+    head.headers.remove(header::CONTENT_LENGTH);
+    head.headers.remove(header::TRANSFER_ENCODING);
+    describe_in_head(head, &message, &context.session);
+    if is_xml && (s3_parts.is_some() || text.is_empty()) {
+        describe_in_s3_headers(&mut head.headers, &message, &context.session);
+    }
+    Some((body.into(), cause))
+}
+
+/// Describes a folder's error that has no message of its own.
+const fn describe_status(status: StatusCode) -> &'static str {
+    match status.as_u16() {
+        400 => "invalid request",
+        403 => "the folder is read-only, or the agent's file system denies access to this path",
+        413 => "the file is larger than the folder's `max_file_size` setting",
+        423 => "the file is locked",
+        507 => "the disk is full, or its free space has dropped to the folder's `min_free_space` limit",
+        _ => "the agent failed to serve the request",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::Response;
+
+    use super::*;
+
+    #[test]
+    fn context_is_added_in_the_format_of_the_body() {
+        let context = FailureContext { session: "7".to_owned(), ..FailureContext::gateway("x") };
+        for (content_type, body, expected) in [
+            ("text/plain", "no\n", Some("no$\n")),
+            ("text/plain", "", Some("the file is locked$\n")),
+            ("application/json", r#"{"error":"no"}"#, Some("{\"error\":\"no$\"}\n")),
+            ("application/json", r#"{"exit_code":1}"#, None),
+            (
+                "application/xml",
+                "<E><Message>a&lt;b</Message></E>",
+                Some("<E><Message>a&lt;b$</Message></E>"),
+            ),
+            ("application/xml", "<D:error/>", Some("<D:error/>")),
+        ] {
+            let response = Response::builder().status(423).header("content-type", content_type).body(());
+            let (mut head, ()) = response.unwrap().into_parts();
+            let actual = add_context(&mut head, body.as_bytes(), &context).map(|(body, _)| body);
+            let expected = expected.map(|text| text.replace('$', " (Warren gateway: x, session 7)"));
+            assert_eq!(actual, expected.map(Bytes::from));
+            assert_eq!(head.headers.contains_key(ERROR_HEADER), actual.is_some());
+        }
+    }
+}
