@@ -11,6 +11,7 @@ use thiserror::Error;
 
 mod line_index;
 mod suggest;
+mod yaml;
 
 use line_index::{LineIndex, with_ancestors};
 use suggest::{SectionKeys, UnknownKey};
@@ -173,14 +174,17 @@ pub(crate) fn is_blank(text: &str) -> bool {
 
 /// Parses YAML or JSON into a tree. An empty document is an empty mapping.
 ///
+/// Every scalar keeps its text: `42` is a number and `true` a boolean, but `0042`, `1.10` and `no` are strings.
+///
 /// # Errors
 ///
-/// Fails on a syntax error. The message omits the source lines, which may contain secrets.
+/// Fails on a syntax error, a duplicate key or an unknown tag. The message omits the source lines, which may
+/// contain secrets.
 pub fn parse_yaml(origin: &str, text: &str) -> Result<Value, ConfigError> {
     if is_blank(text) {
         return Ok(Value::Object(Map::new()));
     }
-    serde_saphyr::from_str(text).map_err(|error| {
+    yaml::parse(text).map_err(|error| {
         // Omit the surrounding lines: they may contain a token or a password.
         let message = error.without_snippet().render_with_formatter(&serde_saphyr::UserMessageFormatter);
         ConfigError::for_document(origin, format_args!("invalid YAML: {message}"))
@@ -262,16 +266,16 @@ impl<'p> SectionReader<'p> {
         self.expect_string(&self.path_of(key), value)
     }
 
+    /// Reads `true` or `false`, or their YAML 1.1 spellings such as `yes` and `off`.
     pub fn boolean(&mut self, key: &'static str) -> Option<bool> {
+        let is_one_of =
+            |text: &str, words: [&str; 4]| words.iter().any(|word| text.eq_ignore_ascii_case(word));
         match self.take(key)? {
             Value::Bool(flag) => Some(flag),
+            Value::String(text) if is_one_of(&text, ["true", "yes", "y", "on"]) => Some(true),
+            Value::String(text) if is_one_of(&text, ["false", "no", "n", "off"]) => Some(false),
             other => self.report_type_mismatch(key, "true or false", &other),
         }
-    }
-
-    /// Consumes `key` and returns `true` if its value is `false`. Any other value is left for another getter.
-    pub fn take_if_false(&mut self, key: &'static str) -> bool {
-        self.map.get(key) == Some(&Value::Bool(false)) && self.take(key).is_some()
     }
 
     /// Reads an integer within `bounds`.
@@ -351,10 +355,7 @@ impl<'p> SectionReader<'p> {
         let mut parsed = Vec::new();
         for (name, value) in self.section(key).entries() {
             let path = join_path(&self.path_of(key), &name);
-            let text = match value {
-                Value::Bool(flag) => Some(flag.to_string()),
-                other => self.expect_string(&path, other),
-            };
+            let text = self.expect_string(&path, value);
             parsed.extend(text.and_then(|text| self.parse_or_report::<T>(&path, &format!("{name}={text}"))));
         }
         Some(parsed)
@@ -403,10 +404,11 @@ impl<'p> SectionReader<'p> {
         problems.sections.borrow_mut().push(SectionKeys { path, keys });
     }
 
-    fn expect_string(&self, path: &str, value: Value) -> Option<String> {
+    /// Returns the text of the scalar `value`. Records an error at `path` for any other value.
+    pub fn expect_string(&self, path: &str, value: Value) -> Option<String> {
         match value {
             Value::String(text) => Some(text),
-            Value::Number(number) => Some(number.to_string()),
+            scalar @ (Value::Number(_) | Value::Bool(_)) => Some(scalar.to_string()),
             other => {
                 self.problems.report(path, format!("expected a string, found {}", type_name_of(&other)));
                 None

@@ -68,10 +68,11 @@ fn read_command(
     let run = fields.list("run").unwrap_or_default();
     let description = fields.string("description").unwrap_or_default();
     let parameters = fields.section("parameters").entries().into_iter();
-    let parameters = parameters.map(|(name, pattern)| match pattern {
-        Value::String(pattern) => (name, pattern),
-        other => (name, other.to_string()),
+    let parameters = parameters.map(|(name, pattern)| {
+        let pattern = fields.expect_string(&format!("{path}.parameters.{name}"), pattern);
+        (name, pattern.unwrap_or_default())
     });
+    let parameters = parameters.collect();
     let persistent = fields.boolean("persistent").unwrap_or_default();
     if persistent && max_output.is_some() {
         fields.report(
@@ -79,7 +80,7 @@ fn read_command(
             "not supported for persistent commands, which have a fixed limit of 4MiB per response",
         );
     }
-    let command = CommandSpec::new(run, description, parameters.collect(), persistent);
+    let command = CommandSpec::new(run, description, parameters, persistent);
     let command = command.map_err(|error| fields.report("run", error)).ok();
     fields.finish();
     let mut command = command?;

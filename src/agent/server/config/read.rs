@@ -288,10 +288,9 @@ fn read_bounded_usize(
 }
 
 fn read_peer_listen(root: &mut SectionReader<'_>, peer_relay: bool) -> Option<SocketAddr> {
-    // YAML reads an unquoted `off` as `false`.
-    let text =
-        if root.take_if_false("peer_listen") { Some("off".to_owned()) } else { root.string("peer_listen") };
-    let Some(text) = text else { return Some((Ipv6Addr::UNSPECIFIED, DEFAULT_PEER_PORT).into()) };
+    let Some(text) = root.string("peer_listen") else {
+        return Some((Ipv6Addr::UNSPECIFIED, DEFAULT_PEER_PORT).into());
+    };
     let address = text.parse().ok();
     if text != "off" && address.is_none() {
         root.report(

@@ -200,7 +200,6 @@ fn parse_operator_key(
 fn parse_access_log(root: &mut SectionReader<'_>) -> AccessLogTarget {
     let key = "access_log";
     let parsed = match root.take(key) {
-        // YAML parses an unquoted `off` as `false`.
         None | Some(Value::Bool(false)) => Ok(AccessLogTarget::Off),
         Some(Value::String(text)) => text.parse(),
         Some(_) => Err(ConfigValueError::AccessLog),

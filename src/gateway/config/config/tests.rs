@@ -119,12 +119,13 @@ fn access_log_accepts_off_log_or_path() {
     for (text, expected) in [
         ("off", AccessLogTarget::Off),
         ("'off'", AccessLogTarget::Off),
+        ("false", AccessLogTarget::Off),
         ("log", AccessLogTarget::Log),
         ("/var/log/s", AccessLogTarget::File("/var/log/s".into())),
     ] {
         assert_eq!(parse(&format!("access_log: {text}")).unwrap().access_log, expected, "{text}");
     }
-    for invalid in ["on", "7", "''"] {
+    for invalid in ["on", "true", "''"] {
         let error = parse(&format!("access_log: {invalid}")).unwrap_err().to_string();
         assert!(error.contains("access_log: expected `off`, `log` or a file path"), "{error}");
     }

@@ -50,8 +50,8 @@ impl FromStr for AccessLogTarget {
 
     fn from_str(text: &str) -> Result<Self, ConfigValueError> {
         match text {
-            "" => Err(ConfigValueError::AccessLog),
-            "off" => Ok(Self::Off),
+            "" | "on" | "true" | "yes" => Err(ConfigValueError::AccessLog),
+            "off" | "false" | "no" => Ok(Self::Off),
             "log" => Ok(Self::Log),
             path => Ok(Self::File(path.into())),
         }
