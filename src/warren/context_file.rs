@@ -11,6 +11,7 @@ use anyhow::Context as _;
 use serde::Serialize;
 use warren_core::config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml};
 use warren_identity::owner_only_file;
+use warren_net::text_file;
 
 use crate::exit::CliError;
 
@@ -39,7 +40,7 @@ pub(crate) struct SavedContext {
 impl ContextFile {
     /// Reads the file. A missing file is treated as empty.
     pub(crate) fn load(path: &Path) -> anyhow::Result<Self> {
-        let text = match fs::read_to_string(path) {
+        let text = match text_file::read(path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => {

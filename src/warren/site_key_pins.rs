@@ -11,6 +11,7 @@ use std::{collections::BTreeMap, fs, io, path::PathBuf};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use warren_identity::owner_only_file;
+use warren_net::text_file;
 
 use crate::{context_file, exit::CliError};
 
@@ -48,7 +49,7 @@ impl SiteKeyPins {
         let path = context_file::path()?.with_file_name("site-keys.yaml");
         let read_error =
             || CliError::usage(format!("failed to read pinned site keys from `{}`", path.display()));
-        let groups = match fs::read_to_string(&path) {
+        let groups = match text_file::read(&path) {
             Ok(text) => serde_saphyr::from_str(&text).map_err(|error| read_error().with_source(error))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
             Err(error) => return Err(read_error().with_source(error).into()),

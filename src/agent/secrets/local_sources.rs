@@ -10,7 +10,9 @@ use std::{
 
 use thiserror::Error;
 use tokio::{process::Command, time::timeout};
+use warren_core::text_file::decode_secret;
 use warren_identity::{SiteKey, SiteKeyError, permissions};
+use warren_net::text_file;
 use zeroize::Zeroizing;
 
 use crate::config::SecretSource;
@@ -70,7 +72,7 @@ pub enum SiteKeyFileError {
 ///
 /// Fails if the file is unreadable, world-readable or not a valid key.
 pub fn load_site_key(path: &Path) -> Result<SiteKey, SiteKeyFileError> {
-    let text = std::fs::read_to_string(path).map(Zeroizing::new);
+    let text = text_file::read(path).map(Zeroizing::new);
     let text = text.map_err(|error| SiteKeyFileError::Read(path.to_owned(), error))?;
     let loose = std::fs::metadata(path).ok().and_then(|metadata| permissions::insecure_mode(&metadata));
     if loose.is_some_and(|mode| mode & 0o007 != 0) {
@@ -97,12 +99,12 @@ impl SecretSource {
     async fn read_without_timeout(&self) -> Result<Zeroizing<Vec<u8>>, SourceError> {
         let contents = match self {
             Self::File(path) => {
-                let contents = tokio::fs::read(path).await;
+                let contents = tokio::fs::read(path).await.and_then(decode_secret);
                 contents.map_err(|error| SourceError::Io(path.clone(), error.into()))?
             }
-            Self::Env(name) => {
-                std::env::var(name).map_err(|_| SourceError::EnvNotSet(name.clone()))?.into_bytes()
-            }
+            Self::Env(name) => std::env::var_os(name)
+                .ok_or_else(|| SourceError::EnvNotSet(name.clone()))?
+                .into_encoded_bytes(),
             Self::Exec(argv) => run_command(argv).await?,
             Self::Vault(_) => return Err(SourceError::VaultNotAllowed),
         };
@@ -130,7 +132,7 @@ async fn run_command(argv: &[String]) -> Result<Vec<u8>, SourceError> {
     command.args(arguments).stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     let output = command.output().await.map_err(|error| SourceError::Io(program.into(), error.into()))?;
     if output.status.success() {
-        Ok(output.stdout)
+        decode_secret(output.stdout).map_err(|error| SourceError::Io(program.into(), error.into()))
     } else {
         Err(SourceError::CommandFailed(program.clone(), output.status))
     }

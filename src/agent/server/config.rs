@@ -31,6 +31,7 @@ use warren_core::{
 use warren_exec::CommandSet;
 use warren_files::FolderConfig;
 use warren_group::RaftProfile;
+use warren_net::text_file;
 use warren_secrets::SecretsConfig;
 
 mod ca_file;
@@ -416,7 +417,7 @@ impl RegistrationToken {
     /// Fails if the file cannot be read, or if the value is a file's path without the `@` prefix.
     pub fn read(&self) -> std::io::Result<String> {
         match self.file() {
-            Some(path) => Ok(std::fs::read_to_string(path)?.trim().to_owned()),
+            Some(path) => Ok(text_file::read(path)?.trim().to_owned()),
             None if Path::new(&self.0).is_file() => {
                 let message = format!("`{0}` is a file; use @{0} to read the token from it", self.0);
                 Err(std::io::Error::other(message))

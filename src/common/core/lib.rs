@@ -29,6 +29,7 @@ pub mod state;
 pub mod status;
 pub mod target_health;
 pub mod target_usage;
+pub mod text_file;
 pub mod threads;
 mod tls_verifier_macro;
 pub mod trace;

@@ -161,7 +161,8 @@ impl OperatorKey {
     }
 
     fn from_bytes(bytes: &[u8]) -> Result<Self, SealError> {
-        Self::from_text(str::from_utf8(bytes).map_err(|_| SealError::NotUtf8)?)
+        let text = warren_core::text_file::decode(bytes.to_vec()).map_err(|_| SealError::NotUtf8)?;
+        Self::from_text(&Zeroizing::new(text))
     }
 
     fn cipher(&self, purpose: &str) -> Result<LessSafeKey, Unspecified> {

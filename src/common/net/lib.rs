@@ -11,4 +11,5 @@ pub mod listen;
 pub mod log_sampling;
 pub mod preauth_pool;
 pub mod slot_limiter;
+pub mod text_file;
 pub mod tls;

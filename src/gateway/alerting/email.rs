@@ -2,7 +2,7 @@
 //!
 //! All recipients share one mail transaction. A rejected recipient does not prevent delivery to the others.
 
-use std::{fs, io, path::Path, time::Duration};
+use std::{io, path::Path, time::Duration};
 
 use lettre::{
     Address,
@@ -18,6 +18,7 @@ use lettre::{
 };
 use thiserror::Error;
 use warren_gateway_config::config::notify::{EmailAddress, EmailConfig, SmtpServer, SmtpTlsMode};
+use warren_net::text_file;
 
 use crate::{
     outbox::{DeliveryOutcome, Notification},
@@ -182,5 +183,5 @@ fn address_to_string(address: &EmailAddress) -> String {
 }
 
 fn read_file(file: &Path) -> Result<String, MailError> {
-    fs::read_to_string(file).map_err(|source| MailError::Read { path: file.display().to_string(), source })
+    text_file::read(file).map_err(|source| MailError::Read { path: file.display().to_string(), source })
 }

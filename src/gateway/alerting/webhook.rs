@@ -1,6 +1,6 @@
 //! Webhook delivery: one POST per connection. Redirects are not followed and the response body is ignored.
 
-use std::{fs, io, path::Path, time::Duration};
+use std::{io, path::Path, time::Duration};
 
 use hyper::{
     Request,
@@ -8,7 +8,10 @@ use hyper::{
 };
 use thiserror::Error;
 use warren_gateway_config::config::notify::{WebhookConfig, WebhookFormat, WebhookUrl, WebhookUrlSource};
-use warren_net::http_client::{self, HttpError, ProxySelection, ServerTrust};
+use warren_net::{
+    http_client::{self, HttpError, ProxySelection, ServerTrust},
+    text_file,
+};
 
 use crate::{
     outbox::{DeliveryOutcome, Notification},
@@ -107,5 +110,5 @@ fn load_url(source: &WebhookUrlSource) -> Result<WebhookUrl, WebhookError> {
 }
 
 fn read_file(file: &Path) -> Result<String, WebhookError> {
-    fs::read_to_string(file).map_err(|source| WebhookError::Read { path: file.display().to_string(), source })
+    text_file::read(file).map_err(|source| WebhookError::Read { path: file.display().to_string(), source })
 }

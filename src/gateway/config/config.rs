@@ -4,7 +4,7 @@
 //! module.
 
 use std::{
-    fmt, fs,
+    fmt,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
@@ -22,6 +22,7 @@ use warren_core::{
     threads::ThreadCount,
     trace::{OtlpConfig, OtlpOverrides},
 };
+use warren_net::text_file;
 pub use warren_store::StoreLocation;
 
 pub mod notify;
@@ -246,7 +247,7 @@ impl GatewayConfig {
     /// together.
     pub fn load(file: Option<&Path>, overrides: &GatewayOverrides) -> Result<Self, ConfigLoadError> {
         let text = match file {
-            Some(path) => fs::read_to_string(path)
+            Some(path) => text_file::read(path)
                 .map_err(|source| ConfigLoadError::Read { path: path.to_owned(), source })?,
             None => String::new(),
         };

@@ -3,12 +3,13 @@
 //! In order of precedence, they come from flags, a named context, the environment and the current context.
 
 use std::{
-    env, fs,
+    env,
     path::{Path, PathBuf},
 };
 
 use clap::Args;
 use tonic::transport::Uri;
+use warren_net::text_file;
 
 use super::AdminClient;
 use crate::{
@@ -162,7 +163,7 @@ pub(crate) fn resolve_token(text: &str) -> Result<String, CliError> {
         }
         return Ok(text.trim().to_owned());
     };
-    let content = fs::read_to_string(path)
+    let content = text_file::read(path)
         .map_err(|error| CliError::usage(format!("failed to read token file `{path}`")).with_source(error))?;
     match content.trim() {
         "" => Err(CliError::usage(format!("token file `{path}` is empty"))),
@@ -226,10 +227,10 @@ mod tests {
     fn token_is_read_from_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("admin.token");
-        fs::write(&path, "wrn_abc\n").unwrap();
+        std::fs::write(&path, "wrn_abc\n").unwrap();
         assert_eq!(resolve_token(&format!("@{}", path.display())).unwrap(), "wrn_abc");
         assert_eq!(resolve_token("wrn_x").unwrap(), "wrn_x");
-        fs::write(&path, "\n").unwrap();
+        std::fs::write(&path, "\n").unwrap();
         assert!(resolve_token(&format!("@{}", path.display())).unwrap_err().to_string().contains("is empty"));
     }
 }

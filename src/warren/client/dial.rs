@@ -1,6 +1,6 @@
 //! Opens TLS connections to the admin API, with errors that say what the user should check.
 
-use std::{fs, io, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -12,6 +12,7 @@ use tower::util::BoxCloneSyncService;
 use warren_identity::tls::{self, TrustStore};
 use warren_net::{
     dial::{Connector as _, DialError, Direct},
+    text_file,
     tls::describe_tls_error,
 };
 
@@ -41,7 +42,7 @@ pub(crate) fn client_tls_config(config: &ConnectionConfig) -> Result<Arc<ClientC
         Some(path) => {
             let unreadable =
                 || CliError::usage(format!("failed to load CA certificate `{}`", path.display()));
-            let pem = fs::read_to_string(path).map_err(|error| unreadable().with_source(error))?;
+            let pem = text_file::read(path).map_err(|error| unreadable().with_source(error))?;
             tls::roots_from_pem(&pem).map_err(|error| unreadable().with_source(error))?
         }
         None => tls::native_roots().map_err(|error| {
@@ -146,7 +147,7 @@ mod tests {
         let ca = dir.join("ca.pem");
         let authority =
             warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
-        fs::write(&ca, authority.bundle_pem()).unwrap();
+        std::fs::write(&ca, authority.bundle_pem()).unwrap();
         let config = ConnectionConfig::new(&format!("https://127.0.0.1:{port}"), "t", Some(ca)).unwrap();
         let error = super::super::AdminClient::connect(&config).await.unwrap_err();
         (error.exit_code(), format!("{:#}", anyhow::Error::new(error)))

@@ -1,8 +1,9 @@
 //! `warren ca`: prints the CA certificate from a gateway's data directory.
 
-use std::{fs, path::PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
+use warren_net::text_file;
 
 use crate::{
     exit::{CliError, Exit},
@@ -22,7 +23,7 @@ pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
     let path = args.data_dir.join("ca.pem");
     let missing =
         || format!("failed to read CA certificate `{}` (the gateway writes it at startup)", path.display());
-    let pem = fs::read_to_string(&path)
-        .map_err(|error| CliError::new(Exit::Failed, missing()).with_source(error))?;
+    let pem =
+        text_file::read(&path).map_err(|error| CliError::new(Exit::Failed, missing()).with_source(error))?;
     output::print(&pem)
 }

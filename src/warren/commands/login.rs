@@ -1,13 +1,14 @@
 //! `warren login` and `warren logout`: save and remove a context's API token.
 
 use std::{
-    io::{IsTerminal, Read, stdin},
+    io::{IsTerminal, stdin},
     path::{self, PathBuf},
 };
 
 use anyhow::Context as _;
 use clap::Args;
 use serde::Serialize;
+use warren_net::text_file;
 
 use super::whoami::CurrentUser;
 use crate::{
@@ -161,12 +162,8 @@ fn read_token(flag: Option<&str>, url: &str) -> anyhow::Result<String> {
             rpassword::prompt_password(format!("API token for {url} (input is hidden): "))
                 .context("failed to read the token from the terminal")?
         }
-        None => {
-            let mut token = String::new();
-            let read = stdin().take(MAX_TOKEN_BYTES).read_to_string(&mut token);
-            read.context("failed to read the token from stdin")?;
-            token
-        }
+        None => text_file::read_limited(stdin(), MAX_TOKEN_BYTES)
+            .context("failed to read the token from stdin")?,
     };
     match token.trim() {
         "" => Err(CliError::usage(

@@ -8,7 +8,9 @@ use std::{
 
 use clap::{Args, Subcommand};
 use warren_api::{convert, v1};
-use warren_core::{id::Name, sealed_secret_format::MAX_SEALED_VALUE_LEN, secret_policy::ValueKind};
+use warren_core::{
+    id::Name, sealed_secret_format::MAX_SEALED_VALUE_LEN, secret_policy::ValueKind, text_file::decode_secret,
+};
 use zeroize::Zeroizing;
 
 use self::policy_flags::PolicyFlags;
@@ -131,15 +133,18 @@ fn read_secret_value(from: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> 
             }
         }
     }
+    // Check the size first, because the input was cut off at the limit.
+    if secret.len() as u64 > MAX_SECRET_BYTES {
+        let message = format!("the secret exceeds the size limit of {MAX_SECRET_BYTES} bytes");
+        return Err(CliError::usage(message).into());
+    }
+    *secret = decode_secret(std::mem::take(&mut *secret))
+        .map_err(|error| CliError::usage("invalid secret").with_source(error))?;
     while secret.last().is_some_and(|byte| matches!(byte, b'\n' | b'\r')) {
         secret.pop();
     }
     if secret.is_empty() {
         return Err(CliError::usage("the secret must not be empty").into());
-    }
-    if secret.len() as u64 > MAX_SECRET_BYTES {
-        let message = format!("the secret exceeds the size limit of {MAX_SECRET_BYTES} bytes");
-        return Err(CliError::usage(message).into());
     }
     Ok(secret)
 }

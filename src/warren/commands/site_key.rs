@@ -1,13 +1,11 @@
 //! `warren site-key`: generates and inspects site keys.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use warren_identity::SiteKey;
+use warren_net::text_file;
 use zeroize::Zeroizing;
 
 use crate::{
@@ -64,7 +62,7 @@ pub(super) fn read_key_file(path: &Path) -> Result<Zeroizing<String>, CliError> 
     if path.to_str().is_some_and(|text| text.starts_with(SiteKey::PREFIX)) && !path.exists() {
         return Err(CliError::usage("expected the path of a site key file, but got the private key itself"));
     }
-    fs::read_to_string(path).map(Zeroizing::new).map_err(|error| key_file_error(path).with_source(error))
+    text_file::read(path).map(Zeroizing::new).map_err(|error| key_file_error(path).with_source(error))
 }
 
 /// Parses the `text` of the key file at `path`.

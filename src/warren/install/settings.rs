@@ -9,6 +9,7 @@ use anyhow::Context;
 use serde_json::{Map, Value};
 use warren_agent::{AgentConfig, ConfigOverrides};
 use warren_core::config_reader::{ConfigError, parse_yaml};
+use warren_net::text_file;
 use zeroize::Zeroizing;
 
 use super::{
@@ -83,7 +84,7 @@ pub(super) fn merge_settings(
 /// Returns the name and the text of the `--config` file.
 pub(super) fn read_config(path: &Path) -> anyhow::Result<(String, String)> {
     let name = path.display().to_string();
-    let text = fs::read_to_string(path).with_context(|| format!("failed to read config file `{name}`"))?;
+    let text = text_file::read(path).with_context(|| format!("failed to read config file `{name}`"))?;
     Ok((name, text))
 }
 
@@ -217,9 +218,9 @@ fn load_ca(
     if configured == Some(&absolute(path)) {
         return Ok(None);
     }
-    let text = fs::read(path).with_context(|| format!("failed to read `{}`", path.display()))?;
+    let text = text_file::read(path).with_context(|| format!("failed to read `{}`", path.display()))?;
     incoming.insert("ca".to_owned(), paths.ca().display().to_string().into());
-    Ok(Some(text))
+    Ok(Some(text.into_bytes()))
 }
 
 /// Reads the `--site-key` file, and sets `site_key` in `incoming` to the path where it will be installed.
@@ -229,7 +230,7 @@ fn load_site_key(
     incoming: &mut Map<String, Value>,
 ) -> anyhow::Result<Option<Zeroizing<String>>> {
     let Some(path) = args.site.site_key.as_deref() else { return Ok(None) };
-    let text = fs::read_to_string(path).with_context(|| format!("failed to read `{}`", path.display()))?;
+    let text = text_file::read(path).with_context(|| format!("failed to read `{}`", path.display()))?;
     incoming.insert("site_key".to_owned(), paths.site_key().display().to_string().into());
     Ok(Some(Zeroizing::new(text)))
 }

@@ -7,7 +7,7 @@
 //! | `step` | Describes and applies installation steps |
 //! | `manager` | Calls the Service Control Manager |
 
-use std::{fs, io, path::Path};
+use std::{io, path::Path};
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
@@ -162,7 +162,7 @@ fn print_dry_run(steps: &[WindowsStep], paths: &InstallPaths) -> anyhow::Result<
 }
 
 fn read_text(path: &Path) -> anyhow::Result<Option<String>> {
-    match fs::read_to_string(path) {
+    match warren_net::text_file::read(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error).with_context(|| format!("failed to read `{}`", path.display())),

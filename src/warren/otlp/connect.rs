@@ -1,6 +1,6 @@
 //! The gRPC channel to the collector, which connects on first use and reconnects automatically.
 
-use std::{fs, io, path::Path, sync::Arc, time::Duration};
+use std::{io, path::Path, sync::Arc, time::Duration};
 
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
@@ -9,7 +9,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint, Uri};
 use warren_core::{destination::Target, trace::CollectorUrl};
 use warren_identity::tls::{self, TrustStore};
-use warren_net::tls::describe_tls_error;
+use warren_net::{text_file, tls::describe_tls_error};
 
 use crate::exit::CliError;
 
@@ -52,7 +52,7 @@ impl CollectorTlsConnector {
     /// Trusts the CA certificates in the file `ca`, or else the system's roots.
     pub(super) fn new(collector: &CollectorUrl, ca: Option<&Path>) -> Result<Self, CliError> {
         let roots = match ca {
-            Some(path) => tls::roots_from_pem(&fs::read_to_string(path).map_err(|error| {
+            Some(path) => tls::roots_from_pem(&text_file::read(path).map_err(|error| {
                 config_error(collector, &format!("failed to read `{}`", path.display())).with_source(error)
             })?),
             None => tls::native_roots(),

@@ -9,6 +9,7 @@ use tonic::{
     metadata::{AsciiMetadataKey, AsciiMetadataValue, MetadataMap},
 };
 use warren_core::trace::{OtlpHeader, OtlpHeaderError};
+use warren_net::text_file;
 
 pub(super) struct CollectorHeaders(Vec<OtlpHeader>);
 
@@ -23,14 +24,14 @@ impl CollectorHeaders {
 
     /// Returns an error for each header whose value cannot be read. Export is paused while there are any.
     pub(super) fn read_errors(&self) -> impl Iterator<Item = OtlpHeaderError> {
-        self.0.iter().filter_map(|header| header.value(|path| fs::read_to_string(path)).err())
+        self.0.iter().filter_map(|header| header.value(|path| text_file::read(path)).err())
     }
 
     /// Reads the header values and adds them to `metadata`. Fails if a value is unreadable or invalid.
     pub(super) fn insert_into(&self, metadata: &mut MetadataMap) -> Result<HeaderRedactor, OtlpHeaderError> {
         let mut sent = Vec::new();
         for header in &self.0 {
-            let value = header.value(|path| fs::read_to_string(path))?;
+            let value = header.value(|path| text_file::read(path))?;
             let invalid = || OtlpHeaderError::InvalidValue(header.name().to_owned());
             let name = AsciiMetadataKey::from_bytes(header.name().as_bytes()).map_err(|_| invalid())?;
             let mut text = AsciiMetadataValue::try_from(&value).map_err(|_| invalid())?;

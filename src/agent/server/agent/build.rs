@@ -1,7 +1,7 @@
 //! Builds an [`Agent`] from its configuration: enrolls if necessary, then connects the components.
 
 use std::{
-    fs, io,
+    io,
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
@@ -16,7 +16,7 @@ use tokio::{
 use warren_core::{status::ConditionKind, trace::Tracer};
 use warren_group::{Group, OpenLogError, Options};
 use warren_identity::{TlsError, TrustStore, tls};
-use warren_net::{conditions::ProcessConditions, dial::Connector};
+use warren_net::{conditions::ProcessConditions, dial::Connector, text_file};
 use warren_secrets::{SealedSecrets, SecretStore};
 use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, TunnelRole};
 
@@ -322,7 +322,7 @@ pub(crate) fn load_extra_ca(config: &AgentConfig) -> Result<Option<Arc<TrustStor
 }
 
 pub(crate) fn read_ca_file(path: &Path) -> Result<String, StartError> {
-    fs::read_to_string(path).map_err(|source| StartError::Ca { path: path.to_owned(), source })
+    text_file::read(path).map_err(|source| StartError::Ca { path: path.to_owned(), source })
 }
 
 async fn open_group(

@@ -1,12 +1,13 @@
 //! Reads the CA certificate files that the configuration refers to.
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
 };
 
 use thiserror::Error;
 use warren_identity::{TlsError, tls::roots_from_pem};
+use warren_net::text_file;
 
 #[derive(Debug, Error)]
 pub(super) enum CaFileError {
@@ -17,7 +18,7 @@ pub(super) enum CaFileError {
 }
 
 pub(super) fn read_pem(path: &Path) -> Result<String, CaFileError> {
-    fs::read_to_string(path).map_err(|error| CaFileError::Read { path: path.to_owned(), error })
+    text_file::read(path).map_err(|error| CaFileError::Read { path: path.to_owned(), error })
 }
 
 /// Checks that the file contains at least one CA certificate.

@@ -1,10 +1,13 @@
 //! Selects the outbound proxy for gateway connections from flags, the config file and the environment.
 
-use std::{fmt, fs, path::PathBuf, sync::Arc};
+use std::{fmt, path::PathBuf, sync::Arc};
 
 use serde_json::{Value, json};
 use warren_core::{config_reader::SectionReader, destination::DestinationPattern, serialize_as};
-use warren_net::dial::{Connector, Direct, Proxy, ProxyUrlError, ViaProxy, proxy_env};
+use warren_net::{
+    dial::{Connector, Direct, Proxy, ProxyUrlError, ViaProxy, proxy_env},
+    text_file,
+};
 
 use super::{ConfigOverrides, GatewayUrl};
 
@@ -193,7 +196,7 @@ impl<'p> ProxySection<'p> {
         };
         settings.proxy = parsed.map_err(|error| self.problems.report(key, error)).ok();
         if let Some(path) = settings.proxy.as_ref().and_then(Proxy::password_file)
-            && let Err(error) = fs::read_to_string(path)
+            && let Err(error) = text_file::read(path)
         {
             self.problems
                 .report("proxy.password_file", format!("failed to read `{}`: {error}", path.display()));

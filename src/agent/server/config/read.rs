@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
     net::{IpAddr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
@@ -19,7 +18,7 @@ use warren_core::{
 };
 use warren_group::RaftProfile;
 use warren_identity::{SiteKey, tls::roots_from_pem};
-use warren_net::{dial::ViaProxy, keepalive::DEAD_PEER_TIMEOUT_RANGE};
+use warren_net::{dial::ViaProxy, keepalive::DEAD_PEER_TIMEOUT_RANGE, text_file};
 use warren_secrets::{SecretSource, SecretsConfig, load_site_key};
 
 use super::{
@@ -32,7 +31,7 @@ use super::{
 pub(super) fn load(source: ConfigSource, running: Option<&AgentConfig>) -> Result<AgentConfig, ConfigError> {
     let origin = source.file.as_ref().map_or("agent configuration".into(), |path| path.display().to_string());
     let text = match &source.file {
-        Some(path) => fs::read_to_string(path).map_err(|error| {
+        Some(path) => text_file::read(path).map_err(|error| {
             ConfigError::for_document(&origin, format_args!("failed to read the config file: {error}"))
         })?,
         None => String::new(),
@@ -181,7 +180,7 @@ fn read_source_addresses(root: &mut SectionReader<'_>) -> Vec<IpAddr> {
 
 fn read_otlp(root: &mut SectionReader<'_>, overrides: &ConfigOverrides) -> OtlpConfig {
     let check_roots = |pem: &str| roots_from_pem(pem).map(drop);
-    OtlpConfig::read(root.section("otlp"), &overrides.otlp, |path| fs::read_to_string(path), check_roots)
+    OtlpConfig::read(root.section("otlp"), &overrides.otlp, |path| text_file::read(path), check_roots)
 }
 
 fn read_gateways(root: &mut SectionReader<'_>) -> Vec<GatewayUrl> {
@@ -314,7 +313,7 @@ fn default_agent_name() -> String {
 #[cfg(unix)]
 fn system_hostname() -> Option<String> {
     let files = ["/proc/sys/kernel/hostname", "/etc/hostname"];
-    files.iter().find_map(|file| fs::read_to_string(file).ok())
+    files.iter().find_map(|file| text_file::read(file).ok())
 }
 
 #[cfg(windows)]

@@ -196,13 +196,13 @@ impl fmt::Debug for Proxy {
 }
 
 async fn read_password(path: &PathBuf) -> io::Result<String> {
-    let mut text = String::new();
-    File::open(path).await?.take(MAX_PASSWORD_FILE_SIZE + 1).read_to_string(&mut text).await?;
-    if text.len() as u64 > MAX_PASSWORD_FILE_SIZE {
+    let mut bytes = Vec::new();
+    File::open(path).await?.take(MAX_PASSWORD_FILE_SIZE + 1).read_to_end(&mut bytes).await?;
+    if bytes.len() as u64 > MAX_PASSWORD_FILE_SIZE {
         return Err(io::Error::other(format!("the file is larger than {MAX_PASSWORD_FILE_SIZE} bytes")));
     }
     // Editors add a trailing newline. Other whitespace may be part of the password.
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+    Ok(warren_core::text_file::decode(bytes)?.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 /// Formats `host:port`, with brackets around an IPv6 address.

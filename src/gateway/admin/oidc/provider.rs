@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::{sync::Mutex, time::timeout};
 use tracing::warn;
+use warren_core::text_file;
 use warren_gateway_config::config::OidcConfig;
 use warren_identity::{
     IdTokenError, Jwks,
@@ -235,7 +236,8 @@ impl OidcClient {
 
     async fn read_client_secret(&self) -> Result<Option<String>, SignInError> {
         let Some(path) = &self.config.client_secret_file else { return Ok(None) };
-        let content = tokio::fs::read_to_string(path).await.map_err(|_| SignInError::SecretFile)?;
+        let content =
+            tokio::fs::read(path).await.and_then(text_file::decode).map_err(|_| SignInError::SecretFile)?;
         Ok(Some(content.trim().to_owned()))
     }
 }

@@ -1,6 +1,6 @@
 //! Parses and validates the gateway configuration, collecting all errors instead of stopping at the first.
 
-use std::{fmt::Display, fs, ops::RangeInclusive, path::PathBuf, str::FromStr, time::Duration};
+use std::{fmt::Display, ops::RangeInclusive, path::PathBuf, str::FromStr, time::Duration};
 
 use serde_json::Value;
 use warren_core::{
@@ -10,7 +10,7 @@ use warren_core::{
     trace::OtlpConfig,
 };
 use warren_identity::{OperatorKey, tls::roots_from_pem};
-use warren_net::keepalive::DEAD_PEER_TIMEOUT_RANGE;
+use warren_net::{keepalive::DEAD_PEER_TIMEOUT_RANGE, text_file};
 use warren_store::StoreLocation;
 
 use super::{
@@ -103,7 +103,7 @@ pub(super) fn parse_config(
 
     let check_roots = |pem: &str| roots_from_pem(pem).map(drop);
     config.otlp =
-        OtlpConfig::read(root.section("otlp"), &overrides.otlp, |path| fs::read_to_string(path), check_roots);
+        OtlpConfig::read(root.section("otlp"), &overrides.otlp, |path| text_file::read(path), check_roots);
     config.oidc = root.optional_section("oidc", oidc::parse_section);
     root.finish();
     Ok(config)

@@ -1,7 +1,7 @@
 //! Configuration values that are parsed from text.
 
 use std::{
-    fmt, fs,
+    fmt,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
     str::FromStr,
@@ -11,6 +11,7 @@ use serde::Serialize;
 use thiserror::Error;
 use warren_core::{config_reader::SectionReader, serialize_as};
 use warren_identity::tls::roots_from_pem;
+use warren_net::text_file;
 
 /// An invalid configuration value.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -28,7 +29,7 @@ pub enum ConfigValueError {
 /// Reads the key `ca`, and reports an error unless it names a PEM file with CA certificates.
 pub(super) fn parse_ca_file(section: &mut SectionReader<'_>) -> Option<PathBuf> {
     let path = PathBuf::from(section.string("ca")?);
-    let pem = fs::read_to_string(&path).map_err(|error| error.to_string());
+    let pem = text_file::read(&path).map_err(|error| error.to_string());
     if let Err(error) = pem.and_then(|pem| roots_from_pem(&pem).map_err(|error| error.to_string())) {
         section.report("ca", format!("failed to load CA certificate `{}`: {error}", path.display()));
     }

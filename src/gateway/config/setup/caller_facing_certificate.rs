@@ -1,7 +1,7 @@
 //! The externally issued certificate that the gateway presents to callers, reloaded when its files change.
 
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -9,6 +9,7 @@ use std::{
 use parking_lot::Mutex;
 use thiserror::Error;
 use warren_identity::{SwappableKey, TlsError};
+use warren_net::text_file;
 
 use crate::config::CertificateFiles;
 
@@ -65,7 +66,7 @@ impl CallerCertificate {
 }
 
 fn read_file(path: &Path) -> Result<String, CallerCertificateError> {
-    fs::read_to_string(path).map_err(|source| CallerCertificateError::Read { path: path.to_owned(), source })
+    text_file::read(path).map_err(|source| CallerCertificateError::Read { path: path.to_owned(), source })
 }
 
 #[cfg(test)]
@@ -83,10 +84,10 @@ mod tests {
         let names = ["gateway.example.com".to_owned()];
         let lifetime = warren_identity::ca::GATEWAY_LIFETIME;
         let (issued, key) = authority.issue_gateway(gateway, &names, SystemTime::now(), lifetime).unwrap();
-        fs::write(dir.join("tls.crt"), issued.pem).unwrap();
+        std::fs::write(dir.join("tls.crt"), issued.pem).unwrap();
         if with_key {
             let path = dir.join("tls.key");
-            let _ = fs::remove_file(&path);
+            let _ = std::fs::remove_file(&path);
             key.save(&path).unwrap();
         }
     }

@@ -11,6 +11,7 @@ use warren_core::{
     config::{GroupConfig, GroupDocument},
     config_reader::{ConfigError, parse_yaml},
 };
+use warren_net::text_file;
 
 use crate::exit::CliError;
 
@@ -19,21 +20,15 @@ const MAX_DOCUMENT_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Reads a file, or stdin if `path` is `-`.
 pub(super) fn read(path: &Path) -> anyhow::Result<String> {
-    let mut text = String::new();
     let source: Box<dyn Read> = if path == Path::new("-") {
         Box::new(stdin())
     } else {
         let unreadable = || CliError::usage(format!("failed to read `{}`", path.display()));
         Box::new(fs::File::open(path).map_err(|error| unreadable().with_source(error))?)
     };
-    source.take(MAX_DOCUMENT_BYTES + 1).read_to_string(&mut text).map_err(|error| {
-        CliError::usage(format!("failed to read {}", display_name(path))).with_source(error)
-    })?;
-    if text.len() as u64 > MAX_DOCUMENT_BYTES {
-        let message = format!("`{}` exceeds the size limit of {MAX_DOCUMENT_BYTES} bytes", path.display());
-        return Err(CliError::usage(message).into());
-    }
-    Ok(text)
+    text_file::read_limited(source, MAX_DOCUMENT_BYTES).map_err(|error| {
+        CliError::usage(format!("failed to read {}", display_name(path))).with_source(error).into()
+    })
 }
 
 /// Returns the file's name for use in messages.

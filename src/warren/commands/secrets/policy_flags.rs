@@ -1,9 +1,6 @@
 //! The flags of `warren secrets set` that make up a secret's policy.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use warren_core::{
@@ -11,6 +8,7 @@ use warren_core::{
     destination::DestinationPattern,
     secret_policy::{MinTls, PolicyError, SecretPolicy, SecretUse, ServerPin, ValueKind, VirtualHost},
 };
+use warren_net::text_file;
 
 use crate::exit::CliError;
 
@@ -86,7 +84,7 @@ fn validate_policy(policy: SecretPolicy) -> Result<SecretPolicy, CliError> {
 
 fn read_server_ca(path: &Path) -> Result<String, CliError> {
     let unusable = || CliError::usage(format!("failed to read CA certificates from `{}`", path.display()));
-    let pem = fs::read_to_string(path).map_err(|error| unusable().with_source(error))?;
+    let pem = text_file::read(path).map_err(|error| unusable().with_source(error))?;
     if ValueKind::classify(pem.as_bytes()) != ValueKind::Certificates {
         return Err(unusable().with_source(PolicyError::ServerCa));
     }

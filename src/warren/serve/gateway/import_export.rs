@@ -1,7 +1,7 @@
 //! `warren gateway --export` and `--import`: copy the entire store to or from a file.
 
 use std::{
-    io::{self, Read, Write},
+    io::{self, Write},
     path::Path,
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -13,6 +13,7 @@ use warren_gateway::{
     store::{RowCounts, Store, StoreExport},
 };
 use warren_identity::{owner_only_file, permissions};
+use warren_net::text_file;
 
 use crate::{
     exit::CliError,
@@ -84,11 +85,9 @@ pub(super) async fn import(
 
 fn read_input(file: &Path) -> anyhow::Result<String> {
     if file == Path::new(STDIO_PATH) {
-        let mut text = String::new();
-        io::stdin().lock().read_to_string(&mut text).context("failed to read stdin")?;
-        return Ok(text);
+        return text_file::read_limited(io::stdin().lock(), u64::MAX).context("failed to read stdin");
     }
-    let read = std::fs::read_to_string(file);
+    let read = text_file::read(file);
     read.map_err(|error| {
         CliError::usage(format_args!("failed to read `{}`", file.display())).with_source(error).into()
     })
