@@ -53,7 +53,7 @@ fn secrets_are_used_only_as_their_policies_allow() {
         (app, "--http", "bearer=secret:db", "does not list this server"),
         (app, "--http", "header=X-Request-Id,value=secret:erp", "does not allow this use"),
         (app, "--http", "host=other.example,bearer=secret:erp", "does not list this virtual host"),
-        (app, "--http", "host=127.0.0.1.,bearer=secret:erp", "does not list this virtual host"),
+        (app, "--http", "host=localhost.,bearer=secret:erp", "does not list this virtual host"),
         (app, "--http", "host=127.0.0.1:1,bearer=secret:erp", "does not list this virtual host"),
         (app, "--http", "bearer=secret:strict", "requires TLS"),
         (app, "--http", "tls=ca:key", "contains a private key"),

@@ -21,6 +21,8 @@ pub use listener_match::reaches_listener;
 pub const MAX_ADDRESSES: usize = 8;
 
 /// The address of a resource: a host name or IP address, and a port.
+///
+/// A host name keeps its final dot, which tells the resolver not to apply its search list.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Target {
     host: String,
@@ -72,15 +74,21 @@ impl Target {
     ///
     /// Fails if the host is invalid or longer than 253 bytes, or the port is 0.
     pub fn new(host: &str, port: u16) -> Result<Self, DestinationError> {
-        let host = host.trim_end_matches('.').to_ascii_lowercase();
+        let host = host.to_ascii_lowercase();
         if port == 0 || !(is_host_name(&host) || host.parse::<IpAddr>().is_ok()) {
             return Err(DestinationError::for_target(&format!("{host}:{port}")));
         }
         Ok(Self { host, port })
     }
 
+    /// The host to resolve, with its final dot if it has one.
     pub fn host(&self) -> &str {
         &self.host
+    }
+
+    /// The host without a final dot, as servers know their own name.
+    pub fn server_name(&self) -> &str {
+        without_final_dot(&self.host)
     }
 
     pub fn port(&self) -> u16 {
@@ -101,7 +109,7 @@ impl Target {
         const DOCKER_BRIDGE: [u8; 4] = [172, 17, 0, 1];
         match self.host.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
             Ok(ip) => ip.is_loopback() || ip.is_unspecified() || ip == IpAddr::from(DOCKER_BRIDGE),
-            Err(_) => NAMES.contains(&self.host.as_str()) || self.host.ends_with(".localhost"),
+            Err(_) => NAMES.contains(&self.server_name()) || self.server_name().ends_with(".localhost"),
         }
     }
 
@@ -161,19 +169,21 @@ enum HostPattern {
 
 impl DestinationPattern {
     /// Whether the pattern matches a connection. `address` is what the host resolved to, once known. An IPv4
-    /// address written as an IPv6 one is matched as IPv4.
+    /// address written as an IPv6 one is matched as IPv4. A final dot is ignored on both sides.
     pub fn matches(&self, host: &str, address: Option<IpAddr>, port: u16) -> bool {
         if !self.covers_port(port) {
             return false;
         }
-        let literal = host.parse::<IpAddr>().ok();
+        let (literal, host) = (host.parse::<IpAddr>().ok(), without_final_dot(host));
         match &self.host {
             HostPattern::Any => true,
             HostPattern::Net(net) => {
                 address.or(literal).is_some_and(|ip| net.contains(&embedded_ipv4::unwrap_ipv4(ip)))
             }
-            HostPattern::Name(name) => host.eq_ignore_ascii_case(name),
-            HostPattern::Subdomains(suffix) => literal.is_none() && is_subdomain(host, suffix),
+            HostPattern::Name(name) => host.eq_ignore_ascii_case(without_final_dot(name)),
+            HostPattern::Subdomains(suffix) => {
+                literal.is_none() && is_subdomain(host, without_final_dot(suffix))
+            }
         }
     }
 
@@ -182,8 +192,18 @@ impl DestinationPattern {
         self.ports != ALL_PORTS
     }
 
+    /// Whether the pattern's host name has a final dot, or `None` if the pattern has no host name.
+    pub(crate) fn has_final_dot(&self) -> Option<bool> {
+        match &self.host {
+            HostPattern::Name(name) | HostPattern::Subdomains(name) => Some(name.ends_with('.')),
+            HostPattern::Any | HostPattern::Net(_) => None,
+        }
+    }
+
+    /// An absolute name does not allow the relative one, which the search list may resolve to another host.
     fn allows(&self, target: &Target, ip: IpAddr) -> bool {
         self.matches(&target.host, Some(ip), target.port)
+            && (self.has_final_dot() != Some(true) || target.host.ends_with('.'))
     }
 
     /// Whether this deny pattern matches a connection to `ip`. A host name also matches the addresses that it
@@ -194,7 +214,8 @@ impl DestinationPattern {
             HostPattern::Name(name) => names.resolves_to(name, ip),
             HostPattern::Any | HostPattern::Subdomains(_) => false,
         };
-        self.allows(target, ip) || (self.covers_port(target.port) && matches_indirectly())
+        self.matches(&target.host, Some(ip), target.port)
+            || (self.covers_port(target.port) && matches_indirectly())
     }
 
     /// Whether the pattern covers only addresses within `net`.
@@ -355,6 +376,11 @@ impl EgressRules {
     }
 }
 
+/// Removes the final dot of an absolute host name.
+pub fn without_final_dot(host: &str) -> &str {
+    host.strip_suffix('.').unwrap_or(host)
+}
+
 const ALL_PORTS: (u16, u16) = (1, u16::MAX);
 
 fn is_subdomain(host: &str, suffix: &str) -> bool {
@@ -363,6 +389,7 @@ fn is_subdomain(host: &str, suffix: &str) -> bool {
 }
 
 fn is_host_name(text: &str) -> bool {
+    let text = without_final_dot(text);
     let is_valid_label = |label: &str| {
         !label.is_empty()
             && label.len() <= 63
@@ -419,10 +446,23 @@ mod tests {
 
     #[test]
     fn target_round_trips() {
-        for text in ["db.corp:5432", "10.0.0.7:80", "[fd00::1]:443", "localhost:1"] {
+        for text in ["db.corp:5432", "10.0.0.7:80", "[fd00::1]:443", "localhost:1", "db.corp.:1"] {
             assert_eq!(text.parse::<Target>().unwrap().to_string(), text);
         }
-        for text in ["", "db", "db:0", "db:70000", "fd00::1:443", "-x:1", "a b:1", "1.2.3:80", "[db:80"] {
+        for text in [
+            "",
+            "db",
+            "db:0",
+            "db:70000",
+            "fd00::1:443",
+            "-x:1",
+            "a b:1",
+            "1.2.3:80",
+            "[db:80",
+            "db..:1",
+            ".:1",
+            "10.0.0.7.:1",
+        ] {
             assert!(text.parse::<Target>().is_err(), "{text}");
         }
     }
@@ -447,13 +487,37 @@ mod tests {
 
     #[test]
     fn pattern_round_trips() {
-        for text in
-            ["*", "10.0.0.0/8", "10.0.0.0/8:5432", "*.corp:80-90", "db.corp", "fd00::/8", "[fd00::/8]:443"]
-        {
+        for text in [
+            "*",
+            "10.0.0.0/8",
+            "10.0.0.0/8:5432",
+            "*.corp:80-90",
+            "db.corp",
+            "db.corp.",
+            "*.corp.:80",
+            "fd00::/8",
+            "[fd00::/8]:443",
+        ] {
             assert_eq!(text.parse::<DestinationPattern>().unwrap().to_string(), text);
         }
         for text in ["", "a*b", "*.", "10.0.0.0/33", "db:0", "db:9-3", "[::1"] {
             assert!(text.parse::<DestinationPattern>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn final_dot_never_evades_a_deny_rule_or_widens_an_allow_rule() {
+        for name in ["db.corp", "*.corp"] {
+            for (pattern_dot, target_dot, is_allowed) in [("", ".", true), (".", ".", true), (".", "", false)]
+            {
+                let (pattern, target) = (format!("{name}{pattern_dot}"), format!("db.corp{target_dot}:80"));
+                assert!(!site_allows(&rules(&[], &[&pattern]), &target, "10.0.0.1"), "{pattern} {target}");
+                assert_eq!(
+                    site_allows(&rules(&[&pattern], &[]), &target, "10.0.0.1"),
+                    is_allowed,
+                    "{pattern} {target}"
+                );
+            }
         }
     }
 

@@ -158,10 +158,14 @@ impl SecretPolicy {
     /// a name of its own at an allowed address, and so choose the virtual host and the name that TLS verifies.
     ///
     /// An IPv6 address that embeds an IPv4 address never matches, because it is routed differently. For example,
-    /// traffic to `64:ff9b::127.0.0.1` leaves the host.
+    /// traffic to `64:ff9b::127.0.0.1` leaves the host. A final dot must match too: with a search list,
+    /// `orders.prod` is a server at the site, while anyone may own `orders.prod.`.
     pub fn allows_server(&self, target: &Target) -> bool {
-        !target.embeds_ipv4()
-            && self.servers.iter().any(|server| server.matches(target.host(), None, target.port()))
+        let is_listed = |server: &DestinationPattern| {
+            server.matches(target.host(), None, target.port())
+                && server.has_final_dot().is_none_or(|has_dot| has_dot == target.host().ends_with('.'))
+        };
+        !target.embeds_ipv4() && self.servers.iter().any(is_listed)
     }
 }
 
@@ -236,5 +240,19 @@ mod tests {
         }
         assert_eq!(SecretPolicy::from_json(br#"[["db:1"],["database"]]"#), Err(PolicyError::Malformed));
         assert_eq!(SecretPolicy::default().to_json(), Err(PolicyError::NoServers));
+    }
+
+    #[test]
+    fn server_must_have_the_same_final_dot() {
+        for listed in ["db.corp:1", "db.corp.:1"] {
+            let policy = SecretPolicy { servers: vec![listed.parse().unwrap()], ..SecretPolicy::default() };
+            for target in ["db.corp:1", "db.corp.:1"] {
+                assert_eq!(
+                    policy.allows_server(&target.parse().unwrap()),
+                    listed == target,
+                    "{listed} {target}"
+                );
+            }
+        }
     }
 }

@@ -14,7 +14,7 @@ use std::{
 use rand::Rng;
 use thiserror::Error;
 use tracing::warn;
-use warren_core::id::GatewayId;
+use warren_core::{destination::without_final_dot, id::GatewayId};
 use warren_identity::{
     CaError, OperatorKey, SealError, SwappableKey, TlsError, TokenError, TokenKey, TrustStore,
     ca::GATEWAY_LIFETIME, owner_only_file, peer_identity::issuer_name, permissions,
@@ -269,6 +269,8 @@ fn server_names(public_url: &PublicUrl, aliases: &[Alias], listen: SocketAddr) -
     let bound = (!listen.ip().is_unspecified()).then(|| listen.ip().to_string());
     let aliases = aliases.iter().map(|alias| alias.as_str().to_owned());
     for name in host.into_iter().chain(aliases).chain(bound) {
+        // Names in certificates have no final dot (RFC 5280, section 4.2.1.6).
+        let name = without_final_dot(&name).to_owned();
         // Nothing can connect to an unspecified address.
         if !names.contains(&name) && name != "0.0.0.0" && name != "::" {
             names.push(name);

@@ -75,7 +75,7 @@ async fn start_session(
     mut request: LoginRequest,
     agent: &mut dyn BackendContext,
 ) -> Result<(ServerStream, Bytes), LoginError> {
-    let mut server = agent.resource().target.host().to_owned();
+    let mut server = agent.resource().target.server_name().to_owned();
     let (mut tls_mode, mut is_redirected) = (TlsMode::AfterPrelogin, false);
     loop {
         let account = agent.account().await?;

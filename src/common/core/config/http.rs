@@ -100,14 +100,13 @@ impl HttpConfig {
             HttpTls::Off => target.port() == 80,
             _ => target.port() == 443,
         };
+        // Many servers do not match their virtual host if the name has a final dot or the default port.
+        let host = target.server_name();
+        let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
         match &self.host {
             HostHeader::Named(name) => name.clone(),
-            // Clients omit the default port, and some servers do not match their virtual host if it is
-            // present.
-            HostHeader::Target | HostHeader::Preserve if is_default_port => {
-                target.to_string().rsplit_once(':').map_or_else(String::new, |(host, _)| host.to_owned())
-            }
-            HostHeader::Target | HostHeader::Preserve => target.to_string(),
+            HostHeader::Target | HostHeader::Preserve if is_default_port => host,
+            HostHeader::Target | HostHeader::Preserve => format!("{host}:{}", target.port()),
         }
     }
 }

@@ -108,7 +108,7 @@ impl VirtualHost {
 
     /// The target's own host.
     pub fn from_target(target: &Target) -> Self {
-        let host = target.host();
+        let host = target.server_name();
         Self(host.parse::<IpAddr>().map_or_else(|_| host.to_owned(), |address| address.to_string()))
     }
 }

@@ -518,7 +518,7 @@ impl HttpConnection {
         let label = resolver.registry.group_label(self.resource_key.group);
         let full_name = format!("{}.{}", label.replace('/', "."), self.resource_key.resource);
         let name = format!("{}.{}", label.rsplit('/').next().unwrap_or_default(), self.resource_key.resource);
-        let target_host = resource.target().map_or(name.as_str(), |target| target.host());
+        let target_host = resource.target().map_or(name.as_str(), |target| target.server_name());
         let is_trusted_host = rewriter.is_trusted_host(&[&name, &full_name, target_host]);
         let is_trusted_source = resolver.allows_source_without_token(resource, self.remote_addr.ip());
         let is_untrusted_source = self.server_name.is_some() && !is_trusted_source;

@@ -12,6 +12,7 @@ use std::{
 use serde::Serialize;
 use warren_core::{
     config::{Protocol, Resource},
+    destination::without_final_dot,
     id::{GroupId, Name},
     resource_hostname::{Domain, HostLabel},
 };
@@ -84,7 +85,9 @@ impl ResourceResolver {
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         if port.is_some() && !is_full_name {
             let has_target = |resource: &Resource| {
-                resource.targets().any(|target| target.to_string().eq_ignore_ascii_case(&address))
+                // Clients disagree on whether they send a host name's final dot.
+                let plain = |address: &str| address.replace(".:", ":").to_ascii_lowercase();
+                resource.targets().any(|target| plain(&target.to_string()) == plain(&address))
             };
             let endpoints = self.filter_endpoints(principal, has_target);
             found.extend(endpoints.into_iter().map(|endpoint| endpoint.key));
@@ -168,7 +171,7 @@ impl ResourceResolver {
 
     /// Returns the resource that has this host name.
     pub(super) fn resolve_host(&self, host: &str) -> Option<ResourceKey> {
-        let (domain, host) = (self.domain.as_ref()?, host.to_ascii_lowercase());
+        let (domain, host) = (self.domain.as_ref()?, without_final_dot(host).to_ascii_lowercase());
         let mut groups = self.registry.stored_group_ids().into_iter();
         let (group, candidates) = match domain.parse_host(&host)? {
             HostLabel::Readable { group, resource } => {
@@ -251,7 +254,8 @@ impl ResourceResolver {
                 resource: format!("{label}/{name}"),
                 // Folders and commands are served over HTTP.
                 port: entry.resource.target().map_or(80, |target| target.port()),
-                target_is_loopback: entry.resource.target().is_some_and(|target| is_loopback(target.host())),
+                target_is_loopback:
+                    entry.resource.target().is_some_and(|target| is_loopback(target.server_name())),
                 description: entry.resource.description.clone(),
                 key: ResourceKey { group, resource: name.clone() },
             }));
