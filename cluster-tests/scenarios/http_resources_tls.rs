@@ -53,7 +53,8 @@ fn client_certificate_is_sent_only_where_policy_and_resource_allow() {
     expect_response(&with, "hello, site");
     assert!(curl(&site, &[&without]).contains("hello, stranger"));
     assert!(curl(&site, &[&with]).contains("token required"));
-    expect_response(&resource("misnamed", ",host=other.corp"), "does not match the hostname");
+    let misnamed = site.create_resource_with("misnamed", &target, &["--http", "tls=ca:ca,host=other.corp"]);
+    expect_response(&format!("https://{misnamed}/"), "does not match the hostname");
     expect_response(&resource("mixed", ",client_certificate=secret:mixed"), "the private key does not match");
     expect_response(&resource("thief", ",user=x,password=secret:own"), "contains a private key");
 

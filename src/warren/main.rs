@@ -52,6 +52,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     shell_completion::complete(build_command);
+    if let Some(input) = find_non_utf8_input() {
+        output::print_stderr(format_args!("error: {input} is not valid UTF-8"));
+        return Exit::Usage.into();
+    }
     let cli = match parse_args(env::args_os()) {
         Ok(cli) => cli,
         Err(code) => return code,
@@ -65,6 +69,23 @@ fn main() -> ExitCode {
         output::print_stderr(format_args!("error: {error:#}"));
     }
     exit.into()
+}
+
+/// Names an argument or one of Warren's environment variables that is not valid UTF-8. Such a path would be
+/// changed when it is merged into the config, and such a variable would count as unset.
+fn find_non_utf8_input() -> Option<String> {
+    // Arguments after `--` belong to another program.
+    let mut arguments = env::args_os().skip(1).take_while(|argument| argument != "--");
+    if let Some(index) = arguments.position(|argument| argument.to_str().is_none()) {
+        return Some(format!("argument {}", index + 1));
+    }
+    let invalid = env::vars_os().filter(|(_, value)| value.to_str().is_none());
+    let name = invalid.filter_map(|(name, _)| name.into_string().ok()).find(|name| {
+        name.starts_with("WARREN_")
+            || name.starts_with("OTEL_")
+            || name.to_ascii_uppercase().ends_with("_PROXY")
+    })?;
+    Some(format!("environment variable {name}"))
 }
 
 /// Treats empty environment variables as unset. Compose files and service managers often pass them.

@@ -20,11 +20,11 @@ pub(crate) fn parse_nonzero_timeout(text: &str) -> Result<Duration, InvalidValue
     parse_duration(text).filter(|timeout| !timeout.is_zero()).ok_or(INVALID_DURATION)
 }
 
-/// Parses a duration of at least one second.
+/// Parses a duration of one or more whole seconds.
 pub(crate) fn parse_lifetime(text: &str) -> Result<Duration, InvalidValue> {
     parse_duration(text)
-        .filter(|lifetime| lifetime.as_secs() > 0)
-        .ok_or(InvalidValue("a duration of at least 1s, such as 30m, 1h or 7d"))
+        .filter(|lifetime| lifetime.as_secs() > 0 && lifetime.subsec_nanos() == 0)
+        .ok_or(InvalidValue("a duration of at least 1s in whole seconds, such as 30m, 1h or 7d"))
 }
 
 /// Parses an RFC 3339 timestamp, or a duration that is counted back from now.

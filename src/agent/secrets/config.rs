@@ -53,7 +53,9 @@ pub enum SecretSource {
 
 /// The text is not a valid [`SecretSource`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("invalid secret source: expected file:PATH, env:NAME, exec:COMMAND or vault:PATH#FIELD")]
+#[error(
+    "invalid secret source: expected file:PATH, env:NAME, exec:COMMAND (without quoting) or vault:PATH#FIELD"
+)]
 pub struct SecretSourceParseError;
 
 impl FromStr for SecretSource {
@@ -64,6 +66,8 @@ impl FromStr for SecretSource {
             Some(("file", path)) if !path.is_empty() => Some(Self::File(path.into())),
             Some(("env", name)) if !name.is_empty() => Some(Self::Env(name.to_owned())),
             Some(("vault", reference)) => reference.parse().ok().map(Self::Vault),
+            // No shell interprets quotes, so the argument would be split and keep them.
+            Some(("exec", argv)) if argv.split_whitespace().any(|word| word.starts_with(['"', '\''])) => None,
             Some(("exec", argv)) => Some(Self::Exec(argv.split_whitespace().map(str::to_owned).collect())),
             _ => None,
         };
@@ -101,7 +105,7 @@ mod tests {
         for text in ["file:/run/secrets/db", "env:DB", "exec:/usr/bin/pass show db", "vault:kv/data/a#b"] {
             assert_eq!(text.parse::<SecretSource>().unwrap().to_string(), text);
         }
-        for text in ["hunter2hunter2", "exec:", "file:", "vault:x"] {
+        for text in ["hunter2hunter2", "exec:", "exec:sh -c 'a b'", "file:", "vault:x"] {
             let message = text.parse::<SecretSource>().unwrap_err().to_string();
             assert!(
                 message.contains("expected file:PATH") && !message.contains("hunter2hunter2"),

@@ -376,6 +376,13 @@ impl EgressRules {
     }
 }
 
+/// Returns the port in a URL's `authority`, or `default` if it has none. Returns `None` if the port is invalid,
+/// which the `http` crate reports as no port.
+pub fn url_port(authority: &str, default: u16) -> Option<u16> {
+    let after_host = authority.rsplit(['@', ']']).next()?;
+    after_host.split_once(':').map_or(Some(default), |(_, port)| port.parse().ok().filter(|port| *port > 0))
+}
+
 /// Removes the final dot of an absolute host name.
 pub fn without_final_dot(host: &str) -> &str {
     host.strip_suffix('.').unwrap_or(host)
@@ -483,6 +490,18 @@ mod tests {
         assert!(
             !r"Server=db\erp;Password=hunter2".parse::<Target>().unwrap_err().to_string().contains("hunter2")
         );
+    }
+
+    #[test]
+    fn invalid_url_port_is_not_the_default_port() {
+        for (authority, port) in
+            [("a", 443), ("[::1]", 443), ("[::1]:1", 1), ("u:2@a", 443), ("a:8443", 8443)]
+        {
+            assert_eq!(url_port(authority, 443), Some(port), "{authority}");
+        }
+        for authority in ["a:", "a:0", "a:84430", "a:8o", "[::1]:x"] {
+            assert_eq!(url_port(authority, 443), None, "{authority}");
+        }
     }
 
     #[test]

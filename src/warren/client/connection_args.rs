@@ -9,6 +9,7 @@ use std::{
 
 use clap::Args;
 use tonic::transport::Uri;
+use warren_core::destination::url_port;
 use warren_net::text_file;
 
 use super::AdminClient;
@@ -137,7 +138,10 @@ impl ConnectionConfig {
         Ok(Self {
             api: api.to_owned(),
             host,
-            port: uri.port_u16().unwrap_or(443),
+            port: uri
+                .authority()
+                .and_then(|authority| url_port(authority.as_str(), 443))
+                .ok_or_else(invalid)?,
             token: resolve_token(token)?,
             token_source: token.to_owned(),
             ca,

@@ -177,10 +177,12 @@ fn extract_fields(mut data: BTreeMap<String, Value>) -> BTreeMap<String, Zeroizi
         _ => data.into_iter().collect(),
     };
     let text = |value| match value {
-        Value::String(text) => text,
-        other => other.to_string(),
+        Value::String(text) => Some(text),
+        // `null` is not a password, and parsing has already changed the digits of a number such as 1.10.
+        other if other.is_null() || other.is_f64() => None,
+        other => Some(other.to_string()),
     };
-    entries.into_iter().map(|(name, value)| (name, Zeroizing::new(text(value)))).collect()
+    entries.into_iter().filter_map(|(name, value)| Some((name, Zeroizing::new(text(value)?)))).collect()
 }
 
 #[cfg(test)]

@@ -204,9 +204,18 @@ fn read_gateways(root: &mut SectionReader<'_>) -> Vec<GatewayUrl> {
 
 fn read_agent_name(root: &mut SectionReader<'_>) -> String {
     const MAX_NAME_LEN: usize = 253;
+    let count = |text: &str| text.chars().filter(|c| c.is_alphanumeric()).count();
     match root.string("name") {
         Some(name) if name.trim().is_empty() || name.len() > MAX_NAME_LEN => {
             root.report("name", format!("must be 1 to {MAX_NAME_LEN} bytes long"));
+            name
+        }
+        // Dropping letters could give two agents, or their quick-start resources, the same name.
+        Some(name) if Name::slugify(&name).is_ok_and(|slug| count(slug.as_str()) < count(&name)) => {
+            root.report(
+                "name",
+                format!("must be at most {} characters long and use only ASCII letters", Name::MAX_LEN),
+            );
             name
         }
         Some(name) => normalize_name(root, &name),

@@ -90,7 +90,7 @@ impl FromStr for ListenAddress {
     type Err = ListenError;
 
     fn from_str(text: &str) -> Result<Self, ListenError> {
-        if let Ok(port) = text.trim_start_matches(':').parse() {
+        if let Ok(port) = text.strip_prefix(':').unwrap_or(text).parse() {
             return Ok(Self { host: None, port });
         }
         let named = text.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
@@ -132,6 +132,7 @@ mod tests {
             .unwrap_err()
             .to_string();
         assert!(error.contains("resources.db.listen: invalid listen address `here`"), "{error}");
+        assert!("::1".parse::<ListenAddress>().is_err(), "an IPv6 address is not port 1");
     }
 
     #[test]

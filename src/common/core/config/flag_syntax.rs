@@ -21,6 +21,8 @@ pub enum SettingsError {
     Syntax,
     #[error("unknown key `{key}`, expected one of: {expected}")]
     Key { key: String, expected: String },
+    #[error("key `{0}` is set more than once")]
+    Duplicate(String),
     #[error("invalid value `{value}` for `{key}`, expected {expected}")]
     Value { key: String, value: String, expected: &'static str },
     #[error("expected {0}=secret:NAME; secret values are never stored in the config")]
@@ -45,9 +47,10 @@ impl LoginConfig {
     /// Fails if the syntax is wrong, or a setting is missing, unknown or invalid for `protocol`.
     pub fn parse_flag(protocol: LoginProtocol, text: &str) -> Result<Self, SettingsError> {
         let mut spec = LoginSpec::default();
-        let mut segments = text.split(',').peekable();
+        let (mut segments, mut seen) = (text.split(',').peekable(), Vec::new());
         while let Some(pair) = segments.next() {
             let pair = KeyValue::parse(pair)?;
+            pair.reject_duplicate(&mut seen)?;
             match pair.key {
                 "user" => {
                     let mut user = pair.value.to_owned();
@@ -90,8 +93,12 @@ impl FromStr for HttpConfig {
     /// Parses `on`, or settings such as `tls=ca:corp-ca,bearer=secret:erp`.
     fn from_str(text: &str) -> Result<Self, SettingsError> {
         let (mut spec, mut auth, mut is_ntlm) = (HttpSpec::default(), AuthSpec::default(), false);
+        let mut seen = Vec::new();
         for pair in text.split(',').filter(|_| text != "on") {
             let pair = KeyValue::parse(pair)?;
+            if pair.key != "scope" {
+                pair.reject_duplicate(&mut seen)?;
+            }
             match pair.key {
                 "tls" => {
                     let modes = [("off", TlsMode::Disable), ("on", TlsMode::Verify)];
@@ -134,6 +141,14 @@ impl<'a> KeyValue<'a> {
     fn parse(text: &'a str) -> Result<Self, SettingsError> {
         let (key, value) = text.split_once('=').ok_or(SettingsError::Syntax)?;
         Ok(Self { key: key.trim(), value })
+    }
+
+    fn reject_duplicate(&self, seen: &mut Vec<&'a str>) -> Result<(), SettingsError> {
+        if seen.contains(&self.key) {
+            return Err(SettingsError::Duplicate(self.key.to_owned()));
+        }
+        seen.push(self.key);
+        Ok(())
     }
 
     fn to_text(&self) -> Option<String> {

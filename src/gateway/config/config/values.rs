@@ -9,7 +9,7 @@ use std::{
 
 use serde::Serialize;
 use thiserror::Error;
-use warren_core::{config_reader::SectionReader, serialize_as};
+use warren_core::{config_reader::SectionReader, destination::url_port, serialize_as};
 use warren_identity::tls::roots_from_pem;
 use warren_net::text_file;
 
@@ -132,12 +132,8 @@ impl FromStr for PublicUrl {
         let authority: hyper::http::uri::Authority =
             authority.strip_suffix('/').unwrap_or(authority).parse().map_err(|_| invalid())?;
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
-        let port = match authority.port() {
-            Some(port) => port.as_u16(),
-            None if authority.as_str().ends_with(':') => return Err(invalid()),
-            None => 443,
-        };
-        if host.is_empty() || port == 0 || authority.as_str().contains('@') {
+        let port = url_port(authority.as_str(), 443).ok_or_else(invalid)?;
+        if host.is_empty() || authority.as_str().contains('@') {
             return Err(invalid());
         }
         Ok(Self { host, port })

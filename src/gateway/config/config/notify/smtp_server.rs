@@ -55,7 +55,8 @@ impl FromStr for SmtpServer {
         if host.is_empty() || has_password {
             return Err(ReceiverConfigError::Server);
         }
-        Ok(Self { host, port: authority.port_u16().unwrap_or(default_port), user, tls })
+        let port = warren_core::destination::url_port(authority.as_str(), default_port);
+        Ok(Self { host, port: port.ok_or(ReceiverConfigError::Server)?, user, tls })
     }
 }
 
