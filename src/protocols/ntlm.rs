@@ -38,6 +38,8 @@ const MIC_PRESENT: u32 = 2;
 pub enum NtlmError {
     #[error("the server sent a malformed NTLM challenge")]
     Malformed,
+    #[error("the password is not valid UTF-8, which NTLM requires")]
+    PasswordEncoding,
 }
 
 /// The credentials and the server for an NTLM login.
@@ -76,7 +78,7 @@ pub fn negotiate_message() -> Vec<u8> {
 ///
 /// # Errors
 ///
-/// Fails if the challenge is malformed.
+/// Fails if the challenge is malformed, or the password is not valid UTF-8.
 pub fn authenticate_message(
     login: NtlmLogin<'_>,
     challenge: &[u8],
@@ -86,7 +88,8 @@ pub fn authenticate_message(
     let parsed = Challenge::parse(challenge).ok_or(NtlmError::Malformed)?;
     let (domain, user) = login.user.split_once('\\').unwrap_or(("", login.user));
     let key = {
-        let password = Zeroizing::new(encode_utf16(&String::from_utf8_lossy(login.password)));
+        let password = str::from_utf8(login.password).map_err(|_| NtlmError::PasswordEncoding)?;
+        let password = Zeroizing::new(encode_utf16(password));
         let secret = Zeroizing::new(<[u8; 16]>::from(Md4::digest(&*password)));
         Zeroizing::new(hmac_md5(&*secret, &[&encode_utf16(&(user.to_uppercase() + domain))]))
     };

@@ -215,21 +215,19 @@ async fn send_cancel_request(stream: &mut TargetStream, packet: &[u8]) -> io::Re
 /// Replaces the user in the client's startup message, and sets the default database and the application name.
 fn apply_account(mut startup: Startup, account: Account<'_>) -> Startup {
     // Clients that are given no database send their user name, or nothing.
-    let requested =
-        startup.get("database").filter(|name| Some(*name) != startup.get("user") && !name.is_empty());
-    let database = requested.map(str::to_owned);
-    let database = database.as_deref().or(account.database).unwrap_or(account.user);
-    startup.set("database", database);
+    let is_requested = |name: &[u8]| Some(name) != startup.get_bytes("user") && !name.is_empty();
+    if !startup.get_bytes("database").is_some_and(is_requested) {
+        startup.set("database", account.database.unwrap_or(account.user));
+    }
     startup.set("user", account.user);
     // A primary identifies its replicas by application name, so that name must not change.
     if !account.caller.is_empty() && !startup.is_replication() {
-        let application = startup.get("application_name").unwrap_or_default().to_owned();
-        let application_name = if application.is_empty() {
-            account.caller.to_owned()
-        } else {
-            format!("{application} ({})", account.caller)
+        let caller = account.caller.as_bytes();
+        let application_name = match startup.get_bytes("application_name").unwrap_or_default() {
+            [] => caller.to_vec(),
+            application => [application, b" (", caller, b")"].concat(),
         };
-        startup.set("application_name", &application_name);
+        startup.set("application_name", application_name);
     }
     startup
 }
@@ -421,5 +419,16 @@ mod tests {
         };
         assert_eq!(error.cause, ErrorCause::Password);
         assert!(!format!("{error:?}").contains("hunter2"), "{error:?}");
+    }
+
+    #[test]
+    fn parameters_in_a_legacy_encoding_are_kept() {
+        let mut startup = Startup::new("caller");
+        startup.set("database", b"K\xf6ln");
+        startup.set("application_name", b"B\xfcro");
+        let account = Account { user: "app", password: b"secret", database: Some("other"), caller: "etl" };
+        let startup = apply_account(startup, account);
+        assert_eq!(startup.get_bytes("database").unwrap(), b"K\xf6ln");
+        assert_eq!(startup.get_bytes("application_name").unwrap(), b"B\xfcro (etl)");
     }
 }

@@ -102,14 +102,19 @@ impl Startup {
 
     /// Returns a parameter's value, or `None` if it is absent or not UTF-8.
     pub fn get(&self, name: &str) -> Option<&str> {
+        std::str::from_utf8(self.get_bytes(name)?).ok()
+    }
+
+    /// Returns a parameter's value in the client's encoding, or `None` if it is absent.
+    pub(super) fn get_bytes(&self, name: &str) -> Option<&[u8]> {
         let (_, value) = self.parameters.iter().find(|(existing, _)| existing == name.as_bytes())?;
-        std::str::from_utf8(value).ok()
+        Some(value)
     }
 
     /// Sets a parameter. `value` is truncated at its first NUL byte.
-    pub fn set(&mut self, name: &str, value: &str) {
-        let value = value.split('\0').next().unwrap_or_default();
-        let value = Bytes::copy_from_slice(value.as_bytes());
+    pub fn set(&mut self, name: &str, value: impl AsRef<[u8]>) {
+        let value = value.as_ref().split(|byte| *byte == 0).next().unwrap_or_default();
+        let value = Bytes::copy_from_slice(value);
         match self.parameters.iter_mut().find(|(existing, _)| existing == name.as_bytes()) {
             Some((_, existing)) => *existing = value,
             None => self.parameters.push((Bytes::copy_from_slice(name.as_bytes()), value)),

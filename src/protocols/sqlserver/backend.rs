@@ -221,6 +221,9 @@ pub async fn log_in(
     };
     // LOGIN7 only obfuscates the password (MS-TDS, section 2.2.6.4).
     let password = account.password.release(AuthMethod::Cleartext, peer.as_ref())?;
+    let password = str::from_utf8(password).map_err(|_| {
+        LoginError::Other("the password is not valid UTF-8, which SQL Server requires".to_owned())
+    })?;
     login.apply_account(account, password, server);
     let client_version = login.version();
     match tls_mode {

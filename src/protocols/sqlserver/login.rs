@@ -231,9 +231,9 @@ impl Login7 {
 
     /// Sets the site's credentials, the server name and the default database, and appends the caller to the
     /// application name.
-    pub(super) fn apply_account(&mut self, account: Account<'_>, password: &[u8], server: &str) {
+    pub(super) fn apply_account(&mut self, account: Account<'_>, password: &str, server: &str) {
         self.fields[USER] = encode_utf16(account.user).into();
-        self.fields[PASSWORD] = encode_utf16(&String::from_utf8_lossy(password)).into();
+        self.fields[PASSWORD] = encode_utf16(password).into();
         self.fields[SERVER] = encode_utf16(server).into();
         if let (true, Some(database)) = (self.fields[DATABASE].is_empty(), account.database) {
             self.fields[DATABASE] = encode_utf16(database).into();

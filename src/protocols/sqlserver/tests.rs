@@ -88,7 +88,7 @@ fn login_gets_site_account_and_keeps_other_fields() {
     assert_eq!(forwarded[4..36], body[4..36], "version, packet size and flags stay");
     assert!(forwarded.ends_with(&features));
 
-    parsed.apply_account(ACCOUNT, b"only-the-site", "db.corp");
+    parsed.apply_account(ACCOUNT, "only-the-site", "db.corp");
     let with_account = Login7::parse(&parsed.to_body()).unwrap();
     assert_eq!((&*with_account.database(), &*with_account.server()), ("orders", "db.corp"));
     for text in ["app", "Excel (etl)", "ODBC", "Deutsch"] {
@@ -96,7 +96,7 @@ fn login_gets_site_account_and_keeps_other_fields() {
     }
     assert_eq!(with_account.clone().take_password(), "only-the-site");
     parsed.clear_database();
-    parsed.apply_account(ACCOUNT, b"only-the-site", "db.corp");
+    parsed.apply_account(ACCOUNT, "only-the-site", "db.corp");
     assert_eq!(parsed.database(), "shop", "the default database");
     assert!(!format!("{with_account:?}").contains("only"));
 }
@@ -104,7 +104,7 @@ fn login_gets_site_account_and_keeps_other_fields() {
 #[test]
 fn long_application_name_is_truncated_to_fit_caller_name() {
     let mut login = Login7::new(&"🦊".repeat(80));
-    login.apply_account(ACCOUNT, b"only-the-site", "db");
+    login.apply_account(ACCOUNT, "only-the-site", "db");
     assert!(contains(&login.to_body(), &encode_utf16("🦊 (etl)")));
     assert!(!contains(&login.to_body(), &encode_utf16(&"🦊".repeat(62))), "128 units with the caller's name");
 }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Request, Response, StatusCode, body::Incoming, header};
 use parking_lot::Mutex;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 use serde_json::Value;
 use thiserror::Error;
@@ -158,10 +158,7 @@ pub(super) async fn fetch_token(
     secret: &Secret,
     released: &[u8],
 ) -> Result<CachedToken, OAuthTokenError> {
-    let encoded = |text: &[u8]| {
-        let text = String::from_utf8_lossy(text);
-        Zeroizing::new(utf8_percent_encode(&text, NON_ALPHANUMERIC).to_string())
-    };
+    let encoded = |text: &[u8]| Zeroizing::new(percent_encode(text, NON_ALPHANUMERIC).to_string());
     let login =
         Zeroizing::new(format!("{}:{}", *encoded(account.client_id.as_str().as_bytes()), *encoded(released)));
     let login = Zeroizing::new(format!("Basic {}", BASE64_STANDARD.encode(login.as_bytes())));
