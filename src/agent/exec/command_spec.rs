@@ -3,11 +3,17 @@
 //! Each value must match its parameter's pattern, and becomes part of exactly one argument. No shell is
 //! involved.
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use regex_lite::Regex;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value, json, value::RawValue};
 use thiserror::Error;
+
+use crate::argument_template::{ArgumentTemplate, DoubledBraces};
 
 /// The URL path of the MCP endpoint. It is reserved, so no command can have this name.
 pub const MCP_PATH: &str = "mcp";
@@ -17,8 +23,10 @@ const MAX_VALUE_LEN: usize = 32 << 10;
 /// A command defined in the agent's config file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandSpec {
-    /// The executable and its arguments. `{table}` is a placeholder for the parameter `table`.
-    argv: Vec<String>,
+    /// The executable and its arguments, as configured.
+    argv: Vec<CommandArgument>,
+    /// The parsed form of each argument after the executable.
+    templates: Vec<ArgumentTemplate>,
     /// A description for users and MCP clients.
     pub description: String,
     /// The regular expression that each parameter's entire value must match, by parameter name.
@@ -26,6 +34,21 @@ pub struct CommandSpec {
     /// Whether the process keeps running and reads calls from stdin.
     persistent: bool,
     pub limits: CommandLimits,
+}
+
+/// One item of a command's `run` list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CommandArgument {
+    /// The argument. `{table}` is a placeholder if `table` is a parameter, and `{!table}` is the text `{table}`.
+    pub value: String,
+    /// A parameter that must not be empty for the argument to be passed.
+    pub condition: Option<String>,
+}
+
+impl From<&str> for CommandArgument {
+    fn from(value: &str) -> Self {
+        Self { value: value.to_owned(), condition: None }
+    }
 }
 
 /// The limits and execution environment of a command.
@@ -73,7 +96,15 @@ pub enum CommandSpecError {
          as [/usr/local/bin/reindex, \"{{table}}\"]"
     )]
     InvalidExecutable,
-    #[error("an argument refers to undefined parameter `{{{0}}}`")]
+    #[error("an argument cannot contain a NUL character")]
+    Nul,
+    #[error("invalid parameter name `{0}`: it must not be empty or contain braces or `!`")]
+    InvalidParameterName(String),
+    #[error(
+        "`{{{{{0}}}}}` is ambiguous; write `{{{0}}}` for the parameter's value, or `{{!{0}}}` for the text `{{{0}}}`"
+    )]
+    DoubledBraces(String),
+    #[error("`if` refers to undefined parameter `{0}`")]
     UndefinedParameter(String),
     #[error("parameter `{0}` is not used in any argument")]
     UnusedParameter(String),
@@ -81,7 +112,7 @@ pub enum CommandSpecError {
     PlaceholderInPersistent(String),
     #[error(
         "option `{0}` would consume the next argument if its parameter were empty; pass the value as a separate \
-         argument, use the form --name={{value}}, or make the parameter required"
+         argument, use the form --name={{value}}, add `if`, or make the parameter required"
     )]
     OptionalOptionValue(String),
     #[error("invalid pattern for parameter `{name}`: {cause}")]
@@ -99,6 +130,10 @@ pub(crate) enum ParameterError {
     Unknown(String),
     #[error("parameter `{name}` must match the pattern {pattern}")]
     Mismatch { name: String, pattern: String },
+    #[error(
+        "parameter `{0}` must be at most {MAX_VALUE_LEN} bytes long and must not contain a NUL character"
+    )]
+    Unrepresentable(String),
     #[error("parameter `{0}` must not start with a dash, because it would be parsed as an option")]
     LooksLikeOption(String),
 }
@@ -111,48 +146,64 @@ impl CommandSpec {
     /// Fails if the executable's path is not absolute, a pattern is invalid, or the placeholders do not match
     /// the parameters.
     pub fn new(
-        argv: Vec<String>,
+        argv: Vec<CommandArgument>,
         description: String,
         parameters: BTreeMap<String, String>,
         persistent: bool,
     ) -> Result<Self, CommandSpecError> {
-        if !argv.first().is_some_and(|program| std::path::Path::new(program).is_absolute()) {
+        let is_executable = |program: &CommandArgument| {
+            Path::new(&program.value).is_absolute() && program.condition.is_none()
+        };
+        if !argv.first().is_some_and(is_executable) {
             return Err(CommandSpecError::InvalidExecutable);
         }
+        if argv.iter().any(|argument| argument.value.contains('\0')) {
+            return Err(CommandSpecError::Nul);
+        }
+        let is_declared = |name: &str| parameters.contains_key(name);
+        let conditions: Vec<_> = argv.iter().filter_map(|argument| argument.condition.as_deref()).collect();
+        if let Some(name) = conditions.iter().find(|name| !is_declared(name)) {
+            return Err(CommandSpecError::UndefinedParameter((*name).to_owned()));
+        }
+        let templates =
+            argv[1..].iter().map(|argument| ArgumentTemplate::parse(&argument.value, is_declared));
+        let templates = templates
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|DoubledBraces(name)| CommandSpecError::DoubledBraces(name))?;
         for (name, pattern) in &parameters {
+            if name.is_empty() || name.contains(['{', '}', '!']) {
+                return Err(CommandSpecError::InvalidParameterName(name.clone()));
+            }
             compile_anchored(pattern).map_err(|cause| CommandSpecError::InvalidPattern {
                 name: name.clone(),
                 cause: cause.to_string(),
             })?;
-            let is_used = argv[1..].iter().any(|argument| argument.contains(&placeholder(name)));
+            let is_used = conditions.contains(&name.as_str())
+                || templates.iter().flat_map(ArgumentTemplate::placeholders).any(|used| used == name);
             match (is_used, persistent) {
                 (false, false) => return Err(CommandSpecError::UnusedParameter(name.clone())),
                 (true, true) => return Err(CommandSpecError::PlaceholderInPersistent(name.clone())),
                 _ => {}
             }
         }
-        for argument in &argv[1..] {
-            if let Some(name) = placeholder_names(argument).find(|name| !parameters.contains_key(*name)) {
-                return Err(CommandSpecError::UndefinedParameter(name.to_owned()));
+        // An empty value turns `-o{file}` into `-o`, which takes the next argument as its value.
+        for (CommandArgument { value, condition }, template) in argv[1..].iter().zip(&templates).rev().skip(1)
+        {
+            let is_attached = value.starts_with('-') && !value.contains('=');
+            let can_be_empty =
+                |name: &str| condition.as_deref() != Some(name) && matches_pattern(&parameters[name], "");
+            if is_attached
+                && template.placeholders().next().is_some()
+                && template.placeholders().all(can_be_empty)
+            {
+                return Err(CommandSpecError::OptionalOptionValue(value.clone()));
             }
         }
-        let is_optional =
-            |name: &str| parameters.get(name).is_some_and(|pattern| matches_pattern(pattern, ""));
-        // An empty value turns `-o{file}` into `-o`, which takes the next argument as its value.
-        let can_lose_value = |argument: &&String| {
-            let is_attached = argument.starts_with('-') && !argument.contains('=');
-            is_attached
-                && placeholder_names(argument).next().is_some()
-                && placeholder_names(argument).all(is_optional)
-        };
-        if let Some(option) = argv[1..].iter().rev().skip(1).find(can_lose_value) {
-            return Err(CommandSpecError::OptionalOptionValue(option.clone()));
-        }
-        Ok(Self { argv, description, parameters, persistent, limits: CommandLimits::default() })
+        Ok(Self { argv, templates, description, parameters, persistent, limits: CommandLimits::default() })
     }
 
     /// Returns the executable and its arguments, with placeholders intact.
-    pub fn argv(&self) -> &[String] {
+    pub fn argv(&self) -> &[CommandArgument] {
         &self.argv
     }
 
@@ -168,27 +219,35 @@ impl CommandSpec {
 
     /// Returns the absolute path of the executable.
     pub fn executable(&self) -> &str {
-        &self.argv[0]
+        &self.argv[0].value
     }
 
-    /// Substitutes the caller's values into the command's arguments.
+    /// Substitutes validated values into the command's arguments.
     ///
     /// An argument that becomes empty is passed as an empty string, so that later arguments keep their
-    /// positions. Trailing arguments that become empty are omitted.
+    /// positions. Trailing arguments that consist only of omitted parameters are not passed.
     ///
     /// # Errors
     ///
-    /// Fails if a value is missing, unknown, does not match its pattern or would be parsed as an option.
-    pub(crate) fn build_arguments(&self, values: &Value) -> Result<Vec<String>, ParameterError> {
-        let validated = self.validate_parameters(values)?;
+    /// Fails if a value would be parsed as an option.
+    pub(crate) fn build_arguments(
+        &self,
+        values: &BTreeMap<String, String>,
+    ) -> Result<Vec<String>, ParameterError> {
+        let is_empty = |name: &str| values.get(name).is_none_or(String::is_empty);
         let (mut arguments, mut length) = (Vec::new(), 0);
-        for argument in &self.argv[1..] {
-            let filled = substitute(argument, &validated);
-            if filled.starts_with('-') && !argument.starts_with('-') {
-                let name = placeholder_names(argument).next().unwrap_or_default();
+        for (argument, template) in self.argv[1..].iter().zip(&self.templates) {
+            if argument.condition.as_deref().is_some_and(is_empty) {
+                continue;
+            }
+            let filled = template.fill(values);
+            if filled.starts_with('-') && !argument.value.starts_with('-') {
+                let name = template.placeholders().find(|name| !is_empty(name));
+                let name = name.or_else(|| template.placeholders().next()).unwrap_or_default();
                 return Err(ParameterError::LooksLikeOption(name.to_owned()));
             }
-            if !filled.is_empty() || argument.is_empty() {
+            let has_value = template.placeholders().any(|name| values.contains_key(name));
+            if has_value || !filled.is_empty() || argument.value.is_empty() {
                 length = arguments.len() + 1;
             }
             arguments.push(filled);
@@ -197,26 +256,30 @@ impl CommandSpec {
         Ok(arguments)
     }
 
-    /// Validates the caller's values and returns them by name. An omitted parameter is empty if its pattern
-    /// allows that.
-    pub(crate) fn validate_parameters(
-        &self,
-        values: &Value,
-    ) -> Result<BTreeMap<&str, String>, ParameterError> {
-        let none = Map::new();
-        let values = match values {
-            Value::Object(values) => values,
-            Value::Null => &none,
-            _ => return Err(ParameterError::NotAnObject(self.describe_parameters())),
-        };
-        if let Some(unknown) = values.keys().find(|name| !self.parameters.contains_key(*name)) {
-            return Err(ParameterError::Unknown(unknown.clone()));
+    /// Validates the JSON object of a caller's values, and returns those that are not `null`, by name.
+    ///
+    /// A value that is not a string keeps its JSON text, so `1.10` does not become `1.1`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a value is missing or unknown, or does not match its pattern.
+    pub(crate) fn validate_parameters(&self, json: &str) -> Result<BTreeMap<String, String>, ParameterError> {
+        let not_an_object = |_| ParameterError::NotAnObject(self.describe_parameters());
+        let fields: Option<BTreeMap<String, &RawValue>> =
+            serde_json::from_str(json).map_err(not_an_object)?;
+        let mut values = BTreeMap::new();
+        for (name, value) in fields.unwrap_or_default() {
+            if !self.parameters.contains_key(&name) {
+                return Err(ParameterError::Unknown(name));
+            }
+            if value.get() != "null" {
+                values.insert(name, json_to_text(value));
+            }
         }
-        let mut validated = BTreeMap::new();
         for (name, pattern) in &self.parameters {
-            validated.insert(name.as_str(), validate_value(name, pattern, values.get(name))?);
+            validate_value(name, pattern, values.get(name).map(String::as_str))?;
         }
-        Ok(validated)
+        Ok(values)
     }
 
     /// Returns the JSON Schema of the parameters.
@@ -240,18 +303,20 @@ impl CommandSpec {
     }
 }
 
-/// Validates one value. Values other than strings are converted to their JSON text.
-fn validate_value(name: &str, pattern: &str, value: Option<&Value>) -> Result<String, ParameterError> {
-    let value = match value {
-        None | Some(Value::Null) if matches_pattern(pattern, "") => return Ok(String::new()),
-        None | Some(Value::Null) => return Err(ParameterError::Missing(name.to_owned())),
-        Some(Value::String(text)) => text.clone(),
-        Some(other) => other.to_string(),
-    };
-    // An argument cannot contain a NUL byte.
-    let is_valid = value.len() <= MAX_VALUE_LEN && !value.contains('\0') && matches_pattern(pattern, &value);
-    let mismatch = || ParameterError::Mismatch { name: name.to_owned(), pattern: pattern.to_owned() };
-    if is_valid { Ok(value) } else { Err(mismatch()) }
+/// Returns the content of a JSON string, or the text of any other value as it was written.
+pub(crate) fn json_to_text(value: &RawValue) -> String {
+    serde_json::from_str(value.get()).unwrap_or_else(|_| value.get().to_owned())
+}
+
+fn validate_value(name: &str, pattern: &str, value: Option<&str>) -> Result<(), ParameterError> {
+    match value {
+        Some(value) if value.len() > MAX_VALUE_LEN || value.contains('\0') => {
+            Err(ParameterError::Unrepresentable(name.to_owned()))
+        }
+        _ if matches_pattern(pattern, value.unwrap_or_default()) => Ok(()),
+        Some(_) => Err(ParameterError::Mismatch { name: name.to_owned(), pattern: pattern.to_owned() }),
+        None => Err(ParameterError::Missing(name.to_owned())),
+    }
 }
 
 fn compile_anchored(pattern: &str) -> Result<Regex, regex_lite::Error> {
@@ -264,39 +329,19 @@ fn matches_pattern(pattern: &str, value: &str) -> bool {
     compile_anchored(pattern).is_ok_and(|pattern| pattern.is_match(value))
 }
 
-fn placeholder(name: &str) -> String {
-    format!("{{{name}}}")
-}
-
-/// Returns the names of the placeholders in `argument`.
-fn placeholder_names(argument: &str) -> impl Iterator<Item = &str> {
-    argument.split('{').skip(1).filter_map(|rest| rest.split_once('}')).map(|(name, _)| name)
-}
-
-/// Replaces the placeholders in `argument`. Substituted values are not scanned for further placeholders.
-fn substitute(argument: &str, values: &BTreeMap<&str, String>) -> String {
-    let mut filled = String::new();
-    let mut rest = argument;
-    while let Some((before, after)) = rest.split_once('{') {
-        filled.push_str(before);
-        let Some((name, after)) = after.split_once('}') else {
-            filled.push('{');
-            rest = after;
-            continue;
-        };
-        filled.push_str(values.get(name).map_or("", String::as_str));
-        rest = after;
-    }
-    filled + rest
-}
-
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+
+    fn call(command: &CommandSpec, json: &impl ToString) -> Result<Vec<String>, ParameterError> {
+        command.build_arguments(&command.validate_parameters(&json.to_string())?)
+    }
 
     fn command(argv: &[&str], parameters: &[(&str, &str)]) -> Result<CommandSpec, CommandSpecError> {
         let owned = |(name, pattern): &(&str, &str)| ((*name).to_owned(), (*pattern).to_owned());
-        let argv = argv.iter().map(|word| (*word).to_owned()).collect();
+        let argv = argv.iter().map(|word| CommandArgument::from(*word)).collect();
         CommandSpec::new(argv, String::new(), parameters.iter().map(owned).collect(), false)
     }
 
@@ -307,7 +352,7 @@ mod tests {
             &[("table", "[a-z{} ;$]+"), ("mode", "(fast|full)?")],
         )
         .unwrap();
-        let arguments = |values: Value| reindex.build_arguments(&values).map_err(|error| error.to_string());
+        let arguments = |values: Value| call(&reindex, &values).map_err(|error| error.to_string());
         assert_eq!(arguments(json!({ "table": "x" })).unwrap(), ["--table=x", "", "axb"]);
         let hostile = json!({ "table": "{mode}; $x", "mode": "fast" });
         assert_eq!(arguments(hostile).unwrap(), ["--table={mode}; $x", "fast", "a{mode}; $xbfast"]);
@@ -327,9 +372,10 @@ mod tests {
     fn empty_parameters_do_not_shift_later_arguments() {
         let optional = [("a", ".*"), ("b", ".*")];
         let copy = command(&["/bin/copy", "--mode", "{a}", "{b}"], &optional).unwrap();
-        assert_eq!(copy.build_arguments(&json!({ "b": "x" })).unwrap(), ["--mode", "", "x"]);
-        assert_eq!(copy.build_arguments(&json!({ "a": "x" })).unwrap(), ["--mode", "x"]);
-        assert_eq!(copy.build_arguments(&json!({})).unwrap(), ["--mode"]);
+        assert_eq!(call(&copy, &json!({ "b": "x" })).unwrap(), ["--mode", "", "x"]);
+        assert_eq!(call(&copy, &json!({ "a": "x" })).unwrap(), ["--mode", "x"]);
+        assert_eq!(call(&copy, &json!({})).unwrap(), ["--mode"]);
+        assert_eq!(call(&copy, &json!({ "a": "", "b": null })).unwrap(), ["--mode", ""]);
 
         let attached = command(&["/bin/copy", "-o{a}", "{b}"], &optional);
         assert_eq!(attached, Err(CommandSpecError::OptionalOptionValue("-o{a}".into())));
@@ -341,17 +387,21 @@ mod tests {
     fn value_cannot_become_an_option() {
         let list = command(&["/bin/ls", "{folder}", "--sort={folder}"], &[("folder", ".*")]).unwrap();
         assert_eq!(
-            list.build_arguments(&json!({ "folder": "-R" })),
+            call(&list, &json!({ "folder": "-R" })),
             Err(ParameterError::LooksLikeOption("folder".into()))
         );
         let sort = command(&["/bin/ls", "--sort={by}"], &[("by", ".*")]).unwrap();
-        assert_eq!(sort.build_arguments(&json!({ "by": "-R" })).unwrap(), ["--sort=-R"]);
+        assert_eq!(call(&sort, &json!({ "by": "-R" })).unwrap(), ["--sort=-R"]);
     }
 
     #[test]
     fn invalid_command_definition_is_rejected() {
         assert_eq!(command(&["reindex"], &[]), Err(CommandSpecError::InvalidExecutable));
-        assert_eq!(command(&["/bin/a", "{x}"], &[]), Err(CommandSpecError::UndefinedParameter("x".into())));
+        assert_eq!(command(&["/bin/a", "\0"], &[]), Err(CommandSpecError::Nul));
+        assert_eq!(
+            command(&["/bin/a", "{{x}}"], &[("x", ".")]).unwrap_err().to_string(),
+            "`{{x}}` is ambiguous; write `{x}` for the parameter's value, or `{!x}` for the text `{x}`"
+        );
         assert_eq!(command(&["/bin/a"], &[("x", ".")]), Err(CommandSpecError::UnusedParameter("x".into())));
         for pattern in ["(", ")|("] {
             assert!(matches!(
@@ -367,6 +417,36 @@ mod tests {
         let parameter_schema = command.parameter_schema();
         assert_eq!(parameter_schema["required"], json!(["x"]));
         assert_eq!(parameter_schema["properties"]["x"]["pattern"], "^(?:[0-9]+)$");
-        assert_eq!(command.build_arguments(&json!({ "x": 7 })).unwrap(), ["7"]);
+        assert_eq!(call(&command, &json!({ "x": 7 })).unwrap(), ["7"]);
+    }
+
+    #[test]
+    fn conditional_argument_is_passed_only_with_its_parameter() {
+        let new = |condition: &str| {
+            let option = CommandArgument { value: "-t{to}".into(), condition: Some(condition.into()) };
+            let argv = vec!["/bin/a".into(), option, "last".into()];
+            CommandSpec::new(argv, String::new(), [("to".into(), ".*".into())].into(), false)
+        };
+        let report = new("to").unwrap();
+        assert_eq!(call(&report, &json!({ "to": "x" })).unwrap(), ["-tx", "last"]);
+        assert_eq!(call(&report, &json!({ "to": "" })).unwrap(), ["last"]);
+        assert_eq!(call(&report, &Value::Null).unwrap(), ["last"]);
+        assert_eq!(new("from"), Err(CommandSpecError::UndefinedParameter("from".into())));
+    }
+
+    proptest! {
+        #[test]
+        fn string_reaches_the_program_unchanged_or_is_refused(value in "(?s).{0,12}|[-\\x00{}x ]{0,4}") {
+            let echo = command(&["/bin/echo", "{x}"], &[("x", "(?s).*")]).unwrap();
+            let is_refused = value.starts_with('-') || value.contains('\0');
+            prop_assert_eq!(call(&echo, &json!({ "x": value })).ok(), (!is_refused).then(|| vec![value.clone()]));
+        }
+
+        #[test]
+        fn number_reaches_the_program_as_written(number in "-?[1-9][0-9]{0,30}(\\.[0-9]{1,20})?([eE][-+]?[0-9])?") {
+            let echo = command(&["/bin/echo", "--x={x}"], &[("x", ".*")]).unwrap();
+            let json = format!("{{\"x\": {number} }}");
+            prop_assert_eq!(call(&echo, &json), Ok(vec![format!("--x={number}")]));
+        }
     }
 }

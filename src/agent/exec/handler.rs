@@ -1,7 +1,7 @@
 //! The HTTP API of a command set: `GET /` lists the commands, `POST /NAME` runs one, and `POST /mcp` serves
 //! MCP.
 
-use std::{convert::Infallible, time::Instant};
+use std::{convert::Infallible, fmt::Display, time::Instant};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, combinators::UnsyncBoxBody};
@@ -10,16 +10,16 @@ use hyper::{
     body::Incoming,
     header::{self, HeaderValue},
 };
-use serde_json::{Value, json};
-use warren_core::id::Name;
+use serde_json::{Value, json, value::RawValue};
+use warren_core::{duplicate_keys::find_duplicate_key, id::Name, text_file};
 use warren_net::keyed_limiter::Permit;
 use warren_protocols::{command_result_header::COMMAND_RESULT_HEADER, http::CALLER_HEADER};
 
 use crate::{
     CommandSet, Executor,
-    command_spec::{CommandSpec, MCP_PATH, ParameterError},
+    command_spec::{CommandSpec, MCP_PATH, ParameterError, json_to_text},
     mcp,
-    ndjson_output::{RunningCommand, access_log_result_header},
+    ndjson_output::{RunningCommand, access_log_result_header, insert_output},
     process::{Invocation, ProcessEvent, Termination, spawn_command},
     worker_pool::WorkerError,
 };
@@ -55,8 +55,15 @@ struct Call<'a> {
     set: &'a Name,
     name: &'a Name,
     command: &'a CommandSpec,
-    values: &'a Value,
+    /// The JSON text of the parameters. Parsing it would change numbers.
+    values: &'a str,
     caller: &'a str,
+}
+
+/// The result of a call to a persistent command.
+struct WorkerReply {
+    result: Box<RawValue>,
+    duration_ms: u64,
 }
 
 /// The buffered output and exit status of a finished command.
@@ -92,23 +99,28 @@ pub(crate) async fn handle_request(
             json_response(StatusCode::OK, &json!({ "commands": payload.collect::<Vec<_>>() }))
         }
         (Method::POST, path) => {
-            let message = match read_json_body(request).await {
-                Ok(message) => message,
+            let (text, message) = match read_json_body(request).await {
+                Ok(body) => body,
                 Err(response) => return response,
             };
             if path == MCP_PATH {
-                return handle_mcp(executor, set, commands, &message, &caller).await;
+                return handle_mcp(executor, set, commands, &text, &message, &caller).await;
             }
             let Some((name, command)) =
                 path.parse::<Name>().ok().and_then(|name| commands.get_key_value(&name))
             else {
                 return error_response(StatusCode::NOT_FOUND, &format!("command `{path}` not found"));
             };
-            let call = Call { executor, set, name, command, values: &message, caller: &caller };
+            let call = Call { executor, set, name, command, values: &text, caller: &caller };
             if command.is_persistent() {
                 let result = call.send_to_worker().await;
                 let header = worker_access_log_header(name, &result);
-                let reply = result.map(|reply| json_response(StatusCode::OK, &reply));
+                let reply = result.map(|WorkerReply { result, duration_ms }| {
+                    json_text_response(
+                        StatusCode::OK,
+                        format!("{{\"duration_ms\":{duration_ms},\"result\":{result}}}\n"),
+                    )
+                });
                 return with_headers(header, reply.unwrap_or_else(CallError::into_response));
             }
             match call.spawn() {
@@ -139,6 +151,7 @@ async fn handle_mcp(
     executor: &Executor,
     set: &Name,
     commands: &CommandSet,
+    text: &str,
     message: &Value,
     caller: &str,
 ) -> CommandResponse {
@@ -151,15 +164,11 @@ async fn handle_mcp(
     else {
         return error_response(StatusCode::BAD_REQUEST, "unknown tool");
     };
-    let call = Call { executor, set, name, command, values: &tool.arguments, caller };
+    let call = Call { executor, set, name, command, values: mcp::tool_arguments(text), caller };
     let (result, header) = if command.is_persistent() {
         let result = call.send_to_worker().await;
         let header = worker_access_log_header(name, &result);
-        let result = result.map(|mut reply| match reply["result"].take() {
-            Value::String(text) => (text, false),
-            other => (other.to_string(), false),
-        });
-        (result, header)
+        (result.map(|reply| (json_to_text(&reply.result), false)), header)
     } else {
         match call.spawn() {
             Ok(running) => {
@@ -175,7 +184,7 @@ async fn handle_mcp(
 }
 
 /// Returns the access log header for a call to a persistent command. It never includes the command's output.
-fn worker_access_log_header(name: &Name, result: &Result<Value, CallError>) -> HeaderMap {
+fn worker_access_log_header(name: &Name, result: &Result<WorkerReply, CallError>) -> HeaderMap {
     match result {
         Ok(_) => access_log_result_header(name, "succeeded"),
         Err(CallError::Worker(_)) => access_log_result_header(name, "failed"),
@@ -188,7 +197,8 @@ fn with_headers(headers: HeaderMap, mut reply: CommandResponse) -> CommandRespon
     reply
 }
 
-async fn read_json_body(request: Request<Incoming>) -> Result<Value, CommandResponse> {
+/// Returns the text and the value of a JSON body. An empty body is `null`.
+async fn read_json_body(request: Request<Incoming>) -> Result<(String, Value), CommandResponse> {
     let collected = Limited::new(request.into_body(), MAX_REQUEST_SIZE).collect().await;
     let body = collected.map_err(|error| match error.is::<LengthLimitError>() {
         true => error_response(
@@ -197,20 +207,25 @@ async fn read_json_body(request: Request<Incoming>) -> Result<Value, CommandResp
         ),
         false => error_response(StatusCode::BAD_REQUEST, "failed to read the request body"),
     })?;
-    let body = body.to_bytes();
-    if body.trim_ascii().is_empty() {
-        return Ok(Value::Null);
+    let invalid = |cause: &dyn Display| {
+        error_response(StatusCode::BAD_REQUEST, &format!("invalid JSON in request body: {cause}"))
+    };
+    let text = text_file::decode(body.to_bytes().into()).map_err(|error| invalid(&error))?;
+    if text.trim_ascii().is_empty() {
+        return Ok(("null".to_owned(), Value::Null));
     }
-    serde_json::from_slice(&body).map_err(|error| {
-        error_response(StatusCode::BAD_REQUEST, &format!("invalid JSON in request body: {error}"))
-    })
+    let value = serde_json::from_str(&text).map_err(|error| invalid(&error))?;
+    match find_duplicate_key(text.as_bytes()) {
+        Some(path) => Err(invalid(&format!("duplicate key `{path}`"))),
+        None => Ok((text, value)),
+    }
 }
 
 impl Call<'_> {
     /// Starts a new process for the call.
     fn spawn(&self) -> Result<RunningCommand, CallError> {
         let Self { set, name, command, caller, .. } = *self;
-        let arguments = command.build_arguments(self.values)?;
+        let arguments = command.build_arguments(&command.validate_parameters(self.values)?)?;
         let permit = self.acquire_permit()?;
         let started_at = Instant::now();
         let run = Invocation { set: set.clone(), command: name.clone(), caller: caller.to_owned(), permit };
@@ -221,16 +236,19 @@ impl Call<'_> {
     }
 
     /// Sends the call to a persistent command, and waits for its result.
-    async fn send_to_worker(&self) -> Result<Value, CallError> {
+    async fn send_to_worker(&self) -> Result<WorkerReply, CallError> {
         let Self { set, name, command, caller, .. } = *self;
-        let parameters = command.validate_parameters(self.values)?;
+        let mut parameters = command.validate_parameters(self.values)?;
+        for name in command.parameters().keys() {
+            parameters.entry(name.clone()).or_default();
+        }
         let _permit = self.acquire_permit()?;
         let call = json!({ "command": name, "caller": caller, "parameters": parameters });
         let started_at = Instant::now();
         let result = self.executor.workers.call(&format!("{set}/{name}"), command, call).await;
         let duration_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(command_set = %set, command = %name, caller, success = result.is_ok(), duration_ms, "command finished");
-        Ok(json!({ "result": result?, "duration_ms": duration_ms }))
+        Ok(WorkerReply { result: result?, duration_ms })
     }
 
     fn acquire_permit(&self) -> Result<Permit<String>, CallError> {
@@ -270,13 +288,13 @@ impl CommandOutput {
             Termination::Exited(_) | Termination::OutputLimitExceeded => StatusCode::INTERNAL_SERVER_ERROR,
             Termination::TimedOut => StatusCode::GATEWAY_TIMEOUT,
         };
-        let payload = json!({
+        let mut payload = json!({
             "exit_code": self.termination.exit_code(),
-            "stdout": self.stdout.to_text(),
-            "stderr": self.stderr.to_text(),
             "truncated": self.stdout.is_truncated || self.stderr.is_truncated || self.termination == Termination::OutputLimitExceeded,
             "duration_ms": self.duration_ms,
         });
+        insert_output(&mut payload, "stdout", &self.stdout.bytes);
+        insert_output(&mut payload, "stderr", &self.stderr.bytes);
         json_response(status, &payload)
     }
 
@@ -286,6 +304,9 @@ impl CommandOutput {
         let stderr = self.stderr.to_text();
         if !stderr.is_empty() {
             text = format!("{text}\n[stderr]\n{stderr}");
+        }
+        if [&self.stdout, &self.stderr].iter().any(|output| str::from_utf8(&output.bytes).is_err()) {
+            text = format!("{text}\n[bytes that are not UTF-8 were replaced]");
         }
         if self.stdout.is_truncated || self.stderr.is_truncated {
             text = format!("{text}\n[truncated after {MAX_BUFFERED_OUTPUT} bytes]");
@@ -319,7 +340,10 @@ fn error_response(status: StatusCode, message: &str) -> CommandResponse {
 
 /// Creates a JSON response. `null` produces an empty body.
 fn json_response(status: StatusCode, reply: &Value) -> CommandResponse {
-    let text = if reply.is_null() { String::new() } else { format!("{reply}\n") };
+    json_text_response(status, if reply.is_null() { String::new() } else { format!("{reply}\n") })
+}
+
+fn json_text_response(status: StatusCode, text: String) -> CommandResponse {
     let mut response = Response::new(Full::from(text).boxed_unsync());
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

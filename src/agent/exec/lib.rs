@@ -16,6 +16,7 @@ use thiserror::Error;
 use warren_core::id::Name;
 use warren_net::keyed_limiter::KeyedLimiter;
 
+mod argument_template;
 mod command_spec;
 mod handler;
 mod mcp;
@@ -25,7 +26,7 @@ mod process;
 mod unix_user;
 mod worker_pool;
 
-pub use command_spec::{CommandLimits, CommandSpec, CommandSpecError, MCP_PATH, UnixUser};
+pub use command_spec::{CommandArgument, CommandLimits, CommandSpec, CommandSpecError, MCP_PATH, UnixUser};
 pub use unix_user::{UserError, find_user};
 use worker_pool::WorkerPool;
 

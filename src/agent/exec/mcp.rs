@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use serde_json::{Value, json, value::RawValue};
 use warren_core::id::Name;
 
 use crate::command_spec::CommandSpec;
@@ -33,7 +33,6 @@ pub(crate) enum McpAction {
 pub(crate) struct ToolCall {
     id: Value,
     pub(crate) name: String,
-    pub(crate) arguments: Value,
 }
 
 /// Handles one JSON-RPC message.
@@ -71,9 +70,7 @@ pub(crate) fn handle_message(message: &Value, commands: &BTreeMap<Name, CommandS
         "tools/call" => {
             let name = parameters["name"].as_str().unwrap_or_default().to_owned();
             return match name.parse::<Name>().is_ok_and(|name| commands.contains_key(&name)) {
-                true => {
-                    McpAction::CallTool(ToolCall { id, name, arguments: parameters["arguments"].clone() })
-                }
+                true => McpAction::CallTool(ToolCall { id, name }),
                 false => McpAction::Respond(error_response(&id, -32602, &format!("unknown tool `{name}`"))),
             };
         }
@@ -82,6 +79,14 @@ pub(crate) fn handle_message(message: &Value, commands: &BTreeMap<Name, CommandS
         }
     };
     McpAction::Respond(json!({ "jsonrpc": "2.0", "id": id, "result": result }))
+}
+
+/// Returns the `arguments` of the `tools/call` request `json`, as they were written.
+pub(crate) fn tool_arguments(json: &str) -> &str {
+    fn field<'a>(json: &'a str, name: &str) -> Option<&'a str> {
+        serde_json::from_str::<BTreeMap<String, &RawValue>>(json).ok()?.remove(name).map(RawValue::get)
+    }
+    field(json, "params").and_then(|parameters| field(parameters, "arguments")).unwrap_or("null")
 }
 
 impl ToolCall {

@@ -2,6 +2,7 @@
 
 use std::{convert::Infallible, fmt, time::Instant};
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http_body_util::{BodyExt, StreamBody, combinators::UnsyncBoxBody};
@@ -32,13 +33,13 @@ impl RunningCommand {
 
     /// Returns a body with one JSON line for each piece of output, and a final line with the exit status.
     pub(crate) fn into_ndjson_body(self) -> UnsyncBoxBody<Bytes, Infallible> {
-        let start = Some((self, Utf8Decoder::default(), Utf8Decoder::default()));
+        let start = Some((self, CharacterJoiner::default(), CharacterJoiner::default()));
         let lines = stream::unfold(start, async |state| {
             let (mut running, mut stdout, mut stderr) = state?;
             loop {
-                let (name, text) = match running.next_event().await {
-                    ProcessEvent::Stdout(chunk) => ("stdout", stdout.decode(&chunk)),
-                    ProcessEvent::Stderr(chunk) => ("stderr", stderr.decode(&chunk)),
+                let (name, bytes) = match running.next_event().await {
+                    ProcessEvent::Stdout(chunk) => ("stdout", stdout.push(&chunk)),
+                    ProcessEvent::Stderr(chunk) => ("stderr", stderr.push(&chunk)),
                     ProcessEvent::Terminated(termination) => {
                         let last = json!({
                             "exit_code": termination.exit_code(),
@@ -47,11 +48,14 @@ impl RunningCommand {
                             "duration_ms": running.elapsed_ms(),
                         });
                         let trailers = Frame::trailers(access_log_result_header(&running.name, termination));
-                        return Some((vec![json_line(&last), trailers], None));
+                        let rest =
+                            [output_line("stdout", &stdout.pending), output_line("stderr", &stderr.pending)];
+                        let frames = rest.into_iter().flatten().chain([json_line(&last), trailers]);
+                        return Some((frames.collect::<Vec<_>>(), None));
                     }
                 };
-                if !text.is_empty() {
-                    return Some((vec![json_line(&json!({ name: text }))], Some((running, stdout, stderr))));
+                if let Some(line) = output_line(name, &bytes) {
+                    return Some((vec![line], Some((running, stdout, stderr))));
                 }
             }
         });
@@ -64,19 +68,34 @@ pub(crate) fn access_log_result_header(name: &Name, termination: impl fmt::Displ
     format!("{name}, {termination}").parse().into_iter().map(|value| (COMMAND_RESULT_HEADER, value)).collect()
 }
 
+/// Sets the field `name` of `object` to a command's output. JSON strings cannot hold bytes that are not UTF-8,
+/// so such output is also added unchanged as `NAME_base64`.
+pub(crate) fn insert_output(object: &mut Value, name: &str, bytes: &[u8]) {
+    object[name] = String::from_utf8_lossy(bytes).into();
+    if str::from_utf8(bytes).is_err() {
+        object[format!("{name}_base64")] = BASE64_STANDARD.encode(bytes).into();
+    }
+}
+
+fn output_line(name: &str, bytes: &[u8]) -> Option<Frame<Bytes>> {
+    let mut line = json!({});
+    insert_output(&mut line, name, bytes);
+    (!bytes.is_empty()).then(|| json_line(&line))
+}
+
 fn json_line(value: &Value) -> Frame<Bytes> {
     Frame::data(format!("{value}\n").into())
 }
 
-/// Decodes UTF-8 from chunks that may end in the middle of a character.
+/// Joins the bytes of UTF-8 characters that are split across chunks.
 #[derive(Debug, Default)]
-struct Utf8Decoder {
+struct CharacterJoiner {
     pending: Vec<u8>,
 }
 
-impl Utf8Decoder {
-    /// Decodes `chunk`, holding back an incomplete trailing character. Invalid bytes become U+FFFD.
-    fn decode(&mut self, chunk: &[u8]) -> String {
+impl CharacterJoiner {
+    /// Returns the bytes received so far, holding back an incomplete trailing character.
+    fn push(&mut self, chunk: &[u8]) -> Vec<u8> {
         self.pending.extend_from_slice(chunk);
         let complete_len = match std::str::from_utf8(&self.pending) {
             // The rest of the character may be in the next chunk.
@@ -84,7 +103,7 @@ impl Utf8Decoder {
             _ => self.pending.len(),
         };
         let rest = self.pending.split_off(complete_len);
-        String::from_utf8_lossy(&std::mem::replace(&mut self.pending, rest)).into_owned()
+        std::mem::replace(&mut self.pending, rest)
     }
 }
 
@@ -93,10 +112,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decoder_joins_characters_split_across_chunks() {
-        let mut text = Utf8Decoder::default();
+    fn characters_split_across_chunks_are_joined() {
+        let mut text = CharacterJoiner::default();
         let (first, second) = "né".as_bytes().split_at(2);
-        assert_eq!((text.decode(first), text.decode(second)), ("n".to_owned(), "é".to_owned()));
-        assert_eq!(text.decode(b"a\xffb"), "a\u{fffd}b", "invalid bytes are not held back");
+        assert_eq!(text.push(first), b"n");
+        assert_eq!(text.push(second), "é".as_bytes());
+        assert_eq!(text.push(b"a\xffb"), b"a\xffb", "invalid bytes are not held back");
     }
 }

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, io, process::Stdio, sync::Arc, time::Duration};
 use bytes::BytesMut;
 use hyper::StatusCode;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::{Value, json, value::RawValue};
 use thiserror::Error;
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader},
@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    command_spec::CommandSpec,
+    command_spec::{CommandSpec, json_to_text},
     process::{ProcessGroupGuard, configure_process},
 };
 
@@ -43,7 +43,7 @@ pub(crate) struct WorkerPool(Arc<Mutex<BTreeMap<String, mpsc::Sender<WorkerCall>
 #[derive(Debug)]
 struct WorkerCall {
     request: Value,
-    reply: oneshot::Sender<Result<Value, WorkerError>>,
+    reply: oneshot::Sender<Result<Box<RawValue>, WorkerError>>,
 }
 
 /// A call to a worker failed.
@@ -70,13 +70,14 @@ impl WorkerError {
 }
 
 impl WorkerPool {
-    /// Sends `request` to the worker called `name`, starting it if necessary, and waits for the result.
+    /// Sends `request` to the worker called `name`, starting it if necessary, and waits for the result,
+    /// which is the JSON text that the worker wrote.
     pub(crate) async fn call(
         &self,
         name: &str,
         command: &CommandSpec,
         request: Value,
-    ) -> Result<Value, WorkerError> {
+    ) -> Result<Box<RawValue>, WorkerError> {
         let (reply, response) = oneshot::channel();
         let worker =
             self.get_or_spawn(name, command).map_err(|error| WorkerError::Spawn(error.to_string()))?;
@@ -96,7 +97,8 @@ impl WorkerPool {
         if let Some(worker) = workers.get(&key) {
             return Ok(worker.clone());
         }
-        let child = configure_process(command).args(&command.argv()[1..]).stdin(Stdio::piped()).spawn()?;
+        let arguments = command.build_arguments(&BTreeMap::new()).map_err(io::Error::other)?;
+        let child = configure_process(command).args(arguments).stdin(Stdio::piped()).spawn()?;
         let (worker, calls) = mpsc::channel(CALL_QUEUE_LEN);
         tokio::spawn(run_worker(child, calls, name.to_owned()));
         workers.insert(key, worker.clone());
@@ -109,7 +111,7 @@ async fn run_worker(mut child: Child, mut calls: mpsc::Receiver<WorkerCall>, nam
     let group = ProcessGroupGuard(child.id());
     let (Some(mut stdin), Some(mut stdout)) = (child.stdin.take(), child.stdout.take()) else { return };
     tokio::spawn(log_stderr(child.stderr.take(), name.clone()));
-    let mut pending: BTreeMap<u64, oneshot::Sender<Result<Value, WorkerError>>> = BTreeMap::new();
+    let mut pending: BTreeMap<u64, oneshot::Sender<Result<Box<RawValue>, WorkerError>>> = BTreeMap::new();
     let (mut last_id, mut buffer) = (0, BytesMut::new());
     let reason = loop {
         tokio::select! {
@@ -155,21 +157,21 @@ async fn write_request(stdin: &mut ChildStdin, request: &Value) -> bool {
 
 fn complete_pending_call(
     line: &[u8],
-    pending: &mut BTreeMap<u64, oneshot::Sender<Result<Value, WorkerError>>>,
+    pending: &mut BTreeMap<u64, oneshot::Sender<Result<Box<RawValue>, WorkerError>>>,
     name: &str,
 ) {
-    let response: Value = serde_json::from_slice(line).unwrap_or_default();
-    let Some(reply) = response["id"].as_u64().and_then(|id| pending.remove(&id)) else {
+    let mut response: BTreeMap<String, Box<RawValue>> = serde_json::from_slice(line).unwrap_or_default();
+    let id = response.get("id").and_then(|id| id.get().parse::<u64>().ok());
+    let Some(reply) = id.and_then(|id| pending.remove(&id)) else {
         tracing::warn!(
             command = name,
             "ignoring persistent command output that does not match any pending request"
         );
         return;
     };
-    let result = match &response["error"] {
-        Value::Null => Ok(response["result"].clone()),
-        Value::String(error) => Err(WorkerError::Reported(error.clone())),
-        error => Err(WorkerError::Reported(error.to_string())),
+    let result = match response.remove("error").filter(|error| error.get() != "null") {
+        Some(error) => Err(WorkerError::Reported(json_to_text(&error))),
+        None => Ok(response.remove("result").unwrap_or_default()),
     };
     // This fails only if the caller has disconnected.
     let _ = reply.send(result);

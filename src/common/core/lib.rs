@@ -11,6 +11,7 @@ pub mod config_checkpoint;
 pub mod config_dump;
 pub mod config_reader;
 pub mod destination;
+pub mod duplicate_keys;
 pub mod epoch_grant;
 pub mod group_view;
 pub mod host_usage;

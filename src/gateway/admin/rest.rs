@@ -34,6 +34,7 @@ use serde_json::{Map, Value};
 use tokio::task::spawn_blocking;
 use tonic::{Code, Status};
 use tower::ServiceExt;
+use warren_core::duplicate_keys;
 
 use crate::{
     error::Problem,
@@ -46,7 +47,6 @@ pub(super) use operations::DESCRIPTORS;
 use operations::RestOperation;
 
 mod constraints;
-mod duplicate_keys;
 mod events;
 mod examples;
 mod idempotency;

@@ -8,7 +8,7 @@ use warren_core::{
     config_reader::{ProblemCollector, SectionReader, format_duration, format_size},
     id::Name,
 };
-use warren_exec::{CommandLimits, CommandSet, CommandSpec, MCP_PATH, find_user};
+use warren_exec::{CommandArgument, CommandLimits, CommandSet, CommandSpec, MCP_PATH, find_user};
 
 const MAX_TIMEOUT: Duration = Duration::from_secs(3_600);
 const MAX_CONCURRENCY: u64 = 1_000;
@@ -65,7 +65,7 @@ fn read_command(
         max_output,
         user,
     };
-    let run = fields.list("run").unwrap_or_default();
+    let run = read_run(&mut fields);
     let description = fields.string("description").unwrap_or_default();
     let parameters = fields.section("parameters").entries().into_iter();
     let parameters = parameters.map(|(name, pattern)| {
@@ -88,6 +88,32 @@ fn read_command(
     Some((read_name(&path, name, problems)?, command))
 }
 
+/// Reads `run`, whose items are strings or `{value: ARGUMENT, if: PARAMETER}`.
+fn read_run(fields: &mut SectionReader<'_>) -> Vec<CommandArgument> {
+    let items = match fields.take("run") {
+        Some(Value::Array(items)) => items,
+        single => single.into_iter().collect(),
+    };
+    let read = |(index, item): (usize, Value)| {
+        let path = format!("{}[{index}]", fields.path_of("run"));
+        if !item.is_object() {
+            return Some(CommandArgument { value: fields.expect_string(&path, item)?, condition: None });
+        }
+        if item["value"].is_null() || item["if"].is_null() {
+            // YAML reads an unquoted `{table}` as a mapping.
+            fields
+                .problems()
+                .report(path, "expected a string in quotes, or {value: ARGUMENT, if: PARAMETER}");
+            return None;
+        }
+        let mut argument = SectionReader::at_path(path, item, fields.problems());
+        let (value, condition) = (argument.string("value"), argument.string("if"));
+        argument.finish();
+        Some(CommandArgument { value: value?, condition })
+    };
+    items.into_iter().enumerate().filter_map(read).collect()
+}
+
 /// Serializes the settings in the form that the config file uses.
 pub(super) fn serialize<S: Serializer>(
     sets: &BTreeMap<Name, CommandSet>,
@@ -95,8 +121,12 @@ pub(super) fn serialize<S: Serializer>(
 ) -> Result<S::Ok, S::Error> {
     let command = |(name, command): (&Name, &CommandSpec)| {
         let CommandLimits { timeout, max_concurrency, working_dir, max_output, user } = &command.limits;
+        let run = command.argv().iter().map(|CommandArgument { value, condition }| match condition {
+            Some(condition) => json!({"value": value, "if": condition}),
+            None => json!(value),
+        });
         let fields = json!({
-            "run": command.argv(),
+            "run": run.collect::<Value>(),
             "description": command.description,
             "parameters": command.parameters(),
             "persistent": command.is_persistent(),

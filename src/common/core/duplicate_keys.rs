@@ -1,12 +1,12 @@
 //! Finds repeated keys in a JSON document. serde_json silently keeps the last value, and RFC 8259, section 4
-//! leaves the choice open, so a proxy or a reviewer may see a different request than the gateway does.
+//! leaves the choice open, so a proxy or a reviewer may see a different request than Warren does.
 
 use std::{collections::BTreeSet, fmt};
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
 /// Returns the path of the first key that occurs twice in one object, such as `postgres.user`.
-pub(super) fn find_duplicate_key(json: &[u8]) -> Option<String> {
+pub fn find_duplicate_key(json: &[u8]) -> Option<String> {
     let DuplicateKeyPath(path) = serde_json::from_slice(json).ok()?;
     path.map(|path| path.trim_start_matches('.').to_owned())
 }
