@@ -37,7 +37,11 @@ const PENDING_PERIOD: &str = "2s";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const CALLERS: usize = 12;
 /// Titles of the queries that return no data in this test, each with the reason.
-const EXPECTED_EMPTY: [(&str, &str); 1] = [("customer", "the test group has no customer")];
+const EXPECTED_EMPTY: [(&str, &str); 3] = [
+    ("customer", "the test group has no customer"),
+    ("Queued command calls", "no command reaches its concurrency limit"),
+    ("Command calls over the limit", "no command reaches its concurrency limit"),
+];
 /// Enables tracing with an unreachable collector, which is enough to produce the span metrics.
 const NO_COLLECTOR: [&str; 2] = ["--otlp-endpoint", "http://127.0.0.1:9"];
 /// The alert that needs an agent of another version. Set `WARREN_OLD_BIN` to test it.

@@ -58,6 +58,10 @@ pub struct CommandLimits {
     pub timeout: Duration,
     /// Maximum number of concurrent calls on one agent. Default: 10.
     pub max_concurrency: usize,
+    /// Maximum number of calls that wait for a running call to finish. Default: 100.
+    pub max_queued: usize,
+    /// How long a call may wait. This does not count toward `timeout`. Default: 30 s.
+    pub queue_timeout: Duration,
     /// The working directory. Default: `/`.
     pub working_dir: PathBuf,
     /// Maximum combined size of stdout and stderr in bytes, above which the command is killed. Default:
@@ -81,6 +85,8 @@ impl Default for CommandLimits {
         Self {
             timeout: Duration::from_secs(90),
             max_concurrency: 10,
+            max_queued: 100,
+            queue_timeout: Duration::from_secs(30),
             working_dir: PathBuf::from("/"),
             max_output: None,
             user: None,

@@ -12,11 +12,11 @@ use hyper::{
 };
 use serde_json::{Value, json, value::RawValue};
 use warren_core::{duplicate_keys::find_duplicate_key, id::Name, text_file};
-use warren_net::keyed_limiter::Permit;
 use warren_protocols::{command_result_header::COMMAND_RESULT_HEADER, http::CALLER_HEADER};
 
 use crate::{
     CommandSet, Executor,
+    call_queue::{CallPermit, QueueError},
     command_spec::{CommandSpec, MCP_PATH, ParameterError, json_to_text},
     mcp,
     ndjson_output::{RunningCommand, access_log_result_header, insert_output},
@@ -43,8 +43,8 @@ enum CallError {
     /// A persistent command failed to produce a result.
     #[error(transparent)]
     Worker(#[from] WorkerError),
-    #[error("the command's concurrency limit ({0}) has been reached; try again later")]
-    Busy(usize),
+    #[error(transparent)]
+    Busy(#[from] QueueError),
     #[error("failed to start command: {0}")]
     Spawn(String),
 }
@@ -123,7 +123,7 @@ pub(crate) async fn handle_request(
                 });
                 return with_headers(header, reply.unwrap_or_else(CallError::into_response));
             }
-            match call.spawn() {
+            match call.spawn().await {
                 Ok(running) if wants_stream => {
                     let mut response = Response::new(running.into_ndjson_body());
                     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON));
@@ -170,7 +170,7 @@ async fn handle_mcp(
         let header = worker_access_log_header(name, &result);
         (result.map(|reply| (json_to_text(&reply.result), false)), header)
     } else {
-        match call.spawn() {
+        match call.spawn().await {
             Ok(running) => {
                 let output = collect_output(running).await;
                 let is_error = output.termination != Termination::Exited(Some(0));
@@ -223,10 +223,10 @@ async fn read_json_body(request: Request<Incoming>) -> Result<(String, Value), C
 
 impl Call<'_> {
     /// Starts a new process for the call.
-    fn spawn(&self) -> Result<RunningCommand, CallError> {
+    async fn spawn(&self) -> Result<RunningCommand, CallError> {
         let Self { set, name, command, caller, .. } = *self;
         let arguments = command.build_arguments(&command.validate_parameters(self.values)?)?;
-        let permit = self.acquire_permit()?;
+        let permit = self.acquire_permit().await?;
         let started_at = Instant::now();
         let run = Invocation { set: set.clone(), command: name.clone(), caller: caller.to_owned(), permit };
         let started = spawn_command(command, &arguments, run);
@@ -242,7 +242,7 @@ impl Call<'_> {
         for name in command.parameters().keys() {
             parameters.entry(name.clone()).or_default();
         }
-        let _permit = self.acquire_permit()?;
+        let _permit = self.acquire_permit().await?;
         let call = json!({ "command": name, "caller": caller, "parameters": parameters });
         let started_at = Instant::now();
         let result = self.executor.workers.call(&format!("{set}/{name}"), command, call).await;
@@ -251,9 +251,8 @@ impl Call<'_> {
         Ok(WorkerReply { result: result?, duration_ms })
     }
 
-    fn acquire_permit(&self) -> Result<Permit<String>, CallError> {
-        let (key, limit) = (format!("{}/{}", self.set, self.name), self.command.limits.max_concurrency);
-        self.executor.in_progress.try_acquire_up_to(key, limit).map_err(|_| CallError::Busy(limit))
+    async fn acquire_permit(&self) -> Result<CallPermit, QueueError> {
+        self.executor.queues.acquire(&format!("{}/{}", self.set, self.name), &self.command.limits).await
     }
 }
 

@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 use hyper::{Request, body::Incoming};
 use thiserror::Error;
 use warren_core::id::Name;
-use warren_net::keyed_limiter::KeyedLimiter;
 
 mod argument_template;
+mod call_queue;
 mod command_spec;
 mod handler;
 mod mcp;
@@ -26,6 +26,8 @@ mod process;
 mod unix_user;
 mod worker_pool;
 
+use call_queue::CallQueues;
+pub use call_queue::{COMMAND_QUEUE_CALLS_TOTAL, COMMAND_QUEUE_LENGTH};
 pub use command_spec::{CommandArgument, CommandLimits, CommandSpec, CommandSpecError, MCP_PATH, UnixUser};
 pub use unix_user::{UserError, find_user};
 use worker_pool::WorkerPool;
@@ -33,11 +35,10 @@ use worker_pool::WorkerPool;
 /// The commands that callers reach through one resource, by name.
 pub type CommandSet = BTreeMap<Name, CommandSpec>;
 
-/// Runs commands and enforces their concurrency limits. Cheap to clone.
+/// Runs commands, and queues calls beyond their concurrency limits. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Executor {
-    /// Calls in progress, keyed by `SET/COMMAND`.
-    in_progress: KeyedLimiter<String>,
+    queues: CallQueues,
     workers: WorkerPool,
 }
 

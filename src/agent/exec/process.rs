@@ -16,9 +16,9 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use warren_core::id::Name;
-use warren_net::keyed_limiter::Permit;
 
 use crate::{
+    call_queue::CallPermit,
     command_spec::{CommandLimits, CommandSpec},
     output_limit::OutputLimit,
 };
@@ -79,7 +79,7 @@ pub(crate) struct Invocation {
     pub(crate) set: Name,
     pub(crate) command: Name,
     pub(crate) caller: String,
-    pub(crate) permit: Permit<String>,
+    pub(crate) permit: CallPermit,
 }
 
 /// Spawns the command and returns its events. Dropping the receiver kills the process.

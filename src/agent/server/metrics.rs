@@ -4,6 +4,7 @@ use warren_core::{
     id::Name,
     metric_description::{MetricInfo, MetricKind},
 };
+pub use warren_exec::{COMMAND_QUEUE_CALLS_TOTAL, COMMAND_QUEUE_LENGTH};
 pub use warren_secrets::SECRET_REFUSALS_TOTAL;
 
 pub const INFO: &str = "warren_agent_info";
@@ -23,7 +24,7 @@ pub const PEERS: &str = "warren_agent_peers";
 pub const RELAY_FAILURES_TOTAL: &str = "warren_agent_relay_failures_total";
 pub const PEER_CONNECTIONS_REJECTED_TOTAL: &str = "warren_agent_peer_connections_rejected_total";
 
-/// All agent metrics, including the one that `warren-secrets` records.
+/// All agent metrics, including those that `warren-exec` and `warren-secrets` record.
 pub const CATALOG: &[MetricInfo] = &[
     MetricInfo {
         name: INFO,
@@ -54,6 +55,18 @@ pub const CATALOG: &[MetricInfo] = &[
         kind: MetricKind::Counter,
         labels: &["resource", "status"],
         help: "Number of requests to HTTP, folder and command resources, by status class (such as 2xx or 5xx).",
+    },
+    MetricInfo {
+        name: COMMAND_QUEUE_LENGTH,
+        kind: MetricKind::Gauge,
+        labels: &["command"],
+        help: "Number of calls that are waiting because their command is at its concurrency limit.",
+    },
+    MetricInfo {
+        name: COMMAND_QUEUE_CALLS_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["command", "result"],
+        help: "Number of calls that arrived while their command was at its concurrency limit, by result: started, full (the queue was full), timeout or canceled (the caller disconnected).",
     },
     MetricInfo {
         name: DIAL_DURATION,

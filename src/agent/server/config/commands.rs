@@ -11,7 +11,8 @@ use warren_core::{
 use warren_exec::{CommandArgument, CommandLimits, CommandSet, CommandSpec, MCP_PATH, find_user};
 
 const MAX_TIMEOUT: Duration = Duration::from_secs(3_600);
-const MAX_CONCURRENCY: u64 = 1_000;
+/// The highest `max_concurrency` and `max_queued`.
+const MAX_CALLS: u64 = 1_000;
 
 /// Parses all command sets.
 pub(super) fn read_command_sets(section: SectionReader<'_>) -> BTreeMap<Name, CommandSet> {
@@ -47,24 +48,18 @@ fn read_command(
     }
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
     let defaults = CommandLimits::default();
-    let timeout = fields.duration("timeout").unwrap_or(defaults.timeout);
-    if timeout.is_zero() || timeout > MAX_TIMEOUT {
-        fields.report("timeout", "must be between 1ms and 1h");
-    }
-    let concurrency = fields
-        .integer("max_concurrency", 1..=MAX_CONCURRENCY)
-        .and_then(|number| usize::try_from(number).ok());
+    let timeout = read_timeout(&mut fields, "timeout", defaults.timeout);
+    let queue_timeout = read_timeout(&mut fields, "queue_timeout", defaults.queue_timeout);
+    let mut count =
+        |key, min| fields.integer(key, min..=MAX_CALLS).and_then(|number| usize::try_from(number).ok());
+    let max_concurrency = count("max_concurrency", 1).unwrap_or(defaults.max_concurrency);
+    let max_queued = count("max_queued", 0).unwrap_or(defaults.max_queued);
     let working_dir = fields.string("working_dir").map_or(defaults.working_dir, PathBuf::from);
     let max_output = fields.byte_size("max_output");
     let user = fields.string("user").map(|name| find_user(&name));
     let user = user.and_then(|found| found.map_err(|error| fields.report("user", error)).ok());
-    let limits = CommandLimits {
-        timeout,
-        max_concurrency: concurrency.unwrap_or(defaults.max_concurrency),
-        working_dir,
-        max_output,
-        user,
-    };
+    let limits =
+        CommandLimits { timeout, max_concurrency, max_queued, queue_timeout, working_dir, max_output, user };
     let run = read_run(&mut fields);
     let description = fields.string("description").unwrap_or_default();
     let parameters = fields.section("parameters").entries().into_iter();
@@ -86,6 +81,14 @@ fn read_command(
     let mut command = command?;
     command.limits = limits;
     Some((read_name(&path, name, problems)?, command))
+}
+
+fn read_timeout(fields: &mut SectionReader<'_>, key: &'static str, default: Duration) -> Duration {
+    let timeout = fields.duration(key).unwrap_or(default);
+    if timeout.is_zero() || timeout > MAX_TIMEOUT {
+        fields.report(key, "must be between 1ms and 1h");
+    }
+    timeout
 }
 
 /// Reads `run`, whose items are strings or `{value: ARGUMENT, if: PARAMETER}`.
@@ -120,7 +123,15 @@ pub(super) fn serialize<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     let command = |(name, command): (&Name, &CommandSpec)| {
-        let CommandLimits { timeout, max_concurrency, working_dir, max_output, user } = &command.limits;
+        let CommandLimits {
+            timeout,
+            max_concurrency,
+            max_queued,
+            queue_timeout,
+            working_dir,
+            max_output,
+            user,
+        } = &command.limits;
         let run = command.argv().iter().map(|CommandArgument { value, condition }| match condition {
             Some(condition) => json!({"value": value, "if": condition}),
             None => json!(value),
@@ -132,6 +143,8 @@ pub(super) fn serialize<S: Serializer>(
             "persistent": command.is_persistent(),
             "timeout": format_duration(*timeout),
             "max_concurrency": max_concurrency,
+            "max_queued": max_queued,
+            "queue_timeout": format_duration(*queue_timeout),
             "working_dir": working_dir,
             "max_output": max_output.map(format_size),
             "user": user.as_ref().map(|user| &user.name),

@@ -1,0 +1,166 @@
+//! Limits the concurrent calls of each command, and queues the others in order of arrival.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use metrics::{counter, gauge};
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::{sync::watch, time::timeout};
+use warren_core::config_reader::format_duration;
+
+use crate::command_spec::CommandLimits;
+
+/// Name of the gauge of calls that are waiting, labeled by `command`.
+pub const COMMAND_QUEUE_LENGTH: &str = "warren_agent_command_queue_length";
+/// Name of the counter of calls that arrived at the concurrency limit, labeled by `command` and `result`.
+pub const COMMAND_QUEUE_CALLS_TOTAL: &str = "warren_agent_command_queue_calls_total";
+
+/// The calls of every command, by `SET/COMMAND`. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct CallQueues(Arc<Mutex<BTreeMap<String, watch::Sender<CallQueue>>>>);
+
+/// A call was not started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub(crate) enum QueueError {
+    #[error("the command's concurrency limit ({0}) has been reached and its queue is full; try again later")]
+    Full(usize),
+    #[error("the command was not started within its queue timeout ({}); try again later", format_duration(*.0))]
+    Timeout(Duration),
+}
+
+/// A call's place among the running and waiting calls. Dropping it lets the next call run.
+#[derive(Debug)]
+pub(crate) struct CallPermit {
+    queue: watch::Sender<CallQueue>,
+    ticket: u64,
+}
+
+/// The running and waiting calls of one command. The oldest ones run, up to the limit.
+///
+/// Each call brings its own limits, so a config reload needs no coordination.
+#[derive(Debug, Default)]
+struct CallQueue {
+    last_ticket: u64,
+    /// In ascending order.
+    tickets: Vec<u64>,
+}
+
+/// Reports a call that had to wait, even if its future is dropped because the caller disconnected.
+struct WaitReport<'a> {
+    command: &'a str,
+    result: &'static str,
+}
+
+impl CallQueues {
+    /// Waits until a call of `command` may run. Dropping the future leaves the queue.
+    pub(crate) async fn acquire(
+        &self,
+        command: &str,
+        limits: &CommandLimits,
+    ) -> Result<CallPermit, QueueError> {
+        let CommandLimits { max_concurrency, max_queued, queue_timeout, .. } = *limits;
+        let queue = self.0.lock().entry(command.to_owned()).or_default().clone();
+        let mut ticket = None;
+        queue.send_if_modified(|queue| {
+            ticket = queue.join(max_concurrency + max_queued);
+            // An arrival never lets another call run.
+            false
+        });
+        let Some(ticket) = ticket else {
+            report(command, "full");
+            return Err(QueueError::Full(max_concurrency));
+        };
+        let mut changes = queue.subscribe();
+        let permit = CallPermit { queue, ticket };
+        let may_run = |queue: &CallQueue| queue.count_ahead(ticket) < max_concurrency;
+        if may_run(&changes.borrow()) {
+            return Ok(permit);
+        }
+        let mut wait = WaitReport::new(command);
+        let is_started = timeout(queue_timeout, changes.wait_for(may_run)).await.is_ok();
+        wait.finish(if is_started { "started" } else { "timeout" });
+        if is_started { Ok(permit) } else { Err(QueueError::Timeout(queue_timeout)) }
+    }
+}
+
+impl CallQueue {
+    /// Adds a call and returns its ticket, unless there are already `capacity` calls.
+    fn join(&mut self, capacity: usize) -> Option<u64> {
+        (self.tickets.len() < capacity).then(|| {
+            self.last_ticket += 1;
+            self.tickets.push(self.last_ticket);
+            self.last_ticket
+        })
+    }
+
+    fn count_ahead(&self, ticket: u64) -> usize {
+        self.tickets.partition_point(|other| *other < ticket)
+    }
+}
+
+impl Drop for CallPermit {
+    fn drop(&mut self) {
+        self.queue.send_modify(|queue| queue.tickets.retain(|ticket| *ticket != self.ticket));
+    }
+}
+
+impl<'a> WaitReport<'a> {
+    fn new(command: &'a str) -> Self {
+        gauge!(COMMAND_QUEUE_LENGTH, "command" => command.to_owned()).increment(1);
+        Self { command, result: "canceled" }
+    }
+
+    fn finish(&mut self, result: &'static str) {
+        self.result = result;
+    }
+}
+
+impl Drop for WaitReport<'_> {
+    fn drop(&mut self) {
+        gauge!(COMMAND_QUEUE_LENGTH, "command" => self.command.to_owned()).decrement(1);
+        report(self.command, self.result);
+    }
+}
+
+fn report(command: &str, result: &'static str) {
+    counter!(COMMAND_QUEUE_CALLS_TOTAL, "command" => command.to_owned(), "result" => result).increment(1);
+    if result != "started" {
+        tracing::info!(command, result, "command not started, concurrency limit reached");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn calls_run_in_order_of_arrival_and_leave_when_dropped() {
+        let queues = CallQueues::default();
+        let limits = CommandLimits { max_concurrency: 1, max_queued: 3, ..CommandLimits::default() };
+        let running = queues.acquire("a", &limits).await.unwrap();
+        let [mut first, mut gone, mut last] = [(); 3].map(|()| queues.acquire("a", &limits).boxed());
+        assert!([&mut first, &mut gone, &mut last].into_iter().all(|call| call.now_or_never().is_none()));
+        assert_eq!(queues.acquire("a", &limits).await.unwrap_err(), QueueError::Full(1));
+        assert!(queues.acquire("b", &limits).await.is_ok(), "each command has its own queue");
+
+        drop((running, gone));
+        assert!((&mut last).now_or_never().is_none());
+        let running = first.await.unwrap();
+        assert!((&mut last).now_or_never().is_none());
+        drop(running);
+        assert!(last.await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn call_that_times_out_frees_its_place() {
+        let (queues, queue_timeout) = (CallQueues::default(), Duration::from_millis(1));
+        let limits =
+            CommandLimits { max_concurrency: 1, max_queued: 1, queue_timeout, ..CommandLimits::default() };
+        let _running = queues.acquire("a", &limits).await.unwrap();
+        for _ in 0..2 {
+            assert_eq!(queues.acquire("a", &limits).await.unwrap_err(), QueueError::Timeout(queue_timeout));
+        }
+    }
+}
