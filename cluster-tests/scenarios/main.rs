@@ -90,6 +90,7 @@ mod target_failures;
 mod traces;
 mod tunnel_liveness;
 mod two_agents;
+mod unaltered_input;
 mod upgrade_baseline;
 mod vault;
 
