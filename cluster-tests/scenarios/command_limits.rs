@@ -1,10 +1,10 @@
-//! Output limits, user switching and session records for commands.
+//! Output limits, queuing, user switching and session records for commands.
 
-use std::{fs, time::Duration};
+use std::{fs, process::Stdio, time::Duration};
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::{Value, json};
-use warren_testkit::{CliOutput, eventually, warren};
+use warren_testkit::{CliOutput, eventually, http, warren};
 
 use super::commands::{CommandFixture, is_alive};
 
@@ -101,4 +101,58 @@ fn doctor_reports_missing_folders_and_executables() {
             ["commands", "tools", "warn"]
         ])
     );
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn calls_over_the_limit_wait_in_order_until_they_time_out_or_leave() {
+    let dir = tempfile::tempdir().unwrap();
+    let command = format!(
+        "run: [/bin/sh, -c, 'echo $0 >> log; until [ -e gate ]; do sleep 0.05; done', '{{tag}}'], \
+         parameters: {{tag: '[a-z]+'}}, working_dir: '{}', timeout: 60s, max_concurrency: 1",
+        dir.path().display()
+    );
+    let file = format!(
+        "commands: {{tools: {{queued: {{{command}, max_queued: 3}}, brief: {{{command}, queue_timeout: 100ms}}}}}}"
+    );
+    let mut fixture = CommandFixture::new(&[&file]);
+    let metrics = fixture.site.agents[0].process.address("metrics");
+    let sample = |name: &str, labels: &str| {
+        http::sum_samples(&http::metrics(metrics), &format!("warren_agent_command_queue_{name}"), labels)
+    };
+    let wait_for_length = |length: f64| {
+        eventually(&format!("{length} calls wait"), TIMEOUT, || {
+            (sample("length", "") == length).then_some(())
+        });
+    };
+    let log = || fs::read_to_string(dir.path().join("log")).unwrap_or_default();
+    let start = |path: &str, tag: &str| {
+        let body = json!({ "tag": tag }).to_string();
+        fixture.curl(path).args(["--fail", "-d", &body]).stdout(Stdio::null()).spawn().unwrap()
+    };
+    let mut calls = Vec::new();
+    for path in ["queued", "brief"] {
+        calls.push(start(path, path));
+        eventually("the first call runs", TIMEOUT, || log().contains(path).then_some(()));
+    }
+    for (tag, length) in [("first", 1.0), ("leaves", 2.0), ("second", 3.0)] {
+        calls.push(start("queued", tag));
+        wait_for_length(length);
+    }
+    for (path, expected) in [("queued", "its queue is full"), ("brief", "queue timeout (100ms)")] {
+        let (status, response) = fixture.post(path, &json!({ "tag": "refused" }));
+        assert!(status == 429 && response.to_string().contains(expected), "{status} {response}");
+    }
+    let mut leaves = calls.remove(3);
+    leaves.kill().unwrap();
+    leaves.wait().unwrap();
+    wait_for_length(2.0);
+    calls.push(start("queued", "third"));
+    wait_for_length(3.0);
+
+    fs::write(dir.path().join("gate"), "").unwrap();
+    assert!(calls.iter_mut().all(|call| call.wait().unwrap().success()));
+    assert_eq!(log(), "queued\nbrief\nfirst\nsecond\nthird\n");
+    let results = ["started", "full", "timeout", "canceled"].map(|result| sample("calls_total", result));
+    assert_eq!(results, [3.0, 1.0, 1.0, 1.0]);
 }
