@@ -65,7 +65,7 @@ pub fn error_header_value(message: &str) -> hyper::header::HeaderValue {
 pub struct HttpPreface {
     /// Whether the application must be reached over HTTP/2, as gRPC requires.
     pub is_http2: bool,
-    /// Whether the request is safe to retry, and can therefore use a pooled connection that might be closing.
+    /// Whether the request may use a pooled connection. See [`may_use_pooled_connection`].
     pub may_retry: bool,
 }
 
@@ -89,6 +89,12 @@ impl HttpPreface {
 pub fn is_retryable(head: &request::Parts) -> bool {
     let is_idempotent = [Method::GET, Method::HEAD, Method::OPTIONS, Method::PUT, Method::DELETE];
     is_idempotent.contains(&head.method) && !head.headers.contains_key(header::UPGRADE)
+}
+
+/// Returns whether a request without a body may use a pooled connection, which might be closing. It is then
+/// sent again, so it must be safe: a repeated `DELETE` would turn a failure into a 404.
+pub fn may_use_pooled_connection(head: &request::Parts) -> bool {
+    head.method.is_safe() && is_retryable(head)
 }
 
 /// Returns whether this is a gRPC call, which needs HTTP/2 trailers. `TE: trailers` does not show this,
@@ -177,6 +183,10 @@ mod tests {
         );
         assert!(!["POST", "PATCH", "MKCOL", "LOCK"].into_iter().any(|method| retryable(method, false)));
         assert!(!retryable("GET", true));
+        for (method, expected) in [("GET", true), ("HEAD", true), ("PUT", false), ("DELETE", false)] {
+            let (head, ()) = Request::builder().method(method).body(()).unwrap().into_parts();
+            assert_eq!(may_use_pooled_connection(&head), expected, "{method}");
+        }
     }
 
     #[test]

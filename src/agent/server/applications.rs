@@ -3,7 +3,7 @@
 //! The agent connects to the application before it accepts the session. If that fails, the request has not
 //! been sent, and the gateway can try another agent.
 
-use std::{fmt, time::Duration};
+use std::{fmt, net::IpAddr, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -13,14 +13,14 @@ use warren_core::{
     id::Name,
     secret_policy::{PolicyRefusal, Recipient},
 };
-use warren_net::tls::{self, CertVerification, TargetTlsError};
+use warren_net::tls::{self, CertVerification, SocketStream, TargetTlsError};
 use warren_protocols::{http::HttpPreface, site_account::LoginError, stream::TargetStream};
 use warren_secrets::{Secret, SecretStore};
 
 use crate::{
     local_services::{LocalServiceError, LocalServices},
     logins::LoginFailure,
-    targets::TargetDialer,
+    targets::{DialFailure, TargetDialer},
 };
 
 mod connection;
@@ -33,7 +33,7 @@ mod response_counters;
 mod rotation;
 mod session_proxy;
 
-use connection::{TlsInfo, UpstreamConnection};
+use connection::{TcpPeer, TlsInfo, UpstreamConnection};
 use credentials::ResourceSecrets;
 use oauth::AccessTokenCache;
 use pool::{ConnectionKey, ConnectionPool};
@@ -117,8 +117,10 @@ impl ApplicationClient {
         // A pooled connection might be closing, so only retryable requests use one. gRPC is the exception:
         // its servers keep connections open, and one per call would be expensive.
         let may_reuse = preface.may_retry || preface.is_http2;
-        let pooled = upstream.application().filter(|_| may_reuse).and_then(|app| self.pool.take(&app.key));
-        let pooled = pooled.filter(|connection| connection.tls_info().secrets == secrets.tls);
+        let pooled = match upstream.application().filter(|_| may_reuse) {
+            Some(application) => self.take_pooled(&application.key, &secrets, time_limit).await,
+            None => None,
+        };
         let is_pooled = pooled.is_some();
         let connection = match pooled {
             Some(connection) => connection,
@@ -149,6 +151,29 @@ impl ApplicationClient {
             counters: ResponseCounters::new(name),
             state: Mutex::new(ProxyState::new(connection)),
         })
+    }
+
+    /// Returns an idle connection, if there is one that is equivalent to a new one.
+    async fn take_pooled(
+        &self,
+        key: &ConnectionKey,
+        secrets: &ResourceSecrets,
+        time_limit: Duration,
+    ) -> Option<UpstreamConnection> {
+        let mut connection = self.pool.take(key).filter(|idle| idle.tls_info().secrets == secrets.tls)?;
+        let unchecked = connection.reuse(time_limit);
+        self.is_current_address(key, unchecked).await.then_some(connection)
+    }
+
+    /// Checks the address that [`UpstreamConnection::reuse`] returned, if any.
+    async fn is_current_address(&self, key: &ConnectionKey, address: Option<IpAddr>) -> bool {
+        let Some(address) = address else { return true };
+        let is_current = self.targets.resolves_to(&key.target, address).await;
+        if !is_current {
+            tracing::debug!(target = %key.target, %address, "target's address changed, closing idle connections");
+            self.pool.clear(key);
+        }
+        is_current
     }
 
     /// Checks that the application is reachable and its secrets are usable, without sending a request.
@@ -221,10 +246,12 @@ impl ApplicationClient {
                     peer: stream.tls_peer(),
                     secrets: secrets.tls.clone(),
                 };
+                let peer = TcpPeer::new(stream.socket())
+                    .map_err(|error| DialFailure::from_connect_error(&application.key.target, error))?;
                 let connection = UpstreamConnection::handshake(stream, application.key.is_http2).await;
                 let connection =
                     connection.map_err(|error| login_failure(&application.key.target, &error.to_string()))?;
-                return Ok(connection.with_tls_info(tls));
+                return Ok(connection.with_peer(peer, tls));
             }
             Upstream::Folder(name) => LocalService::Folder(name.as_str()),
             Upstream::Commands(name) => LocalService::Commands(name.as_str()),

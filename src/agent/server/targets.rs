@@ -210,6 +210,13 @@ impl TargetDialer {
         resolved.map_err(|_| DialFailure::Timeout { target: target.clone(), after: time_limit })?.map(drop)
     }
 
+    /// Returns whether [`Self::dial`] could connect to `address` now: `target` still resolves to it, and all
+    /// rules allow it.
+    pub(crate) async fn resolves_to(&self, target: &Target, address: IpAddr) -> bool {
+        let resolved = timeout_at(Instant::now() + DNS_GRACE_PERIOD, self.resolve_allowed(target)).await;
+        matches!(resolved, Ok(Ok(allowed)) if allowed.iter().any(|found| found.ip() == address))
+    }
+
     async fn resolve_and_connect<F: Future<Output = io::Result<TcpStream>>>(
         &self,
         target: &Target,

@@ -2,7 +2,8 @@
 
 use std::{
     io::{self, ErrorKind},
-    pin::Pin,
+    net::IpAddr,
+    pin::{Pin, pin},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -19,7 +20,12 @@ use hyper::{
     client::conn::{http1, http2},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use socket2::{SockRef, Socket};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
+    time::timeout,
+};
 use warren_net::tls::TlsPeer;
 use warren_protocols::http::MAX_HEADERS;
 
@@ -29,8 +35,12 @@ pub(super) type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 
 /// Size limit of the read buffer, and therefore of a response head, in bytes.
 const MAX_BUFFER_LEN: usize = 64 << 10;
-/// Connections are replaced after this time, so that DNS and certificate changes take effect.
+/// Connections are replaced after this time, so that the server's certificate is verified again.
 const MAX_AGE: Duration = Duration::from_secs(300);
+/// How long a connection is reused before the target's name is resolved again.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The kernel starts to count `TCP_USER_TIMEOUT` at the first retransmission, which may take this long.
+const RETRANSMISSION_MARGIN: Duration = Duration::from_secs(1);
 /// The HTTP/2 receive window, in bytes.
 const HTTP2_WINDOW: u32 = 4 << 20;
 
@@ -50,6 +60,38 @@ pub(super) struct UpstreamConnection {
     is_upgraded: Arc<AtomicBool>,
     opened_at: Instant,
     tls_info: Arc<TlsInfo>,
+    /// `None` for a folder or command set.
+    peer: Option<TcpPeer>,
+    /// Set from when the connection is reused until its next request is sent. See [`Self::reuse`].
+    ack_timeout: Option<Duration>,
+}
+
+/// The TCP connection beneath an [`UpstreamConnection`].
+#[derive(Debug)]
+pub(super) struct TcpPeer {
+    /// A second handle for setting options, because hyper owns the stream.
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux has TCP_USER_TIMEOUT"))]
+    socket: Socket,
+    address: IpAddr,
+    /// When the target was last known to resolve to `address`.
+    resolved_at: Instant,
+}
+
+impl TcpPeer {
+    pub(super) fn new(stream: &TcpStream) -> io::Result<Self> {
+        let (socket, address) = (SockRef::from(stream).try_clone()?, stream.peer_addr()?.ip());
+        Ok(Self { socket, address, resolved_at: Instant::now() })
+    }
+
+    /// Sets how long sent data may stay unacknowledged (RFC 9293, section 3.8.3). Only Linux supports this.
+    fn set_user_timeout(&self, limit: Option<Duration>) {
+        #[cfg(target_os = "linux")]
+        if let Err(error) = self.socket.set_tcp_user_timeout(limit) {
+            tracing::debug!(%error, "failed to set TCP_USER_TIMEOUT on application socket");
+        }
+        #[cfg(not(target_os = "linux"))]
+        let _ = limit;
+    }
 }
 
 /// What a connection's TLS handshake established. Empty without TLS.
@@ -104,11 +146,30 @@ impl UpstreamConnection {
             tokio::spawn(async move { drop(connection.with_upgrades().await) });
             RequestSender::Http1(sender)
         };
-        Ok(Self { sender, is_upgraded, opened_at: Instant::now(), tls_info: Arc::default() })
+        Ok(Self {
+            sender,
+            is_upgraded,
+            opened_at: Instant::now(),
+            tls_info: Arc::default(),
+            peer: None,
+            ack_timeout: None,
+        })
     }
 
-    pub(super) fn with_tls_info(self, info: TlsInfo) -> Self {
-        Self { tls_info: Arc::new(info), ..self }
+    pub(super) fn with_peer(self, peer: TcpPeer, info: TlsInfo) -> Self {
+        Self { tls_info: Arc::new(info), peer: Some(peer), ..self }
+    }
+
+    /// Prepares an idle connection for another request. The host must acknowledge that request within
+    /// `dial_timeout`, as it would have to accept a new connection.
+    ///
+    /// Returns the peer's address if it is time to check that the target still resolves to it. If it does
+    /// not, the connection must be dropped.
+    pub(super) fn reuse(&mut self, dial_timeout: Duration) -> Option<IpAddr> {
+        self.ack_timeout = Some(dial_timeout);
+        let peer = self.peer.as_mut().filter(|peer| peer.resolved_at.elapsed() > ADDRESS_CHECK_INTERVAL)?;
+        peer.resolved_at = Instant::now();
+        Some(peer.address)
     }
 
     pub(super) const fn tls_info(&self) -> &Arc<TlsInfo> {
@@ -117,9 +178,23 @@ impl UpstreamConnection {
 
     pub(super) async fn send(&mut self, request: Request<Body>) -> hyper::Result<Response<Incoming>> {
         self.ready().await?;
-        let response = match &mut self.sender {
-            RequestSender::Http1(sender) => sender.send_request(request).await,
-            RequestSender::Http2(sender) => sender.send_request(request).await,
+        let mut sending = pin!(async {
+            match &mut self.sender {
+                RequestSender::Http1(sender) => sender.send_request(request).await,
+                RequestSender::Http2(sender) => sender.send_request(request).await,
+            }
+        });
+        let mut early = None;
+        if let Some((peer, limit)) = self.peer.as_ref().zip(self.ack_timeout.take()) {
+            // The option must not stay set. It would also end a connection whose server reads slowly, or
+            // that loses one keepalive probe.
+            peer.set_user_timeout(Some(limit));
+            early = timeout(limit * 2 + RETRANSMISSION_MARGIN, &mut sending).await.ok();
+            peer.set_user_timeout(None);
+        }
+        let response = match early {
+            Some(response) => response,
+            None => sending.await,
         }?;
         self.is_upgraded.store(response.status() == StatusCode::SWITCHING_PROTOCOLS, Relaxed);
         Ok(response)
@@ -219,7 +294,7 @@ mod tests {
     use http_body_util::{BodyExt, Full};
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
-        net::{TcpListener, TcpStream},
+        net::TcpListener,
     };
 
     use super::*;

@@ -77,6 +77,11 @@ impl ConnectionPool {
         }
     }
 
+    /// Closes the idle connections for `key`. When one has failed, the others have often failed too.
+    pub(super) fn clear(&self, key: &ConnectionKey) {
+        self.0.lock().connections.remove(key);
+    }
+
     /// Closes expired connections until the pool is empty.
     async fn close_expired_until_empty(self) {
         loop {

@@ -25,7 +25,7 @@ use warren_core::config::{HostHeader, HttpCredentials, HttpTls};
 use warren_net::{log_sampling::failed_session_sampler, sampled, tls::TlsFailure};
 use warren_protocols::http::{
     CALLER_HEADER, ERROR_HEADER, MAX_HEADERS, OriginRewriter, SESSION_HEADER, UnsafeRequest, UpstreamRoute,
-    error_header_value, is_retryable, is_service_failure, remove_header_all_spellings,
+    error_header_value, is_service_failure, may_use_pooled_connection, remove_header_all_spellings,
     sanitize_credentialed_request, uses_connection_bound_auth,
 };
 use warren_tunnel::{
@@ -70,10 +70,10 @@ pub(crate) struct HttpSessionProxy {
 
 pub(crate) type IsCurrent = Box<dyn Fn() -> bool + Send + Sync>;
 
-/// The error for a session whose resource or secrets have changed since it opened. The gateway retries the
-/// request on a new session.
+/// The error for a session whose resource, secrets or target address have changed since it opened. The
+/// gateway retries the request on a new session.
 #[derive(Debug, Error)]
-#[error("the resource's config has changed")]
+#[error("the resource's config or its target has changed")]
 struct StaleSession;
 
 /// Why the application did not respond to a request.
@@ -85,6 +85,8 @@ enum RequestError {
     Login(#[from] LoginFailure),
     #[error("{0}")]
     Upstream(String),
+    #[error(transparent)]
+    Stale(#[from] StaleSession),
 }
 
 #[derive(Debug, Default)]
@@ -188,7 +190,7 @@ impl HttpSessionProxy {
         let is_first = !std::mem::replace(&mut self.state.lock().has_served_request, true);
         let (secrets, retryable) = match is_first {
             true => (self.secrets.clone(), self.may_retry),
-            false => (self.reload_secrets().await?, is_retryable(&head)),
+            false => (self.reload_secrets().await?, may_use_pooled_connection(&head)),
         };
         let has_ntlm = self.upstream.application().is_some_and(|app| app.http.has_ntlm());
         let mut must_close = has_ntlm || uses_connection_bound_auth(&head.headers);
@@ -221,6 +223,7 @@ impl HttpSessionProxy {
                 }
                 response.map(BodyExt::boxed_unsync)
             }
+            Err(RequestError::Stale(stale)) => return Err(stale),
             Err(error) => {
                 sampled!(in sampler, info, %session, target = %self.upstream, %error, "request failed");
                 error.to_response(&self.upstream)
@@ -236,13 +239,18 @@ impl HttpSessionProxy {
         Ok(response)
     }
 
-    /// Reloads the secrets for a later request. Fails if the resource, the egress policy or the TLS secrets
-    /// have changed.
+    /// Reloads the secrets for a later request. Fails if the resource, the target's address, the egress
+    /// policy or the TLS secrets have changed.
     async fn reload_secrets(&self) -> Result<ResourceSecrets, StaleSession> {
         let Application { http, key } = self.upstream.application().ok_or(StaleSession)?;
         let current = self.applications.build_application(&key.resource, &key.target, http, self.is_http2);
         let tls = self.state.lock().connection.as_ref().ok_or(StaleSession)?.tls_info().clone();
         if !(self.is_current)() || current.key != *key {
+            return Err(StaleSession);
+        }
+        let unchecked = self.state.lock().connection.as_mut().and_then(|idle| idle.reuse(self.time_limit));
+        if !self.applications.is_current_address(key, unchecked).await {
+            self.state.lock().must_close = true;
             return Err(StaleSession);
         }
         let secrets = self.applications.read_secrets(&current).await.map_err(|_| StaleSession)?;
@@ -281,18 +289,30 @@ impl HttpSessionProxy {
             .ok_or_else(|| RequestError::Upstream("the upstream connection is closed".to_owned()))?;
         self.state.lock().must_close |= prepared.as_ref().is_some_and(|prepared| prepared.closes_connection);
         let result = self.send_with_site_credentials(&mut connection, head, body, secrets, authority).await;
-        let (response, connection) = match (result, retry_head) {
-            (Ok(response), _) => (response, connection),
-            (Err(RequestError::Upstream(_)), Some(head)) => {
-                let mut connection =
-                    self.applications.connect_upstream(&self.upstream, secrets, self.time_limit).await?;
+        // Some servers send a 408 when they close an idle connection, and it can cross the request.
+        let was_closed = match &result {
+            Ok(response) => {
+                response.status() == StatusCode::REQUEST_TIMEOUT
+                    && response.headers().contains_key(header::CONNECTION)
+            }
+            Err(error) => matches!(error, RequestError::Upstream(_)),
+        };
+        if let Some(application) = self.upstream.application().filter(|_| was_closed) {
+            self.applications.pool.clear(&application.key);
+        }
+        let (response, connection) = match retry_head.filter(|_| was_closed) {
+            None => (result?, connection),
+            Some(head) => {
+                // A new session can try other targets and agents, and reports why they failed.
+                let reconnected =
+                    self.applications.connect_upstream(&self.upstream, secrets, self.time_limit);
+                let mut connection = reconnected.await.map_err(|_| StaleSession)?;
                 let empty = Empty::new().map_err(|never: Infallible| match never {}).boxed_unsync();
                 (
                     self.send_with_site_credentials(&mut connection, head, empty, secrets, authority).await?,
                     connection,
                 )
             }
-            (Err(error), _) => return Err(error),
         };
         self.state.lock().connection = Some(connection);
         Ok(response)
@@ -394,7 +414,7 @@ impl RequestError {
             Self::Login(LoginFailure::NotAllowed(_)) => {
                 (StatusCode::BAD_GATEWAY, OpenResult::SecretNotAllowed.as_str())
             }
-            Self::Login(_) | Self::Upstream(_) => (StatusCode::BAD_GATEWAY, "application"),
+            Self::Login(_) | Self::Upstream(_) | Self::Stale(_) => (StatusCode::BAD_GATEWAY, "application"),
         };
         let text = format!("upstream request to {upstream} failed: {self}\n");
         let message = error_header_value(text.trim());

@@ -86,7 +86,7 @@ impl DialFailure {
         }
     }
 
-    pub(super) fn from_connect_error(target: &Target, source: io::Error) -> Self {
+    pub(crate) fn from_connect_error(target: &Target, source: io::Error) -> Self {
         use io::ErrorKind as Kind;
         let target = target.clone();
         match source.kind() {

@@ -22,7 +22,7 @@ use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_protocols::{
     http::{
         ERROR_HEADER, ForwardedCaller, HttpPreface, MAX_HEADERS, SESSION_HEADER, error_header_value,
-        is_retryable, is_service_failure, is_upgrade_request, requires_http2,
+        is_retryable, is_service_failure, is_upgrade_request, may_use_pooled_connection, requires_http2,
     },
     rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
     s3,
@@ -94,7 +94,7 @@ impl HttpConnection {
         let mut summary = request_summary(&head.method, &head.uri);
         let preface = HttpPreface {
             is_http2: requires_http2(&head),
-            may_retry: is_retryable(&head) && body.is_end_stream(),
+            may_retry: may_use_pooled_connection(&head) && body.is_end_stream(),
         };
         let is_chunked = !body.is_end_stream() && body.size_hint().exact().is_none();
         let forwarded = ForwardedCaller { address: self.remote_addr.ip(), name: &caller.name };
@@ -190,11 +190,15 @@ impl HttpConnection {
                 return Ok(result);
             }
         }
+        let is_idempotent = is_retryable(&head) && body.is_end_stream();
         let mut body = Some(Body::new(body));
-        let mut retries_left = if preface.may_retry { MAX_RETRIES } else { 0 };
+        let mut retries_left = if is_idempotent { MAX_RETRIES } else { 0 };
         loop {
             let request = Request::from_parts(head.clone(), body.take().unwrap_or_default());
-            match self.send_on_new_session(request, caller, preface).await {
+            let mut has_response = false;
+            match self.send_on_new_session(request, caller, preface, is_idempotent, &mut has_response).await {
+                // The application has executed the request, and only the response body was lost.
+                outcome if has_response && !head.method.is_safe() => return outcome,
                 Err(UpstreamError::Lost { context, detail }) if retries_left > 0 => {
                     debug!(session = %context.session, detail, "retrying request");
                     retries_left -= 1;
@@ -235,11 +239,15 @@ impl HttpConnection {
         }
     }
 
+    /// Sends the request on a new session. Sets `has_response` once the response head has arrived, or the
+    /// agent reports that the response broke off.
     async fn send_on_new_session(
         &self,
         request: Request<Body>,
         caller: &CallerInfo,
         preface: HttpPreface,
+        is_idempotent: bool,
+        has_response: &mut bool,
     ) -> Result<UpstreamResponse, UpstreamError> {
         let (stream, summary) = (PendingStream::default(), request_summary(request.method(), request.uri()));
         let started = start_request(request, stream.clone(), preface.is_http2).await;
@@ -248,16 +256,19 @@ impl HttpConnection {
                 context: Box::new(FailureContext::gateway("no_response")),
                 detail: describe_error(&error),
             })?;
-        let purpose = SessionPurpose::Request {
-            preface: Bytes::copy_from_slice(&preface.to_bytes()),
-            is_idempotent: preface.may_retry,
-        };
+        let purpose =
+            SessionPurpose::Request { preface: Bytes::copy_from_slice(&preface.to_bytes()), is_idempotent };
         let (dispatcher, key) = (&self.services().dispatcher, self.resource_key.clone());
         let opened = dispatcher.open_request_session(&stream, key, caller.clone(), purpose).await;
         let guard = opened.map_err(UpstreamError::NotOpened)?;
         guard.set_request(summary);
         drop(stream);
         let result = response_future.await;
+        // The agent's reset can overtake the head of a truncated response.
+        *has_response = match &result {
+            Ok(_) => true,
+            Err(error) => session_error(error).is_some_and(|reset| reset.reason == ResetReason::TargetReset),
+        };
         let read = match sender {
             Some(sender) => {
                 let reuse_info = guard.reusable().clone();
@@ -330,9 +341,12 @@ async fn explain_agent_error(
     UpstreamBody::Buffered(body)
 }
 
+fn session_error(error: &hyper::Error) -> Option<&SessionError> {
+    SessionError::from_io_error(error.source()?.downcast_ref()?)
+}
+
 fn describe_error(error: &hyper::Error) -> String {
-    if let Some(reset) = error.source().and_then(|source| SessionError::from_io_error(source.downcast_ref()?))
-    {
+    if let Some(reset) = session_error(error) {
         return format!("{} ({})", reset.detail, reset.reason);
     }
     let source = error.source().map(|source| format!(": {source}")).unwrap_or_default();

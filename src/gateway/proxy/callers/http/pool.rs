@@ -9,7 +9,7 @@ use std::{
 use axum::body::Body;
 use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use warren_core::{id::AgentId, state::Revision};
 
@@ -18,6 +18,8 @@ use crate::{dispatch::ReusableSession, sessions::ResourceKey};
 
 /// How long a session stays in the pool. This also delays an agent's drain.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an upload may continue after the application has sent its whole response.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of idle sessions per resource and agent.
 const MAX_IDLE_PER_KEY: usize = 128;
 
@@ -70,7 +72,21 @@ impl HttpSessionPool {
         None
     }
 
-    pub(super) fn put(&self, resource: &ResourceKey, session: PooledSession) {
+    /// Adds a session whose response has been read. A request body that is still being sent is finished
+    /// first, because the next request would have to wait for it.
+    pub(super) fn put(&self, resource: &ResourceKey, mut session: PooledSession) {
+        if session.sender.is_ready() {
+            return self.put_idle(resource, session);
+        }
+        let (pool, resource) = (self.clone(), resource.clone());
+        tokio::spawn(async move {
+            if let Ok(Ok(())) = timeout(UPLOAD_TIMEOUT, session.sender.ready()).await {
+                pool.put_idle(&resource, session);
+            }
+        });
+    }
+
+    fn put_idle(&self, resource: &ResourceKey, session: PooledSession) {
         let Some((agent, revision)) = session.reuse_info.member else { return };
         let mut sessions = self.0.lock();
         let idle =
