@@ -21,6 +21,7 @@ mod auth_header_token;
 mod browser_policy;
 mod cookie_isolation;
 mod credentialed_request;
+mod expect_continue;
 mod origin_rewrite;
 mod request_rewrite;
 mod response_rewrite;
@@ -32,6 +33,7 @@ pub use cookie_isolation::CookieScope;
 pub use credentialed_request::{
     PreparedRequest, UnsafeRequest, UpstreamRoute, is_reserved_header, sanitize_credentialed_request,
 };
+pub use expect_continue::{DeferredBody, defer_body_until_continue, expects_continue};
 pub use origin_rewrite::{Origin, OriginRewriter};
 pub use request_rewrite::ForwardedCaller;
 pub use untrusted_headers::{is_refused_method, remove_header_all_spellings, remove_untrusted_headers};

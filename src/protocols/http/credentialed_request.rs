@@ -11,7 +11,10 @@ use hyper::{
 };
 use thiserror::Error;
 
-use super::{CALLER_HEADER, header_tokens, is_refused_method, is_upgrade_request, remove_untrusted_headers};
+use super::{
+    CALLER_HEADER, expects_continue, header_tokens, is_refused_method, is_upgrade_request,
+    remove_untrusted_headers,
+};
 
 /// Headers that frame a request, or that override its host, path or method at some servers. Names are
 /// compared without punctuation, because many servers treat `_`, `.` and `-` alike.
@@ -113,6 +116,7 @@ pub fn sanitize_credentialed_request(
     head.uri = format!("{origin}{path}{query}").parse().map_err(|_| UnsafeRequest::Target)?;
     head.version = if route.is_http2 { Version::HTTP_2 } else { Version::HTTP_11 };
 
+    let is_waiting = expects_continue(head);
     let headers = &mut head.headers;
     let has_body = body_length != Some(0);
     let was_framed =
@@ -147,6 +151,9 @@ pub fn sanitize_credentialed_request(
     }
     if has_body {
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+        if is_waiting {
+            headers.insert(header::EXPECT, HeaderValue::from_static("100-continue"));
+        }
     } else if let Some(upgrade) = upgrade {
         headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(header::UPGRADE, upgrade);

@@ -9,8 +9,8 @@ use hyper::{
 };
 
 use super::{
-    CALLER_HEADER, OriginRewriter, is_upgrade_request, remove_hop_by_hop, remove_untrusted_headers,
-    requires_http2,
+    CALLER_HEADER, OriginRewriter, expects_continue, is_upgrade_request, remove_hop_by_hop,
+    remove_untrusted_headers, requires_http2,
 };
 
 /// WebDAV headers that contain URLs on the same server (RFC 4918, sections 10.3 and 10.4).
@@ -32,8 +32,11 @@ impl OriginRewriter {
     pub fn rewrite_request(&self, head: &mut request::Parts, caller: ForwardedCaller<'_>) {
         let upgrade =
             head.headers.get(header::UPGRADE).filter(|_| is_upgrade_request(&head.headers)).cloned();
-        let is_http2 = requires_http2(head);
+        let (is_http2, is_waiting) = (requires_http2(head), expects_continue(head));
         remove_hop_by_hop(&mut head.headers);
+        if is_waiting {
+            head.headers.insert(header::EXPECT, HeaderValue::from_static("100-continue"));
+        }
         if let Some(upgrade) = upgrade {
             head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
             head.headers.insert(header::UPGRADE, upgrade);

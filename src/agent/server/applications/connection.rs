@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, combinators::UnsyncBoxBody};
 use hyper::{
     Request, Response, StatusCode,
     body::Incoming,
@@ -26,8 +26,9 @@ use tokio::{
     net::TcpStream,
     time::timeout,
 };
+use tokio_util::sync::CancellationToken;
 use warren_net::tls::TlsPeer;
-use warren_protocols::http::MAX_HEADERS;
+use warren_protocols::http::{MAX_HEADERS, defer_body_until_continue, expects_continue};
 
 use super::credentials::TlsSecrets;
 
@@ -178,6 +179,12 @@ impl UpstreamConnection {
 
     pub(super) async fn send(&mut self, request: Request<Body>) -> hyper::Result<Response<Incoming>> {
         self.ready().await?;
+        let (head, body) = request.into_parts();
+        let is_waiting = expects_continue(&head);
+        let mut request = Request::from_parts(head, body);
+        if is_waiting {
+            request = defer_body_until_continue(request, CancellationToken::new()).map(BodyExt::boxed_unsync);
+        }
         let mut sending = pin!(async {
             match &mut self.sender {
                 RequestSender::Http1(sender) => sender.send_request(request).await,
@@ -291,7 +298,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
 
 #[cfg(test)]
 mod tests {
-    use http_body_util::{BodyExt, Full};
+    use http_body_util::Full;
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::TcpListener,

@@ -317,7 +317,7 @@ impl HttpConnection {
         let (state, monitor) = (self.clone(), downstream.monitor());
         let service = service_fn(move |request: Request<Incoming>| {
             let state = state.clone();
-            async move { Ok::<_, Infallible>(state.handle_request(request.map(DrainingBody::new)).await) }
+            async move { Ok::<_, Infallible>(state.handle_request(DrainingBody::wrap(request)).await) }
         });
         let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(downstream), service));
         let mut deadline = pin!(self.enforce_authentication_deadline(ticket));

@@ -15,14 +15,15 @@ use hyper::{
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::{io::copy_bidirectional, time::timeout};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::debug;
 use warren_core::message_formatting::truncate;
 use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_protocols::{
     http::{
-        ERROR_HEADER, ForwardedCaller, HttpPreface, MAX_HEADERS, SESSION_HEADER, error_header_value,
-        is_retryable, is_service_failure, is_upgrade_request, may_use_pooled_connection, requires_http2,
+        ERROR_HEADER, ForwardedCaller, HttpPreface, MAX_HEADERS, SESSION_HEADER, defer_body_until_continue,
+        error_header_value, expects_continue, is_retryable, is_service_failure, is_upgrade_request,
+        may_use_pooled_connection, requires_http2,
     },
     rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
     s3,
@@ -106,20 +107,34 @@ impl HttpConnection {
             // Without this header, hyper would omit the body of a `GET`.
             head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
+        let continued = (expects_continue(&head) && !body.is_end_stream()).then(CancellationToken::new);
+        let request = Request::from_parts(head, body);
+        let (head, body) = match continued.clone() {
+            Some(continued) => defer_body_until_continue(request, continued).map(Body::new).into_parts(),
+            None => request.map(Body::new).into_parts(),
+        };
         let result = tokio::select! {
             result = self.send_with_retries(head, body, &caller, preface) => result,
             () = wait_for_revocation(revocation.clone()) => {
                 return rejection_response(StatusCode::UNAUTHORIZED, "token_expired", TOKEN_INVALID_DETAIL);
             }
         };
+        // The caller may or may not send a body that was never asked for, so no request can follow it.
+        let close = continued.filter(|continued| !continued.is_cancelled());
+        let close = close.map(|_| (header::CONNECTION, HeaderValue::from_static("close")));
         let UpstreamResponse { mut response, guard } = match result {
             Ok(upstream) => upstream,
-            Err(error) => return error.into_response(&summary, &policy),
+            Err(error) => {
+                let mut response = error.into_response(&summary, &policy);
+                response.headers_mut().extend(close);
+                return response;
+            }
         };
         summary = format!("{summary} {}", response.status().as_u16());
         let application = (response.status() == StatusCode::SWITCHING_PROTOCOLS).then(|| on(&mut response));
         let (mut head, reply) = response.into_parts();
         policy.rewriter.rewrite_response(&mut head);
+        head.headers.extend(close.filter(|_| application.is_none()));
         if policy.has_commands {
             command_outcome::record_command_result(
                 &mut head.headers,
@@ -176,7 +191,7 @@ impl HttpConnection {
     async fn send_with_retries(
         &self,
         head: request::Parts,
-        body: DrainingBody,
+        body: Body,
         caller: &CallerInfo,
         preface: HttpPreface,
     ) -> Result<UpstreamResponse, UpstreamError> {
@@ -191,7 +206,7 @@ impl HttpConnection {
             }
         }
         let is_idempotent = is_retryable(&head) && body.is_end_stream();
-        let mut body = Some(Body::new(body));
+        let mut body = Some(body);
         let mut retries_left = if is_idempotent { MAX_RETRIES } else { 0 };
         loop {
             let request = Request::from_parts(head.clone(), body.take().unwrap_or_default());

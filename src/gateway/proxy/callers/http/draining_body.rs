@@ -11,20 +11,30 @@ use std::{
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::{
+    Request,
+    body::{Body, Frame, Incoming, SizeHint},
+};
 use tokio::{runtime::Handle, time::timeout};
+use warren_protocols::http::expects_continue;
 
 /// Maximum number of bytes of an unread request body that are read and discarded.
 const MAX_DRAIN_LEN: usize = 1 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A request body that, when dropped, reads and discards its remaining bytes in the background. The inner
-/// body is `None` only during `drop`.
-pub(super) struct DrainingBody(Option<Incoming>);
+/// A request body that, when dropped, reads and discards its remaining bytes in the background.
+pub(super) struct DrainingBody {
+    /// `None` only during `drop`.
+    body: Option<Incoming>,
+    /// Whether the caller is still waiting for `100 Continue`, which draining would send.
+    is_waiting: bool,
+}
 
 impl DrainingBody {
-    pub(super) fn new(body: Incoming) -> Self {
-        Self(Some(body))
+    pub(super) fn wrap(request: Request<Incoming>) -> Request<Self> {
+        let (head, body) = request.into_parts();
+        let body = Self { body: Some(body), is_waiting: expects_continue(&head) };
+        Request::from_parts(head, body)
     }
 }
 
@@ -36,21 +46,22 @@ impl Body for DrainingBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        self.0.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
+        self.is_waiting = false;
+        self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.as_ref().is_none_or(Body::is_end_stream)
+        self.body.as_ref().is_none_or(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.as_ref().map(Body::size_hint).unwrap_or_default()
+        self.body.as_ref().map(Body::size_hint).unwrap_or_default()
     }
 }
 
 impl Drop for DrainingBody {
     fn drop(&mut self) {
-        let rest = self.0.take().filter(|body| !body.is_end_stream());
+        let rest = self.body.take().filter(|body| !body.is_end_stream() && !self.is_waiting);
         if let (Some(rest), Ok(runtime)) = (rest, Handle::try_current()) {
             runtime.spawn(async move {
                 let mut rest = Limited::new(rest, MAX_DRAIN_LEN);
