@@ -103,7 +103,9 @@ pub fn may_use_pooled_connection(head: &request::Parts) -> bool {
 /// because browsers send it too.
 pub fn requires_http2(head: &request::Parts) -> bool {
     let content = head.headers.get(header::CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
-    head.version == Version::HTTP_2 && content.starts_with(b"application/grpc")
+    // `application/grpc-web` is a different protocol, which works over HTTP/1.1.
+    head.version == Version::HTTP_2
+        && matches!(content.strip_prefix(b"application/grpc"), Some([] | [b'+' | b';', ..]))
 }
 
 /// Returns whether the request asks to switch protocols, for example to WebSocket. `h2c` does not count,
@@ -125,13 +127,36 @@ pub fn uses_connection_bound_auth(headers: &HeaderMap) -> bool {
     is_challenged || headers.get_all(header::AUTHORIZATION).iter().any(is_bound)
 }
 
+/// Returns whether the body has a transfer coding other than `chunked` (RFC 9112, section 7). Such a message
+/// cannot be forwarded: the header applies to one hop, and Warren does not decode the body.
+pub fn has_unsupported_transfer_coding(headers: &HeaderMap) -> bool {
+    let is_known =
+        |coding: &str| ["chunked", "identity", ""].iter().any(|known| coding.eq_ignore_ascii_case(known));
+    !header_tokens(headers, &header::TRANSFER_ENCODING).all(is_known)
+}
+
 fn contains_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
     header_tokens(headers, name).any(|found| found.eq_ignore_ascii_case(token))
 }
 
 fn header_tokens<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a str> {
-    let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).map(str::trim)
+    let tokens =
+        headers.get_all(name).into_iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    tokens.map(|token| str::from_utf8(token.trim_ascii()).unwrap_or("\u{fffd}"))
+}
+
+/// Replaces each value of a header for which `rewrite` returns a new one. Values need not be text (RFC 9110,
+/// section 5.5), so `rewrite` sees each byte as one ISO 8859-1 character.
+fn rewrite_values(headers: &mut HeaderMap, name: HeaderName, rewrite: impl Fn(&str) -> Option<String>) {
+    let header::Entry::Occupied(mut values) = headers.entry(name) else { return };
+    for value in values.iter_mut() {
+        let text: String = value.as_bytes().iter().copied().map(char::from).collect();
+        let bytes: Option<Vec<u8>> =
+            rewrite(&text).and_then(|text| text.chars().map(|c| u8::try_from(c).ok()).collect());
+        if let Some(Ok(rewritten)) = bytes.map(|bytes| HeaderValue::from_bytes(&bytes)) {
+            *value = rewritten;
+        }
+    }
 }
 
 /// Removes hop-by-hop headers, including those that `Connection` names (RFC 9110, section 7.6.1).
@@ -144,7 +169,6 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
         header::PROXY_AUTHENTICATE,
         header::PROXY_AUTHORIZATION,
         header::TE,
-        header::TRAILER,
         header::TRANSFER_ENCODING,
         header::UPGRADE,
         HeaderName::from_static("http2-settings"),
@@ -202,6 +226,7 @@ mod tests {
         };
         assert!(requires_http2(&head(&[("te", "trailers"), ("content-type", "application/grpc+proto")])));
         assert!(!requires_http2(&head(&[("te", "trailers")])), "as some browsers have it");
+        assert!(!requires_http2(&head(&[("content-type", "application/grpc-web+proto")])));
         let upgrade = |to: &str| {
             is_upgrade_request(&head(&[("connection", "upgrade, http2-settings"), ("upgrade", to)]).headers)
         };

@@ -13,8 +13,10 @@ pub fn parse_token(value: &HeaderValue) -> Option<String> {
     if !scheme.eq_ignore_ascii_case("basic") {
         return None;
     }
-    let login = String::from_utf8(BASE64_STANDARD.decode(rest.trim()).ok()?).ok()?;
-    let (name, password) = login.split_once(':').unwrap_or((&login, ""));
+    // Some clients encode the user name as ISO 8859-1. Their token must still be found and removed.
+    let login = BASE64_STANDARD.decode(rest.trim()).ok()?;
+    let login = String::from_utf8_lossy(&login);
+    let (name, password) = login.split_once(':').unwrap_or((&*login, ""));
     let token = if password.is_empty() { name } else { password };
     Some(token.to_owned()).filter(|token| !token.is_empty())
 }
@@ -30,6 +32,8 @@ mod tests {
         for text in ["Bearer wrn_a".to_owned(), basic("x:wrn_a"), basic("wrn_a:"), basic("wrn_a")] {
             assert_eq!(read(&text).as_deref(), Some("wrn_a"), "{text}");
         }
+        let latin1 = format!("Basic {}", BASE64_STANDARD.encode(b"J\xfcrgen:wrn_a"));
+        assert_eq!(read(&latin1).as_deref(), Some("wrn_a"));
         for text in ["Digest a", "Basic !", "Bearer", &basic(":")] {
             assert_eq!(read(text), None, "{text}");
         }

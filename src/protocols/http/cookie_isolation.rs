@@ -34,16 +34,19 @@ impl CookieScope {
     /// section 8.2.3).
     pub(super) fn rewrite_request(&self, headers: &mut HeaderMap, is_tls: bool) {
         let prefix = self.prefix(is_tls);
-        let lines = headers.get_all(COOKIE).into_iter();
-        let all: Vec<&[u8]> =
-            lines.flat_map(|line| split_fields(line.as_bytes())).filter(|pair| !pair.is_empty()).collect();
-        let renamed: Vec<&[u8]> =
-            all.iter().filter_map(|pair| pair.strip_prefix(prefix.as_ref()?.as_bytes())).collect();
+        let lines: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+        let line = lines.join(&b"; "[..]);
+        let renamed: Vec<&[u8]> = split_fields(&line)
+            .filter_map(|pair| pair.trim_ascii_start().strip_prefix(prefix.as_ref()?.as_bytes()))
+            .collect();
         // A page on another port can set a cookie under the original name.
         let renamed_names: std::collections::BTreeSet<&[u8]> =
             renamed.iter().map(|pair| name_of(pair)).collect();
-        let others = all.iter().filter(|pair| !is_reserved(pair) && !renamed_names.contains(name_of(pair)));
-        let line = renamed.iter().chain(others).copied().collect::<Vec<_>>().join(&b"; "[..]);
+        let others =
+            split_fields(&line).filter(|pair| !is_reserved(pair) && !renamed_names.contains(name_of(pair)));
+        let others = others.collect::<Vec<_>>().join(&b';');
+        let others = Some(others.trim_ascii()).filter(|others| !others.is_empty());
+        let line = renamed.iter().copied().chain(others).collect::<Vec<_>>().join(&b"; "[..]);
         headers.remove(COOKIE);
         if let (false, Ok(line)) = (line.is_empty(), HeaderValue::from_bytes(&line)) {
             headers.insert(COOKIE, line);
@@ -63,7 +66,7 @@ impl CookieScope {
 
     /// Returns the `Set-Cookie` values that replace `line`.
     fn rewrite_cookie(&self, line: &[u8], is_tls: bool) -> Vec<Vec<u8>> {
-        let mut parts = split_fields(line);
+        let mut parts = split_fields(line.trim_ascii());
         let pair = parts.next().unwrap_or_default();
         // Browsers send a nameless cookie as its bare value, which can imitate any other cookie.
         if !pair.contains(&b'=') || name_of(pair).is_empty() || is_reserved(pair) {
@@ -76,12 +79,12 @@ impl CookieScope {
         let mut attributes: Vec<&[u8]> =
             parts.filter(|part| !is_named(part, "domain") && (is_tls || !needs_tls(part))).collect();
         if is_tls && !attributes.iter().any(|part| is_named(part, "secure")) {
-            attributes.push(b"Secure");
+            attributes.push(b" Secure");
         }
         let has = |name: &str| attributes.iter().any(|part| is_named(part, name));
         let mut cookie = pair.to_vec();
         for attribute in &attributes {
-            cookie.extend_from_slice(b"; ");
+            cookie.push(b';');
             cookie.extend_from_slice(attribute);
         }
         let Some(prefix) = self.prefix(is_tls) else { return vec![cookie] };
@@ -106,8 +109,9 @@ impl CookieScope {
     }
 }
 
+/// Splits at semicolons, and keeps the whitespace: some applications put semicolons inside quoted values.
 fn split_fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {
-    line.split(|byte| *byte == b';').map(<[u8]>::trim_ascii)
+    line.split(|byte| *byte == b';')
 }
 
 fn name_of(pair: &[u8]) -> &[u8] {
@@ -123,6 +127,7 @@ fn is_named(pair: &[u8], name: &str) -> bool {
 }
 
 fn is_reserved(pair: &[u8]) -> bool {
+    let pair = pair.trim_ascii_start();
     RESERVED_PREFIXES.iter().any(|prefix| {
         pair.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
     })
@@ -148,6 +153,13 @@ mod tests {
         let cookies =
             rewritten_set_cookies(&CookieScope::OwnHost, b"a=\xff;\tDOMAIN = apps.example.com; Path=/");
         assert_eq!(cookies, ["a=\u{fffd}; Path=/; Secure"]);
+    }
+
+    #[test]
+    fn semicolon_in_a_quoted_value_is_unchanged() {
+        let (scope, cookie) = (CookieScope::HttpOnly("erp".into()), "a=\"b;c\";d=e");
+        assert_eq!(forwarded_cookies(&scope, cookie).as_deref(), Some(cookie));
+        assert_eq!(rewritten_set_cookies(&scope, cookie.as_bytes()), [format!("{cookie}; Secure")]);
     }
 
     #[test]

@@ -75,7 +75,8 @@ impl Origin {
     /// applications behind a proxy often omit it or assume the wrong scheme.
     fn matches_authority(&self, authority: &str) -> bool {
         let (host, port) = split_host_port(authority);
-        host.eq_ignore_ascii_case(self.host()) && (port.is_none() || port == self.port())
+        let own_port = self.port().unwrap_or(if self.is_tls { "443" } else { "80" });
+        host.eq_ignore_ascii_case(self.host()) && port.is_none_or(|port| port == own_port)
     }
 }
 
@@ -114,6 +115,16 @@ impl OriginRewriter {
         } else {
             &self.upstream.authority
         }
+    }
+
+    /// Converts a URL at the public origin to the same URL at the upstream origin. Returns `None` for any
+    /// other URL.
+    pub(super) fn to_upstream_url(&self, url: &str) -> Option<String> {
+        let (scheme, rest) = url.split_once("://")?;
+        let (authority, path) = rest.split_at(rest.find(['/', '?', '#', '>']).unwrap_or(rest.len()));
+        let is_public = scheme.eq_ignore_ascii_case(self.public.scheme())
+            && Origin::new(self.public.is_tls, authority) == self.public;
+        is_public.then(|| self.upstream.url() + path)
     }
 
     /// Converts an absolute URL of the application to a path-absolute reference. Returns `None` for any other

@@ -9,8 +9,9 @@ use hyper::{
 };
 
 use super::{
-    CALLER_HEADER, OriginRewriter, expects_continue, is_upgrade_request, remove_hop_by_hop,
-    remove_untrusted_headers, requires_http2,
+    CALLER_HEADER, OriginRewriter, contains_token, expects_continue, header_tokens, is_upgrade_request,
+    remove_hop_by_hop, remove_untrusted_headers, requires_http2, rewrite_values,
+    untrusted_headers::is_untrusted_header,
 };
 
 /// WebDAV headers that contain URLs on the same server (RFC 4918, sections 10.3 and 10.4).
@@ -33,7 +34,12 @@ impl OriginRewriter {
         let upgrade =
             head.headers.get(header::UPGRADE).filter(|_| is_upgrade_request(&head.headers)).cloned();
         let (is_http2, is_waiting) = (requires_http2(head), expects_continue(head));
+        let accepts_trailers = contains_token(&head.headers, &header::TE, "trailers");
         remove_hop_by_hop(&mut head.headers);
+        // Only the trailer fields that this header announces are forwarded.
+        if header_tokens(&head.headers, &header::TRAILER).any(is_untrusted_header) {
+            head.headers.remove(header::TRAILER);
+        }
         if is_waiting {
             head.headers.insert(header::EXPECT, HeaderValue::from_static("100-continue"));
         }
@@ -41,7 +47,7 @@ impl OriginRewriter {
             head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
             head.headers.insert(header::UPGRADE, upgrade);
         }
-        if is_http2 {
+        if is_http2 || accepts_trailers {
             head.headers.insert(header::TE, HeaderValue::from_static("trailers"));
         }
         self.cookies.rewrite_request(&mut head.headers, self.public.is_tls());
@@ -61,16 +67,23 @@ impl OriginRewriter {
     }
 
     fn replace_origins(&self, headers: &mut HeaderMap) {
-        for name in [header::ORIGIN, header::REFERER, DESTINATION, IF] {
-            self.replace_origin(headers, &name);
+        for name in [header::ORIGIN, header::REFERER, DESTINATION] {
+            rewrite_values(headers, name, |url| self.to_upstream_url(url));
         }
+        rewrite_values(headers, IF, |list| {
+            let parts =
+                list.split('<').map(|part| self.to_upstream_url(part).unwrap_or_else(|| part.to_owned()));
+            Some(parts.collect::<Vec<_>>().join("<"))
+        });
     }
 
     /// Sets the HTTP version and the authority, which is in `Host` for HTTP/1.1 and in the URI for HTTP/2.
     fn set_request_target(&self, head: &mut request::Parts, is_http2: bool) {
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
+        // An absolute URL can have a query without a path.
+        let root = if path.starts_with('?') { "/" } else { "" };
         let (scheme, authority) = (self.upstream.scheme(), self.authority());
-        let target = if is_http2 { format!("{scheme}://{authority}{path}") } else { path.to_owned() };
+        let target = if is_http2 { format!("{scheme}://{authority}{path}") } else { format!("{root}{path}") };
         // This cannot fail, because the path comes from a valid URI.
         head.uri = target.parse().unwrap_or_else(|_| Uri::from_static("/"));
         head.version = if is_http2 { Version::HTTP_2 } else { Version::HTTP_11 };
@@ -96,15 +109,6 @@ impl OriginRewriter {
         if self.preserves_host {
             set(HeaderName::from_static("x-forwarded-proto"), self.public.scheme());
             set(HeaderName::from_static("x-forwarded-host"), self.public.authority());
-        }
-    }
-
-    /// Replaces the public origin with the upstream origin in one header.
-    fn replace_origin(&self, headers: &mut HeaderMap, name: &HeaderName) {
-        let Some(value) = headers.get(name).and_then(|value| value.to_str().ok()) else { return };
-        let replaced = value.replace(&self.public.url(), &self.upstream.url());
-        if let Ok(replaced) = replaced.parse() {
-            headers.insert(name, replaced);
         }
     }
 }
@@ -159,6 +163,31 @@ mod tests {
         assert_eq!((header_value("x-forwarded-host"), header_value("warren-caller")), (None, Some("etl")));
         assert_eq!(header_value("warren_caller"), None);
         assert_eq!(header_value("x-forwarded-for"), Some("10.0.0.1"));
+    }
+
+    #[test]
+    fn only_the_origin_of_a_url_is_replaced() {
+        for (name, sent, expected) in [
+            ("referer", "https://GW.example.com:18080/K\u{f6}ln", "http://erp.corp:8080/K\u{f6}ln"),
+            (
+                "referer",
+                "https://a/?b=https://gw.example.com:18080",
+                "https://a/?b=https://gw.example.com:18080",
+            ),
+            ("origin", "https://gw.example.com:180801", "https://gw.example.com:180801"),
+            ("if", "<https://gw.example.com:18080/a> (<urn:b>)", "<http://erp.corp:8080/a> (<urn:b>)"),
+        ] {
+            let head = rewrite_request(&rewriter("on"), &[(name, sent)]);
+            assert_eq!(head.headers[name].as_bytes(), expected.as_bytes(), "{sent}");
+        }
+    }
+
+    #[test]
+    fn untrusted_header_cannot_be_announced_as_a_trailer() {
+        for (announced, is_kept) in [("X-Sum", true), ("X-Sum, Warren-Caller", false)] {
+            let head = rewrite_request(&rewriter("on"), &[("trailer", announced)]);
+            assert_eq!(head.headers.contains_key("trailer"), is_kept, "{announced}");
+        }
     }
 
     #[test]

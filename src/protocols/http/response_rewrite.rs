@@ -6,7 +6,7 @@ use hyper::{
     http::{HeaderValue, response},
 };
 
-use super::{CookieScope, OriginRewriter, remove_hop_by_hop};
+use super::{CookieScope, OriginRewriter, remove_hop_by_hop, rewrite_values};
 
 /// Headers that browsers apply to other ports of the host, or to other hosts of the domain.
 const HOST_WIDE_HEADERS: [HeaderName; 7] = [
@@ -42,10 +42,7 @@ impl OriginRewriter {
     /// Replaces the application's absolute URLs in `Location` and `Content-Location` with paths.
     pub fn make_redirects_relative(&self, headers: &mut HeaderMap) {
         for name in [header::LOCATION, header::CONTENT_LOCATION] {
-            let url = headers.get(&name).and_then(|value| value.to_str().ok());
-            if let Some(Ok(path)) = url.and_then(|url| self.to_relative_url(url)).map(|path| path.parse()) {
-                headers.insert(name, path);
-            }
+            rewrite_values(headers, name, |url| self.to_relative_url(url));
         }
     }
 }
@@ -76,6 +73,8 @@ mod tests {
             rewrite_response(true, 302, &[("location", "http://erp.corp/login?a"), ("connection", "close")]);
         assert_eq!(headers["location"], "/login?a");
         assert!(!headers.contains_key("connection"));
+        let headers = rewrite_response(true, 302, &[("location", "http://erp.corp:80/K\u{f6}ln")]);
+        assert_eq!(headers["location"].as_bytes(), "/K\u{f6}ln".as_bytes());
         let external = rewrite_response(true, 302, &[("location", "https://sso.example.com/")]);
         assert_eq!(external["location"], "https://sso.example.com/");
     }

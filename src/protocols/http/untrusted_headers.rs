@@ -75,11 +75,13 @@ pub fn remove_header_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
 
 /// Removes the headers with which a caller could impersonate a proxy, or override the request's method, URL or framing.
 pub fn remove_untrusted_headers(headers: &mut HeaderMap) {
-    remove_where(headers, |name| {
-        PROXY_HEADERS.iter().any(|known| eq_normalized(name, known))
-            || PROXY_HEADER_PREFIXES.iter().any(|prefix| starts_with_normalized(name, prefix))
-            || INTERPRETED_HEADERS.iter().any(|known| name != *known && eq_normalized(name, known))
-    });
+    remove_where(headers, is_untrusted_header);
+}
+
+pub(super) fn is_untrusted_header(name: &str) -> bool {
+    PROXY_HEADERS.iter().any(|known| eq_normalized(name, known))
+        || PROXY_HEADER_PREFIXES.iter().any(|prefix| starts_with_normalized(name, prefix))
+        || INTERPRETED_HEADERS.iter().any(|known| name != *known && eq_normalized(name, known))
 }
 
 fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&str) -> bool) {

@@ -142,6 +142,9 @@ impl UpstreamConnection {
             let mut builder = http1::Builder::new();
             // Some embedded devices match header names case-sensitively.
             builder.preserve_header_case(true).title_case_headers(true);
+            // A proxy repairs both of these, and clients accept them (RFC 9112, sections 5.1 and 5.2).
+            builder.allow_spaces_after_header_name_in_responses(true);
+            builder.allow_obsolete_multiline_headers_in_responses(true);
             builder.max_headers(MAX_HEADERS).max_buf_size(MAX_BUFFER_LEN);
             let (sender, connection) = builder.handshake(io).await?;
             tokio::spawn(async move { drop(connection.with_upgrades().await) });

@@ -25,8 +25,8 @@ use warren_core::config::{HostHeader, HttpCredentials, HttpTls};
 use warren_net::{log_sampling::failed_session_sampler, sampled, tls::TlsFailure};
 use warren_protocols::http::{
     CALLER_HEADER, ERROR_HEADER, MAX_HEADERS, OriginRewriter, SESSION_HEADER, UnsafeRequest, UpstreamRoute,
-    error_header_value, is_service_failure, may_use_pooled_connection, remove_header_all_spellings,
-    sanitize_credentialed_request, uses_connection_bound_auth,
+    error_header_value, has_unsupported_transfer_coding, is_service_failure, may_use_pooled_connection,
+    remove_header_all_spellings, sanitize_credentialed_request, uses_connection_bound_auth,
 };
 use warren_tunnel::{
     OpenResult, ResetReason, SessionError, SessionStream,
@@ -314,6 +314,12 @@ impl HttpSessionProxy {
                 )
             }
         };
+        if has_unsupported_transfer_coding(response.headers()) {
+            self.state.lock().must_close = true;
+            return Err(RequestError::Upstream(
+                "the response has a Transfer-Encoding other than chunked".to_owned(),
+            ));
+        }
         self.state.lock().connection = Some(connection);
         Ok(response)
     }

@@ -40,7 +40,10 @@ use warren_identity::{CookieKey, bearer_secret, tls};
 use warren_net::{keyed_limiter::KeyedLimiter, preauth_pool::Ticket, tls::TlsStream};
 use warren_protocols::{
     frontend::TLS_HANDSHAKE,
-    http::{ALPN, CredentialKind, Origin, OriginRewriter, is_refused_method, sandbox_response},
+    http::{
+        ALPN, CredentialKind, Origin, OriginRewriter, has_unsupported_transfer_coding, is_refused_method,
+        sandbox_response,
+    },
     s3::is_signed,
 };
 
@@ -480,6 +483,11 @@ impl HttpConnection {
                 "method_not_allowed",
                 "CONNECT, TRACE and TRACK are not allowed on an HTTP resource",
             );
+        }
+        if has_unsupported_transfer_coding(request.headers()) {
+            let text =
+                "the only supported Transfer-Encoding is chunked; use Content-Encoding to compress a body";
+            return self.reject(StatusCode::NOT_IMPLEMENTED, "unsupported_transfer_coding", text);
         }
         if is_s3 && !s3::rewrite_request_for_agent(&mut request, &self.resource_key.resource) {
             return rejection_response(

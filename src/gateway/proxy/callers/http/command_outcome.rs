@@ -21,6 +21,7 @@ pub(super) fn record_command_result(response: &mut HeaderMap, session: &str, sum
         *summary = format!("{summary}: {result}");
     }
     response.remove(COMMAND_RESULT_HEADER);
+    response.remove(header::TRAILER);
     response.insert(SESSION_HEADER, error_header_value(session));
 }
 
