@@ -57,9 +57,9 @@ pub fn is_service_failure(status: hyper::StatusCode) -> bool {
 }
 
 /// Returns an error message as a header value. Anything but printable ASCII becomes `?`.
-pub fn error_header_value(message: &str) -> hyper::header::HeaderValue {
+pub fn error_header_value(message: &str) -> HeaderValue {
     let printable = message.replace(|character: char| !matches!(character, ' '..='~'), "?");
-    printable.trim().parse().unwrap_or(hyper::header::HeaderValue::from_static(""))
+    printable.trim().parse().unwrap_or(HeaderValue::from_static(""))
 }
 
 /// The session preface, which tells the agent how to send the request that follows.

@@ -11,8 +11,11 @@
 
 use hyper::{
     HeaderMap, StatusCode, Uri,
-    header::{self, HeaderName},
+    header::{self, HeaderName, HeaderValue},
 };
+use percent_encoding::percent_decode_str;
+
+use crate::http::MAX_HEADERS;
 
 mod aws_chunked_decoder;
 mod verify_sigv4;
@@ -33,7 +36,7 @@ pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-amz-request-id");
 
 /// Returns whether a request has an AWS signature, valid or not.
 pub fn is_signed(uri: &Uri, headers: &HeaderMap) -> bool {
-    let is_aws = |value: &header::HeaderValue| value.as_bytes().starts_with(b"AWS");
+    let is_aws = |value: &HeaderValue| value.as_bytes().starts_with(b"AWS");
     let mut names = query_parameters(uri).map(|(name, _)| name);
     headers.get_all(header::AUTHORIZATION).iter().any(is_aws)
         || names.any(|name| matches!(name, "X-Amz-Algorithm" | "X-Amz-Signature" | "AWSAccessKeyId"))
@@ -47,6 +50,33 @@ pub fn to_agent_uri(uri: &Uri) -> Option<Uri> {
     let kept: Vec<_> = kept.map(|(name, value)| format!("{name}={value}")).collect();
     let query = if kept.is_empty() { String::new() } else { format!("?{}", kept.join("&")) };
     format!("{PATH_PREFIX}{}{query}", uri.path()).parse().ok()
+}
+
+/// Returns the headers that a presigned URL carries as query parameters, such as `x-amz-meta-mtime`, or `None`
+/// if one is not a valid header.
+pub fn headers_from_query(uri: &Uri) -> Option<Vec<(HeaderName, HeaderValue)>> {
+    // Checksums are not among them: some SDKs sign that of an empty body.
+    const PREFIXES: [&str; 10] = [
+        "x-amz-acl",
+        "x-amz-copy-source",
+        "x-amz-grant-",
+        "x-amz-meta-",
+        "x-amz-metadata-directive",
+        "x-amz-object-lock-",
+        "x-amz-server-side-encryption",
+        "x-amz-tagging",
+        "x-amz-website-redirect-",
+        "x-amz-write-offset-bytes",
+    ];
+    let parameters = query_parameters(uri).map(|(name, value)| (name.to_ascii_lowercase(), value));
+    let headers = parameters.filter(|(name, _)| PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
+    let decode = |text: &str| percent_decode_str(text).collect::<Vec<u8>>();
+    headers
+        .map(|(name, value)| {
+            HeaderName::from_bytes(&decode(&name)).ok().zip(HeaderValue::from_bytes(&decode(value)).ok())
+        })
+        .take(MAX_HEADERS)
+        .collect()
 }
 
 /// Returns the XML body of an S3 error response.

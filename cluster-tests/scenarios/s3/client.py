@@ -11,6 +11,8 @@ import urllib.parse
 import urllib.request
 
 import boto3
+from botocore.auth import S3SigV4QueryAuth
+from botocore.awsrequest import AWSRequest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
@@ -71,6 +73,7 @@ def refusals():
     assert code(s3.put_object, Key="../out", Body=b"") == "InvalidArgument"
     assert code(s3.put_object, Key="dir/x/below-a-file", Body=b"") == "OperationAborted"
     assert code(s3.put_object, Key="dir/x", Body=b"", IfNoneMatch="*") == "PreconditionFailed"
+    assert code(s3.delete_object, Key="dir/x", IfMatch='"stale"') == "PreconditionFailed"
     assert code(s3.put_object_tagging, Key="dir/x", Tagging={"TagSet": []}) == "NotImplemented"
     assert content("dir/x") == b"dir/x"
     wrong = s3.put_object
@@ -102,6 +105,11 @@ def urls():
     assert fetch(url, "DELETE")[0] == 403 and fetch(url.replace("dir/x", "dir.txt"))[0] == 403
     url = signer.generate_presigned_url("put_object", {"Bucket": BUCKET, "Key": "signed"})
     assert fetch(url, "PUT", b"by url")[0] == 200 and content("signed") == b"by url"
+    # Some SDKs sign metadata as query parameters.
+    request = AWSRequest("PUT", os.environ["AWS_ENDPOINT_URL"] + f"/{BUCKET}/signed?x-amz-meta-mtime=1000000000")
+    S3SigV4QueryAuth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(request)
+    assert fetch(request.url, "PUT", b"dated")[0] == 200
+    assert s3.head_object(Bucket=BUCKET, Key="signed")["LastModified"].timestamp() == 1_000_000_000
     # A browser may also send stale credentials.
     assert fetch(signer.generate_presigned_url("get_object", {"Bucket": BUCKET, "Key": "dir/x"}), headers=login("wrn_old"))[0] == 200
     older = boto3.client("s3", config=Config(signature_version="s3"))

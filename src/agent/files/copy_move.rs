@@ -24,7 +24,8 @@ use tokio::sync::OnceCell;
 
 use super::{
     FileInfo, FolderFs, TEMP_PREFIX, WriteLimits, dead_properties, file_or_dir_metadata,
-    is_reserved_temp_name, permissions_without_setuid, relative_path, sync_parent_dir, unicode_names,
+    is_reserved_temp_name, modified_time, permissions_without_setuid, relative_path, sync_parent_dir,
+    unicode_names,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -224,7 +225,7 @@ fn copy_atomically(
     result.and_then(|()| sync_parent_dir(dir, to))
 }
 
-/// Copies the files and directories that callers can list.
+/// Copies the files and directories that callers can list. Files keep their modification times.
 fn copy_tree(dir: &Dir, from: &Path, to: &Path, recursive: bool, limits: WriteLimits) -> io::Result<()> {
     let mut pending = vec![(from.to_owned(), to.to_owned())];
     while let Some((from, to)) = pending.pop() {
@@ -236,6 +237,9 @@ fn copy_tree(dir: &Dir, from: &Path, to: &Path, recursive: bool, limits: WriteLi
             io::copy(&mut dir.open(&from)?.into_std(), &mut file)?;
             dead_properties::copy(dir, &from, &to);
             file.sync_all()?;
+            if let Ok(modified) = metadata.modified() {
+                modified_time::set_for_upload(dir, &to, modified.into_std());
+            }
         } else {
             limits.check_write(dir, 0)?;
             dir.create_dir(&to)?;

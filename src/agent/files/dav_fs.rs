@@ -4,6 +4,7 @@ use std::{
     io::{self, SeekFrom},
     path::Path,
     pin::Pin,
+    time::SystemTime,
 };
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -11,7 +12,7 @@ use cap_std::fs::{Dir, DirEntry, Metadata, OpenOptions};
 use dav_server::{
     davpath::DavPath,
     fs::{
-        DavDirEntry, DavFile, DavFileSystem, DavMetaData, DavProp, FsError, FsFuture, FsStream,
+        DavDirEntry, DavFile, DavFileSystem, DavMetaData, DavProp, FsError, FsFuture, FsResult, FsStream,
         OpenOptions as DavOptions, ReadDirMeta,
     },
 };
@@ -23,8 +24,9 @@ use tokio::{
 };
 
 use super::{
-    FileInfo, FolderFs, RequestLocks, TEMP_PREFIX, TempFile, UploadMeter, WriteKind, dead_properties,
-    file_or_dir_metadata, is_reserved_temp_name, remove_temp_if_abandoned, to_fs_error,
+    FileInfo, FolderFs, ListedEntry, RequestLocks, TEMP_PREFIX, TempFile, UploadMeter, WriteKind,
+    dead_properties, file_or_dir_metadata, is_reserved_temp_name, modified_time, remove_temp_if_abandoned,
+    to_fs_error,
 };
 
 impl FolderFs {
@@ -35,7 +37,26 @@ impl FolderFs {
         size: Option<u64>,
     ) -> Box<dyn DavFile> {
         let (file, meter, locks) = (File::from_std(file), self.upload_meter(), self.locks.clone());
-        Box::new(OpenFile { file, temp_file, size, meter, locks })
+        Box::new(OpenFile { file, temp_file, size, mtime: self.upload_mtime, meter, locks })
+    }
+
+    /// Lists a directory, sorted by name. Fails if any entry is unreadable, because sync clients delete their
+    /// copy of whatever a listing omits.
+    pub(crate) async fn list_dir(&self, path: &DavPath) -> FsResult<Vec<ListedEntry>> {
+        let should_clean = self.writable;
+        let list = move |dir: &Dir, path: &Path| -> io::Result<Vec<ListedEntry>> {
+            let (dir, mut entries) = (dir.open_dir(path)?, Vec::new());
+            for entry in dir.entries()? {
+                let entry = entry?;
+                if should_clean && entry.file_name().as_encoded_bytes().starts_with(TEMP_PREFIX.as_bytes()) {
+                    remove_temp_if_abandoned(&dir, &entry);
+                }
+                entries.extend(ListedEntry::from_dir_entry(&entry)?);
+            }
+            entries.sort_by(|one, other| one.name.cmp(&other.name));
+            Ok(entries)
+        };
+        self.run_blocking(path, list).await
     }
 }
 
@@ -78,23 +99,11 @@ impl DavFileSystem for FolderFs {
         _: ReadDirMeta,
     ) -> FsFuture<'a, FsStream<Box<dyn DavDirEntry>>> {
         Box::pin(async move {
-            let should_clean = self.writable;
-            let list = move |dir: &Dir, path: &Path| -> io::Result<Vec<ListedEntry>> {
-                let dir = dir.open_dir(path)?;
-                let entries = dir.entries()?.filter_map(|entry| {
-                    let entry = entry.ok()?;
-                    if should_clean
-                        && entry.file_name().as_encoded_bytes().starts_with(TEMP_PREFIX.as_bytes())
-                    {
-                        remove_temp_if_abandoned(&dir, &entry);
-                    }
-                    ListedEntry::from_dir_entry(&entry)
-                });
-                let mut entries: Vec<_> = entries.collect();
-                entries.sort_by(|one, other| one.name.cmp(&other.name));
-                Ok(entries)
+            let prefetched = self.listing.as_ref().map(|listing| std::mem::take(&mut *listing.lock()));
+            let entries = match prefetched {
+                Some(entries) => entries,
+                None => self.list_dir(path).await?,
             };
-            let entries = self.run_blocking(path, list).await?;
             let entries = entries.into_iter().map(|entry| Ok(Box::new(entry) as Box<dyn DavDirEntry>));
             Ok(Box::pin(tokio_stream::iter(entries)) as FsStream<_>)
         })
@@ -143,7 +152,7 @@ impl DavFileSystem for FolderFs {
         let limits = self.limits;
         Box::pin(self.run_blocking_write(path, move |dir, path| {
             limits.check_write(dir, 0)?;
-            dead_properties::patch(dir, path, changes)
+            modified_time::patch_properties(dir, path, changes)
         }))
     }
 
@@ -163,6 +172,8 @@ struct OpenFile {
     temp_file: Option<TempFile>,
     /// The length of the upload as declared by the client, in bytes.
     size: Option<u64>,
+    /// The modification time that the client asked for.
+    mtime: Option<SystemTime>,
     meter: UploadMeter,
     locks: RequestLocks,
 }
@@ -191,7 +202,10 @@ impl DavFile for OpenFile {
     fn read_bytes(&mut self, count: usize) -> FsFuture<'_, Bytes> {
         Box::pin(async move {
             let mut bytes = BytesMut::with_capacity(count);
-            self.file.read_buf(&mut bytes).await.map_err(to_fs_error)?;
+            // The file was truncated during the download. dav-server would send zeros for the rest.
+            if self.file.read_buf(&mut bytes).await.map_err(to_fs_error)? == 0 {
+                return Err(to_fs_error(io::ErrorKind::UnexpectedEof.into()));
+            }
             Ok(bytes.freeze())
         })
     }
@@ -214,25 +228,32 @@ impl DavFile for OpenFile {
             if !self.locks.is_write_allowed(temp_file.destination.clone(), WriteKind::Content).await {
                 return Err(FsError::Forbidden);
             }
-            let renamed = spawn_blocking(move || temp_file.persist());
+            let mtime = self.mtime;
+            let renamed = spawn_blocking(move || {
+                if let Some(mtime) = mtime {
+                    modified_time::set_for_upload(&temp_file.dir, &temp_file.temp_path, mtime);
+                }
+                temp_file.persist()
+            });
             renamed.await.map_err(|_| FsError::GeneralFailure)?.map_err(to_fs_error)
         })
     }
 }
 
-#[derive(Debug)]
-struct ListedEntry {
-    name: Vec<u8>,
-    info: FileInfo,
-}
-
 impl ListedEntry {
-    /// Converts a directory entry for a listing. Returns `None` if the entry is hidden from callers.
-    fn from_dir_entry(entry: &DirEntry) -> Option<Self> {
+    /// Converts a directory entry for a listing. Returns `None` if it is hidden or has just been removed.
+    fn from_dir_entry(entry: &DirEntry) -> io::Result<Option<Self>> {
         let name = entry.file_name().into_encoded_bytes();
-        let info = entry.metadata().ok().filter(|info| info.is_dir() || info.is_file());
-        let info = info.filter(|_| !is_reserved_temp_name(&name))?;
-        Some(Self { name, info: FileInfo::from_metadata(&info) })
+        if is_reserved_temp_name(&name) {
+            return Ok(None);
+        }
+        match entry.metadata() {
+            Ok(info) if info.is_dir() || info.is_file() => {
+                Ok(Some(Self { name, info: FileInfo::from_metadata(&info) }))
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(None),
+        }
     }
 }
 

@@ -111,11 +111,9 @@ pub(crate) mod attribute {
 
     fn open(dir: &Dir, path: &Path) -> io::Result<OwnedFd> {
         // Check the file type first: opening a pipe would block forever.
-        if file_or_dir_metadata(dir, path)?.is_dir() {
-            Ok(dir.open_dir(path)?.into_std_file().into())
-        } else {
-            Ok(dir.open(path)?.into_std().into())
-        }
+        file_or_dir_metadata(dir, path)?;
+        // `open_dir` would return an `O_PATH` descriptor, which cannot access attributes.
+        Ok(dir.open(path)?.into_std().into())
     }
 
     pub(crate) fn get(dir: &Dir, path: &Path, name: &str) -> io::Result<Vec<u8>> {

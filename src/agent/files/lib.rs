@@ -15,6 +15,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use cap_std::{
     ambient_authority,
@@ -36,6 +37,7 @@ mod copy_move;
 mod dav_fs;
 mod dead_properties;
 mod locks;
+mod modified_time;
 mod protected_path_check;
 mod s3;
 mod temp_file;
@@ -55,6 +57,10 @@ pub use write_limits::WriteLimits;
 const TEMP_PREFIX: &str = ".warren-part-";
 /// A temporary file that has not been written to for this long is considered abandoned.
 const ABANDONED_AGE: Duration = Duration::from_secs(86_400);
+/// A temporary file that was accessed this recently is in use, whatever its modification time.
+const IN_USE_AGE: Duration = Duration::from_secs(3_600);
+/// The last second of the year 9999. An HTTP date cannot be later.
+const MAX_UNIX_TIME_S: u64 = 253_402_300_799;
 const READ_BUFFER_SIZE: usize = 256 << 10;
 /// Maximum number of threads that may be opening one folder. They all block if its disk hangs.
 const MAX_CONCURRENT_OPENS: usize = 8;
@@ -174,6 +180,16 @@ struct FolderFs {
     limits: WriteLimits,
     shared: Arc<FolderShared>,
     locks: RequestLocks,
+    /// The modification time that a WebDAV `PUT` asks for.
+    upload_mtime: Option<SystemTime>,
+    /// The directory listing that has been read in advance for a `PROPFIND`.
+    listing: Option<Arc<Mutex<Vec<ListedEntry>>>>,
+}
+
+#[derive(Debug)]
+struct ListedEntry {
+    name: Vec<u8>,
+    info: FileInfo,
 }
 
 impl FolderConfig {
@@ -182,7 +198,15 @@ impl FolderConfig {
         let dir = Arc::new(self.open_dir()?);
         // S3 requests never hold locks, so the caller name is empty. WebDAV requests substitute their own.
         let locks = RequestLocks::new(dir.clone(), shared.clone(), "");
-        let fs = FolderFs { dir, writable: self.writable, limits: self.limits, shared, locks };
+        let fs = FolderFs {
+            dir,
+            writable: self.writable,
+            limits: self.limits,
+            shared,
+            locks,
+            upload_mtime: None,
+            listing: None,
+        };
         let methods = if self.writable { DavMethodSet::WEBDAV_RW } else { DavMethodSet::WEBDAV_RO };
         let handler = DavHandler::builder().filesystem(Box::new(fs.clone())).methods(methods);
         let dav = handler.autoindex(true).read_buf_size(READ_BUFFER_SIZE).build_handler();
@@ -285,8 +309,10 @@ fn remove_temp_if_abandoned(dir: &Dir, entry: &DirEntry) {
         return;
     }
     let Ok(metadata) = entry.metadata() else { return };
-    let modified = metadata.modified().map(cap_std::time::SystemTime::into_std);
-    if modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > ABANDONED_AGE)) {
+    let age = |time: io::Result<cap_std::time::SystemTime>| time.ok()?.into_std().elapsed().ok();
+    // An upload gets its client's modification time just before it is renamed.
+    let is_in_use = metadata.is_file() && age(metadata.accessed()).is_none_or(|age| age < IN_USE_AGE);
+    if !is_in_use && age(metadata.modified()).is_some_and(|age| age > ABANDONED_AGE) {
         let _ = if metadata.is_dir() { dir.remove_dir_all(entry.file_name()) } else { entry.remove_file() };
     }
 }
@@ -313,12 +339,25 @@ struct FileInfo {
     length: u64,
     modified: Option<SystemTime>,
     is_dir: bool,
+    /// The inode number and the status change time, in seconds and nanoseconds. Unlike the modification time,
+    /// they cannot be set, so they change with the content. Zero on Windows.
+    revision: (u64, i64, i64),
 }
 
 impl FileInfo {
     fn from_metadata(metadata: &Metadata) -> Self {
         let modified = metadata.modified().ok().map(cap_std::time::SystemTime::into_std);
-        Self { length: metadata.len(), modified, is_dir: metadata.is_dir() }
+        // Formatting an HTTP date panics outside this range.
+        let latest = SystemTime::UNIX_EPOCH + Duration::from_secs(MAX_UNIX_TIME_S);
+        let modified = modified.map(|modified| modified.clamp(SystemTime::UNIX_EPOCH, latest));
+        #[cfg(unix)]
+        let revision = {
+            use cap_std::fs::MetadataExt;
+            (metadata.ino(), metadata.ctime(), metadata.ctime_nsec())
+        };
+        #[cfg(not(unix))]
+        let revision = (0, 0, 0);
+        Self { length: metadata.len(), modified, is_dir: metadata.is_dir(), revision }
     }
 }
 
@@ -338,6 +377,9 @@ impl DavMetaData for FileInfo {
     /// Always includes a hyphen, because some S3 clients treat an ETag without one as an MD5 digest.
     fn etag(&self) -> Option<String> {
         let since = self.modified?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
-        Some(format!("{:x}-{:x}", self.length, since.as_micros()))
+        let (inode, changed_s, changed_ns) = self.revision;
+        let hash =
+            digest(&SHA256, format!("{} {inode} {changed_s} {changed_ns}", since.as_nanos()).as_bytes());
+        Some(format!("{:x}-{}", self.length, hex::encode(&hash.as_ref()[..8])))
     }
 }

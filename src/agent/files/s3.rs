@@ -182,7 +182,12 @@ async fn route_object_request(folder: &FolderHandler, request: S3Request, body: 
         ("DELETE", Some(id)) => multipart::abort_upload(fs, &request, &id).await,
         ("DELETE", None) => {
             request.allow_only_parameters(&[])?;
-            objects::delete_object(fs, &request.key).await?;
+            objects::delete_object(
+                fs,
+                &request.key,
+                request.headers.get(header::IF_MATCH).map(objects::etag_text),
+            )
+            .await?;
             Ok(empty_response(StatusCode::NO_CONTENT))
         }
         _ => Err(S3Error::not_implemented(format!("unsupported object operation ({})", request.method))),
@@ -231,7 +236,7 @@ impl S3Request {
     }
 
     fn header(&self, name: &str) -> Option<&str> {
-        self.headers.get(name).and_then(|value| value.to_str().ok())
+        self.headers.get(name).and_then(|value| str::from_utf8(value.as_bytes()).ok())
     }
 
     fn parameter(&self, name: &str) -> &str {
@@ -342,13 +347,13 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
     for (key, info) in &page.entries {
         match info {
             Some(info) => result.add_nested("Contents", |file| {
-                file.add_element("Key", name(key));
+                file.add_key("Key", &name(key));
                 file.add_element("LastModified", xml::format_timestamp(info.modified));
                 file.add_element("ETag", metadata::quoted_etag(info));
                 file.add_element("Size", info.length);
                 file.add_element("StorageClass", "STANDARD");
             }),
-            None => result.add_nested("CommonPrefixes", |folder| folder.add_element("Prefix", name(key))),
+            None => result.add_nested("CommonPrefixes", |folder| folder.add_key("Prefix", &name(key))),
         }
     }
     Ok(xml_response(result.finish()))

@@ -52,10 +52,14 @@ impl TempFile {
     }
 
     /// Moves the file into place, failing with `AlreadyExists` if the destination exists.
-    pub(crate) fn rename_if_absent(self) -> io::Result<()> {
+    pub(crate) fn rename_if_absent(mut self) -> io::Result<()> {
         // Linking is atomic, even between agents: of two concurrent attempts, one fails.
         match self.dir.hard_link(&self.temp_path, &self.dir, &self.destination) {
-            Ok(()) => Ok(()),
+            Ok(()) => {
+                // Removing a link changes the file's ETag, so it cannot be left to the background.
+                self.is_renamed = self.dir.remove_file(&self.temp_path).is_ok();
+                Ok(())
+            }
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(error),
             // Fall back to renaming on file systems without hard links.
             Err(_) if self.dir.symlink_metadata(&self.destination).is_err() => self.rename(),

@@ -193,7 +193,8 @@ async fn listing_removes_abandoned_temp_files() {
     let folder = tempfile::tempdir().unwrap();
     let write = |name: &str, age: u64| {
         let file = fs::File::create(folder.path().join(name)).unwrap();
-        file.set_modified(SystemTime::now() - Duration::from_secs(age)).unwrap();
+        let time = SystemTime::now() - Duration::from_secs(age);
+        file.set_times(fs::FileTimes::new().set_modified(time).set_accessed(time)).unwrap();
     };
     write(".warren-part-old", 90_000);
     write(".warren-part-new", 60);
@@ -213,6 +214,70 @@ async fn listing_removes_abandoned_temp_files() {
         let inner = config.create_handler(Arc::default()).unwrap().fs;
         assert!(inner.read_dir(&root, ReadDirMeta::Data).await.is_ok());
         assert_eq!(names(), remaining);
+    }
+}
+
+#[tokio::test]
+async fn listing_keeps_an_upload_that_has_just_been_given_an_old_time() {
+    let temp = tempfile::tempdir().unwrap();
+    let inner = folder_config(temp.path(), true).create_handler(Arc::default()).unwrap().fs;
+    let (_, upload) = TempFile::create(inner.dir.clone(), Path::new("a")).unwrap();
+    modified_time::set_for_upload(&inner.dir, &upload.temp_path, SystemTime::UNIX_EPOCH);
+    assert!(inner.list_dir(&DavPath::new("/").unwrap()).await.unwrap().is_empty());
+    upload.persist().unwrap();
+}
+
+#[tokio::test]
+async fn download_fails_if_the_file_is_truncated() {
+    let temp = tempfile::tempdir().unwrap();
+    fs::write(temp.path().join("a"), "content").unwrap();
+    let inner = folder_config(temp.path(), false).create_handler(Arc::default()).unwrap().fs;
+    let options = DavOptions { read: true, ..DavOptions::default() };
+    let mut download = inner.open(&DavPath::new("/a").unwrap(), options).await.unwrap();
+    fs::write(temp.path().join("a"), "").unwrap();
+    assert!(download.read_bytes(7).await.is_err());
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn unreadable_directory_is_not_listed_as_empty() {
+    use std::os::unix::fs::PermissionsExt;
+    let temp = tempfile::tempdir().unwrap();
+    let (folder, closed) = (folder_config(temp.path(), false), temp.path().join("closed"));
+    write_files(temp.path(), &[("closed/a", "1")]);
+    fs::set_permissions(&closed, fs::Permissions::from_mode(0o100)).unwrap();
+    // Root can read the directory regardless of its mode.
+    let expected = if fs::read_dir(&closed).is_err() { 403 } else { 207 };
+    let status = request_status(&folder, "PROPFIND", "/closed/", &[("depth", "1")], "").await;
+    fs::set_permissions(&closed, fs::Permissions::from_mode(0o700)).unwrap();
+    assert_eq!(status, expected);
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn proppatch_sets_the_modification_time_or_changes_nothing() {
+    let temp = tempfile::tempdir().unwrap();
+    let folder = folder_config(temp.path(), true);
+    write_files(temp.path(), &[("d/a", "1")]);
+    let windows = "<Z:Win32FileAttributes>20</Z:Win32FileAttributes>\
+                   <Z:Win32LastModifiedTime>Thu, 01 Jan 1970 00:00:09 GMT</Z:Win32LastModifiedTime>";
+    for path in ["d/a", "d"] {
+        for (properties, status, expected_s) in [
+            ("<lastmodified>7</lastmodified>", "200", 7),
+            ("<getlastmodified>Thu, 01 Jan 1970 00:00:08 GMT</getlastmodified>", "200", 8),
+            (windows, "200", 9),
+            ("<lastmodified>soon</lastmodified>", "409", 9),
+            ("<lastmodified>10</lastmodified><getetag>x</getetag>", "424", 9),
+        ] {
+            let body = format!(
+                "<propertyupdate xmlns='DAV:' xmlns:Z='urn:schemas-microsoft-com:'>\
+                 <set><prop>{properties}</prop></set></propertyupdate>"
+            );
+            let (_, text) = send_request(&folder, "PROPPATCH", &format!("/{path}"), &body).await;
+            assert!(text.contains(&format!("HTTP/1.1 {status}")) && !text.contains("warren"), "{text}");
+            let modified = temp.path().join(path).metadata().unwrap().modified().unwrap();
+            assert_eq!(modified, SystemTime::UNIX_EPOCH + Duration::from_secs(expected_s), "{properties}");
+        }
     }
 }
 
@@ -337,6 +402,8 @@ async fn failed_copy_or_move_keeps_the_destination() {
         ("COPY", "/new/small", "/old", ("depth", "0"), 403),
         ("MOVE", "/missing", "/old", ("overwrite", "T"), 404),
         ("MOVE", "/new", "/old", ("overwrite", "F"), 412),
+        ("MOVE", "/new", "/old", ("overwrite", "f"), 412),
+        ("MOVE", "/new", "/old", ("overwrite", "no"), 400),
         ("MOVE", "/new", "/old", ("if-match", "\"stale\""), 412),
         ("MOVE", "/locked", "/old", ("overwrite", "T"), 423),
         ("MOVE", "/new", "/locked", ("overwrite", "T"), 423),

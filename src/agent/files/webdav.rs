@@ -1,26 +1,69 @@
 //! Serves WebDAV requests (RFC 4918) through dav-server, adding request validation and descriptive errors.
 
-use dav_server::{DavConfig, body::Body as DavBody, davpath::DavPath};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use dav_server::{DavConfig, body::Body as DavBody, davpath::DavPath, fs::FsError};
 use http_body_util::{BodyExt, Collected, Full, Limited};
-use hyper::{Method, Request, Response, StatusCode, body::Incoming, header};
+use hyper::{
+    HeaderMap, Method, Request, Response, StatusCode,
+    body::Incoming,
+    header::{self, HeaderName, HeaderValue},
+};
+use parking_lot::Mutex;
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use warren_protocols::http::CALLER_HEADER;
 use xml::reader::{EventReader, XmlEvent};
 
 use super::{
     FolderFs, FolderHandler, FolderResponse, RequestLocks,
     copy_move::{CopyMoveFs, CopyMoveKind},
+    modified_time,
 };
 
 /// Maximum size of an XML request body, in bytes.
 const MAX_XML_SIZE: usize = 64 << 10;
 /// Maximum nesting depth of an XML request body.
 const MAX_XML_DEPTH: usize = 32;
+/// The ownCloud extension with which a `PUT` sets the modification time, and its response confirms that.
+const OC_MTIME: HeaderName = HeaderName::from_static("x-oc-mtime");
+/// The bytes in `Destination` that dav-server would drop, or take for a slash.
+const ESCAPED_IN_DESTINATION: &AsciiSet = &CONTROLS.add(b'\\');
 
-pub(crate) async fn handle_request(handler: &FolderHandler, request: Request<Incoming>) -> FolderResponse {
+pub(crate) async fn handle_request(
+    handler: &FolderHandler,
+    mut request: Request<Incoming>,
+) -> FolderResponse {
+    if !normalize_copy_headers(request.headers_mut()) {
+        return error_response(StatusCode::BAD_REQUEST, "the Overwrite header must be T or F");
+    }
     let FolderHandler { dav, fs } = handler;
     let caller = request.headers().get(CALLER_HEADER).and_then(|name| name.to_str().ok()).unwrap_or_default();
     let locks = RequestLocks::new(fs.dir.clone(), fs.shared.clone(), caller);
-    let files = FolderFs { locks: locks.clone(), ..fs.clone() };
+    let mut files = FolderFs { locks: locks.clone(), ..fs.clone() };
+    let mtime = request.headers().get(OC_MTIME).filter(|_| request.method() == Method::PUT);
+    let upload_mtime = mtime.and_then(|mtime| modified_time::parse_unix_time(mtime.to_str().ok()?));
+    if mtime.is_some() && upload_mtime.is_none() {
+        return error_response(StatusCode::BAD_REQUEST, "X-OC-Mtime must be a number of seconds since 1970");
+    }
+    files.upload_mtime = upload_mtime;
+    // dav-server would report an unreadable directory as empty.
+    if let Some(path) = listed_path(&request) {
+        match files.list_dir(&path).await {
+            Ok(entries) => files.listing = Some(Arc::new(Mutex::new(entries))),
+            // The path may be a file.
+            Err(FsError::NotFound) => {}
+            Err(FsError::Forbidden) => {
+                return error_response(
+                    StatusCode::FORBIDDEN,
+                    "failed to list the directory: permission denied",
+                );
+            }
+            Err(_) => {
+                return error_response(StatusCode::INTERNAL_SERVER_ERROR, "failed to list the directory");
+            }
+        }
+    }
     let copy_move = match (copy_move_kind(&request), DavPath::new(request.uri().path())) {
         (Some(kind), Ok(source)) => Some(CopyMoveFs::new(files.clone(), source, kind)),
         (Some(_), Err(_)) => return error_response(StatusCode::BAD_REQUEST, "invalid path"),
@@ -33,7 +76,13 @@ pub(crate) async fn handle_request(handler: &FolderHandler, request: Request<Inc
     };
     let response = match *request.method() {
         Method::PUT if !request.headers().contains_key(header::CONTENT_RANGE) => {
-            dav.handle_with(config, request).await
+            let mut response = dav.handle_with(config, request).await;
+            let stored = response.headers().get(header::LAST_MODIFIED);
+            if upload_mtime.zip(stored).is_some_and(|(time, stored)| *stored == httpdate::fmt_http_date(time))
+            {
+                response.headers_mut().insert(OC_MTIME, HeaderValue::from_static("accepted"));
+            }
+            response
         }
         // A partial update cannot be atomic.
         Method::PUT | Method::PATCH => {
@@ -54,7 +103,16 @@ pub(crate) async fn handle_request(handler: &FolderHandler, request: Request<Inc
                     "the request body must be UTF-8 XML, must not contain a DOCTYPE and must not be nested too deeply",
                 );
             }
-            dav.handle_with(config, Request::from_parts(head, Full::new(text))).await
+            let with_times =
+                (head.method == "PROPPATCH").then(|| modified_time::to_private_namespace(&text)).flatten();
+            let has_times = with_times.is_some();
+            let request = Request::from_parts(head, Full::new(with_times.map_or(text, Bytes::from)));
+            let (head, mut body) = dav.handle_with(config, request).await.into_parts();
+            if has_times {
+                let text = body.collect().await.map(Collected::to_bytes).unwrap_or_default();
+                body = DavBody::from(modified_time::restore_namespaces(&text));
+            }
+            Response::from_parts(head, body)
         }
     };
     if let Some(error) = copy_move.and_then(|copy_move| copy_move.error()) {
@@ -64,6 +122,32 @@ pub(crate) async fn handle_request(handler: &FolderHandler, request: Request<Inc
         Some(error) => error_response(error.status().unwrap_or(response.status()), &error.to_string()),
         None => response.map(BodyExt::boxed_unsync),
     }
+}
+
+/// Rewrites `Destination` and `Overwrite` so that dav-server reads them correctly. Returns `false` if
+/// `Overwrite` is invalid, which it would take for `T`.
+fn normalize_copy_headers(headers: &mut HeaderMap) -> bool {
+    if let Some(destination) = headers.get_mut("destination")
+        && let Ok(escaped) =
+            percent_encode(destination.as_bytes(), ESCAPED_IN_DESTINATION).to_string().parse()
+    {
+        *destination = escaped;
+    }
+    let Some(overwrite) = headers.get("overwrite") else { return true };
+    let overwrite = match overwrite.as_bytes() {
+        b"T" | b"t" => "T",
+        b"F" | b"f" => "F",
+        _ => return false,
+    };
+    headers.insert("overwrite", HeaderValue::from_static(overwrite));
+    true
+}
+
+/// Returns the path of a `PROPFIND` that lists one directory.
+fn listed_path(request: &Request<Incoming>) -> Option<DavPath> {
+    let is_listing =
+        request.method() == "PROPFIND" && request.headers().get("depth").is_none_or(|depth| depth == "1");
+    DavPath::new(request.uri().path()).ok().filter(|_| is_listing)
 }
 
 /// The operation of a `COPY` or `MOVE` request. `None` for other methods.

@@ -8,7 +8,7 @@ use http_body_util::{BodyExt, Empty};
 use hyper::{
     HeaderMap, Request, StatusCode,
     body::Bytes,
-    header::{self, HeaderName},
+    header::{self, HeaderName, HeaderValue},
 };
 use percent_encoding::percent_decode_str;
 use tokio::{fs::File, io::AsyncWriteExt};
@@ -89,8 +89,6 @@ pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> 
         _ => {}
     }
     metadata.add_to_headers(response.headers_mut());
-    let modified = httpdate::fmt_http_date(xml::round_up_to_seconds(info.modified));
-    set_header(&mut response, header::LAST_MODIFIED, &modified);
     for (parameter, name) in RESPONSE_OVERRIDES {
         match request.parameter(parameter) {
             "" => {}
@@ -109,13 +107,13 @@ pub(super) struct Preconditions {
 
 impl Preconditions {
     pub(super) fn from_headers(headers: &HeaderMap) -> Result<Self, S3Error> {
-        let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        let must_not_exist = match text(header::IF_NONE_MATCH) {
+        let text = |name| headers.get(name).map(etag_text);
+        let must_not_exist = match text(header::IF_NONE_MATCH).as_deref() {
             None => false,
             Some("*") => true,
             Some(_) => return Err(S3Error::not_implemented("If-None-Match supports only `*` on uploads")),
         };
-        Ok(Self { must_not_exist, if_match: text(header::IF_MATCH).map(str::to_owned) })
+        Ok(Self { must_not_exist, if_match: text(header::IF_MATCH) })
     }
 
     /// Evaluates `If-Match` and `If-None-Match` (RFC 9110, section 13.1). Fails with `NoSuchKey` or
@@ -133,6 +131,11 @@ impl Preconditions {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns the value of a conditional header. One that is not text matches no ETag.
+pub(super) fn etag_text(value: &HeaderValue) -> String {
+    String::from_utf8_lossy(value.as_bytes()).into_owned()
 }
 
 /// Renames a fully written file into place, if its preconditions and locks still allow it. Returns its new
@@ -262,7 +265,7 @@ pub(super) fn open_copy_source(
         if name != "x-amz-copy-source-if-match" {
             return Err(S3Error::not_implemented(format!("`{name}` is not supported")));
         }
-        let if_match = value.to_str().ok().map(str::to_owned);
+        let if_match = Some(etag_text(value));
         Preconditions { must_not_exist: false, if_match }.check(dir, path)?;
     }
     // Check the file type first: opening a pipe would block forever.
@@ -275,21 +278,22 @@ pub(super) fn open_copy_source(
 pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result {
     request.allow_only_parameters(&[])?;
     let (source, conditions) = (parse_copy_source(request)?, Preconditions::from_headers(&request.headers)?);
-    let (mut file, temp_file) = create_upload_temp_file(fs, &request.key, &conditions).await?;
+    fs.check_writable()?;
+    // The source is opened first, so that a failed copy creates no directories.
     let headers = request.headers.clone();
-    let replaces_metadata = request.header("x-amz-metadata-directive") == Some("REPLACE");
+    let open = move |dir: &Dir, path: &Path| {
+        Ok(open_copy_source(dir, path, &headers).map(|file| (file, ObjectMetadata::read(dir, path))))
+    };
+    let (mut from, mut metadata) = fs.run_blocking_at(source.path, open).await??;
+    let (mut file, temp_file) = create_upload_temp_file(fs, &request.key, &conditions).await?;
+    if request.header("x-amz-metadata-directive") == Some("REPLACE") {
+        metadata = ObjectMetadata::from_headers(&request.headers);
+    }
     let (dir, owned_fs) = (fs.dir.clone(), fs.clone());
     let copied = run_blocking(move || {
-        let path = unicode_names::match_unicode_form_on_disk(&dir, &source.path);
-        let mut from = open_copy_source(&dir, &path, &headers)?;
         owned_fs.limits.check_write(&dir, from.metadata()?.len())?;
         io::copy(&mut from, &mut file)?;
         file.sync_all()?;
-        let metadata = if replaces_metadata {
-            ObjectMetadata::from_headers(&headers)
-        } else {
-            ObjectMetadata::read(&dir, &path)
-        };
         let info = commit_upload(&owned_fs, temp_file, metadata, &conditions)?;
         let result = XmlWriter::new("CopyObjectResult").with_element("ETag", quoted_etag(&info));
         Ok(result.with_element("LastModified", xml::format_timestamp(info.modified)).finish())
@@ -298,10 +302,14 @@ pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result 
 }
 
 /// Deletes an object. As in S3, deleting a missing key succeeds. A non-empty directory is left in place.
-pub(super) async fn delete_object(fs: &FolderFs, key: &str) -> Result<(), S3Error> {
+pub(super) async fn delete_object(fs: &FolderFs, key: &str, if_match: Option<String>) -> Result<(), S3Error> {
     fs.check_writable()?;
     let KeyPath { path, is_dir } = key_to_path(key)?;
     check_locks(fs, &path, WriteKind::Entry).await?;
+    if if_match.is_some() {
+        let conditions = Preconditions { must_not_exist: false, if_match };
+        fs.run_blocking_at(path.clone(), move |dir, path| Ok(conditions.check(dir, path))).await??;
+    }
     let remove = move |dir: &Dir, path: &Path| {
         use io::ErrorKind::{DirectoryNotEmpty, IsADirectory, NotADirectory, NotFound};
         let removed = if is_dir { dir.remove_dir(path) } else { dir.remove_file(path) };
@@ -326,7 +334,7 @@ pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
     let mut result = XmlWriter::new("DeleteResult");
     for file in files {
         let key = file.get("Key").map(String::as_str).unwrap_or_default();
-        match delete_object(fs, key).await {
+        match delete_object(fs, key, file.get("ETag").cloned()).await {
             Ok(()) if is_quiet => {}
             Ok(()) => result.add_nested("Deleted", |deleted| deleted.add_element("Key", key)),
             Err(error) => result.add_nested("Error", |xml| {

@@ -36,6 +36,16 @@ impl XmlWriter {
         self.text.push_str(&format!("<{name}>{}</{name}>", escape_xml(&value.to_string())));
     }
 
+    /// Adds an object key without dropping the characters that XML 1.0 does not allow. As with Amazon S3, a
+    /// strict parser then fails, and its client must ask for `encoding-type=url`.
+    pub(super) fn add_key(&mut self, name: &str, key: &str) {
+        let escape = |character: char| match escape_xml(character.encode_utf8(&mut [0; 4])) {
+            escaped if escaped.is_empty() => format!("&#{};", u32::from(character)),
+            escaped => escaped,
+        };
+        self.text.push_str(&format!("<{name}>{}</{name}>", key.chars().map(escape).collect::<String>()));
+    }
+
     pub(super) fn add_nested(&mut self, name: &str, write: impl FnOnce(&mut Self)) {
         self.text.push_str(&format!("<{name}>"));
         write(self);
@@ -47,16 +57,10 @@ impl XmlWriter {
     }
 }
 
-/// Rounds up to whole seconds, the resolution of S3. Rounding down would make a file appear older than its
-/// source.
-pub(super) fn round_up_to_seconds(time: Option<SystemTime>) -> SystemTime {
-    let since = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or_default();
-    let seconds = since.as_secs() + u64::from(since.subsec_nanos() > 0);
-    SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(seconds)
-}
-
+/// Formats a time in whole seconds, rounded down as in `Last-Modified`. Rounding up would hide a change that
+/// follows within the same second from clients that compare times.
 pub(super) fn format_timestamp(time: Option<SystemTime>) -> String {
-    let time = Timestamp::try_from(round_up_to_seconds(time)).unwrap_or_default();
+    let time = time.and_then(|time| Timestamp::try_from(time).ok()).unwrap_or_default();
     time.strftime("%Y-%m-%dT%H:%M:%S.000Z").to_string()
 }
 
@@ -139,12 +143,15 @@ mod tests {
     }
 
     #[test]
-    fn writer_escapes_text_and_rounds_times_up() {
+    fn writer_escapes_text_and_rounds_times_down() {
         let mut document = XmlWriter::new("R").with_element("A", "<&>\"\r\u{1}ü");
         document.add_nested("G", |group| group.add_element("B", 1));
         let text = document.finish();
         assert!(text.ends_with("<A>&lt;&amp;&gt;&quot;&#13;ü</A><G><B>1</B></G></R>"), "{text}");
+        let mut document = XmlWriter::new("R");
+        document.add_key("K", "<\u{1}");
+        assert!(document.finish().ends_with("<K>&lt;&#1;</K></R>"));
         let moment = SystemTime::UNIX_EPOCH + std::time::Duration::from_millis(1_500);
-        assert_eq!(format_timestamp(Some(moment)), "1970-01-01T00:00:02.000Z");
+        assert_eq!(format_timestamp(Some(moment)), "1970-01-01T00:00:01.000Z");
     }
 }

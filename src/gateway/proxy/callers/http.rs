@@ -44,7 +44,7 @@ use warren_protocols::{
         ALPN, CredentialKind, Origin, OriginRewriter, has_unsupported_transfer_coding, is_refused_method,
         sandbox_response,
     },
-    s3::is_signed,
+    s3::{headers_from_query, is_signed},
 };
 
 use super::{CallerError, CallerServices, Principal, revocation::RevocationSignal};
@@ -488,6 +488,13 @@ impl HttpConnection {
             let text =
                 "the only supported Transfer-Encoding is chunked; use Content-Encoding to compress a body";
             return self.reject(StatusCode::NOT_IMPLEMENTED, "unsupported_transfer_coding", text);
+        }
+        if is_s3 {
+            let Some(headers) = headers_from_query(request.uri()) else {
+                let text = "an x-amz- query parameter is not a valid header";
+                return rejection_response(StatusCode::BAD_REQUEST, "invalid_request", text);
+            };
+            request.headers_mut().extend(headers);
         }
         if is_s3 && !s3::rewrite_request_for_agent(&mut request, &self.resource_key.resource) {
             return rejection_response(
