@@ -58,6 +58,10 @@ fn config_values_keep_their_text_or_are_refused() {
         (gateway().args(["--public-url", "https://gateway:84430"]).output(), "invalid URL"),
         (gateway().arg("--data-dir").arg(latin1).output(), "argument 4 is not valid UTF-8"),
         (gateway().env("WARREN_OPERATOR_KEY", latin1).output(), "WARREN_OPERATOR_KEY is not valid UTF-8"),
+        (
+            warren().args(["agent", "--dump-config"]).env("WARREN_NO_PEER_RELAY", "false\r").output(),
+            "not a boolean",
+        ),
         (warren().args(["resources", "create", "db"]).args(login).output(), "more than once"),
     ] {
         refusals.push((output.unwrap().into(), expected));

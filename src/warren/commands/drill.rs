@@ -264,8 +264,10 @@ impl Drill<'_> {
 }
 
 fn parse_outage_seconds(text: &str) -> Result<u32, InvalidValue> {
-    let seconds =
-        parse_duration(text).map(|duration| duration.as_secs()).filter(|seconds| (1..=300).contains(seconds));
+    let seconds = parse_duration(text)
+        .filter(|duration| duration.subsec_nanos() == 0)
+        .map(|duration| duration.as_secs())
+        .filter(|seconds| (1..=300).contains(seconds));
     seconds.and_then(|seconds| seconds.try_into().ok()).ok_or(InvalidValue("a duration between 1s and 5m"))
 }
 

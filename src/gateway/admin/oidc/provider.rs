@@ -238,7 +238,7 @@ impl OidcClient {
         let Some(path) = &self.config.client_secret_file else { return Ok(None) };
         let content =
             tokio::fs::read(path).await.and_then(text_file::decode).map_err(|_| SignInError::SecretFile)?;
-        Ok(Some(content.trim().to_owned()))
+        Ok(Some(content.trim_end_matches(['\r', '\n']).to_owned()))
     }
 }
 

@@ -65,7 +65,7 @@ pub(crate) struct SiteArgs {
     #[arg(long, env = "WARREN_PEER_ADVERTISE", value_name = "HOST:PORT", help_heading = "Group")]
     pub(crate) peer_advertise: Option<String>,
     /// Never relay traffic to or from other agents in the group through the gateway
-    #[arg(long, env = "WARREN_NO_PEER_RELAY", help_heading = "Group", value_parser = clap::builder::FalseyValueParser::new())]
+    #[arg(long, env = "WARREN_NO_PEER_RELAY", help_heading = "Group", value_parser = clap::builder::BoolishValueParser::new())]
     pub(crate) no_peer_relay: bool,
     /// Address on which to serve /metrics, /livez and /readyz [default: none]
     #[arg(long, env = "WARREN_METRICS", value_name = "ADDR", help_heading = "Observability")]
