@@ -90,6 +90,11 @@ pub trait Frontend: Debug + Send + Sync {
         caller: &dyn AuthorizedCaller,
         gateway: &dyn FrontendContext,
     ) -> Result<Option<Box<dyn AgentSession>>, HandshakeError>;
+
+    /// Reads as much of a login as the protocol requires before an error, declining TLS, and returns the
+    /// encoded `rejection`. Returns `None` if the client does not speak this protocol. `warren connect` uses
+    /// this when it cannot open a session, and sets the timeout.
+    async fn prepare_rejection(&self, client: &mut DynStream, rejection: &Rejection) -> Option<Bytes>;
 }
 
 /// What the gateway offers a frontend before the client has authenticated. There is one per connection.

@@ -19,6 +19,7 @@ use warren_core::config::LoginProtocol;
 use crate::{backend::Backend, frontend::Frontend};
 
 pub mod backend;
+pub mod caller_tunnel;
 pub mod command_result_header;
 pub mod frontend;
 pub mod http;

@@ -5,7 +5,7 @@ use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::http::MAX_HEADERS;
+use crate::{caller_tunnel::encode_http_rejection, http::MAX_HEADERS, rejection::Rejection};
 
 const MAX_HEAD_LEN: usize = 8 * 1024;
 const HOP_BY_HOP: [&str; 4] = ["connection", "keep-alive", "proxy-authorization", "proxy-connection"];
@@ -26,6 +26,15 @@ impl ProxyProtocol {
             // Granted, from 0.0.0.0:0.
             Self::Socks => &[SOCKS_VERSION, 0, 0, 1, 0, 0, 0, 0, 0, 0],
             Self::Http => b"HTTP/1.1 200 OK\r\n\r\n",
+        }
+    }
+
+    /// Returns the reply for a proxy whose own token the gateway has rejected.
+    pub fn token_rejected_reply(self, rejection: &Rejection) -> Vec<u8> {
+        match self {
+            // Connection not allowed by ruleset.
+            Self::Socks => vec![SOCKS_VERSION, 2, 0, 1, 0, 0, 0, 0, 0, 0],
+            Self::Http => encode_http_rejection(rejection),
         }
     }
 

@@ -1,6 +1,6 @@
 //! The CLI's gRPC client for the admin API.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tonic::{
     Request, Response, Status,
@@ -35,9 +35,13 @@ pub(crate) struct AdminClient {
 /// The transport used by the generated clients.
 pub(crate) type AuthChannel = InterceptedService<Channel, BearerAuth>;
 
-/// An interceptor that adds the bearer token and the deadline to every RPC.
+/// An interceptor that adds the bearer token and the deadline to every RPC. It rereads the token each time, so
+/// that a long-running command outlives it.
 #[derive(Debug, Clone)]
-pub(crate) struct BearerAuth(MetadataValue<Ascii>);
+pub(crate) struct BearerAuth {
+    config: Arc<ConnectionConfig>,
+    header: MetadataValue<Ascii>,
+}
 
 macro_rules! service_clients {
     ($($name:ident: $module:ident::$client:ident;)*) => {
@@ -67,10 +71,8 @@ service_clients! {
 impl AdminClient {
     /// Connects eagerly, so that an unreachable gateway is reported before the first RPC and with a hint.
     pub(crate) async fn connect(config: &ConnectionConfig) -> Result<Self, CliError> {
-        let mut header: MetadataValue<Ascii> = format!("Bearer {}", config.token)
-            .parse()
-            .map_err(|_| CliError::usage("the API token contains invalid characters"))?;
-        header.set_sensitive(true);
+        let header = bearer_header(&config.token)
+            .ok_or_else(|| CliError::usage("the API token contains invalid characters"))?;
         let dialer = dial::ApiDialer::new(config)?;
         let connector = dialer.into_connector().await?;
         // The connector handles TLS. An https URI would make tonic require its own TLS configuration.
@@ -84,16 +86,26 @@ impl AdminClient {
             CliError::unreachable(format!("failed to connect to the gateway at {}", config.api))
                 .with_source(error)
         })?;
-        Ok(Self { service: InterceptedService::new(channel, BearerAuth(header)) })
+        let auth = BearerAuth { config: Arc::new(config.clone()), header };
+        Ok(Self { service: InterceptedService::new(channel, auth) })
     }
 }
 
 impl Interceptor for BearerAuth {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        request.metadata_mut().insert("authorization", self.0.clone());
+        if let Some(header) = self.config.reread_token().as_deref().and_then(bearer_header) {
+            self.header = header;
+        }
+        request.metadata_mut().insert("authorization", self.header.clone());
         request.set_timeout(RPC_TIMEOUT);
         Ok(request)
     }
+}
+
+fn bearer_header(token: &str) -> Option<MetadataValue<Ascii>> {
+    let mut header: MetadataValue<Ascii> = format!("Bearer {token}").parse().ok()?;
+    header.set_sensitive(true);
+    Some(header)
 }
 
 /// Awaits an RPC and returns its response message, or an error if it fails or exceeds [`RPC_TIMEOUT`].

@@ -100,6 +100,21 @@ impl Frontend for LdapFrontend {
         };
         Ok(session_or_reject(&mut client, id, session).await)
     }
+
+    async fn prepare_rejection(&self, mut client: &mut DynStream, rejection: &Rejection) -> Option<Bytes> {
+        let message = codec::read_message(&mut client).await.ok()??;
+        let (id, request) = codec::decode_request(&message).ok()?;
+        let (code, text) = (rejection_code(rejection), rejection.full_message(MAX_MESSAGE_LEN));
+        Some(Bytes::from(match request {
+            LdapRequest::Bind(_) => codec::encode_bind_result(id, code, &text),
+            LdapRequest::StartTls => codec::encode_start_tls_result(id, code, &text),
+            LdapRequest::ReadRootDse => {
+                codec::encode_result(id, codec::operation::SEARCH_RESULT_DONE, code, &text)
+            }
+            LdapRequest::Other { response } => codec::encode_result(id, response, code, &text),
+            LdapRequest::Abandon | LdapRequest::Unbind => return None,
+        }))
+    }
 }
 
 /// Accepts LDAPS or StartTLS. Returns `None` if the client leaves without either.
@@ -215,14 +230,18 @@ async fn session_or_reject(
         Ok(session) => return Some(session),
         Err(rejection) => rejection,
     };
-    let code = match rejection.kind {
+    let code = rejection_code(&rejection);
+    send_rejection(client, &codec::encode_bind_result(id, code, &rejection.full_message(MAX_MESSAGE_LEN)))
+        .await;
+    None
+}
+
+fn rejection_code(rejection: &Rejection) -> u32 {
+    match rejection.kind {
         RejectionKind::InvalidToken => result_code::INVALID_CREDENTIALS,
         RejectionKind::Forbidden => result_code::INSUFFICIENT_ACCESS_RIGHTS,
         RejectionKind::Protocol => result_code::PROTOCOL_ERROR,
         RejectionKind::Overloaded => result_code::BUSY,
         RejectionKind::Unavailable => result_code::UNAVAILABLE,
-    };
-    send_rejection(client, &codec::encode_bind_result(id, code, &rejection.full_message(MAX_MESSAGE_LEN)))
-        .await;
-    None
+    }
 }

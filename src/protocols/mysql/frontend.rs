@@ -126,6 +126,10 @@ impl Frontend for MysqlFrontend {
         session.finish();
         Ok(None)
     }
+
+    async fn prepare_rejection(&self, _client: &mut DynStream, rejection: &Rejection) -> Option<Bytes> {
+        Some(packet::encode(0, &encode_greeting_error(rejection)))
+    }
 }
 
 /// Sends the handshake response to the backend and the server's result to the client. Returns whether the

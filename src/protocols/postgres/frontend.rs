@@ -106,6 +106,11 @@ impl Frontend for PostgresFrontend {
         }
         Ok(None)
     }
+
+    async fn prepare_rejection(&self, mut client: &mut DynStream, rejection: &Rejection) -> Option<Bytes> {
+        let is_login = matches!(read_startup(&mut client).await, Ok(FirstPacket::Startup(_)));
+        is_login.then(|| encode_rejection(rejection))
+    }
 }
 
 impl TokenProof for ScramExchange {

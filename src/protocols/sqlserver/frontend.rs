@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use tokio::{net::TcpStream, time::timeout};
 use warren_net::tls::TlsStream;
 
@@ -72,6 +73,16 @@ impl Frontend for SqlServerFrontend {
         };
         let (prelogin, Some(login)) = request? else { return Ok(None) };
         Ok(start_session(&mut client, caller, prelogin, login).await)
+    }
+
+    async fn prepare_rejection(&self, mut client: &mut DynStream, rejection: &Rejection) -> Option<Bytes> {
+        accept_prelogin(&mut client, ClientTransport::Tunneled).await.ok()?;
+        let is_tds72 = match read_login(&mut client).await {
+            Ok(login) => login.is_tds72(),
+            Err(ClientLoginError::Io(_) | ClientLoginError::NotTds) => return None,
+            Err(_) => true,
+        };
+        Some(encode_rejection(rejection, is_tds72))
     }
 }
 

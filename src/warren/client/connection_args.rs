@@ -47,8 +47,10 @@ pub(crate) struct ConnectionConfig {
     pub(crate) host: String,
     pub(crate) port: u16,
     pub(crate) token: String,
-    /// The token or `@FILE` as the user wrote it, so that a rotated token file can be read again.
-    pub(crate) token_source: String,
+    /// The token or `@FILE` as the user wrote it.
+    token_source: String,
+    /// The saved context that the token comes from, if any.
+    token_context: Option<String>,
     pub(crate) ca: Option<PathBuf>,
 }
 
@@ -74,7 +76,12 @@ impl ConnectionArgs {
                 "no token configured for {api}; run `warren login`, pass --token, or set WARREN_TOKEN (the initial admin token is in admin.token in the gateway's data directory)"
             ))
         })?;
-        ConnectionConfig::new(&api, &token, ca).map_err(Into::into)
+        let mut config = ConnectionConfig::new(&api, &token, ca)?;
+        if self.token.as_ref() != Some(&token) {
+            let current = || ContextFile::load(&context_file::path().ok()?).ok()?.current;
+            config.token_context = self.context.clone().or_else(current);
+        }
+        Ok(config)
     }
 
     /// Merges the settings from all sources in order of precedence.
@@ -144,8 +151,24 @@ impl ConnectionConfig {
                 .ok_or_else(invalid)?,
             token: resolve_token(token)?,
             token_source: token.to_owned(),
+            token_context: None,
             ca,
         })
+    }
+
+    /// Returns whether the token comes from a file or a saved context, where it can be replaced.
+    pub(crate) fn is_token_replaceable(&self) -> bool {
+        self.token_context.is_some() || is_regular_token_file(&self.token_source)
+    }
+
+    /// Reads the token again. Returns `None` if it cannot be replaced, or if its file is empty or unreadable,
+    /// as it is while a shell redirects to it.
+    pub(crate) fn reread_token(&self) -> Option<String> {
+        let Some(name) = &self.token_context else { return reread_token_file(&self.token_source) };
+        let saved = ContextFile::load(&context_file::path().ok()?).ok()?.contexts.remove(name)?;
+        // Never send a saved token to a gateway other than the one it was saved for.
+        let source = saved.token.filter(|_| saved.api == self.api)?;
+        if source.starts_with('@') { reread_token_file(&source) } else { Some(source.trim().to_owned()) }
     }
 
     /// Returns `host:port`, with an IPv6 address in brackets.
@@ -156,6 +179,15 @@ impl ConnectionConfig {
             format!("{}:{}", self.host, self.port)
         }
     }
+}
+
+/// Returns whether `source` is `@FILE` for a file that can be read more than once, unlike a pipe.
+fn is_regular_token_file(source: &str) -> bool {
+    source.strip_prefix('@').is_some_and(|path| Path::new(path).is_file())
+}
+
+fn reread_token_file(source: &str) -> Option<String> {
+    is_regular_token_file(source).then(|| resolve_token(source).ok()).flatten()
 }
 
 /// Returns the token in `text`, or reads it from the file if `text` is `@FILE`.

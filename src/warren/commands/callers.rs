@@ -38,7 +38,7 @@ pub(crate) enum CallersCommand {
         #[arg(long, required = true, value_name = "GROUP/RESOURCE")]
         allow: Vec<String>,
     },
-    /// Issue a new token for a caller, revoke the old token and close the caller's sessions
+    /// Issue a new token for a caller, revoke the old token and close the sessions that use it
     Rotate {
         /// Caller name or ID; use CUSTOMER/CALLER if the caller belongs to a customer
         caller: String,

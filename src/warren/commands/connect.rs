@@ -87,15 +87,15 @@ pub(crate) async fn run(args: ConnectArgs, format: OutputFormat) -> anyhow::Resu
     if let Some(file) = &args.ready_file {
         ready_file::remove(file)?;
     }
-    let mut tunnel = ClientTunnel::connect(&args.api.connection_config()?).await?;
-    let result = serve(&args, format, &mut tunnel).await;
+    let tunnel = ClientTunnel::connect(&args.api.connection_config()?).await?;
+    let result = serve(&args, format, &tunnel).await;
     // After `--exec` or `--stdio`, data may still be in flight. After a signal, exit without waiting for it.
     let close_timeout = if args.exec.is_empty() && !args.stdio { STOP_TIMEOUT } else { FLUSH_TIMEOUT };
     tunnel.close(close_timeout).await;
     result
 }
 
-async fn serve(args: &ConnectArgs, format: OutputFormat, tunnel: &mut ClientTunnel) -> anyhow::Result<()> {
+async fn serve(args: &ConnectArgs, format: OutputFormat, tunnel: &ClientTunnel) -> anyhow::Result<()> {
     if args.stdio {
         let [resource] = &*args.resources else {
             return Err(CliError::usage("--stdio requires exactly one resource").into());
@@ -110,10 +110,8 @@ async fn serve(args: &ConnectArgs, format: OutputFormat, tunnel: &mut ClientTunn
     }
     let mut endpoints = Vec::new();
     for (index, endpoint) in selected.into_iter().enumerate() {
-        // Do not reuse the port of a loopback target: if the agent runs on this machine, the target needs it.
-        let preferred_port = Some(endpoint.port).filter(|_| !endpoint.target_is_loopback);
-        let (resource, requested) = (endpoint.resource.clone(), args.listen.get(index).copied());
-        let listen = forward::listen_and_forward(tunnel, &resource, preferred_port, requested).await?;
+        let listen = forward::listen_and_forward(tunnel, endpoint, args.listen.get(index).copied()).await?;
+        let resource = endpoint.resource.clone();
         endpoints.push(LocalEndpoint { resource, listen, target_port: endpoint.port });
     }
     let proxy = match args.proxy {
@@ -137,15 +135,10 @@ async fn serve(args: &ConnectArgs, format: OutputFormat, tunnel: &mut ClientTunn
         format.show_result(&ready, "")?;
     }
     let Some(signals) = signals else { return exec::run(&args.exec, &endpoints, proxy).await };
-    tokio::select! {
-        failure = tunnel.wait_for_failure() => Err(failure.into()),
-        () = signals.drain.cancelled() => {
-            let linger = args.linger.unwrap_or_default();
-            // A second signal cuts the linger period short.
-            let _ = timeout(linger, signals.stop.cancelled()).await;
-            Ok(())
-        }
-    }
+    signals.drain.cancelled().await;
+    // A second signal cuts the linger period short.
+    let _ = timeout(args.linger.unwrap_or_default(), signals.stop.cancelled()).await;
+    Ok(())
 }
 
 fn select_resources<'a>(
@@ -225,6 +218,7 @@ mod tests {
             resource: resource.into(),
             port: 1,
             target_is_loopback: false,
+            protocol: None,
         };
         let endpoints =
             ["acme/site/db", "site/db", "acme/site/web", "acme/lab/x", "zulu/lab/x"].map(endpoint).into();

@@ -1,10 +1,9 @@
 //! Caller tunnels, which `warren connect` uses to multiplex sessions over one connection. When a tunnel
-//! breaks, its sessions resume on the next one.
+//! breaks, its sessions resume on the next one. A client can replace its token without interrupting them.
 
 use std::{
     collections::BTreeMap,
     error::Error,
-    hash::{BuildHasher, RandomState},
     net::SocketAddr,
     sync::{
         Arc,
@@ -19,36 +18,38 @@ use axum::{
 };
 use parking_lot::Mutex;
 use tokio::{
-    io::{AsyncWriteExt, copy, sink},
+    io::{AsyncReadExt, AsyncWriteExt, copy, sink},
     sync::Semaphore,
     time::timeout,
 };
 use tracing::{debug, info};
 use warren_core::config::Protocol;
 use warren_identity::s3_access_key::access_key_id_for_hash;
-use warren_protocols::{rejection::MAX_MESSAGE_LEN, s3::KEYS_SESSION};
+use warren_protocols::{caller_tunnel::RENEW_TOKEN_SESSION, rejection::MAX_MESSAGE_LEN, s3::KEYS_SESSION};
 use warren_store::clock::now_ms;
 use warren_tunnel::{
-    Budget, Bundles, CloseReason, Config, Hello, IncomingSession, OpenResult, SessionKind, TunnelHandle,
-    TunnelRole,
+    Budget, Bundles, CloseReason, Config, Hello, IncomingSession, OpenResult, SessionKind, SessionStream,
+    TunnelHandle, TunnelRole,
     accept_websocket::{self, PendingUpgrade},
     echo::serve_echo,
     websocket::WebSocketSide,
 };
 
 use super::{
-    CallerError, CallerServices, Principal,
-    http::HttpFrontend,
-    logins::LoginServer,
-    revocation::{ResourceAccess, RevocationSignal},
+    CallerError, CallerServices, Principal, http::HttpFrontend, logins::LoginServer,
+    token_auth::MAX_TOKEN_LEN,
 };
 use crate::{dispatch::TOKEN_INVALID_DETAIL, tunnel_handshake_drain};
+
+mod client;
+
+use client::TunnelClient;
 
 /// Maximum number of concurrent caller tunnels.
 const MAX_TUNNELS: usize = 10_000;
 /// Maximum number of concurrent tunnels per token. Each client process opens one.
 const MAX_TUNNELS_PER_TOKEN: usize = 100;
-/// How long a caller has to read the response on a control session.
+/// How long a caller has to send its request, and to read the response, on a control session.
 const CONTROL_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent echo and control sessions per tunnel.
 const MAX_CONTROL_SESSIONS: usize = 4;
@@ -60,21 +61,19 @@ pub(super) struct CallerTunnels {
     logins: Arc<LoginServer>,
     http: Arc<HttpFrontend>,
     bundles: Bundles,
-    /// Derives bundle IDs. Its key is random, so that a caller cannot compute another caller's ID and
-    /// resume that caller's sessions.
-    hasher: RandomState,
     /// Identifies this gateway process to callers. It increases with each restart.
     boot_id: u64,
     connection_seq: AtomicU64,
-    /// The open tunnels, by connection sequence number.
-    open: Mutex<BTreeMap<u64, OpenTunnel>>,
+    /// The open tunnels, and closed ones whose sessions wait to resume, by connection sequence number.
+    tunnels: Mutex<BTreeMap<u64, CallerTunnel>>,
     permits: Arc<Semaphore>,
 }
 
 #[derive(Debug)]
-struct OpenTunnel {
-    token_hash: [u8; 32],
+struct CallerTunnel {
+    client: Arc<TunnelClient>,
     handle: TunnelHandle,
+    is_open: bool,
 }
 
 impl CallerTunnels {
@@ -90,10 +89,9 @@ impl CallerTunnels {
             logins,
             http,
             bundles: Bundles::with_side(WebSocketSide::Server, TunnelRole::Agent, config, budget),
-            hasher: RandomState::new(),
             boot_id: now_ms(),
             connection_seq: AtomicU64::new(0),
-            open: Mutex::default(),
+            tunnels: Mutex::default(),
             permits: Arc::new(Semaphore::new(MAX_TUNNELS)),
         }
     }
@@ -108,7 +106,19 @@ impl CallerTunnels {
     }
 
     fn handles(&self) -> Vec<TunnelHandle> {
-        self.open.lock().values().map(|tunnel| tunnel.handle.clone()).collect()
+        self.tunnels
+            .lock()
+            .values()
+            .filter(|tunnel| tunnel.is_open)
+            .map(|tunnel| tunnel.handle.clone())
+            .collect()
+    }
+
+    fn check_tunnel_limit(&self, principal: &Principal) -> Result<(), CallerError> {
+        let uses_token =
+            |tunnel: &&CallerTunnel| tunnel.is_open && tunnel.client.has_token(&principal.token_hash);
+        let open_count = self.tunnels.lock().values().filter(uses_token).count();
+        if open_count >= MAX_TUNNELS_PER_TOKEN { Err(CallerError::TunnelLimit) } else { Ok(()) }
     }
 
     /// Returns the caller's S3 credentials as JSON.
@@ -125,11 +135,7 @@ impl CallerTunnels {
         principal: Principal,
         remote_addr: SocketAddr,
     ) -> Result<Response<Body>, CallerError> {
-        let open_count =
-            self.open.lock().values().filter(|tunnel| tunnel.token_hash == principal.token_hash).count();
-        if open_count >= MAX_TUNNELS_PER_TOKEN {
-            return Err(CallerError::TunnelLimit);
-        }
+        self.check_tunnel_limit(&principal)?;
         let permit = self.permits.clone().try_acquire_owned().map_err(|_| CallerError::TunnelLimit)?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
         let tunnels = self.clone();
@@ -140,7 +146,12 @@ impl CallerTunnels {
         Ok(response)
     }
 
-    async fn serve(&self, upgrading: PendingUpgrade, principal: Principal, remote_addr: SocketAddr) {
+    async fn serve(
+        self: Arc<Self>,
+        upgrading: PendingUpgrade,
+        principal: Principal,
+        remote_addr: SocketAddr,
+    ) {
         let connection_seq = self.connection_seq.fetch_add(1, Relaxed) + 1;
         let hello = Hello::new(self.boot_id, connection_seq, 0);
         let handshake =
@@ -154,45 +165,55 @@ impl CallerTunnels {
                     );
                 }
             };
-        // Identifies one process of one caller. Including the token prevents impersonation by another caller.
-        let bundle_id = self.hasher.hash_one((principal.token_hash, handshake.peer.gateway_id));
-        let (handle, driver) = self.bundles.join(bundle_id, handshake);
+        let (client, handle, driver) = {
+            let (mut tunnels, process_id) = (self.tunnels.lock(), handshake.peer.gateway_id);
+            let mut clients = tunnels.values().map(|tunnel| &tunnel.client);
+            let known = clients.find(|client| client.owns_tunnel(process_id, &principal.token_hash)).cloned();
+            let client = known.unwrap_or_else(|| {
+                let tracker = self.services.authenticator.revocations.clone();
+                Arc::new(TunnelClient::new(tracker, principal, process_id, connection_seq))
+            });
+            let (handle, driver) = self.bundles.join(client.bundle_id, handshake);
+            tunnels.retain(|_, tunnel| tunnel.is_open || !Arc::ptr_eq(&tunnel.client, &client));
+            let tunnel = CallerTunnel { client: client.clone(), handle: handle.clone(), is_open: true };
+            tunnels.insert(connection_seq, tunnel);
+            (client, handle, driver)
+        };
         let driver_task = self.services.tasks.spawn(driver.into_task());
-        let tunnel = OpenTunnel { token_hash: principal.token_hash, handle: handle.clone() };
-        self.open.lock().insert(connection_seq, tunnel);
         if self.services.draining.is_cancelled() {
             // The drain may have missed this tunnel.
             handle.close(CloseReason::Shutdown, "gateway is shutting down");
         }
-        info!(caller = &*principal.name, %remote_addr, "caller tunnel established");
-        let revocation = self.services.authenticator.revocations.track(&principal);
+        info!(caller = &*client.principal().name, %remote_addr, "caller tunnel established");
         tokio::select! {
-            () = self.accept_sessions(&handle, &principal, remote_addr, &revocation) => {}
-            () = revocation.revoked() => {
+            () = self.accept_sessions(&handle, &client, remote_addr) => {}
+            () = client.revocation.revoked() => {
                 handle.close(CloseReason::Revoked, TOKEN_INVALID_DETAIL);
-                self.bundles.reset_parked_for_peer(bundle_id, TOKEN_INVALID_DETAIL);
+                self.bundles.reset_parked_for_peer(client.bundle_id, TOKEN_INVALID_DETAIL);
             }
         }
-        self.open.lock().remove(&connection_seq);
         let closed = handle.closed().await;
-        info!(caller = &*principal.name, %remote_addr, reason = %closed.reason, detail = closed.detail, "caller tunnel closed");
+        info!(caller = &*client.principal().name, %remote_addr, reason = %closed.reason, detail = closed.detail, "caller tunnel closed");
         drop(driver_task.await);
+        self.tunnels.lock().retain(|seq, tunnel| {
+            tunnel.is_open &= *seq != connection_seq;
+            tunnel.is_open || tunnel.handle.stats().parked > 0
+        });
     }
 
     /// Accepts sessions until the tunnel closes.
     async fn accept_sessions(
-        &self,
+        self: &Arc<Self>,
         tunnel: &TunnelHandle,
-        principal: &Principal,
+        client: &Arc<TunnelClient>,
         remote_addr: SocketAddr,
-        revocation: &Arc<RevocationSignal>,
     ) {
         let control_permits = Arc::new(Semaphore::new(MAX_CONTROL_SESSIONS));
         while let Some(incoming) = tunnel.accept().await {
             let permit = control_permits.clone().try_acquire_owned();
             let permit = match (incoming.request().kind, permit) {
                 (SessionKind::Resource, _) => {
-                    self.serve_session(incoming, principal, remote_addr, revocation);
+                    self.serve_session(incoming, client, remote_addr);
                     continue;
                 }
                 (_, Ok(permit)) => permit,
@@ -201,35 +222,62 @@ impl CallerTunnels {
                     continue;
                 }
             };
-            let reply =
-                (incoming.request().kind == SessionKind::Control).then(|| match &*incoming.request().name {
-                    KEYS_SESSION => self.s3_keys_json(principal),
-                    _ => self.services.resolver.endpoints_json(principal),
-                });
+            let (tunnels, client) = (self.clone(), client.clone());
             self.services.tasks.spawn(async move {
-                let mut session = incoming.accept();
-                match reply {
-                    None => serve_echo(session).await,
-                    Some(reply) => {
-                        // Errors here only mean that the caller has stopped reading.
-                        let _ = session.write_all(reply.as_bytes()).await;
-                        let _ = session.shutdown().await;
-                        // Dropping the session before the other side has finished would reset it.
-                        let _ = timeout(CONTROL_READ_TIMEOUT, copy(&mut session, &mut sink())).await;
-                    }
+                if incoming.request().kind == SessionKind::Control {
+                    tunnels.serve_control(incoming, &client, remote_addr).await;
+                } else {
+                    serve_echo(incoming.accept()).await;
                 }
                 drop(permit);
             });
         }
     }
 
-    fn serve_session(
+    async fn serve_control(&self, incoming: IncomingSession, client: &TunnelClient, remote_addr: SocketAddr) {
+        let name = incoming.request().name.clone();
+        let mut session = incoming.accept();
+        let reply = match &*name {
+            KEYS_SESSION => self.s3_keys_json(&client.principal()),
+            RENEW_TOKEN_SESSION => {
+                let error = self.renew_token(&mut session, client, remote_addr).await.err();
+                if let Some(error) = &error {
+                    self.services.rejections.report(error, remote_addr, None);
+                }
+                serde_json::json!({ "error": error.map(|error| error.to_string()) }).to_string()
+            }
+            _ => self.services.resolver.endpoints_json(&client.principal()),
+        };
+        // Errors here only mean that the caller has stopped reading.
+        let _ = session.write_all(reply.as_bytes()).await;
+        let _ = session.shutdown().await;
+        // Dropping the session before the other side has finished would reset it.
+        let _ = timeout(CONTROL_READ_TIMEOUT, copy(&mut session, &mut sink())).await;
+    }
+
+    /// Reads a token from `session` and makes it the client's. After an error, the client keeps its old one.
+    async fn renew_token(
         &self,
-        incoming: IncomingSession,
-        principal: &Principal,
+        session: &mut SessionStream,
+        client: &TunnelClient,
         remote_addr: SocketAddr,
-        revocation: &Arc<RevocationSignal>,
-    ) {
+    ) -> Result<(), CallerError> {
+        let (mut request, mut token) = (session.take(MAX_TOKEN_LEN as u64 + 1), String::new());
+        let received = timeout(CONTROL_READ_TIMEOUT, request.read_to_string(&mut token)).await;
+        if !matches!(received, Ok(Ok(_))) {
+            return Err(CallerError::MissingToken);
+        }
+        let principal = self.services.authenticator.authenticate_token(&token).await?;
+        if !client.has_token(&principal.token_hash) {
+            self.check_tunnel_limit(&principal)?;
+        }
+        let previous = client.principal().name;
+        info!(caller = &*principal.name, previous_caller = &*previous, %remote_addr, "caller tunnel switched to a new token");
+        client.renew(principal, |principal, key| self.services.resolver.is_allowed(principal, key));
+        Ok(())
+    }
+
+    fn serve_session(&self, incoming: IncomingSession, client: &TunnelClient, remote_addr: SocketAddr) {
         // A target address has a port, and a resource name does not.
         let name = incoming.request().name.clone();
         let (host, port) = match name.rsplit_once(':').map(|(host, port)| (host, port.parse())) {
@@ -237,13 +285,9 @@ impl CallerTunnels {
             _ => (&*name, None),
         };
         let services = &self.services;
-        let access = match services.resolver.resolve(principal, host, port) {
-            Ok(resource_key) => ResourceAccess {
-                principal: principal.clone(),
-                revocation: revocation.clone(),
-                remote_addr,
-                resource_key,
-            },
+        let resolve = |principal: &Principal| services.resolver.resolve(principal, host, port);
+        let access = match client.authorize(remote_addr, resolve) {
+            Ok(access) => access,
             Err(error) => {
                 let key = services.resolver.resolve_for_rejection_record(host);
                 let context = services.rejections.report(&error, remote_addr, key.as_ref());

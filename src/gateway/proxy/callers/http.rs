@@ -560,7 +560,10 @@ impl HttpConnection {
         let last = self.last_caller.lock().clone();
         let last = last.filter(|caller| !caller.revocation.is_revoked());
         if self.is_preauthenticated {
-            return last.map(Some).ok_or(CallerError::UnknownToken);
+            let AuthenticatedCaller { principal, revocation } = last.ok_or(CallerError::UnknownToken)?;
+            // The caller tunnel may have switched to another caller's token.
+            let principal = revocation.followed_principal().unwrap_or(principal);
+            return Ok(Some(AuthenticatedCaller { principal, revocation }));
         }
         let hash = match proof {
             None => return if requires_token { Err(CallerError::MissingToken) } else { Ok(None) },

@@ -48,6 +48,8 @@ pub(super) struct CallerEndpoint {
     /// Whether the target is a loopback address on the agent's host. If `warren connect` runs on that host,
     /// it must not listen on the target's port, or it would connect to itself.
     target_is_loopback: bool,
+    /// The protocol in which `warren connect` reports errors to clients. `None` for a TCP resource.
+    protocol: Option<&'static str>,
     description: String,
     #[serde(skip)]
     key: ResourceKey,
@@ -256,6 +258,7 @@ impl ResourceResolver {
                 port: entry.resource.target().map_or(80, |target| target.port()),
                 target_is_loopback:
                     entry.resource.target().is_some_and(|target| is_loopback(target.server_name())),
+                protocol: entry.resource.protocol().map(Protocol::as_str),
                 description: entry.resource.description.clone(),
                 key: ResourceKey { group, resource: name.clone() },
             }));

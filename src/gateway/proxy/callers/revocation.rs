@@ -4,14 +4,15 @@ use std::{
     collections::BTreeMap,
     error::Error,
     net::SocketAddr,
-    sync::{Arc, Weak},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
 use parking_lot::Mutex;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
+use warren_core::id::Name;
 use warren_store::{ResourceGrant, Store, clock::now_s};
 
 use super::principal::{CallerPermissions, Principal};
@@ -21,6 +22,9 @@ use crate::{
 };
 
 const REVALIDATE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a caller tunnel outlives a rotated token. The new token does not exist before the old one becomes
+/// invalid, so the client needs this time to present it.
+const ROTATION_GRACE: Duration = Duration::from_secs(2);
 /// How long an expired caller stays in the store, in seconds.
 const EXPIRED_RETENTION_S: u64 = 86_400;
 const PURGE_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -28,6 +32,8 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(3_600);
 #[derive(Debug, Default)]
 pub(super) struct RevocationTracker {
     connected: Mutex<BTreeMap<[u8; 32], ConnectedCaller>>,
+    /// The signals that follow the signal of a token.
+    renewable: Mutex<Vec<Weak<RevocationSignal>>>,
 }
 
 #[derive(Debug)]
@@ -36,9 +42,25 @@ struct ConnectedCaller {
     revocation: Weak<RevocationSignal>,
 }
 
-/// Signals the revocation of one token. Every tunnel and session of that token holds a reference.
-#[derive(Debug)]
-pub(super) struct RevocationSignal(CancellationToken);
+/// Signals the revocation of one token. Every session of that token holds a reference.
+///
+/// Caller tunnels and their sessions hold renewable signals instead. Such a signal follows one token's signal
+/// at a time, and can be moved to another until it fires.
+#[derive(Debug, Default)]
+pub(super) struct RevocationSignal {
+    cancellation: CancellationToken,
+    /// Set if the token was rotated: until when the signals that follow this one do not fire.
+    grace_until: OnceLock<Instant>,
+    /// `None` unless this signal is renewable.
+    followed: Mutex<Option<TrackedToken>>,
+}
+
+/// A caller, and the revocation signal of its token.
+#[derive(Debug, Clone)]
+pub(super) struct TrackedToken {
+    pub(super) principal: Principal,
+    pub(super) revocation: Arc<RevocationSignal>,
+}
 
 /// An authenticated caller that is authorized to use a resource.
 #[derive(Debug, Clone)]
@@ -66,11 +88,31 @@ impl ResourceAccess {
 impl RevocationSignal {
     /// Waits until the token is revoked, expires or loses a permission.
     pub(super) async fn revoked(&self) {
-        self.0.cancelled().await;
+        self.cancellation.cancelled().await;
     }
 
     pub(super) fn is_revoked(&self) -> bool {
-        self.0.is_cancelled()
+        self.cancellation.is_cancelled()
+    }
+
+    /// Makes a renewable signal follow `token`. A signal that has fired stays fired.
+    pub(super) fn renew(&self, token: &TrackedToken) {
+        *self.followed.lock() = Some(token.clone());
+    }
+
+    /// Returns the caller whose token a renewable signal currently follows.
+    pub(super) fn followed_principal(&self) -> Option<Principal> {
+        self.followed.lock().as_ref().map(|token| token.principal.clone())
+    }
+
+    fn fire_if_followed_token_ended(&self, now: Instant) {
+        let followed = self.followed.lock();
+        if let Some(TrackedToken { revocation, .. }) = &*followed
+            && revocation.is_revoked()
+            && revocation.grace_until.get().is_none_or(|until| *until <= now)
+        {
+            self.cancellation.cancel();
+        }
     }
 }
 
@@ -84,11 +126,19 @@ impl RevocationTracker {
         {
             return revocation;
         }
-        let revocation = Arc::new(RevocationSignal(CancellationToken::new()));
+        let revocation = Arc::new(RevocationSignal::default());
         let caller =
             ConnectedCaller { principal: principal.clone(), revocation: Arc::downgrade(&revocation) };
         connected.insert(principal.token_hash, caller);
         revocation
+    }
+
+    /// Returns a renewable signal that follows `token`.
+    pub(super) fn track_renewable(&self, token: &TrackedToken) -> Arc<RevocationSignal> {
+        let signal = Arc::new(RevocationSignal::default());
+        signal.renew(token);
+        self.renewable.lock().push(Arc::downgrade(&signal));
+        signal
     }
 
     /// Returns the caller with this token and its current permissions, if it is connected.
@@ -132,6 +182,7 @@ impl RevocationTracker {
             }
             !has_expired
         });
+        self.fire_renewable(Instant::now());
         if hashes.is_empty() {
             return;
         }
@@ -139,15 +190,33 @@ impl RevocationTracker {
             Ok(valid) => valid,
             Err(error) => return debug!(error = &error as &dyn Error, "failed to revalidate caller tokens"),
         };
+        let mut invalid = Vec::new();
         for hash in &hashes {
             match valid.get(hash) {
-                None => self.revoke(hash, "caller token is no longer valid, closing the caller's sessions"),
+                None => {
+                    invalid.extend(
+                        self.revoke(hash, "caller token is no longer valid, closing the caller's sessions"),
+                    );
+                }
                 Some(grants) if self.update_permissions(hash, grants) => {
                     self.revoke(hash, "closing the caller's sessions because its permissions were reduced");
                 }
                 Some(_) => {}
             }
         }
+        // If the store is slow, the remaining tokens get no grace period.
+        let _ = timeout(REVALIDATE_INTERVAL, start_grace_of_rotated(store, &invalid)).await;
+        self.fire_renewable(Instant::now());
+    }
+
+    /// Fires the renewable signals whose tokens have ended, and forgets those that nobody holds.
+    fn fire_renewable(&self, now: Instant) {
+        self.renewable.lock().retain(|signal| {
+            signal.upgrade().is_some_and(|signal| {
+                signal.fire_if_followed_token_ended(now);
+                !signal.is_revoked()
+            })
+        });
     }
 
     /// Updates a caller's permissions. Returns whether it has lost any.
@@ -168,14 +237,62 @@ impl RevocationTracker {
         is_reduced
     }
 
-    /// Closes a caller's sessions.
-    fn revoke(&self, hash: &[u8; 32], reason: &str) {
-        let Some(ConnectedCaller { principal, revocation }) = self.connected.lock().remove(hash) else {
-            return;
-        };
-        if let Some(revocation) = revocation.upgrade() {
-            info!(caller = &*principal.name, "{reason}");
-            revocation.0.cancel();
+    /// Closes a caller's sessions. Returns its token if it had any.
+    fn revoke(&self, hash: &[u8; 32], reason: &str) -> Option<TrackedToken> {
+        let ConnectedCaller { principal, revocation } = self.connected.lock().remove(hash)?;
+        let revocation = revocation.upgrade()?;
+        info!(caller = &*principal.name, "{reason}");
+        revocation.cancellation.cancel();
+        Some(TrackedToken { principal, revocation })
+    }
+}
+
+/// Starts the grace period of each of the `invalid` tokens whose caller now has another one.
+async fn start_grace_of_rotated(store: &Store, invalid: &[TrackedToken]) {
+    for TrackedToken { principal, revocation } in invalid {
+        let name = principal.name.rsplit('/').next().and_then(|name| name.parse::<Name>().ok());
+        let (Some(name), CallerPermissions::Explicit(_)) = (name, &principal.permissions) else { continue };
+        let callers = store.callers().list_by_name(&name).await.unwrap_or_default();
+        let current = callers.iter().find(|caller| caller.label() == *principal.name);
+        if current.is_some_and(|caller| caller.token_hash != principal.token_hash) {
+            revocation.grace_until.get_or_init(|| Instant::now() + ROTATION_GRACE);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn track(tracker: &RevocationTracker, number: u8) -> TrackedToken {
+        let principal = Principal {
+            name: "etl".into(),
+            token_hash: [number; 32],
+            permissions: CallerPermissions::Explicit(Vec::new().into()),
+            expires_s: None,
+        };
+        TrackedToken { revocation: tracker.track(&principal), principal }
+    }
+
+    #[test]
+    fn renewable_signal_fires_with_the_token_that_it_follows_last() {
+        let (tracker, now) = (RevocationTracker::default(), Instant::now());
+        let (old, new) = (track(&tracker, 1), track(&tracker, 2));
+        let [renewed, left, late] = [(); 3].map(|()| tracker.track_renewable(&old));
+        let fired_at = |now| {
+            tracker.fire_renewable(now);
+            [&renewed, &left, &late].map(|signal| signal.is_revoked())
+        };
+        renewed.renew(&new);
+        tracker.revoke(&[1; 32], "rotated");
+        old.revocation.grace_until.set(now + ROTATION_GRACE).unwrap();
+        assert!(old.revocation.is_revoked(), "other sessions have no grace period");
+        assert_eq!(fired_at(now), [false; 3]);
+        late.renew(&new);
+        assert_eq!(fired_at(now + ROTATION_GRACE), [false, true, false]);
+        left.renew(&new);
+        assert!(left.is_revoked());
+        tracker.revoke(&[2; 32], "deleted");
+        assert_eq!(fired_at(now), [true; 3]);
     }
 }

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Maximum length of a token, in bytes. Longer ones are rejected without a lookup.
-const MAX_TOKEN_LEN: usize = 256;
+pub(super) const MAX_TOKEN_LEN: usize = 256;
 
 /// Verifies credentials, and revokes the sessions of callers whose tokens become invalid.
 #[derive(Debug)]

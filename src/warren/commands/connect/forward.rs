@@ -4,6 +4,10 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -12,9 +16,11 @@ use tokio::{
     net::{TcpListener, TcpStream},
     time::sleep,
 };
-use warren_tunnel::{ResetReason, splice::splice};
+use warren_core::config::Protocol;
+use warren_protocols::caller_tunnel::reject_client;
+use warren_tunnel::{PendingOpen, ResetReason, SessionStream, splice::splice};
 
-use super::tunnel::{ClientTunnel, describe_open_error};
+use super::tunnel::{AllowedResource, ClientTunnel, client_rejection, describe_open_error, open_failure};
 use crate::{exit::CliError, output::print_stderr};
 
 /// The range of local ports that are derived from a resource's name.
@@ -22,32 +28,48 @@ const STABLE_PORT_RANGE: std::ops::Range<u16> = 20_000..30_000;
 /// Delay after a failed accept, such as when the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Starts forwarding a local port to `resource`, and returns the bound address.
+/// What the connections to one local port have in common.
+struct ForwardedPort {
+    tunnel: ClientTunnel,
+    resource: String,
+    protocol: Option<Protocol>,
+    target_port: u16,
+    /// The latest [generation](ClientTunnel::generation) in which the resource was known to be allowed.
+    allowed_generation: AtomicU64,
+}
+
+/// Starts forwarding a local port to a resource, and returns the bound address.
 ///
-/// Without `listen`, tries `port`, then a stable port derived from the resource's name, then any free port.
+/// Without `listen`, tries the target's port, then a stable port derived from the resource's name, then any free port.
 pub(super) async fn listen_and_forward(
     tunnel: &ClientTunnel,
-    resource: &str,
-    port: Option<u16>,
+    endpoint: &AllowedResource,
     listen: Option<SocketAddr>,
 ) -> Result<SocketAddr, CliError> {
+    // Do not reuse the port of a loopback target: if the agent runs on this machine, the target needs it.
+    let preferred_port = Some(endpoint.port).filter(|_| !endpoint.target_is_loopback);
     let (listeners, local_addr) = match listen {
         Some(address) => bind_with_both_loopbacks(address).await.map_err(|error| {
             CliError::usage(format!("failed to listen on {address} (choose another address with --listen)"))
                 .with_source(error)
         })?,
-        None => bind_default_port(resource, port)
+        None => bind_default_port(&endpoint.resource, preferred_port)
             .await
             .map_err(|error| CliError::usage("failed to find a free local port").with_source(error))?,
     };
+    let port = Arc::new(ForwardedPort {
+        tunnel: tunnel.clone(),
+        resource: endpoint.resource.clone(),
+        protocol: endpoint.parsed_protocol(),
+        target_port: endpoint.port,
+        allowed_generation: AtomicU64::new(0),
+    });
     for listener in listeners {
-        let (tunnel, resource) = (tunnel.clone(), resource.to_owned());
+        let port = port.clone();
         tokio::spawn(async move {
             loop {
                 match listener.accept().await {
-                    Ok((socket, _)) => {
-                        tunnel.spawn_session(forward_connection(tunnel.clone(), resource.clone(), socket))
-                    }
+                    Ok((socket, _)) => port.tunnel.spawn_session(port.clone().forward_connection(socket)),
                     Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
                 }
             }
@@ -95,24 +117,45 @@ async fn bind_with_both_loopbacks(address: SocketAddr) -> io::Result<(Vec<TcpLis
     }
 }
 
-async fn forward_connection(tunnel: ClientTunnel, resource: String, socket: TcpStream) {
-    // Best effort: without TCP_NODELAY, small writes are only slower.
-    let _ = socket.set_nodelay(true);
-    match tunnel.open(&resource).await {
-        Ok((session, response)) => {
-            let report_error = async {
-                if let Err(error) = response.await {
-                    print_stderr(format_args!("{resource}: {}", describe_open_error(&error)));
+impl ForwardedPort {
+    async fn forward_connection(self: Arc<Self>, socket: TcpStream) {
+        // Best effort: without TCP_NODELAY, small writes are only slower.
+        let _ = socket.set_nodelay(true);
+        let resource = &self.resource;
+        match self.open().await {
+            Ok((session, response)) => {
+                let report_error = async {
+                    if let Some(response) = response
+                        && let Err(error) = response.await
+                    {
+                        print_stderr(format_args!("{resource}: {}", describe_open_error(&error)));
+                    }
+                };
+                tokio::join!(splice(session, socket, ResetReason::CallerDisconnected), report_error);
+            }
+            Err(failure) => {
+                print_stderr(format_args!("{resource}: {failure}"));
+                let rejection = client_rejection(&failure);
+                if let Some(socket) = reject_client(socket, self.protocol, self.target_port, &rejection).await
+                {
+                    // Reset the connection, so that the client does not mistake the failure for an empty response.
+                    let _ = socket.set_zero_linger();
                 }
-            };
-            // Start forwarding without waiting for the open response.
-            tokio::join!(splice(session, socket, ResetReason::CallerDisconnected), report_error);
+            }
         }
-        Err(reason) => {
-            print_stderr(format_args!("{resource}: {reason}"));
-            // Reset the connection, so that the client does not mistake the failure for an empty response.
-            let _ = socket.set_zero_linger();
+    }
+
+    /// Opens a session. Forwarding normally starts without waiting for the gateway's response, which is then
+    /// returned. After the token has changed, this waits for it, so that a client can be told about a denial.
+    async fn open(&self) -> Result<(SessionStream, Option<PendingOpen>), CliError> {
+        let (session, response) = self.tunnel.open(&self.resource).await?;
+        let generation = self.tunnel.generation();
+        if self.allowed_generation.load(Relaxed) == generation {
+            return Ok((session, Some(response)));
         }
+        response.await.map_err(|error| open_failure(&error))?;
+        self.allowed_generation.store(generation, Relaxed);
+        Ok((session, None))
     }
 }
 

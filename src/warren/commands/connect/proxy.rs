@@ -8,11 +8,15 @@ use tokio::{
     net::TcpStream,
     time::{sleep, timeout},
 };
+use warren_protocols::frontend::send_rejection;
 use warren_protocols::local_proxy::{read_request, strip_trailing_dot};
 use warren_tunnel::{ResetReason, splice::splice};
 
-use super::tunnel::{ClientTunnel, describe_open_error};
-use crate::{exit::CliError, output::print_stderr};
+use super::tunnel::{ClientTunnel, client_rejection, describe_open_error};
+use crate::{
+    exit::{CliError, Exit},
+    output::print_stderr,
+};
 
 /// How long a client may take to send its proxy request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,6 +55,11 @@ async fn proxy_connection(tunnel: ClientTunnel, mut socket: TcpStream) {
         Ok((session, response)) => {
             response.await.map(|()| session).map_err(|error| describe_open_error(&error))
         }
+        Err(failure) if failure.exit_code() == Exit::Refused => {
+            print_stderr(format_args!("{destination}: {failure}"));
+            let reply = protocol.token_rejected_reply(&client_rejection(&failure));
+            return send_rejection(&mut socket, &reply).await;
+        }
         Err(failure) => Err(failure.to_string()),
     };
     match opened {
@@ -65,8 +74,7 @@ async fn proxy_connection(tunnel: ClientTunnel, mut socket: TcpStream) {
         }
         Err(reason) => {
             print_stderr(format_args!("{destination}: {reason}"));
-            // The client may already have disconnected.
-            let _ = socket.write_all(&protocol.failure_reply(&reason)).await;
+            send_rejection(&mut socket, &protocol.failure_reply(&reason)).await;
         }
     }
 }

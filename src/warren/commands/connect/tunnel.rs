@@ -1,7 +1,11 @@
-//! The CLI's tunnel to the gateway, which reconnects automatically.
+//! The CLI's tunnel to the gateway, which reconnects automatically and follows changes to its token.
 
 use std::{
-    sync::Arc,
+    convert::Infallible,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -9,24 +13,31 @@ use axum::http::HeaderValue;
 use rustls::ClientConfig;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::{
-    io::AsyncReadExt,
+    io::{AsyncReadExt, AsyncWriteExt},
     sync::watch,
     task::AbortHandle,
     time::{sleep, timeout},
 };
 use tokio_util::task::TaskTracker;
-use warren_core::backoff::Backoff;
+use warren_core::{
+    backoff::Backoff,
+    config::{LoginProtocol, Protocol},
+};
 use warren_net::{
     dial::{DialError, Direct},
     tls::TlsFailure,
 };
+use warren_protocols::{
+    caller_tunnel::RENEW_TOKEN_SESSION,
+    rejection::{Rejection, RejectionKind},
+};
 use warren_tunnel::{
-    Budget, Bundles, CloseReason, Config, Hello, OpenError, OpenRequest, PendingOpen, SessionStream,
-    TunnelHandle, TunnelRole, TunnelStatus, dial::dial_with_token, websocket::WebSocketSide,
+    Budget, Bundles, CloseReason, Config, Hello, OpenError, OpenRequest, OpenResult, PendingOpen,
+    SessionStream, TunnelHandle, TunnelRole, TunnelStatus, dial::dial_with_token, websocket::WebSocketSide,
 };
 
 use crate::{
-    client::{ConnectionConfig, client_tls_config, resolve_token, untrusted_ca_hint},
+    client::{ConnectionConfig, client_tls_config, untrusted_ca_hint},
     exit::{CliError, Exit},
     output::print_stderr,
 };
@@ -37,8 +48,12 @@ const MEMORY_BUDGET: usize = 256 << 20;
 const RECONNECT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for opening a session. Covers the gateway's wait for an agent and up to three attempts.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long to keep retrying a rejected token that comes from a file, in case it is being rotated.
-const TOKEN_ROTATION_GRACE: Duration = Duration::from_secs(10);
+/// How often the token is reread. Well below the time for which a tunnel outlives a rotated token.
+const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Delay before a new token is offered again on a tunnel that did not switch to it.
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Delay before a rejected token is tried again, in case the rejection was temporary.
+const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How long to wait for the final frames to reach the gateway.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of the response to a control request.
@@ -48,6 +63,8 @@ const MAX_RESPONSE_BYTES: u64 = 4 << 20;
 #[derive(Debug, Clone)]
 pub(crate) struct ClientTunnel {
     tunnel: watch::Receiver<ClientTunnelState>,
+    config: Arc<ConnectionConfig>,
+    generation: Arc<AtomicU64>,
     /// One task for each forwarded connection.
     sessions: TaskTracker,
     /// The tasks that drive each tunnel's I/O.
@@ -59,8 +76,11 @@ pub(crate) struct ClientTunnel {
 enum ClientTunnelState {
     Up(TunnelHandle),
     Down,
-    /// The gateway rejected a reconnection attempt. This state is final.
-    Rejected(Arc<CliError>),
+    /// The gateway rejected a reconnection attempt with `token`.
+    Rejected {
+        token: String,
+        message: String,
+    },
 }
 
 /// The caller's name and the resources that its token allows.
@@ -75,17 +95,31 @@ pub(super) struct AllowedResource {
     pub(super) resource: String,
     pub(super) port: u16,
     pub(super) target_is_loopback: bool,
+    pub(super) protocol: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct RenewalResponse {
+    error: Option<String>,
 }
 
 struct ClientTunnelDialer {
-    api: String,
+    config: Arc<ConnectionConfig>,
     tls: Arc<ClientConfig>,
-    has_ca: bool,
-    /// The bearer token, or `@FILE` to read it from a file.
+    /// The token that the gateway last saw on a tunnel. Sessions resume only on a tunnel with that token.
     token: String,
+    generation: Arc<AtomicU64>,
     drivers: TaskTracker,
     bundles: Bundles,
     hello: Hello,
+}
+
+impl AllowedResource {
+    /// Returns the resource's protocol, or `None` for a TCP resource or a protocol that this version lacks.
+    pub(super) fn parsed_protocol(&self) -> Option<Protocol> {
+        let mut known = LoginProtocol::ALL.into_iter().map(Protocol::Login).chain([Protocol::Http]);
+        known.find(|protocol| Some(protocol.as_str()) == self.protocol.as_deref())
+    }
 }
 
 impl ClientTunnel {
@@ -93,11 +127,12 @@ impl ClientTunnel {
     /// immediately.
     pub(crate) async fn connect(config: &ConnectionConfig) -> Result<Self, CliError> {
         let drivers = TaskTracker::new();
+        let (config, generation) = (Arc::new(config.clone()), Arc::new(AtomicU64::new(0)));
         let dialer = ClientTunnelDialer {
-            api: config.api.clone(),
-            tls: client_tls_config(config)?,
-            has_ca: config.ca.is_some(),
-            token: config.token_source.clone(),
+            config: config.clone(),
+            tls: client_tls_config(&config)?,
+            token: config.token.clone(),
+            generation: generation.clone(),
             drivers: drivers.clone(),
             bundles: Bundles::with_side(
                 WebSocketSide::Client,
@@ -111,7 +146,7 @@ impl ClientTunnel {
         let first = dialer.dial().await?;
         let (sender, tunnel) = watch::channel(ClientTunnelState::Up(first.clone()));
         let reconnect_task = tokio::spawn(dialer.reconnect_loop(first, sender)).abort_handle();
-        Ok(Self { tunnel, sessions: TaskTracker::new(), drivers, reconnect_task })
+        Ok(Self { tunnel, config, generation, sessions: TaskTracker::new(), drivers, reconnect_task })
     }
 
     /// Spawns a task for one forwarded connection. [`Self::close`] waits for it.
@@ -138,14 +173,7 @@ impl ClientTunnel {
 
     /// Sends the control request `name` to the gateway and parses the JSON response.
     pub(super) async fn control_request<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<T> {
-        let exchange = async {
-            let request = OpenRequest { name: name.to_owned(), ..OpenRequest::control() };
-            let session = self.wait_until_up().await?.open(request).await?;
-            let mut text = String::new();
-            session.take(MAX_RESPONSE_BYTES).read_to_string(&mut text).await?;
-            Ok::<_, anyhow::Error>(serde_json::from_str(&text)?)
-        };
-        timeout(OPEN_TIMEOUT, exchange).await?
+        control_request(&self.wait_until_up().await?, name, b"").await
     }
 
     /// Opens a session to a resource, or to a target by its private `HOST:PORT`. Data may be written before
@@ -156,22 +184,25 @@ impl ClientTunnel {
         tunnel.open_early(request).await.map_err(|error| CliError::unreachable(describe_open_error(&error)))
     }
 
-    /// Waits until the tunnel has failed permanently.
-    pub(super) async fn wait_for_failure(&mut self) -> CliError {
-        let is_rejected = |state: &ClientTunnelState| matches!(state, ClientTunnelState::Rejected(_));
-        match self.tunnel.wait_for(is_rejected).await.as_deref() {
-            Ok(ClientTunnelState::Rejected(failure)) => CliError::new(Exit::Refused, failure),
-            _ => CliError::unreachable("the connection to the gateway was closed"),
-        }
+    /// Returns a number that starts at 0 and increases whenever the caller's permissions may have changed.
+    pub(super) fn generation(&self) -> u64 {
+        self.generation.load(Relaxed)
     }
 
     async fn wait_until_up(&self) -> Result<TunnelHandle, CliError> {
         let mut tunnel = self.tunnel.clone();
-        let up = tunnel.wait_for(|state| !matches!(state, ClientTunnelState::Down));
-        let up = timeout(RECONNECT_WAIT_TIMEOUT, up).await;
-        match up.ok().and_then(Result::ok).as_deref() {
+        let settled = tunnel.wait_for(|state| match state {
+            ClientTunnelState::Up(tunnel) => tunnel.status().borrow().closed.is_none(),
+            ClientTunnelState::Down => false,
+            // A token that has just been replaced is about to be tried.
+            ClientTunnelState::Rejected { token, .. } => {
+                self.config.reread_token().is_none_or(|current| current == *token)
+            }
+        });
+        let settled = timeout(RECONNECT_WAIT_TIMEOUT, settled).await;
+        match settled.ok().and_then(Result::ok).as_deref() {
             Some(ClientTunnelState::Up(tunnel)) => Ok(tunnel.clone()),
-            Some(ClientTunnelState::Rejected(failure)) => Err(CliError::new(Exit::Refused, failure)),
+            Some(ClientTunnelState::Rejected { message, .. }) => Err(CliError::new(Exit::Refused, message)),
             _ => Err(CliError::unreachable("the gateway is currently unreachable")),
         }
     }
@@ -179,11 +210,10 @@ impl ClientTunnel {
 
 impl ClientTunnelDialer {
     async fn dial(&self) -> Result<TunnelHandle, CliError> {
-        // Read the token file on every attempt, because the token may have been rotated.
-        let mut authorization = HeaderValue::from_str(&format!("Bearer {}", resolve_token(&self.token)?))
+        let mut authorization = HeaderValue::from_str(&format!("Bearer {}", self.token))
             .map_err(|_| CliError::usage("the token contains invalid characters"))?;
         authorization.set_sensitive(true);
-        let dialed = dial_with_token(&self.api, self.tls.clone(), &Direct, authorization).await;
+        let dialed = dial_with_token(&self.config.api, self.tls.clone(), &Direct, authorization).await;
         let dialed = dialed.map_err(|error| self.dial_error(error))?;
         let handshake = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await;
         let handshake = handshake.map_err(|error| self.unreachable("").with_source(error))?;
@@ -193,37 +223,109 @@ impl ClientTunnelDialer {
         Ok(handle)
     }
 
-    async fn reconnect_loop(self, mut tunnel: TunnelHandle, state: watch::Sender<ClientTunnelState>) {
+    async fn reconnect_loop(mut self, mut tunnel: TunnelHandle, state: watch::Sender<ClientTunnelState>) {
         let mut backoff =
             Backoff::new(Duration::from_millis(100), Duration::from_secs(5), Duration::from_secs(15));
         loop {
             let connected_at = Instant::now();
-            let reason = self.wait_until_unusable(&tunnel).await;
+            let reason = tokio::select! {
+                reason = Self::wait_until_unusable(&tunnel) => reason,
+                never = self.renew_token_on_change(&tunnel) => match never {},
+            };
             backoff.record_uptime(connected_at.elapsed());
             state.send_replace(ClientTunnelState::Down);
-            print_stderr(format_args!("Lost the connection to {} ({reason}). Reconnecting...", self.api));
-            // A token may be revoked shortly before its replacement is written to the file.
-            let rotated_until = Instant::now() + TOKEN_ROTATION_GRACE;
-            tunnel = loop {
-                sleep(backoff.next_delay(rand::random())).await;
-                match self.dial().await {
-                    Ok(tunnel) => break tunnel,
-                    Err(failure) if failure.exit_code() == Exit::Unreachable => {}
-                    Err(_) if self.token.starts_with('@') && Instant::now() < rotated_until => {}
-                    Err(failure) => {
-                        state.send_replace(ClientTunnelState::Rejected(Arc::new(failure)));
-                        return;
-                    }
-                }
-            };
-            print_stderr(format_args!("Reconnected to {}", self.api));
+            print_stderr(format_args!(
+                "Lost the connection to {} ({reason}). Reconnecting...",
+                self.config.api
+            ));
+            tunnel = self.reconnect(&mut backoff, &state).await;
+            print_stderr(format_args!("Reconnected to {}", self.config.api));
+            self.generation.fetch_add(1, Relaxed);
             state.send_replace(ClientTunnelState::Up(tunnel.clone()));
+        }
+    }
+
+    /// Dials until the gateway accepts. The token changes only after the gateway has rejected it.
+    async fn reconnect(
+        &mut self,
+        backoff: &mut Backoff,
+        state: &watch::Sender<ClientTunnelState>,
+    ) -> TunnelHandle {
+        let (mut delay, mut reported) = (backoff.next_delay(rand::random()), String::new());
+        loop {
+            sleep(delay).await;
+            self.reload_ca();
+            let failure = match self.dial().await {
+                Ok(tunnel) => return tunnel,
+                Err(failure) => failure,
+            };
+            if failure.exit_code() == Exit::Unreachable {
+                report_once(&mut reported, format!("{:#}; retrying", anyhow::Error::new(failure)));
+                state.send_replace(ClientTunnelState::Down);
+                delay = backoff.next_delay(rand::random());
+                continue;
+            }
+            let remedy = match self.config.is_token_replaceable() {
+                true => "waiting for a new token in the token file or saved context",
+                false => "restart the command with a new token",
+            };
+            let message = format!("the gateway rejected the tunnel's token: {failure}; {remedy}");
+            report_once(&mut reported, message.clone());
+            state.send_replace(ClientTunnelState::Rejected { token: self.token.clone(), message });
+            let replaced = timeout(REJECTED_RETRY_DELAY, self.wait_for_token_other_than(&self.token)).await;
+            if let Ok(token) = replaced {
+                self.token = token;
+            }
+            delay = Duration::ZERO;
+        }
+    }
+
+    /// Offers each new token to the gateway, which then extends the sessions that the token allows.
+    async fn renew_token_on_change(&mut self, tunnel: &TunnelHandle) -> Infallible {
+        let mut reported = String::new();
+        loop {
+            let token = self.wait_for_token_other_than(&self.token).await;
+            let response =
+                control_request::<RenewalResponse>(tunnel, RENEW_TOKEN_SESSION, token.as_bytes()).await;
+            match response.map_or_else(|error| Some(format!("{error:#}")), |response| response.error) {
+                None => {
+                    self.token = token;
+                    self.generation.fetch_add(1, Relaxed);
+                    reported.clear();
+                    print_stderr("Switched to the new token");
+                }
+                Some(error) => {
+                    let message =
+                        format!("warning: failed to switch to the new token ({error}); keeping the old one");
+                    report_once(&mut reported, message);
+                    drop(timeout(RENEWAL_RETRY_DELAY, self.wait_for_token_other_than(&token)).await);
+                }
+            }
+        }
+    }
+
+    async fn wait_for_token_other_than(&self, known: &str) -> String {
+        loop {
+            sleep(TOKEN_POLL_INTERVAL).await;
+            if let Some(token) = self.config.reread_token().filter(|token| token != known) {
+                return token;
+            }
+        }
+    }
+
+    /// Rereads the CA certificate, which changes when the gateway's CA is rotated. Keeps the previous one if it
+    /// came from a pipe or its file is being rewritten.
+    fn reload_ca(&mut self) {
+        if self.config.ca.as_ref().is_none_or(|path| path.is_file())
+            && let Ok(tls) = client_tls_config(&self.config)
+        {
+            self.tls = tls;
         }
     }
 
     /// Waits until the tunnel has closed or its gateway is draining, and returns the reason. Open sessions
     /// continue until the gateway stops.
-    async fn wait_until_unusable(&self, tunnel: &TunnelHandle) -> String {
+    async fn wait_until_unusable(tunnel: &TunnelHandle) -> String {
         let mut status = tunnel.status();
         let changed = status.wait_for(|status| status.closed.is_some() || status.peer_drain.is_some()).await;
         match changed.as_deref() {
@@ -236,7 +338,7 @@ impl ClientTunnelDialer {
         match error {
             DialError::Rejected { status: 401 | 403, body } => CliError::new(Exit::Refused, body),
             DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => {
-                self.unreachable(&format!(" ({})", untrusted_ca_hint(self.has_ca)))
+                self.unreachable(&format!(" ({})", untrusted_ca_hint(self.config.ca.is_some())))
             }
             // Drop the source errors, which only repeat the message.
             error @ (DialError::Refused { .. } | DialError::Tls { .. }) => {
@@ -247,8 +349,50 @@ impl ClientTunnelDialer {
     }
 
     fn unreachable(&self, hint: &str) -> CliError {
-        CliError::unreachable(format!("failed to connect to the gateway at {}{hint}", self.api))
+        CliError::unreachable(format!("failed to connect to the gateway at {}{hint}", self.config.api))
     }
+}
+
+/// Sends the control request `name` with `body`, and parses the JSON response.
+async fn control_request<T: DeserializeOwned>(
+    tunnel: &TunnelHandle,
+    name: &str,
+    body: &[u8],
+) -> anyhow::Result<T> {
+    let exchange = async {
+        let request = OpenRequest { name: name.to_owned(), ..OpenRequest::control() };
+        let mut session = tunnel.open(request).await?;
+        if !body.is_empty() {
+            session.write_all(body).await?;
+            session.shutdown().await?;
+        }
+        let mut text = String::new();
+        session.take(MAX_RESPONSE_BYTES).read_to_string(&mut text).await?;
+        Ok::<_, anyhow::Error>(serde_json::from_str(&text)?)
+    };
+    timeout(OPEN_TIMEOUT, exchange).await?
+}
+
+/// Prints `message` unless it is the `previous` one.
+fn report_once(previous: &mut String, message: String) {
+    if *previous != message {
+        print_stderr(&message);
+        *previous = message;
+    }
+}
+
+/// Converts a failure to open a session into the error for a local client. The client's own password is not at
+/// fault, so the kind is never [`RejectionKind::InvalidToken`].
+pub(super) fn client_rejection(failure: &CliError) -> Rejection {
+    let is_refused = failure.exit_code() == Exit::Refused;
+    let kind = if is_refused { RejectionKind::Forbidden } else { RejectionKind::Unavailable };
+    Rejection::new(kind, format!("warren connect: {failure}"))
+}
+
+/// Converts the gateway's response to an open.
+pub(super) fn open_failure(error: &OpenError) -> CliError {
+    let exit = if error.result() == Some(OpenResult::Denied) { Exit::Refused } else { Exit::Unreachable };
+    CliError::new(exit, describe_open_error(error))
 }
 
 /// Describes why a session could not be opened, preferring the gateway's own message.
