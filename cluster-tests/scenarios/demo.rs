@@ -17,7 +17,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
-use warren_testkit::{assert_holds, caller, eventually, target, warren};
+use warren_testkit::{LaunchEnv, assert_holds, caller, eventually, target, warren, warren_in};
 
 use super::console::browser_test_command;
 
@@ -159,7 +159,7 @@ impl Demo {
         let file = |name| fs::File::create(directory.path().join(name)).unwrap();
         fs::create_dir(directory.path().join("tmp")).unwrap();
         let proxy = format!("http://{}", target::refusing());
-        let process = warren()
+        let process = warren_in(&LaunchEnv::interruptible())
             .arg("demo")
             .args(args)
             .env("TMPDIR", directory.path().join("tmp"))

@@ -7,14 +7,14 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use warren_testkit::{GROUP, Site, caller, eventually, target, warren};
+use warren_testkit::{GROUP, LaunchEnv, Site, caller, eventually, target, warren_in};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts a drill of the first agent and waits until that agent is out of service.
 fn start_drill(site: &Site, extra: &[&str]) -> Child {
     let member = &site.agents[0];
-    let mut drill = warren();
+    let mut drill = warren_in(&LaunchEnv::interruptible());
     drill.args(["drill", GROUP, "--agent", &member.name]).args(extra);
     drill.args(["--api", &site.url(), "--ca", &site.ca_path(), "--token", &site.admin_token()]);
     let drill = drill.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();

@@ -46,6 +46,17 @@ impl LaunchEnv {
         Self { prefix: prefix.map(str::to_owned).to_vec(), ..Self::default() }
     }
 
+    /// Returns an environment in which SIGINT and SIGHUP are not ignored, even if the tests run in the background.
+    pub fn interruptible() -> Self {
+        Self { prefix: ["env", "--default-signal=INT,HUP"].map(str::to_owned).to_vec(), ..Self::default() }
+    }
+
+    /// Returns an environment that ignores the terminal's signals, like `nohup COMMAND &` in a script.
+    pub fn background_job() -> Self {
+        let prefix = ["env", "--ignore-signal=INT,QUIT,HUP"];
+        Self { prefix: prefix.map(str::to_owned).to_vec(), ..Self::default() }
+    }
+
     /// Adds a variable to the environment.
     #[must_use]
     pub fn with_env(mut self, name: &str, value: impl Into<String>) -> Self {

@@ -142,7 +142,7 @@ impl Process {
         kib.unwrap_or(0) * 1024
     }
 
-    fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         kill_process(pid.expect("a child has a pid"), signal).expect("a child can be signalled");
     }

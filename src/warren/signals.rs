@@ -11,11 +11,13 @@ mod unix;
 mod windows;
 
 #[cfg(unix)]
+pub(crate) use unix::survive_interrupts;
+#[cfg(unix)]
 use unix::{ReloadListener, ShutdownListener};
 #[cfg(windows)]
-pub(crate) use windows::request_shutdown;
-#[cfg(windows)]
 use windows::{ReloadListener, ShutdownListener};
+#[cfg(windows)]
+pub(crate) use windows::{request_shutdown, survive_interrupts};
 
 /// How a signal asks the process to shut down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,9 +40,20 @@ pub(crate) struct ShutdownSignals {
 }
 
 impl ShutdownSignals {
-    /// Installs the signal handlers. Must be called within a Tokio runtime.
+    /// Installs the signal handlers. Must be called within a Tokio runtime. SIGINT and SIGHUP stay ignored if
+    /// the process was started that way.
     pub(crate) fn listen() -> anyhow::Result<Self> {
-        let (shutdowns, reloads) = (ShutdownListener::listen()?, ReloadListener::listen()?);
+        Self::install(false)
+    }
+
+    /// Like [`Self::listen`], but handles SIGHUP even under `nohup`. A reload does not stop the process, and
+    /// dropping the request would silently leave an old egress policy in force.
+    pub(crate) fn listen_with_reload() -> anyhow::Result<Self> {
+        Self::install(true)
+    }
+
+    fn install(has_reload: bool) -> anyhow::Result<Self> {
+        let (shutdowns, reloads) = (ShutdownListener::listen()?, ReloadListener::listen(has_reload)?);
         let (drain, stop) = (CancellationToken::new(), CancellationToken::new());
         let (sender, reload) = mpsc::channel(1);
         tokio::spawn(handle_shutdown(shutdowns, drain.clone(), stop.clone()));

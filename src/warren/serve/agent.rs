@@ -74,7 +74,7 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig, swept: CancellationTok
     let logs = LogBuffer::default();
     let telemetry =
         Telemetry::start(filter, config.log_format, gauges, &config.data_dir, Some(logs.clone()))?;
-    let signals = ShutdownSignals::listen()?;
+    let signals = ShutdownSignals::listen_with_reload()?;
     process_limits::raise_open_files();
     process_limits::keep_memory_private();
     if args.stop_with_stdin {

@@ -23,6 +23,14 @@ pub(crate) fn request_shutdown(mode: ShutdownMode) {
     }
 }
 
+/// Keeps Ctrl-C from ending this process.
+pub(crate) fn survive_interrupts() -> anyhow::Result<()> {
+    // The event is handled only as long as a listener exists.
+    let mut interrupt = ctrl_c().context("failed to install console control handler")?;
+    tokio::spawn(async move { while interrupt.recv().await.is_some() {} });
+    Ok(())
+}
+
 pub(super) struct ShutdownListener {
     interrupt: CtrlC,
     quit: CtrlBreak,
@@ -65,7 +73,7 @@ pub(super) struct ReloadListener;
 
 impl ReloadListener {
     #[expect(clippy::unnecessary_wraps, reason = "elsewhere it can fail")]
-    pub(super) fn listen() -> anyhow::Result<Self> {
+    pub(super) fn listen(_has_reload: bool) -> anyhow::Result<Self> {
         Ok(Self)
     }
 

@@ -6,7 +6,10 @@ use tokio::process::Command;
 
 use self::sigterm::SigtermListener;
 use super::LocalEndpoint;
-use crate::exit::{ChildExitCode, CliError};
+use crate::{
+    exit::{ChildExitCode, CliError},
+    signals::survive_interrupts,
+};
 
 mod sigterm;
 
@@ -25,6 +28,8 @@ pub(super) async fn run(
     if let Some(proxy) = proxy {
         command.env("WARREN_ADDR_PROXY", format!("socks5h://{proxy}"));
     }
+    // The terminal also sends Ctrl-C to the child.
+    survive_interrupts()?;
     let child = command.kill_on_drop(true).spawn();
     let mut child =
         child.map_err(|error| CliError::usage(format!("failed to run `{program}`")).with_source(error))?;
@@ -33,8 +38,6 @@ pub(super) async fn run(
         tokio::select! {
             status = child.wait() => break status?,
             () = terminate.next() => sigterm::forward_to(&child),
-            // The terminal also sends Ctrl-C to the child.
-            _ = tokio::signal::ctrl_c() => {}
         }
     };
     match status.code() {
