@@ -26,7 +26,7 @@ use tokio::time::timeout;
 use tracing::debug;
 use warren_identity::owner_only_file;
 
-use crate::{Result, StoreError, StoreLocation, clock::now_s};
+use crate::{Result, StoreError, StoreLocation, clock::now_s, location::PostgresUrl};
 
 mod batched_fsync;
 mod list_cache;
@@ -93,7 +93,7 @@ pub(crate) struct Database {
 #[derive(Debug, Clone)]
 enum DatabasePool {
     Sqlite(SqlitePool, Wal),
-    Postgres(PgPool),
+    Postgres(PgPool, Arc<PostgresUrl>),
 }
 
 /// What the [`StoreMonitor`](crate::StoreMonitor) has prepared for an outage.
@@ -140,7 +140,8 @@ impl Database {
         let pool = match location {
             StoreLocation::Sqlite(path) => DatabasePool::Sqlite(sqlite::pool(path), Wal::for_database(path)),
             StoreLocation::Postgres(url) => {
-                DatabasePool::Postgres(postgres::pool(url).map_err(|error| open_error(location, error))?)
+                let pool = postgres::pool(url).map_err(|error| open_error(location, error))?;
+                DatabasePool::Postgres(pool, Arc::new(url.clone()))
             }
         };
         Ok(Self { pool, fallback: Arc::default() })
@@ -163,7 +164,7 @@ impl Database {
             DatabasePool::Sqlite(pool, _) => {
                 pool.acquire().await.map(drop).map_err(|error| open_error(location, error))
             }
-            DatabasePool::Postgres(_) => Ok(()),
+            DatabasePool::Postgres(..) => Ok(()),
         }
     }
 
@@ -249,7 +250,7 @@ impl Database {
     pub(crate) async fn close_idle_connections(&self) -> u32 {
         match &self.pool {
             DatabasePool::Sqlite(pool, _) => close_idle(pool).await,
-            DatabasePool::Postgres(pool) => close_idle(pool).await,
+            DatabasePool::Postgres(pool, _) => close_idle(pool).await,
         }
     }
 
@@ -265,7 +266,7 @@ impl Database {
             }
             let acquired = match &self.pool {
                 DatabasePool::Sqlite(pool, _) => pool.acquire().await.map(Either::Left),
-                DatabasePool::Postgres(pool) => pool.acquire().await.map(Either::Right),
+                DatabasePool::Postgres(pool, url) => postgres::acquire(pool, url).await.map(Either::Right),
             };
             let connection = Some(acquired.map_err(|error| classify_error(operation, error))?);
             Ok(ConnectionGuard {
@@ -282,7 +283,7 @@ impl Database {
     pub(crate) async fn begin(&self, operation: &'static str) -> Result<Transaction> {
         let begin = match &self.pool {
             DatabasePool::Sqlite(..) => "BEGIN IMMEDIATE",
-            DatabasePool::Postgres(_) => BEGIN_WRITE,
+            DatabasePool::Postgres(..) => BEGIN_WRITE,
         };
         Transaction::begin(self.clone(), operation, begin).await
     }
@@ -291,7 +292,7 @@ impl Database {
     pub(crate) async fn begin_export(&self, operation: &'static str) -> Result<Transaction> {
         let begin = match &self.pool {
             DatabasePool::Sqlite(..) => "BEGIN",
-            DatabasePool::Postgres(_) => BEGIN_SNAPSHOT_READ,
+            DatabasePool::Postgres(..) => BEGIN_SNAPSHOT_READ,
         };
         let mut tx = Transaction::begin(self.clone(), operation, begin).await?;
         tx.use_bulk_timeout().await?;
@@ -304,7 +305,7 @@ impl Database {
         tx.use_bulk_timeout().await?;
         let defer = match &self.pool {
             DatabasePool::Sqlite(..) => "PRAGMA defer_foreign_keys = ON",
-            DatabasePool::Postgres(_) => "SET CONSTRAINTS ALL DEFERRED",
+            DatabasePool::Postgres(..) => "SET CONSTRAINTS ALL DEFERRED",
         };
         tx.guard.execute_raw(operation, defer).await?;
         Ok(tx)
@@ -314,7 +315,7 @@ impl Database {
     pub(crate) const fn unix_time_sql(&self) -> &'static str {
         match &self.pool {
             DatabasePool::Sqlite(..) => SQLITE_UNIX_TIME,
-            DatabasePool::Postgres(_) => POSTGRES_UNIX_TIME,
+            DatabasePool::Postgres(..) => POSTGRES_UNIX_TIME,
         }
     }
 
@@ -328,14 +329,14 @@ impl Database {
             DatabasePool::Sqlite(_, wal) => {
                 wal.sync().await.map_err(|error| classify_error(operation, error.into()))
             }
-            DatabasePool::Postgres(_) => Ok(()),
+            DatabasePool::Postgres(..) => Ok(()),
         }
     }
 
     pub(crate) async fn close(&self) {
         match &self.pool {
             DatabasePool::Sqlite(pool, _) => pool.close().await,
-            DatabasePool::Postgres(pool) => pool.close().await,
+            DatabasePool::Postgres(pool, _) => pool.close().await,
         }
     }
 }

@@ -31,7 +31,7 @@ impl Database {
     pub(crate) async fn migrate(&self) -> Result<(), MigrateError> {
         let migrated = match &self.pool {
             DatabasePool::Sqlite(pool, _) => SQLITE_MIGRATOR.run(pool).await,
-            DatabasePool::Postgres(pool) => POSTGRES_MIGRATOR.run(pool).await,
+            DatabasePool::Postgres(pool, _) => POSTGRES_MIGRATOR.run(pool).await,
         };
         if migrated.is_err() {
             // The migrator keeps its lock after a failure, which would block other gateways.

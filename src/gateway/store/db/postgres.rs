@@ -4,6 +4,7 @@ use std::{io, str::FromStr, time::Duration};
 
 use sqlx::{
     Connection, Executor, PgConnection, PgPool, Postgres,
+    pool::PoolConnection,
     postgres::{PgConnectOptions, PgSslMode},
 };
 use tokio::time::timeout;
@@ -54,6 +55,18 @@ pub(crate) fn pool(url: &PostgresUrl) -> sqlx::Result<PgPool> {
             })
         });
     Ok(pool.connect_lazy_with(options))
+}
+
+/// Takes a connection from the pool. If the server rejects the login, rereads the password file, which may have
+/// changed since the pool was created, and tries once more.
+pub(super) async fn acquire(pool: &PgPool, url: &PostgresUrl) -> sqlx::Result<PoolConnection<Postgres>> {
+    match pool.acquire().await {
+        Err(sqlx::Error::Database(_)) if url.has_password_file() => {
+            pool.set_connect_options(connect_options(url)?);
+        }
+        acquired => return acquired,
+    }
+    pool.acquire().await
 }
 
 /// Creates a pool with one connection that never expires, for `LISTEN`.

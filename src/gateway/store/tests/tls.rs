@@ -65,4 +65,15 @@ async fn connection_verifies_tls_and_hides_password() {
     assert!(unknown_root.is_err(), "the CA is not trusted");
     let plain = open(url("localhost", "sslmode=disable"), good).await;
     assert!(plain.is_err(), "the server requires TLS");
+
+    // A running store picks up a rotated password.
+    let file = dir.path().join("password");
+    fs::write(&file, "open sesame\n").unwrap();
+    let with_file =
+        url("localhost", &checked).parse::<PostgresUrl>().unwrap().with_password_file(file.clone());
+    let store = Store::open(&StoreLocation::Postgres(with_file)).await.unwrap();
+    fs::write(&file, "new sesame\n").unwrap();
+    server.sql("ALTER ROLE warren PASSWORD 'new sesame'");
+    server.sql("SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = 't'");
+    store.settings().get_or_insert("k", "two").await.unwrap();
 }
