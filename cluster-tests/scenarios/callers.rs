@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde_json::Value;
-use warren_testkit::{LaunchEnv, Process, Site, assert_holds, caller, eventually, target};
+use warren_testkit::{LaunchEnv, Process, Site, assert_holds, caller, eventually, http, target};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -93,7 +93,7 @@ fn caller_reaches_only_allowed_resources_by_name() {
 }
 
 #[test]
-fn deleted_rotated_or_expired_token_closes_sessions_and_stops_connect() {
+fn deleted_rotated_or_expired_token_closes_sessions_and_admits_no_new_ones() {
     let site = Site::with_agents(1);
     site.create_resource("echo", target::echo());
     let created = |name: &str, extra: &[&str]| {
@@ -116,8 +116,11 @@ fn deleted_rotated_or_expired_token_closes_sessions_and_stops_connect() {
             site.run(&["callers", end, name]).assert_success();
         }
         caller::wait_for_close(&mut session, Duration::from_secs(6)).unwrap();
-        assert_eq!(connected.wait(TIMEOUT).code(), Some(3), "{name}: {}", connected.log());
-        assert!(caller::connect(address).is_err());
+        // The session may be reset just before its tunnel closes.
+        let ((status, reason), _) =
+            eventually("the client gets an error", TIMEOUT, || http::get(address, "/").ok());
+        assert!(status == 403 && reason.contains("restart the command"), "{name}: {status} {reason}");
+        assert!(connected.exit_status().is_none(), "{name}: {}", connected.log());
     }
     let audit = site.run_json(&["audit", "list"]).to_string();
     assert!(

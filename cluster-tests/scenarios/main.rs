@@ -17,6 +17,7 @@ mod command_limits;
 mod commands;
 mod conditions;
 mod config_restore;
+mod connect;
 mod console;
 mod crash_resets;
 mod degraded;
