@@ -81,7 +81,7 @@ pub(super) fn all_agents_report_target_down(recorder: &mut Recorder) {
     let echo = target::DeferredEcho::new();
     let port = site.create_resource("echo", echo.address);
     eventually("all agents report the target down", WAIT_TIMEOUT, || {
-        (site.status()["message"].to_string().contains("unreachable from all agents")).then_some(())
+        (site.status()["message"].to_string().contains("resource is unavailable")).then_some(())
     });
     echo.start();
     let start = Instant::now();

@@ -186,3 +186,40 @@ fn replacement_that_cannot_join_is_not_ready_and_status_names_its_predecessor() 
     eventually("the advice has repaired the group", TIMEOUT, || caller::open_echo(port).ok());
     assert_eq!(http::get(metrics, "/readyz").unwrap().0, 200);
 }
+
+#[test]
+fn advice_stays_true_while_a_group_loses_its_agents() {
+    let mut site = Site::with_agents(3);
+    let ids: Vec<String> = site.agents.iter().map(|agent| agent.id.clone()).collect();
+    let mut untruths = Vec::new();
+    let mut expect = |is_true: bool, text: &str| untruths.extend((!is_true).then(|| text.to_owned()));
+
+    site.create_resource_with("pinned", target::echo(), &["--agents", "agent-3"]);
+    site.run(&["agents", "drain", "agent-3", "--force"]).assert_success();
+    wait_for_resource_condition(&site, "pinned", "no_selected_agent");
+    let text = site.run_text(&["groups", "status", GROUP]).stdout;
+    expect(text.contains("agent-3 is drained") && !text.contains("unreachable"), &text);
+
+    let metrics = site.agents[2].process.address("metrics");
+    site.run(&["agents", "revoke", &ids[2], "--force"]).assert_success();
+    let (body, _) = eventually("the agent knows that it is revoked", TIMEOUT, || {
+        let has_tunnels = http::sum_samples(&http::metrics(metrics), "warren_agent_tunnels", "") > 0.0;
+        Some(http::get(metrics, "/readyz").ok()?.1).filter(|body| body.contains("[revoked]") && !has_tunnels)
+    });
+    expect(body.matches("fix:").count() == 1, &body);
+
+    site.agents[1].process.kill();
+    eventually("quorum is lost", TIMEOUT, || (site.status()["quorum"] == false).then_some(()));
+    let warning = site.run_text(&["agents", "revoke", &ids[1], "--force"]).assert_success().stderr;
+    expect(!warning.contains("missing agents"), &warning);
+
+    eventually("the survivor has quorum", TIMEOUT, || (site.status()["quorum"] == true).then_some(()));
+    site.agents[0].process.kill();
+    let (status, _) = eventually("the gateway notices", TIMEOUT, || {
+        let status = site.status();
+        let is_offline = status["members"].as_array()?.iter().all(|member| member["tunnels"] == 0);
+        is_offline.then_some(status)
+    });
+    expect(status["quorum"] == false && status["leader"].is_null(), &status.to_string());
+    assert!(untruths.is_empty(), "{}", untruths.join("\n\n"));
+}

@@ -94,7 +94,7 @@ fn router(telemetry: Telemetry, conditions: watch::Receiver<ConditionSet>) -> Ro
 }
 
 async fn readyz(State(conditions): State<watch::Receiver<ConditionSet>>) -> impl IntoResponse {
-    let conditions = conditions.borrow().clone();
+    let conditions = conditions.borrow().without_symptoms();
     let status = if conditions.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, conditions.to_readiness_text())
 }
@@ -102,7 +102,7 @@ async fn readyz(State(conditions): State<watch::Receiver<ConditionSet>>) -> impl
 async fn metrics(
     State((telemetry, conditions)): State<(Telemetry, watch::Receiver<ConditionSet>)>,
 ) -> impl IntoResponse {
-    metrics_catalog::record_conditions(&conditions.borrow());
+    metrics_catalog::record_conditions(&conditions.borrow().without_symptoms());
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], telemetry.render_metrics())
 }
 

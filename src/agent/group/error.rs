@@ -70,8 +70,10 @@ pub enum ProposeError {
     /// may still be applied when quorum returns. Retrying with the same request ID is safe.
     #[error(
         "no quorum: {reachable} of {voters} voters are reachable and config changes need {}; sessions are not \
-         affected; bring the missing agents back online{}",
+         affected; {}{}",
         voters / 2 + 1,
+        if *voters == 2 { "a group of two recovers by itself within 20 seconds of losing an agent" }
+        else { "start the missing agents, or recover the group if they are gone for good" },
         if *sent { " (this change may still be applied later; it is safe to retry with the same request ID)" }
         else { "" }
     )]
@@ -160,9 +162,11 @@ mod tests {
         let error = ProposeError::NoQuorum { voters: 3, reachable: 1, sent: false };
         assert_eq!(
             error.to_string(),
-            "no quorum: 1 of 3 voters are reachable and config changes need 2; sessions are not affected; bring \
-         the missing agents back online"
+            "no quorum: 1 of 3 voters are reachable and config changes need 2; sessions are not affected; start \
+             the missing agents, or recover the group if they are gone for good"
         );
+        let pair = ProposeError::NoQuorum { voters: 2, reachable: 1, sent: false };
+        assert!(pair.to_string().contains("recovers by itself"), "{pair}");
         assert_eq!(error.reason(), "no_quorum");
         assert!(!error.may_still_be_applied());
     }

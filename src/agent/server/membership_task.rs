@@ -74,8 +74,8 @@ enum MembershipError {
     #[error("no other agent in the group has advertised its address yet")]
     NoPeers,
     #[error(
-        "{error}; the group's log is on {}; if all of those agents are permanently gone, run `warren agents \
-         revoke ID` for each, and the gateway restores the config on the new agents",
+        "{error}; the group's log is on {}; if those agents are permanently gone and not ephemeral, run \
+         `warren agents revoke ID` for each, and the gateway restores the config on the new agents",
         log_holders.join(", ")
     )]
     FirstJoin { error: JoinError, log_holders: Vec<String> },

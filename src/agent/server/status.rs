@@ -171,7 +171,7 @@ impl StatusReader {
             quorum: view.quorum,
             leader: view.leader.as_ref().and_then(name),
             revision: state.revision,
-            conditions: conditions.iter().map(LocalCondition::from).collect(),
+            conditions: conditions.without_symptoms().iter().map(LocalCondition::from).collect(),
             agents: agents.collect(),
             resources: self.resource_statuses(&view),
             total_resources: state.config.resources.len(),

@@ -209,7 +209,7 @@ impl fmt::Display for Alert {
             AlertKind::AgentNotResponding => write!(f, "{name} is not responding")?,
             AlertKind::NoQuorum => write!(f, "quorum is lost")?,
             AlertKind::ResourceDown if self.condition == ConditionKind::TargetDown.code() => {
-                write!(f, "resource {name} is unreachable from all agents")?
+                write!(f, "resource {name} is unreachable")?
             }
             AlertKind::ResourceDown => write!(f, "resource {name} is unavailable")?,
             AlertKind::GroupDown => write!(f, "group is down")?,

@@ -109,6 +109,7 @@ impl View for GroupStatusView {
         let quorum = match self.quorum {
             true => "yes",
             false if self.members.is_empty() => "no (the group cannot be configured until an agent enrolls)",
+            false if self.state == v1::GroupState::Down.json_name() => "no",
             false => "no (sessions continue, but the configuration cannot be changed)",
         };
         page.field("quorum", quorum);

@@ -102,6 +102,10 @@ pub(super) fn evaluate_responses(responses: &AgentResponses, agent_id: AgentId) 
     let conditions = ConditionSet::from_readiness_text(&responses.readyz_body);
     let mut checks = Vec::from_iter(conditions.is_ready().then(|| evaluate_readiness(responses, samples)));
     checks.extend(conditions.iter().filter_map(evaluate_condition));
+    // What a revoked agent last knew about its group no longer matters.
+    if conditions.contains(ConditionKind::Revoked) {
+        return checks;
+    }
     checks.push(evaluate_peers(samples));
     let resources = samples.samples_by_label(metrics::RESOURCE_HEALTH, "resource");
     checks.extend(resources.filter_map(|(name, up)| evaluate_resource(name, up, samples)));

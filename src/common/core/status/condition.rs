@@ -125,15 +125,17 @@ condition_kinds! {
         Replaced: Critical "replaced", "offline, and replaced by a newer agent with the same name",
             "if its data directory is gone for good, revoke the old agent by its ID",
             "warren agents revoke {agent}";
+        BeingReplaced: Critical "being_replaced", "offline, and being replaced by a newer ephemeral agent",
+            "wait for the gateway to remove the old agent, which takes up to a minute";
         CertificateExpired: Critical "certificate_expired", "certificate expired",
-            "start the agent and check its clock; after the renewal grace period, approve the agent or give it \
-             a new registration token",
+            "check that the agent is running and its clock is correct; after the renewal grace period, approve \
+             the agent or give it a new registration token",
             "warren agents approve {agent}";
         ProxyRejected: Critical "proxy_rejected", "the proxy rejected the connection to the gateway",
             "check the proxy's credentials and allow the gateway's address in the proxy", "warren doctor";
         ShuttingDown: Critical "shutting_down", "shutting down", "wait for the agent to restart";
         NoTunnel: Critical "no_tunnel", "no tunnel",
-            "start the agent, or check its host's connection to the gateway", "warren doctor";
+            "check that the agent is running and can connect to the gateway", "warren doctor";
         RelayApprovalRequired: Critical "relay_approval_required",
             "cannot reach its group directly, and needs approval to join through the gateway's relay",
             "check that the agent is yours, then approve it; or let it reach the other agents' peer port",
@@ -188,6 +190,8 @@ condition_kinds! {
             "create a registration token and start an agent with it", "warren tokens create --group {group}";
         AllAgentsDrained: Critical "all_agents_drained", "every agent is drained or disabled",
             "enable at least one agent", "warren agents list --group {group}";
+        AllAgentsBeingReplaced: Critical "all_agents_being_replaced", "every ephemeral agent is being replaced",
+            "wait for the gateway to remove the old agents and restore the config, which takes up to a minute";
         LogHoldersOffline: Critical "log_holders_offline",
             "new agents cannot join, because every agent that has the group's config is offline",
             "start one of the offline agents; if they are gone for good, revoke each of them, and the gateway \
@@ -248,6 +252,20 @@ impl ConditionKind {
     /// Returns the kind with this code, or `None` for a code that only a newer version knows.
     pub fn from_code(code: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|kind| kind.code() == code)
+    }
+
+    /// Returns whether this condition causes `other`, whose advice would then mislead.
+    fn causes(self, other: Self) -> bool {
+        match self {
+            Self::Revoked => other != Self::Revoked,
+            Self::AwaitingApproval | Self::NotEnrolled | Self::CertificateExpired | Self::ProxyRejected => {
+                other == Self::NoTunnel
+            }
+            Self::ShuttingDown => matches!(other, Self::NoTunnel | Self::NoQuorum),
+            Self::RelayApprovalRequired => other == Self::NotJoined,
+            Self::RaftStopped | Self::Resynchronizing => other == Self::NoQuorum,
+            _ => false,
+        }
     }
 
     /// Returns the advice and the command for one subject. `subject` is an agent's ID or a resource's name.
@@ -325,6 +343,13 @@ impl ConditionSet {
         self.0.values()
     }
 
+    /// Returns the conditions that no other one in the set causes. The worst severity stays the same.
+    #[must_use]
+    pub fn without_symptoms(&self) -> Self {
+        let is_symptom = |kind| self.0.keys().any(|cause| cause.causes(kind));
+        self.iter().filter(|condition| !is_symptom(condition.kind)).cloned().collect()
+    }
+
     /// Returns the first condition of the worst severity, which is the likeliest cause.
     pub fn worst(&self) -> Option<&Condition> {
         let severity = self.severity()?;
@@ -396,6 +421,20 @@ mod tests {
                 assert!(!text.contains("warren ") && !text.contains("--"), "{code} names a command: {text}");
             }
         }
+    }
+
+    #[test]
+    fn hiding_symptoms_never_lowers_the_severity() {
+        let set =
+            |kinds: [ConditionKind; 2]| ConditionSet::from_iter(kinds.map(|kind| Condition::new(kind, "")));
+        for &one in ConditionKind::ALL {
+            for &other in ConditionKind::ALL {
+                let both = set([one, other]);
+                assert_eq!(both.without_symptoms().severity(), both.severity(), "{both:?}");
+            }
+        }
+        let revoked = set([ConditionKind::Revoked, ConditionKind::NoTunnel]).without_symptoms();
+        assert!(!revoked.contains(ConditionKind::NoTunnel));
     }
 
     /// Revocation is permanent.

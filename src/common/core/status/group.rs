@@ -83,7 +83,7 @@ health_reasons! {
     ConfigRolledBack: Degraded "config_rolled_back",
     /// The ports of these resources are not listening on some gateway.
     PortsUnavailable { resources }: Degraded "ports_unavailable",
-    /// No serving member reaches these resources.
+    /// No agent can serve these resources. Their conditions say why.
     ResourcesUnreachable { resources }: Degraded "resources_unreachable",
     SingleAgent: AtRisk "single_agent",
     OneAgentServing { members }: AtRisk "one_agent_serving",
@@ -109,9 +109,7 @@ impl fmt::Display for GroupHealthReason {
             Self::NoQuorum => write!(f, "no quorum: sessions continue, but config changes are rejected"),
             Self::ConfigRolledBack => f.write_str(ConditionKind::ConfigRolledBack.summary()),
             Self::PortsUnavailable { resources } => write!(f, "{} not listening", are(*resources)),
-            Self::ResourcesUnreachable { resources } => {
-                write!(f, "{} unreachable from all agents", are(*resources))
-            }
+            Self::ResourcesUnreachable { resources } => write!(f, "{} unavailable", are(*resources)),
             Self::SingleAgent => write!(f, "only one agent, so there is no failover"),
             Self::OneAgentServing { members } => write!(f, "only 1 of {members} agents available"),
             Self::QuorumAtRisk { reachable, voters } => {
@@ -286,7 +284,7 @@ mod tests {
                 "no quorum: sessions continue, but config changes are rejected",
             ),
             (GroupObservations { unavailable_ports: 1, ..three() }, Degraded, "1 resource is not listening"),
-            (lost(1, 1), Degraded, "1 resource is unreachable from all agents"),
+            (lost(1, 1), Degraded, "1 resource is unavailable"),
             (group(&[serving_member()]), AtRisk, "only one agent, so there is no failover"),
             (group(&[serving_member(), disconnected_member()]), AtRisk, "only 1 of 2 agents available"),
             (group(&[serving_member(), serving_member()]), Healthy, ""),

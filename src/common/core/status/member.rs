@@ -92,6 +92,8 @@ pub struct MemberObservations {
     pub cloned: bool,
     /// A newer agent with the same name enrolled after this one was last seen.
     pub successor: Option<AgentId>,
+    /// The gateway is going to remove this agent by itself, because it and its successor are ephemeral.
+    pub is_removal_automatic: bool,
     /// The state of the agent's newest certificate.
     pub certificate: CertificateState,
 }
@@ -169,11 +171,12 @@ impl MemberObservations {
 }
 
 /// Conditions that the gateway determines by itself, so an agent's report of them is ignored.
-const DECIDED_BY_GATEWAY: [ConditionKind; 11] = [
+const DECIDED_BY_GATEWAY: [ConditionKind; 12] = [
     ConditionKind::Revoked,
     ConditionKind::AwaitingApproval,
     ConditionKind::NotEnrolled,
     ConditionKind::Replaced,
+    ConditionKind::BeingReplaced,
     ConditionKind::ProxyRejected,
     ConditionKind::ShuttingDown,
     ConditionKind::NoTunnel,
@@ -205,7 +208,7 @@ pub fn assess_member(observed: &MemberObservations) -> MemberAssessment {
     }
     let status = match out_of_service(observed) {
         Some((status, condition)) => {
-            if condition.kind == ConditionKind::Replaced {
+            if matches!(condition.kind, ConditionKind::Replaced | ConditionKind::BeingReplaced) {
                 // Nothing else about a replaced agent is worth repairing.
                 conditions = ConditionSet::default();
             }
@@ -229,13 +232,16 @@ pub fn assess_member(observed: &MemberObservations) -> MemberAssessment {
 
 /// Returns the status and the main condition of a member that gets no new sessions.
 fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condition)> {
-    use ConditionKind::{Disabled, Drained, InDrill, NoTunnel, NotJoined, Replaced, ShuttingDown};
+    use ConditionKind::{
+        BeingReplaced, Disabled, Drained, InDrill, NoTunnel, NotJoined, Replaced, ShuttingDown,
+    };
     let is_connected = observed.tunnels > 0;
     let with = |status, kind, detail: &str| Some((status, Condition::new(kind, detail)));
     let peers = observed.reachability;
     let is_gone = !is_connected && !observed.in_drill && peers.reachable_from <= peers.exit_reports;
     if let Some(successor) = observed.successor.filter(|_| is_gone) {
-        return with(MemberStatus::NoResponse, Replaced, &successor.to_string());
+        let kind = if observed.is_removal_automatic { BeingReplaced } else { Replaced };
+        return with(MemberStatus::NoResponse, kind, &successor.to_string());
     }
     match observed.admin_state {
         None if is_connected => with(MemberStatus::AwaitingSetup, NotJoined, "connected to the gateway"),
@@ -324,6 +330,10 @@ mod tests {
         let successor = Some(AgentId::from_random(2));
         let gone = MemberObservations { successor, ..disconnected_member() };
         assert_eq!(codes(&gone), ["replaced"]);
+        assert_eq!(
+            codes(&MemberObservations { is_removal_automatic: true, ..gone.clone() }),
+            ["being_replaced"]
+        );
         assert_eq!(codes(&MemberObservations { successor, ..serving_member() }), [""; 0]);
         assert_eq!(
             codes(&MemberObservations { reachability: reachability(1, 2), ..gone.clone() }),

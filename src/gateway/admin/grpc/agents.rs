@@ -23,7 +23,7 @@ use super::{AdminServices, RpcResult};
 use crate::{
     api::{ScopedApi, group_agent_status::GroupOverview},
     auth::Actor,
-    error::Problem,
+    error::{NO_AGENT_AVAILABLE, Problem},
     peers::forward::{self, FanoutContext},
 };
 
@@ -202,6 +202,11 @@ impl ScopedApi {
         let removal_error = match self.propose(&group, actor, command).await {
             Ok(_) => String::new(),
             Err(problem) if problem.reason == "agent_not_in_group" => String::new(),
+            // The usual advice, to start the missing agents or to retry, does not apply to a revoked one.
+            Err(problem) if matches!(&*problem.reason, "no_quorum" | "would_lose_quorum") => {
+                "the remaining agents have no quorum".to_owned()
+            }
+            Err(problem) if problem.reason == NO_AGENT_AVAILABLE => "no other agent is connected".to_owned(),
             Err(problem) => problem.message,
         };
         Ok(RevokeAgentResponse { removal_error })

@@ -7,10 +7,10 @@ use std::{
 
 use warren_api::convert::{self, Snapshot};
 use warren_core::{
-    config::HealthCheckMode,
+    config::{HealthCheckMode, Resource},
     group_view::MembershipRole,
     id::{AgentId, Name},
-    state::HealthState,
+    state::{HealthState, MemberAdminState},
     status::{
         CertificateState, ChangeTracker, ConditionKind, ConditionSet, GroupAssessment, GroupHealth,
         GroupObservations, MemberAssessment, MemberObservations, MemberStatus, PeerReachability,
@@ -42,12 +42,13 @@ pub struct EnrolledAgent {
     /// When the agent's newest certificate expires, in Unix seconds. 0 if unknown.
     pub not_after_s: u64,
     pub cloned: bool,
+    pub ephemeral: bool,
 }
 
 impl EnrolledAgent {
     /// Creates an agent of which only the name is known.
     pub const fn named(name: Name) -> Self {
-        Self { name, enrolled_s: 0, last_seen_s: None, not_after_s: 0, cloned: false }
+        Self { name, enrolled_s: 0, last_seen_s: None, not_after_s: 0, cloned: false, ephemeral: false }
     }
 }
 
@@ -83,6 +84,7 @@ impl GroupFacts {
                     last_seen_s: record.history.last_seen_s,
                     not_after_s: record.not_after_s,
                     cloned: record.cloned_s.is_some(),
+                    ephemeral: record.ephemeral,
                 };
                 self.enrolled.insert(record.id, agent);
             }
@@ -91,6 +93,26 @@ impl GroupFacts {
 
     fn raised_for(&self, subject: &ConditionSubject) -> ConditionSet {
         self.raised.get(subject).cloned().unwrap_or_default()
+    }
+
+    fn is_ephemeral(&self, id: AgentId) -> bool {
+        self.enrolled.get(&id).is_some_and(|agent| agent.ephemeral)
+    }
+
+    /// Returns the conditions that the gateway's tasks have raised for the group. Offline log holders need no
+    /// repair if the gateway is about to remove them in favor of a connected agent.
+    fn raised_for_group(&self, view: Option<&Snapshot>, seen: Option<&ObservedAgents>) -> ConditionSet {
+        let mut raised = self.raised_for(&ConditionSubject::Group);
+        let mut holders = view.into_iter().flat_map(|view| view.members.keys());
+        let mut connected = seen.into_iter().flatten().filter(|(_, agent)| !agent.tunnels.is_empty());
+        if raised.contains(ConditionKind::LogHoldersOffline)
+            && holders.all(|id| self.enrolled.get(id).is_none_or(|agent| agent.ephemeral))
+            && connected.any(|(id, _)| self.is_ephemeral(*id))
+        {
+            raised.clear(ConditionKind::LogHoldersOffline);
+            raised.raise(ConditionKind::AllAgentsBeingReplaced, "");
+        }
+        raised
     }
 
     /// Returns the newest agent with the same name, if it enrolled once agent `id` had stopped being seen.
@@ -169,7 +191,7 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -
         unreachable_resources: resources.unreachable,
         single_agent_resources: resources.single_agent,
         unavailable_ports: resources.unavailable_ports,
-        raised: facts.raised_for(&ConditionSubject::Group),
+        raised: facts.raised_for_group(view, seen),
     };
     let group = assess_group(&inputs);
     HealthEvaluation {
@@ -203,6 +225,7 @@ fn member_observations(
         .max(enrolled.map_or(0, |agent| agent.not_after_s));
     // Until a connected agent has reported, its record may be older than its certificate.
     let is_certificate_known = tunnels == 0 || snapshot.is_some();
+    let successor = if tunnels == 0 { facts.successor_of(id) } else { None };
     MemberObservations {
         admin_state: member.map(|member| member.admin_state),
         tunnels_serving: seen.map_or(0, AgentObservation::serving_tunnels),
@@ -219,7 +242,8 @@ fn member_observations(
         voter: member.is_some_and(|member| member.role == Some(MembershipRole::Voter)),
         reported,
         cloned: enrolled.is_some_and(|agent| agent.cloned),
-        successor: if tunnels == 0 { facts.successor_of(id) } else { None },
+        successor,
+        is_removal_automatic: facts.is_ephemeral(id) && successor.is_some_and(|new| facts.is_ephemeral(new)),
         certificate: facts.certificate_state(if is_certificate_known { not_after_s } else { 0 }),
     }
 }
@@ -315,7 +339,10 @@ fn evaluate_resources(
             0 => {
                 result.unreachable += 1;
                 if selected.is_empty() {
-                    conditions.raise(ConditionKind::NoSelectedAgent, &known.resource.agents.to_string());
+                    conditions.raise(
+                        ConditionKind::NoSelectedAgent,
+                        &describe_selection(view, name, &known.resource),
+                    );
                 }
                 for id in selected {
                     let own = seen.and_then(|seen| seen.get(&id)?.snapshot.as_deref());
@@ -334,6 +361,18 @@ fn evaluate_resources(
         }
     }
     result
+}
+
+/// Names the agents that a resource selects, none of which is serving, and says why.
+fn describe_selection(view: &Snapshot, name: &Name, resource: &Resource) -> String {
+    let selected = view.members.iter().filter(|(id, _)| view.selects(**id, name));
+    let describe = selected.map(|(_, member)| match member.admin_state {
+        MemberAdminState::Enabled => format!("{} is unavailable", member.name),
+        MemberAdminState::Draining => format!("{} is drained", member.name),
+        MemberAdminState::Disabled => format!("{} is disabled", member.name),
+    });
+    let agents: Vec<String> = describe.collect();
+    if agents.is_empty() { format!("no agent matches `{}`", resource.agents) } else { agents.join(", ") }
 }
 
 /// What the gateway remembers between health evaluations of a group.
@@ -496,6 +535,34 @@ mod tests {
         };
         assert_eq!(successor(Some(990), 1), Some(test_agent_id(2)));
         assert_eq!([successor(Some(5_000), 1), successor(Some(990), 2)], [None; 2]);
+    }
+
+    #[test]
+    fn nobody_is_asked_to_revoke_ephemeral_agents_that_are_being_replaced() {
+        let worst = |old_is_ephemeral, new_is_ephemeral| {
+            let agent = |enrolled_s, ephemeral| EnrolledAgent {
+                enrolled_s,
+                ephemeral,
+                ..EnrolledAgent::named(name("a"))
+            };
+            let (old, new) = (agent(1, old_is_ephemeral), agent(2, new_is_ephemeral));
+            let mut facts = GroupFacts {
+                enrolled: [(test_agent_id(1), old), (test_agent_id(2), new)].into(),
+                ..Default::default()
+            };
+            facts
+                .raised
+                .entry(ConditionSubject::Group)
+                .or_default()
+                .raise(ConditionKind::LogHoldersOffline, "");
+            let observed =
+                observed_group(snapshot(1, &[1], &[]), [(false, None), (true, None), (false, None)]);
+            let evaluation = evaluate_group(Some(&observed), &facts);
+            [&evaluation.conditions, &evaluation.members[&test_agent_id(1)].conditions]
+                .map(|set| set.worst().unwrap().kind.code())
+        };
+        assert_eq!(worst(true, true), ["all_agents_being_replaced", "being_replaced"]);
+        assert_eq!([worst(true, false), worst(false, true)], [["log_holders_offline", "replaced"]; 2]);
     }
 
     #[test]

@@ -172,10 +172,9 @@ impl GroupEntryState {
         let electorate = &self.quorum_view.voter_set().voters;
         let voters: Vec<_> = electorate.iter().filter_map(|id| present.get(id)).collect();
         if voters.is_empty() {
-            // A learner knows whether it has a leader. One that missed an epoch must not appear to have one.
-            let members: Vec<_> =
-                present.values().filter(|own| view.members.contains_key(&own.member)).collect();
-            if !members.is_empty() && !members.iter().any(|own| own.quorum && own.epoch >= view.epoch) {
+            // A quorum needs a connected witness. A learner can be one, unless it has missed an epoch.
+            let mut members = present.values().filter(|own| view.members.contains_key(&own.member));
+            if !members.any(|own| own.quorum && own.epoch >= view.epoch) {
                 (view.quorum, view.leader) = (false, None);
             }
             return;
