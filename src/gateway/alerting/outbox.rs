@@ -7,7 +7,10 @@
 //! At most one notification is in flight, and later changes are merged into a single batch. Memory use is
 //! therefore bounded while a receiver is down, and the receiver gets a summary when it recovers.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -103,9 +106,7 @@ impl Outbox {
         match self.queued.remove(&group.id) {
             Some(before) => {
                 let changes = before.changes.merge(group.changes);
-                if !(changes.firing.is_empty() && changes.resolved.is_empty()) {
-                    self.queued.insert(group.id.clone(), GroupChanges { changes, ..group });
-                }
+                self.queued.insert(group.id.clone(), GroupChanges { changes, ..group });
             }
             None if self.queued.len() >= MAX_GROUPS => self.omitted_groups += 1,
             None => drop(self.queued.insert(group.id.clone(), group)),
@@ -198,19 +199,19 @@ impl Outbox {
 
 impl AlertChanges {
     /// Merges `later` into these undelivered changes. An alert that fired and then resolved is reported only
-    /// as resolved. An alert that resolved and then fired again is reported as still firing.
+    /// as resolved. Of an alert that resolved several times, the first and the last resolution are kept: the
+    /// receiver may know that the first outage began, and must learn when it ended.
     fn merge(mut self, later: Self) -> Self {
         let has = |list: &[FiredAlert], fired: &FiredAlert| {
             let key = fired.alert.key();
             list.iter().any(|other| other.alert.key() == key)
         };
         self.firing.retain(|fired| !has(&later.resolved, fired));
-        let (refired, new): (Vec<_>, Vec<_>) =
-            later.firing.into_iter().partition(|fired| has(&self.resolved, fired));
-        self.resolved.retain(|fired| !has(&refired, fired));
-        self.firing.extend(new);
+        self.firing.extend(later.firing);
+        let mut seen = BTreeSet::new();
+        self.resolved.retain(|fired| seen.insert(fired.alert.key()) || !has(&later.resolved, fired));
         self.resolved.extend(later.resolved);
-        let mut still_firing: Vec<_> = later.still_firing.into_iter().chain(refired).collect();
+        let mut still_firing = later.still_firing;
         still_firing.retain(|fired| !has(&self.firing, fired));
         Self { firing: self.firing, resolved: self.resolved, still_firing }
     }

@@ -109,14 +109,29 @@ fn rate_limited_changes_are_merged_into_one_notification() {
 fn alert_resolved_before_sending_is_reported_only_as_resolved() {
     let [firing, resolved] = firing_and_resolved("site");
     let mut outbox = Outbox::default();
-    outbox.enqueue(firing.clone(), 0);
-    outbox.enqueue(resolved.clone(), 1_000);
+    outbox.enqueue(firing, 0);
+    outbox.enqueue(resolved, 1_000);
     outbox.start_batch_if_due(4_000, || "m1".into());
     let news = &outbox.due_notification(4_000).unwrap().0.groups[0].changes;
     assert_eq!((news.firing.len(), news.resolved.len(), news.still_firing.len()), (0, 1, 0));
-    // The alert fires again before its resolution is sent, so the receiver has nothing to learn.
+}
+
+#[test]
+fn end_of_first_outage_survives_any_number_of_later_ones() {
     let mut outbox = Outbox::default();
-    outbox.enqueue(resolved, 0);
-    outbox.enqueue(firing, 1_000);
-    assert_eq!(outbox.pending_group_count(), 0);
+    for outage in 0..9 {
+        let [mut firing, mut resolved] = firing_and_resolved("site");
+        (firing.changes.firing[0].since_ms, resolved.changes.resolved[0].since_ms) = (outage, outage);
+        // The receiver already knows that the first outage began, and the last one has not ended.
+        if outage > 0 {
+            outbox.enqueue(firing, 0);
+        }
+        if outage < 8 {
+            outbox.enqueue(resolved, 0);
+        }
+    }
+    assert!(outbox.start_batch_if_due(4_000, || "m1".into()));
+    let changes = &outbox.due_notification(4_000).unwrap().0.groups[0].changes;
+    let starts = |list: &[FiredAlert]| list.iter().map(|fired| fired.since_ms).collect::<Vec<_>>();
+    assert_eq!((starts(&changes.resolved), starts(&changes.firing)), (vec![0, 7], vec![8]));
 }
