@@ -41,7 +41,7 @@ pub(crate) use self::{
     offline::{OfflineLog, StoredRaftState},
     snapshot::sha256,
     state_machine::{AppliedState, StateMachine},
-    writer::LogWriter,
+    writer::{LogWriter, STALL_TIMEOUT, STALLED_MESSAGE},
 };
 use crate::{
     error::{OpenLogError, format_error_chain},

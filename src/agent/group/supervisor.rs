@@ -26,6 +26,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use warren_core::{
+    arbiter::GRANT_DELAY_MS,
     backoff::Backoff,
     epoch_grant::{GrantDeclined, SignedGrant},
 };
@@ -45,7 +46,7 @@ use crate::{
     raft_network::PeerNetwork,
     raft_types::{Raft, RaftMembership, RaftNode, describe_log},
     recover,
-    store::{LogLocation, LogWriter, RaftStore},
+    store::{LogLocation, LogWriter, RaftStore, STALL_TIMEOUT, STALLED_MESSAGE},
     view_publisher::ViewPublisher,
 };
 
@@ -63,6 +64,11 @@ const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);
 const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(4);
 /// A member that ran for this long resets the backoff.
 const STABLE_UPTIME: Duration = Duration::from_secs(60);
+/// A member that crashes this often without reaching [`STABLE_UPTIME`] is in a crash loop.
+const CRASH_LOOP_THRESHOLD: u32 = 3;
+/// Delay before a member in a crash loop is restarted. Each restart resets the gateway's timer for a
+/// tie-break, so the member must stay down for longer than that.
+const CRASH_LOOP_DELAY: Duration = Duration::from_millis(2 * GRANT_DELAY_MS);
 
 /// Owns the local member.
 #[derive(Debug)]
@@ -136,8 +142,9 @@ impl Supervisor {
     /// Keeps a member running until shutdown. `started` is the result of [`Self::start`].
     pub(crate) async fn run(mut self, mut started: Result<RunningMember, String>) {
         let mut backoff = Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_BACKOFF, STABLE_UPTIME);
-        let mut logged_failure = None;
+        let (mut logged_failure, mut crashes) = (None, 0_u32);
         loop {
+            let mut min_delay = MIN_RESTART_DELAY;
             let reason = match started {
                 Ok(running) => {
                     if logged_failure.take().is_some() {
@@ -148,6 +155,11 @@ impl Supervisor {
                     let reason = self.supervise(running).await;
                     if since.elapsed() >= STABLE_UPTIME {
                         backoff.record_uptime(since.elapsed());
+                        crashes = 0;
+                    }
+                    crashes = crashes.saturating_add(u32::from(matches!(reason, StopReason::Failed(_))));
+                    if crashes >= CRASH_LOOP_THRESHOLD {
+                        min_delay = CRASH_LOOP_DELAY;
                     }
                     reason
                 }
@@ -161,7 +173,15 @@ impl Supervisor {
                 }
                 StopReason::Failed(cause) => Some(cause),
                 StopReason::Rewrite(rewrite) => {
-                    self.rewrite_log(rewrite).await.err().map(|error| format_error_chain(&error))
+                    let mut rewriting = Box::pin(self.rewrite_log(rewrite));
+                    let result = match timeout(STALL_TIMEOUT, &mut rewriting).await {
+                        Ok(result) => result,
+                        Err(_) => {
+                            self.publish_stopped(Some(STALLED_MESSAGE));
+                            rewriting.await
+                        }
+                    };
+                    result.err().map(|error| format_error_chain(&error))
                 }
             };
             if let Some(cause) = failure {
@@ -173,7 +193,7 @@ impl Supervisor {
                     );
                 }
                 logged_failure = Some(cause);
-                let delay = MIN_RESTART_DELAY + backoff.next_delay(rand::random());
+                let delay = min_delay + backoff.next_delay(rand::random());
                 self.shutdown.run_until_cancelled(sleep(delay)).await;
             }
             if self.shutdown.is_cancelled() {

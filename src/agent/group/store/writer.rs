@@ -29,6 +29,12 @@ const COMMIT_INDEX_FLUSH_DELAY: Duration = Duration::from_millis(100);
 /// Delay before a write to a full disk is retried.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A write that takes longer counts as failed until it completes, so that the group continues without this
+/// member.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(8);
+/// The failure that is reported after [`STALL_TIMEOUT`].
+pub(crate) const STALLED_MESSAGE: &str = "the disk is not completing writes to the Raft log";
+
 /// A handle to the writer thread. The file is closed by [`LogWriter::close`], or when the last handle is
 /// dropped.
 #[derive(Debug, Clone)]
@@ -130,7 +136,8 @@ impl LogWriter {
 
     /// Returns why writes are paused or have stopped, if they are.
     pub(crate) fn write_failure(&self) -> Option<Arc<str>> {
-        self.failure.borrow().clone()
+        let failure = self.failure.borrow().clone();
+        failure.or_else(|| (self.current_write_duration() > STALL_TIMEOUT).then(|| STALLED_MESSAGE.into()))
     }
 
     /// Returns the error that has stopped the writer for good, if there is one.
