@@ -75,6 +75,7 @@ mod resource_ports;
 mod rest_api;
 mod rogue_agent;
 mod rotation;
+mod routine_events;
 mod s3;
 mod scale_down;
 mod scale_up;

@@ -4,6 +4,7 @@
 //! bound at all on a kernel without IPv6. Any other address, including `0.0.0.0`, is bound as written.
 
 use std::{
+    error::Error,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
@@ -50,6 +51,20 @@ pub async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr
     let (socket, mut from) = listener.accept().await?;
     from.set_ip(from.ip().to_canonical());
     Ok((socket, from))
+}
+
+/// Returns whether `error` or one of its sources only says that the peer closed or reset the connection. A
+/// load balancer's health check ends that way, so it is not a reason to count a client as rejected.
+pub fn is_disconnect(error: &(dyn Error + 'static)) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, NotConnected, UnexpectedEof};
+    std::iter::successors(Some(error), |&error| error.source())
+        .filter_map(|error| error.downcast_ref::<io::Error>())
+        .any(|error| {
+            matches!(
+                error.kind(),
+                UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe | NotConnected
+            )
+        })
 }
 
 /// Returns the address at which a client on this host reaches a listener that [`bind`] bound to `listen`.

@@ -31,8 +31,12 @@ use warren_store::Store;
 use warren_tunnel::{Budget, Config};
 
 use crate::{
-    client_info::ClientInfo, dispatch::Dispatcher, error_response::rejection_response, registry::Registry,
-    sessions::ResourceKey,
+    client_info::ClientInfo,
+    dispatch::Dispatcher,
+    error_response::rejection_response,
+    registry::Registry,
+    sessions::{ResourceKey, SessionMeters},
+    tcp_check::{TCP_CHECK_WINDOW, is_tcp_check},
 };
 
 mod cli_tunnels;
@@ -207,6 +211,31 @@ impl Callers {
             // The resource has just been changed or deleted.
             None => {}
         }
+    }
+
+    /// Spawns a task to reject a connection from outside the resource's allowed networks. A load balancer is
+    /// often outside them, so its health checks are not recorded.
+    pub(crate) fn deny_source(
+        &self,
+        socket: TcpStream,
+        remote_addr: SocketAddr,
+        key: ResourceKey,
+        meters: Arc<SessionMeters>,
+    ) {
+        let (mut ticket, dispatcher) =
+            (self.admit_unauthenticated(remote_addr), self.services.dispatcher.clone());
+        self.services.tasks.spawn(async move {
+            let is_check = tokio::select! {
+                is_check = timeout(TCP_CHECK_WINDOW, is_tcp_check(&socket)) => matches!(is_check, Ok(Ok(true) | Err(_))),
+                () = ticket.evicted() => false,
+            };
+            if is_check {
+                // This fails only if the client has already reset the connection.
+                let _ = socket.set_zero_linger();
+            } else {
+                dispatcher.reset_denied_caller(socket, remote_addr, &key, &meters);
+            }
+        });
     }
 
     /// Closes the sessions of callers whose tokens become invalid. Never returns.

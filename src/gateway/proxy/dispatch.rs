@@ -54,6 +54,7 @@ use crate::{
         ResourceKey, SessionAttempt, SessionFailure, SessionLog, SessionMeters, SessionOutcome,
         SessionRecorder,
     },
+    tcp_check::is_tcp_check,
 };
 
 mod attempt;
@@ -246,13 +247,12 @@ impl Dispatcher {
         key: ResourceKey,
         meters: Arc<SessionMeters>,
     ) {
+        if !self.allows_source(&key, from.ip()) {
+            return self.reset_denied_caller(caller, from, &key, &meters);
+        }
         let inner = self.inner.clone();
         let opening = inner.opening.token();
         let recorder = inner.sessions.begin(&key, &meters, from, rand::random());
-        if !inner.allows_source(&key, from.ip()) {
-            let error = DispatchError::new(SessionFailure::CallerDenied, SOURCE_DENIED_DETAIL);
-            return DispatcherInner::reset_caller(caller, recorder, error);
-        }
         let permit = match inner.limiter.try_acquire(key.group, from.ip()) {
             Ok(permit) => permit,
             Err(error) => {
@@ -264,6 +264,19 @@ impl Dispatcher {
             inner.serve_tcp_caller(caller, from, recorder, key, meters, opening).await;
             drop(permit);
         });
+    }
+
+    /// Records and resets a connection whose source address the resource does not allow.
+    pub(crate) fn reset_denied_caller(
+        &self,
+        caller: TcpStream,
+        from: SocketAddr,
+        key: &ResourceKey,
+        meters: &Arc<SessionMeters>,
+    ) {
+        let recorder = self.inner.sessions.begin(key, meters, from, rand::random());
+        let error = DispatchError::new(SessionFailure::CallerDenied, SOURCE_DENIED_DETAIL);
+        DispatcherInner::reset_caller(caller, recorder, error);
     }
 
     /// Returns the log of open and past sessions.
@@ -379,8 +392,19 @@ impl DispatcherInner {
     ) {
         let started = Instant::now();
         let options = self.default_options(&NO_PREFACE);
+        let mut is_check = false;
+        let watch_caller = async {
+            match is_tcp_check(&caller).await {
+                Ok(has_closed) => is_check = has_closed,
+                Err(error) => return AttemptError::CallerDisconnected(error),
+            }
+            std::future::pending().await
+        };
         // Box the large open future, so that an established session does not hold on to its memory.
         let opened = tokio::select! {
+            // The first branch must see the caller's data before the second one consumes it.
+            biased;
+            reset = Box::pin(watch_caller) => Err(DispatchError::new(reset.failure(), reset.describe(""))),
             opened = Box::pin(self.open_with_retries(EarlyDataSource::Socket(&caller), &recorder, &key, from, options)) => opened,
             () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
         };
@@ -390,7 +414,12 @@ impl DispatcherInner {
                 meters.record_open_duration(started.elapsed());
                 Self::splice_tcp_caller(caller, opened, recorder, &key, &meters).await;
             }
-            Err(error) => Self::reset_caller(caller, recorder, error),
+            Err(mut error) => {
+                if is_check {
+                    error.failure = SessionFailure::CallerDisconnected;
+                }
+                Self::reset_caller(caller, recorder, error);
+            }
         }
     }
 

@@ -327,16 +327,14 @@ impl IngressInner {
                     meters = SessionMeters::for_group(label);
                 }
                 let resource_key = ResourceKey { group, resource: resource.clone() };
-                if let Some(callers) = inner.logins.get()
-                    && inner.dispatcher.protocol(&resource_key).is_some()
-                    && inner.dispatcher.allows_source(&resource_key, from.ip())
-                {
-                    return callers.serve_resource_port(
-                        socket,
-                        from,
-                        resource_key,
-                        callers.admit_unauthenticated(from),
-                    );
+                if let Some(callers) = inner.logins.get() {
+                    if !inner.dispatcher.allows_source(&resource_key, from.ip()) {
+                        return callers.deny_source(socket, from, resource_key, meters.clone());
+                    }
+                    if inner.dispatcher.protocol(&resource_key).is_some() {
+                        let ticket = callers.admit_unauthenticated(from);
+                        return callers.serve_resource_port(socket, from, resource_key, ticket);
+                    }
                 }
                 inner.dispatcher.spawn_tcp_session(socket, from, resource_key, meters.clone());
             };

@@ -32,6 +32,7 @@ pub mod registry;
 pub mod replacement;
 pub mod sessions;
 pub mod store_sync;
+mod tcp_check;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod token_lookup;

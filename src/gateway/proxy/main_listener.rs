@@ -42,7 +42,7 @@ use tower::ServiceExt;
 use tracing::{debug, trace};
 use warren_core::config::LoginProtocol;
 use warren_identity::{GatewayIdentity, IdentityError, PeerIdentity, tls::failure_reason};
-use warren_net::{preauth_pool::Ticket, tls::TlsStream};
+use warren_net::{listen::is_disconnect, preauth_pool::Ticket, tls::TlsStream};
 use warren_tunnel::accept_websocket;
 
 use crate::{
@@ -158,7 +158,9 @@ impl MainListener {
                 return self.callers.serve_sni(*stream, from, route, ticket);
             }
             Ok(Err(error)) => {
-                count_rejection(RejectionReason::HandshakeFailed(failure_reason(&error)));
+                if !is_disconnect(&error) {
+                    count_rejection(RejectionReason::HandshakeFailed(failure_reason(&error)));
+                }
                 return debug!(remote_addr = %from, error = &error as &dyn Error, "TLS handshake failed");
             }
             Err(_) => return count_rejection(RejectionReason::HandshakeTimeout),

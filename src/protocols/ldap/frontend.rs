@@ -66,8 +66,8 @@ impl Frontend for LdapFrontend {
             ClientConnection::Tcp(socket) => negotiate_tls(socket, gateway).await?,
         };
         let Some(mut stream) = stream else { return Ok(None) };
-        let UnboundOutcome::Bind { id, token } = serve_unbound(&mut stream, ClientTransport::Tls).await?
-        else {
+        let outcome = serve_unbound(&mut stream, ClientTransport::Tls).await;
+        let UnboundOutcome::Bind { id, token } = outcome.map_err(handshake_error)? else {
             return Ok(None);
         };
         let session = match authenticate(&token, gateway).await {
@@ -92,7 +92,7 @@ impl Frontend for LdapFrontend {
             gateway.count_failure(HandshakeFailure::Timeout);
             return Ok(None);
         };
-        let UnboundOutcome::Bind { id, token } = outcome? else { return Ok(None) };
+        let UnboundOutcome::Bind { id, token } = outcome.map_err(handshake_error)? else { return Ok(None) };
         let rejection = if token.is_empty() { None } else { authenticate(&token, gateway).await.err() };
         let session = match rejection {
             None => caller.open_session(preface(id)).await,
@@ -117,15 +117,24 @@ impl Frontend for LdapFrontend {
     }
 }
 
+/// Unwraps an I/O error, so that the gateway can tell a disconnect from a protocol violation.
+fn handshake_error(error: CodecError) -> HandshakeError {
+    match error {
+        CodecError::Io(error) => error.into(),
+        error => error.into(),
+    }
+}
+
 /// Accepts LDAPS or StartTLS. Returns `None` if the client leaves without either.
 async fn negotiate_tls(
     mut socket: TcpStream,
     gateway: &dyn FrontendContext,
-) -> Result<Option<TlsStream>, CodecError> {
+) -> Result<Option<TlsStream>, HandshakeError> {
     let mut first_byte = [0];
     socket.peek(&mut first_byte).await?;
     let starts_tls = first_byte == [TLS_HANDSHAKE]
-        || serve_unbound(&mut socket, ClientTransport::Cleartext).await? == UnboundOutcome::StartTls;
+        || serve_unbound(&mut socket, ClientTransport::Cleartext).await.map_err(handshake_error)?
+            == UnboundOutcome::StartTls;
     Ok(if starts_tls { Some(gateway.accept_tls(socket).await?) } else { None })
 }
 

@@ -172,6 +172,7 @@ async fn run_login_with_timeout(
 ) -> bool {
     let failure = match timeout(LOGIN_TIMEOUT, login).await {
         Ok(Ok(is_logged_in)) => return is_logged_in,
+        Ok(Err(error)) if warren_net::listen::is_disconnect(&error) => return false,
         Ok(Err(_)) => HandshakeFailure::Protocol,
         Err(_) => HandshakeFailure::Timeout,
     };

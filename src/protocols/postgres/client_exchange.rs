@@ -5,6 +5,7 @@ use std::io;
 use bytes::Bytes;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use warren_net::listen::is_disconnect;
 
 use super::{FirstPacket, StartupError, message, startup::MAX_PACKET_LEN};
 
@@ -74,8 +75,4 @@ pub(super) async fn read_password_message(
         Err(error) if is_disconnect(&error) => Ok(None),
         Err(error) => Err(error.into()),
     }
-}
-
-fn is_disconnect(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
 }

@@ -258,6 +258,8 @@ async fn forward_cancel(packet: Bytes, gateway: &dyn FrontendContext) {
 
 /// Counts a protocol violation and returns its rejection.
 fn protocol_rejection(error: &ClientLoginError, gateway: &dyn FrontendContext) -> Rejection {
-    gateway.count_failure(HandshakeFailure::Protocol);
+    if !warren_net::listen::is_disconnect(error) {
+        gateway.count_failure(HandshakeFailure::Protocol);
+    }
     Rejection::new(RejectionKind::Protocol, error.to_string())
 }

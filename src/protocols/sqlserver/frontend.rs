@@ -109,7 +109,7 @@ async fn peek_first_byte(socket: &TcpStream) -> Result<u8, ClientLoginError> {
     let mut first_byte = [0];
     let peeked = timeout(FIRST_BYTE_TIMEOUT, socket.peek(&mut first_byte)).await;
     match peeked.map_err(|_| ClientLoginError::NotTds)?? {
-        0 => Err(ClientLoginError::NotTds),
+        0 => Err(ClientLoginError::Io(std::io::ErrorKind::UnexpectedEof.into())),
         _ => Ok(first_byte[0]),
     }
 }

@@ -171,6 +171,9 @@ impl PeerListener {
             match handshake {
                 // If the server has stopped, the stream is not needed.
                 Ok(Ok(stream)) => _ = ready.send(Ok(stream)).await,
+                Ok(Err(error)) if listen::is_disconnect(&error) => {
+                    tracing::debug!(remote_addr = %from, "client disconnected during the TLS handshake");
+                }
                 Ok(Err(error)) => record_rejection(tls::failure_reason(&error), from, &error_chain(&error)),
                 Err(_) => record_rejection("timeout", from, "TLS handshake timed out"),
             }

@@ -209,7 +209,9 @@ impl HttpFrontend {
                 Arc::new(state(false)).serve(downstream, Some(ticket)).await;
             }
             Ok(Err(error)) => {
-                count_rejected_request("handshake_failed");
+                if !warren_net::listen::is_disconnect(&error) {
+                    count_rejected_request("handshake_failed");
+                }
                 debug!(%remote_addr, error = &error as &dyn Error, "TLS handshake with caller failed");
             }
             Err(_) => count_rejected_request("login_timeout"),

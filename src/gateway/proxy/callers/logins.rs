@@ -15,7 +15,7 @@ use rustls::{ServerConfig, server::ClientHello};
 use tokio::{io::AsyncWriteExt, time::timeout};
 use tracing::debug;
 use warren_core::{config::LoginProtocol, keyed_rate_limit::RateLimit};
-use warren_net::{preauth_pool::Ticket, tls::TlsStream};
+use warren_net::{listen::is_disconnect, preauth_pool::Ticket, tls::TlsStream};
 use warren_protocols::{
     frontend::{AgentSession, ClientConnection, Established, Frontend, HandshakeError, LOGIN_TIMEOUT},
     frontend_for,
@@ -189,7 +189,9 @@ fn report_handshake_error<T>(
     remote_addr: SocketAddr,
 ) -> Option<T> {
     result.unwrap_or_else(|error| {
-        count_rejected_request("login_protocol_error");
+        if !is_disconnect(&*error) {
+            count_rejected_request("login_protocol_error");
+        }
         debug!(%remote_addr, error = &*error as &dyn Error, "database login failed");
         None
     })

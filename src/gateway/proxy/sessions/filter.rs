@@ -20,7 +20,7 @@ pub struct SessionFilter {
     pub resource: Option<Name>,
     pub member: Option<AgentId>,
     pub caller: Option<CallerFilter>,
-    /// Only sessions that failed to open or were reset.
+    /// Only sessions that failed to open or were reset, other than by their caller.
     pub failed: bool,
     /// Only sessions that started at or after this time.
     pub since: Option<SystemTime>,

@@ -84,9 +84,15 @@ impl SessionOutcome {
         }
     }
 
-    /// Returns whether the session failed to open or was reset.
+    /// Returns whether the session failed to open or was reset. A caller that disconnects is not a failure.
     pub(crate) const fn is_failure(self) -> bool {
-        !matches!(self, Self::Open | Self::Closed)
+        !matches!(
+            self,
+            Self::Open
+                | Self::Closed
+                | Self::Reset(ResetReason::CallerDisconnected)
+                | Self::NotOpened(SessionFailure::CallerDisconnected)
+        )
     }
 
     /// Returns whether an unauthenticated client can cause this outcome.

@@ -14,7 +14,7 @@ use warren_core::{
     trace::TraceId,
 };
 use warren_net::{log_sampling::failed_session_sampler, sampled};
-use warren_tunnel::{ResetReason, SessionMeter};
+use warren_tunnel::SessionMeter;
 
 use super::{
     ForwardAttempt, SessionAttempt, SessionFailure, SessionLog, SessionOutcome, failed_sessions_file,
@@ -191,12 +191,7 @@ impl SessionRecorder {
         let failed_log = self.log.failed_log.as_ref().filter(|_| should_persist);
         let failed_log = failed_log
             .map(|failed_log| (failed_log, failed_sessions_file::truncate_candidates(&active.record)));
-        let is_caller_gone = matches!(
-            outcome,
-            SessionOutcome::Reset(ResetReason::CallerDisconnected)
-                | SessionOutcome::NotOpened(SessionFailure::CallerDisconnected)
-        );
-        let failure = (outcome.is_failure() && !is_caller_gone).then(|| {
+        let failure = outcome.is_failure().then(|| {
             let record = &active.record;
             let caller = record.caller_name.clone().filter(|name| !name.is_empty());
             (record.resource.clone(), caller, record.detail.clone())

@@ -9,9 +9,9 @@ use warren_core::{
     id::GatewayId,
     trace::{AttributeValue, Span, SpanId, SpanSide, TraceId, Tracer},
 };
-use warren_tunnel::{OpenResult, ResetReason};
+use warren_tunnel::OpenResult;
 
-use super::{SessionAttempt, SessionFailure, SessionOutcome, SessionRecord};
+use super::{SessionAttempt, SessionFailure, SessionRecord};
 
 /// Emits a gateway's session spans. Cheap to clone, and disabled by default.
 #[derive(Debug, Clone, Default)]
@@ -96,7 +96,7 @@ impl TracedSession {
         ];
         let present = optional.into_iter().filter_map(|(key, text)| Some((key, text?)));
         attributes.extend(present.filter(|(_, text)| !text.is_empty()).map(|(key, text)| (key, text.into())));
-        let failed = is_error(record.outcome);
+        let failed = record.outcome.is_failure();
         if failed {
             attributes.push(("error.type", record.outcome.as_str().into()));
         }
@@ -181,17 +181,6 @@ impl ForwardAttempt {
             failure,
         }
     }
-}
-
-/// Returns whether the outcome marks the span as failed. A caller that disconnects is not an error.
-const fn is_error(outcome: SessionOutcome) -> bool {
-    !matches!(
-        outcome,
-        SessionOutcome::Open
-            | SessionOutcome::Closed
-            | SessionOutcome::Reset(ResetReason::CallerDisconnected)
-            | SessionOutcome::NotOpened(SessionFailure::CallerDisconnected)
-    )
 }
 
 /// If the attempt failed, adds `error.type` to the attributes and returns the error. A caller that

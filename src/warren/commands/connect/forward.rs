@@ -18,7 +18,7 @@ use tokio::{
 };
 use warren_core::config::Protocol;
 use warren_protocols::caller_tunnel::reject_client;
-use warren_tunnel::{PendingOpen, ResetReason, SessionStream, splice::splice};
+use warren_tunnel::{OpenError, PendingOpen, ResetReason, SessionStream, splice::splice};
 
 use super::tunnel::{AllowedResource, ClientTunnel, client_rejection, describe_open_error, open_failure};
 use crate::{exit::CliError, output::print_stderr};
@@ -127,11 +127,19 @@ impl ForwardedPort {
                 let report_error = async {
                     if let Some(response) = response
                         && let Err(error) = response.await
+                        // A local client that has left, as a health check does, is not an error.
+                        && !matches!(&error, OpenError::Reset(reset) if reset.reason == ResetReason::CallerDisconnected)
                     {
                         print_stderr(format_args!("{resource}: {}", describe_open_error(&error)));
                     }
                 };
-                tokio::join!(splice(session, socket, ResetReason::CallerDisconnected), report_error);
+                let mut splicing = splice(session, socket, ResetReason::CallerDisconnected);
+                // Once the splice has dropped the session, the response can only report that.
+                tokio::select! {
+                    biased;
+                    () = report_error => drop(splicing.await),
+                    _ = &mut splicing => {}
+                }
             }
             Err(failure) => {
                 print_stderr(format_args!("{resource}: {failure}"));

@@ -6,8 +6,10 @@ use warren_core::{
     id::{AgentId, GroupId},
     trace::{SampleRatio, SpanSink},
 };
+use warren_tunnel::ResetReason;
 
 use super::*;
+use crate::sessions::SessionOutcome;
 
 const TRACE: TraceId = TraceId([0x11; 16]);
 
