@@ -1,12 +1,18 @@
 //! Resources with several targets.
 
-use std::{fs, time::Duration};
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    process::{Command, Stdio},
+    time::Duration,
+};
 
 use rustix::process::{Pid, Signal, kill_process};
-use warren_testkit::{Site, caller, eventually, http, http_app, target};
+use warren_testkit::{LaunchEnv, Process, Site, caller, eventually, http, http_app, target};
 
 use crate::{
     agent_selection::responses,
+    logins_mysql::MysqlFixture,
     logins_postgres::{PASSWORD, PostgresFixture},
 };
 
@@ -80,4 +86,76 @@ fn login_fails_over_only_to_targets_that_the_secret_allows() {
     kill_process(Pid::from_child(&sleeper), Signal::INT).unwrap();
     let canceled = sleeper.wait_with_output().unwrap();
     assert!(String::from_utf8_lossy(&canceled.stderr).contains("canceling statement"), "{canceled:?}");
+}
+
+/// Two names of one server play the two targets, so a `KILL` that is translated for the wrong one succeeds.
+#[test]
+#[ignore = "needs MariaDB"]
+fn mysql_kill_applies_only_to_the_target_that_runs_the_query() {
+    let fixture = MysqlFixture::new(&[crate::logins_mysql::PASSWORD]);
+    let (site, port) = (&fixture.site, fixture.database.port());
+    let (one, other, file) =
+        (format!("127.0.0.1:{port}"), format!("localhost:{port}"), site.path("agent-0.yaml"));
+    let config = fs::read_to_string(&file).unwrap();
+    fs::write(&file, config.replace(&format!("'{one}'"), &format!("['{one}', '{other}']"))).unwrap();
+    site.agents[0].process.send_sighup();
+    eventually("the config is reloaded", TIMEOUT, || {
+        site.agents[0].process.log().contains("config file reloaded").then_some(())
+    });
+    let prefer = |first: &str, second: &str| {
+        site.run_json(&["resources", "update", "shop", "--target", first, "--target", second])
+    };
+    prefer(&one, &other);
+
+    let env = LaunchEnv::default()
+        .with_env("WARREN_API", site.url())
+        .with_env("WARREN_CA", site.ca_path())
+        .with_env("WARREN_TOKEN", fixture.token.clone());
+    let args = ["connect", "site/shop", "--listen", "127.0.0.1:0"].map(String::from);
+    let mut connect = Process::start("connect", &site.path("connect"), &args, &env);
+    let ready = connect.wait_ready();
+    let (_, local_port) = ready["endpoints"][0]["listen"].as_str().unwrap().rsplit_once(':').unwrap();
+    let client = |is_tunneled: bool, sql: &str| {
+        if !is_tunneled {
+            return fixture.client_command(&fixture.token, &["--unbuffered"], sql);
+        }
+        let mut mariadb = Command::new("mariadb");
+        mariadb.args([
+            "--no-defaults",
+            "--skip-ssl",
+            "--unbuffered",
+            "-NB",
+            "-h127.0.0.1",
+            "-P",
+            local_port,
+            "-e",
+            sql,
+        ]);
+        mariadb.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        mariadb
+    };
+    let sleeping = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'";
+    let wait_for_queries = |count: &str| {
+        eventually("the number of queries", TIMEOUT, || {
+            (fixture.database.sql(sleeping) == count).then_some(())
+        })
+    };
+    for is_tunneled in [false, true] {
+        let mut sleeper = client(is_tunneled, "status; SELECT 1; DO SLEEP(60)").spawn().unwrap();
+        let mut lines = BufReader::new(sleeper.stdout.as_mut().unwrap()).lines().map_while(Result::ok);
+        let id = lines.find_map(|line| Some(line.strip_prefix("Connection id:")?.trim().to_owned())).unwrap();
+        wait_for_queries("1");
+        let kill = || client(is_tunneled, &format!("KILL QUERY {id}")).output().unwrap();
+        prefer(&other, &one);
+        let missed = kill();
+        assert!(
+            String::from_utf8_lossy(&missed.stderr).contains("Unknown thread id"),
+            "{is_tunneled}: {missed:?}"
+        );
+        prefer(&one, &other);
+        let hit = kill();
+        assert!(hit.status.success(), "{is_tunneled}: {hit:?}");
+        wait_for_queries("0");
+        sleeper.wait().unwrap();
+    }
 }

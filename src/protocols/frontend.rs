@@ -20,7 +20,7 @@ use warren_tunnel::SessionStream;
 
 use crate::{
     rejection::{Rejection, RejectionKind},
-    stream::{DynStream, ProxyStream},
+    stream::{ByteStream, DynStream, ProxyStream},
 };
 
 /// Time from accepting a connection until its client must have authenticated. The gateway enforces it.
@@ -142,6 +142,9 @@ pub trait AuthorizedCaller: Send + Sync {
     /// database, and the frontend must remove it from the preface.
     fn is_routed_by_database(&self) -> bool;
 
+    /// Returns whether two sessions to the resource can reach different targets.
+    fn has_fallback_targets(&self) -> bool;
+
     /// Opens a session on an agent, which passes `preface` to the backend.
     ///
     /// # Errors
@@ -162,8 +165,9 @@ pub trait AgentSession: Debug + Send {
     fn register_cancel_key(&mut self, key: &[u8]);
 
     /// Maps `alias` to the server's `connection_id` until this session ends. The returned resolver finds the
-    /// aliases of this caller's sessions to this resource on any gateway, and no others.
-    fn register_connection_id_alias(&mut self, alias: u32, connection_id: u32) -> AliasResolver;
+    /// aliases of this caller's sessions to this resource and `server` on any gateway, and no others. `server`
+    /// tells the resource's targets apart, each of which numbers its connections independently.
+    fn register_connection_id_alias(&mut self, alias: u32, connection_id: u32, server: u64) -> AliasResolver;
 
     /// Records that the session has ended before the result of the login arrived, and returns the client's
     /// rejection. `error` is what reading from [`Self::stream`] has returned.
@@ -177,6 +181,10 @@ pub trait AgentSession: Debug + Send {
 
     /// Like [`Self::splice`], for a client on a caller tunnel.
     fn relay(self: Box<Self>, client: SessionStream) -> BoxFuture<'static, ()>;
+
+    /// Like [`Self::splice`] but slower, for a frontend that must filter a tunneled client's bytes. The
+    /// frontend calls this itself, and its handshake then returns no session.
+    fn copy<'a>(self: Box<Self>, client: &'a mut (dyn ByteStream + 'a)) -> BoxFuture<'a, ()>;
 }
 
 /// A challenge response that proves possession of a token without revealing it.

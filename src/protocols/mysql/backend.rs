@@ -83,8 +83,8 @@ impl PendingLogin for GreetedConnection {
         session: &mut SessionStream,
         agent: &mut dyn BackendContext,
     ) -> Result<LoginOutcome, LoginError> {
-        let mut connection = *self;
-        let greeting = packet::encode(0, &connection.greeting.to_payload());
+        let (mut connection, target) = (*self, agent.resource().target.to_string());
+        let greeting = packet::encode(0, &connection.greeting.for_gateway(&target).to_payload());
         let request = async {
             session.write_all(&greeting).await.ok()?;
             let (_, caller) = packet::read(session, MAX_PAYLOAD_LEN).await.ok()?;
@@ -105,8 +105,9 @@ impl PendingLogin for GreetedConnection {
                     let socket = agent.reconnect_after_rejection(error).await?;
                     let greeted = timeout(AUTHENTICATION_TIMEOUT, Self::new(socket, agent)).await;
                     connection = greeted.map_err(|_| LoginError::Timeout(AUTHENTICATION_TIMEOUT))??;
+                    let greeting = connection.greeting.for_gateway(&target);
                     // If this fails, so does the copy that follows.
-                    let _ = session.write_all(&packet::encode(0, &connection.greeting.to_payload())).await;
+                    let _ = session.write_all(&packet::encode(0, &greeting.to_payload())).await;
                 }
                 Err(error) => return Err(error),
             }

@@ -18,9 +18,9 @@ use super::{
 };
 use crate::{
     frontend::{
-        AUTHENTICATION_TIMEOUT, AgentSession, AuthorizedCaller, ClientConnection, ClientCredential,
-        Established, Frontend, FrontendContext, HandshakeError, HandshakeFailure, LOGIN_TIMEOUT,
-        ResourceHint, close_gracefully, send_rejection, timeout_rejection,
+        AUTHENTICATION_TIMEOUT, AgentSession, AliasResolver, AuthorizedCaller, ClientConnection,
+        ClientCredential, Established, Frontend, FrontendContext, HandshakeError, HandshakeFailure,
+        LOGIN_TIMEOUT, ResourceHint, close_gracefully, send_rejection, timeout_rejection,
     },
     rejection::{Rejection, RejectionKind},
     stream::{ByteStream, DynStream, ProxyStream},
@@ -90,8 +90,7 @@ impl Frontend for MysqlFrontend {
         let login =
             forward_login(&mut stream, &mut exchange, &mut *session, caller.name(), response, &mut greeting);
         if run_login_with_timeout(login, gateway).await {
-            let resolver =
-                session.register_connection_id_alias(offered.connection_id(), greeting.connection_id());
+            let resolver = register_alias(&mut *session, &offered, &greeting);
             let client = ProxyStream::new(KillRewriter::new(stream, scanner, resolver));
             return Ok(Some(Established { session, client }));
         }
@@ -113,23 +112,38 @@ impl Frontend for MysqlFrontend {
                 return Ok(None);
             }
         };
+        // After a failover, a `KILL` with the server's own ID would hit a connection of another server.
+        let needs_alias = caller.has_fallback_targets();
+        let offered =
+            if needs_alias { greeting.with_aliased_connection_id(rand::random()) } else { greeting.clone() };
+        let mut scanner = None;
         let login = async {
-            let mut exchange = ClientExchange::send_greeting(&mut client, &greeting, false).await?;
+            let mut exchange = ClientExchange::send_greeting(&mut client, &offered, false).await?;
             let response = exchange.read_response(&mut client).await?.ok_or_else(malformed_response)?;
+            scanner = needs_alias.then(|| KillScanner::new(&offered, &response));
             exchange.accept_any_password(&mut client, &response).await?;
             forward_login(&mut client, &mut exchange, &mut *session, caller.name(), response, &mut greeting)
                 .await
         };
-        if run_login_with_timeout(login, gateway).await {
-            return Ok(Some(session));
+        if !run_login_with_timeout(login, gateway).await {
+            session.finish();
+            return Ok(None);
         }
-        session.finish();
+        let Some(scanner) = scanner else { return Ok(Some(session)) };
+        let resolver = register_alias(&mut *session, &offered, &greeting);
+        let mut filtered = KillRewriter::new(client, scanner, resolver);
+        session.copy(&mut filtered).await;
         Ok(None)
     }
 
     async fn prepare_rejection(&self, _client: &mut DynStream, rejection: &Rejection) -> Option<Bytes> {
         Some(packet::encode(0, &encode_greeting_error(rejection)))
     }
+}
+
+/// Maps the connection ID that the client was `offered` to the one in the server's greeting.
+fn register_alias(session: &mut dyn AgentSession, offered: &Greeting, server: &Greeting) -> AliasResolver {
+    session.register_connection_id_alias(offered.connection_id(), server.connection_id(), server.server_tag())
 }
 
 /// Sends the handshake response to the backend and the server's result to the client. Returns whether the

@@ -1,6 +1,9 @@
 //! The server's initial handshake packet (MySQL protocol documentation, `Protocol::HandshakeV10`).
 
-use aws_lc_rs::rand::fill;
+use aws_lc_rs::{
+    digest::{SHA256, digest},
+    rand::fill,
+};
 
 use super::{CACHING_SHA2_PLUGIN, capability};
 use crate::reader::ByteReader;
@@ -88,6 +91,19 @@ impl Greeting {
         let is_near_low_range = (900_000_000..2_900_000_000).contains(&self.connection_id());
         let range_start = if is_near_low_range { 3 * MIN_ALIAS } else { MIN_ALIAS };
         Self { connection_id: (range_start + random % ALIAS_RANGE_LEN).to_le_bytes(), ..self.clone() }
+    }
+
+    /// Returns the copy that an agent sends to the gateway. The gateway has no use for the server's nonce, so
+    /// that field identifies `target`, the server's `HOST:PORT`, instead.
+    #[must_use]
+    pub(super) fn for_gateway(&self, target: &str) -> Self {
+        let hash = digest(&SHA256, target.as_bytes());
+        Self { nonce: std::array::from_fn(|index| hash.as_ref()[index]), ..self.clone() }
+    }
+
+    /// Returns a value that differs between the targets of a resource, for a greeting that an agent has sent.
+    pub(super) fn server_tag(&self) -> u64 {
+        u64::from_le_bytes(std::array::from_fn(|index| self.nonce[index]))
     }
 
     /// Returns MariaDB's extended capability flags, or 0 for a MySQL server. MariaDB identifies itself by

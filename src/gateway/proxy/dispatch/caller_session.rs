@@ -8,13 +8,15 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use tokio::io::copy_bidirectional;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::debug;
 use warren_core::{id::AgentId, trace::TraceId};
 use warren_protocols::{
     backend,
     rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
-    stream::ProxyStream,
+    stream::{ByteStream, ProxyStream},
 };
 use warren_tunnel::{
     IncomingSession, OpenResult, ResetReason, SessionError, SessionStream,
@@ -295,6 +297,25 @@ impl CallerSession {
             end = relay(caller, session) => session_outcome_of_relay(end),
             // Dropping the relay resets both sides.
             () = revoked => revoked_outcome(),
+        };
+        recorder.end(outcome, detail);
+        drop(slot);
+    }
+
+    /// Like [`Self::splice`], for any kind of stream.
+    pub(crate) async fn copy(self, caller: &mut (dyn ByteStream + '_), revoked: impl Future<Output = ()>) {
+        let Self { opened: OpenedSession { mut session, slot }, recorder, .. } = self;
+        let copied = tokio::select! {
+            copied = copy_bidirectional(caller, &mut session) => copied.map_err(Some),
+            () = revoked => Err(None),
+        };
+        let (outcome, detail) = match (copied, session.wait_for_reset().now_or_never()) {
+            (Ok(_), _) => (SessionOutcome::Closed, String::new()),
+            (Err(None), _) => revoked_outcome(),
+            (Err(_), Some(reset)) => (SessionOutcome::Reset(reset.reason), reset.detail),
+            (Err(Some(error)), None) => {
+                (SessionOutcome::Reset(ResetReason::CallerDisconnected), error.to_string())
+            }
         };
         recorder.end(outcome, detail);
         drop(slot);

@@ -38,7 +38,7 @@ const MAX_MESSAGE_BYTES: u64 = 1_024;
 pub(crate) struct CancelTarget {
     pub(crate) resource_key: ResourceKey,
     pub(crate) caller: Arc<str>,
-    /// The database server's own connection ID, if the cancel key stands in for that ID. Otherwise 0.
+    /// The database server's own connection ID, if the cancel key is an alias of that ID. Otherwise 0.
     pub(crate) connection_id: u32,
 }
 

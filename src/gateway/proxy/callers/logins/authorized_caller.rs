@@ -9,7 +9,7 @@ use warren_core::config::LoginProtocol;
 use warren_protocols::{
     frontend::{AgentSession, AliasResolver, AuthorizedCaller},
     rejection::{Rejection, RejectionKind},
-    stream::ProxyStream,
+    stream::{ByteStream, ProxyStream},
 };
 use warren_tunnel::{OpenResult, SessionStream};
 
@@ -51,6 +51,12 @@ impl AuthorizedCaller for LoginCaller {
         self.is_routed_by_database
     }
 
+    fn has_fallback_targets(&self) -> bool {
+        let dispatcher = &self.server.services.dispatcher;
+        dispatcher.with_resource(&self.access.resource_key, |resource| !resource.fallback_targets.is_empty())
+            == Some(true)
+    }
+
     async fn open_session(&self, preface: Bytes) -> Result<Box<dyn AgentSession>, Rejection> {
         let session =
             self.access.open_session(&self.server.services.dispatcher, SessionPurpose::Login(preface)).await;
@@ -79,11 +85,14 @@ impl AgentSession for LoginSession {
         self.register_key(scoped_cancel_key(self.protocol, key), 0);
     }
 
-    fn register_connection_id_alias(&mut self, alias: u32, connection_id: u32) -> AliasResolver {
+    fn register_connection_id_alias(&mut self, alias: u32, connection_id: u32, server: u64) -> AliasResolver {
         let (resource_key, caller) = (self.access.resource_key.clone(), self.access.principal.name.clone());
         // The prefix keeps these guessable keys apart from the cancel keys of unauthenticated clients.
         let key_of = move |alias: u32| {
-            Bytes::from(format!("alias/{}/{}/{alias}/{caller}", resource_key.group, resource_key.resource))
+            Bytes::from(format!(
+                "alias/{}/{}/{server}/{alias}/{caller}",
+                resource_key.group, resource_key.resource
+            ))
         };
         self.register_key(key_of(alias), connection_id);
         let dispatcher = self.dispatcher.clone();
@@ -114,6 +123,11 @@ impl AgentSession for LoginSession {
     fn relay(self: Box<Self>, client: SessionStream) -> BoxFuture<'static, ()> {
         let (session, revocation) = (self.session, self.access.revocation);
         async move { session.relay(client, revocation.revoked()).await }.boxed()
+    }
+
+    fn copy<'a>(self: Box<Self>, client: &'a mut (dyn ByteStream + 'a)) -> BoxFuture<'a, ()> {
+        let (session, revocation) = (self.session, self.access.revocation);
+        async move { session.copy(client, revocation.revoked()).await }.boxed()
     }
 }
 
