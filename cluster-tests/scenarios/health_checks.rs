@@ -1,14 +1,14 @@
 //! Health checks do no harm to small devices, and need no quorum.
 
 use std::{
-    io,
+    io::{self, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     sync::mpsc,
     thread,
     time::Duration,
 };
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use warren_testkit::{GROUP, Site, assert_holds, caller, eventually, target};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -64,6 +64,27 @@ fn single_slot_device_stays_up_while_in_use() {
     drop(session);
     freed.recv_timeout(TIMEOUT).unwrap();
     caller::open_echo(port).expect("the port is open when the last session ends");
+}
+
+#[test]
+fn web_server_that_streams_on_its_only_slot_stays_up() {
+    let site = Site::with_agents(1);
+    let listener = TcpListener::bind("127.0.37.5:0").unwrap();
+    let flags = ["--http", "on", "--health-check", "1s"];
+    let port = site.create_resource_with("camera", listener.local_addr().unwrap(), &flags);
+    let mut viewer = caller::connect(port).unwrap();
+    viewer.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
+    let mut stream = target::accept_first_with_data(&listener).unwrap();
+    drop(listener);
+    stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9999999\r\n\r\n").unwrap();
+    assert_holds("the server is up while it streams", Duration::from_secs(3), || {
+        stream.write_all(b"frame").unwrap();
+        resource(&site)["conditions"] == json!([])
+    });
+    drop(stream);
+    eventually("the server is down", TIMEOUT, || {
+        (resource(&site)["conditions"][0]["code"] == "target_down").then_some(())
+    });
 }
 
 #[test]

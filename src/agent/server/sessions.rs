@@ -12,7 +12,7 @@ use std::{
 
 use ::metrics::{Counter, Gauge, Histogram};
 use bytes::Bytes;
-use futures_util::{FutureExt, future::join_all};
+use futures_util::{FutureExt, TryFutureExt, future::join_all};
 use tokio::{
     net::TcpStream,
     sync::{Semaphore, watch},
@@ -24,6 +24,7 @@ use warren_core::{
     group_view::GroupView,
     id::Name,
     state::Revision,
+    target_usage::is_device_port,
     trace::{TraceId, Tracer},
 };
 use warren_net::{
@@ -211,7 +212,7 @@ impl SessionHandler {
                 return None;
             }
         };
-        let (permit, backend) = match opened {
+        let (permit, backend, target) = match opened {
             Ok(opened) => opened,
             Err(OpenRejection { result, detail }) => {
                 let resource = &*incoming.request().name;
@@ -237,13 +238,10 @@ impl SessionHandler {
         };
         self.0.metrics.opened.increment(1);
         let (tracked, session) = self.0.tracker.accept(incoming);
-        let mut connection = None;
+        let connection = target.map(|target| self.0.targets.connections.track(target, session.meter()));
         let relaying = match backend {
             // Plain TCP is the common case. Box the other kinds, so that they do not enlarge its future.
-            SessionBackend::Socket(socket, target) => {
-                connection = target.map(|target| self.0.targets.connections.track(target, session.meter()));
-                splice(session, socket, ResetReason::TargetReset)
-            }
+            SessionBackend::Socket(socket) => splice(session, socket, ResetReason::TargetReset),
             backend => backend.relay(session, public_id.clone()).boxed(),
         };
         Some(async move {
@@ -262,11 +260,12 @@ impl SessionHandler {
         })
     }
 
+    /// Opens the session's backend. Also returns the target for which the session is a passive health check.
     async fn open_target(
         &self,
         incoming: &IncomingSession,
         traced: Option<&SessionTrace>,
-    ) -> Result<(SessionPermit, SessionBackend), OpenRejection> {
+    ) -> Result<(SessionPermit, SessionBackend, Option<Target>), OpenRejection> {
         let request = incoming.request();
         let busy = |detail: &str| OpenRejection { result: OpenResult::Busy, detail: detail.to_owned() };
         if self.0.draining.load(Ordering::Relaxed) {
@@ -290,7 +289,7 @@ impl SessionHandler {
         }
         if resource.login_target().is_some() && request.caller_name.is_empty() {
             let reply = self.serve_cached_greeting_or_deny(incoming, name, resource).await?;
-            return Ok((permit, reply));
+            return Ok((permit, reply, None));
         }
         let preface = read_preface(incoming, resource).await?;
         let is_cancel = matches!(preface, SessionPreface::Login { is_cancel: true, .. });
@@ -302,15 +301,23 @@ impl SessionHandler {
         }
         let request = &TargetRequest { open: request, name, resource, preface, traced };
         let opened = if is_cancel {
-            self.cancel_on_all_targets(request, time_limit).await
+            self.cancel_on_all_targets(request, time_limit).await.map(|backend| (backend, None))
         } else {
             let failed = &self.0.targets.failed;
             let failover = TargetFailover { failed, name, resource, purpose: FailoverPurpose::Session };
             failover
-                .run(time_limit, |one, time_limit| Box::pin(self.open_backend(request, one, time_limit)))
+                .run(time_limit, |one, time_limit| {
+                    // Only a plain TCP session suspends the checks of a device port.
+                    let is_tcp = matches!(one.kind, ResourceKind::Tcp(_));
+                    let target =
+                        one.target().filter(|target| is_tcp || !is_device_port(target.port())).cloned();
+                    Box::pin(self.open_backend(request, one, time_limit))
+                        .map_ok(move |backend| (backend, target))
+                })
                 .await
         };
-        Ok((permit, opened?))
+        let (backend, target) = opened?;
+        Ok((permit, backend, target))
     }
 
     /// Connects to the only target of `one`, which is the requested resource with one of its targets.
@@ -341,7 +348,7 @@ impl SessionHandler {
         self.0.metrics.dial_duration.record(elapsed);
         let (Some(target), SessionPreface::Login { bytes, .. }) = (one.login_target(), &request.preface)
         else {
-            return Ok(SessionBackend::Socket(socket, one.target().cloned()));
+            return Ok(SessionBackend::Socket(socket));
         };
         let remaining = time_limit.saturating_sub(elapsed);
         let proxy_source = one.proxy_protocol.then(|| request.open.caller.clone());
@@ -464,8 +471,7 @@ enum SessionPreface {
 /// The agent-side endpoint of an accepted session.
 #[derive(Debug)]
 enum SessionBackend {
-    /// A plain connection, and the target that it leads to.
-    Socket(TcpStream, Option<Target>),
+    Socket(TcpStream),
     Login(Box<TargetLogin>),
     Application(Box<HttpSessionProxy>),
     /// The agent sends this response itself and ends the session.
@@ -475,7 +481,7 @@ enum SessionBackend {
 impl SessionBackend {
     async fn relay(self, mut session: SessionStream, public_id: Arc<str>) -> SpliceReport {
         match self {
-            Self::Socket(socket, _) => splice(session, socket, ResetReason::TargetReset).await,
+            Self::Socket(socket) => splice(session, socket, ResetReason::TargetReset).await,
             Self::Login(login) => {
                 let completed = Box::pin(login.complete(&mut session)).await;
                 match completed {

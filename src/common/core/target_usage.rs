@@ -1,4 +1,4 @@
-//! Decides when an open session counts as a TCP health check.
+//! Decides when an open session counts as a passive health check.
 //!
 //! An embedded device may have only one connection slot. While a caller holds it, every check fails although
 //! the device works, and a check of a full device can even evict one of its clients. So:
@@ -7,6 +7,8 @@
 //! - Any other target is still checked, because one agent may be unable to reach a server that another is
 //!   using. If the check fails on an agent that has a working session, the target is full. That counts as a
 //!   pass, and the other agents stop checking until the sessions end or a check passes again.
+//! - A database, directory or web server needs stronger evidence: see
+//!   [`TargetUsage::record_protocol_failure`].
 
 use std::time::{Duration, Instant};
 
@@ -27,6 +29,15 @@ pub const RECENT_DATA_WINDOW: Duration = Duration::from_secs(10);
 
 /// The end of every [`device_warning`].
 pub const DEVICE_ADVICE: &str = "turn off the resource's health check if other clients use the device";
+
+/// Returns whether `port` is one of [`DEVICE_PORTS`].
+pub fn is_device_port(port: u16) -> bool {
+    DEVICE_PORTS.iter().any(|(known, _)| *known == port)
+}
+
+fn is_recent(at: Option<Instant>, now: Instant) -> bool {
+    at.is_some_and(|at| now.saturating_duration_since(at) <= RECENT_DATA_WINDOW)
+}
 
 /// Returns a warning if health checks could harm one of the resource's targets.
 pub fn device_warning(resource: &Resource) -> Option<String> {
@@ -74,9 +85,10 @@ pub struct TargetUsage {
     sessions: usize,
     /// The number of sessions that were ever opened.
     opened: u64,
+    last_open: Option<Instant>,
     last_data: Option<Instant>,
-    /// A check has passed while a session was open, so the target has more than one slot.
-    has_spare_slots: bool,
+    /// The most sessions that were open while a check passed. The target has more slots than that.
+    most_sessions_at_pass: usize,
     /// The latest check failed while a working session was open.
     is_full: bool,
 }
@@ -84,12 +96,12 @@ pub struct TargetUsage {
 impl TargetUsage {
     /// Creates the state of an unused target on `port`.
     pub fn new(port: u16) -> Self {
-        Self { is_device: DEVICE_PORTS.iter().any(|(known, _)| *known == port), ..Self::default() }
+        Self { is_device: is_device_port(port), ..Self::default() }
     }
 
     /// Records that the target has accepted a session's connection.
     pub const fn record_open(&mut self, now: Instant) {
-        (self.sessions, self.opened, self.last_data) = (self.sessions + 1, self.opened + 1, Some(now));
+        (self.sessions, self.opened, self.last_open) = (self.sessions + 1, self.opened + 1, Some(now));
     }
 
     /// Records that bytes have arrived from the target.
@@ -108,7 +120,7 @@ impl TargetUsage {
         match self.sessions {
             0 => None,
             _ if self.is_device || self.is_full => Some(Occupancy::Full),
-            _ if self.has_spare_slots => None,
+            _ if self.most_sessions_at_pass > 0 => None,
             _ => Some(Occupancy::InUse),
         }
     }
@@ -117,15 +129,31 @@ impl TargetUsage {
     /// another agent reports.
     pub fn begin_check(&self, others: Option<Occupancy>) -> Option<CheckStart> {
         let is_covered = if self.sessions > 0 { self.is_device } else { others == Some(Occupancy::Full) };
-        (!is_covered).then_some(CheckStart { sessions: self.sessions, opened: self.opened })
+        (!is_covered).then(|| self.begin_protocol_check())
+    }
+
+    /// Begins a check that also tests secrets, TLS or a login, which no session can replace.
+    pub const fn begin_protocol_check(&self) -> CheckStart {
+        CheckStart { sessions: self.sessions, opened: self.opened }
     }
 
     /// Records that the target answered the check that began at `start`.
-    pub const fn record_pass(&mut self, start: CheckStart) {
+    pub fn record_pass(&mut self, start: CheckStart) {
         self.is_full = false;
         // A new session may have taken the slot after the check had found it free.
-        let overlapped = start.sessions > 0 && self.sessions > 0 && self.opened == start.opened;
-        self.has_spare_slots |= overlapped || start.sessions > 1;
+        let throughout = if self.opened == start.opened { self.sessions } else { 0 };
+        self.most_sessions_at_pass =
+            self.most_sessions_at_pass.max(throughout).max(start.sessions.saturating_sub(1));
+    }
+
+    /// Records that a protocol check was refused or timed out. Returns whether the target is merely full: it
+    /// has just sent data, and no check has ever passed beside this many sessions.
+    ///
+    /// A server that is shutting down also refuses connections while it serves its open ones, and the idle
+    /// connections of a pool outlive a server's host.
+    pub fn record_protocol_failure(&mut self, others: Option<Occupancy>, now: Instant) -> bool {
+        self.is_full = self.sessions > self.most_sessions_at_pass && is_recent(self.last_data, now);
+        self.is_full || others == Some(Occupancy::Full)
     }
 
     /// Records that the check that began at `start` was refused or timed out, and returns what that means.
@@ -135,10 +163,9 @@ impl TargetUsage {
         others: Option<Occupancy>,
         now: Instant,
     ) -> FailedCheckMeaning {
-        let has_recent_data =
-            self.last_data.is_some_and(|at| now.saturating_duration_since(at) <= RECENT_DATA_WINDOW);
+        let has_recent_data = is_recent(self.last_open.max(self.last_data), now);
         // An idle session to a server with many slots proves nothing: its host may have lost power.
-        self.is_full = self.sessions > 0 && (has_recent_data || !self.has_spare_slots);
+        self.is_full = self.sessions > 0 && (has_recent_data || self.most_sessions_at_pass == 0);
         match others {
             _ if self.is_full => FailedCheckMeaning::Occupied,
             Some(Occupancy::Full) => FailedCheckMeaning::Occupied,
@@ -213,6 +240,21 @@ mod tests {
         let start = usage.begin_check(None).unwrap();
         usage.record_close();
         assert_eq!(usage.record_failure(start, None, now), Inconclusive);
+    }
+
+    #[test]
+    fn server_counts_as_full_only_while_it_responds_on_more_sessions_than_ever_fit() {
+        let (mut usage, now) = (TargetUsage::new(80), Instant::now());
+        usage.record_open(now);
+        assert!(!usage.record_protocol_failure(Some(Occupancy::InUse), now), "nothing has arrived yet");
+        usage.record_data(now);
+        assert!(usage.record_protocol_failure(None, now));
+        assert!(TargetUsage::new(80).record_protocol_failure(usage.occupancy(), now), "another agent");
+        assert!(!usage.record_protocol_failure(None, now + RECENT_DATA_WINDOW * 2), "the session is idle");
+        usage.record_pass(usage.begin_protocol_check());
+        assert!(!usage.record_protocol_failure(None, now), "the server is shutting down");
+        usage.record_open(now);
+        assert!(usage.record_protocol_failure(None, now), "the second session has taken the last slot");
     }
 
     #[test]

@@ -60,14 +60,42 @@ impl Prober {
     ) -> Result<(), LoginFailure> {
         let service = match &resource.kind {
             ResourceKind::Tcp(target) => return Ok(self.probe_tcp(name, target, time_limit).await?),
-            ResourceKind::Login(database) => return self.logins.probe(database, time_limit).await,
+            ResourceKind::Login(database) => {
+                let check = self.logins.probe(database, time_limit);
+                return self.probe_protocol(name, &database.target, Box::pin(check)).await;
+            }
             ResourceKind::Http(target, http) => {
-                return self.applications.probe(target, http, time_limit).await;
+                let check = self.applications.probe(target, http, time_limit);
+                return self.probe_protocol(name, target, Box::pin(check)).await;
             }
             ResourceKind::Folder(name) => LocalService::Folder(name.as_str()),
             ResourceKind::Commands(name) => LocalService::Commands(name.as_str()),
         };
         Ok(self.applications.services.probe(service, time_limit).await?)
+    }
+
+    /// Runs `check`, and counts it as passed if it found no free slot because of the group's own sessions.
+    async fn probe_protocol(
+        &self,
+        name: &Name,
+        target: &Target,
+        check: impl Future<Output = Result<(), LoginFailure>>,
+    ) -> Result<(), LoginFailure> {
+        let connections = &self.targets.connections;
+        let start = connections.with_usage(name, target, |usage, _| usage.begin_protocol_check());
+        let Err(failure) = check.await else {
+            connections.with_usage(name, target, |usage, _| usage.record_pass(start));
+            return Ok(());
+        };
+        let may_be_full = match &failure {
+            LoginFailure::Dial(failure) => may_mean_full(failure),
+            failure => matches!(failure, LoginFailure::Timeout { .. }),
+        };
+        let is_full = may_be_full
+            && connections.with_usage(name, target, |usage, others| {
+                usage.record_protocol_failure(others, Instant::now())
+            });
+        if is_full { Ok(()) } else { Err(failure) }
     }
 
     /// Checks a TCP target, unless a session counts as the check (see [`warren_core::target_usage`]).
@@ -86,12 +114,7 @@ impl Prober {
                     connections.with_usage(name, target, |usage, _| usage.record_pass(start));
                     return Ok(());
                 }
-                // A full device refuses or ignores a connection. Other errors have other causes.
-                Err(
-                    failure @ (DialFailure::Refused { .. }
-                    | DialFailure::Timeout { .. }
-                    | DialFailure::KernelTimeout { .. }),
-                ) => failure,
+                Err(failure) if may_mean_full(&failure) => failure,
                 Err(failure) => return Err(failure),
             };
             let now = Instant::now();
@@ -106,4 +129,12 @@ impl Prober {
             sleep(Duration::from_millis(rand::random_range(RETRY_DELAY_MS))).await;
         }
     }
+}
+
+/// A full target refuses or ignores a connection. Other errors have other causes.
+const fn may_mean_full(failure: &DialFailure) -> bool {
+    matches!(
+        failure,
+        DialFailure::Refused { .. } | DialFailure::Timeout { .. } | DialFailure::KernelTimeout { .. }
+    )
 }

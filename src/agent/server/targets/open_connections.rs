@@ -1,4 +1,4 @@
-//! Tracks the sessions that hold a connection to each TCP target, on this agent and on the others.
+//! Tracks the sessions that hold a connection to each target, on this agent and on the others.
 //!
 //! [`warren_core::target_usage`] decides what they mean for health checks. Byte counters are sampled, so the
 //! data path does no extra work.
@@ -23,7 +23,7 @@ const MAX_SAMPLED_SESSIONS: usize = 32;
 /// The busy targets of a group, by resource and target.
 pub(crate) type BusyTargets = BTreeMap<(Name, Target), Occupancy>;
 
-/// The open connections to TCP targets. Cheap to clone.
+/// The open connections to targets. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OpenConnections(Arc<Mutex<ConnectionTable>>);
 
