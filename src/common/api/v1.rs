@@ -592,6 +592,9 @@ pub struct ResourceView {
     /// Settings that are valid but probably not intended, such as a loopback target that several agents serve.
     #[prost(string, repeated, tag = "44")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The IDs of the agents that the resource selects, most preferred first.
+    #[prost(string, repeated, tag = "45")]
+    pub selected_agent_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(oneof = "resource_view::Settings", tags = "21, 22, 23, 24, 25, 26, 27")]
     pub settings: ::core::option::Option<resource_view::Settings>,
 }
@@ -1245,7 +1248,7 @@ pub struct BusyTarget {
     /// The target's `HOST:PORT`.
     #[prost(string, tag = "2")]
     pub target: ::prost::alloc::string::String,
-    /// Whether the open sessions stand in for health checks, because the target is full or a check could harm it.
+    /// Whether the open sessions are passive health checks, because the target is full or a check could harm it.
     #[prost(bool, tag = "3")]
     pub full: bool,
 }

@@ -15,7 +15,7 @@ export function show(id) {
   const state = liveView(load, (status) => {
     title.textContent = status.customer ? `${status.customer}/${status.name}` : status.name;
     setTitle(title.textContent);
-    return [statusSection(status), agentsSection(status, () => state.refresh()), resourcesSection(groupPath, status, () => state.refresh()), ...healthMatrix(status, (member, resource) => resourceHealth(status.members, member, resource))];
+    return [statusSection(status), agentsSection(status, () => state.refresh()), resourcesSection(groupPath, status, () => state.refresh()), ...healthMatrix(status, resourceHealth)];
   });
   state.className = 'parts';
   const sessions = liveView((read) => read('sessions', { group: id, include_closed: true, page_size: 10, omit_attempts: true }), ({ sessions: latest }) => sessionTable(latest));
@@ -80,20 +80,12 @@ function resourcesSection(groupPath, status, refresh) {
   ], status.resources, t`No resources yet. A resource is a service on your private network, such as a database or web application.`));
 }
 
-// Whether the agent's name or ID allows the resource to select it. A quick-start resource is named after its agents.
-function mayBeSelected({ id, name }, resource) {
-  const { names, quick_start: quickStart } = resource.agents ?? {};
-  return (!names?.length || names.includes(id) || names.includes(name)) && (!quickStart || name === resource.name);
-}
-
 // The API lists only problems. Their absence means "healthy" only if the agent is online and has run its health checks.
-function resourceHealth(members, member, resource) {
-  if (!mayBeSelected(member, resource)) return { detail: t`Not selected` };
+function resourceHealth(member, resource) {
+  if (!resource.selected_agent_ids.includes(member.id)) return { label: t`Not selected` };
   const health = member.problems.find((problem) => problem.resource === resource.name)?.health;
   const reported = health && { status: health.status, detail: health.message };
-  // A group's status has no labels, so the selection is certain only if every candidate is part of it.
-  const isSelected = reported || !resource.agents || members.filter((other) => mayBeSelected(other, resource)).length === resource.total_agents;
-  const isKnown = isSelected && member.tunnels > 0 && member.status !== 'no_response' && (reported || !resource.pending_agents);
+  const isKnown = member.tunnels > 0 && member.status !== 'no_response' && (reported || !resource.pending_agents);
   return isKnown ? reported ?? { status: 'up' } : { detail: reported?.detail };
 }
 

@@ -55,7 +55,7 @@ export function sessionRows(sessions, name) {
 }
 
 // A table of each resource's health on each agent, with the most problems first.
-// `healthOf` returns { status, detail }, or undefined if the health is unknown.
+// `healthOf` returns { status, detail }, { label } if health does not apply, or undefined if it is unknown.
 export function healthMatrix({ members, resources }, healthOf) {
   if (!members.length || !resources.length) return [];
   const rows = resources.toSorted((a, b) => b.problems.length - a.problems.length).slice(0, MAX_ROWS);
@@ -66,6 +66,6 @@ export function healthMatrix({ members, resources }, healthOf) {
 }
 
 export function healthCell(report) {
-  const [kind, text] = HEALTH_BADGES[report?.status] ?? ['', t`Unknown`];
+  const [kind, text] = HEALTH_BADGES[report?.status] ?? ['', report?.label ?? t`Unknown`];
   return [el('span', { class: `badge ${kind}` }, text), el('div', { class: 'soft' }, report?.detail)];
 }

@@ -310,6 +310,7 @@ pub(crate) fn resource_to_proto(
         healthy_agents: count(healthy),
         total_agents: count(members.len()),
         pending_agents: count(pending.len()),
+        selected_agent_ids: members.iter().map(ToString::to_string).collect(),
         host: api
             .resource_host_name(&overview.group, name, &resource.resource)
             .map(|(host, port)| format!("{host}:{port}"))

@@ -60,6 +60,7 @@ async fn resource_lifecycle_honors_etags() {
         (201, Some("db.corp:5432"), Some(1))
     );
     assert_eq!(tag, format!("\"{}\"", made["revision"]));
+    assert_eq!(made["selected_agent_ids"].as_array().map(Vec::len), Some(1));
     // The tag covers the whole config, so a change to another resource invalidates it.
     let other = json!({ "name": "web", "target": "web.corp:80" });
     assert_eq!(send("POST /v1/groups/site/resources", other).await.0, 201);
