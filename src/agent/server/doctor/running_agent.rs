@@ -68,8 +68,13 @@ pub(super) async fn check_running_agent(
             }
         }
         Err(super::StepTimeout::StepLimit { after }) => {
-            let reason = format!("timed out after {}", message_formatting::display_duration(after));
-            runner.record(no_response_warning(address, &reason));
+            // A stopped agent refuses the connection, so this one is running but cannot serve.
+            let after = message_formatting::display_duration(after);
+            let message = format!("no response from {address} within {after}; {NOT_CHECKED}");
+            runner.record(
+                CheckKind::Agent
+                    .failed(message, "the agent is suspended or overloaded; check its log, then restart it"),
+            );
         }
         Err(timed_out) => runner.record(evaluate::timed_out_result(CheckKind::Agent, timed_out)),
     }
@@ -143,8 +148,9 @@ fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
     };
     let (up, suspect, down) = (count_of("up"), count_of("suspect"), count_of("down"));
     let message = format!("{up} up, {suspect} suspect, {down} down");
+    // The counts are replicated state, which is stale without Raft or a quorum.
     if samples.first_value(group::RAFT_STOPPED) == Some(1.0) {
-        let message = format!("Raft has stopped on this agent ({message})");
+        let message = "Raft has stopped on this agent";
         return CheckKind::Peers.failed(message, ConditionKind::RaftStopped.advice());
     }
     if samples.first_value(group::GROUP_QUORUM) == Some(0.0) {
@@ -152,7 +158,7 @@ fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
             "sessions still work, but config changes require a quorum; {}",
             ConditionKind::NoQuorum.advice()
         );
-        return CheckKind::Peers.failed(format!("no quorum ({message})"), hint);
+        return CheckKind::Peers.failed("no quorum", hint);
     }
     if suspect + down > 0.0 {
         return CheckKind::Peers

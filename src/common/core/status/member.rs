@@ -88,6 +88,8 @@ pub struct MemberObservations {
     /// The conditions that the agent reports about itself, or that the gateway's tasks have raised. They
     /// count only while the agent has a tunnel.
     pub reported: ConditionSet,
+    /// The agent has been revoked, but its group may still list it.
+    pub revoked: bool,
     /// The agent's identity has been used from two hosts.
     pub cloned: bool,
     /// A newer agent with the same name enrolled after this one was last seen.
@@ -208,8 +210,11 @@ pub fn assess_member(observed: &MemberObservations) -> MemberAssessment {
     }
     let status = match out_of_service(observed) {
         Some((status, condition)) => {
-            if matches!(condition.kind, ConditionKind::Replaced | ConditionKind::BeingReplaced) {
-                // Nothing else about a replaced agent is worth repairing.
+            if matches!(
+                condition.kind,
+                ConditionKind::Revoked | ConditionKind::Replaced | ConditionKind::BeingReplaced
+            ) {
+                // Nothing else about such an agent is worth repairing.
                 conditions = ConditionSet::default();
             }
             conditions.extend([condition]);
@@ -237,6 +242,9 @@ fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condit
     };
     let is_connected = observed.tunnels > 0;
     let with = |status, kind, detail: &str| Some((status, Condition::new(kind, detail)));
+    if observed.revoked {
+        return with(MemberStatus::NoResponse, ConditionKind::Revoked, "");
+    }
     let peers = observed.reachability;
     let is_gone = !is_connected && !observed.in_drill && peers.reachable_from <= peers.exit_reports;
     if let Some(successor) = observed.successor.filter(|_| is_gone) {
@@ -355,6 +363,7 @@ mod tests {
     fn reports_of_a_disconnected_agent_are_ignored() {
         let stale = MemberObservations { tunnels: 0, ..reporting(ConditionKind::DiskUnwritable) };
         assert_eq!(codes(&stale), ["no_tunnel"]);
+        assert_eq!(codes(&MemberObservations { revoked: true, cloned: true, ..stale }), ["revoked"]);
     }
 
     #[test]

@@ -59,6 +59,8 @@ pub struct GroupFacts {
     pub enrolled: BTreeMap<AgentId, EnrolledAgent>,
     /// The names of the agents that are awaiting approval.
     pub awaiting_approval: BTreeMap<AgentId, Name>,
+    /// The agents that have been revoked.
+    pub revoked: BTreeSet<AgentId>,
     /// The conditions that the gateway's tasks have raised.
     pub raised: ConditionsBySubject,
     /// Why each resource's port is not listening, on this gateway or a peer.
@@ -70,12 +72,15 @@ pub struct GroupFacts {
 }
 
 impl GroupFacts {
-    /// Replaces the agents with those in `records`. Revoked agents are left out.
+    /// Replaces the agents with those in `records`.
     pub(super) fn set_agents<'a>(&mut self, records: impl Iterator<Item = &'a AgentRecord>) {
         self.enrolled.clear();
         self.awaiting_approval.clear();
+        self.revoked.clear();
         for record in records {
-            if record.awaits_approval() {
+            if record.revoked_s.is_some() {
+                self.revoked.insert(record.id);
+            } else if record.awaits_approval() {
                 self.awaiting_approval.insert(record.id, record.name.clone());
             } else if record.is_admitted() {
                 let agent = EnrolledAgent {
@@ -241,6 +246,7 @@ fn member_observations(
             .map_or(0, |(view, own)| view.revision.saturating_sub(own.revision)),
         voter: member.is_some_and(|member| member.role == Some(MembershipRole::Voter)),
         reported,
+        revoked: facts.revoked.contains(&id),
         cloned: enrolled.is_some_and(|agent| agent.cloned),
         successor,
         is_removal_automatic: facts.is_ephemeral(id) && successor.is_some_and(|new| facts.is_ephemeral(new)),
