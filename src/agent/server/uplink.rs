@@ -14,6 +14,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
     instance::AgentInstance,
     message_formatting,
+    status::ConditionKind,
     uplink::{self, DisconnectReason, UplinkCommand},
 };
 use warren_net::dial::Connector;
@@ -45,8 +46,8 @@ pub struct UplinkStatus {
     pub verified: usize,
     /// A gateway reported that this agent has been revoked.
     pub revoked: bool,
-    /// The outbound proxy rejected the last connection attempt.
-    pub proxy_rejected: bool,
+    /// Why the last connection attempt was refused, if that has a condition of its own.
+    pub refusal: Option<ConditionKind>,
 }
 
 /// A period during which no tunnel is verified.
@@ -117,7 +118,7 @@ pub(crate) struct Uplink {
     machine: uplink::Uplink,
     tunnels: ConnectedTunnels,
     tasks: TaskTracker,
-    proxy_rejected: bool,
+    refusal: Option<ConditionKind>,
     status: watch::Sender<UplinkStatus>,
     outage: watch::Sender<Option<GatewayOutage>>,
     events: (mpsc::Sender<TunnelUpdate>, mpsc::Receiver<TunnelUpdate>),
@@ -136,7 +137,7 @@ impl Uplink {
             machine,
             tunnels: tunnels.clone(),
             tasks: TaskTracker::new(),
-            proxy_rejected: false,
+            refusal: None,
             status,
             outage: watch::Sender::new(Some(GatewayOutage::starting_now())),
             events: mpsc::channel(EVENT_QUEUE_LEN),
@@ -211,14 +212,19 @@ impl Uplink {
         let (now, random) = (Instant::now(), rand::random());
         match event {
             TunnelEvent::Connected => {
-                self.proxy_rejected = false;
+                self.refusal = None;
                 self.machine.on_connected(slot, connection_seq, now);
             }
             TunnelEvent::Verified => self.machine.on_verified(slot, connection_seq, now),
             TunnelEvent::Draining => self.machine.on_gateway_draining(slot, connection_seq, now, random),
             TunnelEvent::Ended { reason, detail } => {
                 ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => reason.as_str()).increment(1);
-                self.proxy_rejected = reason == DisconnectReason::ProxyRefused;
+                self.refusal = match reason {
+                    DisconnectReason::ProxyRefused => Some(ConditionKind::ProxyRejected),
+                    DisconnectReason::Fenced => Some(ConditionKind::IdentityInUse),
+                    DisconnectReason::VersionMismatch => Some(ConditionKind::VersionMismatch),
+                    _ => None,
+                };
                 self.machine.on_disconnected(slot, connection_seq, reason, now, random);
                 let wait = self.machine.next_dial_time(slot).map(|next| next.saturating_duration_since(now));
                 log_tunnel_end(slot, reason, &detail, wait);
@@ -232,7 +238,7 @@ impl Uplink {
         let status = UplinkStatus {
             verified: self.machine.verified_tunnel_count(),
             revoked: self.machine.is_revoked(),
-            proxy_rejected: self.proxy_rejected,
+            refusal: self.refusal,
         };
         let changed = self.status.send_if_modified(|current| std::mem::replace(current, status) != status);
         if changed {

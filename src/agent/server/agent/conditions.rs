@@ -98,7 +98,9 @@ fn derive_conditions(view: &GroupView, uplink: UplinkStatus, tunnel_error: &str)
     let own = members.get(&view.me).map(|member| member.admin_state);
     let any_enabled = members.values().any(|member| member.admin_state == MemberAdminState::Enabled);
     raise_if(uplink.revoked, ConditionKind::Revoked, "");
-    raise_if(uplink.verified == 0 && uplink.proxy_rejected, ConditionKind::ProxyRejected, "");
+    if let Some(refusal) = uplink.refusal {
+        raise_if(uplink.verified == 0, refusal, tunnel_error);
+    }
     raise_if(uplink.verified == 0, ConditionKind::NoTunnel, tunnel_error);
     raise_if(own.is_none(), ConditionKind::NotJoined, "");
     raise_if(own == Some(MemberAdminState::Disabled), ConditionKind::Disabled, "");
@@ -130,10 +132,12 @@ mod tests {
         state.members.get_mut(&member).unwrap().admin_state = MemberAdminState::Disabled;
         let disabled = GroupView::new(member, Arc::new(state));
         let (offline, online) = (UplinkStatus::default(), UplinkStatus { verified: 1, ..Default::default() });
+        let refused = |kind| UplinkStatus { refusal: Some(kind), ..offline };
         let table = [
             (&enrolled, online, "not_joined", false),
             (&joined, offline, "no_tunnel", false),
-            (&joined, UplinkStatus { proxy_rejected: true, ..offline }, "proxy_rejected", false),
+            (&joined, refused(ConditionKind::ProxyRejected), "proxy_rejected", false),
+            (&joined, refused(ConditionKind::IdentityInUse), "identity_in_use", false),
             (&joined, UplinkStatus { revoked: true, ..offline }, "revoked", false),
             (&disabled, online, "all_agents_drained", false),
             (&joined, online, "no_quorum", true),

@@ -133,6 +133,10 @@ condition_kinds! {
             "warren agents approve {agent}";
         ProxyRejected: Critical "proxy_rejected", "the proxy rejected the connection to the gateway",
             "check the proxy's credentials and allow the gateway's address in the proxy", "warren doctor";
+        IdentityInUse: Critical "identity_in_use", "another process is connected with this agent's identity",
+            "stop one of the two; if this one is a copy, empty its data directory and enroll it with a new token";
+        VersionMismatch: Critical "version_mismatch", "no protocol version in common with the gateway",
+            "upgrade the agent or the gateway, whichever is older";
         ShuttingDown: Critical "shutting_down", "shutting down", "wait for the agent to restart";
         NoTunnel: Critical "no_tunnel", "no tunnel",
             "check that the agent is running and can connect to the gateway", "warren doctor";
@@ -258,10 +262,11 @@ impl ConditionKind {
     fn causes(self, other: Self) -> bool {
         match self {
             Self::Revoked => other != Self::Revoked,
-            Self::AwaitingApproval | Self::NotEnrolled | Self::CertificateExpired | Self::ProxyRejected => {
+            Self::AwaitingApproval => matches!(other, Self::NotEnrolled | Self::NoTunnel),
+            Self::NotEnrolled | Self::CertificateExpired | Self::ProxyRejected | Self::VersionMismatch => {
                 other == Self::NoTunnel
             }
-            Self::ShuttingDown => matches!(other, Self::NoTunnel | Self::NoQuorum),
+            Self::IdentityInUse | Self::ShuttingDown => matches!(other, Self::NoTunnel | Self::NoQuorum),
             Self::RelayApprovalRequired => other == Self::NotJoined,
             Self::RaftStopped | Self::Resynchronizing => other == Self::NoQuorum,
             _ => false,

@@ -173,13 +173,15 @@ impl MemberObservations {
 }
 
 /// Conditions that the gateway determines by itself, so an agent's report of them is ignored.
-const DECIDED_BY_GATEWAY: [ConditionKind; 12] = [
+const DECIDED_BY_GATEWAY: [ConditionKind; 14] = [
     ConditionKind::Revoked,
     ConditionKind::AwaitingApproval,
     ConditionKind::NotEnrolled,
     ConditionKind::Replaced,
     ConditionKind::BeingReplaced,
     ConditionKind::ProxyRejected,
+    ConditionKind::IdentityInUse,
+    ConditionKind::VersionMismatch,
     ConditionKind::ShuttingDown,
     ConditionKind::NoTunnel,
     ConditionKind::NotJoined,

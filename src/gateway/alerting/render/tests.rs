@@ -41,7 +41,7 @@ fn notification_includes_start_time_impact_and_next_step() {
         "Firing: acme/site\n  \
          - agent-2 is not responding: process exited (since 1970-01-01 00:00:00 UTC)\n\n\
          Impact: Sessions on agent-2 are interrupted. New sessions are routed to the other agents.\n\
-         Next step: Start the agent, or check its host's connection to the gateway (run `warren doctor` on the agent's host).\n\
+         Next step: Check that the agent is running and can connect to the gateway (run `warren doctor` on the agent's host).\n\
          Console: https://gateway.example.com/console/#/groups/grp-1\n\n"
     );
     let resolved = new_notification(vec![resolved]);
