@@ -1,7 +1,7 @@
 //! Request headers for the collector. Their files are read for every request, so a rotated token takes effect
 //! immediately.
 
-use std::{error::Error, fs};
+use std::error::Error;
 
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use tonic::{

@@ -1,5 +1,7 @@
 //! Tests of outbound proxy selection.
 
+use std::fs;
+
 use crate::config::AgentConfig;
 
 use super::*;
