@@ -43,6 +43,7 @@ mod hostname_routing;
 mod http_resources;
 mod http_resources_tls;
 mod identities;
+mod import;
 mod install;
 mod isolation;
 mod issued_tokens;

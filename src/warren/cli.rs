@@ -5,8 +5,8 @@ use clap::{Args, Parser, Subcommand};
 use crate::{
     commands::{
         ApiCommand, agents, audit, ca, callers, completion, config, connect, contexts, customers, doctor,
-        drill, groups, login, man, notifications, readiness_probe, recover, resources, secrets, sessions,
-        site_key, status, tokens, top, users, version, whoami,
+        drill, groups, import, login, man, notifications, readiness_probe, recover, resources, secrets,
+        sessions, site_key, status, tokens, top, users, version, whoami,
     },
     demo::DemoArgs,
     install::AgentServiceCommand,
@@ -108,6 +108,8 @@ pub(crate) enum CliCommand {
     Tokens(ApiCommand<tokens::TokensCommand>),
     /// View, edit and roll back a group's configuration
     Config(ApiCommand<config::ConfigCommand>),
+    /// Translate another product's agent configuration
+    Import(import::ImportArgs),
     /// Inspect sessions and how they were routed
     Sessions(ApiCommand<sessions::SessionsCommand>),
     /// Manage users of the admin API

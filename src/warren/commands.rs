@@ -16,6 +16,7 @@ pub(crate) mod customers;
 pub(crate) mod doctor;
 pub(crate) mod drill;
 pub(crate) mod groups;
+pub(crate) mod import;
 pub(crate) mod login;
 pub(crate) mod man;
 pub(crate) mod notifications;
