@@ -21,6 +21,9 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
+mod files;
+mod http;
+
 const DIFFERENCES_PAGE: &str = include_str!("../../docs/reference/differences.md");
 /// A run stops early after this many mismatches.
 const MAX_MISMATCHES: usize = 20;
@@ -106,6 +109,10 @@ impl DifferentialRun {
             mismatches.join("\n")
         );
     }
+}
+
+fn pick<T: Clone>(rng: &mut StdRng, choices: &[T]) -> T {
+    choices[rng.random_range(0..choices.len())].clone()
 }
 
 fn truncate(mut text: String) -> String {

@@ -346,7 +346,12 @@ impl HttpConnection {
                 reason = deadline => count_rejected_request(reason),
             },
             Err(error) => {
-                trace!(remote_addr = %self.remote_addr, error = &*error, "connection closed with an error")
+                trace!(remote_addr = %self.remote_addr, error = &*error, "connection closed with an error");
+                // hyper has answered a malformed request, and a reset would discard that response.
+                let is_malformed = error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_parse);
+                if is_malformed && self.is_preauthenticated {
+                    monitor.close_on_drop();
+                }
             }
         }
     }
