@@ -93,6 +93,11 @@ test-all *filter:
 test-slow:
     cargo test -p warren-core -- --ignored manual::
 
+# Run the database scenarios against PostgreSQL 18 and MySQL 9 (needs micromamba)
+[group("test")]
+test-latest-databases:
+    .ci/test-latest-databases
+
 # Check that this version can read the pinned baseline's data and messages
 [group("test")]
 test-upgrade:

@@ -80,6 +80,8 @@ jobs:
           # Upgrades from the commit that last pinned the baseline.
           - name: mixed versions
             run: cluster-tests/upgrade/test-mixed-versions "$(git log -1 --format=%H -- cluster-tests/upgrade/baseline)"
+          - name: PostgreSQL 18 and MySQL 9
+            run: .ci/test-latest-databases
           - name: kubernetes
             run: helm/test-on-kubernetes
     steps:

@@ -25,7 +25,7 @@ use tokio::{
     time::interval,
 };
 use tokio_rustls::TlsConnector;
-use warren_testkit::{MariaDb, Postgres, Site, caller, eventually, http, http_app, is_mysql};
+use warren_testkit::{MariaDb, Postgres, Site, caller, eventually, http, http_app, is_mysql, mysql_client};
 
 const IDLE_CONNECTIONS: usize = 10_000;
 const IDLE_SOURCES: usize = 20;
@@ -228,8 +228,6 @@ impl FloodFixture {
         let postgres = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
         postgres.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
         postgres.enable_tls("host all all 0.0.0.0/0 scram-sha-256");
-        // MySQL's default method would need a verified certificate.
-        assert!(!is_mysql(), "this test needs MariaDB; unset WARREN_MYSQLD");
         let mariadb = MariaDb::start();
         mariadb.sql(&format!(
             "CREATE DATABASE shop; CREATE USER app@'%' IDENTIFIED BY '{PASSWORD}'; GRANT ALL ON shop.* TO app@'%'"
@@ -270,8 +268,7 @@ impl FloodFixture {
     }
 
     fn query_mysql(&self, token: &str) -> Result<(), String> {
-        let mut mariadb = Command::new("mariadb");
-        mariadb.args(["--no-defaults", "-N", "-B", "-u", "etl", "--host=127.0.0.1", "-e", "SELECT 1"]);
+        let mut mariadb = mysql_client(&["-u", "etl", "--host=127.0.0.1", "-e", "SELECT 1"]);
         mariadb.args([format!("--ssl-ca={}", self.site.ca_path()), format!("--password={token}")]);
         run_query(mariadb.arg(format!("--port={}", self.mysql_port.port())))
     }
@@ -280,8 +277,12 @@ impl FloodFixture {
 fn add_agent(site: &mut Site, orders: &str, shop: &str) {
     let (secret, config) = (site.path("secret"), site.path("agent.yaml"));
     fs::write(&secret, PASSWORD).unwrap();
-    let secrets =
-        format!("secrets: {{db: {{source: 'file:{}', for: ['{orders}', '{shop}']}}}}", secret.display());
+    // MySQL requests the cleartext password if the account is not in its cache.
+    let policy = if is_mysql() { ", min_tls: require" } else { "" };
+    let secrets = format!(
+        "secrets: {{db: {{source: 'file:{}', for: ['{orders}', '{shop}']{policy}}}}}",
+        secret.display()
+    );
     fs::write(&config, format!("{secrets}\nhealth_check: {{interval: 2s, timeout: 2s}}\n")).unwrap();
     site.add_agent("agent", &["--config", config.to_str().unwrap()]);
     site.wait_for_members(1);

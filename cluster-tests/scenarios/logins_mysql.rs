@@ -9,7 +9,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use warren_testkit::{MariaDb, Site, eventually, is_mysql};
+use warren_testkit::{MariaDb, Site, eventually, is_mysql, mysql_client, mysql_shell_command};
 
 pub(super) const PASSWORD: &str = "only-the-site-knows-this";
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -59,12 +59,13 @@ impl MysqlFixture {
     }
 
     pub(super) fn client_command(&self, password: &str, extra: &[&str], sql: &str) -> Command {
-        let mut mariadb = Command::new("mariadb");
-        mariadb.args(["--no-defaults", "-N", "-B", "--ssl-verify-server-cert", "-u", "etl", "-e", sql]);
-        mariadb.args([format!("--ssl-ca={}", self.site.ca_path()), format!("--password={password}")]);
-        mariadb.args([format!("--host={}", self.address.ip()), format!("--port={}", self.address.port())]);
-        mariadb.args(extra).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        mariadb
+        let (ca, password) = (format!("--ssl-ca={}", self.site.ca_path()), format!("--password={password}"));
+        let (host, port) =
+            (format!("--host={}", self.address.ip()), format!("--port={}", self.address.port()));
+        let options = ["--ssl-verify-server-cert", "-u", "etl", "-e", sql, &ca, &password, &host, &port];
+        let mut client = mysql_client(&[&options[..], extra].concat());
+        client.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        client
     }
 
     pub(super) fn query(&self, password: &str, extra: &[&str], sql: &str) -> Result<String, String> {
@@ -94,7 +95,7 @@ fn caller_logs_in_to_mariadb_with_token() {
     let error = refused("wrn_unknown", &[]);
     assert!(error.contains("ERROR 1045 (28000)") && error.contains("invalid token"), "{error}");
     assert!(refused("", &[]).contains("use a caller token as the password"));
-    let error = refused(&fixture.token, &["--skip-ssl", "--skip-ssl-verify-server-cert"]);
+    let error = refused(&fixture.token, &["--skip-ssl-verify-server-cert", "--skip-ssl"]);
     assert!(error.contains("requires TLS"), "{error}");
     let error = refused(&fixture.token, &["--database=nowhere"]);
     assert!(error.contains("ERROR 1044") || error.contains("ERROR 1049"), "{error}");
@@ -147,6 +148,9 @@ fn mariadb_logins_avoid_agent_with_wrong_password() {
         .then_some(())
     });
     (0..6).for_each(|_| assert_eq!(fixture.query(&fixture.token, &[], "SELECT 1").unwrap(), "1"));
+    // A connection that an agent abandons would count toward `max_connect_errors`.
+    fixture.site.run(&["resources", "test", "shop"]);
+    assert_eq!(fixture.database.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'"), "Aborted_connects\t1");
 }
 
 #[test]
@@ -154,7 +158,7 @@ fn mariadb_logins_avoid_agent_with_wrong_password() {
 fn warren_connect_serves_mariadb_without_a_password() {
     let fixture = MysqlFixture::new(&[PASSWORD]);
     for password in ["--skip-password", "--password=any"] {
-        let program = format!("mariadb --no-defaults --skip-ssl {password} -N -B -e 'SELECT DATABASE()'");
+        let program = mysql_shell_command(&["--skip-ssl", password, "-e", "SELECT DATABASE()"]);
         let connect = ["connect", "site/shop", "--exec", "sh", "-c", &program];
         let output =
             fixture.site.run_with_env(&connect, &[("WARREN_TOKEN", &fixture.token)]).assert_success();

@@ -3,12 +3,12 @@
 use std::{
     fs,
     io::{BufRead, BufReader},
-    process::{Command, Stdio},
+    process::Stdio,
     time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use warren_testkit::{LaunchEnv, Process, Site, caller, eventually, http, http_app, target};
+use warren_testkit::{LaunchEnv, Process, Site, caller, eventually, http, http_app, mysql_client, target};
 
 use crate::{
     agent_selection::responses,
@@ -119,18 +119,8 @@ fn mysql_kill_applies_only_to_the_target_that_runs_the_query() {
         if !is_tunneled {
             return fixture.client_command(&fixture.token, &["--unbuffered"], sql);
         }
-        let mut mariadb = Command::new("mariadb");
-        mariadb.args([
-            "--no-defaults",
-            "--skip-ssl",
-            "--unbuffered",
-            "-NB",
-            "-h127.0.0.1",
-            "-P",
-            local_port,
-            "-e",
-            sql,
-        ]);
+        let mut mariadb =
+            mysql_client(&["--skip-ssl", "--unbuffered", "-h127.0.0.1", "-P", local_port, "-e", sql]);
         mariadb.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         mariadb
     };

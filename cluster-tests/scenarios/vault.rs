@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
-use warren_testkit::{CliOutput, MariaDb, OpenBao, Postgres, Site, eventually, warren};
+use warren_testkit::{
+    CliOutput, MariaDb, OpenBao, Postgres, Site, eventually, is_mysql, mysql_shell_command, warren,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The Vault policy that the agents need in addition to the default policy.
@@ -43,7 +45,7 @@ impl VaultFixture {
         store.run(&["kv", "put", "kv/shop", "password=first"]);
         configure_dynamic_users(&store, &database, ttls);
         let mut site = Site::builder().start();
-        add_agents(&mut site, 2, &vault, location);
+        add_agents(&mut site, 2, &vault, location, "");
         let target = format!("127.0.0.1:{}", database.port());
         let login = "user=app,password=secret:shop,database=shop";
         let address = site.create_resource_with("shop", target, &["--postgres", login]);
@@ -83,9 +85,9 @@ impl VaultFixture {
     }
 }
 
-fn add_agents(site: &mut Site, count: usize, vault: &str, location: &str) {
+fn add_agents(site: &mut Site, count: usize, vault: &str, location: &str, policy: &str) {
     let file = site.path("agent.yaml");
-    let secret = format!("source: 'vault:{location}', for: '127.0.0.1:1024-65535'");
+    let secret = format!("source: 'vault:{location}', for: '127.0.0.1:1024-65535'{policy}");
     let rest = format!("secrets: {{shop: {{{secret}}}}}\nhealth_check: {{interval: 1s, timeout: 1s}}\n");
     fs::write(&file, format!("{vault}\n{rest}")).unwrap();
     for number in 0..count {
@@ -149,8 +151,11 @@ fn static_password_can_rotate_and_survives_vault_outage() {
     fixture.wait_for_healthy_agents(2);
     assert_eq!(fixture.query("SELECT current_user").unwrap(), "app");
 
-    fixture.database.sql("ALTER ROLE app PASSWORD 'second'");
+    // No login fails if Vault changes first.
     fixture.store.run(&["kv", "put", "kv/shop", "password=second"]);
+    fixture.database.sql("ALTER ROLE app PASSWORD 'second'");
+    (0..4).for_each(|_| assert_eq!(fixture.query("SELECT 1").unwrap(), "1"));
+    assert!(!fixture.site.run_json(&["resources", "test", "shop"]).to_string().contains("login_failed"));
     fixture.wait_for_successful_probes(2);
 
     let mut open = fixture.psql("SELECT pg_sleep(3), 'still there'").spawn().unwrap();
@@ -230,12 +235,14 @@ fn dynamic_users_work_with_mariadb() {
     let creation_statements = "creation_statements=CREATE USER '{{name}}'@'%' IDENTIFIED BY '{{password}}'; GRANT ALL ON shop.* TO '{{name}}'@'%'";
     store.run(&["write", "database/roles/app", "db_name=shop", creation_statements]);
     let mut site = Site::builder().start();
-    add_agents(&mut site, 1, &vault, "database/creds/app");
+    // MySQL requests the cleartext password of a new user.
+    let policy = if is_mysql() { ", min_tls: require" } else { "" };
+    add_agents(&mut site, 1, &vault, "database/creds/app", policy);
     let login = "user=app,password=secret:shop,database=shop";
     site.create_resource_with("shop", format!("127.0.0.1:{}", database.port()), &["--mysql", login]);
     assert_eq!(site.run_json(&["resources", "test", "shop"])[0]["result"], "ok");
     let created = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
-    let query = "mariadb --no-defaults --skip-ssl -N -B -e 'SELECT USER()'";
+    let query = &mysql_shell_command(&["--skip-ssl", "-e", "SELECT USER()"]);
     let connect = ["connect", "site/shop", "--exec", "sh", "-c", query];
     let output =
         site.run_with_env(&connect, &[("WARREN_TOKEN", created["token"].as_str().unwrap())]).assert_success();

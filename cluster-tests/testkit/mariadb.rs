@@ -1,4 +1,5 @@
-//! Runs a MariaDB server for one test, or the MySQL server binary that `WARREN_MYSQLD` names.
+//! Runs a MariaDB server for one test, or the MySQL server binary that `WARREN_MYSQLD` names. Tests then
+//! also use the `mysql` client in the same directory.
 
 use std::{
     env,
@@ -6,6 +7,7 @@ use std::{
     net::TcpListener,
     path::PathBuf,
     process::{Child, Command, Output, Stdio},
+    sync::{Mutex, PoisonError},
     time::Duration,
 };
 
@@ -23,7 +25,8 @@ const MYSQLD_ENV_VAR: &str = "WARREN_MYSQLD";
 pub struct MariaDb {
     dir: TempDir,
     port: u16,
-    child: Option<Child>,
+    options: Vec<String>,
+    child: Mutex<Option<Child>>,
 }
 
 impl MariaDb {
@@ -37,7 +40,8 @@ impl MariaDb {
         assert!(server_binary().exists(), "MariaDB is not installed");
         let dir = tempfile::Builder::new().prefix("warren-my-").tempdir().expect("a temporary directory");
         let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
-        let mut server = Self { dir, port: port.expect("a free port").port(), child: None };
+        let options = options.iter().map(ToString::to_string).collect();
+        let server = Self { dir, port: port.expect("a free port").port(), options, child: Mutex::default() };
         let mut init = if is_mysql() {
             let mut init = Command::new(server_binary());
             init.args(["--no-defaults", "--initialize-insecure"]);
@@ -55,11 +59,12 @@ impl MariaDb {
         let certified = certified.expect("a certificate");
         fs::write(server.path("cert"), certified.cert.pem()).expect("write temporary file");
         fs::write(server.path("key"), certified.signing_key.serialize_pem()).expect("write temporary file");
-        server.launch(options);
+        server.launch();
         server
     }
 
-    fn launch(&mut self, options: &[&str]) {
+    /// Starts or restarts the server process, and waits until it accepts connections.
+    pub fn launch(&self) {
         let path_of = |name: &str| self.path(name).display().to_string();
         let mut serve = Command::new("sh");
         serve.args(["-c", r#""$@" & cat >/dev/null; kill -KILL $!; wait"#, "sh"]).arg(server_binary());
@@ -71,19 +76,36 @@ impl MariaDb {
         ]);
         serve.args(["--innodb-flush-log-at-trx-commit=0", &format!("--port={}", self.port)]);
         serve.args([format!("--datadir={}", path_of("data")), format!("--socket={}", path_of("socket"))]);
+        serve.arg(format!("--pid-file={}", path_of("pid")));
         serve.args([format!("--ssl-cert={}", path_of("cert")), format!("--ssl-key={}", path_of("key"))]);
         if is_mysql() {
             serve.arg("--mysqlx=OFF");
         }
-        serve.args(options);
+        serve.args(&self.options);
         let log = File::create(self.path("log")).expect("a log can be written");
         // At startup, the server deletes all temporary tables in this directory, including other servers'.
         serve.env("TMPDIR", self.dir.path());
         serve.stdin(Stdio::piped()).stdout(log.try_clone().expect("a file handle")).stderr(log);
-        self.child = Some(serve.spawn().expect("mariadbd starts"));
+        let child = serve.spawn().expect("mariadbd starts");
+        *self.child.lock().unwrap_or_else(PoisonError::into_inner) = Some(child);
         eventually("MariaDB is ready", START_TIMEOUT, || {
             self.run_client("SELECT 1").status.success().then_some(())
         });
+    }
+
+    /// Stops the server cleanly, so that [`Self::launch`] finds every change.
+    pub fn shut_down(&self) {
+        self.sql("SHUTDOWN");
+        eventually("MariaDB has stopped", START_TIMEOUT, || (!self.path("pid").exists()).then_some(()));
+        self.kill();
+    }
+
+    fn kill(&self) {
+        let child = self.child.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(mut child) = child {
+            drop(child.stdin.take());
+            let _ = child.wait();
+        }
     }
 
     /// Runs statements as the administrator and returns their output. Panics on failure.
@@ -94,9 +116,8 @@ impl MariaDb {
     }
 
     fn run_client(&self, statements: &str) -> Output {
-        let mut mariadb = Command::new("mariadb");
-        mariadb.args(["--no-defaults", "-N", "-B", "-u", "root", "-e", statements, "-S"]);
-        mariadb.arg(self.path("socket")).output().expect("mariadb runs")
+        let mut client = mysql_client(&["-u", "root", "-e", statements, "-S"]);
+        client.arg(self.path("socket")).output().expect("the client runs")
     }
 
     /// Returns the path of the server's self-signed certificate.
@@ -118,15 +139,34 @@ pub fn is_mysql() -> bool {
     env::var_os(MYSQLD_ENV_VAR).is_some()
 }
 
+/// Returns the server's own client, in batch mode and without column names. `options` are those of `mariadb`,
+/// and are translated for `mysql`.
+pub fn mysql_client(options: &[&str]) -> Command {
+    let program = if is_mysql() { server_binary().with_file_name("mysql") } else { "mariadb".into() };
+    let mut client = Command::new(program);
+    client.args(["--no-defaults", "-N", "-B"]).args(is_mysql().then_some("--commands"));
+    client.args(options.iter().map(|&option| match option {
+        "--ssl-verify-server-cert" if is_mysql() => "--ssl-mode=VERIFY_IDENTITY",
+        "--skip-ssl-verify-server-cert" if is_mysql() => "--ssl-mode=VERIFY_CA",
+        "--skip-ssl" if is_mysql() => "--ssl-mode=DISABLED",
+        option => option,
+    }));
+    client
+}
+
+/// Like [`mysql_client`], as a shell command. No option may contain a single quote.
+pub fn mysql_shell_command(options: &[&str]) -> String {
+    let client = mysql_client(options);
+    let words = [client.get_program()].into_iter().chain(client.get_args());
+    words.map(|word| format!("'{}'", word.display())).collect::<Vec<_>>().join(" ")
+}
+
 fn server_binary() -> PathBuf {
     env::var_os(MYSQLD_ENV_VAR).map_or_else(|| MARIADBD_PATH.into(), PathBuf::from)
 }
 
 impl Drop for MariaDb {
     fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            drop(child.stdin.take());
-            let _ = child.wait();
-        }
+        self.kill();
     }
 }

@@ -1,6 +1,8 @@
-//! Runs a real PostgreSQL server for one test.
+//! Runs a real PostgreSQL server for one test: the newest that Debian has installed, or the one in the
+//! directory that `WARREN_POSTGRES_BIN` names.
 
 use std::{
+    env,
     fs::{self, File, Permissions},
     net::TcpListener,
     os::unix::fs::PermissionsExt,
@@ -43,7 +45,10 @@ impl Postgres {
     pub fn start_at(port: u16, settings: &[&str]) -> Self {
         let mut dirs =
             VERSIONS.rev().map(|version| PathBuf::from(format!("/usr/lib/postgresql/{version}/bin")));
-        let bin = dirs.find(|folder| folder.join("postgres").exists()).expect("PostgreSQL is not installed");
+        let bin = env::var_os("WARREN_POSTGRES_BIN").map(PathBuf::from);
+        let bin = bin
+            .or_else(|| dirs.find(|folder| folder.join("postgres").exists()))
+            .expect("PostgreSQL is not installed");
         let dir = tempfile::Builder::new().prefix("warren-pg-").tempdir().expect("a temporary directory");
         // The server runs as another user.
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("set up temporary directory");
@@ -92,6 +97,15 @@ impl Postgres {
             drop(child.stdin.take());
             let _ = child.wait();
         }
+    }
+
+    /// Restarts the server as a hot standby that has no primary. `SELECT pg_promote()` ends that.
+    pub fn restart_as_standby(&self) {
+        self.stop();
+        let signal = self.data_dir().join("standby.signal");
+        fs::write(&signal, "").expect("write temporary file");
+        self.chown_to_server_user(&signal);
+        self.launch();
     }
 
     /// Creates a database and returns its URL.
@@ -164,7 +178,7 @@ impl Postgres {
     }
 
     /// PostgreSQL refuses to run as root.
-    fn command_as_server_user(&self, program: &Path) -> Command {
+    pub(crate) fn command_as_server_user(&self, program: &Path) -> Command {
         if !is_root() {
             return Command::new(program);
         }
