@@ -171,7 +171,10 @@ fn agent_fetches_caches_and_refreshes_oauth_token() {
         (issued_token("/") > first).then_some(())
     });
 
+    // With another scope, the agent has no previous value to fall back to.
     fs::write(&secret, "wrong").unwrap();
+    let other = oauth.replace("scope=orders", "scope=stock");
+    site.run(&["resources", "update", "erp", "--http", &other]).assert_success();
     let (refused, _) = eventually("the token endpoint rejects the secret", TIMEOUT, || {
         get("/locked");
         Some(get("/")).filter(|response| response.contains("invalid_client"))

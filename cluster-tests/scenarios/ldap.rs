@@ -31,7 +31,7 @@ security simple_bind=1
 database mdb
 suffix dc=corp
 directory .
-access to attrs=userPassword by anonymous auth
+access to attrs=userPassword by self write by anonymous auth
 access to * by users read
 ";
 
@@ -300,6 +300,20 @@ fn rejected_site_password_is_sent_once_until_it_changes() {
     let succeeds = || fixture.search_with(&fixture.token).status.success().then_some(());
     eventually("the new password is used", TIMEOUT, succeeds);
     assert_eq!(fixture.slapd.failed_binds(), 1);
+
+    // Each step of a rotation that starts with the secret costs one failed bind, and no caller notices.
+    fs::write(fixture.site.path("password"), "the-next-one").unwrap();
+    (0..2).for_each(|_| assert_all_users(&fixture.search_with(&fixture.token)));
+    let mut ldappasswd = Command::new("ldappasswd");
+    ldappasswd.env("LDAPTLS_REQCERT", "never").args([
+        "-x",
+        "-H",
+        &format!("ldaps://{}", fixture.slapd.ldaps),
+    ]);
+    let output = ldappasswd.args(["-D", SITE_DN, "-w", PASSWORD, "-s", "the-next-one"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    (0..2).for_each(|_| assert_all_users(&fixture.search_with(&fixture.token)));
+    assert_eq!(fixture.slapd.failed_binds(), 3);
 }
 
 #[test]

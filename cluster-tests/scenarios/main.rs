@@ -64,6 +64,7 @@ mod notifications;
 mod online_recovery;
 mod outbound_proxies;
 mod outbound_proxies_http_client;
+mod password_rotation;
 mod peer_relay;
 mod port_limits;
 mod postgres_sessions;
