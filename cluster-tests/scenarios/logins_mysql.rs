@@ -164,4 +164,8 @@ fn warren_connect_serves_mariadb_without_a_password() {
             fixture.site.run_with_env(&connect, &[("WARREN_TOKEN", &fixture.token)]).assert_success();
         assert_eq!(output.stdout.trim(), "shop");
     }
+    let (sessions, _) = eventually("the sessions have ended", TIMEOUT, || {
+        Some(fixture.site.sessions("shop")).filter(|all| all.iter().all(|one| one["outcome"] != "open"))
+    });
+    assert!(sessions.iter().all(|one| one["outcome"] != "target_reset"), "a normal quit: {sessions:?}");
 }

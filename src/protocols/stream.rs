@@ -11,7 +11,10 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
-use warren_net::tls::{SocketStream, TlsPeer, TlsStream, channel_binding};
+use warren_net::{
+    listen::is_disconnect,
+    tls::{SocketStream, TlsPeer, TlsStream, channel_binding},
+};
 use warren_tunnel::{
     ResetReason, SessionStream,
     splice::{SpliceReport, splice, splice_stream},
@@ -55,7 +58,7 @@ impl From<TargetStream> for ProxyStream {
             TargetStream::Plain(socket) => {
                 Self(Box::new(move |session, reason| splice(session, socket, reason)))
             }
-            TargetStream::Tls(stream) => Self::new(*stream),
+            TargetStream::Tls(stream) => Self::new(FramedTls { stream: *stream, is_shut_down: false }),
         }
     }
 }
@@ -63,6 +66,66 @@ impl From<TargetStream> for ProxyStream {
 impl fmt::Debug for ProxyStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ProxyStream").finish_non_exhaustive()
+    }
+}
+
+/// A TLS connection to a database, on which a close without `close_notify` is a normal close. MariaDB ends
+/// every connection that way, and the protocol's own framing reveals a truncated message to the client.
+struct FramedTls {
+    stream: TlsStream,
+    /// The client has finished. A server that has already closed answers `close_notify` with a reset.
+    is_shut_down: bool,
+}
+
+impl SocketStream for FramedTls {
+    fn socket(&self) -> &TcpStream {
+        self.stream.socket()
+    }
+}
+
+impl AsyncRead for FramedTls {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        match Pin::new(&mut this.stream).poll_read(cx, out) {
+            Poll::Ready(Err(error))
+                if error.kind() == io::ErrorKind::UnexpectedEof
+                    || this.is_shut_down && is_disconnect(&error) =>
+            {
+                Poll::Ready(Ok(()))
+            }
+            read => read,
+        }
+    }
+}
+
+impl AsyncWrite for FramedTls {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().stream).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        this.is_shut_down = true;
+        match Pin::new(&mut this.stream).poll_shutdown(cx) {
+            Poll::Ready(Err(error)) if is_disconnect(&error) => Poll::Ready(Ok(())),
+            closed => closed,
+        }
     }
 }
 
