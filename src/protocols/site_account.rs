@@ -67,12 +67,18 @@ impl<const N: usize> Password for [u8; N] {
 
 /// The error returned when a secret's policy forbids sending the secret to a recipient.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("secret `{secret}` is not allowed to be sent to {recipient}: {rule}")]
+#[error("secret `{secret}` is not allowed to be sent to {recipient}: {rule}{}", describe_certificate(.certificate.as_deref()))]
 pub struct SecretNotAllowed {
     pub secret: Name,
     /// The target or OAuth token URL to which the secret would have been sent.
     pub recipient: String,
     pub rule: PolicyRefusal,
+    /// What is wrong with the server's certificate, if the rule requires a verified one.
+    pub certificate: Option<Box<TlsFailure>>,
+}
+
+fn describe_certificate(failure: Option<&TlsFailure>) -> String {
+    failure.map(|failure| format!(": {failure}")).unwrap_or_default()
 }
 
 /// Requirements for authenticating the server.
@@ -85,7 +91,9 @@ pub struct ServerRequirements {
 /// Why a login failed.
 #[derive(Debug, Error)]
 pub enum LoginError {
-    #[error("the server does not support TLS, but this resource requires it")]
+    #[error(
+        "the server does not support TLS, but this resource requires it; enable TLS on the server, or change the resource's `tls` setting"
+    )]
     TlsUnsupported,
     #[error(transparent)]
     Tls(#[from] TargetTlsError),
@@ -185,6 +193,11 @@ pub(crate) mod testing {
     }
 
     fn not_allowed(rule: PolicyRefusal) -> SecretNotAllowed {
-        SecretNotAllowed { secret: "db".parse().unwrap(), recipient: "db:1".to_owned(), rule }
+        SecretNotAllowed {
+            secret: "db".parse().unwrap(),
+            recipient: "db:1".to_owned(),
+            rule,
+            certificate: None,
+        }
     }
 }

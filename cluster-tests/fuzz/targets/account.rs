@@ -63,6 +63,11 @@ impl Password for Policy {
             return Ok(PASSWORD.as_bytes());
         }
         let secret = "db".parse().unwrap_or_else(|_| unreachable!("the name is valid"));
-        Err(SecretNotAllowed { secret, recipient: "db:1".to_owned(), rule: PolicyRefusal::WeakAuth })
+        Err(SecretNotAllowed {
+            secret,
+            recipient: "db:1".to_owned(),
+            rule: PolicyRefusal::WeakAuth,
+            certificate: None,
+        })
     }
 }

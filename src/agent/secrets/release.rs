@@ -101,18 +101,21 @@ impl Secret {
         purpose: &SecretPurpose<'_>,
         channel: SecretChannel<'_>,
     ) -> Result<&[u8], SecretNotAllowed> {
-        let is_verified = |peer: &TlsPeer, name: &str| {
-            self.needs_verified_tls(purpose.method) && peer.is_trusted_by(&self.policy, name)
-        };
-        let transport = match channel {
-            SecretChannel::Plain => Transport::Plain,
-            SecretChannel::Tls { peer, server_name } if is_verified(peer, server_name) => {
-                Transport::VerifiedTls
+        let (transport, certificate) = match channel {
+            SecretChannel::Plain => (Transport::Plain, None),
+            SecretChannel::Tls { peer, server_name } if self.needs_verified_tls(purpose.method) => {
+                match peer.verify(&self.policy, server_name) {
+                    Ok(()) => (Transport::VerifiedTls, None),
+                    Err(failure) => (Transport::UnverifiedTls, Some(Box::new(failure))),
+                }
             }
-            SecretChannel::Tls { .. } => Transport::UnverifiedTls,
-            SecretChannel::Handshake(VerifiesServer(())) => Transport::VerifiedTls,
+            SecretChannel::Tls { .. } => (Transport::UnverifiedTls, None),
+            SecretChannel::Handshake(VerifiesServer(())) => (Transport::VerifiedTls, None),
         };
-        self.check_policy(purpose, transport)?;
+        self.check_policy(purpose, transport).map_err(|refusal| SecretNotAllowed {
+            certificate: certificate.filter(|_| refusal.rule == PolicyRefusal::TlsUnverified),
+            ..refusal
+        })?;
         Ok(self.value.bytes.as_slice())
     }
 
@@ -201,7 +204,7 @@ impl Secret {
             Recipient::Server(target) => target.to_string(),
             Recipient::TokenEndpoint(url) => url.to_string(),
         };
-        SecretNotAllowed { secret: self.name.clone(), recipient, rule }
+        SecretNotAllowed { secret: self.name.clone(), recipient, rule, certificate: None }
     }
 
     fn needs_verified_tls(&self, method: AuthMethod) -> bool {

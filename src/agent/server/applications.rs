@@ -307,13 +307,14 @@ impl ApplicationClient {
         .await;
         let stream =
             handshake.map_err(|_| LoginFailure::Timeout { target: target.to_string(), after: time_limit })?;
-        let tls_failure = |error: TargetTlsError| match (&error, certificate) {
-            // The caller sees only the top-level message, and needs the cause to correct `host` and `tls`.
-            (TargetTlsError::Handshake(cause), _) => login_failure(target, &format!("{error}: {cause}")),
-            (TargetTlsError::Untrusted, Some(secret)) => {
-                secret.record_refusal(Recipient::Server(target), PolicyRefusal::TlsUnverified).into()
+        let tls_failure = |error: TargetTlsError| match (error, certificate) {
+            (TargetTlsError::Untrusted(failure), Some(secret)) => {
+                let mut refusal =
+                    secret.record_refusal(Recipient::Server(target), PolicyRefusal::TlsUnverified);
+                refusal.certificate = Some(Box::new(failure));
+                refusal.into()
             }
-            _ => LoginFailure::Login { target: target.to_string(), source: LoginError::Tls(error) },
+            (error, _) => LoginFailure::Login { target: target.to_string(), source: LoginError::Tls(error) },
         };
         Ok(TargetStream::Tls(Box::new(stream.map_err(tls_failure)?)))
     }

@@ -15,6 +15,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use warren_identity::{SwappableKey, TlsError, TrustStore, tls};
+use warren_net::tls::with_self_signed_roots;
 
 use crate::config::GatewayUrl;
 
@@ -53,9 +54,6 @@ impl GatewayTls {
     /// Returns the configuration for one connection, and a flag that shows after the handshake whether the
     /// connection was inspected.
     pub(crate) fn client_config(&self) -> (Arc<ClientConfig>, InspectionFlag) {
-        if self.extra_cas.is_none() {
-            return (self.config.clone(), InspectionFlag::default());
-        }
         let (config, inspection, _) = self.client_config_capturing_chain();
         (config, inspection)
     }
@@ -66,7 +64,7 @@ impl GatewayTls {
     ) -> (Arc<ClientConfig>, InspectionFlag, PresentedChain) {
         let (inspection, presented) = (InspectionFlag::default(), PresentedChain::default());
         let verifier = InspectionVerifier {
-            gateway_cas: self.gateway_cas.server_verifier(),
+            gateway_cas: with_self_signed_roots(self.gateway_cas.server_verifier(), self.gateway_cas.roots()),
             extra_cas: self.extra_cas.as_ref().map(|extra_cas| extra_cas.server_verifier()),
             inspection: inspection.clone(),
             presented: presented.clone(),

@@ -250,6 +250,16 @@ impl ProxySelection<'_> {
 }
 
 impl HttpError {
+    /// Returns advice to append to the message if trusting another CA certificate would help, and otherwise an
+    /// empty string. `setting` is the config key for that certificate.
+    pub fn ca_advice(&self, setting: &str) -> String {
+        match self {
+            Self::Tls { failure, .. } => failure.ca_advice(setting),
+            Self::NoRoots => TlsFailure::UnknownIssuer.ca_advice(setting),
+            _ => String::new(),
+        }
+    }
+
     fn classify(error: reqwest::Error, server: String, proxy: Option<&Proxy>) -> Self {
         let error = error.without_url();
         // The first two messages in the chain only say that a request failed.

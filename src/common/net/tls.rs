@@ -9,10 +9,10 @@ mod stream;
 mod system_roots;
 mod verify;
 
-pub use client::{channel_binding, connect, connect_with_client_cert, tls12_client_config};
-pub(crate) use client::{client_config, client_config_with_current_roots};
+pub(crate) use client::client_config_with_current_roots;
+pub use client::{channel_binding, client_config, connect, connect_with_client_cert, tls12_client_config};
 pub use client_cert::{ClientCertificate, ClientCertificateError};
 pub use error::{TargetTlsError, TlsFailure, describe_tls_error};
 pub use secret_policy_verifier::TlsPeer;
 pub use stream::{EmbeddedHandshake, SocketStream, TlsStream, is_peer_closed};
-pub use verify::CertVerification;
+pub use verify::{CertVerification, with_self_signed_roots};

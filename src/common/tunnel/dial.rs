@@ -188,7 +188,7 @@ async fn tls_handshake(
     let tls_handshake = TlsStream::connect(Arc::new(tls), name, socket);
     match timeout(STEP_TIMEOUT, tls_handshake).await {
         Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(source)) => Err(DialError::from_tls_error(&gateway.host, source)),
+        Ok(Err(source)) => Err(DialError::from_tls_error(&gateway.host, &source)),
         Err(_) => Err(DialError::Timeout { step: "TLS handshake", after: STEP_TIMEOUT }),
     }
 }

@@ -19,6 +19,7 @@ use lettre::{
 use thiserror::Error;
 use warren_gateway_config::config::notify::{EmailAddress, EmailConfig, SmtpServer, SmtpTlsMode};
 use warren_net::text_file;
+use warren_net::tls::TlsFailure;
 
 use crate::{
     outbox::{DeliveryOutcome, Notification},
@@ -36,8 +37,15 @@ enum MailError {
     Address { address: String, source: AddressError },
     #[error(transparent)]
     Build(#[from] lettre::error::Error),
-    #[error(transparent)]
+    #[error("{}", describe_smtp_error(.0))]
     Smtp(#[from] SmtpError),
+}
+
+fn describe_smtp_error(error: &SmtpError) -> String {
+    match TlsFailure::find(error) {
+        Some(failure) => format!("TLS handshake failed: {failure}{}", failure.strict_ca_advice("ca")),
+        None => error.to_string(),
+    }
 }
 
 /// Emails the notification to the addresses in `remaining`, or to all recipients if `remaining` is empty.

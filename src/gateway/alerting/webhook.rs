@@ -28,7 +28,7 @@ pub(crate) enum WebhookError {
     Secret { path: String, source: InvalidWebhookSecret },
     #[error("{path} does not contain a valid webhook URL")]
     Url { path: String },
-    #[error(transparent)]
+    #[error("{}{}", .0, .0.ca_advice("ca"))]
     Http(#[from] HttpError),
     #[error("{origin} returned HTTP {status}{}", if *.is_redirect { " (redirects are not followed)" } else { "" })]
     Status { origin: String, status: u16, is_redirect: bool, retry_after: Option<Duration> },

@@ -480,7 +480,7 @@ async fn with_timeout<T>(limit: Duration, future: impl Future<Output = sqlx::Res
 
 /// Converts the error of a failed `operation`, distinguishing an unavailable database from a rejection.
 pub(crate) fn classify_error(operation: &'static str, source: sqlx::Error) -> StoreError {
-    match source {
+    match reword_tls_error(source) {
         sqlx::Error::PoolTimedOut => {
             let message = format!("connection timed out after {}s", ACQUIRE_TIMEOUT.as_secs());
             StoreError::Unavailable {
@@ -491,6 +491,12 @@ pub(crate) fn classify_error(operation: &'static str, source: sqlx::Error) -> St
         source if is_unavailable(&source) => StoreError::Unavailable { operation, source: source.into() },
         source => StoreError::Database { operation, source },
     }
+}
+
+/// Replaces an error from rustls with what is wrong with the certificate and which setting helps.
+fn reword_tls_error(error: sqlx::Error) -> sqlx::Error {
+    let Some(failure) = warren_net::tls::TlsFailure::find(&error) else { return error };
+    sqlx::Error::Tls(format!("{failure}{}", failure.strict_ca_advice("sslrootcert")).into())
 }
 
 pub(crate) fn is_unavailable(error: &sqlx::Error) -> bool {
@@ -520,7 +526,7 @@ fn is_read_only(error: &sqlx::Error) -> bool {
 }
 
 fn open_error(location: &StoreLocation, error: sqlx::Error) -> StoreError {
-    let path = location.to_string();
+    let (path, error) = (location.to_string(), reword_tls_error(error));
     match is_unavailable(&error) {
         true => StoreError::OpenUnavailable { path, source: error },
         false => StoreError::Open { path, source: error.into() },

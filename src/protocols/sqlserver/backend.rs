@@ -10,7 +10,7 @@ use tokio::{
 };
 use tokio_util::either::Either;
 use warren_core::{destination::Target, secret_policy::AuthMethod};
-use warren_net::tls::{self, CertVerification, EmbeddedHandshake, TlsStream, describe_tls_error};
+use warren_net::tls::{self, CertVerification, EmbeddedHandshake, TlsFailure, TlsStream};
 
 use super::{
     ALPN, Login7, Prelogin, RecordPerPacket,
@@ -288,7 +288,9 @@ async fn connect_wrapped_tls(
     verification: &CertVerification,
 ) -> Result<TlsStream, LoginError> {
     let (config, name) = tls::tls12_client_config(host, verification)?;
-    let tls_error = |error| LoginError::Tls(tls::TargetTlsError::Handshake(describe_tls_error(error)));
+    let tls_error = |error: io::Error| {
+        LoginError::Tls(tls::TargetTlsError::Handshake(TlsFailure::from_handshake_error(&error)))
+    };
     let mut handshake = EmbeddedHandshake::client(config, name).map_err(tls_error)?;
     let mut incoming = Vec::new();
     loop {
@@ -301,7 +303,7 @@ async fn connect_wrapped_tls(
             return Ok(handshake.into_stream(socket));
         }
         // The packet type is not checked, because some servers use `TABULAR_RESULT` here.
-        incoming = TdsMessage::read(&mut socket, MAX_RESPONSE_LEN).await?.body();
+        incoming = TdsMessage::read(&mut socket, MAX_RESPONSE_LEN).await.map_err(tls_error)?.body();
     }
 }
 

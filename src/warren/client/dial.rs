@@ -13,7 +13,7 @@ use warren_identity::tls::{self, TrustStore};
 use warren_net::{
     dial::{Connector as _, DialError, Direct},
     text_file,
-    tls::describe_tls_error,
+    tls::{TlsFailure, with_self_signed_roots},
 };
 
 use super::ConnectionConfig;
@@ -51,7 +51,11 @@ pub(crate) fn client_tls_config(config: &ConnectionConfig) -> Result<Arc<ClientC
         })?,
     };
     let unusable = |error| CliError::usage("failed to configure TLS").with_source(error);
-    tls::agent_client_config(TrustStore::new(roots).map_err(unusable)?, None, &["h2"]).map_err(unusable)
+    let trust = TrustStore::new(roots).map_err(unusable)?;
+    let verifier = with_self_signed_roots(trust.server_verifier(), trust.roots());
+    let mut config = Arc::unwrap_or_clone(tls::agent_client_config(trust, None, &["h2"]).map_err(unusable)?);
+    config.dangerous().set_certificate_verifier(verifier);
+    Ok(Arc::new(config))
 }
 
 impl ApiDialer {
@@ -99,21 +103,21 @@ impl ApiDialer {
         let _ = tcp.set_nodelay(true);
         let handshake = timeout(HANDSHAKE_TIMEOUT, self.tls.connect(self.name.clone(), tcp)).await;
         let stream = handshake.map_err(|_| self.timeout_error())?;
-        Ok(TokioIo::new(stream.map_err(|error| self.handshake_error(error))?))
+        Ok(TokioIo::new(stream.map_err(|error| self.handshake_error(&error))?))
     }
 
-    fn handshake_error(&self, error: io::Error) -> CliError {
-        match tls::failure_reason(&error) {
-            "unknown_issuer" => self.connect_error(untrusted_ca_hint(self.has_ca)),
-            "hostname_mismatch" => {
-                self.connect_error("its certificate does not match the host name; check the URL")
+    fn handshake_error(&self, error: &io::Error) -> CliError {
+        match TlsFailure::from_handshake_error(error) {
+            TlsFailure::UnknownIssuer => self.connect_error(untrusted_ca_hint(self.has_ca)),
+            failure @ TlsFailure::WrongName { .. } => {
+                self.connect_error(&format!("{failure}; check the URL"))
             }
-            "cert_expired" | "cert_not_yet_valid" => self.connect_error(
-                "its certificate has expired or is not yet valid; check the clocks on both machines",
-            ),
-            _ => self
+            failure @ (TlsFailure::Expired(_) | TlsFailure::NotYetValid(_)) => {
+                self.connect_error(&failure.to_string())
+            }
+            failure => self
                 .connect_error("TLS 1.3 handshake failed; check that the URL points to a Warren gateway")
-                .with_source(describe_tls_error(error)),
+                .with_source(failure),
         }
     }
 

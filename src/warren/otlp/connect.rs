@@ -8,8 +8,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::{Channel, Endpoint, Uri};
 use warren_core::{destination::Target, trace::CollectorUrl};
-use warren_identity::tls::{self, TrustStore};
-use warren_net::{text_file, tls::describe_tls_error};
+use warren_net::{
+    text_file,
+    tls::{CertVerification, TlsFailure, client_config},
+};
 
 use crate::exit::CliError;
 
@@ -51,30 +53,30 @@ pub(super) struct CollectorTlsConnector {
 impl CollectorTlsConnector {
     /// Trusts the CA certificates in the file `ca`, or else the system's roots.
     pub(super) fn new(collector: &CollectorUrl, ca: Option<&Path>) -> Result<Self, CliError> {
-        let roots = match ca {
-            Some(path) => tls::roots_from_pem(&text_file::read(path).map_err(|error| {
+        let verification = match ca {
+            Some(path) => CertVerification::Roots(text_file::read(path).map_err(|error| {
                 config_error(collector, &format!("failed to read `{}`", path.display())).with_source(error)
             })?),
-            None => tls::native_roots(),
+            None => CertVerification::SystemRoots,
         };
-        let roots = roots
-            .map_err(|error| config_error(collector, "failed to load CA certificates").with_source(error))?;
-        let config = TrustStore::new(roots).and_then(|trust| tls::agent_client_config(trust, None, &["h2"]));
+        let config = client_config(&verification, Some("h2")).map_err(|_| {
+            config_error(collector, "failed to load CA certificates: expected at least one in PEM format")
+        })?;
         let target = collector.target().clone();
         Ok(Self {
             name: ServerName::try_from(target.host().to_owned())
                 .map_err(|error| config_error(collector, "invalid host name").with_source(error))?,
-            tls: TlsConnector::from(
-                config
-                    .map_err(|error| config_error(collector, "failed to configure TLS").with_source(error))?,
-            ),
+            tls: TlsConnector::from(Arc::new(config)),
             target,
         })
     }
 
     pub(super) async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
         let socket = TcpStream::connect((self.target.host(), self.target.port())).await?;
-        self.tls.connect(self.name.clone(), socket).await.map_err(describe_tls_error)
+        self.tls.connect(self.name.clone(), socket).await.map_err(|error| {
+            let failure = TlsFailure::from_handshake_error(&error);
+            io::Error::new(error.kind(), format!("{failure}{}", failure.ca_advice("otlp.ca")))
+        })
     }
 }
 

@@ -333,10 +333,9 @@ async fn untrusted_collector_receives_nothing() {
         [CollectorTlsConnector::new(&url, Some(&other)).ok(), CollectorTlsConnector::new(&url, None).ok()];
     assert!(connectors[0].is_some());
     for connector in connectors.iter().flatten() {
-        assert_eq!(
-            connector.connect().await.unwrap_err().to_string(),
-            "the server certificate is signed by an untrusted CA"
-        );
+        let message = connector.connect().await.unwrap_err().to_string();
+        assert!(message.starts_with("the server certificate is signed by an untrusted CA (CN="), "{message}");
+        assert!(message.ends_with("set `otlp.ca`"), "{message}");
     }
 
     let (tracer, handle) =

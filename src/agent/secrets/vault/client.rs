@@ -45,7 +45,7 @@ const SAFE_ERROR_PHRASES: [&str; 11] = [
 pub(super) enum VaultError {
     #[error(transparent)]
     Http(HttpError),
-    #[error("{0}; if Vault uses a private CA, set `vault.ca`")]
+    #[error("{}{}", .0, .0.ca_advice("vault.ca"))]
     Tls(HttpError),
     #[error("request to {0} timed out after {timeout}", timeout = message_formatting::display_duration(REQUEST_TIMEOUT))]
     Timeout(Target),

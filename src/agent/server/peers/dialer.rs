@@ -152,7 +152,10 @@ impl TlsPeerDialerInner {
         let allowed = allowed.map_err(|denial| self.report_egress_denial(peer, address, &denial))?;
         let socket = connect_first(allowed).await?;
         socket.set_nodelay(true)?;
-        TlsConnector::from(self.tls.clone()).connect(agent_server_name(peer), socket).await
+        TlsConnector::from(self.tls.clone())
+            .connect(agent_server_name(peer), socket)
+            .await
+            .map_err(warren_net::tls::describe_tls_error)
     }
 
     /// Resolves `target` and returns the addresses that the egress policy allows for peers. If the policy

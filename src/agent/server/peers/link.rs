@@ -318,7 +318,10 @@ impl PeerLink {
     ) -> io::Result<AbortOnDropHandle<()>> {
         let stream = endpoint.open(self.peer).await?;
         let started = Instant::now();
-        let stream = TlsConnector::from(tls.clone()).connect(agent_server_name(self.peer), stream).await?;
+        let stream = TlsConnector::from(tls.clone())
+            .connect(agent_server_name(self.peer), stream)
+            .await
+            .map_err(warren_net::tls::describe_tls_error)?;
         let rtt = started.elapsed();
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder

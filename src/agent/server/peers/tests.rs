@@ -71,7 +71,7 @@ async fn wrong_agent_at_peer_address_is_rejected() {
         .await
         .unwrap_err();
     let message = crate::enrollment_client::error_chain(&error);
-    assert!(message.contains("not valid for name"), "{message}");
+    assert!(message.contains("does not match the hostname"), "{message}");
     member.shutdown().await;
 }
 

@@ -34,6 +34,7 @@ pub struct TrustStore {
 
 #[derive(Debug)]
 struct Verifiers {
+    roots: Arc<RootCertStore>,
     clients: Arc<dyn ClientCertVerifier>,
     servers: Arc<WebPkiServerVerifier>,
     /// Subject names of the roots that belong to a gateway's internal CA.
@@ -62,6 +63,11 @@ impl TrustStore {
     /// Returns a verifier of the server's chain and name, for a client that adds its own checks.
     pub fn server_verifier(self: &Arc<Self>) -> Arc<dyn ServerCertVerifier> {
         ServerVerifier::new(self.clone(), None)
+    }
+
+    /// Returns the current roots.
+    pub fn roots(&self) -> Arc<RootCertStore> {
+        self.current.load().roots.clone()
     }
 
     /// Returns whether a trusted root signed this DER client certificate, even if it has expired since.
@@ -96,9 +102,10 @@ impl Verifiers {
             clients: WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto_provider())
                 .build()
                 .map_err(verifier_error)?,
-            servers: WebPkiServerVerifier::builder_with_provider(roots, crypto_provider())
+            servers: WebPkiServerVerifier::builder_with_provider(roots.clone(), crypto_provider())
                 .build()
                 .map_err(verifier_error)?,
+            roots,
             internal_roots,
         })
     }

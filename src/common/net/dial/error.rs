@@ -1,6 +1,6 @@
 //! Errors from dialing a gateway, with messages for operators and labels for metrics.
 
-use std::{error::Error, io, time::Duration};
+use std::{io, time::Duration};
 
 use super::ProxyError;
 use crate::tls::TlsFailure;
@@ -34,12 +34,7 @@ pub enum DialError {
     #[error("{step} timed out after {}", warren_core::message_formatting::display_duration(*after))]
     Timeout { step: &'static str, after: Duration },
     #[error("TLS handshake with {host} failed: {failure}")]
-    Tls {
-        host: String,
-        failure: TlsFailure,
-        #[source]
-        source: Box<dyn Error + Send + Sync>,
-    },
+    Tls { host: String, failure: TlsFailure },
     /// The gateway rejected the upgrade request.
     #[error("the gateway returned HTTP {status}: {body}")]
     Rejected { status: u16, body: String },
@@ -74,17 +69,15 @@ impl DialError {
     }
 
     /// Wraps an error from the TLS handshake with `host`.
-    pub fn from_tls_error(host: &str, source: io::Error) -> Self {
-        let failure =
-            TlsFailure::find(&source).unwrap_or_else(|| TlsFailure::Other("connection lost".to_owned()));
-        Self::Tls { host: host.to_owned(), failure, source: Box::new(source) }
+    pub fn from_tls_error(host: &str, source: &io::Error) -> Self {
+        Self::Tls { host: host.to_owned(), failure: TlsFailure::from_handshake_error(source) }
     }
 
     /// Wraps an error from the upgrade request. It may be a TLS error, because a TLS 1.3 client learns only
     /// after the handshake that the server rejected its certificate.
     pub fn from_upgrade_error(host: &str, source: hyper::Error) -> Self {
         match TlsFailure::find(&source) {
-            Some(failure) => Self::Tls { host: host.to_owned(), failure, source: Box::new(source) },
+            Some(failure) => Self::Tls { host: host.to_owned(), failure },
             None => Self::Upgrade(source),
         }
     }

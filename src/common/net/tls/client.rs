@@ -1,12 +1,6 @@
 //! The TLS client for targets and external services.
 
-use std::{
-    io,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-};
+use std::sync::{Arc, OnceLock};
 
 use aws_lc_rs::digest;
 use rustls::{
@@ -21,11 +15,11 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{
     client_cert::ClientCertificate,
-    error::{TargetTlsError, describe_tls_error},
+    error::{TargetTlsError, TlsFailure},
     secret_policy_verifier::PolicyVerifier,
     stream::TlsStream,
     system_roots::current_system_roots,
-    verify::{CertVerification, verifier, webpki_verifier},
+    verify::{CertVerification, RootsOrigin, ca_verifier, verifier},
 };
 
 /// Performs a TLS 1.2 or 1.3 client handshake with `host`. Has no timeout.
@@ -62,16 +56,15 @@ pub async fn connect_with_client_cert(
         config.client_auth_cert_resolver = resolver;
         if let Some(policy) = anchors {
             let inner = verifier(verification, Arc::new(default_provider()))?;
-            let combined = Arc::new(PolicyVerifier { inner, policy, rejected: AtomicBool::new(false) });
+            let combined = Arc::new(PolicyVerifier { inner, policy, rejection: OnceLock::new() });
             config.dangerous().set_certificate_verifier(combined.clone());
             policy_verifier = Some(combined);
         }
     }
     TlsStream::connect(Arc::new(config), name, socket).await.map_err(|error| {
-        if policy_verifier.is_some_and(|verifier| verifier.rejected.load(Relaxed)) {
-            TargetTlsError::Untrusted
-        } else {
-            TargetTlsError::Handshake(describe_tls_error(error))
+        match policy_verifier.and_then(|verifier| verifier.rejection.get().cloned()) {
+            Some(failure) => TargetTlsError::Untrusted(failure),
+            None => TargetTlsError::Handshake(TlsFailure::from_handshake_error(&error)),
         }
     })
 }
@@ -91,7 +84,11 @@ pub fn tls12_client_config(
 }
 
 /// Builds a configuration for TLS 1.2 and 1.3 without a client certificate.
-pub(crate) fn client_config(
+///
+/// # Errors
+///
+/// Fails if the CA certificates are invalid, or if there are none.
+pub fn client_config(
     verification: &CertVerification,
     alpn: Option<&str>,
 ) -> Result<ClientConfig, TargetTlsError> {
@@ -105,7 +102,7 @@ pub(crate) async fn client_config_with_current_roots(
     alpn: Option<&str>,
 ) -> Result<ClientConfig, TargetTlsError> {
     let roots = tokio::task::spawn_blocking(current_system_roots).await.map_err(|_| TargetTlsError::Roots)?;
-    let verifier = webpki_verifier(roots, Arc::new(default_provider()))?;
+    let verifier = ca_verifier(roots, RootsOrigin::System, Arc::new(default_provider()))?;
     // No certificate matches this pin, which is replaced below.
     let mut config = client_config(&CertVerification::Pin([0; 32]), alpn)?;
     config.dangerous().set_certificate_verifier(verifier);
@@ -123,7 +120,7 @@ fn config_for_versions(
     let provider = Arc::new(default_provider());
     let verifier = verifier(verification, provider.clone())?;
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
-    let builder = builder.map_err(|error| TargetTlsError::Handshake(io::Error::other(error)))?;
+    let builder = builder.map_err(|error| TargetTlsError::Handshake(TlsFailure::from_rustls(&error)))?;
     let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
     // A resumed session presents no certificate to verify.
     config.resumption = Resumption::disabled();

@@ -1,26 +1,119 @@
-//! Verifies handshake signatures from legacy self-signed certificates that rustls rejects.
+//! Verifies legacy and self-signed certificates that rustls rejects, but OpenSSL accepts.
 //!
-//! SQL Server up to 2016 generates 1024-bit RSA keys, and some databases generate X.509 v1 certificates. When
-//! a certificate is pinned or not verified, only its public key matters, so this module extracts just that.
+//! SQL Server up to 2016 generates 1024-bit RSA keys, and some databases generate X.509 v1 certificates.
+//! `openssl req -x509` creates CA certificates without a subject alternative name, and servers use them as is.
+
+use std::time::Duration;
 
 use aws_lc_rs::signature::{
     RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY, RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY,
     UnparsedPublicKey,
 };
-use rustls::{SignatureScheme, crypto::WebPkiSupportedAlgorithms};
-use x509_parser::prelude::{FromDer, X509Certificate};
+use rustls::{
+    CertificateError, Error, SignatureScheme, client::verify_server_name, crypto::WebPkiSupportedAlgorithms,
+    server::ParsedCertificate,
+};
+use rustls_pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
+use x509_parser::{
+    asn1_rs::Any,
+    prelude::{ASN1Time, FromDer, X509Certificate, X509Version},
+};
 
-/// Whether `signature` over `message` is valid for the public key in the DER certificate `leaf`.
+/// Whether `anchor` has the same key as `leaf`, which is the case if the certificate itself is trusted.
+pub(super) fn has_anchor_key(leaf: &X509Certificate<'_>, anchor: &TrustAnchor<'_>) -> bool {
+    anchor.name_constraints.is_none()
+        && contents(leaf.public_key().raw) == Some(&*anchor.subject_public_key_info)
+}
+
+/// Whether `leaf` has a form that rustls rejects, and `anchor` has signed it directly. An anchor with name
+/// constraints never counts, because they are not evaluated here.
+pub(super) fn is_legacy_issued_by(
+    leaf: &X509Certificate<'_>,
+    anchor: &TrustAnchor<'_>,
+    algorithms: &WebPkiSupportedAlgorithms,
+) -> bool {
+    let is_legacy = leaf.is_ca() || matches!(leaf.subject_alternative_name(), Ok(None));
+    if !is_legacy
+        || anchor.name_constraints.is_some()
+        || contents(leaf.issuer().as_raw()) != Some(&*anchor.subject)
+    {
+        return false;
+    }
+    // The algorithm is followed by a bit string, whose first byte counts unused bits (RFC 5280, section 4.1).
+    let bits = Any::from_der(&anchor.subject_public_key_info).ok().and_then(|(rest, _)| contents(rest));
+    let Some([0, key @ ..]) = bits else { return false };
+    let (message, signature) = (leaf.tbs_certificate.as_ref(), &*leaf.signature_value.data);
+    algorithms.all.iter().any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
+}
+
+/// Checks the validity period, the key usage and the name of a certificate whose issuer is trusted. The common
+/// name counts only if there is no subject alternative name (RFC 6125, section 6.4.4).
+pub(super) fn check_properties(
+    der: &CertificateDer<'_>,
+    leaf: &X509Certificate<'_>,
+    name: &ServerName<'_>,
+    time: UnixTime,
+) -> Result<(), Error> {
+    let unix = |time: ASN1Time| {
+        UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().try_into().unwrap_or(0)))
+    };
+    let (not_before, not_after) = (unix(leaf.validity().not_before), unix(leaf.validity().not_after));
+    if time < not_before {
+        return Err(CertificateError::NotValidYetContext { time, not_before }.into());
+    }
+    if time > not_after {
+        return Err(CertificateError::ExpiredContext { time, not_after }.into());
+    }
+    if !leaf.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth)) {
+        return Err(CertificateError::InvalidPurpose.into());
+    }
+    if leaf.version() != X509Version::V1 || !leaf.extensions().is_empty() {
+        // This rejects unknown critical extensions.
+        let parsed = ParsedCertificate::try_from(der)?;
+        if !matches!(leaf.subject_alternative_name(), Ok(None)) {
+            return verify_server_name(&parsed, name);
+        }
+    }
+    let common_name = leaf.subject().iter_common_name().last().and_then(|name| name.as_str().ok());
+    if common_name.is_some_and(|pattern| matches_common_name(pattern, name)) {
+        return Ok(());
+    }
+    let presented = common_name.map(str::to_owned).into_iter().collect();
+    Err(CertificateError::NotValidForNameContext { expected: name.to_owned(), presented }.into())
+}
+
+/// Whether `name` equals `pattern`, whose first label may be `*` if at least two more follow.
+fn matches_common_name(pattern: &str, name: &ServerName<'_>) -> bool {
+    let text = name.to_str();
+    let text = text.trim_end_matches('.');
+    match (pattern.strip_prefix("*."), name) {
+        (Some(domain), ServerName::DnsName(_)) => {
+            domain.contains('.')
+                && text.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain))
+        }
+        _ => pattern.eq_ignore_ascii_case(text),
+    }
+}
+
+/// Returns a DER value without its tag and length, which is how a [`TrustAnchor`] stores it.
+fn contents(der: &[u8]) -> Option<&[u8]> {
+    Any::from_der(der).ok().map(|(_, value)| value.data)
+}
+
+/// Whether `signature` over `message` is valid for the public key in the DER certificate `leaf`. RSA keys
+/// need 2048 bits unless `allows_short_rsa` is set.
 pub(super) fn is_signature_valid(
     leaf: &[u8],
     scheme: SignatureScheme,
     signature: &[u8],
     message: &[u8],
     algorithms: &WebPkiSupportedAlgorithms,
+    allows_short_rsa: bool,
 ) -> bool {
     let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return false };
     let key = &*leaf.public_key().subject_public_key.data;
     let legacy_rsa = match scheme {
+        _ if !allows_short_rsa => None,
         SignatureScheme::RSA_PKCS1_SHA256 => Some(&RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY),
         SignatureScheme::RSA_PKCS1_SHA512 => Some(&RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY),
         _ => None,
@@ -34,7 +127,7 @@ pub(super) fn is_signature_valid(
 #[cfg(test)]
 mod tests {
     use rustls::crypto::aws_lc_rs::default_provider;
-    use rustls_pki_types::{CertificateDer, pem::PemObject};
+    use rustls_pki_types::pem::PemObject;
 
     use super::*;
 
@@ -60,7 +153,16 @@ wKZ/sRDf6xZMukskDfQLsfSXxuU542wFzghshvFs\n\
         // Use the certificate's self-signature as test data.
         let (_, parsed) = X509Certificate::from_der(&leaf).unwrap();
         let (message, signature) = (parsed.tbs_certificate.as_ref(), &*parsed.signature_value.data);
-        let is_valid = |scheme, message| is_signature_valid(&leaf, scheme, signature, message, &algorithms);
+        let is_valid =
+            |scheme, message| is_signature_valid(&leaf, scheme, signature, message, &algorithms, true);
+        assert!(!is_signature_valid(
+            &leaf,
+            SignatureScheme::RSA_PKCS1_SHA256,
+            signature,
+            message,
+            &algorithms,
+            false
+        ));
         assert!(is_valid(SignatureScheme::RSA_PKCS1_SHA256, message));
         assert!(!is_valid(SignatureScheme::RSA_PKCS1_SHA512, message));
         assert!(!is_valid(SignatureScheme::RSA_PKCS1_SHA256, &message[1..]));

@@ -5,15 +5,12 @@
 //! signature, and sessions are never resumed. The server therefore holds the key for the chain that it
 //! presented, and that chain can be verified again here.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
-};
+use std::sync::{Arc, OnceLock};
 
 use aws_lc_rs::digest;
 use parking_lot::Mutex;
 use rustls::{
-    CertificateError, Error,
+    Error,
     client::danger::{ServerCertVerified, ServerCertVerifier},
     crypto::aws_lc_rs::default_provider,
 };
@@ -21,9 +18,10 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use warren_core::secret_policy::{SecretPolicy, ServerPin};
 
 use super::{
+    error::TlsFailure,
     stream::TlsStream,
     system_roots::system_roots,
-    verify::{parse_roots, webpki_verifier},
+    verify::{RootsOrigin, ca_verifier, parse_roots, wrong_pin},
 };
 
 /// The server at the other end of a completed TLS handshake.
@@ -50,45 +48,48 @@ impl TlsPeer {
         Self { chain, trusted: Mutex::default() }
     }
 
-    /// Whether the server's certificate is pinned by `policy`, or is valid for `server_name` under the
+    /// Checks that the server's certificate is pinned by `policy`, or is valid for `server_name` under the
     /// policy's CA. The system's roots count only for a policy that has neither pins nor a CA.
-    pub fn is_trusted_by(&self, policy: &Arc<SecretPolicy>, server_name: &str) -> bool {
+    ///
+    /// # Errors
+    ///
+    /// Returns what is wrong with the certificate.
+    pub fn verify(&self, policy: &Arc<SecretPolicy>, server_name: &str) -> Result<(), TlsFailure> {
         let mut trusted = self.trusted.lock();
         if trusted.iter().any(|(cached, name)| cached == policy && name == server_name) {
-            return true;
+            return Ok(());
         }
         let (Some((leaf, intermediates)), Ok(name)) =
             (self.chain.split_first(), ServerName::try_from(server_name))
         else {
-            return false;
+            return Err(TlsFailure::Other("the server has no certificate or no valid name".to_owned()));
         };
-        let is_trusted = is_trusted(policy, leaf, intermediates, &name);
-        if is_trusted {
-            trusted.insert(0, (policy.clone(), server_name.to_owned()));
-            trusted.truncate(MAX_CACHED_POLICIES);
-        }
-        is_trusted
+        verify_chain(policy, leaf, intermediates, &name)?;
+        trusted.insert(0, (policy.clone(), server_name.to_owned()));
+        trusted.truncate(MAX_CACHED_POLICIES);
+        Ok(())
     }
 }
 
-fn is_trusted(
+fn verify_chain(
     policy: &SecretPolicy,
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     name: &ServerName<'_>,
-) -> bool {
+) -> Result<(), TlsFailure> {
     let fingerprint = digest::digest(&digest::SHA256, leaf);
     if policy.server_pins.iter().any(|ServerPin(pin)| fingerprint.as_ref() == pin) {
-        return true;
+        return Ok(());
     }
-    let roots = match &policy.server_ca {
-        Some(pem) => parse_roots(pem).ok(),
-        None => policy.server_pins.is_empty().then(system_roots),
+    let provider = Arc::new(default_provider());
+    let verifier = match &policy.server_ca {
+        Some(pem) => parse_roots(pem).and_then(|roots| ca_verifier(roots, RootsOrigin::Configured, provider)),
+        None if policy.server_pins.is_empty() => ca_verifier(system_roots(), RootsOrigin::System, provider),
+        None => return Err(wrong_pin(leaf)),
     };
-    let verifier = roots.and_then(|roots| webpki_verifier(roots, Arc::new(default_provider())).ok());
-    verifier.is_some_and(|verifier| {
-        verifier.verify_server_cert(leaf, intermediates, name, &[], UnixTime::now()).is_ok()
-    })
+    let verifier = verifier.map_err(|_| TlsFailure::UnknownIssuer)?;
+    let result = verifier.verify_server_cert(leaf, intermediates, name, &[], UnixTime::now());
+    result.map(drop).map_err(|error| TlsFailure::from_rustls(&error))
 }
 
 /// A server certificate verifier that requires both `inner` and a secret's policy to trust the server. It
@@ -98,7 +99,7 @@ pub(super) struct PolicyVerifier {
     pub(super) inner: Arc<dyn ServerCertVerifier>,
     pub(super) policy: Arc<SecretPolicy>,
     /// Set if the policy, not `inner`, rejected the server.
-    pub(super) rejected: AtomicBool,
+    pub(super) rejection: OnceLock<TlsFailure>,
 }
 
 impl ServerCertVerifier for PolicyVerifier {
@@ -111,11 +112,10 @@ impl ServerCertVerifier for PolicyVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verified = self.inner.verify_server_cert(leaf, intermediates, name, ocsp, now)?;
-        if is_trusted(&self.policy, leaf, intermediates, name) {
-            return Ok(verified);
+        match verify_chain(&self.policy, leaf, intermediates, name) {
+            Ok(()) => Ok(verified),
+            Err(failure) => Err(self.rejection.get_or_init(|| failure).clone().into_rustls()),
         }
-        self.rejected.store(true, Relaxed);
-        Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
     }
 
     warren_core::forward_signature_checks!(|this| this.inner);
@@ -134,10 +134,8 @@ mod tests {
         let pin = |leaf: &[u8]| ServerPin(digest::digest(&digest::SHA256, leaf).as_ref().try_into().unwrap());
         let peer = TlsPeer::with_chain(vec![own.der().clone()]);
         let trusts = |server_ca: Option<String>, server_pins: Vec<ServerPin>, name: &str| {
-            peer.is_trusted_by(
-                &Arc::new(SecretPolicy { server_ca, server_pins, ..SecretPolicy::default() }),
-                name,
-            )
+            peer.verify(&Arc::new(SecretPolicy { server_ca, server_pins, ..SecretPolicy::default() }), name)
+                .is_ok()
         };
         assert!(trusts(Some(own.pem()), vec![], "db.corp"));
         assert!(!trusts(Some(own.pem()), vec![], "other.corp"));
@@ -145,7 +143,7 @@ mod tests {
         assert!(trusts(None, vec![pin(own.der())], "other.corp"));
         assert!(!trusts(None, vec![pin(other.der())], "db.corp"));
         assert!(!trusts(None, vec![], "db.corp"));
-        assert!(!TlsPeer::with_chain(Vec::new()).is_trusted_by(&Arc::default(), "db.corp"));
+        assert!(TlsPeer::with_chain(Vec::new()).verify(&Arc::default(), "db.corp").is_err());
     }
 
     #[test]

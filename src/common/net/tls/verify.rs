@@ -4,16 +4,24 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use rustls::{
-    CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
     client::{
         WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature},
+    crypto::{CryptoProvider, aws_lc_rs::default_provider, verify_tls12_signature, verify_tls13_signature},
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject};
+use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::{error::TargetTlsError, legacy_cert::is_signature_valid, system_roots::system_roots};
+use super::{
+    error::{TargetTlsError, TlsFailure, sanitize},
+    legacy_cert::{check_properties, has_anchor_key, is_legacy_issued_by, is_signature_valid},
+    system_roots::system_roots,
+};
+
+#[cfg(test)]
+mod tests;
 
 /// How a server's certificate is verified. Every mode verifies the handshake signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +30,8 @@ pub enum CertVerification {
     None,
     /// Accepts only the certificate with this SHA-256 fingerprint.
     Pin([u8; 32]),
-    /// Verifies the chain and host name against these PEM-encoded CA certificates.
+    /// Verifies the chain and host name against these PEM-encoded CA certificates. Like OpenSSL, also accepts
+    /// these certificates themselves, and X.509 v1, CA and common-name-only certificates that they have signed.
     Roots(String),
     /// Verifies the chain and host name against the system trust store.
     SystemRoots,
@@ -33,10 +42,12 @@ pub(super) fn verifier(
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, TargetTlsError> {
     let verifier: Arc<dyn ServerCertVerifier> = match verification {
-        CertVerification::None => Arc::new(PinVerifier { pin: None, provider }),
-        CertVerification::Pin(pin) => Arc::new(PinVerifier { pin: Some(*pin), provider }),
-        CertVerification::Roots(pem) => webpki_verifier(parse_roots(pem)?, provider)?,
-        CertVerification::SystemRoots => webpki_verifier(system_roots(), provider)?,
+        CertVerification::None => Arc::new(PinVerifier { pin: None, provider, allows_short_rsa: true }),
+        CertVerification::Pin(pin) => {
+            Arc::new(PinVerifier { pin: Some(*pin), provider, allows_short_rsa: true })
+        }
+        CertVerification::Roots(pem) => ca_verifier(parse_roots(pem)?, RootsOrigin::Configured, provider)?,
+        CertVerification::SystemRoots => ca_verifier(system_roots(), RootsOrigin::System, provider)?,
     };
     Ok(verifier)
 }
@@ -49,11 +60,107 @@ pub(super) fn parse_roots(pem: &str) -> Result<Arc<RootCertStore>, TargetTlsErro
     Ok(Arc::new(roots))
 }
 
-pub(super) fn webpki_verifier(
+/// Extends the verifier for a gateway, so that it also accepts a certificate that is itself among `roots`, such
+/// as one from `openssl req -x509`. The name and the validity period are still checked.
+pub fn with_self_signed_roots(
+    strict: Arc<dyn ServerCertVerifier>,
     roots: Arc<RootCertStore>,
+) -> Arc<dyn ServerCertVerifier> {
+    CaVerifier::wrap(strict, roots, RootsOrigin::Gateway, Arc::new(default_provider()))
+}
+
+pub(super) fn ca_verifier(
+    roots: Arc<RootCertStore>,
+    origin: RootsOrigin,
     provider: Arc<CryptoProvider>,
-) -> Result<Arc<WebPkiServerVerifier>, TargetTlsError> {
-    WebPkiServerVerifier::builder_with_provider(roots, provider).build().map_err(|_| TargetTlsError::Roots)
+) -> Result<Arc<dyn ServerCertVerifier>, TargetTlsError> {
+    let strict = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
+    Ok(CaVerifier::wrap(strict.map_err(|_| TargetTlsError::Roots)?, roots, origin, provider))
+}
+
+/// Returns the failure for a certificate that is not pinned.
+pub(super) fn wrong_pin(leaf: &[u8]) -> TlsFailure {
+    TlsFailure::WrongPin(hex::encode(digest::digest(&digest::SHA256, leaf)))
+}
+
+/// Where CA certificates come from. Only a CA that an operator has chosen may issue legacy certificates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RootsOrigin {
+    Configured,
+    System,
+    /// The roots for a gateway. Errors keep their standard form, because the gateway counts the resulting alerts.
+    Gateway,
+}
+
+/// Verifies with rustls, and takes a second look at the certificates that rustls rejects.
+#[derive(Debug)]
+struct CaVerifier {
+    strict: Arc<dyn ServerCertVerifier>,
+    roots: Arc<RootCertStore>,
+    origin: RootsOrigin,
+    signatures: PinVerifier,
+}
+
+impl CaVerifier {
+    fn wrap(
+        strict: Arc<dyn ServerCertVerifier>,
+        roots: Arc<RootCertStore>,
+        origin: RootsOrigin,
+        provider: Arc<CryptoProvider>,
+    ) -> Arc<dyn ServerCertVerifier> {
+        Arc::new(Self {
+            strict,
+            roots,
+            origin,
+            signatures: PinVerifier { pin: None, provider, allows_short_rsa: false },
+        })
+    }
+}
+
+impl ServerCertVerifier for CaVerifier {
+    fn root_hint_subjects(&self) -> Option<&[DistinguishedName]> {
+        self.strict.root_hint_subjects()
+    }
+
+    fn verify_server_cert(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let error = match self.strict.verify_server_cert(der, intermediates, name, ocsp, now) {
+            Ok(verified) => return Ok(verified),
+            Err(error) => error,
+        };
+        let Ok((_, leaf)) = X509Certificate::from_der(der) else { return Err(error) };
+        let algorithms = &self.signatures.provider.signature_verification_algorithms;
+        let is_trusted = self.roots.roots.iter().any(|anchor| {
+            has_anchor_key(&leaf, anchor)
+                || self.origin == RootsOrigin::Configured && is_legacy_issued_by(&leaf, anchor, algorithms)
+        });
+        if is_trusted {
+            return check_properties(der, &leaf, name, now).map(|()| ServerCertVerified::assertion());
+        }
+        let is_self_signed = leaf.issuer().as_raw() == leaf.subject().as_raw();
+        let issuer = sanitize(&leaf.issuer().to_string());
+        Err(match (TlsFailure::from_rustls(&error), self.origin) {
+            (TlsFailure::CaCertificate | TlsFailure::Version1, RootsOrigin::Gateway) if is_self_signed => {
+                CertificateError::UnknownIssuer.into()
+            }
+            (_, RootsOrigin::Gateway) => error,
+            (TlsFailure::UnknownIssuer | TlsFailure::CaCertificate | TlsFailure::Version1, _)
+                if is_self_signed =>
+            {
+                TlsFailure::SelfSigned(issuer).into_rustls()
+            }
+            (TlsFailure::UnknownIssuer, _) => TlsFailure::UntrustedIssuer(issuer).into_rustls(),
+            _ => error,
+        })
+    }
+
+    warren_core::forward_signature_checks!(|this| this.signatures);
 }
 
 /// Accepts only the pinned certificate, or any certificate if there is no pin.
@@ -61,6 +168,7 @@ pub(super) fn webpki_verifier(
 struct PinVerifier {
     pin: Option<[u8; 32]>,
     provider: Arc<CryptoProvider>,
+    allows_short_rsa: bool,
 }
 
 impl PinVerifier {
@@ -75,9 +183,21 @@ impl PinVerifier {
         let algorithms = &self.provider.signature_verification_algorithms;
         match result {
             Err(Error::InvalidCertificate(_))
-                if is_signature_valid(leaf, signed.scheme, signed.signature(), message, algorithms) =>
+                if is_signature_valid(
+                    leaf,
+                    signed.scheme,
+                    signed.signature(),
+                    message,
+                    algorithms,
+                    self.allows_short_rsa,
+                ) =>
             {
                 Ok(HandshakeSignatureValid::assertion())
+            }
+            Err(Error::InvalidCertificate(_)) => {
+                let text =
+                    "the server's handshake signature is invalid, or its key is too short or unsupported";
+                Err(TlsFailure::Other(text.to_owned()).into_rustls())
             }
             result => result,
         }
@@ -95,7 +215,7 @@ impl ServerCertVerifier for PinVerifier {
     ) -> Result<ServerCertVerified, Error> {
         match self.pin {
             Some(pin) if digest::digest(&digest::SHA256, leaf).as_ref() != pin => {
-                Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
+                Err(wrong_pin(leaf).into_rustls())
             }
             _ => Ok(ServerCertVerified::assertion()),
         }

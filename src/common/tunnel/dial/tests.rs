@@ -176,19 +176,20 @@ async fn tls_failures_are_classified() {
 
     let url = spawn_gateway(authority.server(authority.issue("localhost", past)), true).await;
     assert_tls_failure(dial(&url, authority.client(good()), &Direct).await, |failure| {
-        *failure == TlsFailure::Expired
+        matches!(failure, TlsFailure::Expired(_))
     });
 
     let url = spawn_gateway(authority.server(authority.issue("localhost", future)), true).await;
     assert_tls_failure(dial(&url, authority.client(good()), &Direct).await, |failure| {
-        *failure == TlsFailure::NotYetValid
+        matches!(failure, TlsFailure::NotYetValid(_))
     });
 
     let url =
         spawn_gateway(authority.server(authority.issue("elsewhere.example", default_params)), true).await;
-    assert_tls_failure(dial(&url, authority.client(good()), &Direct).await, |failure| {
-        *failure == TlsFailure::WrongName
-    });
+    assert_tls_failure(
+        dial(&url, authority.client(good()), &Direct).await,
+        |failure| matches!(failure, TlsFailure::WrongName { presented, .. } if presented == "elsewhere.example"),
+    );
 
     let url = spawn_gateway(authority.server(authority.issue("localhost", default_params)), true).await;
     for identity in [other.issue("agent", default_params), authority.issue("agent", past)] {

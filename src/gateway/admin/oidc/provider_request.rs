@@ -24,7 +24,7 @@ pub(super) enum ProviderRequestError {
     /// clients.
     #[error(transparent)]
     Proxy(HttpError),
-    #[error("{0}; if it uses a private CA, set `oidc.ca`")]
+    #[error("{}{}", .0, .0.ca_advice("oidc.ca"))]
     Tls(HttpError),
     /// The CA file could not be loaded. The message omits its path, because the sign-in page shows it to
     /// unauthenticated clients.

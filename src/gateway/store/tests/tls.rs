@@ -5,6 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use warren_core::message_formatting::error_chain;
 use warren_identity::CertificateAuthority;
 
 use super::*;
@@ -60,9 +61,14 @@ async fn connection_verifies_tls_and_hides_password() {
     let output = format!("{rejected:?} {}", server.log());
     assert!(!output.contains("shut sesame") && !format!("{rejected}").contains("sesame"), "{output}");
     let other_name = open(url("127.0.0.1", &checked), good).await;
-    assert!(other_name.is_err(), "the certificate does not match the host");
+    let other_name = error_chain(&other_name.unwrap_err());
+    assert!(other_name.contains("does not match the hostname `127.0.0.1` (it is valid for "), "{other_name}");
     let unknown_root = open(url("localhost", "sslmode=verify-full"), good).await;
-    assert!(unknown_root.is_err(), "the CA is not trusted");
+    let unknown_root = error_chain(&unknown_root.unwrap_err());
+    assert!(
+        unknown_root.contains("untrusted CA; if it uses a private CA, set `sslrootcert`"),
+        "{unknown_root}"
+    );
     let plain = open(url("localhost", "sslmode=disable"), good).await;
     assert!(plain.is_err(), "the server requires TLS");
 

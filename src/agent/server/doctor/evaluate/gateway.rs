@@ -175,13 +175,13 @@ pub(in crate::doctor) fn tls_check(
         DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => {
             (format!("untrusted certificate issued by {issuer}"), untrusted_issuer_hint(gateway, issuer, observed.ca_file.as_deref()))
         }
-        DialError::Tls { failure: TlsFailure::Expired | TlsFailure::NotYetValid, .. } => (
+        DialError::Tls { failure: TlsFailure::Expired(_) | TlsFailure::NotYetValid(_), .. } => (
             format!("{}; {}", error_chain(error), describe_validity(observed.validity, now)),
             "check the clocks on this host and the gateway; if both are correct, renew the gateway's certificate"
                 .to_owned(),
         ),
-        DialError::Tls { failure: TlsFailure::WrongName, .. } => (
-            format!("certificate issued by {issuer} is not valid for {}", gateway.host()),
+        DialError::Tls { failure: TlsFailure::WrongName { presented, .. }, .. } => (
+            format!("certificate issued by {issuer} is not valid for {} (it is valid for {presented})", gateway.host()),
             "check that the hostname in --gateway matches the gateway's --public-url".to_owned(),
         ),
         DialError::Timeout { .. } => (

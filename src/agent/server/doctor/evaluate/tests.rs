@@ -155,11 +155,7 @@ fn clock_skew_check_allows_for_latency_and_rounding() {
 
 #[test]
 fn untrusted_certificate_hint_depends_on_issuer() {
-    let unknown = || DialError::Tls {
-        host: "gw".into(),
-        failure: TlsFailure::UnknownIssuer,
-        source: "unknown issuer".into(),
-    };
+    let unknown = || DialError::Tls { host: "gw".into(), failure: TlsFailure::UnknownIssuer };
     let evaluate = |issuer: &str| {
         let observed = TlsObservation { issuer: Some(issuer.into()), ..TlsObservation::default() };
         tls_check(&gateway(), Err(&unknown()), &observed, unix_time(0))
@@ -179,11 +175,7 @@ fn untrusted_certificate_hint_depends_on_issuer() {
 
 #[test]
 fn private_ca_hint_blames_the_ca_file_only_if_one_was_given() {
-    let error = DialError::Tls {
-        host: "gw".into(),
-        failure: TlsFailure::UnknownIssuer,
-        source: "unknown issuer".into(),
-    };
+    let error = DialError::Tls { host: "gw".into(), failure: TlsFailure::UnknownIssuer };
     let hint = |ca_file: Option<&str>| {
         let issuer = Some(format!("CN={} 0badcafe", warren_identity::ca::ROOT_NAME_PREFIX));
         let observed =
