@@ -29,6 +29,7 @@ mod drain_migration;
 mod drill;
 mod enrollment;
 mod ephemeral_agents;
+mod error_messages;
 mod failover;
 mod faults;
 mod flood;
