@@ -183,7 +183,8 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             ElectionAction::PreVote(membership) => {
                 let started = Instant::now();
                 let mut agreed = run_pre_vote(&member, &membership, last_leader).await;
-                if !agreed && idle_since.elapsed() > SKIP_PRE_VOTE_AFTER {
+                // A clone hears no leader either, but must not depose one.
+                if !agreed && idle_since.elapsed() > SKIP_PRE_VOTE_AFTER && member.peers.is_pinged(started) {
                     tracing::warn!("a majority is reachable but there is no leader, skipping pre-vote");
                     agreed = true;
                 }
