@@ -45,8 +45,10 @@ impl ProxyProtocol {
             Self::Socks => vec![SOCKS_VERSION, 4, 0, 1, 0, 0, 0, 0, 0, 0],
             Self::Http => {
                 let length = reason.len() + 1;
+                // After `CONNECT`, clients show only the status line.
+                let phrase = reason.replace(|character: char| !matches!(character, ' '..='~'), "?");
                 format!(
-                    "HTTP/1.1 502 Bad Gateway\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{reason}\n"
+                    "HTTP/1.1 502 Bad Gateway: {phrase}\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{reason}\n"
                 )
                 .into_bytes()
             }

@@ -20,7 +20,9 @@ use warren_core::config::Protocol;
 use warren_protocols::caller_tunnel::reject_client;
 use warren_tunnel::{OpenError, PendingOpen, ResetReason, SessionStream, splice::splice};
 
-use super::tunnel::{AllowedResource, ClientTunnel, client_rejection, describe_open_error, open_failure};
+use super::tunnel::{
+    AllowedResource, ClientTunnel, client_rejection, describe_open_error, open_failure, report_lost_session,
+};
 use crate::{exit::CliError, output::print_stderr};
 
 /// The range of local ports that are derived from a resource's name.
@@ -127,17 +129,24 @@ impl ForwardedPort {
                 let report_error = async {
                     if let Some(response) = response
                         && let Err(error) = response.await
-                        // A local client that has left, as a health check does, is not an error.
-                        && !matches!(&error, OpenError::Reset(reset) if reset.reason == ResetReason::CallerDisconnected)
+                        && !matches!(error, OpenError::Reset(_))
                     {
                         print_stderr(format_args!("{resource}: {}", describe_open_error(&error)));
+                        return true;
                     }
+                    false
                 };
                 let mut splicing = splice(session, socket, ResetReason::CallerDisconnected);
                 // Once the splice has dropped the session, the response can only report that.
                 tokio::select! {
                     biased;
-                    () = report_error => drop(splicing.await),
+                    is_reported = report_error => {
+                        let report = splicing.await;
+                        // A client that leaves without any data, as a health check does, has lost nothing.
+                        if !is_reported && (report.from_socket > 0 || report.to_socket > 0) {
+                            report_lost_session(resource, &report.end);
+                        }
+                    }
                     _ = &mut splicing => {}
                 }
             }

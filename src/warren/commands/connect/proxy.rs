@@ -12,7 +12,7 @@ use warren_protocols::frontend::send_rejection;
 use warren_protocols::local_proxy::{read_request, strip_trailing_dot};
 use warren_tunnel::{ResetReason, splice::splice};
 
-use super::tunnel::{ClientTunnel, client_rejection, describe_open_error};
+use super::tunnel::{ClientTunnel, client_rejection, describe_open_error, report_lost_session};
 use crate::{
     exit::{CliError, Exit},
     output::print_stderr,
@@ -69,7 +69,8 @@ async fn proxy_connection(tunnel: ClientTunnel, mut socket: TcpStream) {
                 false => session.send_bytes(early_data.into()).await,
             };
             if sent.is_ok() {
-                splice(session, socket, ResetReason::CallerDisconnected).await;
+                let report = splice(session, socket, ResetReason::CallerDisconnected).await;
+                report_lost_session(&destination, &report.end);
             }
         }
         Err(reason) => {

@@ -33,7 +33,8 @@ use warren_protocols::{
 };
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, OpenError, OpenRequest, OpenResult, PendingOpen,
-    SessionStream, TunnelHandle, TunnelRole, TunnelStatus, dial::dial_with_token, websocket::WebSocketSide,
+    ResetReason, SessionStream, TunnelHandle, TunnelRole, TunnelStatus, dial::dial_with_token,
+    splice::SpliceOutcome, websocket::WebSocketSide,
 };
 
 use crate::{
@@ -393,6 +394,15 @@ pub(super) fn client_rejection(failure: &CliError) -> Rejection {
 pub(super) fn open_failure(error: &OpenError) -> CliError {
     let exit = if error.result() == Some(OpenResult::Denied) { Exit::Refused } else { Exit::Unreachable };
     CliError::new(exit, describe_open_error(error))
+}
+
+/// Prints why an open session was reset, because its client sees only a closed connection.
+pub(super) fn report_lost_session(resource: &str, end: &SpliceOutcome) {
+    if let SpliceOutcome::Session(reset) = end
+        && reset.reason != ResetReason::CallerDisconnected
+    {
+        print_stderr(format_args!("{resource}: {reset}"));
+    }
 }
 
 /// Describes why a session could not be opened, preferring the gateway's own message.
