@@ -75,8 +75,10 @@ jobs:
             run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- postgres resume slow_reader black_hole
           - name: slow simulation
             run: 'cargo test --locked -p warren-core -- --ignored manual::'
-          - name: partitions of two agents
-            run: 'cargo test --locked -p warren-cluster-tests --test scenarios -- --ignored two_agents::manual::'
+          - name: slow scenarios
+            run: >-
+              xargs -a .ci/slow-scenarios cargo test --locked -p warren-cluster-tests --test scenarios --
+              --include-ignored ::manual::
           # Upgrades from the commit that last pinned the baseline.
           - name: mixed versions
             run: cluster-tests/upgrade/test-mixed-versions "$(git log -1 --format=%H -- cluster-tests/upgrade/baseline)"
