@@ -1,6 +1,7 @@
 //! Multiple gateways that share a PostgreSQL database, with agents connected to some or all of them.
 
 use std::{
+    fs,
     net::SocketAddr,
     process::Command,
     time::{Duration, Instant},
@@ -234,6 +235,10 @@ fn database_outage_does_not_affect_sessions() {
     });
     let mut sessions =
         [echo, address_at_second_gateway(echo)].map(|endpoint| caller::open_echo(endpoint).unwrap().0);
+    let cache = cluster.site.path("gateway").join("data").join("store-cache.jsonl");
+    eventually("the local copy has the agent", TIMEOUT, || {
+        fs::read_to_string(&cache).ok().filter(|text| text.contains(&cluster.site.agents[0].id))
+    });
 
     cluster.postgres.stop();
     let refused = cluster.site.run(&["groups", "create", "other"]);
@@ -380,7 +385,7 @@ fn copy_of_an_agent_at_another_gateway_is_detected() {
     let mut cluster = GatewayCluster::without_agents(Postgres::start(&[]), 2);
     let id = cluster.site.add_agent("agent-1", &[]).id.clone();
     let (site, data) = (&cluster.site, cluster.site.path("copy/data"));
-    std::fs::create_dir_all(site.path("copy")).unwrap();
+    fs::create_dir_all(site.path("copy")).unwrap();
     let copied = Command::new("cp").arg("-a").arg(site.agents[0].data_dir()).arg(&data).status();
     assert!(copied.unwrap().success());
     let env = [
