@@ -63,7 +63,7 @@ impl SnapshotReader {
     async fn read_batch(&mut self) -> Result<(), Status> {
         let (next, decoded) = measure_poll_time(self.snapshots.message()).await;
         self.batch.extend(next?);
-        let started = Instant::now();
+        let (started, cpu_before) = (Instant::now(), thread_cpu_time());
         while (1..MAX_BATCH_DELTAS).contains(&self.batch.len()) && started.elapsed() < MAX_DRAIN_TIME {
             match self.snapshots.message().now_or_never().transpose()? {
                 Some(Some(newer)) if newer.delta.is_some() => self.batch.push(newer),
@@ -72,7 +72,7 @@ impl SnapshotReader {
                 Some(None) | None => break,
             }
         }
-        self.decode_time = decoded + started.elapsed();
+        self.decode_time = decoded + thread_cpu_time().saturating_sub(cpu_before);
         Ok(())
     }
 }
@@ -90,14 +90,14 @@ pub(super) async fn apply_snapshots(
     while let Some(newest) = reader.batch.pop() {
         let older = std::mem::take(&mut reader.batch);
         let permit = group.report_budget.acquire().await;
-        let started = Instant::now();
+        let cpu_before = thread_cpu_time();
         let is_large = older.iter().chain([&newest]).map(Message::encoded_len).sum::<usize>()
             > LARGE_SNAPSHOT_BYTES
             || config.size_bytes() * (older.len() + 1) > LARGE_COPY_BYTES;
         let work = || apply_batch(registry, tunnel, &mut config, older, newest);
         // Let other tasks move off this thread during a large batch.
         let applied = if is_large { block_in_place(work) } else { work() };
-        let spent = reader.decode_time + started.elapsed();
+        let spent = reader.decode_time + thread_cpu_time().saturating_sub(cpu_before);
         permit.charge(spent);
         let version = applied?;
         version_tx.send_if_modified(|before| std::mem::replace(before, version.clone()) != version);
@@ -159,12 +159,26 @@ impl CpuBudget {
 async fn measure_poll_time<T>(work: impl Future<Output = T>) -> (T, Duration) {
     let (mut work, mut spent) = (pin!(work), Duration::ZERO);
     std::future::poll_fn(move |context| {
-        let started = Instant::now();
+        let cpu_before = thread_cpu_time();
         let polled = work.as_mut().poll(context);
-        spent += started.elapsed();
+        spent += thread_cpu_time().saturating_sub(cpu_before);
         polled.map(|done| (done, spent))
     })
     .await
+}
+
+/// Returns the CPU time that this thread has used. Unlike elapsed time, it does not grow while the thread waits
+/// for a CPU, so a busy host does not make agents look expensive.
+#[cfg(target_os = "linux")]
+fn thread_cpu_time() -> Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+/// Returns elapsed time, as an upper bound on CPU time.
+#[cfg(not(target_os = "linux"))]
+fn thread_cpu_time() -> Duration {
+    static START: std::sync::LazyLock<Instant> = std::sync::LazyLock::new(Instant::now);
+    START.elapsed()
 }
 
 /// Returns the software version that the snapshot's agent reports for itself.
@@ -239,8 +253,8 @@ mod tests {
     async fn poll_time_excludes_waiting() {
         let work = async {
             sleep(Duration::from_secs(3_600)).await;
-            let started = Instant::now();
-            while started.elapsed() < Duration::from_millis(2) {}
+            let cpu_before = thread_cpu_time();
+            while thread_cpu_time() < cpu_before + Duration::from_millis(2) {}
         };
         let ((), spent) = measure_poll_time(work).await;
         assert!((Duration::from_millis(2)..Duration::from_secs(600)).contains(&spent), "{spent:?}");
