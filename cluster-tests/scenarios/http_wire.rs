@@ -62,7 +62,7 @@ impl WireMessage {
         found.map(|(_, value)| value.as_str())
     }
 
-    /// Returns a word of the first line.
+    /// Returns the space-separated field at `index` of the request or status line.
     pub(super) fn word(&self, index: usize) -> &str {
         self.line.split(' ').nth(index).unwrap_or_default()
     }

@@ -172,7 +172,7 @@ impl Secret {
         Self { value, ..self.clone() }
     }
 
-    /// Returns whether `previous`, an earlier value of this secret, may stand in for it during a rotation.
+    /// Returns whether `previous`, an earlier value of this secret, may be used instead during a rotation.
     ///
     /// Only the value may differ. Otherwise the old value would outlive a stricter policy, a replaced site key
     /// or its removal from the agent's config file.

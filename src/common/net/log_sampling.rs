@@ -28,8 +28,8 @@ macro_rules! sampled {
     }};
 }
 
-/// Returns the sampler for lines about failed sessions. An authenticated caller is told its session's ID and
-/// will look for it, so such lines get a burst of 1,000 and then 50 per second.
+/// Returns the sampler for lines about failed sessions. Authenticated callers search the log for the session
+/// ID in their error, so such lines get a burst of 1,000 and then 50 per second.
 pub fn failed_session_sampler(is_authenticated: bool) -> &'static LogSampler {
     static AUTHENTICATED: LogSampler =
         LogSampler(Mutex::new(RateLimit::new(Duration::from_millis(20), 1_000)));

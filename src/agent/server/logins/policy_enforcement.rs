@@ -89,7 +89,7 @@ impl LoginContext {
         backend_for(self.configured.protocol).servers_lock_accounts()
     }
 
-    /// Records the server's verdict on the password, lets the next login proceed, and classifies the error.
+    /// Records whether the password was accepted, lets the next login proceed, and classifies the error.
     /// The inner error is a server error to pass on to the client. The outer error is a failure at the site,
     /// such as a rejected password.
     pub(super) fn record_and_classify_result(

@@ -43,7 +43,7 @@ impl SessionRecorder {
         self.id
     }
 
-    /// Returns the ID that the caller is told, and that the logs of gateways and agents use.
+    /// Returns the session ID that appears in the caller's errors and in gateway and agent logs.
     pub(crate) fn public_id(&self) -> String {
         self.origin_id.clone().unwrap_or_else(|| self.log.public_id(self.id))
     }
