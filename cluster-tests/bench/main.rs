@@ -24,6 +24,7 @@ mod stats;
 mod target;
 mod tools;
 mod usage;
+mod wan;
 mod wire;
 
 use measure::LoadScale;
@@ -46,7 +47,15 @@ struct Cli {
     #[command(flatten)]
     bench: BenchArgs,
     #[command(subcommand)]
-    part: Option<HelperCommand>,
+    command: Option<BenchCommand>,
+}
+
+#[derive(Subcommand, Debug)]
+enum BenchCommand {
+    /// Compare Warren with direct TCP on an emulated wide-area link (needs root)
+    Wan(wan::WanArgs),
+    #[command(flatten)]
+    Helper(HelperCommand),
 }
 
 #[derive(Args, Debug)]
@@ -97,9 +106,10 @@ enum HelperCommand {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let result = match cli.part {
+    let result = match cli.command {
         None => bench(cli.bench),
-        Some(part) => run_helper(part),
+        Some(BenchCommand::Wan(args)) => wan::run(&args),
+        Some(BenchCommand::Helper(part)) => run_helper(part),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

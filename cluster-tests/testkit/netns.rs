@@ -3,7 +3,7 @@
 //!
 //! [`run_isolated`] runs a thread in a network namespace that has only a loopback interface. Child processes
 //! inherit the namespace. A [`Lan`] adds hosts with their own addresses, so that members can be partitioned
-//! from each other.
+//! from each other. A [`Wan`] adds one host behind a slow and lossy link.
 
 use std::{
     cell::Cell,
@@ -18,9 +18,13 @@ use std::{
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 mod lan;
+mod link_emulator;
 mod packet_delay;
+mod wan;
 
 pub use lan::{Host, Lan};
+pub use link_emulator::LinkProfile;
+pub use wan::{Bbr, Wan};
 
 thread_local! {
     static IN_TEST_NAMESPACE: Cell<bool> = const { Cell::new(false) };
@@ -49,8 +53,9 @@ fn enter_namespace(network: &str) {
     IN_TEST_NAMESPACE.set(true);
 }
 
-/// Returns the address on which this thread's servers listen: loopback, or the [`Lan`]'s bridge.
-pub(crate) fn local_ip() -> IpAddr {
+/// Returns the address on which this thread's servers listen: loopback, the [`Lan`]'s bridge, or its end of
+/// the [`Wan`].
+pub fn local_ip() -> IpAddr {
     LOCAL_IP.get()
 }
 
