@@ -18,6 +18,7 @@ use crate::{
 };
 
 mod agent;
+mod data_dir_lock;
 mod flags;
 mod gateway;
 

@@ -8,6 +8,7 @@
 //! | `agent.json` | The agent and group IDs | Last, which completes enrollment |
 //! | `pending-approval` | The gateway's message | While enrollment waits for approval |
 //! | `boot-id` | The IDs of the latest starts | On each start |
+//! | `lock` | Nothing; the running agent locks it | On the first start |
 //! | `agent.revocations` | Signed proofs of the group's revocations | When a gateway sends new ones |
 //! | `peer.port`, `peer.address` | The address advertised to peers | On each start that detects it |
 //! | `leave-requested` | A request to leave the group on shutdown | By the uninstaller |

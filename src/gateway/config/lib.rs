@@ -1,5 +1,4 @@
 //! A gateway's configuration and persistent state: its data directory, keys and certificate authority.
 
 pub mod config;
-pub mod data_dir_lock;
 pub mod setup;

@@ -37,7 +37,6 @@ use warren_core::{
 };
 use warren_gateway_config::{
     config::{Alias, GatewayConfig, PublicUrl},
-    data_dir_lock::{DataDirLock, LockError},
     setup::{CallerCertificate, GatewayState, ServerCertificate, SetupError},
 };
 use warren_identity::{
@@ -86,8 +85,6 @@ const FAILED_SESSIONS_FILE: &str = "failed-sessions.jsonl";
 pub enum GatewayStartError {
     #[error("failed to initialize the gateway")]
     Setup(#[from] SetupError),
-    #[error(transparent)]
-    Lock(#[from] LockError),
     #[error("failed to start the gateway's main listener")]
     Listen(#[source] IngressError),
     #[error("failed to get the listener's local address")]
@@ -129,7 +126,6 @@ pub struct Gateway {
     store_sync: StoreSync,
     monitor: StoreMonitor,
     connector: PeerConnector,
-    lock: DataDirLock,
     readiness: watch::Sender<bool>,
 }
 
@@ -168,12 +164,12 @@ struct ShutdownTokens {
 
 impl Gateway {
     /// Opens the store, initializes it on the first start, and binds all ports. Session spans are sent to
-    /// `tracer`.
+    /// `tracer`. The caller must have locked the data directory.
     ///
     /// # Errors
     ///
     /// The future fails if the store, keys or certificates cannot be loaded, the main port cannot be bound,
-    /// or another gateway is using the same data directory or ID.
+    /// or another gateway is using the same ID.
     pub fn build(
         config: GatewayConfig,
         tracer: Tracer,
@@ -184,7 +180,6 @@ impl Gateway {
     async fn open(config: GatewayConfig, tracer: Tracer) -> Result<Self, GatewayStartError> {
         let now = SystemTime::now();
         let state = GatewayState::open(&config, now).await?;
-        let lock = DataDirLock::acquire(&config.data_dir)?;
         let listener = bind::bind(config.listen).map_err(GatewayStartError::Listen)?;
         let listen = listener.local_addr().map_err(GatewayStartError::Address)?;
         let url = config.public_url.clone().unwrap_or_else(|| PublicUrl::from_listen_address(listen));
@@ -221,18 +216,7 @@ impl Gateway {
         let server = components.build_main_listener(&config)?;
         let connector = components.build_peer_connector(&config)?;
         let readiness = watch::Sender::new(false);
-        Ok(Self {
-            config,
-            info,
-            listener,
-            server,
-            components,
-            store_sync,
-            monitor,
-            connector,
-            lock,
-            readiness,
-        })
+        Ok(Self { config, info, listener, server, components, store_sync, monitor, connector, readiness })
     }
 
     pub fn info(&self) -> &GatewayInfo {
@@ -256,18 +240,8 @@ impl Gateway {
     }
 
     async fn serve(self, drain: CancellationToken, stop: CancellationToken) -> usize {
-        let Self {
-            config,
-            info,
-            listener,
-            server,
-            components,
-            store_sync,
-            monitor,
-            connector,
-            lock,
-            readiness,
-        } = self;
+        let Self { config, info, listener, server, components, store_sync, monitor, connector, readiness } =
+            self;
         let shutdown = components.shutdown.clone();
         let listener_task = tokio::spawn(server.run(listener));
         let (ingress, callers) = (components.ingress.clone(), components.callers.clone());
@@ -333,7 +307,6 @@ impl Gateway {
         background_tasks.iter().for_each(JoinHandle::abort);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, components.sessions.flush()).await);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, store.close()).await);
-        drop(lock);
         info!(terminated_sessions = terminated, "gateway stopped");
         terminated
     }

@@ -17,7 +17,10 @@ use warren_agent::{
 use warren_core::{status::ConditionKind, trace::OtlpOverrides};
 use warren_net::{conditions::ProcessConditions, dial::proxy_env};
 
-use super::{AgentArgs, SiteArgs, nonempty_env_var, remove_ready_file, start_metrics_server};
+use super::{
+    AgentArgs, SiteArgs, data_dir_lock::DataDirLock, nonempty_env_var, remove_ready_file,
+    start_metrics_server,
+};
 use crate::{
     otlp::{self, OtlpResource},
     output, process_limits, ready_file, runtime,
@@ -87,6 +90,11 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig, swept: CancellationTok
     let (metrics, _metrics_guard) =
         start_metrics_server(config.metrics, &telemetry, conditions.subscribe(), Some(site.clone()))?;
     config.metrics_bound = metrics;
+    let report = |detail: &str| conditions.raise(ConditionKind::NoTunnel, detail);
+    let locking = DataDirLock::acquire(&config.data_dir, config.reloadable.drain_timeout, report);
+    let Some(lock) = signals.drain.run_until_cancelled(locking).await else { return Ok(()) };
+    lock?.hold_until_exit();
+    conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
 
     let (tracer, exporter) = otlp::init(&config.otlp)?;
     let (agent_name, stop) = (config.name.clone(), signals.stop.clone());

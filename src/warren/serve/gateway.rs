@@ -11,7 +11,10 @@ use warren_gateway::{
     config::{GatewayOverrides, StoreLocation},
 };
 
-use super::{GatewayArgs, GatewaySettings, absolute, remove_ready_file, start_metrics_server};
+use super::{
+    GatewayArgs, GatewaySettings, absolute, data_dir_lock::DataDirLock, remove_ready_file,
+    start_metrics_server,
+};
 use crate::{
     exit::CliError,
     otlp::{self, OtlpResource},
@@ -23,6 +26,8 @@ use crate::{
 
 mod import_export;
 mod key_rotation;
+
+const STARTING: &str = "the gateway is starting";
 
 /// The contents of the ready file. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
@@ -70,9 +75,16 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
     }
     let ready_file = config.ready_file.clone();
     remove_ready_file(ready_file.as_deref())?;
-    let starting = Condition::new(ConditionKind::NotAccepting, "the gateway is starting");
-    let (conditions, conditions_rx) = watch::channel(ConditionSet::from_iter([starting]));
+    let not_accepting =
+        |detail: &str| ConditionSet::from_iter([Condition::new(ConditionKind::NotAccepting, detail)]);
+    let (conditions, conditions_rx) = watch::channel(not_accepting(STARTING));
     let (metrics, _metrics_guard) = start_metrics_server(config.metrics, &telemetry, conditions_rx, None)?;
+    // Lock first, so that no migration changes the store under a gateway that is still draining.
+    let report = |detail: &str| drop(conditions.send_replace(not_accepting(detail)));
+    let locking = DataDirLock::acquire(&config.data_dir, config.drain_timeout, report);
+    let Some(lock) = signals.drain.run_until_cancelled(locking).await else { return Ok(()) };
+    lock?.hold_until_exit();
+    conditions.send_replace(not_accepting(STARTING));
 
     let (tracer, exporter) = otlp::init(&config.otlp)?;
     let stop = signals.stop.clone();
