@@ -33,7 +33,7 @@ pub enum KeyFileError {
 /// # Errors
 ///
 /// Fails if the file is unreadable, is not a regular file or exceeds [`MAX_FILE_BYTES`]. On Unix, also fails
-/// if the group or others have access, because the key may have leaked.
+/// if other users have access, because the key may have leaked (see [`permissions::insecure_key_mode`]).
 pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileError> {
     let io_error = |operation| move |source| KeyFileError::Io { operation, path: path.to_owned(), source };
     let file = match File::open(path) {
@@ -46,7 +46,7 @@ pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileEr
     if !metadata.is_file() {
         return Err(KeyFileError::NotAFile { path: path.to_owned() });
     }
-    if let Some(mode) = permissions::insecure_mode(&metadata) {
+    if let Some(mode) = permissions::insecure_key_mode(&file, &metadata) {
         return Err(KeyFileError::InsecurePermissions { path: path.to_owned(), mode });
     }
     // Allocate once: reallocation would leave copies of the key in freed memory.
@@ -158,7 +158,7 @@ mod tests {
     fn insecure_permissions_are_rejected_until_rewritten() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
-        for insecure_mode in [0o640, 0o604, 0o620, 0o610] {
+        for insecure_mode in [0o640, 0o604, 0o620, 0o610, 0o664] {
             write_private(&path, b"key").unwrap();
             fs::set_permissions(&path, fs::Permissions::from_mode(insecure_mode)).unwrap();
             let error = read_private(&path).unwrap_err();
@@ -169,6 +169,17 @@ mod tests {
             assert!(error.to_string().contains("chmod 600"), "{error}");
         }
         write_private(&path, b"key").unwrap();
+        assert_eq!(mode(&path), 0o600);
+    }
+
+    #[test]
+    fn mode_set_by_fs_group_is_repaired() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key");
+        write_private(&path, b"key").unwrap();
+        std::os::unix::fs::chown(&path, None, Some(rustix::process::getegid().as_raw())).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o660)).unwrap();
+        assert_eq!(read_private(&path).unwrap().unwrap().as_slice(), b"key");
         assert_eq!(mode(&path), 0o600);
     }
 

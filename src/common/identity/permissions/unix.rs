@@ -3,14 +3,19 @@
 use std::{
     fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions},
     io,
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::Path,
 };
+
+use rustix::process::{getegid, geteuid, getgroups};
 
 const PRIVATE_FILE_MODE: u32 = 0o600;
 const PRIVATE_DIR_MODE: u32 = 0o700;
 const WORLD_READABLE_MODE: u32 = 0o644;
 const GROUP_AND_OTHER_BITS: u32 = 0o077;
+const OTHER_BITS: u32 = 0o007;
+/// The mode of a private file after Kubernetes has applied a pod's `fsGroup` to its volume.
+const FS_GROUP_MODE: u32 = 0o660;
 
 /// Makes `options` create files that only their owner can access.
 pub fn with_private_mode(options: &mut OpenOptions) -> &mut OpenOptions {
@@ -21,6 +26,26 @@ pub fn with_private_mode(options: &mut OpenOptions) -> &mut OpenOptions {
 pub fn insecure_mode(metadata: &Metadata) -> Option<u32> {
     let mode = metadata.permissions().mode() & 0o777;
     (mode & GROUP_AND_OTHER_BITS != 0).then_some(mode)
+}
+
+/// Like [`insecure_mode`], but allows for Kubernetes, which shares a volume's files with one of the process's
+/// groups. Such a file is made private again if the process owns it. Otherwise the process needs the group's
+/// access, as with a Secret volume or after a change of user ID.
+pub fn insecure_key_mode(file: &File, metadata: &Metadata) -> Option<u32> {
+    let mode = insecure_mode(metadata)?;
+    let mut groups = getgroups().unwrap_or_default().into_iter().chain([getegid()]);
+    if mode & OTHER_BITS != 0 || !groups.any(|group| group.as_raw() == metadata.gid()) {
+        return Some(mode);
+    }
+    if metadata.uid() != geteuid().as_raw() {
+        return None;
+    }
+    if mode != FS_GROUP_MODE {
+        return Some(mode);
+    }
+    // A read-only disk must not stop the process.
+    let _ = file.set_permissions(Permissions::from_mode(PRIVATE_FILE_MODE));
+    None
 }
 
 /// Creates a directory and its parents with owner-only access. Existing directories are not changed.

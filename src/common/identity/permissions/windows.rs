@@ -16,6 +16,11 @@ pub fn insecure_mode(_metadata: &Metadata) -> Option<u32> {
     None
 }
 
+/// Always returns `None`, because Windows has no file modes.
+pub fn insecure_key_mode(_file: &fs::File, _metadata: &Metadata) -> Option<u32> {
+    None
+}
+
 /// Creates a directory and its parents, which inherit the ACL of the nearest existing directory.
 ///
 /// # Errors
