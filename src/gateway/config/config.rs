@@ -54,6 +54,8 @@ pub struct GatewayConfig {
     pub store: StoreLocation,
     #[serde(rename = "operator_key_file")]
     pub operator_key: OperatorKeySource,
+    /// File with the token of the user `admin`. If `None`, the first start generates one.
+    pub admin_token_file: Option<PathBuf>,
     pub ingress: IngressConfig,
     #[serde(serialize_with = "config_dump::duration")]
     pub certificate_lifetime: Duration,
@@ -289,6 +291,7 @@ impl Default for GatewayConfig {
             ready_file: None,
             store: StoreLocation::Sqlite(data_dir.join("gateway.db")),
             operator_key: OperatorKeySource::File(data_dir.join("operator.key")),
+            admin_token_file: None,
             data_dir,
             ingress: IngressConfig {
                 host: Ipv4Addr::LOCALHOST.into(),

@@ -30,7 +30,7 @@ mod caller_facing_certificate;
 mod operator_key_rotation;
 
 pub use admin_user::reset_admin_token;
-use admin_user::{TOKEN_FILE, create_initial_admin};
+use admin_user::{TOKEN_FILE, create_initial_admin, set_admin_token};
 use ca::CA_SETTING;
 pub use ca::{Ca, CaSnapshot};
 pub use ca_rotation::{
@@ -71,6 +71,11 @@ pub enum SetupError {
     ConcurrentUpdate,
     #[error("failed to write the admin token")]
     AdminToken(#[source] owner_only_file::KeyFileError),
+    #[error(
+        "admin token file `{}` must contain `wrn_` followed by 32 to 200 random letters, digits, `-` or `_`",
+        path.display()
+    )]
+    InvalidAdminToken { path: PathBuf },
     #[error("failed to save the gateway ID")]
     SaveGatewayId(#[source] owner_only_file::KeyFileError),
     #[error("failed to load the caller-facing TLS certificate")]
@@ -127,11 +132,16 @@ impl GatewayState {
     async fn load(store: Store, config: &GatewayConfig, now: SystemTime) -> Result<Self, SetupError> {
         let operator_key =
             load_operator_key(&config.operator_key, store.settings().get(CA_SETTING).await?.is_some())?;
-        let (ca_path, token_path) = (config.data_dir.join("ca.pem"), config.data_dir.join(TOKEN_FILE));
+        let ca_path = config.data_dir.join("ca.pem");
+        let token_path = config.admin_token_file.clone().unwrap_or_else(|| config.data_dir.join(TOKEN_FILE));
         let tokens = load_or_create_token_key(&store, &operator_key).await?;
         let ca = Ca::open(&store, operator_key, &ca_path, now).await?;
         let gateway_id = load_or_create_gateway_id(&store, &config.data_dir.join(GATEWAY_ID_KEY)).await?;
-        create_initial_admin(&store, &token_path).await?;
+        if config.admin_token_file.is_some() {
+            set_admin_token(&store, &token_path).await?;
+        } else {
+            create_initial_admin(&store, &token_path).await?;
+        }
         Ok(Self {
             gateway_id,
             store,

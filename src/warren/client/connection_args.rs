@@ -199,8 +199,15 @@ pub(crate) fn resolve_token(text: &str) -> Result<String, CliError> {
         }
         return Ok(text.trim().to_owned());
     };
-    let content = text_file::read(path)
-        .map_err(|error| CliError::usage(format!("failed to read token file `{path}`")).with_source(error))?;
+    let content = text_file::read(path).map_err(|error| {
+        // With a shared store, only the gateway that started first has this file.
+        let hint = if path.ends_with("admin.token") && error.kind() == std::io::ErrorKind::NotFound {
+            " (on a gateway, `warren gateway --new-admin-token` creates a new one)"
+        } else {
+            ""
+        };
+        CliError::usage(format!("failed to read token file `{path}`{hint}")).with_source(error)
+    })?;
     match content.trim() {
         "" => Err(CliError::usage(format!("token file `{path}` is empty"))),
         token => Ok(token.to_owned()),

@@ -47,6 +47,7 @@ pub(super) fn parse_config(
     config.ready_file = overrides.ready_file.clone().or(root.string("ready_file").map(PathBuf::from));
     config.store = parse_store(&mut root, &config, overrides);
     config.operator_key = parse_operator_key(&mut root, &config, overrides);
+    config.admin_token_file = root.string("admin_token_file").map(PathBuf::from);
     let drain = root.duration("drain_timeout");
     let drain_override = overrides.drain_timeout.as_deref().and_then(|text| {
         root.mark_overridden("drain_timeout");

@@ -6,9 +6,10 @@ use std::{
 };
 
 use rand::Rng;
-use tracing::info;
+use tracing::{info, warn};
 use warren_core::id::{Name, UserId};
 use warren_identity::{bearer_secret, owner_only_file};
+use warren_net::text_file;
 use warren_store::{
     Scope, Store, StoreError, StoreLocation, UserRecord, UserRole, UserToken, audit_writer, clock::now_s,
 };
@@ -36,6 +37,41 @@ pub(super) async fn create_initial_admin(store: &Store, token_path: &Path) -> Re
                 path: token_path.to_owned(),
                 source,
             })?;
+        }
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
+}
+
+/// Gives the user `admin` the token in `path`, unless a user has it already. The previous token stops working.
+pub(super) async fn set_admin_token(store: &Store, path: &Path) -> Result<(), SetupError> {
+    let text = text_file::read(path).map_err(|source| SetupError::Io {
+        action: "read admin token file",
+        path: path.to_owned(),
+        source,
+    })?;
+    let token = text.trim();
+    let is_valid = token.strip_prefix(bearer_secret::PREFIX).is_some_and(|random| {
+        (32..=200).contains(&random.len())
+            && random.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    });
+    if !is_valid {
+        return Err(SetupError::InvalidAdminToken { path: path.to_owned() });
+    }
+    let hash = bearer_secret::hash_secret(token);
+    if store.users().get_by_token(&hash).await?.is_some() {
+        return Ok(());
+    }
+    match store.users().upsert(&new_admin_record(hash)).await {
+        Ok(()) => {
+            info!(path = %path.display(), "set the admin user's token from a file");
+            audit_writer::write(store, LOCAL_ADMIN_ACTOR, "users.reset-token", ADMIN_NAME, "ok").await;
+        }
+        // Another gateway on the same store has just done this.
+        Err(StoreError::AlreadyExists { .. }) => {}
+        // Sessions do not depend on the token.
+        Err(error @ StoreError::Unavailable { .. }) => {
+            warn!(%error, "failed to set the admin user's token; restart the gateway when the store is writable");
         }
         Err(error) => return Err(error.into()),
     }

@@ -46,6 +46,27 @@ async fn second_start_reuses_id_keys_and_admin() {
 }
 
 #[tokio::test]
+async fn admin_token_follows_its_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("token");
+    let config =
+        GatewayConfig { admin_token_file: Some(path.clone()), ..test_config(&dir.path().join("data")) };
+    let [first, second] = ["a", "b"].map(|letter| format!("wrn_{}", letter.repeat(32)));
+    for (current, other) in [(&first, &second), (&first, &second), (&second, &first)] {
+        fs::write(&path, format!("{current}\n")).unwrap();
+        let state = GatewayState::open(&config, SystemTime::now()).await.unwrap();
+        assert_eq!(state.token_path, path);
+        for (token, is_valid) in [(current, true), (other, false)] {
+            let user = state.store.users().get_by_token(&bearer_secret::hash_secret(token)).await.unwrap();
+            assert_eq!(user.is_some(), is_valid);
+        }
+    }
+    fs::write(&path, "wrn_short").unwrap();
+    let error = GatewayState::open(&config, SystemTime::now()).await.unwrap_err();
+    assert!(matches!(error, SetupError::InvalidAdminToken { .. }), "{error}");
+}
+
+#[tokio::test]
 async fn admin_token_can_be_reset_while_gateway_runs() {
     let dir = tempfile::tempdir().unwrap();
     let config = test_config(&dir.path().join("data"));
