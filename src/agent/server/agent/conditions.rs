@@ -8,7 +8,7 @@ use std::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use warren_core::{
-    group_view::GroupView,
+    group_view::{GroupView, MembershipRole},
     state::MemberAdminState,
     status::{ConditionKind, ConditionSet},
 };
@@ -21,6 +21,9 @@ use crate::{
 
 /// How long quorum must be missing before that is reported. An ordinary election takes less time.
 const NO_QUORUM_DELAY: Duration = Duration::from_secs(5);
+/// How long a restarted agent may wait for the leader before it is ready anyway. This exceeds the 30 seconds
+/// for which a cluster's DNS may give the leader the agent's old address.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The task that keeps the derived conditions up to date.
 #[derive(Debug)]
@@ -33,6 +36,8 @@ pub(super) struct ConditionTask {
     raised: ConditionSet,
     /// When the current lack of quorum is due to be reported.
     no_quorum_at: Option<Instant>,
+    /// When the agent stops waiting to catch up. `None` once it has caught up or stopped waiting.
+    catch_up_deadline: Option<Instant>,
 }
 
 impl ConditionTask {
@@ -43,8 +48,9 @@ impl ConditionTask {
         uplink: watch::Receiver<UplinkStatus>,
         outage: watch::Receiver<Option<GatewayOutage>>,
     ) -> Self {
+        let (raised, catch_up_deadline) = (ConditionSet::default(), Some(Instant::now() + CATCH_UP_TIMEOUT));
         let mut task =
-            Self { conditions, views, uplink, outage, raised: ConditionSet::default(), no_quorum_at: None };
+            Self { conditions, views, uplink, outage, raised, no_quorum_at: None, catch_up_deadline };
         task.update();
         task
     }
@@ -55,6 +61,7 @@ impl ConditionTask {
             let due = self.no_quorum_at.filter(|_| !self.raised.contains(ConditionKind::NoQuorum));
             tokio::select! {
                 () = sleep_until_deadline(due) => {}
+                () = sleep_until_deadline(self.catch_up_deadline) => {}
                 () = stop.cancelled() => return,
                 Ok(()) = self.views.changed() => {}
                 // Once the uplink has ended, its last status remains valid.
@@ -75,6 +82,11 @@ impl ConditionTask {
         if now < due {
             current.clear(ConditionKind::NoQuorum);
         }
+        let has_caught_up = view.quorum && view.applied >= view.committed;
+        self.catch_up_deadline = self.catch_up_deadline.filter(|deadline| now < *deadline && !has_caught_up);
+        if self.catch_up_deadline.is_some() && can_catch_up(&view) {
+            current.raise(ConditionKind::CatchingUp, "");
+        }
         // Raise first, so that the agent does not look ready between two critical conditions.
         for condition in current.iter() {
             self.conditions.raise(condition.kind, &condition.detail);
@@ -84,6 +96,13 @@ impl ConditionTask {
         }
         self.raised = current;
     }
+}
+
+/// Returns whether this member's Raft runs and reaches enough voters for the group to have a leader.
+fn can_catch_up(view: &GroupView) -> bool {
+    let voters = view.roles.iter().filter(|(_, role)| **role == MembershipRole::Voter);
+    let reached = voters.clone().filter(|(id, _)| **id == view.me || view.reachable_peers.contains(*id));
+    view.error.is_empty() && view.state.members.contains_key(&view.me) && reached.count() * 2 > voters.count()
 }
 
 /// Returns the conditions of an agent whose last attempt to open a tunnel failed with `tunnel_error`.
@@ -119,15 +138,52 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn agent_is_ready_only_with_a_tunnel_and_membership() {
-        let (member, mut state) = (AgentId::from_random(1), GroupState::default());
-        let enrolled = GroupView::new(member, Arc::default());
+    fn state_with(member: AgentId) -> GroupState {
         let command =
             GroupCommand::Join { member, name: "a".into(), peer_address: "a:1".into(), version: "1".into() };
         let proposal =
             Proposal { request: RequestId(1), author: "t".into(), via_agent: None, at_ms: 0, command };
+        let mut state = GroupState::default();
         state.apply(&proposal).unwrap();
+        state
+    }
+
+    #[test]
+    fn restarted_agent_is_not_ready_until_it_has_caught_up_once() {
+        let ids = [1, 2, 3].map(AgentId::from_random);
+        let view = |peers: usize, quorum, applied| {
+            Arc::new(GroupView {
+                roles: ids.map(|id| (id, MembershipRole::Voter)).into(),
+                reachable_peers: ids[1..=peers].iter().copied().collect(),
+                quorum,
+                applied,
+                committed: 9,
+                ..GroupView::new(ids[0], Arc::new(state_with(ids[0])))
+            })
+        };
+        let (views, conditions) = (watch::Sender::new(view(1, false, 9)), ProcessConditions::default());
+        let uplink = watch::Sender::new(UplinkStatus { verified: 1, ..Default::default() });
+        let outage = watch::Sender::new(None);
+        let mut task =
+            ConditionTask::new(conditions.clone(), views.subscribe(), uplink.subscribe(), outage.subscribe());
+        let steps = [
+            (1, false, 9, false),
+            (0, false, 9, true),
+            (2, true, 8, false),
+            (2, true, 9, true),
+            (2, false, 9, true),
+        ];
+        for (step, (peers, quorum, applied, is_ready)) in steps.into_iter().enumerate() {
+            views.send_replace(view(peers, quorum, applied));
+            task.update();
+            assert_eq!(conditions.current().is_ready(), is_ready, "step {step}");
+        }
+    }
+
+    #[test]
+    fn agent_is_ready_only_with_a_tunnel_and_membership() {
+        let member = AgentId::from_random(1);
+        let (enrolled, mut state) = (GroupView::new(member, Arc::default()), state_with(member));
         let joined = GroupView::new(member, Arc::new(state.clone()));
         state.members.get_mut(&member).unwrap().admin_state = MemberAdminState::Disabled;
         let disabled = GroupView::new(member, Arc::new(state));

@@ -150,6 +150,8 @@ condition_kinds! {
             "warren agents approve {agent}";
         NotJoined: Critical "not_joined", "has not joined its group yet",
             "check that the group's other agents are running and have quorum", "warren groups status {group}";
+        CatchingUp: Critical "catching_up", "catching up with its group after a restart",
+            "wait before you restart another agent; this takes at most 45 seconds";
         Disabled: Info "disabled", "disabled by an operator",
             "enable the agent to return it to service", "warren agents enable {agent}";
         Drained: Info "drained", "drained by an operator",

@@ -173,7 +173,7 @@ impl MemberObservations {
 }
 
 /// Conditions that the gateway determines by itself, so an agent's report of them is ignored.
-const DECIDED_BY_GATEWAY: [ConditionKind; 14] = [
+const DECIDED_BY_GATEWAY: [ConditionKind; 15] = [
     ConditionKind::Revoked,
     ConditionKind::AwaitingApproval,
     ConditionKind::NotEnrolled,
@@ -185,6 +185,7 @@ const DECIDED_BY_GATEWAY: [ConditionKind; 14] = [
     ConditionKind::ShuttingDown,
     ConditionKind::NoTunnel,
     ConditionKind::NotJoined,
+    ConditionKind::CatchingUp,
     ConditionKind::Disabled,
     ConditionKind::Drained,
     ConditionKind::InDrill,
