@@ -23,11 +23,12 @@ use crate::{
     declaration_task::DeclarationTask,
     disk_monitor::DiskMonitor,
     log_buffer::LogBuffer,
-    membership_task::MembershipTask,
+    membership_task::{MembershipTask, current_view},
     peers::{PeerListener, PeerPaths},
     probes::HealthChecker,
     self_decommission::{self, Decommission},
     sessions::SessionHandler,
+    statefulset_scaledown_check::wait_until_drain_blocks_service,
     status::{AgentInfo, StatusReader},
     uplink::{ConnectedTunnels, Uplink, UplinkStatus},
     usage_sampler::UsageMonitor,
@@ -209,7 +210,7 @@ impl Agent {
         conditions.raise(ConditionKind::ShuttingDown, "draining");
         dialing.cancel();
         sessions.start_draining();
-        let (mut terminated, mut leave_reason) = (0, None);
+        let (mut terminated, mut cut_short, mut leave_reason) = (0, 0, None);
         if !stop.is_cancelled() {
             let deadline = reloadable_config.borrow().drain_timeout;
             tracing::info!(timeout = %message_formatting::display_duration(deadline), sessions = *sessions.watch_open_count().borrow(), "draining");
@@ -218,8 +219,15 @@ impl Agent {
                 // Received data may still be on its way to a target.
                 sessions.wait_until_idle().await;
             };
+            let yield_to_replacement = async {
+                let Some(kubernetes) = &config.kubernetes else { return std::future::pending().await };
+                Box::pin(wait_until_drain_blocks_service(kubernetes, || current_view(&group))).await;
+                tracing::warn!("ending the drain early, because no other agent takes new sessions");
+                tunnels.drain(Duration::ZERO, "agent is restarting").await
+            };
             let finished = async {
                 tokio::select! {
+                    reset = yield_to_replacement => cut_short = reset,
                     () = finish => {}
                     () = sleep(deadline + DRAIN_GRACE_PERIOD) => {}
                     () = stop.cancelled() => {}
@@ -233,7 +241,7 @@ impl Agent {
             (_, _, leave_reason) = tokio::join!(finished, resigned, leaving);
         }
         let still_open = *sessions.watch_open_count().borrow();
-        match terminated.max(still_open) {
+        match terminated.max(cut_short).max(still_open) {
             0 => tracing::info!("shutting down without interrupting any sessions"),
             terminated => {
                 tracing::warn!(sessions = terminated, "shutting down, terminating open sessions");

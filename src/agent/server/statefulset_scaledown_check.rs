@@ -2,9 +2,11 @@
 //!
 //! Kubernetes does not tell a pod why it is being terminated. A pod whose ordinal is outside the set's
 //! desired range will not come back, whereas any other pod is rescheduled. The agent therefore reads the
-//! StatefulSet once, at shutdown.
+//! StatefulSet at shutdown.
+//!
+//! The StatefulSet also tells a draining agent whether any other pod is left to take new sessions.
 
-use std::{io, path::PathBuf, time::Duration};
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use hyper::{
     Request, StatusCode,
@@ -12,15 +14,20 @@ use hyper::{
 };
 use serde::Deserialize;
 use thiserror::Error;
-use tokio::{fs, time::timeout};
-use warren_core::message_formatting;
+use tokio::{
+    fs,
+    time::{sleep, timeout},
+};
+use warren_core::{group_view::GroupView, message_formatting};
 use warren_identity::{TlsError, TrustStore, tls};
 use warren_net::http_client::{self, HttpError, ProxySelection, ServerTrust};
 
-use crate::config::KubernetesConfig;
+use crate::config::{KubernetesConfig, PodName};
 
 /// Timeout for the API request. It is short because a terminating pod has little time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a draining agent checks whether another pod is ready.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum response size, in bytes. A typical StatefulSet is about 20 KiB.
 const MAX_RESPONSE_SIZE: usize = 1 << 20;
 
@@ -54,12 +61,14 @@ struct DesiredPods {
     start_ordinal: u32,
     /// The set is being deleted, with all of its pods.
     is_deleting: bool,
+    /// The set reports that none of its pods is ready.
+    has_no_ready_pod: bool,
 }
 
 /// Returns whether a scale-down removed the pod with this `ordinal`. Returns `false` if the StatefulSet was
 /// scaled to zero or is being deleted, because its pods may return and need their group to still exist.
 const fn is_ordinal_removed(ordinal: u32, desired: DesiredPods) -> bool {
-    let DesiredPods { replicas, start_ordinal, is_deleting } = desired;
+    let DesiredPods { replicas, start_ordinal, is_deleting, .. } = desired;
     let is_in_range = ordinal >= start_ordinal && ordinal - start_ordinal < replicas;
     !is_deleting && replicas > 0 && !is_in_range
 }
@@ -71,6 +80,37 @@ pub(crate) async fn is_pod_scaled_down(config: &KubernetesConfig) -> Result<bool
         .map_err(|_| KubernetesApiError::Timeout)??;
     tracing::info!(pod = %config.pod, replicas = desired.replicas, start_ordinal = desired.start_ordinal, deleting = desired.is_deleting, "checked whether the StatefulSet is scaling down");
     Ok(is_ordinal_removed(config.pod.ordinal, desired))
+}
+
+/// Resolves once draining only prolongs an outage: no agent takes new sessions, and the replacement of this
+/// pod cannot start until it has exited. `view` returns the agent's current view of its group.
+pub(crate) async fn wait_until_drain_blocks_service(
+    config: &KubernetesConfig,
+    view: impl Fn() -> Arc<GroupView>,
+) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        // The scale-down check has reported any error. Without an answer, the drain takes its full time.
+        let Ok(Ok(desired)) = timeout(REQUEST_TIMEOUT, fetch_desired_pods(config)).await else { continue };
+        let view = view();
+        let peers = view.reachable_peers.iter().filter_map(|id| view.state.members.get(id));
+        if is_drain_blocking(&config.pod, desired, peers.map(|peer| peer.name.as_str())) {
+            return;
+        }
+    }
+}
+
+/// `peers` has the names of the reachable members, which may run outside the StatefulSet.
+fn is_drain_blocking<'a>(
+    pod: &PodName,
+    desired: DesiredPods,
+    mut peers: impl Iterator<Item = &'a str>,
+) -> bool {
+    let will_be_replaced =
+        !desired.is_deleting && desired.replicas > 0 && !is_ordinal_removed(pod.ordinal, desired);
+    will_be_replaced
+        && desired.has_no_ready_pod
+        && peers.all(|name| name.rsplit_once('-').is_some_and(|(set, _)| set == pod.stateful_set))
 }
 
 async fn fetch_desired_pods(config: &KubernetesConfig) -> Result<DesiredPods, KubernetesApiError> {
@@ -105,6 +145,13 @@ fn parse_stateful_set(body: &[u8]) -> Result<DesiredPods, KubernetesApiError> {
     struct StatefulSet {
         metadata: ObjectMeta,
         spec: StatefulSetSpec,
+        status: Option<StatefulSetStatus>,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct StatefulSetStatus {
+        #[serde(default)]
+        ready_replicas: u32,
     }
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -128,6 +175,7 @@ fn parse_stateful_set(body: &[u8]) -> Result<DesiredPods, KubernetesApiError> {
         replicas: set.spec.replicas.unwrap_or(1),
         start_ordinal: set.spec.ordinals.start,
         is_deleting: set.metadata.deletion_timestamp.is_some(),
+        has_no_ready_pod: set.status.is_some_and(|status| status.ready_replicas == 0),
     })
 }
 

@@ -1,9 +1,6 @@
 //! Tests of scale-down detection, including requests to a fake API server.
 
-use std::{
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::time::SystemTime;
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -17,7 +14,7 @@ use super::*;
 use crate::testing::TestSite;
 
 const fn desired_pods(replicas: u32) -> DesiredPods {
-    DesiredPods { replicas, start_ordinal: 0, is_deleting: false }
+    DesiredPods { replicas, start_ordinal: 0, is_deleting: false, has_no_ready_pod: false }
 }
 
 #[test]
@@ -52,12 +49,29 @@ fn scale_to_zero_or_deletion_keeps_members() {
 }
 
 #[test]
+fn drain_ends_early_only_if_nobody_else_serves_and_the_pod_returns() {
+    let pod: PodName = "site/agent-1".parse().unwrap();
+    let down = parse_stateful_set(br#"{"metadata": {}, "spec": {"replicas": 3}, "status": {}}"#).unwrap();
+    let table = [
+        (down, "agent-0", true),
+        (down, "vm-0", false),
+        (desired_pods(3), "agent-0", false),
+        (DesiredPods { replicas: 1, ..down }, "agent-0", false),
+        (DesiredPods { replicas: 0, ..down }, "agent-0", false),
+        (DesiredPods { is_deleting: true, ..down }, "agent-0", false),
+    ];
+    for (desired, peer, expected) in table {
+        assert_eq!(is_drain_blocking(&pod, desired, [peer].into_iter()), expected, "{desired:?} {peer}");
+    }
+}
+
+#[test]
 fn missing_fields_use_kubernetes_defaults() {
     let parse = |text: &str| parse_stateful_set(text.as_bytes()).unwrap();
     assert_eq!(parse(r#"{"metadata": {"name": "a"}, "spec": {"replicas": 3}}"#), desired_pods(3));
     assert_eq!(parse(r#"{"metadata": {}, "spec": {}}"#), desired_pods(1));
     let text = r#"{"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "spec": {"replicas": 3, "ordinals": {"start": 2}}}"#;
-    assert_eq!(parse(text), DesiredPods { replicas: 3, start_ordinal: 2, is_deleting: true });
+    assert_eq!(parse(text), DesiredPods { start_ordinal: 2, is_deleting: true, ..desired_pods(3) });
     assert!(matches!(parse_stateful_set(b"{}"), Err(KubernetesApiError::InvalidResponse(_))));
 }
 
