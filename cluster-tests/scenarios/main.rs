@@ -67,6 +67,7 @@ mod outbound_proxies;
 mod outbound_proxies_http_client;
 mod password_rotation;
 mod peer_relay;
+mod pods;
 mod port_limits;
 mod postgres_sessions;
 mod quick_start;

@@ -73,7 +73,14 @@ fn respond(socket: TcpStream, tls: &Arc<ServerConfig>, path: &str, replicas: u32
     let is_allowed =
         head.starts_with(&format!("GET {path} ")) && head.contains(&format!("Bearer {TOKEN}\r\n"));
     let (status, body) = match is_allowed {
-        true => ("200 OK", format!(r#"{{"metadata": {{}}, "spec": {{"replicas": {replicas}}}}}"#)),
+        true => {
+            // Pods ask while they terminate, so at least one is not ready.
+            let status = format!(r#"{{"readyReplicas": {}}}"#, replicas.saturating_sub(1));
+            (
+                "200 OK",
+                format!(r#"{{"metadata": {{}}, "spec": {{"replicas": {replicas}}}, "status": {status}}}"#),
+            )
+        }
         false => ("403 Forbidden", String::new()),
     };
     write!(stream.get_mut(), "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;

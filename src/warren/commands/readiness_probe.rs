@@ -4,39 +4,118 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use futures_util::future::try_join_all;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::timeout,
+    net::{TcpStream, lookup_host},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{
     exit::{CliError, Exit},
     output,
+    value_parsers::parse_timeout,
 };
 
-/// Timeout for the whole probe. It is shorter than the default health check timeout of container runtimes.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-const MAX_RESPONSE_BYTES: u64 = 16 * 1024;
+mod unserved;
 
-/// Checks whether a gateway or agent is ready. Intended for container health checks.
+/// Timeout for one request. It is shorter than the default health check timeout of container runtimes.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a silent session is watched for a reset. This exceeds the gateway's default wait for an agent.
+const SESSION_OBSERVATION: Duration = Duration::from_secs(6);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Large enough for the metrics of a gateway with thousands of resources.
+const MAX_RESPONSE_BYTES: u64 = 32 << 20;
+
+/// Checks whether a gateway or agent is ready. Intended for container health checks and `helm test`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   warren probe --metrics 127.0.0.1:9100
+  warren probe --metrics gateway:9100 --resources --connect db:5432 --wait 30s
 
 Exit codes: 0 ready, 1 not ready (the reason is printed), 4 unreachable.")]
 pub(crate) struct ProbeArgs {
-    /// Metrics address of the gateway or agent (HOST:PORT)
-    #[arg(long, env = "WARREN_METRICS", value_name = "ADDR")]
-    metrics: String,
+    /// Metrics address of the gateway or agent (HOST:PORT); repeat to check several
+    #[arg(long, env = "WARREN_METRICS", value_name = "ADDR", required = true)]
+    metrics: Vec<String>,
     /// Check liveness instead of readiness
     #[arg(long)]
     live: bool,
+    /// Also fail if none of these processes can serve a group or resource, or if a setup file is not applied
+    #[arg(long)]
+    resources: bool,
+    /// Also open a session to this resource port (HOST:PORT), and fail if it is refused or reset; repeatable
+    #[arg(long, value_name = "ADDR")]
+    connect: Vec<String>,
+    /// Retry for this long before failing
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_timeout)]
+    wait: Duration,
 }
 
 pub(crate) async fn run(args: ProbeArgs) -> anyhow::Result<()> {
-    let (address, path) = (&args.metrics, if args.live { "/livez" } else { "/readyz" });
+    let started = Instant::now();
+    loop {
+        match check(&args).await {
+            Ok(report) => return output::print(&report),
+            Err(error) if started.elapsed() >= args.wait => return Err(error),
+            Err(_) => sleep(RETRY_DELAY).await,
+        }
+    }
+}
+
+/// Runs every check once, and returns the text to print.
+async fn check(args: &ProbeArgs) -> anyhow::Result<String> {
+    let mut report = String::new();
+    for address in &args.metrics {
+        let body = fetch(address, if args.live { "/livez" } else { "/readyz" }).await;
+        report += &match args.metrics.len() {
+            1 => body?,
+            _ => format!("{address}: {}", body.with_context(|| address.clone())?),
+        };
+    }
+    if args.resources {
+        let unserved = unserved::find(&fetch_metrics(&args.metrics).await?);
+        if !unserved.is_empty() {
+            return Err(CliError::new(Exit::Failed, unserved.join("\n")).into());
+        }
+    }
+    report.extend(try_join_all(args.connect.iter().map(String::as_str).map(open_session)).await?);
+    Ok(report)
+}
+
+/// Returns the metrics of every process behind `names`, each of which may be a headless Service.
+async fn fetch_metrics(names: &[String]) -> anyhow::Result<Vec<String>> {
+    let (mut pages, mut failure) = (Vec::new(), None);
+    for name in names {
+        for address in
+            lookup_host(name.as_str()).await.with_context(|| format!("failed to resolve {name}"))?
+        {
+            match fetch(&address.to_string(), "/metrics").await {
+                Ok(page) => pages.push(page),
+                Err(error) => failure = Some(error),
+            }
+        }
+    }
+    match failure {
+        Some(error) if pages.is_empty() => Err(error),
+        _ => Ok(pages),
+    }
+}
+
+/// Connects to a resource's port. The gateway refuses or resets a session that does not reach its target.
+async fn open_session(address: &str) -> Result<String, CliError> {
+    let failed = || CliError::new(Exit::Failed, format!("failed to open a session to {address}"));
+    let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await.map_err(|_| failed())?;
+    let mut stream = connected.map_err(|error| failed().with_source(error))?;
+    match timeout(SESSION_OBSERVATION, stream.read(&mut [0; 1])).await {
+        Ok(Err(error)) => Err(failed().with_source(error)),
+        Ok(Ok(_)) | Err(_) => Ok(format!("{address}: session opened\n")),
+    }
+}
+
+/// Returns the body of a successful response.
+async fn fetch(address: &str, path: &str) -> anyhow::Result<String> {
     let no_response = || {
         CliError::unreachable(format!(
             "no response from {address} (check that the process is running with --metrics)"
@@ -51,7 +130,7 @@ pub(crate) async fn run(args: ProbeArgs) -> anyhow::Result<()> {
         format!("invalid HTTP response from {address}; check that this is a Warren metrics address")
     })?;
     match status {
-        200 => output::print(body),
+        200 => Ok(body.to_owned()),
         503 => Err(CliError::new(Exit::Failed, body.trim_end()).into()),
         other => {
             Err(CliError::new(Exit::Failed, format!("http://{address}{path} returned status {other}")).into())
@@ -89,7 +168,14 @@ mod tests {
     use crate::{exit_mapping::exit_code_of, metrics_server::MetricsServer, telemetry::Telemetry};
 
     async fn probe(metrics: String, live: bool) -> Result<(), (Exit, String)> {
-        let probed = run(ProbeArgs { metrics, live }).await;
+        let probed = run(ProbeArgs {
+            metrics: vec![metrics],
+            live,
+            resources: false,
+            connect: Vec::new(),
+            wait: Duration::ZERO,
+        })
+        .await;
         probed.map_err(|error| (exit_code_of(&error), format!("{error:#}")))
     }
 
