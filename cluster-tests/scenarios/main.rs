@@ -8,6 +8,7 @@ mod admin_state;
 mod agent_ports;
 mod agent_selection;
 mod bad_input;
+mod bandwidth_limits;
 mod black_hole;
 mod callers;
 mod certificates;

@@ -9,6 +9,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
+    bandwidth::DemandReport,
     group_view::GroupView,
     id::{AgentId, GroupId},
     state::{GroupCommand, GroupState, Proposal, ProposalResult, RequestId},
@@ -16,6 +17,7 @@ use warren_core::{
 
 use crate::{
     authorize_proposal,
+    bandwidth_exchange::{self, PeerDemands},
     error::{JoinError, OpenLogError, ProposeError},
     gateway_signed_request::SignedRequest,
     join,
@@ -264,6 +266,18 @@ impl Group {
     /// Subscribes to this member's view of the group. The view may be stale while `quorum` is false.
     pub fn watch_view(&self) -> watch::Receiver<Arc<GroupView>> {
         self.view.clone()
+    }
+
+    /// Tells the other members how much of each bandwidth limit this agent needs. Delivery is not guaranteed.
+    pub fn report_bandwidth_demand(&self, report: &DemandReport) {
+        if let Ok(member) = self.member() {
+            bandwidth_exchange::broadcast(&member, report);
+        }
+    }
+
+    /// Subscribes to what the other members report with [`Self::report_bandwidth_demand`].
+    pub fn watch_bandwidth_demands(&self) -> watch::Receiver<PeerDemands> {
+        self.context.peer_demands.subscribe()
     }
 
     /// Returns a state that includes every change committed before the call, using a read index (Raft thesis,

@@ -17,6 +17,7 @@
 mod authorize_proposal;
 mod authorize_raft_rpc;
 mod autopilot;
+mod bandwidth_exchange;
 mod commit;
 mod disk_latency;
 mod divergence;
@@ -57,6 +58,7 @@ mod view_publisher;
 #[cfg(test)]
 mod tests;
 
+pub use bandwidth_exchange::PeerDemands;
 pub use error::{JoinError, OpenLogError, ProposeError};
 pub use gateway_signed_request::SignedRequest;
 pub use group::Group;

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use warren_core::{epoch_grant::RaftReport, id::AgentId, state::GroupState};
 
 use crate::{
+    bandwidth_exchange::PeerDemands,
     disk_latency,
     error::ProposeError,
     options::{Options, RaftTiming, Tuning},
@@ -47,6 +48,7 @@ pub(crate) struct MemberContext {
     pub(crate) peer_hints: Mutex<Vec<(AgentId, String)>>,
     /// The state to serve until the log has caught up.
     pub(crate) fallback: Mutex<Option<Arc<GroupState>>>,
+    pub(crate) peer_demands: watch::Sender<PeerDemands>,
     pub(crate) trust: Arc<PeerTrust>,
     /// Set before a planned shutdown. Peers do not transfer leadership to this member, and it campaigns only
     /// if no other voter does.
@@ -60,6 +62,7 @@ impl MemberContext {
             address: Mutex::new(address),
             peer_hints: Mutex::default(),
             fallback: Mutex::default(),
+            peer_demands: watch::Sender::default(),
             trust: Arc::default(),
             shutting_down: AtomicBool::new(false),
         }

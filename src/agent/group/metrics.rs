@@ -17,6 +17,7 @@ pub const GROUP_QUORUM: &str = "warren_group_has_quorum";
 pub const RAFT_STOPPED: &str = "warren_raft_stopped";
 pub const RAFT_REPAIRS_TOTAL: &str = "warren_raft_repairs_total";
 pub const GROUP_PEER_REQUESTS_REJECTED_TOTAL: &str = "warren_group_peer_requests_rejected_total";
+pub const GROUP_BANDWIDTH_REPORT_FAILURES_TOTAL: &str = "warren_group_bandwidth_report_failures_total";
 pub const GROUP_PROPOSALS_TOTAL: &str = "warren_group_proposals_total";
 
 /// The type, labels and description of each metric.
@@ -104,6 +105,12 @@ pub const CATALOG: &[MetricInfo] = &[
         kind: MetricKind::Counter,
         labels: &["reason"],
         help: "Number of automatic repairs of Raft on this member, by reason: restart, corrupt_log, diverged_log, follower_rollback, superseded, epoch_started or grant_declined.",
+    },
+    MetricInfo {
+        name: GROUP_BANDWIDTH_REPORT_FAILURES_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &[],
+        help: "Number of bandwidth reports that did not reach another agent. If that agent is serving sessions, the group can exceed its bandwidth limits.",
     },
     MetricInfo {
         name: GROUP_PROPOSALS_TOTAL,

@@ -17,7 +17,7 @@ use warren_core::{
 };
 
 use crate::{
-    authorize_raft_rpc,
+    authorize_raft_rpc, bandwidth_exchange,
     error::ProposeError,
     gateway_signed_request::{self, SignedRequest},
     leader_message_types::{LeaderError, LeaderRequest, LeaderResponse, RequestOrigin},
@@ -475,6 +475,19 @@ impl Peer for PeerService {
             to.parse().map_err(|_| Status::invalid_argument(format!("invalid agent ID `{to}`")))?;
         leader_transfer::handle_transfer_request(&self.member, caller, successor, term).await?;
         Ok(Response::new(v1::TransferLeadershipResponse {}))
+    }
+
+    async fn report_bandwidth(
+        &self,
+        request: Request<v1::ReportBandwidthRequest>,
+    ) -> Result<Response<v1::ReportBandwidthResponse>, Status> {
+        // A member whose Raft has stopped still serves sessions, so it needs the report too.
+        let caller = self.authenticate(&request, request.get_ref().envelope.as_ref())?;
+        if !self.member.membership().nodes.contains_key(&caller) {
+            self.require_member(caller)?;
+        }
+        bandwidth_exchange::record(&self.member, caller, &request.get_ref().demands);
+        Ok(Response::new(v1::ReportBandwidthResponse {}))
     }
 
     async fn ping(&self, request: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {

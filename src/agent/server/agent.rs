@@ -18,6 +18,7 @@ use warren_net::conditions::ProcessConditions;
 use warren_secrets::VaultClient;
 
 use crate::{
+    bandwidth::BandwidthTask,
     cert_renewal::RenewalTask,
     config::{AgentConfig, ReloadableConfig},
     declaration_task::DeclarationTask,
@@ -78,6 +79,7 @@ struct BackgroundTasks {
     renewed: mpsc::Receiver<()>,
     health_checker: HealthChecker,
     usage_monitor: UsageMonitor,
+    bandwidth: BandwidthTask,
     disk_monitor: DiskMonitor,
     membership: MembershipTask,
     declaration: DeclarationTask,
@@ -189,6 +191,7 @@ impl Agent {
         } = self;
         let (serving, dialing, tasks) =
             (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
+        tasks.spawn(background.bandwidth.run(serving.clone()));
         tasks.spawn(background.listener.run(group.clone(), serving.clone()));
         tasks.spawn(background.peer_paths.report(group.watch_view(), conditions.clone(), serving.clone()));
         tasks.spawn(background.uplink.run(background.renewed, dialing.clone()));

@@ -18,6 +18,7 @@ use serde_json::json;
 use thiserror::Error;
 use tokio::sync::watch;
 use warren_core::{
+    bandwidth::BandwidthLimit,
     config::{AgentAttributes, AgentLabel, QuickStartDeclaration},
     config_dump,
     config_reader::ConfigError,
@@ -150,6 +151,9 @@ pub struct ReloadableConfig {
     /// Timeout for connecting to a target. Default: 5 s.
     #[serde(serialize_with = "config_dump::duration")]
     pub dial_timeout: Duration,
+    /// The limit on this agent's sessions, which applies whatever the group's config says. Default: none.
+    #[serde(rename = "limits.bandwidth")]
+    pub bandwidth: BandwidthLimit,
     /// The local addresses of connections to targets, at most one per address family. Default: chosen by the
     /// operating system.
     #[serde(rename = "source_address")]
@@ -197,6 +201,7 @@ impl Default for ReloadableConfig {
             allowed_peers: Vec::new(),
             drain_timeout: Duration::from_secs(30),
             dial_timeout: Duration::from_secs(5),
+            bandwidth: BandwidthLimit::default(),
             source_addresses: Vec::new(),
             probe_interval: Duration::from_secs(10),
             probe_timeout: Duration::from_secs(3),

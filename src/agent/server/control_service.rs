@@ -154,6 +154,7 @@ impl ControlContext {
             certificate_expires_s: expires.unwrap_or_default().as_secs(),
             site_key: site_key.unwrap_or_default(),
             time_ms: now_ms(),
+            bandwidth: self.config.borrow().bandwidth.to_optional_string(),
             conditions: convert::reported_conditions_to_proto(&self.conditions.borrow()),
             ..Default::default()
         };

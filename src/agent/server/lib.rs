@@ -24,6 +24,7 @@
 mod advertise_address;
 mod agent;
 mod applications;
+mod bandwidth;
 mod cert_renewal;
 pub mod config;
 mod config_checkpoint;

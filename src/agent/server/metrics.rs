@@ -20,6 +20,9 @@ pub const RECONNECTS_TOTAL: &str = "warren_agent_reconnects_total";
 pub const CERTIFICATE_EXPIRY: &str = "warren_agent_certificate_expiry_timestamp_seconds";
 pub const EGRESS_DENIED_TOTAL: &str = "warren_agent_egress_denied_total";
 pub const PREVIOUS_SECRET_USES_TOTAL: &str = "warren_agent_previous_secret_uses_total";
+pub const BANDWIDTH_SHARE: &str = "warren_agent_bandwidth_share_bytes_per_second";
+pub const BANDWIDTH_BYTES_TOTAL: &str = "warren_agent_bandwidth_bytes_total";
+pub const BANDWIDTH_WAITING_SESSIONS: &str = "warren_agent_bandwidth_waiting_sessions";
 pub const PEERS: &str = "warren_agent_peers";
 pub const RELAY_FAILURES_TOTAL: &str = "warren_agent_relay_failures_total";
 pub const PEER_CONNECTIONS_REJECTED_TOTAL: &str = "warren_agent_peer_connections_rejected_total";
@@ -121,6 +124,24 @@ pub const CATALOG: &[MetricInfo] = &[
         kind: MetricKind::Counter,
         labels: &["secret"],
         help: "Number of logins and requests that used a secret's previous value, because the target rejects the current one. It increases until a rotation is complete.",
+    },
+    MetricInfo {
+        name: BANDWIDTH_SHARE,
+        kind: MetricKind::Gauge,
+        labels: &["resource", "direction"],
+        help: "The part of a bandwidth limit that this agent may use now. The `resource` label is empty for the limit on all sessions. The `direction` label is `outbound` (from the site) or `inbound`.",
+    },
+    MetricInfo {
+        name: BANDWIDTH_BYTES_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["resource", "direction"],
+        help: "Bytes counted against a bandwidth limit, including estimated headers.",
+    },
+    MetricInfo {
+        name: BANDWIDTH_WAITING_SESSIONS,
+        kind: MetricKind::Gauge,
+        labels: &["resource", "direction"],
+        help: "Average number of sessions that a bandwidth limit delayed in the last 100 ms.",
     },
     MetricInfo {
         name: PEERS,

@@ -45,6 +45,7 @@ use warren_tunnel::{
 
 use crate::{
     applications::{ApplicationClient, HttpSessionProxy},
+    bandwidth::SessionShapers,
     config::ReloadableConfig,
     control_service::ControlContext,
     logins::{LoginCaller, LoginClient, LoginFailure, TargetLogin},
@@ -86,6 +87,7 @@ struct SessionHandlerInner {
     dial_permits: Arc<Semaphore>,
     max_sessions: usize,
     resource_slots: SlotLimiter<Name>,
+    shapers: Arc<SessionShapers>,
     /// Number of open sessions to targets. Receivers are notified only when the number reaches zero.
     open_count: watch::Sender<usize>,
     tracker: SessionTracker,
@@ -121,12 +123,18 @@ impl SessionHandler {
             dial_permits: Arc::new(Semaphore::new(limits.pending_dials)),
             max_sessions: limits.sessions,
             resource_slots: SlotLimiter::default(),
+            shapers: Arc::default(),
             open_count: watch::Sender::new(0),
             tracker: SessionTracker::default(),
             draining: AtomicBool::new(false),
             metrics: SessionMetrics::new(),
             tracer,
         }))
+    }
+
+    /// Returns the shapers that limit the bandwidth of this handler's sessions.
+    pub(crate) fn shapers(&self) -> Arc<SessionShapers> {
+        self.0.shapers.clone()
     }
 
     /// Subscribes to the number of open target sessions. The receiver is notified only when it reaches zero.
@@ -165,7 +173,7 @@ impl SessionHandler {
                 tokio::spawn(control.clone().serve(session, verification));
             }
             SessionKind::Echo => {
-                let session = incoming.accept();
+                let session = self.0.shapers.attach(incoming.accept(), None);
                 tokio::spawn(async move {
                     serve_echo(session).await;
                     verification.mark_verified();
@@ -237,7 +245,9 @@ impl SessionHandler {
             }
         };
         self.0.metrics.opened.increment(1);
+        let resource = incoming.request().name.parse::<Name>().ok();
         let (tracked, session) = self.0.tracker.accept(incoming);
+        let session = self.0.shapers.attach(session, resource.as_ref());
         let connection = target.map(|target| self.0.targets.connections.track(target, session.meter()));
         let relaying = match backend {
             // Plain TCP is the common case. Box the other kinds, so that they do not enlarge its future.

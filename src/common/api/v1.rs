@@ -479,6 +479,8 @@ pub struct Resource {
     pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(uint32, optional, tag = "22")]
     pub max_sessions: ::core::option::Option<u32>,
+    #[prost(string, optional, tag = "60")]
+    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(oneof = "resource::Settings", tags = "12, 13, 14, 15, 16, 17, 18")]
     pub settings: ::core::option::Option<resource::Settings>,
 }
@@ -589,6 +591,9 @@ pub struct ResourceView {
     /// The maximum number of concurrent sessions in the whole group. Omitted if there is no limit.
     #[prost(uint32, optional, tag = "43")]
     pub max_sessions: ::core::option::Option<u32>,
+    /// The bandwidth limit of the resource in the whole group, such as `90Mbit`. Omitted if there is no limit.
+    #[prost(string, optional, tag = "60")]
+    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
     /// Settings that are valid but probably not intended, such as a loopback target that several agents serve.
     #[prost(string, repeated, tag = "44")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -682,6 +687,10 @@ pub struct CreateResourceRequest {
     /// 0, which means no limit.
     #[prost(uint32, optional, tag = "24")]
     pub max_sessions: ::core::option::Option<u32>,
+    /// The bandwidth limit of the resource in the whole group: one rate for each direction, such as `90Mbit`, or
+    /// `outbound=20Mbit,inbound=100Mbit`, where outbound is from the site. Defaults to `none`.
+    #[prost(string, optional, tag = "60")]
+    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(
         oneof = "create_resource_request::Settings",
         tags = "14, 15, 16, 17, 18, 19, 20"
@@ -770,6 +779,10 @@ pub struct UpdateResourceRequest {
     /// The maximum number of concurrent sessions in the whole group. 0 removes the limit.
     #[prost(uint32, optional, tag = "24")]
     pub max_sessions: ::core::option::Option<u32>,
+    /// The bandwidth limit of the resource in the whole group: one rate for each direction, such as `90Mbit`, or
+    /// `outbound=20Mbit,inbound=100Mbit`, where outbound is from the site. `none` removes the limit.
+    #[prost(string, optional, tag = "60")]
+    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(
         oneof = "update_resource_request::Settings",
         tags = "14, 15, 16, 17, 18, 19, 20"
@@ -1228,6 +1241,9 @@ pub struct SelfReport {
     /// The targets whose host names the agent has resolved.
     #[prost(message, repeated, tag = "40")]
     pub resolved_targets: ::prost::alloc::vec::Vec<ResolvedTarget>,
+    /// The bandwidth limit in the agent's config file. Absent if it has none.
+    #[prost(string, optional, tag = "60")]
+    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// The result of an agent's latest DNS lookup of a target.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2765,6 +2781,31 @@ pub struct PingResponse {
     #[prost(uint64, tag = "10")]
     pub request_digest: u64,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportBandwidthRequest {
+    #[prost(message, optional, tag = "1")]
+    pub envelope: ::core::option::Option<Envelope>,
+    /// Replaces the sender's previous report. Limits that the sender does not use are omitted.
+    #[prost(message, repeated, tag = "2")]
+    pub demands: ::prost::alloc::vec::Vec<BandwidthDemand>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BandwidthDemand {
+    /// Resource name. Empty for the limit of the whole group.
+    #[prost(string, tag = "1")]
+    pub resource: ::prost::alloc::string::String,
+    /// Whether this is about traffic to the site, rather than from it.
+    #[prost(bool, tag = "2")]
+    pub inbound: bool,
+    /// The most that the sender would use, including headers.
+    #[prost(uint64, tag = "3")]
+    pub bytes_per_second: u64,
+    /// Number of sessions that are waiting for bandwidth.
+    #[prost(uint32, tag = "4")]
+    pub waiting_sessions: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportBandwidthResponse {}
 /// Generated client implementations.
 pub mod peer_client {
     #![allow(
@@ -2999,6 +3040,31 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Peer", "Ping"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reports how much of each bandwidth limit the sender needs. Only members can call this method.
+        pub async fn report_bandwidth(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportBandwidthRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportBandwidthResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Peer/ReportBandwidth",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Peer", "ReportBandwidth"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3056,6 +3122,14 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::PingRequest>,
         ) -> std::result::Result<tonic::Response<super::PingResponse>, tonic::Status>;
+        /// Reports how much of each bandwidth limit the sender needs. Only members can call this method.
+        async fn report_bandwidth(
+            &self,
+            request: tonic::Request<super::ReportBandwidthRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportBandwidthResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct PeerServer<T> {
@@ -3425,6 +3499,51 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PingSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Peer/ReportBandwidth" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportBandwidthSvc<T: Peer>(pub Arc<T>);
+                    impl<
+                        T: Peer,
+                    > tonic::server::UnaryService<super::ReportBandwidthRequest>
+                    for ReportBandwidthSvc<T> {
+                        type Response = super::ReportBandwidthResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportBandwidthRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::report_bandwidth(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportBandwidthSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -4421,6 +4540,10 @@ pub struct GroupStatus {
     /// The group's resources, sorted by name.
     #[prost(message, repeated, tag = "12")]
     pub resources: ::prost::alloc::vec::Vec<ResourceView>,
+    /// The bandwidth limit of all agents together, such as `90Mbit`. It is set with the `bandwidth` key of the group's
+    /// config. Omitted if there is no limit.
+    #[prost(string, optional, tag = "60")]
+    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
     /// Why the group as a whole cannot serve or is degraded.
     #[prost(message, repeated, tag = "30")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
@@ -4488,6 +4611,9 @@ pub struct GroupMember {
     /// CPU, memory, file descriptor and disk usage, where the agent reports them.
     #[prost(message, repeated, tag = "19")]
     pub usage: ::prost::alloc::vec::Vec<SystemUsage>,
+    /// The bandwidth limit in the agent's config file. Omitted if it has none, or if the agent is not connected.
+    #[prost(string, optional, tag = "60")]
+    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
     /// Why the agent cannot serve or is degraded, causes first.
     #[prost(message, repeated, tag = "30")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,

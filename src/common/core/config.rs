@@ -1,4 +1,4 @@
-//! The configuration that the members of a group share: resources, and the allowed destinations.
+//! The configuration that the members of a group share: resources, allowed destinations and bandwidth.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr, num::NonZeroU32, time::Duration};
 
@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 
 use crate::{
+    bandwidth::BandwidthLimit,
     config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml},
     destination::{EgressRules, Target},
     id::Name,
@@ -59,6 +60,9 @@ pub struct GroupConfig {
     /// The group's egress rules. Each connection to a target must pass both these and the site's own rules.
     #[serde(default, skip_serializing_if = "EgressRules::is_empty")]
     pub destinations: EgressRules,
+    /// The limit on the sessions of all agents together.
+    #[serde(default, skip_serializing_if = "BandwidthLimit::is_unlimited")]
+    pub bandwidth: BandwidthLimit,
 }
 
 /// A named service behind the firewall. [`ResourceSpec`] is its serialized form.
@@ -83,6 +87,8 @@ pub struct Resource {
     pub resume_timeout: Option<Duration>,
     /// Maximum number of concurrent sessions in the whole group.
     pub max_sessions: Option<NonZeroU32>,
+    /// The limit on the resource's sessions in the whole group.
+    pub bandwidth: BandwidthLimit,
 }
 
 keywords! {
@@ -116,6 +122,18 @@ impl GroupConfig {
         read(origin, text, None)
     }
 
+    /// Parses everything but the resources from the result of [`Self::to_yaml`]. Unlike [`Self::parse`], this
+    /// is fast even for a large config.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the settings are invalid.
+    pub fn parse_without_resources(yaml: &str) -> Result<Self, ConfigError> {
+        let mut lines = yaml.match_indices('\n').map(|(at, _)| &yaml[at + 1..]);
+        let settings = lines.find(|rest| rest.starts_with(|first: char| first.is_ascii_lowercase()));
+        Self::parse("config", settings.unwrap_or("{}"))
+    }
+
     /// Serializes the config in the form that [`Self::parse`] reads.
     pub fn to_yaml(&self) -> String {
         serde_saphyr::to_string(self)
@@ -135,11 +153,13 @@ impl GroupConfig {
         for (name, new) in newer.resources.iter().filter(|(name, _)| !self.resources.contains_key(name)) {
             lines.push(format!("+ resource {name} {new}"));
         }
-        let rules = |rules: &EgressRules| {
+        let rules = |config: &Self| {
+            let (rules, bandwidth) = (&config.destinations, config.bandwidth.to_optional_string());
             let allow = rules.allow.iter().map(|pattern| format!("allow {pattern}"));
-            allow.chain(rules.deny.iter().map(|pattern| format!("deny {pattern}"))).collect::<Vec<_>>()
+            let deny = rules.deny.iter().map(|pattern| format!("deny {pattern}"));
+            allow.chain(deny).chain(bandwidth.map(|limit| format!("bandwidth {limit}"))).collect::<Vec<_>>()
         };
-        let (old, new) = (rules(&self.destinations), rules(&newer.destinations));
+        let (old, new) = (rules(self), rules(newer));
         lines.extend(old.iter().filter(|line| !new.contains(line)).map(|line| format!("- {line}")));
         lines.extend(new.iter().filter(|line| !old.contains(line)).map(|line| format!("+ {line}")));
         lines
@@ -161,6 +181,7 @@ impl Resource {
             fallback_targets: Vec::new(),
             resume_timeout: None,
             max_sessions: None,
+            bandwidth: BandwidthLimit::default(),
         }
     }
 
@@ -289,8 +310,9 @@ fn read(
         deny: destinations.list("deny").unwrap_or_default(),
     };
     destinations.finish();
+    let bandwidth = root.parse("bandwidth").unwrap_or_default();
     root.finish();
-    let config = GroupConfig { resources, destinations: rules };
+    let config = GroupConfig { resources, destinations: rules, bandwidth };
     problems.into_result(origin, config).map_err(|error| error.with_line_numbers(text))
 }
 
@@ -330,6 +352,17 @@ mod tests {
         let json = serde_json::to_string(&config).unwrap();
         assert_eq!(GroupConfig::parse("t", &json).unwrap(), config);
         assert_eq!(serde_json::from_str::<GroupConfig>(&json).unwrap(), config);
+    }
+
+    #[test]
+    fn bandwidth_limits_are_part_of_the_config() {
+        let text = "resources: {db: {target: 'db:1', description: \"a\\nbandwidth: 1Gbit\\n\", bandwidth: 5Mbps}}\n\
+                    bandwidth: outbound=20Mbit,inbound=0.1Gbit\n";
+        let config = GroupConfig::parse("t", text).unwrap();
+        assert_eq!(GroupConfig::parse("t", &config.to_yaml()).unwrap(), config);
+        assert_eq!(config.resources.values().next().unwrap().bandwidth.to_string(), "5Mbit");
+        let settings = GroupConfig::parse_without_resources(&config.to_yaml()).unwrap();
+        assert_eq!(GroupConfig::default().diff(&settings), ["+ bandwidth outbound=20Mbit,inbound=100Mbit"]);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 pub mod arbiter;
 pub mod backoff;
 pub mod balance;
+pub mod bandwidth;
 pub mod config;
 pub mod config_checkpoint;
 pub mod config_dump;

@@ -24,6 +24,7 @@ pub mod metrics;
 pub mod peer_relay;
 pub mod relay;
 pub mod session;
+pub mod shaper;
 pub mod splice;
 pub mod websocket;
 

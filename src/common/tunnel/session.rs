@@ -140,6 +140,18 @@ impl SessionBuffers {
         self.budget.release(count);
     }
 
+    /// The number of received bytes that have not been read.
+    pub(crate) fn unread_len(&self) -> usize {
+        self.recv.held_bytes()
+    }
+
+    /// Announces a read of at most `allowance` bytes that a bandwidth limit has granted. The next credit then
+    /// passes that pace on to the peer. Returns the bytes by which such credits have enlarged the peer's
+    /// window since the last call.
+    pub(crate) fn pace_next_credit(&mut self, allowance: usize) -> u64 {
+        self.recv.pace_next_credit(allowance)
+    }
+
     pub(crate) fn credit_due(&self) -> CreditDue {
         self.recv.credit_due()
     }

@@ -2,13 +2,17 @@
 
 use clap::Subcommand;
 use warren_api::v1;
+use warren_core::{
+    bandwidth::BandwidthLimit,
+    config::{GroupConfig, GroupDocument},
+};
 
 use super::ApiCommand;
 use crate::{
     client::{ConnectionArgs, with_deadline},
     exit::CliError,
     output::{OutputFormat, PaginationArgs, RowList},
-    views::{DeleteOutput, GroupStatusView, GroupView},
+    views::{ChangeOutput, DeleteOutput, GroupStatusView, GroupView},
 };
 
 mod recover;
@@ -41,6 +45,21 @@ pub(crate) enum GroupsCommand {
     Show {
         /// Group name or ID
         group: String,
+    },
+    /// Set a group's bandwidth limit
+    ///
+    /// The limit applies to all agents together, and takes effect on open sessions. It is stored as `bandwidth` in the group's configuration.
+    #[command(after_help = "Examples:\n  warren groups update site-1 --bandwidth 90Mbit\n  \
+                      warren groups update site-1 --bandwidth outbound=20Mbit,inbound=100Mbit\n  \
+                      warren groups update site-1 --bandwidth none")]
+    Update {
+        /// Group name or ID
+        group: String,
+        /// Bandwidth limit, such as 90Mbit or outbound=20Mbit,inbound=100Mbit; `none` removes it
+        ///
+        /// A single rate applies to each direction. Outbound is traffic from the site. Rates are bits per second (kbit, Mbit or Gbit), including protocol headers.
+        #[arg(long, value_name = "LIMIT")]
+        bandwidth: BandwidthLimit,
     },
     /// Delete a group, revoke its agents and tokens, and close its listeners
     Delete {
@@ -99,6 +118,12 @@ pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat
         GroupsCommand::Show { group } => {
             format.show(&GroupView::from(with_deadline(groups.get(v1::GetGroupRequest { group })).await?))
         }
+        GroupsCommand::Update { group, bandwidth } => {
+            let revision = set_bandwidth(&command.api, &group, bandwidth).await?;
+            let message =
+                format!("Set the bandwidth limit of group {group} to {bandwidth} (revision {revision}).");
+            format.show_result(&ChangeOutput { id: &group, revision }, message)
+        }
         GroupsCommand::Delete { group, force } => {
             with_deadline(groups.delete(v1::DeleteGroupRequest { group: group.clone(), force })).await?;
             format.show_result(&DeleteOutput { deleted: &group }, format_args!("Deleted group {group}."))
@@ -106,6 +131,20 @@ pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat
         GroupsCommand::Recover(args) => recover::run(&command.api, args, format).await,
         GroupsCommand::Status { group, .. } => format.show(&fetch_status(&command.api, &group).await?),
     }
+}
+
+/// Changes the limit in the group's configuration, unless someone else changes that meanwhile. Returns the
+/// new revision.
+async fn set_bandwidth(api: &ConnectionArgs, group: &str, bandwidth: BandwidthLimit) -> anyhow::Result<u64> {
+    let mut config = api.connect().await?.config();
+    let current =
+        with_deadline(config.get(v1::GetConfigRequest { group: group.to_owned(), revision: None })).await?;
+    // Resources keep their listen addresses if the document has none.
+    let document =
+        GroupConfig { bandwidth, ..GroupDocument::parse(group, &current.document)?.config }.to_yaml();
+    let request =
+        v1::SetConfigRequest { group: group.to_owned(), document, expected_revision: Some(current.revision) };
+    Ok(with_deadline(config.set(request)).await?.revision)
 }
 
 async fn fetch_status(api: &ConnectionArgs, group: &str) -> anyhow::Result<GroupStatusView> {

@@ -3,6 +3,7 @@
 use clap::{ArgGroup, Args, Subcommand};
 use warren_api::{convert::ResourceMessage, v1};
 use warren_core::{
+    bandwidth::BandwidthLimit,
     config::{
         AgentLabel, AgentRef, HealthCheckMode, HttpConfig, Policy, ResourceType, SourceAcl, WhenDown,
         spec::{AgentsSpec, ResourceSpec},
@@ -179,6 +180,11 @@ struct ResourceFlags {
     /// Maximum number of concurrent sessions in the whole group, or 0 for no limit; a limit implies active_standby
     #[arg(long, value_name = "N")]
     max_sessions: Option<u32>,
+    /// Bandwidth limit in the whole group, such as 90Mbit or outbound=20Mbit,inbound=100Mbit; `none` removes it
+    ///
+    /// A single rate applies to each direction. Outbound is traffic from the site. Rates are bits per second (kbit, Mbit or Gbit), including protocol headers.
+    #[arg(long, value_name = "LIMIT")]
+    bandwidth: Option<BandwidthLimit>,
     /// How long a session waits for a new tunnel after its own breaks: 0s to 1h, or `default`
     ///
     /// With 0s, the session is reset on both sides, and data that was in flight is not delivered late.
@@ -216,6 +222,7 @@ impl ResourceFlags {
                 quick_start: None,
             }),
             max_sessions: self.max_sessions,
+            bandwidth: self.bandwidth.map(String::from),
             resume_timeout: self.resume_timeout.clone(),
             logins: logins.0,
             http: self.http.as_ref().map(Into::into),

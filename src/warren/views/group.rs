@@ -35,6 +35,7 @@ pub(crate) struct GroupStatusView {
     revision: u64,
     quorum: bool,
     term: u64,
+    bandwidth: Option<String>,
     members: Vec<MemberView>,
     resources: Vec<ResourceDetails>,
     conditions: Vec<ConditionView>,
@@ -67,6 +68,7 @@ impl From<v1::GroupStatus> for GroupStatusView {
             revision: status.revision,
             quorum: status.quorum,
             term: status.term,
+            bandwidth: status.bandwidth,
             members: status.members.into_iter().map(|member| MemberView::new(member, &group)).collect(),
             resources: status.resources.into_iter().map(ResourceDetails::from).collect(),
         }
@@ -113,6 +115,13 @@ impl View for GroupStatusView {
             false => "no (sessions continue, but the configuration cannot be changed)",
         };
         page.field("quorum", quorum);
+        let of_agents = self.members.iter().filter_map(|member| {
+            member.bandwidth.as_ref().map(|limit| format!("{limit} for agent {}", member.name))
+        });
+        let limits: Vec<_> = self.bandwidth.iter().cloned().chain(of_agents).collect();
+        if !limits.is_empty() {
+            page.field("bandwidth", limits.join("; "));
+        }
         page.table(MemberView::COLUMNS, self.members.iter().map(MemberView::cells));
         if !self.resources.is_empty() {
             page.table(ResourceDetails::COLUMNS, self.resources.iter().map(TableRow::cells));

@@ -32,6 +32,8 @@ pub(crate) struct MemberView {
     /// not connected or not in contact with a peer.
     peer_path: Option<&'static str>,
     usage: Vec<UsageView>,
+    /// The bandwidth limit in the agent's config file.
+    pub(super) bandwidth: Option<String>,
     problems: Vec<ResourceProblemView>,
     pub(super) conditions: Vec<ConditionView>,
 }
@@ -89,6 +91,7 @@ impl MemberView {
             health: HealthView::from(member.health.unwrap_or_default()),
             reachable_from: member.reachable_from,
             peers_reporting: member.peers_reporting,
+            bandwidth: member.bandwidth,
             usage: member.usage.into_iter().map(UsageView::from).collect(),
             problems: member.problems.into_iter().map(problem).collect(),
         }

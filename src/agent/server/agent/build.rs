@@ -24,6 +24,7 @@ use super::{Agent, BackgroundTasks, conditions::ConditionTask};
 use crate::{
     advertise_address::initial_peer_address,
     applications::ApplicationClient,
+    bandwidth::BandwidthTask,
     cert_renewal::{LateRenewal, RenewalTask},
     config::{AgentConfig, RegistrationToken, ReloadableConfig},
     config_checkpoint::ConfigCheckpoints,
@@ -136,8 +137,21 @@ pub(super) async fn build(
         live.subscribe(),
     );
     let targets = targets.with_outcome_sender(probe_channels.dial_outcomes);
-    let sessions =
-        SessionHandler::new(targets, logins, applications, serving_view, live.subscribe(), limits, tracer);
+    let sessions = SessionHandler::new(
+        targets,
+        logins,
+        applications,
+        serving_view.clone(),
+        live.subscribe(),
+        limits,
+        tracer,
+    );
+    let bandwidth = BandwidthTask {
+        shapers: sessions.shapers(),
+        group: group.clone(),
+        view: serving_view,
+        config: live.subscribe(),
+    };
     let tls = |client_cert, alpn| {
         GatewayTls::new(identity.gateway_cas.clone(), extra_ca.clone(), client_cert, alpn)
     };
@@ -227,6 +241,7 @@ pub(super) async fn build(
         renewed,
         health_checker,
         usage_monitor,
+        bandwidth,
         disk_monitor,
         membership,
         declaration,

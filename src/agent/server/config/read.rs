@@ -97,6 +97,7 @@ fn read_config(
     let mut limits = root.section("limits");
     config.max_sessions = read_bounded_usize(&mut limits, "sessions", 1..=1_000_000, 16_384);
     config.max_pending_dials = read_bounded_usize(&mut limits, "pending_dials", 1..=65_536, 1_024);
+    config.reloadable.bandwidth = limits.parse("bandwidth").unwrap_or_default();
     limits.finish();
     root.finish();
     config
@@ -147,6 +148,7 @@ fn read_reloadable(
         allowed_peers,
         drain_timeout: root.duration("drain_timeout").unwrap_or(default.drain_timeout),
         dial_timeout: read_nonzero_duration(root, "dial_timeout", default.dial_timeout),
+        bandwidth: default.bandwidth,
         source_addresses: read_source_addresses(root),
         probe_interval,
         probe_timeout,

@@ -34,7 +34,7 @@ struct TargetFixture {
 fn fixture(target: &str, group: EgressRules, egress: EgressRules) -> TargetFixture {
     let resource = Resource::new(target.parse().unwrap());
     let resources = BTreeMap::from([("db".parse().unwrap(), resource)]);
-    let config = GroupConfig { resources, destinations: group };
+    let config = GroupConfig { resources, destinations: group, ..GroupConfig::default() };
     let mut state = GroupState::default();
     (state.revision, state.config) = (1, config);
     let view = GroupView { epoch: 1, ..GroupView::new(AgentId::from_random(1), Arc::new(state)) };

@@ -6,6 +6,7 @@ use std::{
 };
 
 use warren_core::{
+    bandwidth::BandwidthLimit,
     config::{AgentAttributes, MAX_LABELS, MAX_RESOURCES, QuickStartDeclaration, Resource},
     epoch_grant::RaftReport,
     group_view::{GroupView, MembershipRole},
@@ -309,6 +310,8 @@ fn bound_self_report(report: &mut v1::SelfReport, resources: &BTreeMap<Name, Arc
             && is_known(name)
     });
     report.resource_conditions.shrink_to_fit();
+    let bandwidth = report.bandwidth.take().and_then(|text| text.parse::<BandwidthLimit>().ok());
+    report.bandwidth = bandwidth.and_then(BandwidthLimit::to_optional_string);
     report.busy_targets.truncate(MAX_RESOURCES);
     report.busy_targets.retain(|busy| busy.target.len() <= MAX_FIELD_LEN && is_known(&busy.resource));
     report.busy_targets.shrink_to_fit();

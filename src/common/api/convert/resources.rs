@@ -141,6 +141,7 @@ macro_rules! resource_message {
                     policy: read_policy(self.policy)?,
                     resume_timeout: self.resume_timeout.clone(),
                     max_sessions: self.max_sessions,
+                    bandwidth: self.bandwidth.clone(),
                     health_check: self.health_check.as_ref().map(read_health_check),
                     when_down: read_when_down(self.when_down)?,
                     proxy_protocol: self.proxy_protocol.into(),
@@ -185,6 +186,7 @@ macro_rules! resource_message {
                     policy: spec.policy.map(policy).unwrap_or_default().into(),
                     resume_timeout: spec.resume_timeout,
                     max_sessions: spec.max_sessions,
+                    bandwidth: spec.bandwidth,
                     health_check: spec.health_check.map(health_check),
                     when_down: spec.when_down.map(when_down).unwrap_or_default().into(),
                     proxy_protocol: Scalar::from_option(spec.proxy_protocol),
@@ -360,6 +362,7 @@ resources:
     policy: active_standby
     resume_timeout: 0s
     max_sessions: 1
+    bandwidth: outbound=5Mbit
   folder: {folder: invoices}
   commands: {commands: tools}
 ";

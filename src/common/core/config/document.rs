@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use super::{GroupConfig, Resource};
 use crate::{
+    bandwidth::BandwidthLimit,
     config_reader::{ConfigError, is_blank, parse_yaml},
     destination::EgressRules,
     id::Name,
@@ -40,6 +41,8 @@ struct SerializedDocument<'a> {
     resources: BTreeMap<&'a Name, SerializedResource<'a>>,
     #[serde(skip_serializing_if = "EgressRules::is_empty")]
     destinations: &'a EgressRules,
+    #[serde(skip_serializing_if = "BandwidthLimit::is_unlimited")]
+    bandwidth: BandwidthLimit,
 }
 
 #[derive(Serialize)]
@@ -74,9 +77,13 @@ impl GroupDocument {
         let resources = self.config.resources.iter().map(|(name, resource)| {
             (name, SerializedResource { resource, listen: self.listen.get(name).map(ToString::to_string) })
         });
-        let destinations = &self.config.destinations;
-        serde_saphyr::to_string(&SerializedDocument { resources: resources.collect(), destinations })
-            .unwrap_or_else(|error| format!("# failed to serialize the config: {error}\n"))
+        let (destinations, bandwidth) = (&self.config.destinations, self.config.bandwidth);
+        serde_saphyr::to_string(&SerializedDocument {
+            resources: resources.collect(),
+            destinations,
+            bandwidth,
+        })
+        .unwrap_or_else(|error| format!("# failed to serialize the config: {error}\n"))
     }
 }
 

@@ -81,6 +81,9 @@ pub struct ResourceSpec {
     /// 0 means no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub max_sessions: Option<u32>,
+    /// A limit such as `90Mbit`, or `none`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub bandwidth: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub health_check: Option<HealthCheckSpec>,
     #[serde(skip_serializing_if = "is_default")]
@@ -224,6 +227,7 @@ impl ResourceSpec {
             agents: self.agents.clone().or_else(|| old.agents.clone()),
             resume_timeout: self.resume_timeout.clone().or_else(|| old.resume_timeout.clone()),
             max_sessions: self.max_sessions.or(old.max_sessions),
+            bandwidth: self.bandwidth.clone().or_else(|| old.bandwidth.clone()),
             callers: access.callers,
             allowed_networks: access.allowed_networks.clone(),
             target: self.target.clone().or_else(|| old.target.clone().filter(|_| new_type.has_target())),
@@ -262,6 +266,7 @@ impl From<&Resource> for ResourceSpec {
             policy: Some(resource.policy),
             resume_timeout: resource.resume_timeout.map(|timeout| Interval(timeout).into()),
             max_sessions: resource.max_sessions.map(u32::from),
+            bandwidth: resource.bandwidth.to_optional_string(),
             health_check: (!resource.probe.is_default()).then(|| resource.probe.into()),
             when_down: (!resource.when_down.is_refuse()).then_some(resource.when_down),
             proxy_protocol: resource.proxy_protocol.then_some(true),

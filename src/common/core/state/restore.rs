@@ -18,6 +18,7 @@ use super::{
     StoredSecret,
 };
 use crate::{
+    bandwidth::BandwidthLimit,
     config::{GroupConfig, MAX_RESOURCES, Resource},
     destination::EgressRules,
     id::{AgentId, Name},
@@ -37,6 +38,7 @@ pub struct PortableConfig {
     pub lineage: ConfigLineage,
     pub resources: BTreeMap<Name, Versioned<Resource>>,
     pub destinations: Versioned<EgressRules>,
+    pub bandwidth: Versioned<BandwidthLimit>,
     pub secrets: BTreeMap<Name, Versioned<Arc<StoredSecret>>>,
     pub members: BTreeMap<AgentId, Versioned<MemberSettings>>,
 }
@@ -64,6 +66,7 @@ pub struct MemberSettings {
 pub(super) struct EntryVersions {
     resources: BTreeMap<Name, ConfigVersion>,
     destinations: ConfigVersion,
+    bandwidth: ConfigVersion,
     secrets: BTreeMap<Name, ConfigVersion>,
     /// Includes the settings, because a restore may bring those of an agent that has yet to join again.
     members: BTreeMap<AgentId, Versioned<MemberSettings>>,
@@ -112,6 +115,7 @@ impl PortableConfig {
             lineage: self.lineage.union(&other.lineage),
             resources: lineages.merge_maps(&self.resources, &other.resources, MAX_RESOURCES),
             destinations: lineages.newer(&self.destinations, &other.destinations).clone(),
+            bandwidth: lineages.newer(&self.bandwidth, &other.bandwidth).clone(),
             secrets: lineages.merge_maps(&self.secrets, &other.secrets, MAX_SECRETS),
             members: lineages.merge_maps(&self.members, &other.members, usize::MAX),
         }
@@ -161,6 +165,7 @@ impl GroupState {
                 version: versions.destinations,
                 value: self.config.destinations.clone(),
             },
+            bandwidth: Versioned { version: versions.bandwidth, value: self.config.bandwidth },
             secrets: with_versions(&self.secrets, &versions.secrets),
             members: versions.members.clone(),
         }
@@ -211,11 +216,12 @@ impl GroupState {
         self.entry_versions = EntryVersions {
             resources: resource_versions,
             destinations: saved.destinations.version,
+            bandwidth: saved.bandwidth.version,
             secrets: secret_versions,
             members: saved.members,
         };
         (self.secrets, self.revision, self.lineage) = (secrets, saved.revision, saved.lineage);
-        GroupConfig { resources, destinations: saved.destinations.value }
+        GroupConfig { resources, destinations: saved.destinations.value, bandwidth: saved.bandwidth.value }
     }
 
     /// Records the version of a change from the current config to `config`.
@@ -229,6 +235,9 @@ impl GroupState {
         }
         if self.config.destinations != config.destinations {
             versions.destinations = version;
+        }
+        if self.config.bandwidth != config.bandwidth {
+            versions.bandwidth = version;
         }
     }
 

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::timeout,
@@ -23,6 +23,7 @@ use super::{
 use crate::{
     frame::ResetReason,
     machine::{RecvOutcome, SessionSendError},
+    shaper::{ShapedFlow, ShaperPair},
 };
 
 /// Maximum bytes returned by one read, so that a session cannot starve other tasks.
@@ -67,11 +68,76 @@ pub struct SessionStream {
     shared: Arc<SharedBundle>,
     session: u64,
     meter: Arc<SessionMeter>,
+    flows: Option<Box<SessionFlows>>,
+}
+
+/// The bandwidth limits of a session's two directions.
+#[derive(Debug)]
+struct SessionFlows {
+    send: ShapedFlow,
+    recv: ShapedFlow,
 }
 
 impl SessionStream {
     pub(super) fn new(shared: Arc<SharedBundle>, session: u64, meter: Arc<SessionMeter>) -> Self {
-        Self { shared, session, meter }
+        Self { shared, session, meter, flows: None }
+    }
+
+    /// Subjects the session's data to the limits of `inner`, and then to those of `outer`. Shapers that are
+    /// inner for one session must not be outer for another.
+    #[must_use]
+    pub fn with_shapers(mut self, inner: ShaperPair, outer: ShaperPair) -> Self {
+        let (send, recv) =
+            (ShapedFlow::new([inner.send, outer.send]), ShapedFlow::new([inner.recv, outer.recv]));
+        self.flows = Some(Box::new(SessionFlows { send, recv }));
+        self
+    }
+
+    /// Waits until the bandwidth limits allow a read, and returns its size, which is at most `max` bytes.
+    fn poll_recv_turn(&self, state: &mut BundleState, cx: &Context<'_>, max: usize) -> Poll<usize> {
+        let Some(flow) = self.flows.as_ref().map(|flows| &flows.recv).filter(|flow| flow.is_limited()) else {
+            return Poll::Ready(max);
+        };
+        let Some(buffers) = state.bundle.buffers_mut(self.session).filter(|one| one.unread_len() > 0) else {
+            return Poll::Ready(max);
+        };
+        let allowance = ready!(flow.poll_allowance(cx, buffers.unread_len()));
+        flow.add_debt(buffers.pace_next_credit(allowance));
+        Poll::Ready(allowance.min(max))
+    }
+
+    fn record_received(&self, count: usize) {
+        self.meter.received.fetch_add(count as u64, Relaxed);
+        if let Some(flows) = self.flows.as_ref().filter(|flows| flows.recv.is_limited()) {
+            flows.recv.consume(count);
+        }
+    }
+
+    /// Returns the sending direction if a bandwidth limit applies to it.
+    fn limited_send_flow(&self) -> Option<&ShapedFlow> {
+        self.flows.as_ref().map(|flows| &flows.send).filter(|flow| flow.is_limited())
+    }
+
+    /// Waits for the session's turn, then queues the result of `take`, which returns as many of the first
+    /// `len` bytes as it is asked for.
+    fn poll_send_shaped(
+        &self,
+        cx: &Context<'_>,
+        flow: &ShapedFlow,
+        len: usize,
+        take: impl FnOnce(usize) -> Bytes,
+    ) -> Poll<io::Result<usize>> {
+        self.shared.with_session(self.session, |state| {
+            let sent = match state.bundle.paced_send_capacity(self.session) {
+                Ok(capacity) if capacity > 0 => {
+                    let wanted = len.min(capacity);
+                    let mut bytes = take(ready!(flow.poll_allowance(cx, wanted)).min(wanted));
+                    state.bundle.send(self.session, &mut bytes).inspect(|count| flow.consume(*count))
+                }
+                other => other,
+            };
+            self.handle_send_result(state, cx, sent)
+        })
     }
 
     /// The session's ID, which is the same on both sides.
@@ -123,6 +189,7 @@ impl SessionStream {
         out: &mut VecDeque<Bytes>,
     ) -> Poll<Result<bool, SessionError>> {
         self.shared.with_session(self.session, |state| {
+            let max = ready!(self.poll_recv_turn(state, cx, max));
             let (mut count, now) = (0, now());
             let last = loop {
                 match state.bundle.recv(self.session, max - count, now) {
@@ -137,7 +204,7 @@ impl SessionStream {
                 }
             };
             if count > 0 {
-                self.meter.received.fetch_add(count as u64, Relaxed);
+                self.record_received(count);
                 return Poll::Ready(Ok(true));
             }
             match last {
@@ -175,14 +242,17 @@ impl SessionStream {
         cx: &mut Context<'_>,
         max: usize,
     ) -> Poll<Result<Option<Bytes>, SessionError>> {
-        self.shared.with_session(self.session, |state| match state.bundle.recv(self.session, max, now()) {
-            RecvOutcome::Bytes(bytes) => {
-                self.meter.received.fetch_add(bytes.len() as u64, Relaxed);
-                Poll::Ready(Ok(Some(bytes)))
+        self.shared.with_session(self.session, |state| {
+            let max = ready!(self.poll_recv_turn(state, cx, max));
+            match state.bundle.recv(self.session, max, now()) {
+                RecvOutcome::Bytes(bytes) => {
+                    self.record_received(bytes.len());
+                    Poll::Ready(Ok(Some(bytes)))
+                }
+                RecvOutcome::Finished => Poll::Ready(Ok(None)),
+                RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
+                RecvOutcome::WouldBlock => state.register_reader(self.session, cx),
             }
-            RecvOutcome::Finished => Poll::Ready(Ok(None)),
-            RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
-            RecvOutcome::WouldBlock => state.register_reader(self.session, cx),
         })
     }
 
@@ -195,6 +265,11 @@ impl SessionStream {
     pub fn poll_send_bytes(&self, cx: &mut Context<'_>, bytes: &mut Bytes) -> Poll<io::Result<usize>> {
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
+        }
+        if let Some(flow) = self.limited_send_flow() {
+            let count = ready!(self.poll_send_shaped(cx, flow, bytes.len(), |count| bytes.slice(..count)))?;
+            bytes.advance(count);
+            return Poll::Ready(Ok(count));
         }
         self.shared.with_session(self.session, |state| {
             let sent = state.bundle.send(self.session, bytes);
@@ -336,15 +411,21 @@ impl AsyncWrite for SessionStream {
         if length == 0 {
             return Poll::Ready(Ok(0));
         }
+        let copy_front = |count: usize| {
+            let mut bytes = Vec::with_capacity(count);
+            for slice in slices {
+                bytes.extend_from_slice(&slice[..slice.len().min(count - bytes.len())]);
+            }
+            Bytes::from(bytes)
+        };
+        if let Some(flow) = self.limited_send_flow() {
+            return self.poll_send_shaped(cx, flow, length, copy_front);
+        }
         self.shared.with_session(self.session, |state| {
             // Check the capacity first, to avoid copying bytes that cannot be queued.
             let sent = match state.bundle.send_capacity(self.session) {
                 Ok(capacity) if capacity > 0 => {
-                    let mut bytes = Vec::with_capacity(capacity.min(length));
-                    for slice in slices {
-                        bytes.extend_from_slice(&slice[..slice.len().min(capacity - bytes.len())]);
-                    }
-                    state.bundle.send(self.session, &mut bytes.into())
+                    state.bundle.send(self.session, &mut copy_front(capacity.min(length)))
                 }
                 other => other,
             };

@@ -530,3 +530,36 @@ async fn version_mismatch_closes_with_upgrade_hint() {
     peer.read_to_end(&mut received).await.unwrap();
     assert!(String::from_utf8_lossy(&received).contains(&detail), "the gateway receives the reason");
 }
+
+#[tokio::test(start_paused = true)]
+async fn shaper_paces_each_direction_until_its_limit_is_lifted() {
+    const RATE: u64 = 1_000_000;
+    let pair = tunnel_pair(64 * 1024);
+    let (gateway_stream, agent_stream) = pair.open().await;
+    let (limits, meter) = (crate::shaper::ShaperPair::default(), gateway_stream.meter());
+    let agent_stream = agent_stream.with_shapers(Default::default(), limits.clone());
+    [&limits.send, &limits.recv].into_iter().for_each(|shaper| shaper.set_rate(Some(RATE)));
+    let bytes = test_bytes(3 << 20);
+    let exchange = async |stream: SessionStream| {
+        let (mut reader, mut writer) = tokio::io::split(stream);
+        let mut received = Vec::new();
+        let write = async { writer.write_all(&bytes).await.and(writer.shutdown().await) };
+        tokio::try_join!(write, reader.read_to_end(&mut received)).unwrap();
+        assert!(received == bytes);
+    };
+    let observe = async {
+        sleep(SECOND).await;
+        assert!((RATE * 90 / 100..RATE * 96 / 100).contains(&meter.received()), "{meter:?}");
+        let (mut previous, start) = (pair.gateway.stats().bytes_out, pair.gateway.stats().bytes_out);
+        for _ in 0..100 {
+            sleep(SECOND / 100).await;
+            let sent = pair.gateway.stats().bytes_out;
+            assert!(sent - std::mem::replace(&mut previous, sent) < RATE / 50, "the peer sent a burst");
+        }
+        assert!(previous - start > RATE * 90 / 100);
+        [&limits.send, &limits.recv].into_iter().for_each(|shaper| shaper.set_rate(None));
+        Instant::now()
+    };
+    let ((), (), lifted_at) = tokio::join!(exchange(gateway_stream), exchange(agent_stream), observe);
+    assert!(lifted_at.elapsed() < SECOND / 2);
+}

@@ -30,6 +30,7 @@ use crate::frame::{CloseReason, Frame, ResetReason};
 mod abandoned_tunnels;
 mod migration;
 mod operations;
+mod pacing;
 mod parked;
 mod recent_session_ids;
 

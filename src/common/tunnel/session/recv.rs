@@ -17,6 +17,9 @@ const LOW_MEMORY_WINDOW: u32 = 64 * 1024;
 /// quarter of the window, but that would leave too much of a large window unused.
 const MAX_CREDIT_STEP: u32 = 1 << 20;
 
+/// Minimum number of bytes that a paced reader consumes before a credit frame is sent without delay.
+const MIN_PACED_STEP: u32 = 1024;
+
 /// Received bytes that have not been read yet.
 ///
 /// ```text
@@ -39,6 +42,10 @@ pub(super) struct RecvSide {
     /// read starts one.
     measurement_start: Option<(Instant, u64)>,
     fin: Option<u64>,
+    /// While a bandwidth limit paces the reader, the consumed bytes after which a credit is due. Otherwise 0.
+    paced_step: u32,
+    /// Bytes that paced credits have granted beyond those consumed, and that the limit has yet to count.
+    paced_growth: u32,
 }
 
 /// How urgently consumed bytes need a credit frame.
@@ -63,6 +70,8 @@ impl RecvSide {
             initial_window: window,
             measurement_start: None,
             fin: None,
+            paced_step: 0,
+            paced_growth: 0,
         }
     }
 
@@ -112,11 +121,20 @@ impl RecvSide {
         let uncredited = self.credit_offset() - self.credited;
         if uncredited == 0 {
             CreditDue::No
-        } else if uncredited >= u64::from((self.window / 4).min(MAX_CREDIT_STEP)) || self.is_read_to_end() {
+        } else if uncredited >= self.credit_step().into() || self.is_read_to_end() {
             CreditDue::Now
         } else {
             CreditDue::Later
         }
+    }
+
+    fn credit_step(&self) -> u32 {
+        (self.window / 4).min(if self.paced_step > 0 { self.paced_step } else { MAX_CREDIT_STEP })
+    }
+
+    pub(super) fn pace_next_credit(&mut self, allowance: usize) -> u64 {
+        self.paced_step = u32::try_from(allowance).unwrap_or(u32::MAX).clamp(MIN_PACED_STEP, MAX_CREDIT_STEP);
+        std::mem::take(&mut self.paced_growth).into()
     }
 
     /// Returns the offset to acknowledge in a credit frame: the bytes consumed, plus one for the `Fin` once
@@ -133,8 +151,17 @@ impl RecvSide {
         max_window: u32,
         budget: &Budget,
     ) -> (u64, u32) {
-        self.tune_window(now, rtt, max_window, budget);
-        self.limit = self.limit.max(self.consumed + u64::from(self.window));
+        if std::mem::take(&mut self.paced_step) == 0 {
+            self.tune_window(now, rtt, max_window, budget);
+            self.limit = self.limit.max(self.consumed + u64::from(self.window));
+        } else {
+            // A window that opened all at once would let the peer send a burst.
+            self.tune_window(now, rtt, max_window.min(self.window.saturating_mul(2)), budget);
+            let read = self.consumed.saturating_sub(self.credited);
+            let step = (self.consumed + u64::from(self.window)).saturating_sub(self.limit).min(2 * read);
+            self.limit += step;
+            self.paced_growth = self.paced_growth.saturating_add(step.saturating_sub(read) as u32);
+        }
         self.credited = self.credit_offset();
         (self.credited, (self.limit - self.consumed) as u32)
     }

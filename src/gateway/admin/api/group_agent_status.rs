@@ -13,6 +13,7 @@ use warren_api::{
     v1::{self, AgentStatus, GroupMember, GroupState, GroupStatus, MemberRole, ResourceHealth, UsageKind},
 };
 use warren_core::{
+    config::GroupConfig,
     group_view::MembershipRole,
     host_usage::{HostUsage, UsageMetric},
     id::{AgentId, Name},
@@ -228,6 +229,7 @@ impl GroupOverview {
         let mut members: Vec<_> =
             self.member_and_enrolled_ids().into_iter().map(|id| self.member_to_proto(id)).collect();
         members.sort_by(|one, other| one.name.cmp(&other.name));
+        let settings = view.and_then(|view| GroupConfig::parse_without_resources(&view.document).ok());
         GroupStatus {
             group: self.group.name.to_string(),
             group_id: self.group.id.to_string(),
@@ -239,6 +241,7 @@ impl GroupOverview {
             revision: view.map_or(0, |view| view.revision),
             quorum: view.is_some_and(|view| view.quorum),
             term: view.map_or(0, |view| view.term),
+            bandwidth: settings.and_then(|settings| settings.bandwidth.to_optional_string()),
             members,
             resources,
             conditions: convert::conditions_to_proto(&self.health.evaluation.conditions),
@@ -300,6 +303,7 @@ impl GroupOverview {
             reachable_from: reachability.reachable_from,
             peers_reporting: reachability.peers_reporting,
             conditions: self.agent_conditions(id, record),
+            bandwidth: report.and_then(|report| report.self_report.bandwidth.clone()),
             usage: report.map(|report| usage_to_proto(&report.usage)).unwrap_or_default(),
         }
     }

@@ -247,22 +247,16 @@ fn config_diff(before: &Snapshot, after: &Snapshot, revision: u64) -> Vec<String
     if (before.revision + 1, after.revision) != (revision, revision) {
         return Vec::new();
     }
-    // Parsing a long document would stall sessions on this thread, and most edits touch only resources.
-    let rules =
-        |view: &Snapshot| view.document.split_once("\ndestinations:").map(|(_, rules)| rules.to_owned());
-    if rules(before) == rules(after) {
-        return changed_resources(before, after).diff(&changed_resources(after, before));
-    }
-    let parse = |view: &Snapshot| GroupConfig::parse("config", &view.document).ok();
-    parse(before).zip(parse(after)).map(|(before, after)| before.diff(&after)).unwrap_or_default()
+    without_unchanged_resources(before, after).diff(&without_unchanged_resources(after, before))
 }
 
-/// Returns the resources in `view` that are absent or different in `other`.
-fn changed_resources(view: &Snapshot, other: &Snapshot) -> GroupConfig {
+/// Returns the config in `view`, with only the resources that are absent or different in `other`. Parsing the
+/// whole document would stall sessions on this thread.
+fn without_unchanged_resources(view: &Snapshot, other: &Snapshot) -> GroupConfig {
     let in_other = |name| other.resources.get(name).map(|entry| &entry.resource);
     let changed = view.resources.iter().filter(|(name, entry)| in_other(*name) != Some(&entry.resource));
     let resources = changed.map(|(name, entry)| (name.clone(), entry.resource.clone())).collect();
-    GroupConfig { resources, ..GroupConfig::default() }
+    GroupConfig { resources, ..GroupConfig::parse_without_resources(&view.document).unwrap_or_default() }
 }
 
 impl From<GroupRequestError> for Problem {

@@ -247,8 +247,10 @@ impl AgentEntry {
 /// that differs only in settings that do not affect what the agent does with a session.
 fn required_revision(known: &SnapshotResource, own: Option<&SnapshotResource>) -> Revision {
     let is_equivalent = |own: &&SnapshotResource| {
-        let Resource { description, policy, probe, when_down, callers, .. } = known.resource.clone();
-        known.resource == Resource { description, policy, probe, when_down, callers, ..own.resource.clone() }
+        let Resource { description, policy, probe, when_down, callers, bandwidth, .. } =
+            known.resource.clone();
+        known.resource
+            == Resource { description, policy, probe, when_down, callers, bandwidth, ..own.resource.clone() }
     };
     own.filter(|own| own.revision < known.revision).filter(is_equivalent).unwrap_or(known).revision
 }

@@ -9,6 +9,7 @@ use super::{
     PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
 };
 use crate::{
+    bandwidth::BandwidthLimit,
     config::{
         AgentSelector, DatabaseUse, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials, HttpTls,
         LoginConfig, LoginProtocol, LoginTarget, MAX_LABELS, MAX_RESUME_TIMEOUT, MAX_SELECTED_AGENTS,
@@ -143,6 +144,8 @@ impl SpecValidator {
         let fallback_targets = self.validate_fallback_targets(kind.as_ref(), &spec.fallback_targets);
         let agents = self.in_field("agents", |this| this.validate_agents(spec.agents.unwrap_or_default()));
         let resume_timeout = spec.resume_timeout.and_then(|text| self.validate_resume_timeout(&text));
+        let bandwidth =
+            spec.bandwidth.and_then(|text| self.check("bandwidth", text.parse::<BandwidthLimit>()));
         Some(Resource {
             kind: kind?,
             policy: spec.policy.unwrap_or_default(),
@@ -155,6 +158,7 @@ impl SpecValidator {
             fallback_targets,
             resume_timeout,
             max_sessions: spec.max_sessions.and_then(NonZeroU32::new),
+            bandwidth: bandwidth.unwrap_or_default(),
         })
     }
 

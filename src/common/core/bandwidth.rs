@@ -1,0 +1,170 @@
+//! Bandwidth limits: their syntax, what they count, and how sessions and agents share them.
+//!
+//! [`FairQueue`] enforces a rate within one process. [`fair_share`] divides a group's limit among its agents.
+
+use std::{fmt, str::FromStr};
+
+use serde::{Deserialize, Serialize};
+
+mod fair_queue;
+mod share;
+#[cfg(test)]
+mod tests;
+
+pub use fair_queue::{FairQueue, FlowTag, QueueUsage, Ticket};
+pub use share::{Demand, DemandReport, LimitKey, fair_share};
+
+/// The lowest limit, in kbit/s. Below it, logins and health checks would time out.
+const MIN_KILOBITS: u32 = 64;
+const MAX_KILOBITS: u32 = 1_000_000_000;
+/// The units of a rate in kbit/s, largest first. As in `tc` and on data sheets, the prefixes are decimal.
+const UNITS: [(&str, u32); 3] = [("Gbit", 1_000_000), ("Mbit", 1_000), ("kbit", 1)];
+
+/// TCP payload of a 1,500-byte IPv4 packet with timestamps, in bytes.
+const SEGMENT_PAYLOAD: u64 = 1_448;
+/// Ethernet, IPv4 and TCP headers of one packet, in bytes.
+const PACKET_OVERHEAD: u64 = 66;
+/// Tunnel frame, WebSocket and TLS overhead of one chunk of session data, in bytes.
+const CHUNK_OVERHEAD: u64 = 54;
+
+/// Estimates how many bytes a chunk of `payload` bytes takes on an Ethernet link. Limits count these bytes,
+/// so that they can be compared with a link's speed.
+pub const fn wire_len(payload: u64) -> u64 {
+    let stream = payload + CHUNK_OVERHEAD;
+    stream + stream.div_ceil(SEGMENT_PAYLOAD) * PACKET_OVERHEAD
+}
+
+/// A direction of traffic, as seen from the site.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TrafficDirection {
+    /// From the site to the gateways.
+    Outbound,
+    /// From the gateways to the site.
+    Inbound,
+}
+
+impl TrafficDirection {
+    pub const ALL: [Self; 2] = [Self::Outbound, Self::Inbound];
+
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Outbound => "outbound",
+            Self::Inbound => "inbound",
+        }
+    }
+}
+
+/// A maximum rate for each direction. The default is no limit.
+///
+/// It is written as `90Mbit` for both directions, as `outbound=20Mbit,inbound=100Mbit`, or as `none`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct BandwidthLimit {
+    /// Kilobits per second by [`TrafficDirection`]. 0 means no limit.
+    kilobits: [u32; 2],
+}
+
+/// Text is not a valid [`BandwidthLimit`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BandwidthLimitError {
+    #[error(
+        "invalid rate `{0}`: expected `none` or bits per second with a unit, such as 500kbit, 90Mbit or 1.5Gbit"
+    )]
+    Rate(String),
+    #[error("rate `{0}` is out of range: use 64kbit to 1000Gbit, or `none` for no limit")]
+    Range(String),
+    #[error(
+        "invalid bandwidth limit `{0}`: expected one rate, or one per direction, such as \
+         outbound=20Mbit,inbound=100Mbit"
+    )]
+    Direction(String),
+}
+
+impl BandwidthLimit {
+    /// Returns the limit in wire bytes per second, or `None` if `direction` is not limited.
+    pub fn bytes_per_second(&self, direction: TrafficDirection) -> Option<u64> {
+        Some(u64::from(self.kilobits[direction as usize]) * 125).filter(|rate| *rate > 0)
+    }
+
+    pub fn is_unlimited(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the limit as text, or `None` if there is no limit.
+    pub fn to_optional_string(self) -> Option<String> {
+        (!self.is_unlimited()).then(|| self.to_string())
+    }
+}
+
+impl FromStr for BandwidthLimit {
+    type Err = BandwidthLimitError;
+
+    fn from_str(text: &str) -> Result<Self, BandwidthLimitError> {
+        if !text.contains('=') {
+            return Ok(Self { kilobits: [parse_rate(text.trim())?; 2] });
+        }
+        let invalid = || BandwidthLimitError::Direction(text.to_owned());
+        let mut rates = [None; 2];
+        for setting in text.split(',') {
+            let (key, rate) = setting.split_once('=').ok_or_else(invalid)?;
+            let direction = TrafficDirection::ALL.into_iter().find(|one| one.as_str() == key.trim());
+            if rates[direction.ok_or_else(invalid)? as usize].replace(parse_rate(rate.trim())?).is_some() {
+                return Err(invalid());
+            }
+        }
+        Ok(Self { kilobits: rates.map(Option::unwrap_or_default) })
+    }
+}
+
+impl fmt::Display for BandwidthLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.kilobits {
+            [0, 0] => f.write_str("none"),
+            [both, inbound] if both == inbound => f.write_str(&format_rate(both)),
+            [outbound, 0] => write!(f, "outbound={}", format_rate(outbound)),
+            [0, inbound] => write!(f, "inbound={}", format_rate(inbound)),
+            [outbound, inbound] => {
+                write!(f, "outbound={},inbound={}", format_rate(outbound), format_rate(inbound))
+            }
+        }
+    }
+}
+
+impl From<BandwidthLimit> for String {
+    fn from(limit: BandwidthLimit) -> Self {
+        limit.to_string()
+    }
+}
+
+impl TryFrom<String> for BandwidthLimit {
+    type Error = BandwidthLimitError;
+
+    fn try_from(text: String) -> Result<Self, BandwidthLimitError> {
+        text.parse()
+    }
+}
+
+/// Parses `90Mbit`, `90Mbit/s` or `90Mbps` into kbit/s, and `none` into 0. A capital `B` means
+/// bytes, and is rejected rather than taken for an eighth of what was meant.
+fn parse_rate(text: &str) -> Result<u32, BandwidthLimitError> {
+    if text == "none" {
+        return Ok(0);
+    }
+    let invalid = || BandwidthLimitError::Rate(text.to_owned());
+    let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(invalid)?);
+    let prefix = ["bit", "bit/s", "bps", "b/s"].into_iter().find_map(|suffix| unit.strip_suffix(suffix));
+    let (_, scale) = UNITS
+        .into_iter()
+        .find(|(name, _)| prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case(&name[..1])))
+        .ok_or_else(invalid)?;
+    let number: f64 = number.trim_end().parse().map_err(|_| invalid())?;
+    match (number * f64::from(scale)).round() as u32 {
+        kilobits @ MIN_KILOBITS..=MAX_KILOBITS => Ok(kilobits),
+        _ => Err(BandwidthLimitError::Range(text.to_owned())),
+    }
+}
+
+fn format_rate(kilobits: u32) -> String {
+    let (unit, scale) = UNITS.into_iter().find(|(_, scale)| kilobits >= *scale).unwrap_or(UNITS[2]);
+    format!("{}{unit}", f64::from(kilobits) / f64::from(scale))
+}
