@@ -508,17 +508,18 @@ impl DispatcherInner {
                     }
                 },
             };
-            let ChosenAgent { plan, lease, name, revision, min_revision, resume_timeout } = match route {
-                SelectedRoute::Agent(chosen) => chosen,
-                SelectedRoute::Forwarded(ForwardedSession { session, gateway, permit }) => {
-                    recorder.record_forwarded(gateway, session.meter());
-                    let route = RouteSlot::Forwarded { _permit: permit };
-                    return Ok(OpenedSession {
-                        session,
-                        slot: SessionSlot { route, _resource: resource_slot },
-                    });
-                }
-            };
+            let ChosenAgent { plan, lease, name, revision, min_revision, resume_timeout, shapers } =
+                match route {
+                    SelectedRoute::Agent(chosen) => chosen,
+                    SelectedRoute::Forwarded(ForwardedSession { session, gateway, permit }) => {
+                        recorder.record_forwarded(gateway, session.meter());
+                        let route = RouteSlot::Forwarded { _permit: permit };
+                        return Ok(OpenedSession {
+                            session,
+                            slot: SessionSlot { route, _resource: resource_slot },
+                        });
+                    }
+                };
             let agent = lease.tunnel.agent;
             // Agent names go to authenticated callers only. A raw TCP caller is never sent the detail.
             let may_name = matches!(caller, EarlyDataSource::Socket(_)) || !recorder.caller_name().is_empty();
@@ -552,6 +553,10 @@ impl DispatcherInner {
                     group.record_target_reached(agent, &target_failed, &key.resource, revision, took, now);
                     recorder.record_opened(attempt, session.meter());
                     let slot = SessionSlot { route: RouteSlot::Lease { lease }, _resource: resource_slot };
+                    let session = match shapers {
+                        Some((resource, group)) => session.with_shapers(resource, group),
+                        None => session,
+                    };
                     return Ok(OpenedSession { session, slot });
                 }
                 Err(failed) => failed,

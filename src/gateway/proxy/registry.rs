@@ -38,6 +38,7 @@ mod grant_evidence;
 mod group;
 mod health;
 mod hedged_group_requests;
+mod inbound_pacing;
 mod quorum_view;
 mod report_budget;
 mod routing;

@@ -26,8 +26,8 @@ use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
     AgentObservation, AgentTunnel, GroupObservation, ReportBudget, TunnelAdmissionError,
-    checkpoints::CheckpointState, drill::Drill, health::HealthTracker, quorum_view::AgentSnapshot,
-    tunnel::MAX_TUNNELS_PER_AGENT,
+    checkpoints::CheckpointState, drill::Drill, health::HealthTracker, inbound_pacing::InboundPacing,
+    quorum_view::AgentSnapshot, tunnel::MAX_TUNNELS_PER_AGENT,
 };
 
 #[derive(Debug)]
@@ -55,6 +55,7 @@ pub(super) struct GroupEntryState {
     /// The gateway's view of the group. It outlives the tunnels, so that listeners stay open during an
     /// outage.
     pub(super) view: Option<Arc<Snapshot>>,
+    pub(super) pacing: InboundPacing,
     pub(super) checkpoint: CheckpointState,
     pub(super) balancer: Balancer,
     retry_budget: RetryBudget,
@@ -84,6 +85,7 @@ impl GroupEntry {
             revoked: BTreeSet::new(),
             grants: GrantLedger::default(),
             view: None,
+            pacing: InboundPacing::default(),
             checkpoint: CheckpointState::default(),
             balancer: Balancer::default(),
             retry_budget: RetryBudget::new(now),

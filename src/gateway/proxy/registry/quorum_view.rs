@@ -149,6 +149,9 @@ impl GroupEntryState {
         }
         self.merge_live_status(&mut view);
         if self.view.as_deref() != Some(&view) {
+            if self.view.as_ref().is_none_or(|old| old.document != view.document) {
+                self.pacing.apply_config(&view);
+            }
             self.view = Some(Arc::new(view));
         }
     }

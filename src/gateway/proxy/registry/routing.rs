@@ -15,7 +15,7 @@ use warren_core::{
     id::{AgentId, Name},
     state::{DEFAULT_WEIGHT, HealthState, MemberAdminState, Revision},
 };
-use warren_tunnel::Liveness;
+use warren_tunnel::{Liveness, shaper::ShaperPair};
 
 use super::{
     AgentTunnel, GroupEntry,
@@ -72,6 +72,8 @@ pub(crate) struct ChosenAgent {
     pub(crate) min_revision: Revision,
     /// The resource's own resume timeout, if it has one.
     pub(crate) resume_timeout: Option<Duration>,
+    /// The resource's and the group's shapers, if either has an inbound bandwidth limit.
+    pub(crate) shapers: Option<(ShaperPair, ShaperPair)>,
 }
 
 /// Counts a session against its agent and tunnel until it is dropped. Counting starts at routing time, so
@@ -215,7 +217,8 @@ impl GroupEntryState {
         let own = self.members.get(&id).and_then(|member| member.snapshot()?.resources.get(resource));
         let min_revision = required_revision(known, own.map(Arc::as_ref));
         let (revision, resume_timeout) = (known.revision, known.resource.resume_timeout);
-        RouteResult::Agent(ChosenAgent { plan, lease, name, revision, min_revision, resume_timeout })
+        let shapers = self.pacing.shapers_for(resource);
+        RouteResult::Agent(ChosenAgent { plan, lease, name, revision, min_revision, resume_timeout, shapers })
     }
 }
 

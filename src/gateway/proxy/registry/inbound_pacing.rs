@@ -1,0 +1,37 @@
+//! Paces what this gateway sends to a group that has a bandwidth limit.
+//!
+//! The agents enforce the limit by withholding flow control credit. That does not keep a new or idle session
+//! from sending its whole window in one burst, which would fill the link's queue. Pacing here does.
+
+use std::collections::BTreeMap;
+
+use warren_api::convert::Snapshot;
+use warren_core::{bandwidth::TrafficDirection, config::GroupConfig, id::Name};
+use warren_tunnel::shaper::ShaperPair;
+
+/// The shapers of a group's inbound limits, by resource. `None` stands for the whole group.
+#[derive(Debug, Default)]
+pub(super) struct InboundPacing(BTreeMap<Option<Name>, ShaperPair>);
+
+impl InboundPacing {
+    /// Applies the limits in `view`, also to the open sessions that are already paced.
+    pub(super) fn apply_config(&mut self, view: &Snapshot) {
+        let of_group = GroupConfig::parse_without_resources(&view.document).unwrap_or_default().bandwidth;
+        let resources = view.resources.iter().map(|(name, entry)| (Some(name), entry.resource.bandwidth));
+        let mut previous = std::mem::take(&mut self.0);
+        for (resource, limit) in resources.chain([(None, of_group)]) {
+            let Some(rate) = limit.bytes_per_second(TrafficDirection::Inbound) else { continue };
+            let key = resource.cloned();
+            let shapers = previous.remove(&key).unwrap_or_default();
+            shapers.send.set_rate(Some(rate));
+            self.0.insert(key, shapers);
+        }
+        previous.values().for_each(|shapers| shapers.send.set_rate(None));
+    }
+
+    /// Returns the resource's and the group's shapers, unless neither has a limit.
+    pub(super) fn shapers_for(&self, resource: &Name) -> Option<(ShaperPair, ShaperPair)> {
+        let [own, group] = [Some(resource.clone()), None].map(|key| self.0.get(&key).cloned());
+        (own.is_some() || group.is_some()).then(|| (own.unwrap_or_default(), group.unwrap_or_default()))
+    }
+}
