@@ -23,6 +23,7 @@ mod session;
 mod tests;
 mod timestamp;
 mod token;
+mod tunnel;
 
 pub(crate) use agent::AgentView;
 pub(crate) use caller::{CallerView, NewCallerView};

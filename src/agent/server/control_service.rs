@@ -32,7 +32,7 @@ use warren_core::{
     status::ConditionSet,
 };
 use warren_group::{Group, ProposeError, SignedRequest, TrustUpdate};
-use warren_tunnel::OpenResult;
+use warren_tunnel::{Bundles, OpenResult};
 
 use crate::{
     config::ReloadableConfig,
@@ -77,6 +77,7 @@ pub(crate) struct ControlContext {
     /// setting.
     config: watch::Receiver<Arc<ReloadableConfig>>,
     prober: Option<Prober>,
+    tunnels: Option<Bundles>,
     probe_permits: Arc<Semaphore>,
     log_buffer: Option<LogBuffer>,
     checkpoints: Option<Arc<ConfigCheckpoints>>,
@@ -100,6 +101,7 @@ impl ControlContext {
             started_at: Instant::now(),
             config: watch::channel(Arc::default()).1,
             prober: None,
+            tunnels: None,
             probe_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)),
             log_buffer: None,
             checkpoints: None,
@@ -120,6 +122,11 @@ impl ControlContext {
         log_buffer: LogBuffer,
     ) -> Self {
         Self { config, prober: Some(prober), log_buffer: Some(log_buffer), ..self }
+    }
+
+    /// Samples the tunnels' TCP statistics for each report, which also keeps their metrics current.
+    pub(crate) fn with_tcp_stats(self, tunnels: Bundles) -> Self {
+        Self { tunnels: Some(tunnels), ..self }
     }
 
     /// Enables config checkpoints.
@@ -153,6 +160,9 @@ impl ControlContext {
             uptime_s: self.started_at.elapsed().as_secs(),
             certificate_expires_s: expires.unwrap_or_default().as_secs(),
             site_key: site_key.unwrap_or_default(),
+            tcp_stats: convert::tcp_stats_to_proto(
+                self.tunnels.iter().flat_map(Bundles::sample_tcp_stats).collect(),
+            ),
             time_ms: now_ms(),
             bandwidth: self.config.borrow().bandwidth.to_optional_string(),
             conditions: convert::reported_conditions_to_proto(&self.conditions.borrow()),

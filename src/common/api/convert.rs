@@ -23,6 +23,7 @@ mod group_view_snapshot;
 mod raft_report;
 mod resources;
 mod secret_metadata;
+mod tcp_stats;
 mod usage;
 
 pub use change_request_decoder::{GroupChangeRequest, GroupOperation, decode_change_request};
@@ -39,6 +40,7 @@ pub use resources::{
     when_down,
 };
 pub use secret_metadata::secret_policy_to_proto;
+pub use tcp_stats::tcp_stats_to_proto;
 pub use usage::{set_usage, usage_from_proto, usage_to_proto};
 
 /// Why a protobuf message is invalid.

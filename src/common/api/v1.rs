@@ -129,6 +129,28 @@ pub struct HistoryEntry {
     #[prost(string, tag = "6")]
     pub via_agent: ::prost::alloc::string::String,
 }
+/// The sending kernel's statistics for one direction of a tunnel, since the tunnel was opened.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TcpStats {
+    /// The tunnel's number, or `bulk` for all bulk connections together.
+    #[prost(string, tag = "1")]
+    pub tunnel: ::prost::alloc::string::String,
+    /// Number of TCP connections that these statistics cover.
+    #[prost(uint32, tag = "2")]
+    pub connections: u32,
+    /// The congestion control algorithm, such as `bbr` or `cubic`.
+    #[prost(string, tag = "3")]
+    pub congestion_control: ::prost::alloc::string::String,
+    /// Smoothed round-trip time.
+    #[prost(message, optional, tag = "4")]
+    pub rtt: ::core::option::Option<::prost_types::Duration>,
+    /// Number of data segments sent, including retransmissions.
+    #[prost(uint64, tag = "5")]
+    pub segments_sent: u64,
+    /// Number of segments retransmitted.
+    #[prost(uint64, tag = "6")]
+    pub segments_retransmitted: u64,
+}
 /// An agent's own measurement of its CPU, memory, file descriptor or disk usage.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Usage {
@@ -1194,6 +1216,9 @@ pub struct Reachability {
 pub struct SelfReport {
     #[prost(uint64, tag = "1")]
     pub resident_bytes: u64,
+    /// TCP statistics of the agent's tunnels. Linux only.
+    #[prost(message, repeated, tag = "50")]
+    pub tcp_stats: ::prost::alloc::vec::Vec<TcpStats>,
     #[prost(uint32, tag = "2")]
     pub sessions: u32,
     /// Seconds since the process started.
@@ -4596,6 +4621,12 @@ pub struct GroupMember {
     /// Round-trip time of the agent's fastest tunnel. Absent if unknown.
     #[prost(message, optional, tag = "14")]
     pub rtt: ::core::option::Option<::prost_types::Duration>,
+    /// TCP statistics of each tunnel from the site to the gateway. Empty unless the agent is connected and runs on Linux.
+    #[prost(message, repeated, tag = "50")]
+    pub outbound_tcp: ::prost::alloc::vec::Vec<TcpStats>,
+    /// TCP statistics of each tunnel from this gateway to the site.
+    #[prost(message, repeated, tag = "51")]
+    pub inbound_tcp: ::prost::alloc::vec::Vec<TcpStats>,
     /// The agent's health as observed by its peers. Absent until the agent has joined the group.
     #[prost(message, optional, tag = "15")]
     pub health: ::core::option::Option<Health>,

@@ -31,6 +31,7 @@ pub mod state;
 pub mod status;
 pub mod target_health;
 pub mod target_usage;
+pub mod tcp_stats;
 pub mod text_file;
 pub mod threads;
 mod tls_verifier_macro;

@@ -29,6 +29,7 @@ mod open;
 mod resume_timeout;
 mod session_slot;
 mod stream;
+mod tcp_stats;
 #[cfg(test)]
 mod tests;
 mod websocket_io;
@@ -75,6 +76,9 @@ fn attach_tunnel<S: AsyncRead + AsyncWrite + Unpin>(
     frames: Vec<crate::frame::Frame>,
 ) -> (TunnelHandle, Driver<S>) {
     let role = tunnel.role();
+    if let Some(socket) = &wire.tracked_socket {
+        shared.sockets.add(socket);
+    }
     let key = shared.join(tunnel);
     let signals = Arc::new(TunnelSignals::new(key));
     let driver = Driver::new(wire, frames, role, shared.clone(), signals.clone());

@@ -166,6 +166,10 @@ impl Tunnel {
         self.role
     }
 
+    pub(crate) fn own_hello(&self) -> &Hello {
+        &self.hello
+    }
+
     /// The tunnel's limits and timeouts.
     pub fn config(&self) -> &Config {
         &self.config

@@ -21,6 +21,12 @@ pub const RESUMED_TOTAL: &str = "warren_tunnel_sessions_resumed_total";
 pub const CLOSED_TOTAL: &str = "warren_tunnel_closed_total";
 /// Round-trip times of pings.
 pub const RTT_SECONDS: &str = "warren_tunnel_rtt_seconds";
+/// The kernel's smoothed round-trip time of each tunnel.
+pub const TCP_RTT_SECONDS: &str = "warren_tunnel_tcp_rtt_seconds";
+/// TCP data segments sent.
+pub const TCP_SEGMENTS_TOTAL: &str = "warren_tunnel_tcp_segments_total";
+/// TCP segments retransmitted.
+pub const TCP_RETRANSMITS_TOTAL: &str = "warren_tunnel_tcp_retransmits_total";
 /// Tunnels closed because the peer violated the protocol.
 pub const PROTOCOL_ERRORS_TOTAL: &str = "warren_tunnel_protocol_errors_total";
 
@@ -67,6 +73,24 @@ pub const CATALOG: &[MetricInfo] = &[
         kind: MetricKind::Histogram,
         labels: &[],
         help: "Round-trip time of tunnel pings in seconds.",
+    },
+    MetricInfo {
+        name: TCP_RTT_SECONDS,
+        kind: MetricKind::Gauge,
+        labels: &["tunnel", "congestion_control"],
+        help: "The kernel's smoothed round-trip time of each tunnel, in seconds. Reported by agents on Linux only.",
+    },
+    MetricInfo {
+        name: TCP_SEGMENTS_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["tunnel", "congestion_control"],
+        help: "Number of TCP data segments sent on agents' tunnels, including retransmissions. Linux only. The `tunnel` label is the tunnel's number or `bulk` on an agent, and `all` on a gateway.",
+    },
+    MetricInfo {
+        name: TCP_RETRANSMITS_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["tunnel", "congestion_control"],
+        help: "Number of TCP segments retransmitted on agents' tunnels. Linux only.",
     },
     MetricInfo {
         name: PROTOCOL_ERRORS_TOTAL,

@@ -22,6 +22,7 @@ use warren_core::{
     id::{AgentId, GroupId, Name},
     quorum_view::VoterSet,
     status::GroupAssessment,
+    tcp_stats::TunnelTcpStats,
 };
 use warren_identity::{PeerIdentity, TokenKey};
 use warren_net::conditions::ProcessConditions;
@@ -355,6 +356,15 @@ impl Registry {
     pub fn stored_group_ids(&self) -> Vec<GroupId> {
         let groups = self.inner.groups.read();
         groups.values().filter(|group| group.exists_in_store()).map(|group| group.id).collect()
+    }
+
+    /// Returns this gateway's TCP statistics for the tunnels of each connected agent in the group.
+    pub fn tcp_stats(&self, group: GroupId) -> BTreeMap<AgentId, Vec<TunnelTcpStats>> {
+        let mut by_agent = BTreeMap::new();
+        for tunnel in self.get_group(group).map(|group| group.tunnels()).unwrap_or_default() {
+            by_agent.entry(tunnel.agent).or_insert_with(|| tunnel.handle.sample_tcp_stats());
+        }
+        by_agent
     }
 
     /// Returns one agent's tunnels.

@@ -352,6 +352,8 @@ impl AgentTunnelsInner {
                             warn!(agent = %identity.agent, tunnel = tunnel.id, misses, error = &error as &dyn Error, "tunnel echo check failed");
                         }
                     }
+                    // Keeps the metrics current.
+                    tunnel.handle.sample_tcp_stats();
                     if misses >= MAX_ECHO_FAILURES {
                         tunnel.handle.close(CloseReason::ConnectionLost, "echo check failed");
                     } else if let Some(detail) = self.check_agent_expiry(identity).await {

@@ -6,6 +6,7 @@ use warren_api::v1;
 
 use super::{
     ConditionView, DisplayTime, ResourceDetails, condition::render_conditions, member::MemberView, non_empty,
+    tunnel::TunnelView,
 };
 use crate::output::{TableRow, TextPage, View};
 
@@ -125,6 +126,14 @@ impl View for GroupStatusView {
         page.table(MemberView::COLUMNS, self.members.iter().map(MemberView::cells));
         if !self.resources.is_empty() {
             page.table(ResourceDetails::COLUMNS, self.resources.iter().map(TableRow::cells));
+        }
+        let tunnels = self
+            .members
+            .iter()
+            .flat_map(|member| member.tunnel_stats.iter().map(|tunnel| tunnel.cells(&member.name)));
+        let tunnels: Vec<_> = tunnels.collect();
+        if !tunnels.is_empty() {
+            page.table(TunnelView::COLUMNS, tunnels);
         }
         let problems: Vec<_> = self.members.iter().flat_map(MemberView::problem_rows).collect();
         if !problems.is_empty() {

@@ -6,7 +6,7 @@ use warren_api::time;
 use warren_api::v1;
 use warren_core::status::ConditionKind;
 
-use super::{ConditionView, DisplayTime};
+use super::{ConditionView, DisplayTime, tunnel::TunnelView};
 
 #[derive(Debug, Serialize)]
 pub(crate) struct MemberView {
@@ -24,6 +24,7 @@ pub(crate) struct MemberView {
     certificate_expires: DisplayTime,
     version: String,
     rtt_us: Option<u64>,
+    pub(super) tunnel_stats: Vec<TunnelView>,
     health: HealthView,
     /// Number of peers that can reach this agent, out of `peers_reporting`.
     reachable_from: u32,
@@ -74,6 +75,7 @@ impl MemberView {
             status: member.status().json_name(),
             role: member.role().json_name(),
             peer_path: peer_path(&member),
+            tunnel_stats: TunnelView::list(&member),
             conditions: ConditionView::list(&member.conditions, group, &member.id),
             id: member.id,
             name: member.name,

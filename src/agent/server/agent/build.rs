@@ -181,6 +181,7 @@ pub(super) async fn build(
         rustls_only: config.rustls_only,
         ..TunnelConfig::default()
     };
+    let bundles = Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default());
     let tunnel_context = TunnelContext {
         gateways: config.gateways.clone(),
         connector,
@@ -195,9 +196,10 @@ pub(super) async fn build(
         )
         .with_conditions(conditions.subscribe())
         .with_checkpoints(checkpoints)
+        .with_tcp_stats(bundles.clone())
         .with_diagnostics(live.subscribe(), health_checker.prober(), log_buffer),
         relay,
-        bundles: Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default()),
+        bundles,
         instance,
         certificate_rejected,
     };

@@ -322,6 +322,7 @@ fn bound_self_report(report: &mut v1::SelfReport, resources: &BTreeMap<Name, Arc
             && resolved.addresses.iter().all(|address| address.parse::<std::net::IpAddr>().is_ok())
     });
     report.resolved_targets.shrink_to_fit();
+    super::tcp_stats::bound_tcp_stats(&mut report.tcp_stats);
 }
 
 /// Returns a member in which only the fields for `attributes` are set.

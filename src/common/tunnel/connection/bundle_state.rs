@@ -36,6 +36,7 @@ pub(super) fn register_waker(slot: &mut Option<Waker>, cx: &Context<'_>) {
 #[derive(Debug)]
 pub(super) struct SharedBundle {
     pub(super) state: Mutex<BundleState>,
+    pub(super) sockets: super::tcp_stats::TrackedSockets,
 }
 
 /// The channels through which a tunnel's driver notifies its handles.
@@ -104,7 +105,7 @@ impl SharedBundle {
             tunnels: HashMap::default(),
             has_expiry_task: false,
         };
-        Arc::new(Self { state: Mutex::new(state) })
+        Arc::new(Self { state: Mutex::new(state), sockets: Default::default() })
     }
 
     /// Adds a tunnel to the bundle.

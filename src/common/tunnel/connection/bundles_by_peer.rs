@@ -11,11 +11,13 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Instant, sleep_until},
 };
+use warren_core::tcp_stats::TunnelTcpStats;
 
 use super::{
     Driver, NegotiatedTunnel, TunnelClosed, TunnelHandle, attach_tunnel,
     bundle_state::{SharedBundle, now},
     handshake,
+    tcp_stats::{MetricDetail, sample_sockets},
 };
 use crate::{
     frame::{Hello, ResetReason},
@@ -116,6 +118,12 @@ impl Bundles {
         };
         let reset_parked = |bundle: &mut Bundle| bundle.reset_parked(ResetReason::TunnelLost, detail, now());
         bundles.iter().map(|bundle| bundle.update_bundle(reset_parked)).sum()
+    }
+
+    /// Agent: returns the TCP statistics of all connections, and updates each tunnel's metrics.
+    pub fn sample_tcp_stats(&self) -> Vec<TunnelTcpStats> {
+        let sockets: Vec<_> = self.all_bundles().iter().flat_map(|bundle| bundle.sockets.list()).collect();
+        sample_sockets(&sockets, MetricDetail::PerTunnel)
     }
 
     fn all_bundles(&self) -> Vec<Arc<SharedBundle>> {

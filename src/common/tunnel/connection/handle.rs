@@ -9,11 +9,13 @@ use std::{
 };
 
 use tokio::sync::watch;
+use warren_core::tcp_stats::TunnelTcpStats;
 
 use super::{
     IncomingSession, OpenError, PendingOpen, SessionError, SessionStream, TunnelSignals,
     bundle_state::{SharedBundle, now},
     session_slot::SessionSlot,
+    tcp_stats::{MetricDetail, sample_sockets},
 };
 use crate::{
     frame::{CloseReason, Hello, OpenRequest, ResetReason},
@@ -221,6 +223,12 @@ impl TunnelHandle {
     /// Subscribes to changes in readiness, liveness, draining and closure.
     pub fn status(&self) -> watch::Receiver<TunnelStatus> {
         self.signals.status.subscribe()
+    }
+
+    /// Gateway: returns the TCP statistics of all connections to this tunnel's peer, and adds them to the
+    /// process's totals in the metrics.
+    pub fn sample_tcp_stats(&self) -> Vec<TunnelTcpStats> {
+        sample_sockets(&self.shared.sockets.list(), MetricDetail::Total)
     }
 
     /// Returns the tunnel's current counters.

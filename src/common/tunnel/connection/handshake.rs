@@ -36,6 +36,8 @@ impl NegotiatedTunnel<TlsStream> {
     /// [`Config::rustls_only`](crate::Config::rustls_only) is off, and [early close
     /// detection](Self::with_close_check).
     pub fn with_tls_optimizations(mut self) -> Self {
+        let is_agent = self.tunnel.role() == TunnelRole::Agent;
+        self.wire.track_socket(if is_agent { self.tunnel.own_hello() } else { &self.peer });
         self.wire.enable_tls_optimizations(self.tunnel.config().rustls_only);
         self
     }

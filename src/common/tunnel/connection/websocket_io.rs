@@ -4,15 +4,17 @@ use std::{
     future::Future,
     io::{self, IoSlice},
     pin::{Pin, pin},
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
-use warren_net::tls::TlsStream;
+use warren_net::{tcp_info::TcpEndpoints, tls::TlsStream};
 
+use super::tcp_stats::TrackedSocket;
 use crate::{
-    frame::{Frame, FrameDecoder},
+    frame::{Frame, FrameDecoder, Hello},
     machine::ProtocolError,
     websocket::{self, Opcode, WebSocketItem, WebSocketSide},
 };
@@ -32,6 +34,7 @@ type ReadChunksFn<S> = fn(&mut S, &mut Context<'_>, &mut Vec<BytesMut>) -> Poll<
 pub(super) struct Transport<S> {
     stream: S,
     side: WebSocketSide,
+    pub(super) tracked_socket: Option<Arc<TrackedSocket>>,
     read_buffer: BytesMut,
     /// A zero-copy alternative to `read_buffer`, if the stream supports it.
     read_chunks: Option<ReadChunksFn<S>>,
@@ -60,6 +63,11 @@ pub(super) enum ReadOutcome {
 }
 
 impl Transport<TlsStream> {
+    pub(super) fn track_socket(&mut self, agent_hello: &Hello) {
+        self.tracked_socket = TcpEndpoints::of(self.stream.socket())
+            .map(|endpoints| TrackedSocket::new(endpoints, agent_hello));
+    }
+
     pub(super) fn enable_tls_optimizations(&mut self, rustls_only: bool) {
         if !rustls_only {
             self.stream.use_own_record_layer();
@@ -76,6 +84,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
         Self {
             stream,
             side,
+            tracked_socket: None,
             read_buffer: BytesMut::from(read_buf),
             read_chunks: None,
             chunks: Vec::new(),

@@ -296,6 +296,11 @@ impl GroupOverview {
             version: version.or_else(|| record.map(|record| record.version.clone())).unwrap_or_default(),
             health: replicated.map(|replicated| convert::health_to_proto(&replicated.health)),
             rtt: connection.and_then(|connection| connection.rtt()).map(time::duration),
+            outbound_tcp: report
+                .filter(|_| self.tunnel_count(id) > 0)
+                .map(|report| report.self_report.tcp_stats.clone())
+                .unwrap_or_default(),
+            inbound_tcp: Vec::new(),
             problems: view.map(|view| unhealthy_resources(view, id)).unwrap_or_default(),
             tier: replicated.map_or(0, |replicated| replicated.tier.into()),
             message: health.map(|health| health.reason.clone()).unwrap_or_default(),

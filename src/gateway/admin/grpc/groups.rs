@@ -78,6 +78,12 @@ impl Groups for AdminServices {
         let resources =
             resources.map(|(name, resource)| resources::resource_to_proto(&api, &overview, name, resource));
         let mut status = overview.to_group_status(resources.collect());
+        for (agent, stats) in api.context.registry.tcp_stats(overview.group.id) {
+            let id = agent.to_string();
+            if let Some(member) = status.members.iter_mut().find(|member| member.id == id) {
+                member.inbound_tcp = warren_api::convert::tcp_stats_to_proto(stats);
+            }
+        }
         if matches!(api.store.scope(), Scope::All) {
             let conditions = api.context.registry.gateway_conditions().current();
             status.gateway_conditions = warren_api::convert::conditions_to_proto(&conditions);
