@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use warren_testkit::{
     history::EditorLoad,
+    netns::{Bbr, LinkProfile, run_isolated},
     requirements::{Requirement, require},
 };
 
@@ -50,6 +51,15 @@ pub struct Options {
     /// The longest duration of a fault.
     pub max_fault_duration: Duration,
     pub load: ChaosLoad,
+    /// `None` keeps all traffic on loopback.
+    pub uplink: Option<LossyUplink>,
+}
+
+/// An emulated link that every tunnel crosses twice: from the agent to its relay, and on to the gateway.
+#[derive(Debug, Clone, Copy)]
+pub struct LossyUplink {
+    pub link: LinkProfile,
+    pub bbr: Bbr,
 }
 
 /// The load that runs during the faults.
@@ -59,7 +69,9 @@ pub struct ChaosLoad {
     pub opens_per_second: u32,
     /// Number of concurrent long-lived sessions. Each is replaced when it ends.
     pub interactive_sessions: u32,
-    /// Bytes per second in each direction of the bulk session.
+    /// Number of concurrent bulk sessions.
+    pub bulk_sessions: u32,
+    /// Bytes per second in each direction of a bulk session.
     pub bulk_rate: u64,
     pub editors: EditorLoad,
 }
@@ -70,20 +82,28 @@ impl Options {
         let load = ChaosLoad {
             opens_per_second: 8,
             interactive_sessions: 9,
+            bulk_sessions: 1,
             bulk_rate: 128 << 10,
             editors: EditorLoad { clients: 3, interval: Duration::from_millis(400) },
         };
         let max_fault_duration = Duration::from_secs(70);
-        Self { seed, duration, members: 3, faults_per_minute: 12.0, max_fault_duration, load }
+        Self { seed, duration, members: 3, faults_per_minute: 12.0, max_fault_duration, load, uplink: None }
     }
 }
 
 /// Performs a chaos run and passes each event to `log`. After a panic, the site's directories are kept.
-pub fn run(options: &Options, mut log: impl FnMut(&str)) -> Report {
+pub fn run(options: &Options, log: impl FnMut(&str) + Send) -> Report {
     // Warren makes itself non-dumpable, so only root can count its file descriptors to detect leaks.
     require(&[Requirement::Root]);
+    match options.uplink {
+        Some(_) => run_isolated(|| run_schedule(options, log)),
+        None => run_schedule(options, log),
+    }
+}
+
+fn run_schedule(options: &Options, mut log: impl FnMut(&str)) -> Report {
     let plan = schedule::generate(options);
-    let mut cluster = cluster::ChaosCluster::start(options.members);
+    let mut cluster = cluster::ChaosCluster::start(options.members, options.uplink);
     log(&format!(
         "seed {}: {} faults scheduled; logs in {}",
         options.seed,

@@ -69,6 +69,10 @@ jobs:
             run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m
           - name: chaos-two-agents
             run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m --agents 2
+          - name: chaos-packet-loss
+            run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m --loss 0.5
+          - name: chaos-packet-loss-without-bbr
+            run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m --loss 0.5 --no-bbr
           - name: faults
             run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- faults --rounds 3
           - name: load

@@ -94,8 +94,11 @@ impl Callers {
         for _ in 0..load.interactive_sessions {
             callers.spawn(move |inner, stop| inner.run_interactive_sessions(interactive, stop));
         }
-        let (bulk_target, bulk) = (cluster.bulk_target.clone(), cluster.bulk);
-        callers.spawn(move |inner, stop| inner.run_bulk_sessions(bulk, &bulk_target, load.bulk_rate, stop));
+        for _ in 0..load.bulk_sessions {
+            let (bulk_target, bulk) = (cluster.bulk_target.clone(), cluster.bulk);
+            callers
+                .spawn(move |inner, stop| inner.run_bulk_sessions(bulk, &bulk_target, load.bulk_rate, stop));
+        }
         for address in cluster.forbidden {
             callers.spawn(move |inner, stop| inner.run_forbidden_sessions(address, stop));
         }

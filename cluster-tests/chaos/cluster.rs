@@ -19,12 +19,13 @@ use warren_testkit::{
     history::ConfigEditors,
     http,
     load::{BulkTarget, InteractiveTarget},
+    netns::Wan,
     relay,
     rpc::admin::{ConfigDocument, GetConfigRequest, RevisionResponse, SetConfigRequest},
     target,
 };
 
-use super::{Options, backups, ledger::DRAIN_TIMEOUT, schedule::CERTIFICATE_LIFETIME};
+use super::{LossyUplink, Options, backups, ledger::DRAIN_TIMEOUT, schedule::CERTIFICATE_LIFETIME};
 
 /// Detailed logs, so that a logged secret is found.
 const LOG_FILTER: &str = "info,warren_admin=debug,warren_gateway=debug,warren_proxy=debug,warren_agent=debug,warren_exec=debug,warren_files=debug,warren_secrets=debug,warren_group=debug,warren_identity=debug";
@@ -49,6 +50,7 @@ pub(super) struct ChaosCluster {
     denied_connections: Arc<AtomicUsize>,
     /// All tokens that were created.
     pub(super) tokens: Vec<String>,
+    wan: Option<Arc<Wan>>,
 }
 
 /// The relays of one agent.
@@ -61,6 +63,8 @@ pub(super) struct AgentRelays {
     /// Reserves the port on which the agent listens.
     _port: OwnedFd,
     listen_addr: SocketAddr,
+    /// The link behind which `tunnels` runs, if any.
+    wan: Option<Arc<Wan>>,
 }
 
 /// An agent process that runs for only part of the run.
@@ -71,18 +75,20 @@ pub(super) struct TemporaryAgent {
 }
 
 impl ChaosCluster {
-    pub(super) fn start(members: usize) -> Self {
+    pub(super) fn start(members: usize, uplink: Option<LossyUplink>) -> Self {
+        let wan = uplink.map(|uplink| Arc::new(Wan::new(uplink.link, uplink.bbr)));
+        let lifetime = CERTIFICATE_LIFETIME.as_secs();
         let drain = format!("{}s", DRAIN_TIMEOUT.as_secs());
         let mut site = Site::builder()
             .gateway_args(&["--drain-timeout", &drain, "--log", LOG_FILTER])
-            .gateway_config(&format!("certificate_lifetime: {}s\n", CERTIFICATE_LIFETIME.as_secs()))
+            .gateway_config(&format!("certificate_lifetime: {lifetime}s\naliases: [{}]\n", Wan::REMOTE_IP))
             .start();
         let file = site.path("agent.yaml");
         fs::write(file, format!("egress:\n  deny: [{EGRESS_DENIED_IP}/32]\n")).expect("the site's directory");
         let mut member_relays = Vec::new();
         let mut tokens = Vec::new();
         for number in 1..=members {
-            let (relays, token) = (AgentRelays::new(&site), site.create_token(&[]));
+            let (relays, token) = (AgentRelays::new(&site, wan.clone()), site.create_token(&[]));
             let name = format!("agent-{number}");
             let mut agent = launch_agent(&site, &name, &name, &relays, &token);
             agent.id = wait_for_id(&mut agent);
@@ -114,6 +120,7 @@ impl ChaosCluster {
             bulk_target,
             denied_connections,
             tokens,
+            wan,
         }
     }
 
@@ -125,7 +132,7 @@ impl ChaosCluster {
     /// Starts one more agent.
     pub(super) fn start_temporary_agent(&mut self, token: &str) {
         self.temporary_agent_count += 1;
-        let relays = AgentRelays::new(&self.site);
+        let relays = AgentRelays::new(&self.site, self.wan.clone());
         let name = format!("newcomer-{}", self.temporary_agent_count);
         let agent = launch_agent(&self.site, &name, &name, &relays, token);
         self.temporary_agent = Some(TemporaryAgent { agent, _relays: relays });
@@ -134,7 +141,7 @@ impl ChaosCluster {
 
     /// Starts a copy of a running member, which listens at another address.
     pub(super) fn start_clone(&mut self, index: usize) {
-        let (original, relays) = (&self.site.agents[index], AgentRelays::new(&self.site));
+        let (original, relays) = (&self.site.agents[index], AgentRelays::new(&self.site, self.wan.clone()));
         backups::snapshot(&original.process, &original.data_dir(), &self.site.path("clone").join("data"));
         let agent = launch_agent(&self.site, "clone", &original.name, &relays, &self.tokens[index]);
         self.clone = Some(TemporaryAgent { agent, _relays: relays });
@@ -184,14 +191,28 @@ impl TemporaryAgent {
 }
 
 impl AgentRelays {
-    fn new(site: &Site) -> Self {
+    fn new(site: &Site, wan: Option<Arc<Wan>>) -> Self {
+        let gateway = site.listen_addr();
         let (port, listen_addr) = relay::reserve_port();
         Self {
-            tunnels: Relay::start(site.listen_addr()),
+            tunnels: at_far_end(wan.as_deref(), || Relay::start(gateway)),
             peers: Relay::start(listen_addr),
             _port: port,
             listen_addr,
+            wan,
         }
+    }
+
+    pub(super) fn heal_tunnels(&self) {
+        // This may listen again, which must happen in the relay's namespace.
+        at_far_end(self.wan.as_deref(), || self.tunnels.heal());
+    }
+}
+
+fn at_far_end<T: Send>(wan: Option<&Wan>, work: impl FnOnce() -> T + Send) -> T {
+    match wan {
+        Some(wan) => wan.run_remotely(work),
+        None => work(),
     }
 }
 

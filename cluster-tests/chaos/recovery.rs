@@ -31,7 +31,7 @@ pub(super) fn wait_for_recovery(
     let started = Instant::now();
     cluster.temporary_agent = None;
     for relays in &cluster.relays {
-        relays.tunnels.heal();
+        relays.heal_tunnels();
         relays.peers.heal();
     }
     let admin = cluster.site.admin_client();

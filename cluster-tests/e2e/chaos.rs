@@ -3,8 +3,11 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Parser;
-use warren_cluster_tests::chaos::{self, Options};
-use warren_testkit::load::seed_from_env;
+use warren_cluster_tests::chaos::{self, LossyUplink, Options};
+use warren_testkit::{
+    load::seed_from_env,
+    netns::{Bbr, LinkProfile},
+};
 
 #[derive(Debug, Parser)]
 #[command(name = "e2e chaos", about = "A random mix of faults under load, then healing")]
@@ -24,18 +27,32 @@ struct ChaosArgs {
     /// No fault lasts longer
     #[arg(long, default_value = "70s", value_parser = parse_duration)]
     hold: Duration,
+    /// Send the tunnels over an emulated link that loses this percentage of packets, and add bulk traffic
+    #[arg(long, value_name = "PERCENT")]
+    loss: Option<f64>,
+    /// Make BBR unavailable on that link
+    #[arg(long, requires = "loss")]
+    no_bbr: bool,
 }
 
 pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
     let args = ChaosArgs::parse_from(["e2e chaos".to_owned()].into_iter().chain(args));
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     let seed = args.seed.unwrap_or_else(|| seed_from_env(now.as_secs()));
-    let options = Options {
+    let mut options = Options {
         members: args.agents.into(),
         faults_per_minute: args.rate,
         max_fault_duration: args.hold,
         ..Options::new(seed, args.duration)
     };
+    if let Some(loss_percent) = args.loss {
+        let rtt = Duration::from_millis(20);
+        let link = LinkProfile { megabits: 100.0, rtt, loss_percent, queue: rtt };
+        let bbr = if args.no_bbr { Bbr::Unavailable } else { Bbr::Available };
+        options.uplink = Some(LossyUplink { link, bbr });
+        // Enough to fill a congestion window, so that bulk connections are in use when faults strike.
+        (options.load.bulk_sessions, options.load.bulk_rate) = (3, 256 << 10);
+    }
     let report = chaos::run(&options, |line| println!("{line}"));
     println!("{report}");
     println!("{}", report.to_json());

@@ -57,7 +57,7 @@ impl FaultInjector<'_> {
             let (agent, relays) = (&self.cluster.site.agents[index], &self.cluster.relays[index]);
             match active.fault {
                 Fault::Freeze(_) => agent.process.thaw(),
-                Fault::BlackHole(..) | Fault::Refuse(_) | Fault::Isolate(_) => relays.tunnels.heal(),
+                Fault::BlackHole(..) | Fault::Refuse(_) | Fault::Isolate(_) => relays.heal_tunnels(),
                 Fault::Delay(..) => relays.tunnels.set_delay(Duration::ZERO),
                 Fault::PeerBlackHole(..) => relays.peers.heal(),
                 Fault::PeerDelay(..) => relays.peers.set_delay(Duration::ZERO),
