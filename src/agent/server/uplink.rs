@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 
@@ -18,7 +18,7 @@ use warren_core::{
     uplink::{self, DisconnectReason, UplinkCommand},
 };
 use warren_net::dial::Connector;
-use warren_tunnel::{Bundles, CloseReason, TunnelHandle};
+use warren_tunnel::{Bundles, CloseReason, TunnelHandle, replica::GatewaySelector};
 
 use crate::{
     config::GatewayUrl,
@@ -74,6 +74,8 @@ pub(crate) struct TunnelContext {
     pub(crate) bundles: Bundles,
     /// Identifies this process, so that a gateway can tell it from another one with the same identity.
     pub(crate) instance: AgentInstance,
+    /// The number of dials so far, from which each connection gets the sequence number in its hello.
+    pub(crate) dial_count: Arc<AtomicU64>,
     /// Notified whenever a gateway rejects the agent's certificate, which a renewal may fix.
     pub(crate) certificate_rejected: watch::Sender<()>,
 }
@@ -178,6 +180,12 @@ impl Uplink {
                     slot,
                     connection_seq,
                     gateway: self.context.gateways[gateway].clone(),
+                    selectors: self
+                        .machine
+                        .replicas_to_avoid(slot)
+                        .into_iter()
+                        .map(GatewaySelector::Except)
+                        .collect(),
                     context: self.context.clone(),
                     tunnels: self.tunnels.clone(),
                     events: self.events.0.clone(),
@@ -214,6 +222,11 @@ impl Uplink {
             TunnelEvent::Connected => {
                 self.refusal = None;
                 self.machine.on_connected(slot, connection_seq, now);
+            }
+            TunnelEvent::Replica(id) => self.machine.on_replica_identified(slot, connection_seq, id),
+            TunnelEvent::Declined => {
+                tracing::debug!(slot, "reached the same gateway again, keeping the tunnel");
+                self.machine.on_disconnected(slot, connection_seq, DisconnectReason::Duplicate, now, random);
             }
             TunnelEvent::Verified => self.machine.on_verified(slot, connection_seq, now),
             TunnelEvent::Draining => self.machine.on_gateway_draining(slot, connection_seq, now, random),

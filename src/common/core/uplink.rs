@@ -8,10 +8,11 @@
 //! has an increasing epoch, and events for replaced connections are ignored.
 //!
 //! If one gateway has two tunnels and another has none, a slot periodically dials the unused gateway. It
-//! keeps its old connection until the new one is verified.
+//! keeps its old connection until the new one is verified. Behind a load balancer, one URL leads to several
+//! gateways, so tunnels are also compared by the ID of the gateway that answered.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     time::{Duration, Instant},
 };
 
@@ -156,6 +157,23 @@ impl Uplink {
         }
     }
 
+    /// Records that a connection has reached the gateway with the ID `replica`, and that its URL may also lead
+    /// to other gateways.
+    pub fn on_replica_identified(&mut self, slot: usize, epoch: u64, replica: u64) {
+        if let Some(slot) = self.current_slot(slot, epoch) {
+            slot.set_replica(replica);
+        }
+    }
+
+    /// The IDs of the gateways that this slot's current dial must not reach. If it moves a working tunnel, these
+    /// are the gateways that already have one.
+    pub fn replicas_to_avoid(&self, slot: usize) -> BTreeSet<u64> {
+        let Some(left) = self.slots.get(slot).and_then(TunnelSlot::spare_replica) else {
+            return BTreeSet::new();
+        };
+        self.slots.iter().filter_map(TunnelSlot::replica).chain([left]).collect()
+    }
+
     /// Records that the gateway has used a connection, which proves that it carries data.
     pub fn on_verified(&mut self, slot: usize, epoch: u64, now: Instant) {
         self.revoked = false;
@@ -241,6 +259,7 @@ impl Uplink {
             self.rebalance_at = None;
             match self.redundant_slot() {
                 Some(index) if !self.has_tunnel_to(self.choose_gateway(index, now)) => self.dial(index, now),
+                Some(index) if self.uses_every_url() => self.dial(index, now),
                 _ => self.schedule_rebalance(now),
             }
         }

@@ -9,7 +9,7 @@ use hyper::{
     Request, Response, StatusCode, Uri,
     body::Incoming,
     client::conn::http1,
-    header::{self, HeaderName, HeaderValue},
+    header::{self, HeaderMap},
 };
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
@@ -63,37 +63,22 @@ pub async fn dial(
     connect_and_upgrade(&gateway, gateway.server_name()?, tls, connector).await
 }
 
-/// Like [`dial`], for a caller that authenticates with an `Authorization` header instead of a certificate.
+/// Like [`dial`], with additional headers in the upgrade request.
 ///
 /// # Errors
 ///
 /// Fails like [`dial`].
-pub async fn dial_with_token(
+pub async fn dial_with_headers(
     url: &str,
     tls: Arc<ClientConfig>,
     connector: &dyn Connector,
-    authorization: HeaderValue,
+    headers: HeaderMap,
 ) -> Result<DialedStream, DialError> {
-    dial_with_header(url, tls, connector, header::AUTHORIZATION, authorization).await
-}
-
-/// Like [`dial`], with an additional header in the upgrade request.
-///
-/// # Errors
-///
-/// Fails like [`dial`].
-pub async fn dial_with_header(
-    url: &str,
-    tls: Arc<ClientConfig>,
-    connector: &dyn Connector,
-    name: HeaderName,
-    value: HeaderValue,
-) -> Result<DialedStream, DialError> {
-    let gateway = TunnelUrl { header: Some((name, value)), ..TunnelUrl::parse(url)? };
+    let gateway = TunnelUrl { headers, ..TunnelUrl::parse(url)? };
     connect_and_upgrade(&gateway, gateway.server_name()?, tls, connector).await
 }
 
-/// Like [`dial`], but verifies the certificate against `name` instead of the URL's host.
+/// Like [`dial_with_headers`], but verifies the certificate against `name` instead of the URL's host.
 ///
 /// # Errors
 ///
@@ -103,8 +88,9 @@ pub async fn dial_with_server_name(
     name: ServerName<'static>,
     tls: Arc<ClientConfig>,
     connector: &dyn Connector,
+    headers: HeaderMap,
 ) -> Result<DialedStream, DialError> {
-    connect_and_upgrade(&TunnelUrl::parse(url)?, name, tls, connector).await
+    connect_and_upgrade(&TunnelUrl { headers, ..TunnelUrl::parse(url)? }, name, tls, connector).await
 }
 
 async fn connect_and_upgrade(
@@ -146,8 +132,8 @@ struct TunnelUrl {
     /// The host and optional port as written in the URL. Used for the `Host` header and in errors.
     authority: String,
     path: String,
-    /// An additional request header, such as a caller's `Authorization`.
-    header: Option<(HeaderName, HeaderValue)>,
+    /// Additional request headers, such as a caller's `Authorization`.
+    headers: HeaderMap,
 }
 
 impl TunnelUrl {
@@ -171,7 +157,7 @@ impl TunnelUrl {
             port: authority.port_u16().unwrap_or(443),
             authority: authority.to_string(),
             path,
-            header: None,
+            headers: HeaderMap::new(),
         })
     }
 }
@@ -206,9 +192,7 @@ async fn request_upgrade(gateway: &TunnelUrl, stream: TlsStream) -> Result<Diale
         .header(header::SEC_WEBSOCKET_KEY, &key)
         .body(Empty::<Bytes>::new())
         .map_err(|_| DialError::Url { url: format!("https://{}{}", gateway.authority, gateway.path) })?;
-    if let Some((name, value)) = &gateway.header {
-        request.headers_mut().insert(name.clone(), value.clone());
-    }
+    request.headers_mut().extend(gateway.headers.clone());
     let exchange = async {
         let response = sender.send_request(request).await.map_err(upgrade_failed)?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {

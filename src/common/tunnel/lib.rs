@@ -23,6 +23,7 @@ pub mod memory_budget;
 pub mod metrics;
 pub mod peer_relay;
 pub mod relay;
+pub mod replica;
 pub mod session;
 pub mod shaper;
 pub mod splice;

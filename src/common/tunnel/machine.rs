@@ -190,6 +190,11 @@ impl Tunnel {
         self.sessions.len()
     }
 
+    /// Whether the tunnel carries a resource session.
+    pub fn has_resource_session(&self) -> bool {
+        self.sessions.values().any(|entry| entry.kind == SessionKind::Resource)
+    }
+
     /// The number of opens that are not acknowledged yet.
     pub fn pending_opens(&self) -> usize {
         self.pending_opens

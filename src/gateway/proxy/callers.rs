@@ -22,6 +22,7 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
     config::{LoginProtocol, Protocol},
+    id::GatewayId,
     resource_hostname::Domain,
 };
 use warren_identity::{AccessKeys, CookieKey};
@@ -84,6 +85,8 @@ pub struct Callers {
 /// The settings of [`Callers`].
 #[derive(Debug)]
 pub struct CallersConfig {
+    /// This gateway's ID.
+    pub gateway: GatewayId,
     /// Derives S3 secret keys from token hashes.
     pub access_keys: AccessKeys,
     /// Encrypts browser session cookies.
@@ -149,6 +152,7 @@ impl Callers {
             services.clone(),
             logins.clone(),
             http.clone(),
+            config.gateway,
             config.tunnel,
             config.tunnel_budget,
         ));
@@ -293,6 +297,11 @@ impl Callers {
             let context = self.services.rejections.report_http(&error, client.address, key.as_ref());
             error.into_response(&context, matches!(kind, CallerRequestKind::Connect))
         })
+    }
+
+    /// Whether a request for a tunnel has a valid token.
+    pub(crate) async fn is_authenticated(&self, headers: &HeaderMap, client: &ClientInfo) -> bool {
+        !headers.contains_key(header::ORIGIN) && self.authenticate(headers, client).await.is_ok()
     }
 
     async fn authenticate(&self, headers: &HeaderMap, client: &ClientInfo) -> Result<Principal, CallerError> {

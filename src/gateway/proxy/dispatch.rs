@@ -284,6 +284,10 @@ impl Dispatcher {
         &self.inner.sessions
     }
 
+    pub(crate) fn peers(&self) -> &PeerGateways {
+        &self.inner.peers
+    }
+
     /// Returns whether this gateway runs without peers.
     pub(crate) fn is_standalone(&self) -> bool {
         self.inner.peers.is_standalone()

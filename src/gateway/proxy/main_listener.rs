@@ -30,7 +30,7 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto,
 };
-use rustls::{ServerConfig, server::ClientHello};
+use rustls::{ServerConfig, pki_types::CertificateDer, server::ClientHello};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::Semaphore,
@@ -40,8 +40,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Code;
 use tower::ServiceExt;
 use tracing::{debug, trace};
-use warren_core::config::LoginProtocol;
-use warren_identity::{GatewayIdentity, IdentityError, PeerIdentity, tls::failure_reason};
+use warren_core::{config::LoginProtocol, id::GatewayId};
+use warren_identity::{GatewayIdentity, PeerIdentity, tls::failure_reason};
 use warren_net::{listen::is_disconnect, preauth_pool::Ticket, tls::TlsStream};
 use warren_tunnel::accept_websocket;
 
@@ -51,8 +51,11 @@ use crate::{
     ingress::accept,
     metrics::{RejectionReason, count_rejection},
     peer_listener::PeerListener,
+    peering::PeerGateways,
     tunnels::AgentTunnels,
 };
+
+mod tunnel_routing;
 
 /// The ALPN protocols of the main port.
 pub const ALPN: &[&str] = &["h2", "http/1.1"];
@@ -90,6 +93,8 @@ pub struct MainListener {
     tls: Arc<ServerConfig>,
     router: Router,
     tunnels: AgentTunnels,
+    gateway: GatewayId,
+    peers: PeerGateways,
     peer_listener: PeerListener,
     callers: Callers,
     limits: ListenerLimits,
@@ -108,6 +113,8 @@ struct MainPortClient {
     info: ClientInfo,
     /// Set if the client presented a peer gateway's certificate.
     gateway: Option<GatewayIdentity>,
+    /// The client's certificate, which goes with a tunnel that is forwarded.
+    certificate: Option<CertificateDer<'static>>,
     /// The client has sent a request.
     has_sent_request: AtomicBool,
 }
@@ -123,7 +130,19 @@ impl MainListener {
         stop: CancellationToken,
     ) -> Arc<Self> {
         let connection_permits = Semaphore::new(limits.max_connections);
-        Arc::new(Self { tls, router, tunnels, peer_listener, callers, limits, connection_permits, stop })
+        let (gateway, peers) = (peer_listener.own_id(), peer_listener.peer_gateways());
+        Arc::new(Self {
+            tls,
+            router,
+            tunnels,
+            gateway,
+            peers,
+            peer_listener,
+            callers,
+            limits,
+            connection_permits,
+            stop,
+        })
     }
 
     /// Accepts connections until `stop` is canceled, then waits for pending requests.
@@ -169,7 +188,8 @@ impl MainListener {
         let identity = PeerIdentity::from_chain(certificates, SystemTime::now());
         let info = ClientInfo { address: from, auth_state: Default::default(), identity };
         let gateway = GatewayIdentity::from_chain(certificates);
-        let client = MainPortClient { info, gateway, has_sent_request: AtomicBool::new(false) };
+        let certificate = certificates.and_then(<[_]>::first).cloned();
+        let client = MainPortClient { info, gateway, certificate, has_sent_request: AtomicBool::new(false) };
         self.serve_http(stream, client, ticket).await;
     }
 
@@ -278,30 +298,23 @@ impl MainListener {
     }
 
     async fn route_request(&self, mut request: Request<Incoming>, client: &MainPortClient) -> Response<Body> {
-        let path = request.uri().path();
+        let (path, info) = (request.uri().path(), client.info.clone());
         let kind = match request.method() {
             &Method::CONNECT => Some(CallerRequestKind::Connect),
-            _ if path == accept_websocket::PATH && Callers::has_authorization_header(request.headers()) => {
-                Some(CallerRequestKind::Tunnel)
-            }
             _ if path == ENDPOINTS_PATH => Some(CallerRequestKind::Endpoints),
             _ => None,
         };
         if let Some(kind) = kind {
-            return self.callers.handle_request(&mut request, &client.info, kind).await;
+            return self.callers.handle_request(&mut request, &info, kind).await;
         }
         if request.uri().path() == accept_websocket::PATH {
-            if let Some(gateway) = &client.gateway {
-                return self.peer_listener.handle_upgrade(&mut request, gateway, self.router.clone()).await;
-            }
-            let identity = client.info.identity.as_ref().map_err(IdentityError::clone);
-            return self.tunnels.handle_upgrade(&mut request, identity).await;
+            return Box::pin(self.route_tunnel(&mut request, client, info)).await;
         }
         if let Some(response) = self.reject_misdirected(&request) {
             record_rejection(RejectionReason::UnknownPath, client);
             return response;
         }
-        request.extensions_mut().insert(client.info.clone());
+        request.extensions_mut().insert(info);
         let request = request.map(|body| Body::new(Limited::new(body, MAX_REQUEST_BYTES)));
         match timeout(RESPONSE_TIMEOUT, self.router.clone().oneshot(request)).await {
             Ok(Ok(response)) => {
@@ -410,6 +423,7 @@ impl DisconnectReason {
 
 #[cfg(test)]
 mod tests {
+    use warren_identity::IdentityError;
     use warren_net::preauth_pool::Pool;
 
     use super::*;
@@ -420,7 +434,7 @@ mod tests {
             auth_state: Default::default(),
             identity: Err(IdentityError::NoCertificate),
         };
-        MainPortClient { info, gateway: None, has_sent_request: has_sent_request.into() }
+        MainPortClient { info, gateway: None, certificate: None, has_sent_request: has_sent_request.into() }
     }
 
     fn authenticated_client() -> MainPortClient {

@@ -40,6 +40,8 @@ pub const SESSION_BYTES_TOTAL: &str = "warren_gateway_session_bytes_total";
 pub const RETRIES_TOTAL: &str = "warren_gateway_retries_total";
 /// Sessions forwarded to a peer gateway, by result.
 pub const FORWARDED_TOTAL: &str = "warren_gateway_forwarded_total";
+/// Tunnel requests that asked for a peer gateway, by result.
+pub const FORWARDED_TUNNELS_TOTAL: &str = "warren_gateway_forwarded_tunnels_total";
 /// Connected peer gateways.
 pub const PEERS: &str = "warren_gateway_peers";
 /// Open relay streams between agents.
@@ -190,6 +192,12 @@ pub const CATALOG: &[MetricInfo] = &[
         "Number of requests by agents to reach a peer through the relay, by result: ok, approval_required, peer_not_admitted, peer_not_connected, limit, store_unavailable or rejected_by_peer_gateway.",
     ),
     metric(
+        FORWARDED_TUNNELS_TOTAL,
+        Counter,
+        &["result"],
+        "Number of tunnels that asked for a peer gateway, usually to resume sessions there, by result: forwarded or failed.",
+    ),
+    metric(
         REJECTED_TOTAL,
         Counter,
         &["reason"],
@@ -300,6 +308,10 @@ impl RejectionReason {
 
 pub(crate) fn count_rejection(reason: RejectionReason) {
     counter!(REJECTED_TOTAL, "reason" => reason.as_str()).increment(1);
+}
+
+pub(crate) fn count_forwarded_tunnel(result: &'static str) {
+    counter!(FORWARDED_TUNNELS_TOTAL, "result" => result).increment(1);
 }
 
 /// Counts a rejected API or enrollment request.

@@ -159,6 +159,19 @@ impl PeerListener {
         Ok(response)
     }
 
+    pub(crate) fn own_id(&self) -> GatewayId {
+        self.inner.own
+    }
+
+    pub(crate) fn peer_gateways(&self) -> PeerGateways {
+        self.inner.dispatcher.peers().clone()
+    }
+
+    /// Whether this peer may speak for the client of a tunnel that it forwards.
+    pub(crate) async fn is_authorized(&self, identity: &GatewayIdentity) -> bool {
+        self.inner.authorize_peer(identity).await.is_ok()
+    }
+
     /// For tests: checks whether the peer gateway is authorized. The error is the rejection's metric label.
     #[cfg(test)]
     async fn check_peer(&self, identity: &GatewayIdentity) -> Result<(), &'static str> {

@@ -20,6 +20,7 @@ use std::{
 };
 
 use parking_lot::RwLock;
+use rustls::ClientConfig;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use warren_core::id::{AgentId, GatewayId, GroupId, Name};
 use warren_net::keyed_limiter::KeyedLimiter;
@@ -30,6 +31,7 @@ use crate::metrics;
 mod dialer;
 mod forward_throttle;
 pub mod forwarded_api;
+pub(crate) mod forwarded_tunnel;
 
 pub use dialer::PeerConnector;
 use forward_throttle::ForwardThrottle;
@@ -57,6 +59,12 @@ struct PeerGatewaysInner {
     limits: RwLock<BTreeMap<GatewayId, PeerLimits>>,
     /// The session state of all outbound peer tunnels.
     bundles: OnceLock<Bundles>,
+    /// The URL of each peer that the store lists as alive.
+    addresses: RwLock<BTreeMap<GatewayId, String>>,
+    /// Presents this gateway's certificate to peers.
+    tls: OnceLock<Arc<ClientConfig>>,
+    /// Whether to select BBR toward the client of a forwarded tunnel.
+    bbr: AtomicBool,
     /// Whether peer gateways may exist.
     enabled: AtomicBool,
     /// Limits concurrent API requests that fan out to all peers.

@@ -30,7 +30,7 @@ use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
     accept_websocket::{self, PendingUpgrade, UpgradeError},
     echo::{EchoError, check_echo},
-    peer_relay,
+    peer_relay, replica,
 };
 
 use crate::{
@@ -124,7 +124,7 @@ impl AgentTunnels {
         // The boot ID is random, so that agents notice a gateway restart.
         let hello = Hello {
             gateway_id: limits.gateway.number(),
-            features: peer_relay::FEATURE,
+            features: peer_relay::FEATURE | if store.is_shared() { replica::FEATURE } else { 0 },
             ..Hello::new(rand::random(), 0, 0)
         };
         let inner = AgentTunnelsInner {
@@ -153,6 +153,13 @@ impl AgentTunnels {
             debug!(error = &rejection as &dyn Error, "tunnel rejected");
             rejection.to_response()
         })
+    }
+
+    /// Whether this gateway accepts tunnels from the agent with this identity.
+    pub(crate) async fn is_authorized(&self, identity: &PeerIdentity) -> bool {
+        !self.inner.draining.is_cancelled()
+            && identity.check_validity(SystemTime::now()).is_ok()
+            && self.inner.authorize_agent(identity).await.is_ok()
     }
 
     /// Tells every agent that this gateway is draining, and gives open sessions `deadline` to finish. Returns
@@ -328,8 +335,8 @@ impl AgentTunnelsInner {
         }
     }
 
-    /// Notifies the registry of the tunnel's status changes. Closes the tunnel if it fails its echo checks or
-    /// the agent's certificate expires.
+    /// Notifies the registry of the tunnel's status changes. Closes the tunnel if it fails its echo checks,
+    /// the agent's certificate expires, or the sessions that it was opened to resume have ended.
     async fn monitor_tunnel(&self, tunnel: &AgentTunnel, identity: &PeerIdentity) -> TunnelClosed {
         let mut status = tunnel.handle.status();
         let mut echoes = interval_at(Instant::now() + self.echo_interval, self.echo_interval);
@@ -344,6 +351,9 @@ impl AgentTunnelsInner {
                     self.registry.notify_group_changed(tunnel.group);
                 }
                 _ = echoes.tick() => {
+                    if tunnel.hello.slot == replica::RESUME_SLOT {
+                        tunnel.handle.close_if_idle();
+                    }
                     match check_echo(&tunnel.handle, ECHO_TIMEOUT).await {
                         Ok(_) => misses = 0,
                         Err(_) if status.borrow().closed.is_some() => return tunnel.handle.closed().await,

@@ -391,6 +391,7 @@ impl GatewayComponents {
             drain.clone(),
         );
         let callers_config = CallersConfig {
+            gateway: info.id,
             access_keys: state.token_key.access_keys(),
             cookie_key: state.token_key.cookie_key(),
             tls: login_tls,

@@ -201,6 +201,7 @@ pub(super) async fn build(
         relay,
         bundles,
         instance,
+        dial_count: Arc::default(),
         certificate_rejected,
     };
     let (uplink, tunnels, uplink_status) = Uplink::new(tunnel_context, config.tunnels);

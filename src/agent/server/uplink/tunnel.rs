@@ -1,12 +1,19 @@
 //! The lifecycle of one tunnel, from dial to close.
 
-use hyper::header::{HeaderName, HeaderValue};
+use std::{
+    sync::atomic::Ordering::Relaxed,
+    time::{Duration, Instant},
+};
+
+use hyper::header::{HeaderMap, HeaderValue};
 use tokio::sync::mpsc;
 use warren_core::{instance::INSTANCE_HEADER, uplink::DisconnectReason};
 use warren_net::{dial::DialError, tls::TlsFailure};
 use warren_tunnel::{
-    CloseReason, Hello, IncomingSession, SessionKind, TunnelClosed, TunnelHandle, dial::dial_with_header,
+    CloseReason, Hello, IncomingSession, SessionKind, TunnelClosed, TunnelHandle,
+    dial::dial_with_headers,
     peer_relay,
+    replica::{self, GatewaySelector, MISDIRECTED, RESUME_SLOT},
 };
 
 use super::{ConnectedTunnels, TunnelContext};
@@ -22,6 +29,8 @@ const UNAUTHORIZED: u16 = 401;
 const FORBIDDEN: u16 = 403;
 /// The HTTP status with which a gateway reports that another process has this agent's identity.
 const CONFLICT: u16 = 409;
+/// If a tunnel that breaks has received a session this recently, another may have been on its way.
+const RECENT_SESSION_WINDOW: Duration = Duration::from_secs(60);
 
 /// An event from a tunnel, with the indexes that identify the tunnel and its connection attempt.
 #[derive(Debug)]
@@ -34,6 +43,10 @@ pub(super) struct TunnelUpdate {
 #[derive(Debug)]
 pub(super) enum TunnelEvent {
     Connected,
+    /// The tunnel has reached the gateway with this ID, which may have replicas.
+    Replica(u64),
+    /// The dial reached a gateway that its selectors exclude.
+    Declined,
     Verified,
     /// The gateway wants no new sessions on this tunnel.
     Draining,
@@ -43,21 +56,34 @@ pub(super) enum TunnelEvent {
     },
 }
 
-#[derive(Debug)]
+/// What a tunnel leaves behind at its gateway.
+#[derive(Debug, Default)]
+struct TunnelUsage {
+    /// The gateway's ID, if it may have replicas.
+    replica: Option<u64>,
+    last_session: Option<Instant>,
+}
+
+#[derive(Debug, Clone)]
 pub(super) struct TunnelTask {
     pub(super) slot: usize,
     pub(super) connection_seq: u64,
     pub(super) gateway: GatewayUrl,
+    pub(super) selectors: Vec<GatewaySelector>,
     pub(super) context: TunnelContext,
     pub(super) tunnels: ConnectedTunnels,
     pub(super) events: mpsc::Sender<TunnelUpdate>,
 }
 
 impl TunnelTask {
-    /// Dials, serves until the tunnel ends, and reports how it ended.
+    /// Dials, serves until the tunnel ends, reports how it ended, and resumes the sessions that it stranded.
     pub(super) async fn run(self) {
-        let (reason, detail) = match self.dial_and_serve().await {
+        let mut usage = TunnelUsage::default();
+        let (reason, detail) = match Box::pin(self.dial_and_serve(&mut usage)).await {
             Ok(closed) => (disconnect_reason_for_close(closed.reason), closed.to_string()),
+            Err(DialError::Rejected { status: MISDIRECTED, .. }) if !self.selectors.is_empty() => {
+                return self.send_event(TunnelEvent::Declined).await;
+            }
             Err(error) => {
                 if let DialError::Rejected { status: FORBIDDEN, .. }
                 | DialError::Tls { failure: TlsFailure::ClientCertificateRejected(_), .. } = &error
@@ -68,19 +94,57 @@ impl TunnelTask {
             }
         };
         self.send_event(TunnelEvent::Ended { reason, detail }).await;
+        // The slot's next tunnel may reach another gateway.
+        if let Some(gateway) = usage.replica {
+            let was_busy = reason == DisconnectReason::Lost
+                && usage.last_session.is_some_and(|at| at.elapsed() < RECENT_SESSION_WINDOW);
+            let urls = &self.context.gateways;
+            let mut turns = urls.iter().position(|url| *url == self.gateway).unwrap_or(0)..;
+            let run_tunnel =
+                || self.resume_task(gateway, &urls[turns.next().unwrap_or(0) % urls.len()]).run_to_resume();
+            replica::resume_sessions(&self.context.bundles, gateway, was_busy, run_tunnel).await;
+        }
     }
 
-    async fn dial_and_serve(&self) -> Result<TunnelClosed, DialError> {
-        let TunnelContext { connector, tls, bundles, instance, .. } = &self.context;
+    /// Prepares a tunnel to the gateway with the ID `gateway`, in addition to the slots' tunnels.
+    fn resume_task(&self, gateway: u64, url: &GatewayUrl) -> Self {
+        Self {
+            slot: RESUME_SLOT.into(),
+            // Differs from the slots' numbers, which count up from 1.
+            connection_seq: !gateway,
+            gateway: url.clone(),
+            selectors: vec![GatewaySelector::Only(gateway)],
+            ..self.clone()
+        }
+    }
+
+    async fn run_to_resume(self) {
+        // An agent that is draining opens no tunnels.
+        if self.events.is_closed() {
+            return;
+        }
+        match Box::pin(self.dial_and_serve(&mut TunnelUsage::default())).await {
+            Ok(closed) => tracing::info!(detail = closed.to_string(), "tunnel for resumed sessions closed"),
+            Err(error) => {
+                let error = self.describe_dial_error(&error);
+                tracing::info!(error, "failed to reach the gateway that holds waiting sessions");
+            }
+        }
+    }
+
+    async fn dial_and_serve(&self, usage: &mut TunnelUsage) -> Result<TunnelClosed, DialError> {
+        let TunnelContext { connector, tls, bundles, instance, dial_count, .. } = &self.context;
+        let sequence = dial_count.fetch_add(1, Relaxed) + 1;
         let (tls, inspection) = tls.client_config();
-        let (url, name) = (self.gateway.to_string(), HeaderName::from_static(INSTANCE_HEADER));
+        let (url, mut headers) = (self.gateway.to_string(), HeaderMap::new());
+        self.selectors.iter().for_each(|selector| selector.append_to(&mut headers));
         // Digits and commas are always a valid header value.
         let value = HeaderValue::try_from(instance.to_string()).unwrap_or(HeaderValue::from_static(""));
-        let dialed = dial_with_header(&url, tls, connector.as_ref(), name, value).await;
+        headers.insert(INSTANCE_HEADER, value);
+        let dialed = dial_with_headers(&url, tls, connector.as_ref(), headers).await;
         inspection.warn_if_inspected(&self.gateway);
         let dialed = dialed?;
-        let mut hello =
-            Hello::new(instance.boot_id, self.connection_seq, u16::try_from(self.slot).unwrap_or(u16::MAX));
+        let mut hello = Hello::new(instance.boot_id, sequence, u16::try_from(self.slot).unwrap_or(u16::MAX));
         if self.context.relay.is_some() {
             hello.features |= peer_relay::FEATURE;
         }
@@ -89,12 +153,16 @@ impl TunnelTask {
             Err(closed) => return Ok(closed),
         };
         let gateway = handshaken.peer.gateway_id;
+        if handshaken.peer.features & replica::FEATURE != 0 {
+            usage.replica = Some(gateway);
+            self.send_event(TunnelEvent::Replica(gateway)).await;
+        }
         let (handle, driver) = bundles.join(gateway, handshaken.with_tls_optimizations());
         let driver_task = tokio::spawn(driver.into_task());
         if handle.ready().await.is_ok() {
             self.tunnels.connected.lock().insert(self.connection_seq, handle.clone());
             self.send_event(TunnelEvent::Connected).await;
-            self.serve(&handle, gateway).await;
+            self.serve(&handle, gateway, usage).await;
             self.tunnels.connected.lock().remove(&self.connection_seq);
         }
         let closed = handle.closed().await;
@@ -114,13 +182,18 @@ impl TunnelTask {
     }
 
     /// Accepts sessions until the tunnel closes. `gateway` is the gateway's numeric ID.
-    async fn serve(&self, handle: &TunnelHandle, gateway: u64) {
+    async fn serve(&self, handle: &TunnelHandle, gateway: u64, usage: &mut TunnelUsage) {
         let (verification, mut status) = (TunnelVerification::default(), handle.status());
         let (mut verified, mut draining) = (false, false);
         loop {
             tokio::select! {
                 incoming = handle.accept() => match incoming {
-                    Some(incoming) => self.dispatch_session(incoming, handle, gateway, &verification),
+                    Some(incoming) => {
+                        if incoming.request().kind == SessionKind::Resource {
+                            usage.last_session = Some(Instant::now());
+                        }
+                        self.dispatch_session(incoming, handle, gateway, &verification);
+                    }
                     None => return,
                 },
                 () = verification.wait_until_verified(), if !verified => {
@@ -153,6 +226,9 @@ impl TunnelTask {
     }
 
     async fn send_event(&self, event: TunnelEvent) {
+        if self.slot == usize::from(RESUME_SLOT) {
+            return;
+        }
         let update = TunnelUpdate { slot: self.slot, connection_seq: self.connection_seq, event };
         // An error means that the uplink has stopped and needs no events.
         let _ = self.events.send(update).await;

@@ -26,19 +26,30 @@ impl Uplink {
     }
 
     /// Returns the index of a tunnel that could move to an unused gateway, because another tunnel already
-    /// goes to its current one.
+    /// goes to its current one. The unused gateway has either its own URL, or the same one.
     pub(super) fn redundant_slot(&self) -> Option<usize> {
         let settled = |slot: &TunnelSlot| matches!(slot.phase(), SlotPhase::Verified { .. });
-        if !self.slots.iter().all(settled)
-            || (0..self.gateways.len()).all(|gateway| self.has_tunnel_to(gateway))
-        {
+        if !self.slots.iter().all(settled) {
             return None;
+        }
+        if self.uses_every_url() {
+            return (0..self.slots.len()).rev().find(|index| self.shares_replica(*index));
         }
         let shares = |index: &usize| {
             let gateway = self.slots[*index].gateway();
             self.slots.iter().filter(|slot| slot.uses_gateway(gateway)).count() > 1
         };
         (0..self.slots.len()).rev().find(shares)
+    }
+
+    /// Whether another tunnel has reached the same replica as the one with this index.
+    fn shares_replica(&self, index: usize) -> bool {
+        let replica = self.slots[index].replica();
+        replica.is_some() && self.slots.iter().filter(|slot| slot.replica() == replica).count() > 1
+    }
+
+    pub(super) fn uses_every_url(&self) -> bool {
+        (0..self.gateways.len()).all(|gateway| self.has_tunnel_to(gateway))
     }
 
     pub(super) fn has_tunnel_to(&self, gateway: usize) -> bool {

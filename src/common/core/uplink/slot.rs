@@ -35,6 +35,8 @@ pub(super) enum SlotPhase {
 pub(super) struct TunnelSlot {
     phase: SlotPhase,
     gateway: usize,
+    /// The ID of the gateway that answered, if that gateway may have replicas.
+    replica: Option<u64>,
     epoch: u64,
     /// The previous connection, which is kept open until its replacement works.
     spare: Option<SpareConnection>,
@@ -47,6 +49,7 @@ pub(super) struct TunnelSlot {
 #[derive(Debug, Clone, Copy)]
 struct SpareConnection {
     gateway: usize,
+    replica: Option<u64>,
     epoch: u64,
     since: Instant,
 }
@@ -57,6 +60,7 @@ impl TunnelSlot {
         Self {
             phase,
             gateway: 0,
+            replica: None,
             epoch: 0,
             spare: None,
             lost_at: None,
@@ -67,9 +71,24 @@ impl TunnelSlot {
 
     pub(super) fn start_dialing(&mut self, gateway: usize, epoch: u64) {
         if let SlotPhase::Verified { since } = self.phase {
-            self.spare = Some(SpareConnection { gateway: self.gateway, epoch: self.epoch, since });
+            let Self { gateway, replica, epoch, .. } = *self;
+            self.spare = Some(SpareConnection { gateway, replica, epoch, since });
         }
         (self.phase, self.gateway, self.epoch) = (SlotPhase::Dialing, gateway, epoch);
+        self.replica = None;
+    }
+
+    pub(super) fn set_replica(&mut self, replica: u64) {
+        self.replica = Some(replica);
+    }
+
+    pub(super) fn replica(&self) -> Option<u64> {
+        self.replica
+    }
+
+    /// The replica of the connection that is being replaced.
+    pub(super) fn spare_replica(&self) -> Option<u64> {
+        self.spare?.replica
     }
 
     pub(super) fn on_connected(&mut self, now: Instant) {
@@ -103,8 +122,9 @@ impl TunnelSlot {
             self.permanent_backoff.record_uptime(uptime);
             self.lost_at = Some(now);
         }
-        if let Some(SpareConnection { gateway, epoch, since }) = self.spare.take() {
+        if let Some(SpareConnection { gateway, replica, epoch, since }) = self.spare.take() {
             (self.phase, self.gateway, self.epoch) = (SlotPhase::Verified { since }, gateway, epoch);
+            self.replica = replica;
             return;
         }
         let refused = reason.needs_operator();

@@ -207,6 +207,29 @@ fn tunnels_rebalance_when_a_gateway_returns() {
 }
 
 #[test]
+fn tunnels_spread_over_the_replicas_behind_one_url() {
+    let mut fixture = Fixture::new(2, 1);
+    fixture.advance(DIAL_STAGGER);
+    for (slot, epoch) in [(0, 1), (1, 2)] {
+        fixture.uplink.on_replica_identified(slot, epoch, 7);
+        fixture.establish(slot, epoch);
+    }
+    // A balancer that hashes the source address picks the same replica every time.
+    for _ in 0..10 {
+        let (slot, epoch) = next_rebalance_dial(&mut fixture);
+        assert_eq!(fixture.uplink.replicas_to_avoid(slot), BTreeSet::from([7]));
+        fixture.disconnect(slot, epoch, DisconnectReason::Duplicate, u64::MAX);
+        assert_eq!(fixture.uplink.verified_tunnel_count(), 2);
+    }
+    assert!(fixture.uplink.poll_timeout().unwrap() - fixture.now >= Duration::from_secs(300));
+    let (slot, epoch) = next_rebalance_dial(&mut fixture);
+    fixture.uplink.on_replica_identified(slot, epoch, 8);
+    fixture.establish(slot, epoch);
+    assert_eq!(fixture.drain_commands(), [UplinkCommand::Release { slot, epoch: 2 }]);
+    assert_eq!((fixture.uplink.poll_timeout(), fixture.uplink.replicas_to_avoid(slot).len()), (None, 0));
+}
+
+#[test]
 fn losing_the_spare_connection_does_not_abort_the_new_dial() {
     let mut fixture = both_slots_on_one_gateway();
     let (slot, epoch) = next_rebalance_dial(&mut fixture);

@@ -1,12 +1,12 @@
 //! Groups the tunnels of a process into bundles, one per peer process.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::{Arc, Weak},
 };
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Instant, sleep_until},
@@ -41,6 +41,8 @@ struct BundlesInner {
     /// The bundles of each peer, by peer ID. There is one bundle for each run of the peer's process, newest
     /// last.
     peers: Mutex<HashMap<u64, Vec<PeerBundle>>>,
+    /// The peers for which [`crate::replica::resume_sessions`] is dialing or running a tunnel.
+    resuming: Mutex<HashSet<u64>>,
 }
 
 /// A peer process and its bundle.
@@ -59,8 +61,8 @@ impl Bundles {
 
     /// Like [`Self::new`], but `side` sets this process's WebSocket role independently of its tunnel role.
     pub fn with_side(side: WebSocketSide, role: TunnelRole, config: Config, process_budget: Budget) -> Self {
-        let peers = Mutex::new(HashMap::new());
-        Self { inner: Arc::new(BundlesInner { role, side, config, process_budget, peers }) }
+        let (peers, resuming) = Default::default();
+        Self { inner: Arc::new(BundlesInner { role, side, config, process_budget, peers, resuming }) }
     }
 
     /// Sends `hello` on `stream` and waits for the peer's. The stream's first bytes may already be in
@@ -112,12 +114,30 @@ impl Bundles {
     /// their number. `detail` becomes the reset message. Sessions that are still on a tunnel are not
     /// affected.
     pub fn reset_parked_for_peer(&self, peer_id: u64, detail: &str) -> usize {
-        let bundles: Vec<_> = {
-            let peers = self.inner.peers.lock();
-            peers.get(&peer_id).into_iter().flatten().filter_map(|peer| peer.bundle.upgrade()).collect()
-        };
         let reset_parked = |bundle: &mut Bundle| bundle.reset_parked(ResetReason::TunnelLost, detail, now());
-        bundles.iter().map(|bundle| bundle.update_bundle(reset_parked)).sum()
+        self.bundles_of(peer_id).iter().map(|bundle| bundle.update_bundle(reset_parked)).sum()
+    }
+
+    /// Whether any resource session is waiting for a new tunnel to the peer.
+    pub fn has_parked_resources(&self, peer_id: u64) -> bool {
+        self.bundles_of(peer_id).iter().any(|shared| shared.state.lock().bundle.has_parked_resources())
+    }
+
+    /// Whether a tunnel to the peer is open.
+    pub(crate) fn has_tunnel(&self, peer_id: u64) -> bool {
+        let bundles = self.bundles_of(peer_id);
+        bundles
+            .iter()
+            .any(|shared| shared.state.lock().bundle.tunnels().any(|(_, tunnel)| !tunnel.is_ended()))
+    }
+
+    pub(crate) fn resuming(&self) -> MutexGuard<'_, HashSet<u64>> {
+        self.inner.resuming.lock()
+    }
+
+    fn bundles_of(&self, peer_id: u64) -> Vec<Arc<SharedBundle>> {
+        let peers = self.inner.peers.lock();
+        peers.get(&peer_id).into_iter().flatten().filter_map(|peer| peer.bundle.upgrade()).collect()
     }
 
     /// Agent: returns the TCP statistics of all connections, and updates each tunnel's metrics.

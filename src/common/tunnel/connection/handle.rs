@@ -212,6 +212,19 @@ impl TunnelHandle {
         });
     }
 
+    /// Closes the tunnel unless it carries a resource session. Only the side that opens sessions can do this
+    /// without losing one that is in flight.
+    pub fn close_if_idle(&self) {
+        let key = self.signals.key;
+        self.shared.with_tunnel(key, |state| {
+            state.bundle.with_tunnel(key, now(), |tunnel| {
+                if !tunnel.has_resource_session() {
+                    tunnel.close(CloseReason::Recycled, "the tunnel is no longer needed");
+                }
+            });
+        });
+    }
+
     /// Waits until the tunnel is closed.
     pub async fn closed(&self) -> TunnelClosed {
         let mut status = self.status();

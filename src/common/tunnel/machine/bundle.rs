@@ -266,6 +266,11 @@ impl Bundle {
         self.parked.len()
     }
 
+    /// Whether any of the sessions that are waiting for a tunnel is a resource session.
+    pub fn has_parked_resources(&self) -> bool {
+        self.parked.has_resource_session()
+    }
+
     /// The number of sessions that are on a tunnel and not released by the application.
     #[cfg(test)]
     pub(super) fn attached_sessions(&self) -> usize {

@@ -23,7 +23,7 @@ use tokio::{
     time::timeout,
 };
 use tracing::{debug, info};
-use warren_core::config::Protocol;
+use warren_core::{config::Protocol, id::GatewayId};
 use warren_identity::s3_access_key::access_key_id_for_hash;
 use warren_protocols::{caller_tunnel::RENEW_TOKEN_SESSION, rejection::MAX_MESSAGE_LEN, s3::KEYS_SESSION};
 use warren_store::clock::now_ms;
@@ -61,6 +61,7 @@ pub(super) struct CallerTunnels {
     logins: Arc<LoginServer>,
     http: Arc<HttpFrontend>,
     bundles: Bundles,
+    gateway: GatewayId,
     /// Identifies this gateway process to callers. It increases with each restart.
     boot_id: u64,
     connection_seq: AtomicU64,
@@ -81,6 +82,7 @@ impl CallerTunnels {
         services: CallerServices,
         logins: Arc<LoginServer>,
         http: Arc<HttpFrontend>,
+        gateway: GatewayId,
         config: Config,
         budget: Budget,
     ) -> Self {
@@ -89,6 +91,7 @@ impl CallerTunnels {
             logins,
             http,
             bundles: Bundles::with_side(WebSocketSide::Server, TunnelRole::Agent, config, budget),
+            gateway,
             boot_id: now_ms(),
             connection_seq: AtomicU64::new(0),
             tunnels: Mutex::default(),
@@ -153,7 +156,8 @@ impl CallerTunnels {
         remote_addr: SocketAddr,
     ) {
         let connection_seq = self.connection_seq.fetch_add(1, Relaxed) + 1;
-        let hello = Hello::new(self.boot_id, connection_seq, 0);
+        let hello =
+            Hello { gateway_id: self.gateway.number(), ..Hello::new(self.boot_id, connection_seq, 0) };
         let handshake =
             match tunnel_handshake_drain::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
                 Ok(handshake) => handshake,

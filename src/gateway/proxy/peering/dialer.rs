@@ -3,10 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map},
     error::Error,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
+use hyper::HeaderMap;
 use rustls::ClientConfig;
 use tokio::{
     sync::watch,
@@ -17,11 +18,16 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 use warren_core::{backoff::Backoff, id::GatewayId, message_formatting::error_chain};
 use warren_identity::ca::gateway_server_name;
-use warren_net::{dial::Direct, tls::TlsStream};
+use warren_net::{
+    dial::{DialError, Direct},
+    tls::{TlsFailure, TlsStream},
+};
 use warren_store::{Store, StoreError, StoreHealth, with_cached_reads};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Driver, Hello, TunnelClosed, TunnelHandle, TunnelRole,
-    dial::dial_with_server_name, echo::check_echo, websocket::WebSocketSide,
+    dial::{DialedStream, dial_with_server_name},
+    echo::check_echo,
+    websocket::WebSocketSide,
 };
 
 use super::PeerGateways;
@@ -31,6 +37,8 @@ use crate::tunnel_handshake_drain;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for the echo check on a new tunnel.
 const ECHO_TIMEOUT: Duration = Duration::from_secs(5);
+/// A peer without an `internal_url` is dialed through the load balancer, which may pick another gateway.
+const MAX_DIAL_ATTEMPTS: usize = 8;
 
 /// Dials the peer gateways, and reconnects when a tunnel breaks.
 #[derive(Debug)]
@@ -75,9 +83,11 @@ impl PeerConnector {
         tunnel_config: Config,
         budget: Budget,
     ) -> Self {
+        peers.inner.bbr.store(tunnel_config.bbr, Relaxed);
         let new_bundles =
             || Bundles::with_side(WebSocketSide::Client, TunnelRole::Gateway, tunnel_config, budget);
         let bundles = peers.inner.bundles.get_or_init(new_bundles).clone();
+        peers.inner.tls.get_or_init(|| tls.clone());
         let hello = Hello { gateway_id: own.number(), ..Hello::new(rand::random(), 0, 0) };
         let dialer = PeerGatewayDialer { peers, tls, bundles, hello };
         Self { store, dialer, dial_tasks: BTreeMap::new(), tasks: TaskTracker::new() }
@@ -123,6 +133,8 @@ impl PeerConnector {
             .filter(|gateway| (gateway.is_alive() || !has_heartbeats) && gateway.id.number() != own)
             .map(|gateway| PeerEndpoint { gateway: gateway.id, address: gateway.address })
             .collect();
+        *self.dialer.peers.inner.addresses.write() =
+            alive.iter().map(|peer| (peer.gateway, peer.address.clone())).collect();
         for (endpoint, dial_task) in &self.dial_tasks {
             let is_alive = alive.contains(endpoint);
             dial_task.is_alive.send_if_modified(|before| std::mem::replace(before, is_alive) != is_alive);
@@ -194,10 +206,29 @@ impl PeerGatewayDialer {
         gateway: GatewayId,
         address: &str,
     ) -> Result<(TunnelHandle, Driver<TlsStream>), Box<dyn Error + Send + Sync>> {
-        let name = gateway_server_name(gateway);
-        let dialed = dial_with_server_name(address, name, self.tls.clone(), &Direct).await?;
+        let dialed = dial_peer(gateway, address, &self.tls, HeaderMap::new()).await?;
         let negotiated = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await?;
         Ok(self.bundles.join(gateway.number(), negotiated.with_tls_optimizations()))
+    }
+}
+
+/// Connects to the peer `gateway` at `url`, and requests a tunnel with these additional headers.
+pub(super) async fn dial_peer(
+    gateway: GatewayId,
+    url: &str,
+    tls: &Arc<ClientConfig>,
+    headers: HeaderMap,
+) -> Result<DialedStream, DialError> {
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        match dial_with_server_name(url, gateway_server_name(gateway), tls.clone(), &Direct, headers.clone())
+            .await
+        {
+            Err(DialError::Tls { failure: TlsFailure::WrongName { .. }, .. })
+                if attempts < MAX_DIAL_ATTEMPTS => {}
+            dialed => return dialed,
+        }
     }
 }
 

@@ -9,13 +9,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use axum::http::HeaderValue;
+use axum::http::{HeaderValue, header::AUTHORIZATION};
 use rustls::ClientConfig;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     sync::watch,
-    task::AbortHandle,
+    task::{AbortHandle, JoinSet},
     time::{sleep, timeout},
 };
 use tokio_util::task::TaskTracker;
@@ -33,8 +33,11 @@ use warren_protocols::{
 };
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, OpenError, OpenRequest, OpenResult, PendingOpen,
-    ResetReason, SessionStream, TunnelHandle, TunnelRole, TunnelStatus, dial::dial_with_token,
-    splice::SpliceOutcome, websocket::WebSocketSide,
+    ResetReason, SessionStream, TunnelHandle, TunnelRole, TunnelStatus,
+    dial::dial_with_headers,
+    replica::{GatewaySelector, resume_sessions},
+    splice::SpliceOutcome,
+    websocket::WebSocketSide,
 };
 
 use crate::{
@@ -57,6 +60,8 @@ const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(5);
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How long to wait for the final frames to reach the gateway.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a tunnel that was opened to resume sessions is checked for being idle.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum size of the response to a control request.
 const MAX_RESPONSE_BYTES: u64 = 4 << 20;
 
@@ -104,6 +109,7 @@ struct RenewalResponse {
     error: Option<String>,
 }
 
+#[derive(Clone)]
 struct ClientTunnelDialer {
     config: Arc<ConnectionConfig>,
     tls: Arc<ClientConfig>,
@@ -144,7 +150,7 @@ impl ClientTunnel {
             // Use a random value, so that no other process can resume this process's sessions.
             hello: Hello { gateway_id: rand::random(), ..Hello::new(rand::random(), 0, 0) },
         };
-        let first = dialer.dial().await?;
+        let first = dialer.dial(GatewaySelector::Any).await?;
         let (sender, tunnel) = watch::channel(ClientTunnelState::Up(first.clone()));
         let reconnect_task = tokio::spawn(dialer.reconnect_loop(first, sender)).abort_handle();
         Ok(Self { tunnel, config, generation, sessions: TaskTracker::new(), drivers, reconnect_task })
@@ -210,16 +216,18 @@ impl ClientTunnel {
 }
 
 impl ClientTunnelDialer {
-    async fn dial(&self) -> Result<TunnelHandle, CliError> {
+    async fn dial(&self, selector: GatewaySelector) -> Result<TunnelHandle, CliError> {
         let mut authorization = HeaderValue::from_str(&format!("Bearer {}", self.token))
             .map_err(|_| CliError::usage("the token contains invalid characters"))?;
         authorization.set_sensitive(true);
-        let dialed = dial_with_token(&self.config.api, self.tls.clone(), &Direct, authorization).await;
+        let mut headers = selector.to_headers();
+        headers.insert(AUTHORIZATION, authorization);
+        let dialed = dial_with_headers(&self.config.api, self.tls.clone(), &Direct, headers).await;
         let dialed = dialed.map_err(|error| self.dial_error(error))?;
         let handshake = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await;
         let handshake = handshake.map_err(|error| self.unreachable("").with_source(error))?;
-        // The URL may lead to several gateways that do not share sessions. Their boot IDs distinguish them.
-        let (handle, driver) = self.bundles.join(1, handshake.with_tls_optimizations());
+        let gateway = handshake.peer.gateway_id;
+        let (handle, driver) = self.bundles.join(gateway, handshake.with_tls_optimizations());
         self.drivers.spawn(driver.into_task());
         Ok(handle)
     }
@@ -227,8 +235,11 @@ impl ClientTunnelDialer {
     async fn reconnect_loop(mut self, mut tunnel: TunnelHandle, state: watch::Sender<ClientTunnelState>) {
         let mut backoff =
             Backoff::new(Duration::from_millis(100), Duration::from_secs(5), Duration::from_secs(15));
+        let mut resume_tasks = JoinSet::new();
         loop {
             let connected_at = Instant::now();
+            let gateway = tunnel.stats().peer.map_or(0, |hello| hello.gateway_id);
+            while resume_tasks.try_join_next().is_some() {}
             let reason = tokio::select! {
                 reason = Self::wait_until_unusable(&tunnel) => reason,
                 never = self.renew_token_on_change(&tunnel) => match never {},
@@ -239,16 +250,32 @@ impl ClientTunnelDialer {
                 "Lost the connection to {} ({reason}). Reconnecting...",
                 self.config.api
             ));
-            tunnel = self.reconnect(&mut backoff, &state).await;
+            tunnel = self.reconnect(gateway, &mut backoff, &state).await;
+            resume_tasks.spawn(self.clone().resume_stranded_sessions(gateway));
             print_stderr(format_args!("Reconnected to {}", self.config.api));
             self.generation.fetch_add(1, Relaxed);
             state.send_replace(ClientTunnelState::Up(tunnel.clone()));
         }
     }
 
-    /// Dials until the gateway accepts. The token changes only after the gateway has rejected it.
+    /// Keeps a second tunnel to `gateway` for its sessions, if the main tunnel has had to go elsewhere.
+    async fn resume_stranded_sessions(self, gateway: u64) {
+        resume_sessions(&self.bundles, gateway, false, || self.run_tunnel_until_idle(gateway)).await;
+    }
+
+    async fn run_tunnel_until_idle(&self, gateway: u64) {
+        // Each session reports its own failure if it never resumes.
+        let Ok(tunnel) = Box::pin(self.dial(GatewaySelector::Only(gateway))).await else { return };
+        while timeout(IDLE_CHECK_INTERVAL, tunnel.closed()).await.is_err() {
+            tunnel.close_if_idle();
+        }
+    }
+
+    /// Dials until a gateway accepts, preferring `previous` while sessions wait for it. The token changes only
+    /// after the gateway has rejected it.
     async fn reconnect(
         &mut self,
+        previous: u64,
         backoff: &mut Backoff,
         state: &watch::Sender<ClientTunnelState>,
     ) -> TunnelHandle {
@@ -256,7 +283,11 @@ impl ClientTunnelDialer {
         loop {
             sleep(delay).await;
             self.reload_ca();
-            let failure = match self.dial().await {
+            let selector = match self.bundles.has_parked_resources(previous) {
+                true => GatewaySelector::Prefer(previous),
+                false => GatewaySelector::Any,
+            };
+            let failure = match self.dial(selector).await {
                 Ok(tunnel) => return tunnel,
                 Err(failure) => failure,
             };

@@ -5,7 +5,10 @@ use std::{
     time::Instant,
 };
 
-use crate::machine::{SessionEntry, SessionPhase};
+use crate::{
+    frame::SessionKind,
+    machine::{SessionEntry, SessionPhase},
+};
 
 /// A session whose tunnel has failed.
 #[derive(Debug)]
@@ -97,6 +100,10 @@ impl ParkedSessions {
     /// The number of parked sessions, excluding finished ones.
     pub(super) fn len(&self) -> usize {
         self.sessions.len()
+    }
+
+    pub(super) fn has_resource_session(&self) -> bool {
+        self.sessions.values().any(|parked| parked.entry.kind == SessionKind::Resource)
     }
 
     pub(super) fn is_empty(&self) -> bool {
