@@ -1,6 +1,6 @@
 //! Serves `/metrics`, `/livez` and `/readyz` on a separate address.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
     Extension, Router,
@@ -20,7 +20,8 @@ use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
 };
-use warren_core::status::ConditionSet;
+use warren_core::{status::ConditionSet, trusted_proxies::TrustedProxies};
+use warren_gateway::skip_proxy_header;
 use warren_net::{preauth_pool::Pool, sampled};
 
 use crate::{
@@ -45,6 +46,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct MetricsServer {
     listener: TcpListener,
     pub(crate) address: SocketAddr,
+    /// The load balancers whose health checks may start with a PROXY header.
+    pub(crate) trusted_proxies: TrustedProxies,
 }
 
 impl MetricsServer {
@@ -53,7 +56,7 @@ impl MetricsServer {
             || CliError::new(Exit::Failed, format!("failed to listen on metrics address {address}"));
         let listener = warren_net::listen::bind(address).map_err(|error| bind_error().with_source(error))?;
         let address = listener.local_addr().map_err(|error| bind_error().with_source(error))?;
-        Ok(Self { listener, address })
+        Ok(Self { listener, address, trusted_proxies: TrustedProxies::default() })
     }
 
     /// Serves requests until the returned guard is dropped. With `site`, also serves the agent's status page.
@@ -65,7 +68,7 @@ impl MetricsServer {
     ) -> MetricsServerGuard {
         let pages = site.map(status_page::router).unwrap_or_default();
         let router = router(telemetry.clone(), conditions).merge(pages);
-        let accept_task = tokio::spawn(accept_loop(self.listener, router));
+        let accept_task = tokio::spawn(accept_loop(self.listener, router, Arc::new(self.trusted_proxies)));
         let upkeep_task = tokio::spawn(async move {
             loop {
                 sleep(UPKEEP_INTERVAL).await;
@@ -106,10 +109,10 @@ async fn metrics(
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], telemetry.render_metrics())
 }
 
-async fn accept_loop(listener: TcpListener, router: Router) {
+async fn accept_loop(listener: TcpListener, router: Router, trusted_proxies: Arc<TrustedProxies>) {
     let connections = Pool::for_sockets(MAX_CONNECTIONS);
     loop {
-        let (stream, peer) = match warren_net::listen::accept(&listener).await {
+        let (mut stream, peer) = match warren_net::listen::accept(&listener).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 sampled!(warn, %error, "failed to accept metrics connection");
@@ -120,9 +123,15 @@ async fn accept_loop(listener: TcpListener, router: Router) {
         let router = router.clone().layer(Extension(ClientAddr(peer)));
         connections.wait_for_evicted_to_close().await;
         let mut ticket = connections.admit(peer.ip());
+        let trusted_proxies = trusted_proxies.clone();
+        let serving = async move {
+            if skip_proxy_header(&mut stream, peer, &trusted_proxies).await {
+                serve_connection(stream, router).await;
+            }
+        };
         tokio::spawn(async move {
             tokio::select! {
-                () = serve_connection(stream, router) => {}
+                () = serving => {}
                 () = ticket.evicted() => tracing::debug!(remote_addr = %peer, "metrics connection evicted"),
             }
         });

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tokio::sync::watch;
-use warren_core::status::ConditionSet;
+use warren_core::{status::ConditionSet, trusted_proxies::TrustedProxies};
 
 use crate::{
     exit::CliError,
@@ -50,9 +50,11 @@ fn start_metrics_server(
     telemetry: &Telemetry,
     conditions: watch::Receiver<ConditionSet>,
     site: Option<StatusSource>,
+    trusted_proxies: TrustedProxies,
 ) -> Result<(Option<SocketAddr>, Option<MetricsServerGuard>), CliError> {
     let Some(address) = address else { return Ok((None, None)) };
-    let server = MetricsServer::bind(address)?;
+    let mut server = MetricsServer::bind(address)?;
+    server.trusted_proxies = trusted_proxies;
     Ok((Some(server.address), Some(server.serve(telemetry.clone(), conditions, site))))
 }
 

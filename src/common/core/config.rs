@@ -41,6 +41,7 @@ pub use login::{LoginConfig, SecretRef, TargetTls};
 pub use login_protocol::{DatabaseUse, LoginProtocol, Protocol, ProtocolInfo};
 pub use oauth::{OAuthConfig, TokenUrl, TokenUrlError};
 pub use resource_kind::{LocalService, LoginTarget, ResourceKind, ResourceType};
+pub(crate) use source_acl::parse_network;
 pub use source_acl::{SourceAcl, SourceAclError};
 use spec::{ResourceSpec, SpecError};
 

@@ -36,4 +36,5 @@ pub mod text_file;
 pub mod threads;
 mod tls_verifier_macro;
 pub mod trace;
+pub mod trusted_proxies;
 pub mod uplink;

@@ -21,6 +21,7 @@ use warren_core::{
     serialize_as,
     threads::ThreadCount,
     trace::{OtlpConfig, OtlpOverrides},
+    trusted_proxies::TrustedProxies,
 };
 use warren_net::text_file;
 pub use warren_store::StoreLocation;
@@ -44,6 +45,8 @@ pub struct GatewayConfig {
     pub domain: Option<Domain>,
     /// Whether callers from a resource's allowed networks may connect without a token.
     pub trust_source_networks: bool,
+    /// The load balancers whose PROXY headers and `X-Forwarded-For` are believed.
+    pub trusted_proxies: TrustedProxies,
     #[serde(flatten)]
     pub caller_certificate: Option<CertificateFiles>,
     /// The URL that peer gateways connect to. Defaults to `public_url`.
@@ -198,6 +201,7 @@ pub struct GatewayOverrides {
     pub public_url: Option<String>,
     pub aliases: Vec<String>,
     pub domain: Option<String>,
+    pub trusted_proxies: Vec<String>,
     pub caller_cert: Option<PathBuf>,
     pub caller_key: Option<PathBuf>,
     pub internal_url: Option<String>,
@@ -285,6 +289,7 @@ impl Default for GatewayConfig {
             aliases: Vec::new(),
             domain: None,
             trust_source_networks: false,
+            trusted_proxies: TrustedProxies::default(),
             caller_certificate: None,
             internal_url: None,
             metrics: None,

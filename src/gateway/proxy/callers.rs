@@ -24,6 +24,7 @@ use warren_core::{
     config::{LoginProtocol, Protocol},
     id::GatewayId,
     resource_hostname::Domain,
+    trusted_proxies::TrustedProxies,
 };
 use warren_identity::{AccessKeys, CookieKey};
 use warren_net::preauth_pool::{Pool, Ticket};
@@ -103,6 +104,8 @@ pub struct CallersConfig {
     /// Whether clients in a resource's allowed networks may connect to the resource's host name without a
     /// token.
     pub trust_source_networks: bool,
+    /// The load balancers that may report a client's address.
+    pub trusted_proxies: TrustedProxies,
     /// The port of the gateway's public URL, which a load balancer may map to the listening port.
     pub public_port: Option<u16>,
     /// Limits the connections that have not authenticated yet.
@@ -115,6 +118,7 @@ struct CallerServices {
     authenticator: Arc<Authenticator>,
     resolver: Arc<ResourceResolver>,
     rejections: Arc<RejectionReporter>,
+    trusted_proxies: Arc<TrustedProxies>,
     dispatcher: Dispatcher,
     tasks: TaskTracker,
     draining: CancellationToken,
@@ -139,7 +143,16 @@ impl Callers {
         });
         let rejections = Arc::new(RejectionReporter { registry, sessions: dispatcher.sessions().clone() });
         let tasks = TaskTracker::new();
-        let services = CallerServices { authenticator, resolver, rejections, dispatcher, tasks, draining };
+        let trusted_proxies = Arc::new(config.trusted_proxies);
+        let services = CallerServices {
+            authenticator,
+            resolver,
+            rejections,
+            trusted_proxies,
+            dispatcher,
+            tasks,
+            draining,
+        };
         let logins = Arc::new(LoginServer::new(services.clone(), &config.tls));
         let http = Arc::new(HttpFrontend::new(
             services.clone(),
@@ -157,6 +170,10 @@ impl Callers {
             config.tunnel_budget,
         ));
         Self { services, logins, http, tunnels, tcp_tls: config.tls, unauthenticated: config.unauthenticated }
+    }
+
+    pub(crate) fn trusted_proxies(&self) -> &TrustedProxies {
+        &self.services.trusted_proxies
     }
 
     /// The pool of connections that have not authenticated yet.

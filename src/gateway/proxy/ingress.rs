@@ -24,15 +24,22 @@ use std::{
 
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::watch,
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
-use warren_core::id::{GroupId, Name};
+use warren_core::{
+    config::Protocol,
+    id::{GroupId, Name},
+};
 use warren_gateway_config::config::{IngressConfig, PortRange};
 use warren_store::{Store, StoreError};
 
 use crate::{
     callers::Callers,
+    client_address::{TRUSTED_SILENCE, UNTRUSTED_SILENCE, read_client_address},
     dispatch::Dispatcher,
     registry::{PortErrors, Registry},
     sessions::{ResourceKey, SessionMeters},
@@ -326,22 +333,57 @@ impl IngressInner {
                 if label != meters.label {
                     meters = SessionMeters::for_group(label);
                 }
-                let resource_key = ResourceKey { group, resource: resource.clone() };
-                if let Some(callers) = inner.logins.get() {
-                    if !inner.dispatcher.allows_source(&resource_key, from.ip()) {
-                        return callers.deny_source(socket, from, resource_key, meters.clone());
-                    }
-                    if inner.dispatcher.protocol(&resource_key).is_some() {
-                        let ticket = callers.admit_unauthenticated(from);
-                        return callers.serve_resource_port(socket, from, resource_key, ticket);
-                    }
-                }
-                inner.dispatcher.spawn_tcp_session(socket, from, resource_key, meters.clone());
+                inner.accept_caller(socket, from, key.clone(), meters.clone());
             };
             let pool = inner.logins.get().map(Callers::unauthenticated_pool);
             let on_listen = |error: Option<String>| inner.set_port_error(&key, error);
             accept::pausable_accept_loop(listener, on_accept, on_listen, pool, &stop, open).await;
         });
+    }
+
+    /// Starts to serve a connection to a resource's port, after looking for a PROXY header if any proxy is
+    /// trusted.
+    fn accept_caller(
+        self: &Arc<Self>,
+        mut socket: TcpStream,
+        from: SocketAddr,
+        key: ResourceKey,
+        meters: Arc<SessionMeters>,
+    ) {
+        let Some(callers) = self.logins.get().filter(|callers| !callers.trusted_proxies().is_empty()) else {
+            return self.dispatch_caller(socket, from, key, meters);
+        };
+        let (inner, callers, ticket) = (self.clone(), callers.clone(), callers.admit_unauthenticated(from));
+        self.tasks.spawn(async move {
+            let trusted = callers.trusted_proxies();
+            let silence = if trusted.contains(from.ip()) { TRUSTED_SILENCE } else { UNTRUSTED_SILENCE };
+            if let Some(client) = read_client_address(&mut socket, from, trusted, silence, ticket).await {
+                inner.dispatch_caller(socket, client, key, meters);
+            }
+        });
+    }
+
+    fn dispatch_caller(
+        &self,
+        socket: TcpStream,
+        from: SocketAddr,
+        key: ResourceKey,
+        meters: Arc<SessionMeters>,
+    ) {
+        if let Some(callers) = self.logins.get() {
+            let protocol = self.dispatcher.protocol(&key);
+            // Each request from an HTTP proxy names its own client, and is checked by itself.
+            let is_http_proxy =
+                matches!(protocol, Some(Protocol::Http)) && callers.trusted_proxies().contains(from.ip());
+            if !is_http_proxy && !self.dispatcher.allows_source(&key, from.ip()) {
+                return callers.deny_source(socket, from, key, meters);
+            }
+            if protocol.is_some() {
+                let ticket = callers.admit_unauthenticated(from);
+                return callers.serve_resource_port(socket, from, key, ticket);
+            }
+        }
+        self.dispatcher.spawn_tcp_session(socket, from, key, meters);
     }
 
     /// Records why a resource's port is not listening, or that it is listening again.

@@ -16,6 +16,7 @@ pub mod agent_control_client;
 pub mod agent_monitor;
 pub mod callers;
 pub mod checkpoint_store;
+pub mod client_address;
 pub mod client_info;
 pub mod clone_detection;
 pub mod dispatch;

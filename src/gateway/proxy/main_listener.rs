@@ -47,6 +47,7 @@ use warren_tunnel::accept_websocket;
 
 use crate::{
     callers::{CallerRequestKind, Callers, ENDPOINTS_PATH, SniRoute},
+    client_address::{HEADER_TIMEOUT, peek_first_byte, read_client_address, request_address},
     client_info::{ClientInfo, REASON_HEADER},
     ingress::accept,
     metrics::{RejectionReason, count_rejection},
@@ -150,16 +151,28 @@ impl MainListener {
         let tasks = TaskTracker::new();
         let stop = self.stop.clone();
         let on_accept = |socket: TcpStream, from| {
-            tasks.spawn(self.clone().serve_connection(
-                socket,
-                from,
-                self.callers.admit_unauthenticated(from),
-            ));
+            tasks.spawn(self.clone().serve_accepted(socket, from, self.callers.admit_unauthenticated(from)));
         };
         accept::accept_loop(&listener, on_accept, Some(self.callers.unauthenticated_pool()), &stop).await;
         drop(listener);
         tasks.close();
         tasks.wait().await;
+    }
+
+    /// Serves a connection, after reading its PROXY header if it comes from a trusted proxy.
+    async fn serve_accepted(
+        self: Arc<Self>,
+        mut socket: TcpStream,
+        mut from: SocketAddr,
+        mut ticket: Ticket,
+    ) {
+        let trusted = self.callers.trusted_proxies();
+        if trusted.contains(from.ip()) {
+            let reading = read_client_address(&mut socket, from, trusted, HEADER_TIMEOUT, ticket);
+            let Some(client) = self.stop.run_until_cancelled(reading).await.flatten() else { return };
+            (from, ticket) = (client, self.callers.admit_unauthenticated(client));
+        }
+        self.serve_connection(socket, from, ticket).await;
     }
 
     async fn serve_connection(self: Arc<Self>, socket: TcpStream, from: SocketAddr, mut ticket: Ticket) {
@@ -198,9 +211,8 @@ impl MainListener {
         socket: TcpStream,
         from: SocketAddr,
     ) -> io::Result<AcceptedConnection> {
-        let mut first = [u8::MAX];
-        if socket.peek(&mut first).await? == 1
-            && let Some(protocol) = self.callers.detect_login_protocol(first[0])
+        if let Some(first) = peek_first_byte(&socket, from).await?
+            && let Some(protocol) = self.callers.detect_login_protocol(first)
         {
             return Ok(AcceptedConnection::Login(socket, protocol));
         }
@@ -298,7 +310,8 @@ impl MainListener {
     }
 
     async fn route_request(&self, mut request: Request<Incoming>, client: &MainPortClient) -> Response<Body> {
-        let (path, info) = (request.uri().path(), client.info.clone());
+        let address = request_address(self.callers.trusted_proxies(), client.info.address, request.headers());
+        let (path, info) = (request.uri().path(), ClientInfo { address, ..client.info.clone() });
         let kind = match request.method() {
             &Method::CONNECT => Some(CallerRequestKind::Connect),
             _ if path == ENDPOINTS_PATH => Some(CallerRequestKind::Endpoints),

@@ -399,6 +399,7 @@ impl GatewayComponents {
             tunnel_budget: Budget::new(CALLER_BUDGET_BYTES),
             domain: config.domain.clone(),
             trust_source_networks: config.trust_source_networks,
+            trusted_proxies: config.trusted_proxies.clone(),
             public_port: config.public_url.as_ref().map(|url| url.port()),
             unauthenticated: unauthenticated_pool(config.limits.unauthenticated_connections),
         };

@@ -274,7 +274,11 @@ fn settings_from_flags(flags: &GatewayOverrides) -> FlatSettings {
     let number = |text: String| text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from);
     let mut flat: FlatSettings =
         texts.into_iter().filter_map(|(key, text)| Some((key.to_owned(), number(text?)))).collect();
-    for (key, list) in [("/aliases", &flags.aliases), ("/otlp/headers", &flags.otlp.headers)] {
+    for (key, list) in [
+        ("/aliases", &flags.aliases),
+        ("/trusted_proxies", &flags.trusted_proxies),
+        ("/otlp/headers", &flags.otlp.headers),
+    ] {
         if !list.is_empty() {
             flat.insert(key.to_owned(), list.clone().into());
         }

@@ -80,6 +80,15 @@ pub(crate) struct GatewaySettings {
     /// Parent domain for resource hostnames, such as apps.example.com; these hostnames are served on the gateway's port
     #[arg(long, env = "WARREN_DOMAIN", value_name = "DOMAIN", help_heading = "Network")]
     pub(super) domain: Option<String>,
+    /// Address or CIDR range of a load balancer whose PROXY protocol and X-Forwarded-For headers are accepted (repeatable)
+    #[arg(
+        long = "trusted-proxy",
+        env = "WARREN_TRUSTED_PROXIES",
+        value_name = "CIDR",
+        value_delimiter = ',',
+        help_heading = "Network"
+    )]
+    pub(super) trusted_proxies: Vec<String>,
     /// TLS certificate (PEM) to present to callers that do not trust the gateway's CA. It can come from a public CA and is reloaded when the file changes
     #[arg(long, env = "WARREN_CALLER_CERT", value_name = "FILE", help_heading = "TLS")]
     pub(super) caller_cert: Option<PathBuf>,

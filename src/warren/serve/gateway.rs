@@ -78,7 +78,13 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
     let not_accepting =
         |detail: &str| ConditionSet::from_iter([Condition::new(ConditionKind::NotAccepting, detail)]);
     let (conditions, conditions_rx) = watch::channel(not_accepting(STARTING));
-    let (metrics, _metrics_guard) = start_metrics_server(config.metrics, &telemetry, conditions_rx, None)?;
+    let (metrics, _metrics_guard) = start_metrics_server(
+        config.metrics,
+        &telemetry,
+        conditions_rx,
+        None,
+        config.trusted_proxies.clone(),
+    )?;
     // Lock first, so that no migration changes the store under a gateway that is still draining.
     let report = |detail: &str| drop(conditions.send_replace(not_accepting(detail)));
     let locking = DataDirLock::acquire(&config.data_dir, config.drain_timeout, report);
@@ -171,6 +177,7 @@ pub(crate) fn overrides(args: &GatewaySettings) -> Result<GatewayOverrides, CliE
         public_url: args.public_url.clone(),
         aliases: args.aliases.clone(),
         domain: args.domain.clone(),
+        trusted_proxies: args.trusted_proxies.clone(),
         caller_cert: args.caller_cert.clone(),
         caller_key: args.caller_key.clone(),
         internal_url: args.internal_url.clone(),

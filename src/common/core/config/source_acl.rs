@@ -57,7 +57,7 @@ impl FromStr for SourceAcl {
 }
 
 /// A CIDR range or a single address.
-pub(super) fn parse_network(text: &str) -> Option<IpNet> {
+pub(crate) fn parse_network(text: &str) -> Option<IpNet> {
     text.parse().or_else(|_| text.parse().map(|ip: IpAddr| IpNet::from(ip))).ok()
 }
 

@@ -40,6 +40,9 @@ pub(super) fn parse_config(
     config.aliases = parse_list_override(&root, "aliases", &overrides.aliases).unwrap_or(aliases);
     config.domain = root.parse_with_override("domain", overrides.domain.as_deref());
     set_if_some(&mut config.trust_source_networks, root.boolean("trust_source_networks"));
+    let proxies = root.list("trusted_proxies").unwrap_or_default();
+    config.trusted_proxies.0 =
+        parse_list_override(&root, "trusted_proxies", &overrides.trusted_proxies).unwrap_or(proxies);
     config.caller_certificate = parse_caller_certificate(&mut root, overrides);
     config.internal_url = root.parse_with_override("internal_url", overrides.internal_url.as_deref());
     check_domain_conflicts(&root, &config);

@@ -16,7 +16,7 @@ use std::{
 
 use axum::{
     body::Body,
-    http::{HeaderValue, Method, Request, Response, StatusCode, header, uri::Authority},
+    http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, uri::Authority},
 };
 use bytes::Bytes;
 use hyper::{body::Incoming, service::service_fn};
@@ -49,7 +49,10 @@ use warren_protocols::{
 
 use super::{CallerError, CallerServices, Principal, revocation::RevocationSignal};
 use crate::{
-    dispatch::SOURCE_DENIED_DETAIL, error_response::rejection_response, metrics::count_rejected_request,
+    client_address::{peek_first_byte, request_address},
+    dispatch::SOURCE_DENIED_DETAIL,
+    error_response::rejection_response,
+    metrics::count_rejected_request,
     sessions::ResourceKey,
 };
 
@@ -100,7 +103,8 @@ pub(super) struct HttpFrontend {
     session_pool: HttpSessionPool,
 }
 
-/// The state of one caller's HTTP connection.
+/// The state of one caller's HTTP connection. Clones share it.
+#[derive(Clone)]
 struct HttpConnection {
     frontend: Arc<HttpFrontend>,
     resource_key: ResourceKey,
@@ -117,13 +121,13 @@ struct HttpConnection {
     /// Whether the caller authenticated before this connection began, with a caller tunnel or `CONNECT`.
     is_preauthenticated: bool,
     /// The caller that last authenticated on this connection.
-    last_caller: Mutex<Option<AuthenticatedCaller>>,
+    last_caller: Arc<Mutex<Option<AuthenticatedCaller>>>,
     /// Canceled when the first request is authorized.
     authorized: CancellationToken,
     /// Cloned by each request in progress, so the reference count shows whether the connection is idle.
     busy: Arc<()>,
     /// The number of requests so far.
-    request_count: AtomicU64,
+    request_count: Arc<AtomicU64>,
 }
 
 /// An authenticated caller whose token is being watched for revocation.
@@ -191,7 +195,7 @@ impl HttpFrontend {
         };
         let Ok(local) = socket.local_addr() else { return count_rejected_request("handshake_failed") };
         let accepted = tokio::select! {
-            accepted = timeout(HANDSHAKE_TIMEOUT, self.accept_tls_or_plaintext(socket)) => accepted,
+            accepted = timeout(HANDSHAKE_TIMEOUT, self.accept_tls_or_plaintext(socket, remote_addr)) => accepted,
             () = ticket.evicted() => return count_rejected_request("login_evicted"),
         };
         let state = |is_tls| HttpConnection {
@@ -242,11 +246,13 @@ impl HttpFrontend {
         drop(permit);
     }
 
-    async fn accept_tls_or_plaintext(&self, socket: TcpStream) -> std::io::Result<AcceptedStream> {
+    async fn accept_tls_or_plaintext(
+        &self,
+        socket: TcpStream,
+        remote_addr: SocketAddr,
+    ) -> std::io::Result<AcceptedStream> {
         limit_unsent_socket_bytes(&socket);
-        let mut first = [0];
-        socket.peek(&mut first).await?;
-        if first == [TLS_HANDSHAKE] {
+        if peek_first_byte(&socket, remote_addr).await? == Some(TLS_HANDSHAKE) {
             return Ok(AcceptedStream::Tls(Box::new(TlsStream::accept(self.tls_config(), socket).await?)));
         }
         Ok(AcceptedStream::Plain(socket))
@@ -287,11 +293,21 @@ impl HttpConnection {
             ports: Vec::new(),
             shares_host_with_customers: false,
             is_preauthenticated: authenticated.is_some(),
-            last_caller: Mutex::new(authenticated),
+            last_caller: Arc::new(Mutex::new(authenticated)),
             authorized: CancellationToken::new(),
             busy: Arc::default(),
-            request_count: AtomicU64::new(0),
+            request_count: Arc::default(),
         }
+    }
+
+    /// Returns this state with the address of one request's client, which a trusted proxy may name.
+    fn for_request(self: &Arc<Self>, headers: &HeaderMap) -> Arc<Self> {
+        let remote_addr = request_address(&self.services().trusted_proxies, self.remote_addr, headers);
+        // Inside a caller's tunnel, the headers are the caller's own.
+        if remote_addr == self.remote_addr || self.is_preauthenticated {
+            return self.clone();
+        }
+        Arc::new(Self { remote_addr, ..Self::clone(self) })
     }
 
     fn services(&self) -> &CallerServices {
@@ -321,7 +337,7 @@ impl HttpConnection {
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
         let (state, monitor) = (self.clone(), downstream.monitor());
         let service = service_fn(move |request: Request<Incoming>| {
-            let state = state.clone();
+            let state = state.for_request(request.headers());
             async move { Ok::<_, Infallible>(state.handle_request(DrainingBody::wrap(request)).await) }
         });
         let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(downstream), service));

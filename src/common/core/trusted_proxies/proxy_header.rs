@@ -1,0 +1,172 @@
+//! Parses the PROXY protocol header with which a load balancer starts a connection.
+//!
+//! <https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>, sections 2.1 (version 1) and 2.2 (version 2).
+
+use std::net::{IpAddr, SocketAddr};
+
+/// The most bytes that [`parse`] needs: the length of the longest version 1 header.
+pub const MAX_PARSED_LEN: usize = 107;
+
+const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
+/// Long enough not to match an HTTP method or another protocol's command.
+const SIGNATURES: [&[u8]; 4] = [V2_SIGNATURE, b"PROXY TCP4 ", b"PROXY TCP6 ", b"PROXY UNKNOWN"];
+const V2_FIXED_LEN: usize = 16;
+
+/// On whose behalf a proxy has connected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProxySource {
+    Client(SocketAddr),
+    /// A client that has no TCP address.
+    Unknown,
+    /// Its own, usually for a health check.
+    Local,
+}
+
+/// What the first bytes of a connection are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ParsedHeader {
+    Absent,
+    /// Too few bytes to tell whether they start a header.
+    Undecided,
+    /// The start of a header.
+    Incomplete,
+    Invalid,
+    /// A header of `len` bytes, including extensions (TLVs) that may not have arrived yet.
+    Complete {
+        len: usize,
+        source: ProxySource,
+    },
+}
+
+impl ParsedHeader {
+    /// Whether the bytes start with the signature of a header.
+    pub fn has_signature(self) -> bool {
+        !matches!(self, Self::Absent | Self::Undecided)
+    }
+}
+
+/// Parses the first bytes of a connection. IPv4-mapped addresses are returned as IPv4.
+pub fn parse(bytes: &[u8]) -> ParsedHeader {
+    let parsed = match SIGNATURES.iter().position(|signature| bytes.starts_with(signature)) {
+        Some(0) => parse_v2(bytes),
+        Some(_) => parse_v1(bytes),
+        None if SIGNATURES.iter().any(|signature| signature.starts_with(bytes)) => {
+            Some(ParsedHeader::Undecided)
+        }
+        None => Some(ParsedHeader::Absent),
+    };
+    parsed.unwrap_or(ParsedHeader::Invalid)
+}
+
+fn parse_v1(bytes: &[u8]) -> Option<ParsedHeader> {
+    let Some(end) = bytes.windows(2).take(MAX_PARSED_LEN - 1).position(|pair| pair == b"\r\n") else {
+        return (bytes.len() < MAX_PARSED_LEN).then_some(ParsedHeader::Incomplete);
+    };
+    let fields: Vec<&str> = str::from_utf8(&bytes[..end]).ok()?.split(' ').collect();
+    let source = match fields[..] {
+        [_, "UNKNOWN", ..] => ProxySource::Unknown,
+        [_, _, from, to, from_port, to_port]
+            if to.parse::<IpAddr>().is_ok() && to_port.parse::<u16>().is_ok() =>
+        {
+            client(from.parse().ok()?, from_port.parse().ok()?)
+        }
+        _ => return None,
+    };
+    Some(ParsedHeader::Complete { len: end + 2, source })
+}
+
+fn parse_v2(bytes: &[u8]) -> Option<ParsedHeader> {
+    let Some(&[command, family, high, low]) = bytes.get(V2_SIGNATURE.len()..V2_FIXED_LEN) else {
+        return Some(ParsedHeader::Incomplete);
+    };
+    let len = V2_FIXED_LEN + usize::from(u16::from_be_bytes([high, low]));
+    let ip_len = match (command, family) {
+        (0x20, _) => return Some(ParsedHeader::Complete { len, source: ProxySource::Local }),
+        (0x21, 0x11) => 4,
+        (0x21, 0x21) => 16,
+        // Unspecified, UDP or a Unix socket.
+        (0x21, 0x00 | 0x12 | 0x22 | 0x31 | 0x32) => {
+            return Some(ParsedHeader::Complete { len, source: ProxySource::Unknown });
+        }
+        _ => return None,
+    };
+    // The source and destination addresses are followed by the two ports.
+    let end = V2_FIXED_LEN + 2 * ip_len + 4;
+    if len < end {
+        return None;
+    }
+    let Some(block) = bytes.get(V2_FIXED_LEN..end) else { return Some(ParsedHeader::Incomplete) };
+    let ip = match ip_len {
+        4 => IpAddr::from(*block.first_chunk::<4>()?),
+        _ => IpAddr::from(*block.first_chunk::<16>()?),
+    };
+    let port = u16::from_be_bytes(*block[2 * ip_len..].first_chunk()?);
+    Some(ParsedHeader::Complete { len, source: client(ip, port) })
+}
+
+fn client(ip: IpAddr, port: u16) -> ProxySource {
+    ProxySource::Client(SocketAddr::new(ip.to_canonical(), port))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn v2(rest: &[u8]) -> Vec<u8> {
+        [V2_SIGNATURE, rest].concat()
+    }
+
+    #[test]
+    fn valid_header_is_parsed_however_it_is_split() {
+        let from = |text: &str| ProxySource::Client(text.parse().unwrap());
+        let ipv6 = [&[0x21, 0x21, 0, 36][..], &[0; 15], &[1], &[0; 16], &[0, 7, 0, 8]].concat();
+        for (header, source) in [
+            (b"PROXY TCP4 192.0.2.1 10.0.0.1 7 443\r\n".to_vec(), from("192.0.2.1:7")),
+            (b"PROXY TCP6 ::ffff:192.0.2.1 ::1 7 443\r\n".to_vec(), from("192.0.2.1:7")),
+            (b"PROXY UNKNOWN\r\n".to_vec(), ProxySource::Unknown),
+            (v2(&[0x20, 0, 0, 0]), ProxySource::Local),
+            (v2(&[0x21, 0, 0, 0]), ProxySource::Unknown),
+            (v2(&[0x21, 0x11, 0, 15, 192, 0, 2, 1, 10, 0, 0, 1, 0, 7, 1, 187, 4, 0, 0]), from("192.0.2.1:7")),
+            (v2(&ipv6), from("[::1]:7")),
+        ] {
+            let complete = ParsedHeader::Complete { len: header.len(), source };
+            assert_eq!(parse(&[&header[..], b"data\r\n"].concat()), complete);
+            for end in 0..header.len() {
+                let parsed = parse(&header[..end]);
+                assert!(
+                    [ParsedHeader::Undecided, ParsedHeader::Incomplete, complete].contains(&parsed),
+                    "{end}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn other_input_is_absent_or_invalid() {
+        for absent in [&b"\x16\x03\x01"[..], b"PROPFIND /", b"PROXY / HTTP/1.1", b"\r\nGET"] {
+            assert_eq!(parse(absent), ParsedHeader::Absent);
+        }
+        for invalid in [
+            b"PROXY TCP4 192.0.2.1 10.0.0.1 7\r\n".to_vec(),
+            b"PROXY TCP4 192.0.2.1 10.0.0.1 70000 443\r\n".to_vec(),
+            [&b"PROXY UNKNOWN"[..], &[b' '; 100], b"\r\n"].concat(),
+            v2(&[0x31, 0x11, 0, 12]),
+            v2(&[0x21, 0x11, 0, 11]),
+        ] {
+            assert_eq!(parse(&invalid), ParsedHeader::Invalid, "{invalid:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn enough_bytes_always_decide(
+            signature in 0..SIGNATURES.len(),
+            rest in prop::collection::vec(any::<u8>(), MAX_PARSED_LEN),
+        ) {
+            let parsed = parse(&[SIGNATURES[signature], &rest[..]].concat()[..MAX_PARSED_LEN]);
+            prop_assert!(parsed.has_signature() && parsed != ParsedHeader::Incomplete);
+        }
+    }
+}
