@@ -81,6 +81,7 @@ jobs:
             run: 'cargo test --locked -p warren-core -- --ignored manual::'
           - name: slow scenarios
             run: >-
+              .ci/install-tools --load-balancers &&
               xargs -a .ci/slow-scenarios cargo test --locked -p warren-cluster-tests --test scenarios --
               --include-ignored ::manual::
           # Upgrades from the commit that last pinned the baseline.

@@ -24,6 +24,7 @@ pub mod http_app;
 mod kubernetes;
 mod launch_env;
 pub mod load;
+pub mod load_balancer;
 mod mariadb;
 pub mod netns;
 mod openbao;

@@ -66,7 +66,7 @@ pub(crate) fn libfaketime_path() -> Option<PathBuf> {
     paths.into_iter().find(|path| path.exists())
 }
 
-fn find_program(program: &str) -> Option<PathBuf> {
+pub(crate) fn find_program(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     // The sbin directories are not on every user's path.
     let dirs = env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
