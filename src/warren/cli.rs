@@ -4,9 +4,9 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::{
     commands::{
-        ApiCommand, agents, audit, ca, callers, completion, config, connect, contexts, customers, doctor,
-        drill, groups, import, login, man, notifications, readiness_probe, recover, resources, secrets,
-        sessions, site_key, status, tokens, top, users, version, whoami,
+        ApiCommand, agents, apply, audit, ca, callers, completion, config, connect, contexts, customers,
+        doctor, drill, groups, import, login, man, notifications, readiness_probe, recover, resources,
+        secrets, sessions, site_key, status, tokens, top, users, version, whoami,
     },
     demo::DemoArgs,
     install::AgentServiceCommand,
@@ -31,7 +31,7 @@ Start a gateway, then an agent behind the firewall:
   warren login https://gateway.example.com --ca gw/ca.pem --token @gw/admin.token
   warren groups create site-1
   warren tokens create --group site-1 > site-1.jwt
-  warren agent --data-dir agent --gateway https://gateway.example.com --ca ca.pem --token @site-1.jwt
+  warren agent --data-dir agent --gateway https://gateway.example.com --token @site-1.jwt
 
 Make a private database reachable through the gateway:
   warren resources create db --group site-1 --target db.internal:5432
@@ -108,6 +108,10 @@ pub(crate) enum CliCommand {
     Tokens(ApiCommand<tokens::TokensCommand>),
     /// View, edit and roll back a group's configuration
     Config(ApiCommand<config::ConfigCommand>),
+    /// Apply a file of customers, groups, resources and callers
+    ///
+    /// Creates and updates what the file declares, and prints the changes. If the file has errors, lists all of them and changes nothing. Applying the same file again changes nothing. Resources of a group without agents take effect when its first agent joins.
+    Apply(apply::ApplyArgs),
     /// Translate another product's agent configuration
     Import(import::ImportArgs),
     /// Inspect sessions and how they were routed
@@ -250,6 +254,7 @@ mod tests {
             "users renew ann --expires 30d --overlap 1h -o json",
             "config set --group g -f - --expect-revision 4",
             "config diff --group g 3..5",
+            "apply -f setup.yaml --dry-run --prune -o json",
             "config rollback 3 --group g",
             "resources create db --group g --target h:5432 --policy p2c --listen 127.0.0.1:0 -o json",
             "sessions list --api https://x --token t",

@@ -97,7 +97,9 @@ impl Interceptor for BearerAuth {
             self.header = header;
         }
         request.metadata_mut().insert("authorization", self.header.clone());
-        request.set_timeout(RPC_TIMEOUT);
+        if !request.metadata().contains_key("grpc-timeout") {
+            request.set_timeout(RPC_TIMEOUT);
+        }
         Ok(request)
     }
 }
@@ -112,9 +114,17 @@ fn bearer_header(token: &str) -> Option<MetadataValue<Ascii>> {
 pub(crate) async fn with_deadline<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, RpcError> {
-    match tokio::time::timeout(RPC_TIMEOUT + RPC_TIMEOUT_GRACE, call).await {
+    with_custom_deadline(RPC_TIMEOUT, call).await
+}
+
+/// Like [`with_deadline`], for a request that has set its own `timeout`.
+pub(crate) async fn with_custom_deadline<T>(
+    timeout: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, RpcError> {
+    match tokio::time::timeout(timeout + RPC_TIMEOUT_GRACE, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(RpcError::from(status)),
-        Err(_) => Err(RpcError::timed_out(RPC_TIMEOUT)),
+        Err(_) => Err(RpcError::timed_out(timeout)),
     }
 }

@@ -5,6 +5,7 @@ use clap::{Args, Subcommand};
 use crate::client::ConnectionArgs;
 
 pub(crate) mod agents;
+pub(crate) mod apply;
 pub(crate) mod audit;
 pub(crate) mod ca;
 pub(crate) mod callers;

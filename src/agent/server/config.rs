@@ -32,7 +32,11 @@ use warren_core::{
 use warren_exec::CommandSet;
 use warren_files::FolderConfig;
 use warren_group::RaftProfile;
-use warren_net::text_file;
+use warren_identity::CaFingerprint;
+use warren_net::{
+    kubernetes::{ConfigMapName, KubernetesApi},
+    text_file,
+};
 use warren_secrets::SecretsConfig;
 
 mod ca_file;
@@ -71,8 +75,16 @@ pub struct AgentConfig {
     pub data_dir: PathBuf,
     /// The gateways to connect to (at least one). Tunnels are spread across them.
     pub gateways: Vec<GatewayUrl>,
-    /// PEM file with the CA certificates that verify gateways. Default: the system's CA store.
+    /// PEM file with the CA certificates that verify gateways. Default: `ca_config_map`, `ca_fingerprint`, the
+    /// fingerprint in the registration token, or else the system's CA store.
     pub ca: Option<PathBuf>,
+    /// The fingerprint of the CA certificate to trust for enrollment.
+    pub ca_fingerprint: Option<CaFingerprint>,
+    /// The ConfigMap that has the CA certificates to trust for enrollment.
+    pub ca_config_map: Option<ConfigMapName>,
+    /// The API server of the cluster that the agent runs in, if any.
+    #[serde(skip)]
+    pub kubernetes_api: Option<KubernetesApi>,
     /// PEM files with the CA certificates of TLS inspection proxies. Default: none.
     pub extra_ca: Vec<PathBuf>,
     /// The outbound proxy, used only for gateway connections. Default: taken from the environment, or none.
@@ -234,6 +246,8 @@ pub struct ConfigOverrides {
     /// The gateway URLs, from `--gateway` or `WARREN_URL`.
     pub gateways: Vec<String>,
     pub ca: Option<PathBuf>,
+    pub ca_fingerprint: Option<String>,
+    pub ca_config_map: Option<String>,
     /// The path of the site key, from `--site-key` or `WARREN_SITE_KEY`.
     pub site_key: Option<PathBuf>,
     /// The registration token, from `--token` or `REGISTRATION_JWT`.

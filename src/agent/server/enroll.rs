@@ -1,7 +1,7 @@
 //! Enrollment: on its first start, the agent exchanges a registration token and a certificate signing request
 //! for an identity.
 
-use std::{path::PathBuf, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use thiserror::Error;
@@ -13,13 +13,19 @@ use warren_core::{
     message_formatting,
     status::ConditionKind,
 };
+use warren_identity::{TlsError, TrustStore, tls};
 use warren_net::conditions::ProcessConditions;
 
 use crate::{
-    config::RegistrationToken,
-    enrollment_client::{FailoverClient, GatewayRequestError},
+    config::{AgentConfig, RegistrationToken},
+    enrollment_client::{ALPN, FailoverClient, GatewayRequestError, error_chain},
+    gateway_tls::GatewayTls,
     identity::{AgentIds, DataDir, IssuedCertificate, StoredIdentityError},
 };
+
+mod gateway_ca;
+
+pub(crate) use gateway_ca::discover_ca;
 
 /// Enrollment failed.
 #[derive(Debug, Error)]
@@ -34,6 +40,14 @@ pub enum EnrollError {
     /// The gateway rejected the token.
     #[error(transparent)]
     Rejected(GatewayRequestError),
+    /// The request did not reach a gateway, or awaits approval. It is retried.
+    #[error(transparent)]
+    Request(GatewayRequestError),
+    /// The CA that a fingerprint or a ConfigMap identifies is not available. Enrollment is retried.
+    #[error("{0}")]
+    CaUnavailable(String),
+    #[error("failed to initialize TLS")]
+    Tls(#[from] TlsError),
     #[error("invalid response from the gateway: {0}")]
     InvalidResponse(String),
     #[error(transparent)]
@@ -52,33 +66,31 @@ const APPROVAL_BACKOFF: Backoff =
 /// Minimum delay for [`APPROVAL_BACKOFF`].
 const MIN_APPROVAL_DELAY: Duration = Duration::from_secs(1);
 
-/// Enrolls with the first gateway that accepts the token, and stores the identity.
+/// Enrolls with the first gateway that accepts the token, and stores the identity. `ca` is the content of the
+/// CA file, if there is one.
 ///
 /// Retries indefinitely, with full jitter, while gateways are unreachable or approval is pending. Meanwhile,
-/// `conditions` says which. A rejection is final. The future is
-/// cancel-safe: the next attempt reuses the key.
+/// `conditions` says which. A rejection is final, except in a Kubernetes pod with a token file: the file is
+/// replaced in place, and exiting would only add a restart backoff. The future is cancel-safe: the next
+/// attempt reuses the key.
 pub(crate) async fn enroll(
-    client: &FailoverClient,
+    config: &AgentConfig,
+    ca: Option<&str>,
+    extra_ca: Option<&Arc<TrustStore>>,
     data_dir: &DataDir,
-    token: Option<&RegistrationToken>,
-    name: &str,
     conditions: &ProcessConditions,
 ) -> Result<(), EnrollError> {
-    let token = token.ok_or(EnrollError::NoToken)?;
+    let token = config.token.as_ref().ok_or(EnrollError::NoToken)?;
     let csr = data_dir.load_or_create_key()?.csr_der().map_err(StoredIdentityError::from)?;
-    let request = build_enroll_request(token, csr, name)?;
+    let waits_for_token = config.kubernetes_api.is_some() && token.file().is_some();
     let (mut backoff, mut proxy_backoff, mut approval) =
         (Backoff::default(), PROXY_REJECTED_BACKOFF, APPROVAL_BACKOFF);
     let mut pending_approval = None;
     conditions.raise(ConditionKind::NotEnrolled, "");
     let response = loop {
-        match send_enroll_request(client, &request).await {
+        match Box::pin(attempt_enrollment(config, token, csr.clone(), ca, extra_ca)).await {
             Ok(response) => break response,
-            Err(rejection @ GatewayRequestError::Rejected { .. }) => {
-                data_dir.set_pending_approval(None)?;
-                return Err(EnrollError::Rejected(rejection));
-            }
-            Err(GatewayRequestError::AwaitingApproval { message }) => {
+            Err(EnrollError::Request(GatewayRequestError::AwaitingApproval { message })) => {
                 if pending_approval.as_ref() != Some(&message) {
                     tracing::warn!("{message}");
                     data_dir.set_pending_approval(Some(&message))?;
@@ -87,15 +99,32 @@ pub(crate) async fn enroll(
                 }
                 sleep(approval.next_delay(rand::random()).max(MIN_APPROVAL_DELAY)).await;
             }
-            Err(error @ GatewayRequestError::Unreachable { .. }) => {
+            Err(
+                error @ (EnrollError::Request(GatewayRequestError::Unreachable { .. })
+                | EnrollError::CaUnavailable(_)),
+            ) => {
                 conditions.raise(ConditionKind::NotEnrolled, &error.to_string());
                 let wait = backoff.next_delay(rand::random()).max(Duration::from_millis(50));
                 tracing::warn!(%error, retry_in = %message_formatting::display_duration(wait), "enrollment failed, retrying");
                 sleep(wait).await;
             }
-            Err(error @ GatewayRequestError::ProxyRejected { .. }) => {
+            Err(error @ EnrollError::Request(GatewayRequestError::ProxyRejected { .. })) => {
                 let wait = proxy_backoff.next_delay(rand::random()).max(MIN_PROXY_REJECTED_DELAY);
                 tracing::error!(%error, retry_in = %message_formatting::display_duration(wait), "enrollment blocked by the proxy, retrying");
+                sleep(wait).await;
+            }
+            Err(error) => {
+                if pending_approval.take().is_some() || matches!(error, EnrollError::Rejected(_)) {
+                    data_dir.set_pending_approval(None)?;
+                    conditions.clear(ConditionKind::AwaitingApproval);
+                }
+                if !waits_for_token || matches!(error, EnrollError::Tls(_)) {
+                    return Err(error);
+                }
+                let (error, wait) =
+                    (error_chain(&error), approval.next_delay(rand::random()).max(MIN_APPROVAL_DELAY));
+                conditions.raise(ConditionKind::NotEnrolled, &error);
+                tracing::error!(error, retry_in = %message_formatting::display_duration(wait), "token not accepted, retrying");
                 sleep(wait).await;
             }
         }
@@ -107,6 +136,28 @@ pub(crate) async fn enroll(
     conditions.clear(ConditionKind::NotEnrolled);
     tracing::info!(agent = %ids.agent, group = %ids.group, group_name = ids.group_name, "agent enrolled");
     Ok(())
+}
+
+/// Reads the token and finds the CA anew for each attempt, because both may have been replaced.
+async fn attempt_enrollment(
+    config: &AgentConfig,
+    token: &RegistrationToken,
+    csr: Vec<u8>,
+    ca: Option<&str>,
+    extra_ca: Option<&Arc<TrustStore>>,
+) -> Result<v1::EnrollResponse, EnrollError> {
+    let request = build_enroll_request(token, csr, &config.name)?;
+    let discovered = if ca.is_none() { discover_ca(config, &request.token, extra_ca).await? } else { None };
+    let (roots, extra_ca) = match discovered {
+        Some(discovered) => (discovered.roots, discovered.load_balancer_cas),
+        None => (TrustStore::new(tls::gateway_roots(ca, None)?)?, extra_ca.cloned()),
+    };
+    let tls = GatewayTls::new(roots, extra_ca, None, ALPN)?;
+    let client = FailoverClient::new(config.gateways.clone(), config.proxy.connector(), tls);
+    send_enroll_request(&client, &request).await.map_err(|error| match error {
+        GatewayRequestError::Rejected { .. } => EnrollError::Rejected(error),
+        _ => EnrollError::Request(error),
+    })
 }
 
 /// Returns the group that a token claims, without verifying the signature.

@@ -15,7 +15,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use warren_identity::{SwappableKey, TlsError, TrustStore, tls};
-use warren_net::tls::with_self_signed_roots;
+use warren_net::tls::{CertVerification, with_self_signed_roots};
 
 use crate::config::GatewayUrl;
 
@@ -23,7 +23,8 @@ use crate::config::GatewayUrl;
 #[derive(Debug, Clone)]
 pub(crate) struct GatewayTls {
     config: Arc<ClientConfig>,
-    gateway_cas: Arc<TrustStore>,
+    /// `None` if the gateway is not verified.
+    gateway_cas: Option<Arc<TrustStore>>,
     /// The CA certificates of TLS inspection proxies.
     extra_cas: Option<Arc<TrustStore>>,
 }
@@ -46,9 +47,15 @@ impl GatewayTls {
     ) -> Result<Self, TlsError> {
         Ok(Self {
             config: tls::agent_client_config(gateway_cas.clone(), client_cert, alpn)?,
-            gateway_cas,
+            gateway_cas: Some(gateway_cas),
             extra_cas,
         })
+    }
+
+    /// Creates a configuration that accepts any gateway. Use it only to download the CA certificate.
+    pub(crate) fn unverified(extra_cas: Option<Arc<TrustStore>>, alpn: &[&str]) -> Result<Self, TlsError> {
+        let config = warren_net::tls::client_config(&CertVerification::None, alpn.first().copied());
+        Ok(Self { config: Arc::new(config.map_err(|_| TlsError::NoRoots)?), gateway_cas: None, extra_cas })
     }
 
     /// Returns the configuration for one connection, and a flag that shows after the handshake whether the
@@ -63,8 +70,11 @@ impl GatewayTls {
         &self,
     ) -> (Arc<ClientConfig>, InspectionFlag, PresentedChain) {
         let (inspection, presented) = (InspectionFlag::default(), PresentedChain::default());
+        let Some(gateway_cas) = &self.gateway_cas else {
+            return (self.config.clone(), inspection, presented);
+        };
         let verifier = InspectionVerifier {
-            gateway_cas: with_self_signed_roots(self.gateway_cas.server_verifier(), self.gateway_cas.roots()),
+            gateway_cas: with_self_signed_roots(gateway_cas.server_verifier(), gateway_cas.roots()),
             extra_cas: self.extra_cas.as_ref().map(|extra_cas| extra_cas.server_verifier()),
             inspection: inspection.clone(),
             presented: presented.clone(),

@@ -3624,6 +3624,14 @@ pub mod peer_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetCaRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetCaResponse {
+    /// The PEM certificates of the current CA, and of the earlier ones that have cross-signed it.
+    #[prost(string, tag = "1")]
+    pub certificates: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EnrollRequest {
     #[prost(string, tag = "1")]
@@ -3813,8 +3821,32 @@ pub mod enrollment_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Exchanges a registration token and a certificate signing request for an identity. While approval is pending, it
-        /// returns `UNAVAILABLE` with the reason `awaiting_approval`, and the agent retries with the same key and token.
+        /// Returns the gateway's CA certificates. A new agent calls it without verifying the gateway, and trusts only the
+        /// certificate whose fingerprint it already knows.
+        pub async fn get_ca(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetCaRequest>,
+        ) -> std::result::Result<tonic::Response<super::GetCaResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Enrollment/GetCa",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Enrollment", "GetCa"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Exchanges a registration token, or a Kubernetes ServiceAccount token, and a certificate signing request for an
+        /// identity. While approval is pending, it returns `UNAVAILABLE` with the reason `awaiting_approval`, and the agent
+        /// retries with the same key and token.
         pub async fn enroll(
             &mut self,
             request: impl tonic::IntoRequest<super::EnrollRequest>,
@@ -3946,8 +3978,15 @@ pub mod enrollment_server {
     /// Generated trait containing gRPC methods that should be implemented for use with EnrollmentServer.
     #[async_trait]
     pub trait Enrollment: std::marker::Send + std::marker::Sync + 'static {
-        /// Exchanges a registration token and a certificate signing request for an identity. While approval is pending, it
-        /// returns `UNAVAILABLE` with the reason `awaiting_approval`, and the agent retries with the same key and token.
+        /// Returns the gateway's CA certificates. A new agent calls it without verifying the gateway, and trusts only the
+        /// certificate whose fingerprint it already knows.
+        async fn get_ca(
+            &self,
+            request: tonic::Request<super::GetCaRequest>,
+        ) -> std::result::Result<tonic::Response<super::GetCaResponse>, tonic::Status>;
+        /// Exchanges a registration token, or a Kubernetes ServiceAccount token, and a certificate signing request for an
+        /// identity. While approval is pending, it returns `UNAVAILABLE` with the reason `awaiting_approval`, and the agent
+        /// retries with the same key and token.
         async fn enroll(
             &self,
             request: tonic::Request<super::EnrollRequest>,
@@ -4053,6 +4092,49 @@ pub mod enrollment_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
+                "/warren.v1.Enrollment/GetCa" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetCaSvc<T: Enrollment>(pub Arc<T>);
+                    impl<T: Enrollment> tonic::server::UnaryService<super::GetCaRequest>
+                    for GetCaSvc<T> {
+                        type Response = super::GetCaResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetCaRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Enrollment>::get_ca(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetCaSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/warren.v1.Enrollment/Enroll" => {
                     #[allow(non_camel_case_types)]
                     struct EnrollSvc<T: Enrollment>(pub Arc<T>);
@@ -5105,6 +5187,76 @@ pub struct SetConfigRequest {
     /// If set, the request fails unless this is the current config revision.
     #[prost(uint64, optional, tag = "3")]
     pub expected_revision: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ApplyRequest {
+    /// The document, as YAML or JSON.
+    #[prost(string, tag = "1")]
+    pub document: ::prost::alloc::string::String,
+    /// Whether to only report the changes and errors.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+    /// Whether to delete everything in your scope that the document does not declare.
+    #[prost(bool, tag = "3")]
+    pub prune: bool,
+    /// The values that the document refers to with `{file: PATH}` or `{env: NAME}`. The gateway never reads its own files
+    /// or environment for a request.
+    #[prost(message, repeated, tag = "4")]
+    pub values: ::prost::alloc::vec::Vec<ExternalValue>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExternalValue {
+    /// `file:PATH` or `env:NAME`, exactly as in the document.
+    #[prost(string, tag = "1")]
+    pub source: ::prost::alloc::string::String,
+    /// The content of the file or variable.
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+    /// Why the client could not read it. The gateway reports this with the document's other errors.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ApplyResponse {
+    /// The changes that were made or, in a dry run, would be made.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: ::prost::alloc::vec::Vec<AppliedChange>,
+    /// Every error in the document, in order of lines. Only a dry run returns them here; otherwise, the request fails.
+    #[prost(message, repeated, tag = "2")]
+    pub errors: ::prost::alloc::vec::Vec<DocumentError>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AppliedChange {
+    /// `create`, `update` or `delete`.
+    #[prost(string, tag = "1")]
+    pub action: ::prost::alloc::string::String,
+    /// `customer`, `group`, `resource` or `caller`.
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    /// The object's name, including its customer and group.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// The old values, each starting with `-`, and the new ones, each starting with `+`.
+    #[prost(string, repeated, tag = "4")]
+    pub diff: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the change waits for the group to have agents and quorum.
+    #[prost(bool, tag = "5")]
+    pub pending: bool,
+    /// The generated token of a new caller that declares none. It cannot be retrieved later.
+    #[prost(string, tag = "6")]
+    pub token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DocumentError {
+    /// The line, starting at 1, or 0 if the error has none.
+    #[prost(uint32, tag = "1")]
+    pub line: u32,
+    /// The path of the key, such as `groups.site-1.resources.db.target`.
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    /// What is wrong.
+    #[prost(string, tag = "3")]
+    pub message: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetConfigHistoryRequest {
@@ -9700,6 +9852,29 @@ pub mod config_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Config", "Rollback"));
             self.inner.unary(req, path, codec).await
         }
+        /// Apply a declarative setup
+        ///
+        /// Creates and updates the customers, groups, resources and callers that a document declares. If the document has
+        /// an error, nothing is changed. Applying the same document again changes nothing. Changes for a group that has no
+        /// agents or no quorum are saved, and take effect as soon as it has.
+        pub async fn apply(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ApplyRequest>,
+        ) -> std::result::Result<tonic::Response<super::ApplyResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.v1.Config/Apply");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Config", "Apply"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -9743,6 +9918,15 @@ pub mod config_server {
             &self,
             request: tonic::Request<super::RollbackConfigRequest>,
         ) -> std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>;
+        /// Apply a declarative setup
+        ///
+        /// Creates and updates the customers, groups, resources and callers that a document declares. If the document has
+        /// an error, nothing is changed. Applying the same document again changes nothing. Changes for a group that has no
+        /// agents or no quorum are saved, and take effect as soon as it has.
+        async fn apply(
+            &self,
+            request: tonic::Request<super::ApplyRequest>,
+        ) -> std::result::Result<tonic::Response<super::ApplyResponse>, tonic::Status>;
     }
     /// A group's config holds its resources and destination rules. Each change creates a new revision.
     #[derive(Debug)]
@@ -9982,6 +10166,49 @@ pub mod config_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RollbackSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Config/Apply" => {
+                    #[allow(non_camel_case_types)]
+                    struct ApplySvc<T: Config>(pub Arc<T>);
+                    impl<T: Config> tonic::server::UnaryService<super::ApplyRequest>
+                    for ApplySvc<T> {
+                        type Response = super::ApplyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ApplyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Config>::apply(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ApplySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

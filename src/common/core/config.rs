@@ -292,18 +292,25 @@ impl fmt::Display for Resource {
 fn read(
     origin: &str,
     text: &str,
-    mut listen: Option<&mut BTreeMap<Name, ListenAddress>>,
+    listen: Option<&mut BTreeMap<Name, ListenAddress>>,
 ) -> Result<GroupConfig, ConfigError> {
     let problems = ProblemCollector::default();
-    let mut root = SectionReader::root(parse_yaml(origin, text)?, &problems);
+    let config = read_section(SectionReader::root(parse_yaml(origin, text)?, &problems), listen);
+    problems.into_result(origin, config).map_err(|error| error.with_line_numbers(text))
+}
+
+fn read_section(
+    mut root: SectionReader<'_>,
+    mut listen: Option<&mut BTreeMap<Name, ListenAddress>>,
+) -> GroupConfig {
     let entries = root.section("resources").entries();
     if entries.len() > MAX_RESOURCES {
         let message = format!("too many resources: {} (the limit is {MAX_RESOURCES})", entries.len());
-        problems.report("resources", message);
+        root.report("resources", message);
     }
     let mut resources = BTreeMap::new();
     for (name, value) in entries {
-        resources.extend(read_resource(&name, value, listen.as_deref_mut(), &problems));
+        resources.extend(read_resource(&name, value, listen.as_deref_mut(), &root));
     }
     let mut destinations = root.section("destinations");
     let rules = EgressRules {
@@ -313,17 +320,16 @@ fn read(
     destinations.finish();
     let bandwidth = root.parse("bandwidth").unwrap_or_default();
     root.finish();
-    let config = GroupConfig { resources, destinations: rules, bandwidth };
-    problems.into_result(origin, config).map_err(|error| error.with_line_numbers(text))
+    GroupConfig { resources, destinations: rules, bandwidth }
 }
 
 fn read_resource(
     name: &str,
     value: Value,
     listen: Option<&mut BTreeMap<Name, ListenAddress>>,
-    problems: &ProblemCollector,
+    group: &SectionReader<'_>,
 ) -> Option<(Name, Resource)> {
-    let path = format!("resources.{name}");
+    let (path, problems) = (group.path_of(&format!("resources.{name}")), group.problems());
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
     let name = name.parse::<Name>().map_err(|error| problems.report(path, error)).ok();
     let resource = Resource::try_from(spec::read_spec(&mut fields)).map_err(|SpecError(errors)| {

@@ -22,10 +22,12 @@ use crate::{
 };
 
 mod csr_parser;
+mod fingerprint;
 mod issue;
 mod serial;
 
 pub use csr_parser::{AgentCsr, MAX_CSR_BYTES};
+pub use fingerprint::{CaFingerprint, FingerprintError};
 pub use issue::{
     IssuedCertificate, agent_dns_name, agent_server_name, gateway_dns_name, gateway_server_name,
 };
@@ -185,6 +187,11 @@ impl CertificateAuthority {
     /// Returns the active root certificate.
     pub fn certificate_pem(&self) -> String {
         to_pem(&self.certificate)
+    }
+
+    /// Returns the fingerprint of the active root certificate.
+    pub fn fingerprint(&self) -> CaFingerprint {
+        CaFingerprint::of(&self.certificate)
     }
 
     /// Returns all trusted root certificates, the active one first.

@@ -8,6 +8,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`registration_token`] | Authorizes a new agent to enroll |
+//! | [`service_account_token`] | Authorizes a Kubernetes pod to enroll |
 //! | [`ca`] | Issues agent and gateway certificates |
 //! | [`peer_identity`] | Identifies the peer of a connection |
 //! | [`tls`] | Builds client and server TLS configurations |
@@ -38,10 +39,11 @@ mod random;
 pub mod registration_token;
 pub mod revocation_proof;
 pub mod s3_access_key;
+pub mod service_account_token;
 pub mod site_secret_encryption;
 pub mod tls;
 
-pub use ca::{AgentCsr, CaError, CertificateAuthority, IssuedCertificate, SealedCa};
+pub use ca::{AgentCsr, CaError, CaFingerprint, CertificateAuthority, IssuedCertificate, SealedCa};
 pub use cookie::{BrowserSession, CookieKey};
 pub use gateway_store_encryption::{OperatorKey, SealError};
 pub use oidc_token_validation::{IdTokenError, Jwks};

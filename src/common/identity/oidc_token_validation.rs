@@ -101,7 +101,11 @@ impl Jwks {
         Ok(claims)
     }
 
-    fn verify_signature(&self, token: &str) -> Result<Claims, IdTokenError> {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.iter().all(|key| allowed_algorithms(key).is_empty())
+    }
+
+    pub(crate) fn verify_signature(&self, token: &str) -> Result<Claims, IdTokenError> {
         if token.len() > MAX_TOKEN_BYTES {
             return Err(IdTokenError::Malformed);
         }

@@ -93,6 +93,10 @@ pub struct TokenClaims {
     /// The group's token generation at issue time. Incrementing the group's generation invalidates the token.
     #[serde(rename = "gen")]
     pub generation: u32,
+    /// The [`CaFingerprint`](crate::CaFingerprint) of the gateway's CA, which the agent reads to decide whom
+    /// it may send the token to.
+    #[serde(rename = "ca", default, skip_serializing_if = "Option::is_none")]
+    pub ca_fingerprint: Option<String>,
 }
 
 #[derive(Serialize)]

@@ -7,6 +7,7 @@ pub mod dial;
 pub mod http_client;
 pub mod keepalive;
 pub mod keyed_limiter;
+pub mod kubernetes;
 pub mod listen;
 pub mod log_sampling;
 pub mod preauth_pool;

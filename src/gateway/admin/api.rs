@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use warren_alerting::Receivers;
 use warren_core::id::GatewayId;
-use warren_gateway_config::config::GatewayConfig;
+use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::TokenKey;
 use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry};
 
@@ -14,6 +14,7 @@ pub(crate) mod group_agent_status;
 pub(crate) mod listen_ports;
 mod lookup;
 pub(crate) mod pagination;
+pub(crate) mod pending_config;
 pub(crate) mod propose;
 pub(crate) mod revoke_issued_credentials;
 mod scoped_store;
@@ -37,6 +38,7 @@ pub(crate) struct GatewayHandles {
     pub(crate) ingress: Ingress,
     pub(crate) peers: PeerGateways,
     pub(crate) gateway: GatewayId,
+    pub(crate) ca: Ca,
     pub(crate) token_key: Arc<TokenKey>,
     pub(crate) config: Arc<GatewayConfig>,
     pub(crate) receivers: Receivers,
@@ -44,10 +46,10 @@ pub(crate) struct GatewayHandles {
 
 impl ScopedApi {
     pub(crate) fn new(context: &AdminContext, Actor(user): &Actor) -> Self {
-        let AdminContext { registry, ingress, peers, gateway, token_key, config, receivers, .. } =
+        let AdminContext { registry, ingress, peers, gateway, ca, token_key, config, receivers, .. } =
             context.clone();
         Self {
-            context: GatewayHandles { registry, ingress, peers, gateway, token_key, config, receivers },
+            context: GatewayHandles { registry, ingress, peers, gateway, ca, token_key, config, receivers },
             store: ScopedStore::new(context, user.scope.clone()),
             audit: AuditRecorder::default(),
         }

@@ -12,7 +12,7 @@ mod details;
 pub(super) use details::{AuditDetails, AuditRecorder};
 
 /// The actor of a failed sign-in. No user can have this name.
-const ANONYMOUS_ACTOR: &str = "(anonymous)";
+pub(super) const ANONYMOUS_ACTOR: &str = "(anonymous)";
 
 impl ApiState {
     /// Records an action that `user` performed or attempted. Entries for failures are rate-limited, so that

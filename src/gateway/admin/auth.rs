@@ -13,9 +13,13 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, body::Body};
 use tracing::debug;
+use warren_core::id::UserId;
 use warren_identity::bearer_secret;
 use warren_proxy::{client_info::ClientInfo, metrics::count_rejected_request, token_lookup::TokenOwner};
-use warren_store::{UserRecord, audit_writer::with_client_address, clock::now_s, with_cached_reads};
+use warren_store::{
+    Scope, UserRecord, UserRole, UserToken, audit_writer::with_client_address, clock::now_s,
+    with_cached_reads,
+};
 
 use crate::{audit::AuditDetails, error::Problem, method_table, preauth_limits::ApiState};
 
@@ -34,6 +38,21 @@ const API_PATH_PREFIX: &str = "/warren.v1.";
 pub(super) struct Actor(pub(super) UserRecord);
 
 impl Actor {
+    /// The gateway itself, when it carries out a declaration that no request is waiting for.
+    pub(super) fn gateway() -> Self {
+        Self(UserRecord {
+            id: UserId::from_random(0),
+            name: "gateway".parse().expect("the name is valid"),
+            sso_name: None,
+            role: UserRole::Admin,
+            scope: Scope::All,
+            created_s: 0,
+            token: UserToken { hash: [0; 32], created_s: 0, expires_s: None },
+            previous_token: None,
+            creator: None,
+        })
+    }
+
     pub(super) fn from_request<T>(request: &tonic::Request<T>) -> Result<Self, Status> {
         request
             .extensions()

@@ -17,12 +17,12 @@ use tonic::{Code, Request, Response};
 use tracing::{debug, info, warn};
 use warren_api::v1::{
     ConfirmRequest, ConfirmResponse, DiscoverRequest, DiscoverResponse, EnrollRequest, EnrollResponse,
-    LeaveRequest, LeaveResponse, RenewRequest, RenewResponse,
+    GetCaRequest, GetCaResponse, LeaveRequest, LeaveResponse, RenewRequest, RenewResponse,
     discover_response::Peer,
     enrollment_server::{Enrollment, EnrollmentServer},
 };
 use warren_core::{
-    id::{AgentId, Name},
+    id::{AgentId, GroupId, Name},
     instance::{AgentInstance, INSTANCE_HEADER},
     keyed_rate_limit::RateLimit,
     message_formatting::error_chain,
@@ -31,6 +31,7 @@ use warren_core::{
 use warren_gateway_config::setup::Ca;
 use warren_identity::{
     AgentCsr, CaError, IdentityError, IssuedCertificate, PeerIdentity, TokenClaims, TokenError, TokenKey,
+    service_account_token::ServiceAccountToken,
 };
 use warren_proxy::{
     client_info::ClientInfo,
@@ -40,7 +41,8 @@ use warren_proxy::{
     replacement, view_store,
 };
 use warren_store::{
-    AgentRecord, EnrollRejection, GroupRecord, NewAgent, Store, audit_writer, clock::now_s, with_cached_reads,
+    AgentRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store, audit_writer, clock::now_s,
+    with_cached_reads,
 };
 use warren_tunnel::CloseReason;
 
@@ -55,9 +57,11 @@ mod audit_dedup;
 mod certificate_attributes;
 mod late_renewal;
 mod rebootstrap;
+mod service_accounts;
 
 use audit_dedup::AuditDeduplicator;
 use certificate_attributes::CertificateAttributes;
+use service_accounts::ServiceAccountVerifier;
 
 /// Maximum request size in bytes, which is ample for a token and a CSR.
 pub(crate) const MAX_REQUEST_BYTES: usize = 32 * 1024;
@@ -78,6 +82,7 @@ pub(crate) struct EnrollmentService {
     certificate_lifetime: Duration,
     certificate_grace_period: Duration,
     tracker: IdentityTracker,
+    service_accounts: ServiceAccountVerifier,
     audit_dedup: Mutex<AuditDeduplicator>,
     /// Limits requests per source address and credential (the ID of a token or an agent).
     rate_limit: Mutex<RateLimit<(String, IpAddr)>>,
@@ -93,6 +98,7 @@ impl EnrollmentService {
             certificate_lifetime: context.config.certificate_lifetime,
             certificate_grace_period: context.config.certificate_grace_period,
             tracker: IdentityTracker::new(context.registry.clone(), context.store.clone()),
+            service_accounts: ServiceAccountVerifier::new(context),
             audit_dedup: Mutex::default(),
             rate_limit: Mutex::new(RateLimit::per_second(context.config.limits.enrollments_per_second)),
         }
@@ -103,17 +109,14 @@ impl EnrollmentService {
     }
 
     async fn enroll_agent(&self, params: EnrollRequest, from: SocketAddr) -> Result<EnrollResponse, Problem> {
+        if let Some(token) = ServiceAccountToken::parse(&params.token) {
+            return Box::pin(self.enroll_pod(&token, &params, from)).await;
+        }
         let now = SystemTime::now();
         let (claims, expired) = self.verify_token(&params.token, now)?;
         self.check_rate_limit(claims.id.to_string(), from)?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
-        let new_agent = NewAgent {
-            id: AgentId::from_random(rand::rng().random()),
-            group: claims.group,
-            name: parse_agent_name(&params.name)?,
-            version: truncate_utf8(params.version, MAX_VERSION_BYTES),
-            key_hash: request.key_hash(),
-        };
+        let new_agent = describe_new_agent(&params, &request, claims.group)?;
         // Only holders of a correctly signed token get audit entries. Anyone else could flood the log.
         let actor = format!("token {}", claims.id);
         let enrolled = match (self.store.agents().enroll(&new_agent, claims.id, now_s()).await?, expired) {
@@ -134,19 +137,47 @@ impl EnrollmentService {
             }
             return Err(awaiting_approval_error(enrolled.agent, &enrolled.group));
         }
+        self.complete_enrollment(request, enrolled, &new_agent.name, &actor, from).await
+    }
+
+    /// Enrolls an agent that presents the token of a Kubernetes ServiceAccount.
+    async fn enroll_pod(
+        &self,
+        token: &ServiceAccountToken<'_>,
+        params: &EnrollRequest,
+        from: SocketAddr,
+    ) -> Result<EnrollResponse, Problem> {
+        let (group, rule) = self.service_accounts.authorize(token, &params.token, from).await?;
+        self.check_rate_limit(format!("{group} {}", rule.account), from)?;
+        let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
+        let new_agent = describe_new_agent(params, &request, group)?;
+        let actor = service_accounts::audit_actor(token);
+        let agents = self.store.agents();
+        match agents.enroll_service_account(&new_agent, &rule.account, rule.allow_relay, now_s()).await? {
+            Ok(enrolled) => self.complete_enrollment(request, enrolled, &new_agent.name, &actor, from).await,
+            Err(rejection) => {
+                let problem = rejection_error(rejection);
+                self.audit_rejection(&actor, "enroll", &format!("{group} {}", new_agent.name), &problem)
+                    .await;
+                Err(problem)
+            }
+        }
+    }
+
+    async fn complete_enrollment(
+        &self,
+        request: AgentCsr,
+        enrolled: EnrollmentResult,
+        name: &Name,
+        actor: &str,
+        from: SocketAddr,
+    ) -> Result<EnrollResponse, Problem> {
         let record =
             self.store.agents().get(enrolled.agent).await?.ok_or_else(|| revoked_error(enrolled.agent))?;
         let (issued, bundle) = self.issue_certificate(request, &record).await?;
         let (agent, group) = (enrolled.agent, enrolled.group);
-        info!(%agent, group = group.label(), name = %new_agent.name, remote_addr = %from, repeated = enrolled.already_enrolled, "agent enrolled");
-        audit_writer::write(
-            &self.store,
-            &actor,
-            "agents.enroll",
-            &format!("{agent} {}", new_agent.name),
-            "ok",
-        )
-        .await;
+        info!(%agent, group = group.label(), %name, remote_addr = %from, repeated = enrolled.already_enrolled, "agent enrolled");
+        audit_writer::write(&self.store, actor, "agents.enroll", &format!("{agent} {name}"), "ok").await;
         Ok(EnrollResponse {
             agent_id: agent.to_string(),
             group_id: group.id.to_string(),
@@ -398,6 +429,11 @@ impl EnrollmentService {
 
 #[tonic::async_trait]
 impl Enrollment for EnrollmentService {
+    async fn get_ca(&self, request: Request<GetCaRequest>) -> RpcResult<GetCaResponse> {
+        mark_received_and_identify(&request)?;
+        Ok(Response::new(GetCaResponse { certificates: self.ca.current().current_and_former_roots_pem() }))
+    }
+
     async fn enroll(&self, request: Request<EnrollRequest>) -> RpcResult<EnrollResponse> {
         let client = mark_received_and_identify(&request)?;
         let result = self.enroll_agent(request.into_inner(), client.address).await;
@@ -446,6 +482,20 @@ fn mark_received_and_identify<T>(request: &Request<T>) -> Result<ClientInfo, Pro
         received.cancel();
     }
     request.extensions().get().cloned().ok_or_else(missing_address_error)
+}
+
+fn describe_new_agent(
+    params: &EnrollRequest,
+    request: &AgentCsr,
+    group: GroupId,
+) -> Result<NewAgent, Problem> {
+    Ok(NewAgent {
+        id: AgentId::from_random(rand::rng().random()),
+        group,
+        name: parse_agent_name(&params.name)?,
+        version: truncate_utf8(params.version.clone(), MAX_VERSION_BYTES),
+        key_hash: request.key_hash(),
+    })
 }
 
 fn agent_instance<T>(request: &Request<T>) -> Option<AgentInstance> {

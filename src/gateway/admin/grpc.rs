@@ -12,6 +12,7 @@ use crate::{
 };
 
 mod agents;
+pub(crate) mod apply;
 mod audit_query;
 pub(crate) mod callers;
 mod config;

@@ -29,9 +29,11 @@ mod peers;
 mod preauth_limits;
 pub mod reconcilers;
 mod rest;
+mod service_account_rule;
 mod validate;
 
 pub use context::AdminContext;
+pub use grpc::apply::external_values::{list_external_sources, read_external_values};
 
 /// Builds the routes for enrollment, the admin API and the console. Every request must carry a
 /// [`ClientInfo`](warren_proxy::client_info::ClientInfo) extension.

@@ -32,7 +32,7 @@ pub(super) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(super) static METHODS: [MethodSpec; 56] = [
+pub(super) static METHODS: [MethodSpec; 57] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
@@ -67,6 +67,8 @@ pub(super) static METHODS: [MethodSpec; 56] = [
     operator_method("Config/Set").routed_by(RoutingTarget::Group),
     viewer_method("Config/GetHistory").routed_by(RoutingTarget::Group),
     operator_method("Config/Rollback").routed_by(RoutingTarget::Group),
+    // Each change in a document also needs the permission of the method that makes it on its own.
+    operator_method("Config/Apply").with_min_scope(ScopeLevel::Customer),
     viewer_method("Sessions/List").with_fanout(),
     viewer_method("Sessions/Get").with_fanout(),
     operator_method("Sessions/Terminate").with_fanout(),

@@ -226,20 +226,26 @@ async fn registration_tokens_check_customer_and_can_be_rotated_or_revoked() {
 }
 
 #[tokio::test]
-async fn group_without_agents_has_no_resources_and_rejects_changes() {
+async fn group_without_agents_keeps_its_resources_until_one_joins() {
     let gateway = TestGateway::new().await;
     let admin = gateway.admin();
     add_group(&admin, "site", "").await;
-    let list = ListResourcesRequest { group: "site".into(), ..Default::default() };
-    assert!(admin.resources().list(list).await.unwrap().into_inner().resources.is_empty());
+    let list = || ListResourcesRequest { group: "site".into(), ..Default::default() };
+    assert!(admin.resources().list(list()).await.unwrap().into_inner().resources.is_empty());
+    let created = admin.resources().create(create_resource_request("")).await.unwrap().into_inner();
+    assert!(!created.listen.is_empty() && created.warnings[0].contains("first agent"), "{created:?}");
+    let repeated = admin.resources().create(create_resource_request("")).await.unwrap_err();
+    assert_eq!(code_and_reason(&repeated), (Code::AlreadyExists, "resource_exists"));
+    assert_eq!(
+        admin.resources().list(list()).await.unwrap().into_inner().resources[0].listen,
+        created.listen
+    );
     let config = GetConfigRequest { group: "site".into(), revision: None };
-    for rejected in [
-        admin.resources().create(create_resource_request("")).await.unwrap_err(),
-        admin.config().get(config).await.unwrap_err(),
-    ] {
-        assert_eq!(code_and_reason(&rejected), (Code::FailedPrecondition, "no_agents"));
-        assert!(rejected.message().contains("enroll an agent first"), "{}", rejected.message());
-    }
+    assert!(admin.config().get(config).await.unwrap().into_inner().document.contains(&created.target));
+    let delete = DeleteResourceRequest { group: "site".into(), name: created.name, expected_revision: None };
+    admin.resources().delete(delete).await.unwrap();
+    assert!(admin.resources().list(list()).await.unwrap().into_inner().resources.is_empty());
+    assert_eq!(gateway.context.store.listeners().list().await.unwrap(), []);
 }
 
 #[tokio::test]

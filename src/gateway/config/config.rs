@@ -16,6 +16,7 @@ use thiserror::Error;
 use warren_core::{
     config_dump,
     config_reader::{ConfigError, ProblemCollector, format_duration},
+    destination::Target,
     log_format::LogFormat,
     resource_hostname::Domain,
     serialize_as,
@@ -23,7 +24,10 @@ use warren_core::{
     trace::{OtlpConfig, OtlpOverrides},
     trusted_proxies::TrustedProxies,
 };
-use warren_net::text_file;
+use warren_net::{
+    kubernetes::{ConfigMapName, DEFAULT_SERVICE_ACCOUNT_DIR, KubernetesApi},
+    text_file,
+};
 pub use warren_store::StoreLocation;
 
 pub mod notify;
@@ -94,6 +98,39 @@ pub struct GatewayConfig {
     pub log: LogConfig,
     pub otlp: OtlpConfig,
     pub oidc: Option<OidcConfig>,
+    pub apply: ApplyConfig,
+    pub kubernetes: GatewayKubernetesConfig,
+}
+
+/// The declarative setup that the gateway applies by itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct ApplyConfig {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub file: Option<PathBuf>,
+    /// Whether everything that the file does not declare is deleted.
+    pub prune: bool,
+}
+
+/// The Kubernetes cluster that the gateway runs in.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct GatewayKubernetesConfig {
+    /// `None` outside Kubernetes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api_server: Option<Target>,
+    pub service_account_dir: PathBuf,
+    /// The ConfigMap in which the gateway publishes its CA certificates.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ca_config_map: Option<ConfigMapName>,
+}
+
+impl GatewayKubernetesConfig {
+    /// Returns a client for the API server, or `None` outside Kubernetes.
+    pub fn api(&self) -> Option<KubernetesApi> {
+        Some(KubernetesApi {
+            server: self.api_server.clone()?,
+            service_account_dir: self.service_account_dir.clone(),
+        })
+    }
 }
 
 /// The addresses and ports on which resources listen.
@@ -221,6 +258,9 @@ pub struct GatewayOverrides {
     pub log_filter: Option<String>,
     pub log_format: Option<String>,
     pub otlp: OtlpOverrides,
+    pub apply: ApplyConfig,
+    /// The API server that the pod's environment names. The config file takes precedence.
+    pub kubernetes_api_server: Option<Target>,
 }
 
 impl fmt::Debug for GatewayOverrides {
@@ -335,6 +375,12 @@ impl Default for GatewayConfig {
             log: LogConfig { filter: "info".to_owned(), format: LogFormat::Text },
             otlp: OtlpConfig::default(),
             oidc: None,
+            apply: ApplyConfig::default(),
+            kubernetes: GatewayKubernetesConfig {
+                api_server: None,
+                service_account_dir: DEFAULT_SERVICE_ACCOUNT_DIR.into(),
+                ca_config_map: None,
+            },
         }
     }
 }

@@ -524,6 +524,10 @@ impl DispatcherInner {
                         });
                     }
                 };
+            // The resource may have been unknown when the caller connected, and appeared while it waited.
+            if matches!(caller, EarlyDataSource::Socket(_)) && !self.allows_source(key, from.ip()) {
+                return Err(DispatchError::new(SessionFailure::CallerDenied, SOURCE_DENIED_DETAIL));
+            }
             let agent = lease.tunnel.agent;
             // Agent names go to authenticated callers only. A raw TCP caller is never sent the detail.
             let may_name = matches!(caller, EarlyDataSource::Socket(_)) || !recorder.caller_name().is_empty();

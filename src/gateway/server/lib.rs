@@ -10,7 +10,7 @@
 
 pub mod server;
 
-pub use warren_admin::console;
+pub use warren_admin::{console, list_external_sources, read_external_values};
 pub use warren_alerting::metrics as notification_metrics;
 pub use warren_gateway_config::{
     config::{self, GatewayConfig},

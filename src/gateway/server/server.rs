@@ -19,7 +19,7 @@ use rustls::ServerConfig;
 use thiserror::Error;
 use tokio::{
     net::TcpListener,
-    sync::watch,
+    sync::{oneshot, watch},
     task::JoinHandle,
     time::{Instant, sleep, timeout},
 };
@@ -27,7 +27,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use warren_admin::{
     AdminContext,
-    reconcilers::{remove_revoked::RevokedMemberRemover, restore_config, unaudited_changes},
+    reconcilers::{
+        apply_file, pending_config, publish_ca, remove_revoked::RevokedMemberRemover, restore_config,
+        unaudited_changes,
+    },
 };
 use warren_alerting::Receivers;
 use warren_core::{
@@ -77,6 +80,8 @@ const CALLER_BUDGET_BYTES: usize = TUNNEL_BUDGET_BYTES / 4;
 const PENDING_OPENS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for each shutdown step, such as resetting the remaining sessions or closing the store.
 const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the gateway delays its readiness for the first attempt to apply its setup file.
+const FIRST_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Name of the log of failed sessions in the data directory.
 const FAILED_SESSIONS_FILE: &str = "failed-sessions.jsonl";
 
@@ -252,7 +257,11 @@ impl Gateway {
         let (registry, store) = (&components.registry, &components.state.store);
         let arbitrate = epoch_grants::run(registry.clone(), store.clone(), components.record.id);
         let arbiter_drain = shutdown.drain.clone();
+        let (admin, (applying, first_apply)) = (components.admin_context(&config), oneshot::channel());
         let background_tasks = [
+            tokio::spawn(apply_file::run(admin.clone(), applying)),
+            tokio::spawn(pending_config::run(admin.clone())),
+            tokio::spawn(publish_ca::run(admin)),
             tokio::spawn(background::run_maintenance(components.clone())),
             tokio::spawn(background::poll_enrolled_agents(components.clone())),
             tokio::spawn(background::watch_ca(components.clone())),
@@ -283,7 +292,9 @@ impl Gateway {
         ];
         // Only a shared store has other gateways.
         let peering_task = store.is_shared().then(|| tokio::spawn(connector.run(shutdown.drain.clone())));
-        info!(id = %info.id, listen = %info.listen, url = %info.url, "gateway started");
+        let _ = timeout(FIRST_APPLY_TIMEOUT, first_apply).await;
+        let ca_fingerprint = components.state.ca.current().gateway_root().fingerprint();
+        info!(id = %info.id, listen = %info.listen, url = %info.url, %ca_fingerprint, "gateway started");
         registry.gateway_conditions().clear(ConditionKind::NotAccepting);
         readiness.send_replace(true);
         tokio::select! {
@@ -472,8 +483,8 @@ impl GatewayComponents {
         }
     }
 
-    fn build_main_listener(&self, config: &Arc<GatewayConfig>) -> Result<Arc<MainListener>, TlsError> {
-        let context = AdminContext {
+    fn admin_context(&self, config: &Arc<GatewayConfig>) -> AdminContext {
+        AdminContext {
             store: self.state.store.clone(),
             registry: self.registry.clone(),
             ingress: self.ingress.clone(),
@@ -485,7 +496,11 @@ impl GatewayComponents {
             config: config.clone(),
             receivers: self.receivers.clone(),
             drain: self.shutdown.drain.clone(),
-        };
+        }
+    }
+
+    fn build_main_listener(&self, config: &Arc<GatewayConfig>) -> Result<Arc<MainListener>, TlsError> {
+        let context = self.admin_context(config);
         let keys = build_cert_resolver(&self.certificate, self.caller_certificate.as_ref());
         let tls = tls::gateway_server_config(keys, self.state.trust.clone(), ALPN)?;
         let limits = ListenerLimits {

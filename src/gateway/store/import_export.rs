@@ -95,6 +95,8 @@ static TABLES: [TableSchema; 14] = [
             ("generation", Number),
             ("bootstrap_agent", Text),
             ("bootstrapped", Number),
+            ("pending_config", Text),
+            ("service_accounts", Text),
         ],
     ),
     table(
@@ -149,6 +151,7 @@ static TABLES: [TableSchema; 14] = [
             ("renewal_approval", Number),
             ("swept", Number),
             ("replacement_token_s", Number),
+            ("service_account", Text),
             ("ephemeral", Number),
             ("allow_relay", Number),
         ],

@@ -9,9 +9,9 @@ use super::{Cli, CliCommand};
 use crate::serve::agent as run_agent;
 use crate::{
     commands::{
-        agents, audit, ca, callers, completion, config, connect, contexts, customers, doctor, drill, groups,
-        import, login, man, notifications, readiness_probe, recover, resources, secrets, sessions, site_key,
-        status, tokens, top, users, version, whoami,
+        agents, apply, audit, ca, callers, completion, config, connect, contexts, customers, doctor, drill,
+        groups, import, login, man, notifications, readiness_probe, recover, resources, secrets, sessions,
+        site_key, status, tokens, top, users, version, whoami,
     },
     demo, install,
     output::{OutputFormat, print_stderr},
@@ -89,6 +89,7 @@ async fn run_client_command(command: CliCommand, format: OutputFormat) -> anyhow
         CliCommand::Resources(args) => resources::run(args, format).await,
         CliCommand::Tokens(args) => tokens::run(args, format).await,
         CliCommand::Config(args) => config::run(args, format).await,
+        CliCommand::Apply(args) => Box::pin(apply::run(args, format)).await,
         CliCommand::Import(args) => import::run(&args, format),
         CliCommand::Sessions(args) => sessions::run(args, format).await,
         CliCommand::Users(args) => users::run(args, format).await,

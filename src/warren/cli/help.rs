@@ -8,7 +8,7 @@ use clap::Command;
 const SECTIONS: &[(&str, &[&str])] = &[
     ("Get started", &["demo", "login", "status"]),
     ("Run", &["gateway", "agent", "ca", "site-key"]),
-    ("Manage sites", &["groups", "agents", "tokens", "resources", "secrets", "config", "import"]),
+    ("Manage sites", &["groups", "agents", "tokens", "resources", "secrets", "config", "apply", "import"]),
     ("Manage access", &["customers", "users", "callers"]),
     ("Connect", &["connect", "s3-keys"]),
     ("Monitor", &["top", "sessions", "audit", "notifications"]),

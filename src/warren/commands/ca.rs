@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use warren_identity::CaFingerprint;
 use warren_net::text_file;
 
 use crate::{
@@ -17,6 +18,9 @@ pub(crate) struct CaArgs {
     /// The gateway's data directory
     #[arg(long, value_name = "DIR", env = "WARREN_DATA_DIR", default_value = "/var/lib/warren/gateway")]
     data_dir: PathBuf,
+    /// Print only the certificate's fingerprint, for an agent's --ca-fingerprint
+    #[arg(long)]
+    fingerprint: bool,
 }
 
 pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
@@ -25,5 +29,9 @@ pub(crate) fn run(args: &CaArgs) -> anyhow::Result<()> {
         || format!("failed to read CA certificate `{}` (the gateway writes it at startup)", path.display());
     let pem =
         text_file::read(&path).map_err(|error| CliError::new(Exit::Failed, missing()).with_source(error))?;
-    output::print(&pem)
+    if !args.fingerprint {
+        return output::print(&pem);
+    }
+    let invalid = || CliError::new(Exit::Failed, format!("no certificate found in `{}`", path.display()));
+    output::print(&CaFingerprint::of_first(&pem).ok_or_else(invalid)?.to_string())
 }

@@ -13,7 +13,7 @@ use crate::{
 };
 
 mod diff;
-mod document;
+pub(super) mod document;
 mod edit;
 
 #[derive(Debug, Subcommand)]

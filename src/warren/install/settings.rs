@@ -138,6 +138,8 @@ pub(super) fn data_dir(paths: &InstallPaths, text: &str) -> anyhow::Result<PathB
 fn apply_flags(incoming: &mut Map<String, Value>, args: &AgentInstallArgs, old: &Map<String, Value>) {
     let texts = [
         ("name", args.site.name.clone()),
+        ("ca_fingerprint", args.site.ca_fingerprint.clone()),
+        ("ca_config_map", args.site.ca_config_map.clone()),
         ("proxy", args.site.proxy.clone().filter(|url| !url.is_empty())),
         ("data_dir", args.site.data_dir.as_deref().map(absolute).map(|path| path.display().to_string())),
         ("peer_listen", args.site.peer_listen.clone()),

@@ -251,6 +251,8 @@ fn site_overrides(site: &SiteArgs) -> ConfigOverrides {
         data_dir: site.data_dir.clone(),
         gateways: site.gateways.iter().filter(|url| !url.trim().is_empty()).cloned().collect(),
         ca: site.ca.clone(),
+        ca_fingerprint: site.ca_fingerprint.clone().filter(|text| !text.is_empty()),
+        ca_config_map: site.ca_config_map.clone().filter(|text| !text.is_empty()),
         site_key: site.site_key.clone(),
         token: site.token.clone().map(RegistrationToken::from),
         name: site.name.clone(),

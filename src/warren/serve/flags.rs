@@ -44,6 +44,12 @@ pub(crate) struct GatewayArgs {
     /// Import data from FILE (- for stdin) into an empty store and exit
     #[arg(long, value_name = "FILE", help_heading = "Maintenance")]
     pub(super) import: Option<PathBuf>,
+    /// Declarative setup to apply at startup and whenever the file changes (see `warren apply`)
+    #[arg(long, env = "WARREN_APPLY", value_name = "FILE", help_heading = "Runtime")]
+    pub(super) apply: Option<PathBuf>,
+    /// Delete everything that the --apply file does not declare
+    #[arg(long, env = "WARREN_APPLY_PRUNE", help_heading = "Runtime", value_parser = clap::builder::BoolishValueParser::new())]
+    pub(super) apply_prune: bool,
     #[command(flatten)]
     pub(super) settings: GatewaySettings,
     #[command(flatten)]

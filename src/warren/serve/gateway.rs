@@ -42,7 +42,9 @@ struct GatewayReadyFile {
 
 /// Runs a gateway until it has drained or is stopped.
 pub(crate) fn run(args: &GatewayArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let overrides = GatewayOverrides { ready_file: args.ready_file.clone(), ..overrides(&args.settings)? };
+    let apply = warren_gateway::config::ApplyConfig { file: args.apply.clone(), prune: args.apply_prune };
+    let overrides =
+        GatewayOverrides { ready_file: args.ready_file.clone(), apply, ..overrides(&args.settings)? };
     let config = GatewayConfig::load(args.config.as_deref(), &overrides)?;
     if args.dump_config {
         return output::print(&config.dump());
@@ -196,5 +198,7 @@ pub(crate) fn overrides(args: &GatewaySettings) -> Result<GatewayOverrides, CliE
         log_filter: args.log.filter.clone(),
         log_format: args.log.format.clone(),
         otlp: args.otlp.overrides(),
+        apply: Default::default(),
+        kubernetes_api_server: warren_net::kubernetes::api_server_from_env(),
     })
 }

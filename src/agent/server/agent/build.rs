@@ -15,8 +15,8 @@ use tokio::{
 };
 use warren_core::{status::ConditionKind, trace::Tracer};
 use warren_group::{Group, OpenLogError, Options};
-use warren_identity::{TlsError, TrustStore, tls};
-use warren_net::{conditions::ProcessConditions, dial::Connector, text_file};
+use warren_identity::{TlsError, TrustStore};
+use warren_net::{conditions::ProcessConditions, text_file};
 use warren_secrets::{SealedSecrets, SecretStore};
 use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, TunnelRole};
 
@@ -99,8 +99,7 @@ pub(super) async fn build(
     let (connector, extra_ca) = (config.proxy.connector(), load_extra_ca(&config)?);
     // Bind before enrolling, so that a fatal port conflict does not use up the token.
     let (socket, peer_bound) = bind_peer_listener(&config, &data_dir, &conditions)?.unzip();
-    let identity =
-        Arc::new(load_or_enroll(&config, &data_dir, &connector, extra_ca.clone(), &conditions).await?);
+    let identity = Arc::new(load_or_enroll(&config, &data_dir, extra_ca.as_ref(), &conditions).await?);
     let (peer_address, address_detector) = initial_peer_address(&config, &data_dir, peer_bound).await;
     let info = AgentInfo {
         id: identity.ids.agent,
@@ -305,8 +304,7 @@ fn bind_peer_listener(
 async fn load_or_enroll(
     config: &AgentConfig,
     data_dir: &DataDir,
-    connector: &Arc<dyn Connector>,
-    extra_ca: Option<Arc<TrustStore>>,
+    extra_ca: Option<&Arc<TrustStore>>,
     conditions: &ProcessConditions,
 ) -> Result<AgentIdentity, StartError> {
     let ca = config.ca.as_deref().map(read_ca_file).transpose()?;
@@ -314,10 +312,7 @@ async fn load_or_enroll(
         warn_if_token_is_for_other_group(&identity, config.token.as_ref());
         return Ok(identity);
     }
-    let roots = TrustStore::new(tls::gateway_roots(ca.as_deref(), None)?)?;
-    let tls = GatewayTls::new(roots, extra_ca, None, enrollment_client::ALPN)?;
-    let client = FailoverClient::new(config.gateways.clone(), connector.clone(), tls);
-    enroll::enroll(&client, data_dir, config.token.as_ref(), &config.name, conditions).await?;
+    enroll::enroll(config, ca.as_deref(), extra_ca, data_dir, conditions).await?;
     let path = config.data_dir.join("agent.json");
     Ok(data_dir.load_identity(ca.as_deref())?.ok_or(StoredIdentityError::Missing { path })?)
 }

@@ -5,11 +5,9 @@ use std::{path::PathBuf, str::FromStr};
 use serde::Serialize;
 use thiserror::Error;
 use warren_core::{config_dump, config_reader::SectionReader, destination::Target};
+use warren_net::kubernetes::{DEFAULT_SERVICE_ACCOUNT_DIR, KubernetesApi, is_object_name};
 
 use super::ConfigOverrides;
-
-/// Where Kubernetes mounts a pod's service account credentials.
-const DEFAULT_SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// The settings that the agent needs to look up its StatefulSet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -20,6 +18,15 @@ pub struct KubernetesConfig {
     pub api_server: Target,
     /// The directory that contains `token` and `ca.crt`. Default: the standard mount path.
     pub service_account_dir: PathBuf,
+}
+
+impl KubernetesConfig {
+    pub(crate) fn api(&self) -> KubernetesApi {
+        KubernetesApi {
+            server: self.api_server.clone(),
+            service_account_dir: self.service_account_dir.clone(),
+        }
+    }
 }
 
 /// A pod of a StatefulSet: `NAMESPACE/SET-ORDINAL`.
@@ -42,11 +49,10 @@ impl FromStr for PodName {
         let (namespace, pod) = text.split_once('/').ok_or_else(invalid)?;
         let (set, ordinal) = pod.rsplit_once('-').ok_or_else(invalid)?;
         // The namespace and the name become URL path segments.
-        let is_name_byte =
-            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte);
-        let is_name =
-            |name: &str| !name.is_empty() && name.bytes().all(is_name_byte) && !name.starts_with('.');
-        if !is_name(namespace) || !is_name(set) || !ordinal.bytes().all(|byte| byte.is_ascii_digit()) {
+        if !is_object_name(namespace)
+            || !is_object_name(set)
+            || !ordinal.bytes().all(|byte| byte.is_ascii_digit())
+        {
             return Err(invalid());
         }
         let ordinal = ordinal.parse().map_err(|_| invalid())?;
@@ -60,15 +66,19 @@ impl std::fmt::Display for PodName {
     }
 }
 
+/// Returns the API server that the environment of every pod names, with the standard credentials.
+pub(super) fn api_from_environment(overrides: &ConfigOverrides) -> Option<KubernetesApi> {
+    let port = overrides.kubernetes_port.as_ref()?.parse().ok()?;
+    let server = Target::new(overrides.kubernetes_host.as_ref()?, port).ok()?;
+    Some(KubernetesApi { server, service_account_dir: DEFAULT_SERVICE_ACCOUNT_DIR.into() })
+}
+
 /// Parses the `kubernetes` section.
 pub(super) fn read(mut section: SectionReader<'_>, overrides: &ConfigOverrides) -> Option<KubernetesConfig> {
     let (has_pod, has_api) = (section.has("pod"), section.has("api_server"));
     let pod = section.parse("pod");
-    let mut api = section.parse("api_server");
-    if let (false, Some(host), Some(port)) = (has_api, &overrides.kubernetes_host, &overrides.kubernetes_port)
-    {
-        api = port.parse().ok().and_then(|port| Target::new(host, port).ok());
-    }
+    let from_environment = api_from_environment(overrides).filter(|_| !has_api);
+    let api = section.parse("api_server").or(from_environment.map(|api| api.server));
     let account = section
         .string("service_account_dir")
         .map_or_else(|| PathBuf::from(DEFAULT_SERVICE_ACCOUNT_DIR), PathBuf::from);

@@ -68,6 +68,9 @@ fn read_config(
         data_dir: root.string("data_dir").map_or_else(|| PathBuf::from(DEFAULT_DATA_DIR), PathBuf::from),
         gateways,
         ca: read_ca(&mut root),
+        ca_fingerprint: root.parse("ca_fingerprint"),
+        ca_config_map: root.parse("ca_config_map"),
+        kubernetes_api: kubernetes_section::api_from_environment(&source.overrides),
         extra_ca: read_extra_ca(&mut root),
         site_key: site_key_file,
         proxy,
@@ -94,6 +97,15 @@ fn read_config(
         max_pending_dials: 0,
         source,
     };
+    if let Some(section) = &config.kubernetes {
+        config.kubernetes_api = Some(section.api());
+    }
+    if config.ca_config_map.is_some() && config.kubernetes_api.is_none() {
+        root.report(
+            "ca_config_map",
+            "requires KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT to be set",
+        );
+    }
     let mut limits = root.section("limits");
     config.max_sessions = read_bounded_usize(&mut limits, "sessions", 1..=1_000_000, 16_384);
     config.max_pending_dials = read_bounded_usize(&mut limits, "pending_dials", 1..=65_536, 1_024);
@@ -338,6 +350,8 @@ fn apply_overrides(root: &mut Map<String, Value>, overrides: &ConfigOverrides, p
     let texts = [
         ("data_dir", path(&overrides.data_dir)),
         ("ca", path(&overrides.ca)),
+        ("ca_fingerprint", overrides.ca_fingerprint.clone()),
+        ("ca_config_map", overrides.ca_config_map.clone()),
         ("site_key", path(&overrides.site_key)),
         ("token", overrides.token.as_ref().map(|token| token.0.clone())),
         ("name", overrides.name.clone()),

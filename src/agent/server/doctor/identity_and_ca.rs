@@ -1,11 +1,16 @@
 //! Checks the agent's stored identity, and the CA certificates with which it verifies gateways.
 
-use std::{io, path::PathBuf, sync::Arc, time::SystemTime};
+use std::{
+    io,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::task::spawn_blocking;
 use warren_core::id::AgentId;
-use warren_identity::{TlsError, TrustStore, tls};
+use warren_identity::{TlsError, TrustStore, service_account_token::ServiceAccountToken, tls};
 
 use super::{
     CheckResult, CheckRunner, DISK_TIMEOUT,
@@ -14,13 +19,15 @@ use super::{
 };
 use crate::{
     agent::{StartError, load_extra_ca, read_ca_file},
-    config::{AgentConfig, RegistrationToken},
+    config::AgentConfig,
     enroll::{self, EnrollError},
     enrollment_client::error_chain,
     gateway_tls::GatewayTls,
     identity::{AgentIdentity, DataDir},
     uplink,
 };
+
+const CA_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The CA certificates for verifying gateways could not be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -72,8 +79,13 @@ pub(super) async fn check_identity(config: &AgentConfig, runner: &mut CheckRunne
     };
     match runner.run_step(DISK_TIMEOUT, reading).await {
         Ok(timed) => match timed.result {
-            Ok((state, roots, credentials)) => {
+            Ok((state, mut roots, mut credentials)) => {
                 runner.record(evaluate::identity_check(&state, SystemTime::now()));
+                if config.ca.is_none() && credentials.identity.is_none() {
+                    let discovery = Box::pin(trust_discovered_ca(config, &mut credentials));
+                    let timed = runner.run_step(CA_DISCOVERY_TIMEOUT, discovery).await;
+                    roots = timed.ok().and_then(|timed| timed.result).unwrap_or(roots);
+                }
                 runner.record(roots);
                 credentials
             }
@@ -89,6 +101,28 @@ pub(super) async fn check_identity(config: &AgentConfig, runner: &mut CheckRunne
             AgentCredentials::default()
         }
     }
+}
+
+/// Trusts the CA that a fingerprint or a ConfigMap identifies, as enrollment would. Returns `None` if there is
+/// none, or if no gateway is reachable, which the gateway checks explain.
+async fn trust_discovered_ca(
+    config: &AgentConfig,
+    credentials: &mut AgentCredentials,
+) -> Option<CheckResult> {
+    let token = config.token.as_ref().and_then(|token| token.read().ok()).unwrap_or_default();
+    let ca = match enroll::discover_ca(config, &token, load_extra_ca(config).ok()?.as_ref()).await {
+        Ok(discovered) => discovered?,
+        Err(EnrollError::CaUnavailable(cause)) => {
+            return Some(
+                CheckKind::Ca.failed(cause, "check the gateway URL, or pass its CA certificate with --ca"),
+            );
+        }
+        Err(_) => return None,
+    };
+    credentials.tls = Some(GatewayTls::new(ca.roots.clone(), ca.load_balancer_cas, None, uplink::ALPN).ok()?);
+    let check = CheckKind::Ca.passed(format!("trusting {}", ca.description));
+    credentials.ca_sources.insert(0, CaSource { description: ca.description, store: ca.roots });
+    Some(check)
 }
 
 fn load_credentials(config: &AgentConfig) -> (EnrollmentState, CheckResult, AgentCredentials) {
@@ -122,9 +156,17 @@ fn read_configured_ca(config: &AgentConfig) -> Result<Option<String>, CaCheckErr
 
 fn load_identity(config: &AgentConfig, ca: Option<&str>) -> (EnrollmentState, Option<AgentIdentity>) {
     let data_dir = DataDir::open_read_only(&config.data_dir);
-    let token = || config.token.as_ref().ok_or(EnrollError::NoToken).and_then(read_token_claims);
+    let not_enrolled = |left| {
+        let text =
+            config.token.as_ref().ok_or(EnrollError::NoToken).and_then(enroll::read_registration_token);
+        if let Some(token) = text.as_deref().ok().and_then(ServiceAccountToken::parse) {
+            let (account, lifetime) = (token.account().to_owned(), token.check_lifetime(SystemTime::now()));
+            return EnrollmentState::HasServiceAccount { account, lifetime };
+        }
+        EnrollmentState::NotEnrolled { left, token: text.map(|text| read_token_claims(&text)) }
+    };
     if data_dir.has_left_group() {
-        return (EnrollmentState::NotEnrolled { left: true, token: token() }, None);
+        return (not_enrolled(true), None);
     }
     let unreadable = |error: &(dyn std::error::Error + 'static)| {
         let mut chain = std::iter::successors(Some(error), |error| error.source());
@@ -138,7 +180,7 @@ fn load_identity(config: &AgentConfig, ca: Option<&str>) -> (EnrollmentState, Op
         Ok(Some(identity)) => identity,
         Ok(None) => match data_dir.pending_approval() {
             Some(message) => return (EnrollmentState::AwaitingApproval(message), None),
-            None => return (EnrollmentState::NotEnrolled { left: false, token: token() }, None),
+            None => return (not_enrolled(false), None),
         },
         Err(error) => return unreadable(&error),
     };
@@ -157,9 +199,8 @@ fn load_identity(config: &AgentConfig, ca: Option<&str>) -> (EnrollmentState, Op
     (state, Some(identity))
 }
 
-fn read_token_claims(token: &RegistrationToken) -> Result<TokenClaims, EnrollError> {
-    let text = enroll::read_registration_token(token)?;
-    Ok(TokenClaims { group: enroll::claimed_group(&text), expiry: enroll::claimed_expiry(&text) })
+fn read_token_claims(text: &str) -> TokenClaims {
+    TokenClaims { group: enroll::claimed_group(text), expiry: enroll::claimed_expiry(text) }
 }
 
 /// Loads the CAs that a starting agent would trust: `ca` or the system store, the bundle received

@@ -201,6 +201,13 @@ fn authenticated_agent<T>(request: &tonic::Request<T>) -> Result<AgentId, Status
 
 #[tonic::async_trait]
 impl v1::enrollment_server::Enrollment for Enrollment {
+    async fn get_ca(
+        &self,
+        _: tonic::Request<v1::GetCaRequest>,
+    ) -> Result<tonic::Response<v1::GetCaResponse>, Status> {
+        Err(Status::unimplemented("the tests have the CA file"))
+    }
+
     async fn enroll(
         &self,
         request: tonic::Request<v1::EnrollRequest>,

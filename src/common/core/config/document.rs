@@ -14,7 +14,7 @@ use serde::Serialize;
 use super::{GroupConfig, Resource};
 use crate::{
     bandwidth::BandwidthLimit,
-    config_reader::{ConfigError, is_blank, parse_yaml},
+    config_reader::{ConfigError, SectionReader, is_blank, parse_yaml},
     destination::EgressRules,
     id::Name,
 };
@@ -70,6 +70,14 @@ impl GroupDocument {
         let mut listen = BTreeMap::new();
         let config = super::read(origin, text, Some(&mut listen))?;
         Ok(Self { config, listen })
+    }
+
+    /// Reads the remaining keys of `section`, which is part of a larger document. Invalid resources are
+    /// reported to its collector and left out.
+    pub fn read(section: SectionReader<'_>) -> Self {
+        let mut listen = BTreeMap::new();
+        let config = super::read_section(section, Some(&mut listen));
+        Self { config, listen }
     }
 
     /// Serializes the document in the form that [`Self::parse`] reads.

@@ -211,6 +211,8 @@ condition_kinds! {
             "start the missing agents; a group of two recovers by itself within 20 seconds; if most agents of \
              a larger group are gone for good, recover the group",
             "warren groups recover {group}";
+        ConfigPending: Info "config_pending", "declared changes have not reached the group yet",
+            "start the group's agents; the changes take effect as soon as the group has quorum";
     }
     Resource {
         PortUnavailable: Critical "port_unavailable", "port is not listening",
@@ -249,6 +251,10 @@ condition_kinds! {
              enrollment fail";
         StoreRolledBack: Warning "store_rolled_back", "store had lost or missed recent changes",
             "if it was restored from a backup, repeat the admin changes that were made after the backup";
+        ApplyFailed: Warning "apply_failed", "cannot apply its declarative setup file",
+            "correct the errors that the gateway's log lists; the gateway keeps serving and retrying";
+        CaUnpublished: Warning "ca_unpublished", "cannot publish its CA certificate in the ConfigMap",
+            "create the ConfigMap, and give the gateway's ServiceAccount `get` and `patch` permission on it";
         GatewayDiskUnwritable: Warning "gateway_disk_unwritable", "cannot write to its data directory",
             "free disk space or make the data directory writable";
     }

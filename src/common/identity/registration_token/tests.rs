@@ -21,6 +21,7 @@ fn claims() -> TokenClaims {
         expires_at: NOW + 3600,
         max_uses: Some(3),
         generation: 7,
+        ca_fingerprint: None,
     }
 }
 

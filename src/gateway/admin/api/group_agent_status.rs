@@ -40,7 +40,7 @@ pub(crate) struct GroupOverview {
 }
 
 /// The reason code for a group that has no enrolled agents.
-pub(crate) const NO_AGENTS: &str = "no_agents";
+const NO_AGENTS: &str = "no_agents";
 /// How many groups are evaluated before yielding, so that a long list does not stall sessions.
 const GROUPS_PER_YIELD: usize = 64;
 

@@ -134,7 +134,7 @@ impl ScopedApi {
     }
 
     /// Limits everyone except global admins to the addresses and ports that the gateway's config allows.
-    fn check_listen_allowed(&self, Actor(user): &Actor, listen: &str) -> Result<(), Problem> {
+    pub(crate) fn check_listen_allowed(&self, Actor(user): &Actor, listen: &str) -> Result<(), Problem> {
         let config = &self.context.config.ingress;
         // An invalid address is reported when it is bound.
         let Ok(address) = bind::parse_listen_address(listen) else { return Ok(()) };

@@ -165,7 +165,8 @@ impl ScopedApi {
     }
 
     /// Changes a group's config, and returns the new revision once this gateway applies it to new sessions.
-    /// Proposes nothing if the change cannot be recorded in the audit log.
+    /// Proposes nothing if the change cannot be recorded in the audit log. Before the group's first agent
+    /// joins, the change is only saved, and the revision is 0.
     pub(crate) async fn propose_config_change(
         &self,
         group: &GroupRecord,
@@ -173,6 +174,9 @@ impl ScopedApi {
         expected_revision: Option<u64>,
         change: Change,
     ) -> Result<u64, Problem> {
+        if self.awaits_first_agent(group).await? {
+            return self.change_pending_config(group, expected_revision, &change).await.map(|()| 0);
+        }
         let command = Command::Config(ConfigChange { expected_revision, change: Some(change) });
         let view = || self.context.registry.group(group.id).and_then(|observed| observed.view.clone());
         if !self.audit.has_provisional_entry() {

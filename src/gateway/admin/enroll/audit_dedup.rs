@@ -17,6 +17,12 @@ pub(super) struct AuditDeduplicator {
 }
 
 impl AuditDeduplicator {
+    /// Returns whether this rejection has been audited lately.
+    pub(super) fn is_recent(&self, actor: &str, method: &'static str, reason: &str, now: Instant) -> bool {
+        let audited_at = self.last_audited.get(&(actor.to_owned(), method, reason.to_owned()));
+        audited_at.is_some_and(|at| now.duration_since(*at) < DEDUP_INTERVAL)
+    }
+
     /// Returns whether this rejection needs an audit entry, and if so, remembers it.
     pub(super) fn should_audit(
         &mut self,
@@ -27,7 +33,7 @@ impl AuditDeduplicator {
     ) -> bool {
         let key = (actor.to_owned(), method, reason.to_owned());
         let is_expired = |at: &Instant| now.duration_since(*at) >= DEDUP_INTERVAL;
-        if self.last_audited.get(&key).is_some_and(|at| !is_expired(at)) {
+        if self.is_recent(actor, method, reason, now) {
             return false;
         }
         if self.last_audited.len() >= MAX_TRACKED {

@@ -85,6 +85,7 @@ async fn each_invalid_token_has_distinct_reason() {
         expires_at,
         max_uses: None,
         generation: 1,
+        ca_fingerprint: None,
     };
     let (id, group) = (TokenId::from_random(5), GroupId::from_random(5));
     let forged = TokenKey::generate().unwrap().issue(&claims(id, group, now_s() + 60)).unwrap();

@@ -219,7 +219,7 @@ impl ScopedApi {
         token: String,
     ) -> Result<CallerToken, Problem> {
         let groups = self.store.groups().await?;
-        let endpoints = self.list_endpoints(&caller, &groups, &token);
+        let endpoints = self.list_endpoints(&caller, &groups, &token).await?;
         Ok(CallerToken { caller: Some(caller_to_proto(&caller, &groups)), token, endpoints })
     }
 
@@ -248,10 +248,15 @@ impl ScopedApi {
             .then(|| (host, config.public_url.as_ref().map_or(config.listen.port(), |url| url.port())))
     }
 
-    fn list_endpoints(&self, caller: &CallerRecord, groups: &[GroupRecord], token: &str) -> Vec<Endpoint> {
-        let mut endpoints = Vec::new();
+    async fn list_endpoints(
+        &self,
+        caller: &CallerRecord,
+        groups: &[GroupRecord],
+        token: &str,
+    ) -> Result<Vec<Endpoint>, Problem> {
+        let (views, mut endpoints) = (self.config_snapshots(groups).await?, Vec::new());
         for group in groups {
-            let Ok(view) = self.cached_snapshot(group) else { continue };
+            let Some(view) = views.get(&group.id) else { continue };
             let may_use = |name: &Name| caller.allow.iter().any(|grant| grant.covers(group.id, name));
             for (name, entry) in view.resources.iter().filter(|(name, _)| may_use(name)) {
                 let resource = &entry.resource;
@@ -291,13 +296,13 @@ impl ScopedApi {
                 endpoints.push(endpoint);
             }
         }
-        endpoints
+        Ok(endpoints)
     }
 }
 
 /// Caps the expiration time `expires_s` at `max` after `now_s`. An expiration time of `None` means never, and
 /// a `max` of `None` means no cap.
-fn cap_expiry(expires_s: Option<u64>, max: Option<Duration>, now_s: u64) -> Option<u64> {
+pub(super) fn cap_expiry(expires_s: Option<u64>, max: Option<Duration>, now_s: u64) -> Option<u64> {
     expires_s.into_iter().chain(max.map(|max| now_s + max.as_secs())).min()
 }
 

@@ -2,14 +2,15 @@
 
 use tonic::{Request, Response};
 use warren_api::v1::{
-    ChangeResponse, ConfigDocument, ConfigHistory, GetConfigHistoryRequest, GetConfigRequest,
-    RollbackConfigRequest, SetConfigRequest, config_change::Change, config_server::Config,
+    ApplyRequest, ApplyResponse, ChangeResponse, ConfigDocument, ConfigHistory, GetConfigHistoryRequest,
+    GetConfigRequest, RollbackConfigRequest, SetConfigRequest, config_change::Change, config_server::Config,
 };
 use warren_core::config::GroupDocument;
 
-use super::{AdminServices, RpcResult};
+use super::{AdminServices, RpcResult, apply};
 use crate::{
     api::{ScopedApi, listen_ports::strip_listen_addresses},
+    auth::Actor,
     error::Problem,
 };
 
@@ -21,7 +22,7 @@ impl Config for AdminServices {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
-        let view = api.require_snapshot(&group).await?;
+        let view = api.config_snapshot(&group).await?;
         let document = match params.revision.filter(|revision| *revision != view.revision) {
             None => {
                 ConfigDocument { revision: view.revision, document: api.render_config_yaml(&group, &view) }
@@ -87,5 +88,18 @@ impl Config for AdminServices {
         let subject =
             |params: &RollbackConfigRequest| format!("{} to revision {}", params.group, params.revision);
         self.run_audited_change(request, "config.rollback", apply, subject).await
+    }
+
+    async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyResponse> {
+        let state = self.state.clone();
+        if request.get_ref().dry_run {
+            let actor = Actor::from_request(&request)?;
+            return Ok(Response::new(apply::dry_run(&state, &actor, request.get_ref()).await?));
+        }
+        let run = |_, actor: Actor, params: ApplyRequest| async move {
+            apply::run(&state, &actor, "document", &params).await
+        };
+        let subject = |params: &ApplyRequest| if params.prune { "with prune" } else { "" }.to_owned();
+        self.run_audited_change(request, "config.apply", run, subject).await
     }
 }

@@ -26,7 +26,7 @@ use list::GroupSummary;
 
 /// The initial value of a group's token generation, a counter that is incremented to invalidate all of its
 /// registration tokens.
-const FIRST_GENERATION: u32 = 1;
+pub(super) const FIRST_GENERATION: u32 = 1;
 
 #[tonic::async_trait]
 impl Groups for AdminServices {
@@ -73,8 +73,9 @@ impl Groups for AdminServices {
     async fn get_status(&self, request: Request<GetGroupStatusRequest>) -> RpcResult<GroupStatus> {
         let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.into_inner().group).await?;
+        let views = api.config_snapshots(std::slice::from_ref(&group)).await?;
         let overview = api.load_overview(group).await?;
-        let resources = overview.snapshot().into_iter().flat_map(|view| view.resources.iter());
+        let resources = views.values().flat_map(|view| view.resources.iter());
         let resources =
             resources.map(|(name, resource)| resources::resource_to_proto(&api, &overview, name, resource));
         let mut status = overview.to_group_status(resources.collect());
@@ -102,7 +103,10 @@ impl Groups for AdminServices {
 }
 
 impl ScopedApi {
-    async fn delete_group(&self, request: DeleteGroupRequest) -> Result<DeleteGroupResponse, Problem> {
+    pub(super) async fn delete_group(
+        &self,
+        request: DeleteGroupRequest,
+    ) -> Result<DeleteGroupResponse, Problem> {
         let group = self.find_group_by_scoped_name(&request.group).await?;
         let store = self.store.checked_for_group(&group)?;
         let agents = store.agents().list_in_group(group.id).await?;

@@ -27,7 +27,7 @@ use super::{AdminServices, RpcResult};
 use crate::{
     api::{
         ScopedApi,
-        group_agent_status::{GroupOverview, NO_AGENTS},
+        group_agent_status::GroupOverview,
         pagination::{self, count_u32, group_label_sort_key},
     },
     auth::Actor,
@@ -45,6 +45,7 @@ const MAX_UPDATE_ATTEMPTS: u32 = 5;
 /// How long the response to a create request waits for the agents' first health check.
 const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const FIRST_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const PENDING_WARNING: &str = "the resource takes effect when the group's first agent joins";
 const UPDATE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[tonic::async_trait]
@@ -66,15 +67,11 @@ impl Resources for AdminServices {
             "" => api.store.groups().await.map_err(Problem::from)?,
             text => {
                 let group = api.find_group(text).await?;
-                match api.require_snapshot(&group).await {
-                    Ok(_) => vec![group],
-                    // A group without agents has no resources.
-                    Err(problem) if problem.reason == NO_AGENTS => Vec::new(),
-                    Err(problem) => return Err(problem.into()),
-                }
+                api.config_snapshot(&group).await?;
+                vec![group]
             }
         };
-        let views: BTreeMap<_, _> = api.context.registry.views().into_iter().collect();
+        let views = api.config_snapshots(&groups).await?;
         let matching = groups.iter().flat_map(|group| {
             let view = views.get(&group.id).into_iter();
             let names = view.flat_map(|view| view.resources.keys());
@@ -94,7 +91,7 @@ impl Resources for AdminServices {
         let overview: BTreeMap<_, _> = overview.map(|overview| (overview.group.id, overview)).collect();
         let resources = matching.iter().filter_map(|(group, _, name)| {
             let overview = overview.get(group)?;
-            Some(resource_to_proto(&api, overview, name, overview.snapshot()?.resources.get(*name)?))
+            Some(resource_to_proto(&api, overview, name, views.get(group)?.resources.get(*name)?))
         });
         Ok(Response::new(ListResourcesResponse {
             resources: resources.collect(),
@@ -150,9 +147,7 @@ impl ScopedApi {
         let group = self.find_group(&request.group).await?;
         let name: Name = validate::parse_field("name", &request.name)?;
         let settings = validate_spec(request.to_spec()?)?;
-        let observed = self.context.registry.group(group.id);
-        let view = observed.and_then(|observed| observed.view.clone());
-        if view.is_some_and(|view| view.resources.contains_key(&name)) {
+        if self.config_snapshot(&group).await.is_ok_and(|view| view.resources.contains_key(&name)) {
             let message = format!("resource `{name}` already exists");
             return Err(Problem::new(Code::AlreadyExists, "resource_exists", message));
         }
@@ -212,14 +207,14 @@ impl ScopedApi {
         let group = self.find_group(&request.group).await?;
         let unknown = || Problem::not_found("resource", name.as_str());
         let port = match request.listen.as_deref().filter(|listen| !listen.is_empty()) {
-            Some(listen) if self.require_snapshot(&group).await?.resources.contains_key(&name) => {
+            Some(listen) if self.config_snapshot(&group).await?.resources.contains_key(&name) => {
                 self.prebind_port(&group, actor, &name, &self.expand_listen_address(listen))?
             }
             Some(_) => return Err(unknown()),
             None => None,
         };
         for attempts_left in (0..MAX_UPDATE_ATTEMPTS).rev() {
-            let view = self.require_snapshot(&group).await?;
+            let view = self.config_snapshot(&group).await?;
             let entry = view.resources.get(&name).ok_or_else(unknown)?;
             let current = &entry.resource;
             let update = request.to_spec()?;
@@ -262,7 +257,7 @@ impl ScopedApi {
 
     async fn describe_resource(&self, group: GroupRecord, name: &str) -> Result<ResourceView, Problem> {
         let name: Name = validate::parse_field("name", name)?;
-        let view = self.require_snapshot(&group).await?;
+        let view = self.config_snapshot(&group).await?;
         let resource =
             view.resources.get(&name).ok_or_else(|| Problem::not_found("resource", name.as_str()))?;
         let overview = self.load_overview(group).await?;
@@ -320,6 +315,7 @@ pub(crate) fn resource_to_proto(
             .map(|view| warnings::agent_selection_warnings(view, &resource.resource, members.len(), healthy))
             .into_iter()
             .flatten()
+            .chain(overview.snapshot().is_none().then(|| PENDING_WARNING.to_owned()))
             .chain(warren_core::target_usage::device_warning(&resource.resource))
             .collect(),
         problems: overview.errors_for_resource(name),

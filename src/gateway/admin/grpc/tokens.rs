@@ -123,6 +123,7 @@ impl ScopedApi {
             expires_at: record.expires_s,
             max_uses: record.max_uses,
             generation: record.generation,
+            ca_fingerprint: Some(self.context.ca.current().gateway_root().fingerprint().to_string()),
         };
         let token = self.context.token_key.issue(&claims).map_err(|sign_error| {
             error!(error = error_chain(&sign_error), "failed to sign registration token");

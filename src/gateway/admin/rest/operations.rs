@@ -20,7 +20,7 @@ const HTTP_METHODS: [(&str, Method); 5] = [
 ];
 
 /// The required fields of each method, which proto3 cannot express.
-const REQUIRED_FIELDS: [(&str, &[&str]); 13] = [
+const REQUIRED_FIELDS: [(&str, &[&str]); 14] = [
     ("Customers/Create", &["name"]),
     ("Groups/Create", &["name"]),
     ("Agents/SetAdminState", &["admin_state"]),
@@ -30,6 +30,7 @@ const REQUIRED_FIELDS: [(&str, &[&str]); 13] = [
     ("Tokens/Create", &["group"]),
     ("Config/Set", &["document"]),
     ("Config/Rollback", &["revision"]),
+    ("Config/Apply", &["document"]),
     ("Users/Create", &["name", "role"]),
     ("Callers/Create", &["name", "allow"]),
     ("Callers/Update", &["allow"]),

@@ -201,6 +201,12 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         "Config/Rollback" => {
             RollbackConfigRequest { group, revision: 1, expected_revision: None }.encode_to_vec()
         }
+        "Config/Apply" => {
+            let group = if group.starts_with(GroupId::PREFIX) { "zulu/annex".to_owned() } else { group };
+            let document =
+                format!("groups: {{'{group}': {{resources: {{third: {{target: 'evil.corp:1'}}}}}}}}");
+            ApplyRequest { document, ..Default::default() }.encode_to_vec()
+        }
         "Sessions/List" => {
             ListSessionsRequest { group, include_closed: true, ..Default::default() }.encode_to_vec()
         }

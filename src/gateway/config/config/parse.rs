@@ -109,6 +109,8 @@ pub(super) fn parse_config(
     config.otlp =
         OtlpConfig::read(root.section("otlp"), &overrides.otlp, |path| text_file::read(path), check_roots);
     config.oidc = root.optional_section("oidc", oidc::parse_section);
+    parse_apply_section(root.section("apply"), &mut config, overrides);
+    parse_kubernetes_section(root.section("kubernetes"), &mut config, overrides);
     root.finish();
     Ok(config)
 }
@@ -227,6 +229,37 @@ fn parse_tunnel_section(mut section: SectionReader<'_>, config: &mut GatewayConf
         section.report(
             "dead_timeout",
             "ping_interval must be less than suspect_timeout, which must be less than dead_timeout",
+        );
+    }
+    section.finish();
+}
+
+fn parse_apply_section(
+    mut section: SectionReader<'_>,
+    config: &mut GatewayConfig,
+    overrides: &GatewayOverrides,
+) {
+    config.apply.file = overrides.apply.file.clone().or(section.string("file").map(PathBuf::from));
+    config.apply.prune = section.boolean("prune").unwrap_or_default() || overrides.apply.prune;
+    section.finish();
+}
+
+fn parse_kubernetes_section(
+    mut section: SectionReader<'_>,
+    config: &mut GatewayConfig,
+    overrides: &GatewayOverrides,
+) {
+    let kubernetes = &mut config.kubernetes;
+    kubernetes.api_server = section.parse("api_server").or_else(|| overrides.kubernetes_api_server.clone());
+    set_if_some(
+        &mut kubernetes.service_account_dir,
+        section.string("service_account_dir").map(PathBuf::from),
+    );
+    kubernetes.ca_config_map = section.parse("ca_config_map");
+    if kubernetes.ca_config_map.is_some() && kubernetes.api_server.is_none() {
+        section.report(
+            "api_server",
+            "required unless KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are set",
         );
     }
     section.finish();

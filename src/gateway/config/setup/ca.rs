@@ -52,6 +52,9 @@ pub(super) struct StoredCa {
     /// PEM certificates that link the active root to the earlier ones, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     cross_certificates: Vec<String>,
+    /// The PEM certificates of those earlier roots. Registration tokens may still carry their fingerprints.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    former_roots: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +77,8 @@ const fn initial_generation() -> u64 {
 
 impl StoredCa {
     pub(super) fn new(root: StoredRoot) -> Self {
-        Self { root, generation: initial_generation(), next: None, cross_certificates: Vec::new() }
+        let (cross_certificates, former_roots) = Default::default();
+        Self { root, generation: initial_generation(), next: None, cross_certificates, former_roots }
     }
 
     pub(super) fn from_json(text: &str) -> Result<Self, SetupError> {
@@ -106,7 +110,9 @@ impl StoredCa {
         cross_certificates
             .insert(0, self.root.decrypt(operator_key)?.cross_sign(&root.decrypt(operator_key)?)?);
         cross_certificates.truncate(MAX_CROSS_CERTIFICATES);
-        Ok(Self { root, generation: self.generation + 1, next: None, cross_certificates })
+        let roots = std::iter::once(self.root.certificate_pem).chain(self.former_roots);
+        let former_roots = roots.take(MAX_CROSS_CERTIFICATES).collect();
+        Ok(Self { root, generation: self.generation + 1, next: None, cross_certificates, former_roots })
     }
 }
 
@@ -145,6 +151,7 @@ pub struct CaSnapshot {
     gateway_issuer: CertificateAuthority,
     /// The PEM cross-certificates that follow a gateway's own certificate in its chain.
     cross_chain: String,
+    former_roots: String,
 }
 
 impl Ca {
@@ -217,9 +224,16 @@ impl CaSnapshot {
             }
             gateway_issuer.add_trusted_root(&root.certificate_pem)?;
         }
-        let cross_chain = stored.cross_certificates.concat();
+        let (cross_chain, former_roots) = (stored.cross_certificates.concat(), stored.former_roots.concat());
         let distributing = stored.next.is_some_and(|next| !next.signs);
-        Ok(Self { generation: stored.generation, distributing, agent_issuer, gateway_issuer, cross_chain })
+        Ok(Self {
+            generation: stored.generation,
+            distributing,
+            agent_issuer,
+            gateway_issuer,
+            cross_chain,
+            former_roots,
+        })
     }
 
     /// Returns the generation, which each rotation step increments.
@@ -268,6 +282,11 @@ impl CaSnapshot {
     /// Returns the root that signs gateway certificates.
     pub fn gateway_root(&self) -> &CertificateAuthority {
         &self.gateway_issuer
+    }
+
+    /// Returns every root with which a client can verify the gateway, directly or by cross-certificates, as PEM.
+    pub fn current_and_former_roots_pem(&self) -> String {
+        self.gateway_issuer.certificate_pem() + self.former_roots.as_str()
     }
 
     /// Returns all trusted roots in PEM format, starting with the one that signs gateway certificates.

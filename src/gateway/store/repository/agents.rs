@@ -249,7 +249,8 @@ fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
             last_seen_s: row.number_optional("last_seen_s")?,
             is_renewal_approved: row.number::<u32>("renewal_approval")? == 2,
             is_swept: row.number::<u32>("swept")? > 0,
-            is_adopted: row.parse_optional::<TokenId>("token")?.is_none(),
+            is_adopted: row.parse_optional::<TokenId>("token")?.is_none()
+                && row.parse_optional::<String>("service_account")?.is_none(),
             replacement_token_s: row.number_optional("replacement_token_s")?,
         },
     })

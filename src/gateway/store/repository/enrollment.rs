@@ -36,6 +36,54 @@ impl AgentRepository<'_> {
         }
         Ok(enrolled)
     }
+
+    /// Records an ephemeral agent whose ServiceAccount token has been verified. `account` is
+    /// `NAMESPACE/NAME`. As in [`Self::enroll`], a key that is already enrolled gets the same agent back.
+    ///
+    /// # Errors
+    ///
+    /// The outer error is a database error. The inner one says why the key was rejected.
+    pub async fn enroll_service_account(
+        self,
+        agent: &NewAgent,
+        account: &str,
+        allow_relay: bool,
+        now_s: u64,
+    ) -> Result<Result<EnrollmentResult, EnrollRejection>> {
+        let mut tx = self.db.begin(OPERATION).await?;
+        let (group, existing) =
+            (groups::fetch(&mut tx, agent.group).await?, find_by_key(&mut tx, agent).await?);
+        let enrolled = match (group, existing) {
+            (None, _) => Err(EnrollRejection::GroupDeleted),
+            (Some(group), Some(existing)) => reenroll(&mut tx, existing, group, account, now_s).await?,
+            (Some(group), None) => {
+                sql(
+                    OPERATION,
+                    "INSERT INTO agents (id, group_id, name, service_account, key_hash, version, enrolled_s, \
+                     last_credential, last_credential_s, ephemeral, allow_relay) \
+                     VALUES ($1, $2, $3, $4, $5, $6, $7, $4, $7, 1, $8)",
+                )
+                .bind(agent.id)
+                .bind(agent.group)
+                .bind(&agent.name)
+                .bind(account)
+                .bind(&agent.key_hash)
+                .bind(agent.version.as_str())
+                .bind(now_s)
+                .bind(u32::from(allow_relay))
+                .execute(&mut tx)
+                .await?;
+                Ok(EnrollmentResult {
+                    agent: agent.id,
+                    group,
+                    already_enrolled: false,
+                    awaits_approval: false,
+                })
+            }
+        };
+        tx.commit().await?;
+        Ok(enrolled)
+    }
 }
 
 async fn enroll_in_transaction(
@@ -64,7 +112,7 @@ async fn enroll_in_transaction(
         (TokenState::Expired | TokenState::Exhausted | TokenState::Active, _) => {}
     }
     if let Some(existing) = existing {
-        return reenroll(tx, existing, group, token, now_s).await;
+        return reenroll(tx, existing, group, &token.to_string(), now_s).await;
     }
     if state == TokenState::Exhausted {
         return Ok(Err(EnrollRejection::Exhausted));
@@ -115,7 +163,7 @@ async fn reenroll(
     tx: &mut Transaction,
     existing: ExistingAgent,
     group: GroupRecord,
-    token: TokenId,
+    credential: &str,
     now_s: u64,
 ) -> Result<Result<EnrollmentResult, EnrollRejection>> {
     let ExistingAgent { id, revoked, cloned, awaits_approval, .. } = existing;
@@ -127,7 +175,7 @@ async fn reenroll(
     }
     if !awaits_approval {
         sql(OPERATION, "UPDATE agents SET last_credential = $1, last_credential_s = $2 WHERE id = $3")
-            .bind(token)
+            .bind(credential)
             .bind(now_s)
             .bind(id)
             .execute(&mut *tx)

@@ -1,5 +1,7 @@
 //! Agent groups.
 
+use std::collections::BTreeMap;
+
 use warren_core::id::{AgentId, GroupId};
 
 use super::agents;
@@ -68,6 +70,72 @@ impl GroupRepository<'_> {
     pub async fn list(self) -> Result<Vec<GroupRecord>> {
         let query = sql("list groups", format!("{SELECT} ORDER BY coalesce(c.name, ''), g.name"));
         Ok(self.cache.get_or_load(self.db, query.fetch_all(self.db, group_from_row)).await?.to_vec())
+    }
+
+    /// Returns the changes that wait for each group's agents. The store does not interpret the text.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list_pending_configs(self) -> Result<BTreeMap<GroupId, String>> {
+        self.list_nonempty("list pending configs", "pending_config").await
+    }
+
+    /// Returns the changes that wait for a group's agents, or an empty string.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn pending_config(self, id: GroupId) -> Result<String> {
+        let query = sql("read a pending config", "SELECT pending_config FROM groups WHERE id = $1").bind(id);
+        Ok(query.fetch_optional(self.db, |row| row.text("pending_config")).await?.unwrap_or_default())
+    }
+
+    /// Replaces a group's pending config. Returns `false` if it is no longer `before`, or the group was deleted.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn swap_pending_config(self, id: GroupId, before: &str, after: &str) -> Result<bool> {
+        let op = "save a pending config";
+        let mut tx = self.db.begin(op).await?;
+        let query = "UPDATE groups SET pending_config = $3 WHERE id = $1 AND pending_config = $2 AND deleted_s IS NULL";
+        let swapped = sql(op, query).bind(id).bind(before).bind(after).execute(&mut tx).await?;
+        tx.commit_and_notify_if(swapped > 0).await?;
+        Ok(swapped > 0)
+    }
+
+    /// Returns the ServiceAccount rules of each group that has some. The store does not interpret the text.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list_service_accounts(self) -> Result<BTreeMap<GroupId, String>> {
+        self.list_nonempty("list service accounts", "service_accounts").await
+    }
+
+    /// Replaces a group's ServiceAccount rules. An empty string removes them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn set_service_accounts(self, id: GroupId, rules: &str) -> Result<()> {
+        let op = "save service accounts";
+        let mut tx = self.db.begin(op).await?;
+        let query = sql(op, "UPDATE groups SET service_accounts = $2 WHERE id = $1");
+        query.bind(id).bind(rules).execute(&mut tx).await?;
+        tx.commit_and_notify().await
+    }
+
+    async fn list_nonempty(
+        self,
+        op: &'static str,
+        column: &'static str,
+    ) -> Result<BTreeMap<GroupId, String>> {
+        let query = format!("SELECT id, {column} FROM groups WHERE {column} <> '' AND deleted_s IS NULL");
+        let rows: Vec<(GroupId, String)> =
+            sql(op, query).fetch_all(self.db, |row| Ok((row.parse("id")?, row.text(column)?))).await?;
+        Ok(rows.into_iter().collect())
     }
 
     /// Deletes a group with its users, callers and listeners, and revokes its agents and tokens. Returns

@@ -19,7 +19,7 @@ use crate::exit::CliError;
 const MAX_DOCUMENT_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Reads a file, or stdin if `path` is `-`.
-pub(super) fn read(path: &Path) -> anyhow::Result<String> {
+pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
     let source: Box<dyn Read> = if path == Path::new("-") {
         Box::new(stdin())
     } else {
@@ -32,7 +32,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<String> {
 }
 
 /// Returns the file's name for use in messages.
-pub(super) fn display_name(path: &Path) -> String {
+pub(crate) fn display_name(path: &Path) -> String {
     if path == Path::new("-") { "stdin".into() } else { path.display().to_string() }
 }
 

@@ -16,13 +16,29 @@ pub(crate) struct SiteArgs {
         help_heading = "Gateway connection"
     )]
     pub(crate) gateways: Vec<String>,
-    /// CA certificate (PEM) for verifying the gateway [default: system trust store]
+    /// CA certificate (PEM) for verifying the gateway [default: the CA whose fingerprint the registration token carries, or else the system trust store]
     #[arg(long, env = "WARREN_CA", value_name = "FILE", help_heading = "Gateway connection")]
     pub(crate) ca: Option<PathBuf>,
+    /// Fingerprint of the gateway's CA certificate, for enrolling with a ServiceAccount token (see `warren ca --fingerprint`)
+    #[arg(
+        long,
+        env = "WARREN_CA_FINGERPRINT",
+        value_name = "sha256:HEX",
+        help_heading = "Gateway connection"
+    )]
+    pub(crate) ca_fingerprint: Option<String>,
+    /// Kubernetes ConfigMap in which a gateway in the same cluster publishes its CA certificate
+    #[arg(
+        long,
+        env = "WARREN_CA_CONFIG_MAP",
+        value_name = "NAMESPACE/NAME",
+        help_heading = "Gateway connection"
+    )]
+    pub(crate) ca_config_map: Option<String>,
     /// File containing the site key, which decrypts the group's secrets; use the same key on every agent at the site
     #[arg(long, env = "WARREN_SITE_KEY", value_name = "FILE", help_heading = "Group")]
     pub(crate) site_key: Option<PathBuf>,
-    /// Registration token, or @FILE to read it from a file
+    /// Registration token or Kubernetes ServiceAccount token, or @FILE to read it from a file
     #[arg(
         long,
         env = "REGISTRATION_JWT",

@@ -38,6 +38,11 @@ pub(in crate::doctor) enum EnrollmentState {
         /// Whether the identity could not be read because of a permission error.
         is_permission_denied: bool,
     },
+    /// The agent is not enrolled, and its token is that of a Kubernetes ServiceAccount.
+    HasServiceAccount {
+        account: String,
+        lifetime: Result<(), warren_identity::service_account_token::TokenLifetimeError>,
+    },
 }
 
 /// The unverified claims of a registration token.
@@ -61,6 +66,12 @@ pub(in crate::doctor) fn identity_check(enrollment: &EnrollmentState, now: Syste
             };
             token_check(state, token, now)
         }
+        EnrollmentState::HasServiceAccount { account, lifetime } => match lifetime {
+            Ok(()) => CheckKind::Identity
+                .passed(format!("not enrolled yet; found a token of ServiceAccount {account}")),
+            Err(error) => CheckKind::Identity
+                .failed(format!("not enrolled yet; {error}"), "mount a projected ServiceAccount token"),
+        },
         EnrollmentState::AwaitingApproval(message) => {
             let hint = "ask an administrator to approve this agent; enrollment will continue automatically after approval";
             CheckKind::Identity.failed(format!("not enrolled yet: {message}"), hint)

@@ -25,7 +25,11 @@ CREATE TABLE groups (
     generation INTEGER NOT NULL DEFAULT 1,
     -- The only agent that may bootstrap the group's Raft log.
     bootstrap_agent TEXT REFERENCES agents (id),
-    bootstrapped INTEGER NOT NULL DEFAULT 0
+    bootstrapped INTEGER NOT NULL DEFAULT 0,
+    -- Declared changes that the group has not committed yet, as JSON. Empty if there are none.
+    pending_config TEXT NOT NULL DEFAULT '',
+    -- The Kubernetes ServiceAccounts whose pods may enroll, as JSON. Empty if there are none.
+    service_accounts TEXT NOT NULL DEFAULT ''
 ) STRICT;
 CREATE UNIQUE INDEX groups_by_name ON groups (coalesce(customer, ''), name) WHERE deleted_s IS NULL;
 
@@ -97,6 +101,8 @@ CREATE TABLE agents (
     swept INTEGER NOT NULL DEFAULT 0,
     -- When its token was created, if all of the group's members were offline then.
     replacement_token_s INTEGER,
+    -- NAMESPACE/NAME if the agent enrolled with a ServiceAccount token, in which case `token` is NULL.
+    service_account TEXT,
     UNIQUE (token, key_hash)
 ) STRICT;
 CREATE INDEX agents_by_group ON agents (group_id);

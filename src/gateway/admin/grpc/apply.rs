@@ -1,0 +1,333 @@
+//! Declarative setup: makes customers, groups, resources and callers match one document.
+//!
+//! ```text
+//! document ─▶ read ─▶ plan against the current state ─▶ try the ports ─ no error ─▶ carry out each step
+//! ```
+//! The steps are not one transaction, because groups commit their own changes. Each is idempotent, so applying
+//! the document again finishes an interrupted run. Each has its own audit entry.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+use warren_api::v1::{ApplyRequest, ApplyResponse, DeleteGroupRequest, DocumentError};
+use warren_core::{
+    config_reader::{ConfigError, ConfigProblem, ProblemCollector, ProblemLocation, parse_yaml},
+    id::{GroupId, Name},
+};
+use warren_identity::bearer_secret;
+use warren_protocols::postgres::ScramVerifier;
+use warren_proxy::view_store;
+use warren_store::{CallerRecord, GroupRecord, Scope, Store, audit_writer::MAYBE_APPLIED_LINE, clock::now_s};
+
+use crate::{
+    api::{
+        ScopedApi,
+        pending_config::{ConfigPatch, edit_pending_patch, parse_tree, resources_of},
+    },
+    auth::Actor,
+    error::Problem,
+    method_table,
+    preauth_limits::ApiState,
+    service_account_rule::ServiceAccountRule,
+};
+
+mod document;
+pub(crate) mod external_values;
+mod plan;
+
+use document::SetupDocument;
+use plan::{CurrentState, GroupSetup, Operation, Planner, SetupPlan, Step};
+
+/// How long a request waits for the gateways that have the groups' tunnels to commit its changes.
+const COMMIT_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Returns the changes that [`run`] would make, or all of the document's errors.
+pub(super) async fn dry_run(
+    state: &ApiState,
+    actor: &Actor,
+    request: &ApplyRequest,
+) -> Result<ApplyResponse, Problem> {
+    let api = ScopedApi::new(&state.context, actor);
+    let current = api.load_current_state().await?;
+    Ok(match api.plan_document(actor, &current, "document", request) {
+        Ok(plan) => {
+            let changes = plan.steps.into_iter().flat_map(|step| step.changes).collect();
+            ApplyResponse { changes, errors: Vec::new() }
+        }
+        Err(error) => ApplyResponse {
+            changes: Vec::new(),
+            errors: error.problems.into_iter().map(error_to_proto).collect(),
+        },
+    })
+}
+
+/// Applies a document, which `origin` names in errors. Changes nothing if the document has an error.
+pub(crate) async fn run(
+    state: &ApiState,
+    actor: &Actor,
+    origin: &str,
+    request: &ApplyRequest,
+) -> Result<ApplyResponse, Problem> {
+    let api = ScopedApi::new(&state.context, actor);
+    let current = api.load_current_state().await?;
+    let SetupPlan { mut steps, ports } = api
+        .plan_document(actor, &current, origin, request)
+        .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
+    for (group, resource) in ports.into_iter().filter_map(|claim| claim.previous_owner) {
+        api.context.ingress.close(group, &resource).await;
+    }
+    for step in &mut steps {
+        let api = ScopedApi::new(&state.context, actor);
+        let result = Box::pin(api.carry_out(actor, step)).await;
+        let action =
+            method_table::find_spec(step.operation.method()).map(method_table::MethodSpec::audit_action);
+        let subject = match &step.operation {
+            Operation::SetConfig { group, .. } => group.label(),
+            _ => step.changes.first().map(|change| change.name.clone()).unwrap_or_default(),
+        };
+        let outcome = result.as_ref().copied().map_err(|problem| problem.message.as_str());
+        state
+            .audit_user_action(&actor.0, api.audit.take(), &action.unwrap_or_default(), &subject, outcome)
+            .await;
+        if let Err(problem) = result {
+            let message =
+                format!("{subject}: {problem}; earlier changes were made, so apply the document again");
+            return Err(Problem { message, ..problem });
+        }
+    }
+    let online =
+        current.groups.iter().filter(|group| !group.is_offline).map(|group| group.record.id).collect();
+    wait_for_pending_changes(&state.context.store, &mut steps, online).await?;
+    Ok(ApplyResponse {
+        changes: steps.into_iter().flat_map(|step| step.changes).collect(),
+        errors: Vec::new(),
+    })
+}
+
+/// Waits briefly for the `online` groups to commit their changes, and marks the rest as pending.
+async fn wait_for_pending_changes(
+    store: &Store,
+    steps: &mut [Step],
+    online: BTreeSet<GroupId>,
+) -> Result<(), Problem> {
+    let deadline = Instant::now() + COMMIT_WAIT_TIMEOUT;
+    loop {
+        let (pending, mut is_waiting) = (store.groups().list_pending_configs().await?, false);
+        for Step { operation, changes } in &mut *steps {
+            if let Operation::SetConfig { group, patch: Some(_), .. } = operation {
+                changes.iter_mut().for_each(|change| change.pending = pending.contains_key(&group.id));
+                is_waiting |= pending.contains_key(&group.id) && online.contains(&group.id);
+            }
+        }
+        if !is_waiting || Instant::now() >= deadline {
+            return Ok(());
+        }
+        sleep(COMMIT_POLL_INTERVAL).await;
+    }
+}
+
+fn error_to_proto(ConfigProblem { path, message, location }: ConfigProblem) -> DocumentError {
+    let line = match location {
+        ProblemLocation::Line { line, .. } => u32::try_from(line).unwrap_or_default(),
+        ProblemLocation::Unknown | ProblemLocation::Override => 0,
+    };
+    DocumentError { line, path, message }
+}
+
+impl ScopedApi {
+    async fn load_current_state(&self) -> Result<CurrentState, Problem> {
+        let store = self.store.checked_for_scope(self.store.scope())?;
+        // Read these before the groups' configs, so that a patch that is being committed is in one of the two.
+        let pending = store.groups().list_pending_configs().await?;
+        let mut connected = BTreeSet::new();
+        if store.is_shared() {
+            view_store::load_into_registry(&self.context.registry, store).await?;
+            connected = store.agents().connected_to_any_gateway().await?;
+        }
+        let (rules, agents) = (store.groups().list_service_accounts().await?, self.store.agents().await?);
+        let mut groups = Vec::new();
+        for record in self.store.groups().await? {
+            // Parsing every group's config takes long enough to stall the sessions on this thread.
+            tokio::task::yield_now().await;
+            // The stored view counts too. Otherwise, a plan would not show what `prune` deletes later.
+            let view = self.context.registry.observe_group(record.id).and_then(|group| group.view.clone());
+            let committed = parse_tree(view.as_ref().map_or("", |view| view.document.as_str()))?;
+            let config =
+                ConfigPatch::decode(pending.get(&record.id).map_or("", String::as_str))?.apply_to(committed);
+            let names =
+                resources_of(&config).into_iter().flatten().filter_map(|(name, _)| name.parse::<Name>().ok());
+            let listen = names
+                .filter_map(|name| Some((name.clone(), self.context.ingress.address(record.id, &name)?)));
+            let listen = listen.collect();
+            let own: Vec<_> =
+                agents.iter().filter(|it| it.group == record.id && it.revoked_s.is_none()).collect();
+            let is_at_peer = !self.context.registry.has_tunnels(record.id)
+                && own.iter().any(|agent| connected.contains(&agent.id));
+            groups.push(GroupSetup {
+                config,
+                listen,
+                service_accounts: ServiceAccountRule::decode_all(
+                    rules.get(&record.id).map_or("[]", String::as_str),
+                )?,
+                agent_count: own.len(),
+                is_offline: !is_at_peer && self.writable_snapshot(&record).is_none(),
+                record,
+            });
+        }
+        let (customers, callers) = (self.store.customers().await?, self.store.callers().await?);
+        Ok(CurrentState { customers, groups, callers, users: self.store.users().await? })
+    }
+
+    fn plan_document(
+        &self,
+        actor: &Actor,
+        current: &CurrentState,
+        origin: &str,
+        request: &ApplyRequest,
+    ) -> Result<SetupPlan, ConfigError> {
+        let tree = parse_yaml(origin, &request.document)?;
+        // With `prune`, a truncated file would otherwise delete everything.
+        if tree.is_null()
+            || tree.as_object().is_some_and(|keys| keys.values().all(serde_json::Value::is_null))
+        {
+            return Err(ConfigError::for_document(
+                origin,
+                "the document is empty; to declare nothing, write `groups: {}`",
+            ));
+        }
+        let problems = ProblemCollector::default();
+        let document = SetupDocument::read(tree, &request.values, &problems);
+        let (user, config) = (&actor.0, &*self.context.config);
+        let planner =
+            Planner { current, user, config, prune: request.prune, now_s: now_s(), problems: &problems };
+        let plan = planner.plan(&document);
+        for claim in &plan.ports {
+            let address = claim.address.to_string();
+            let checked = match claim.previous_owner {
+                Some(_) => self.check_listen_allowed(actor, &address),
+                None => self.prebind_port(&claim.group, actor, &claim.resource, &address).map(drop),
+            };
+            if let Err(problem) = checked {
+                problems.report(&claim.path, problem.message.trim_start_matches("listen: "));
+            }
+        }
+        problems.into_result(origin, plan).map_err(|error| error.with_line_numbers(&request.document))
+    }
+
+    async fn carry_out(&self, actor: &Actor, Step { operation, changes }: &mut Step) -> Result<(), Problem> {
+        let scope = match &*operation {
+            Operation::CreateCustomer(_) | Operation::DeleteCustomer(_) => Scope::All,
+            Operation::CreateGroup(group)
+            | Operation::SetServiceAccounts(group, _)
+            | Operation::SetConfig { group, .. }
+            | Operation::DeleteGroup(group) => Scope::from(group),
+            Operation::CreateCaller(caller, _)
+            | Operation::UpdateCaller(caller, _)
+            | Operation::DeleteCaller(caller) => caller.scope.clone(),
+        };
+        let store = self.store.checked_for_scope(&scope)?;
+        self.audit.set_scope(scope);
+        match &*operation {
+            Operation::CreateCustomer(customer) => store.customers().create(customer).await?,
+            Operation::CreateGroup(group) => {
+                store.groups().create(group).await?;
+                self.context.registry.set_group_record(group);
+            }
+            Operation::SetServiceAccounts(group, rules) => {
+                store
+                    .groups()
+                    .set_service_accounts(group.id, &ServiceAccountRule::encode_all(rules)?)
+                    .await?;
+            }
+            Operation::SetConfig { group, patch, listen } => {
+                if self.set_config(store, actor, group, patch.as_ref(), listen).await? {
+                    // The proposal has recorded its own diff.
+                    return Ok(());
+                }
+            }
+            Operation::CreateCaller(caller, declared) => {
+                let token = declared.clone().unwrap_or_else(bearer_secret::generate_secret);
+                store.callers().create(&with_token(caller, &token)).await?;
+                if let (None, Some(change)) = (declared, changes.first_mut()) {
+                    change.token = token;
+                }
+            }
+            Operation::UpdateCaller(caller, token) => {
+                // Narrow the grants before a new token can use them.
+                store.callers().update(caller).await?;
+                if let Some(token) = token {
+                    store.callers().rotate_token(&with_token(caller, token)).await?;
+                }
+            }
+            Operation::DeleteCaller(caller) => store.callers().delete(caller.id).await?,
+            Operation::DeleteGroup(group) => {
+                self.delete_group(DeleteGroupRequest { group: group.id.to_string(), force: false }).await?;
+            }
+            Operation::DeleteCustomer(customer) => store.customers().delete(customer.id, now_s()).await?,
+        }
+        for change in &*changes {
+            for (sign, value) in change.diff.iter().filter_map(|line| line.split_once(' ')) {
+                self.audit.record_line(format!("{sign} {} {} {value}", change.kind, change.name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Has the group commit `patch`, or else saves it as pending. Returns whether the group committed it.
+    async fn set_config(
+        &self,
+        store: &Store,
+        actor: &Actor,
+        group: &GroupRecord,
+        patch: Option<&ConfigPatch>,
+        listen: &BTreeMap<Name, SocketAddr>,
+    ) -> Result<bool, Problem> {
+        let mut ports = Vec::new();
+        for (name, address) in listen {
+            ports.extend(self.prebind_port(group, actor, name, &address.to_string())?);
+        }
+        let mut is_committed = false;
+        if let Some(patch) = patch {
+            is_committed = self.try_commit_patch(store, actor, group, patch).await?;
+            if !is_committed {
+                edit_pending_patch(store, group.id, |pending| Ok(pending.followed_by(patch))).await?;
+                self.close_ports_of_undeclared_resources(store, group).await?;
+            }
+        }
+        for port in ports {
+            self.commit_prepared_port(group, actor, port).await?;
+        }
+        Ok(is_committed)
+    }
+
+    /// Returns `false` if the patch has to wait, for the group or for an earlier patch.
+    async fn try_commit_patch(
+        &self,
+        store: &Store,
+        actor: &Actor,
+        group: &GroupRecord,
+        patch: &ConfigPatch,
+    ) -> Result<bool, Problem> {
+        let Some(view) = self.writable_snapshot(group) else { return Ok(false) };
+        if !store.groups().pending_config(group.id).await?.is_empty() {
+            return Ok(false);
+        }
+        let Err(problem) = self.commit_patch(group, actor, &view, patch).await else { return Ok(true) };
+        if problem.maybe_applied {
+            self.audit.record_line(MAYBE_APPLIED_LINE.to_owned());
+        }
+        let is_transient = matches!(problem.code, Code::Unavailable | Code::DeadlineExceeded | Code::Aborted);
+        if is_transient || problem.reason == "no_quorum" { Ok(false) } else { Err(problem) }
+    }
+}
+
+fn with_token(caller: &CallerRecord, token: &str) -> CallerRecord {
+    let scram_verifier = Some(ScramVerifier::from_token(token).to_base64());
+    CallerRecord { token_hash: bearer_secret::hash_secret(token), scram_verifier, ..caller.clone() }
+}

@@ -1,0 +1,307 @@
+//! Reads a declarative setup document. `docs/reference/apply.schema.json` describes the same keys.
+
+use std::{collections::BTreeMap, fmt, str::FromStr};
+
+use jiff::Timestamp;
+use serde_json::Value;
+use warren_api::v1::ExternalValue;
+use warren_core::{
+    config::{GroupDocument, ListenAddress},
+    config_reader::{ProblemCollector, SectionReader},
+    id::{Name, NameError},
+};
+use warren_identity::{bearer_secret, service_account_token::parse_cluster_keys};
+use warren_net::kubernetes::is_object_name;
+use warren_protocols::postgres::SCRAM_USER_PREFIX;
+
+use super::external_values::source_of;
+use crate::{
+    api::pending_config::ConfigTree,
+    grpc::callers::MAX_GRANTS,
+    service_account_rule::{RemoteCluster, ServiceAccountRule},
+};
+
+const DEFAULT_AUDIENCE: &str = "warren";
+/// Maximum number of ServiceAccount rules per group. Every enrollment may be checked against all rules.
+const MAX_SERVICE_ACCOUNTS: usize = 16;
+/// Length of a declared token after its prefix. The store keeps only an unsalted hash, so it must be random.
+const TOKEN_LENGTH: std::ops::RangeInclusive<usize> = 32..=200;
+
+/// `NAME` or `CUSTOMER/NAME`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ScopedName {
+    pub(super) customer: Option<Name>,
+    pub(super) name: Name,
+}
+
+/// The valid parts of a document. Each has the `path` at which further errors are reported.
+#[derive(Default)]
+pub(super) struct SetupDocument {
+    pub(super) customers: Vec<Name>,
+    pub(super) groups: Vec<DeclaredGroup>,
+    pub(super) callers: Vec<DeclaredCaller>,
+}
+
+pub(super) struct DeclaredGroup {
+    pub(super) path: String,
+    pub(super) name: ScopedName,
+    pub(super) config: ConfigTree,
+    pub(super) listen: BTreeMap<Name, ListenAddress>,
+    /// The rules with their paths, or `None` if the key is absent.
+    pub(super) service_accounts: Option<Vec<(String, ServiceAccountRule)>>,
+}
+
+pub(super) struct DeclaredCaller {
+    pub(super) path: String,
+    pub(super) name: ScopedName,
+    pub(super) allow: Vec<String>,
+    pub(super) token: Option<String>,
+    pub(super) expires_s: Option<u64>,
+}
+
+impl SetupDocument {
+    /// Reads `tree`, and reports every error that does not depend on the gateway's state to `problems`.
+    pub(super) fn read(tree: Value, values: &[ExternalValue], problems: &ProblemCollector) -> Self {
+        let mut root = SectionReader::root(tree, problems);
+        let customers = root.list("customers").unwrap_or_default();
+        let groups = root.section("groups").entries().into_iter();
+        let groups = groups.filter_map(|(name, value)| read_group(&name, value, values, problems)).collect();
+        let callers = root.section("callers").entries().into_iter();
+        let callers =
+            callers.filter_map(|(name, value)| read_caller(&name, value, values, problems)).collect();
+        root.finish();
+        Self { customers, groups, callers }
+    }
+}
+
+fn read_group(
+    name: &str,
+    value: Value,
+    values: &[ExternalValue],
+    problems: &ProblemCollector,
+) -> Option<DeclaredGroup> {
+    let path = format!("groups.{name}");
+    let mut config = value.as_object().cloned().unwrap_or_default();
+    config.remove("service_accounts");
+    let mut fields = SectionReader::at_path(path.clone(), value, problems);
+    let service_accounts = match fields.take("service_accounts") {
+        None => None,
+        Some(Value::Array(rules)) if rules.len() <= MAX_SERVICE_ACCOUNTS => {
+            let rules = rules.into_iter().enumerate().filter_map(|(index, rule)| {
+                let path = format!("{path}.service_accounts[{index}]");
+                Some((
+                    path.clone(),
+                    read_service_account(SectionReader::at_path(path, rule, problems), values)?,
+                ))
+            });
+            Some(rules.collect())
+        }
+        Some(_) => {
+            fields.report(
+                "service_accounts",
+                format!("expected a list of at most {MAX_SERVICE_ACCOUNTS} entries"),
+            );
+            None
+        }
+    };
+    let listen = GroupDocument::read(fields).listen;
+    let name = name.parse::<ScopedName>().map_err(|error| problems.report(&path, error)).ok()?;
+    Some(DeclaredGroup { path, name, config, listen, service_accounts })
+}
+
+fn read_service_account(
+    mut fields: SectionReader<'_>,
+    values: &[ExternalValue],
+) -> Option<ServiceAccountRule> {
+    let [namespace, name] = ["namespace", "name"].map(|key| {
+        let text = fields.string(key).filter(|text| is_object_name(text));
+        if text.is_none() {
+            fields.report(key, "required: a Kubernetes name, without wildcards");
+        }
+        text
+    });
+    let audience = fields.string("audience").unwrap_or_else(|| DEFAULT_AUDIENCE.to_owned());
+    let allow_relay = fields.boolean("allow_relay").unwrap_or_default();
+    let cluster = match (fields.string("cluster").as_deref(), fields.string("issuer"), fields.take("keys")) {
+        (Some("local"), None, None) => Some(None),
+        (None, Some(issuer), Some(keys)) => {
+            read_keys(&fields, &keys, values).map(|keys| Some(RemoteCluster { issuer, keys }))
+        }
+        _ => {
+            fields.report("cluster", "expected either `cluster: local`, or both `issuer` and `keys`");
+            None
+        }
+    };
+    fields.finish();
+    let account = format!("{}/{}", namespace?, name?);
+    Some(ServiceAccountRule { account, audience, cluster: cluster?, allow_relay })
+}
+
+fn read_keys(fields: &SectionReader<'_>, keys: &Value, values: &[ExternalValue]) -> Option<String> {
+    let text = match keys {
+        Value::String(text) => text.trim().to_owned(),
+        // A JWK set that was pasted without quotes.
+        set if set["keys"].is_array() => set.to_string(),
+        reference => resolve(fields, "keys", reference, values)?,
+    };
+    parse_cluster_keys(&text).map_err(|error| fields.report("keys", error)).ok().map(|_| text)
+}
+
+fn read_caller(
+    name: &str,
+    value: Value,
+    values: &[ExternalValue],
+    problems: &ProblemCollector,
+) -> Option<DeclaredCaller> {
+    let path = format!("callers.{name}");
+    let mut fields = SectionReader::at_path(path.clone(), value, problems);
+    let allow: Vec<String> = fields.list("allow").unwrap_or_default();
+    if !(1..=MAX_GRANTS).contains(&allow.len()) {
+        fields.report("allow", format!("must have between 1 and {MAX_GRANTS} entries"));
+    }
+    fields.reject_null("token");
+    let token = fields.take("token").and_then(|reference| resolve(&fields, "token", &reference, values));
+    if token.as_deref().is_some_and(|token| !is_valid_token(token)) {
+        let (prefix, min, max) = (bearer_secret::PREFIX, TOKEN_LENGTH.start(), TOKEN_LENGTH.end());
+        let expected = format!("`{prefix}` followed by {min} to {max} random letters, digits, `-` or `_`");
+        fields.report("token", format!("the token must be {expected}"));
+    }
+    let expires_s = fields.string("expires_at").and_then(|text| {
+        let seconds = text.parse::<Timestamp>().ok().and_then(|time| u64::try_from(time.as_second()).ok());
+        if seconds.is_none() {
+            fields.report(
+                "expires_at",
+                format!("invalid time `{text}`: expected a value such as 2030-01-31T00:00:00Z"),
+            );
+        }
+        seconds
+    });
+    fields.finish();
+    let name = name.parse::<ScopedName>().map_err(|error| problems.report(&path, error)).ok()?;
+    if name.name.as_str().starts_with(SCRAM_USER_PREFIX) {
+        problems.report(&path, format!("must not start with `{SCRAM_USER_PREFIX}`, which is reserved"));
+    }
+    Some(DeclaredCaller { path, name, allow, token, expires_s })
+}
+
+fn is_valid_token(token: &str) -> bool {
+    token.strip_prefix(bearer_secret::PREFIX).is_some_and(|random| {
+        TOKEN_LENGTH.contains(&random.len())
+            && random.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    })
+}
+
+/// Returns the value that `reference` stands for. No error quotes either, because both may be secrets.
+fn resolve(
+    fields: &SectionReader<'_>,
+    key: &str,
+    reference: &Value,
+    values: &[ExternalValue],
+) -> Option<String> {
+    let error = match source_of(reference) {
+        None => "expected {file: PATH} or {env: NAME}".to_owned(),
+        Some(source) => match values.iter().find(|value| value.source == source) {
+            Some(found) if found.error.is_empty() => return Some(found.value.trim().to_owned()),
+            Some(found) => format!("failed to read `{source}`: {}", found.error),
+            None => format!("the request has no value for `{source}`"),
+        },
+    };
+    fields.report(key, error);
+    None
+}
+
+impl FromStr for ScopedName {
+    type Err = NameError;
+
+    fn from_str(text: &str) -> Result<Self, NameError> {
+        Ok(match text.split_once('/') {
+            Some((customer, name)) => Self { customer: Some(customer.parse()?), name: name.parse()? },
+            None => Self { customer: None, name: text.parse()? },
+        })
+    }
+}
+
+impl fmt::Display for ScopedName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.customer {
+            Some(customer) => write!(f, "{customer}/{}", self.name),
+            None => write!(f, "{}", self.name),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeSet, fs, path::Path};
+
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns what the reader says about `value` at `path`, where `*` is any name and `[]` a list's item.
+    fn errors_at(path: &[&str], value: Value) -> String {
+        let tree = path.iter().rev().fold(value, |inner, key| match *key {
+            "[]" => json!([inner]),
+            "*" => json!({"a": inner}),
+            key => json!({key: inner}),
+        });
+        let problems = ProblemCollector::default();
+        SetupDocument::read(tree, &[], &problems);
+        problems.into_result("test", ()).err().map(|error| error.to_string()).unwrap_or_default()
+    }
+
+    /// Compares the keys and keywords of `node` with those that the reader lists in its errors.
+    fn compare(schema: &Value, node: &Value, path: &[&str], mismatches: &mut Vec<String>) {
+        if let Some(name) = node["$ref"].as_str() {
+            // A reference to a file or variable is read as a whole.
+            if !name.ends_with("/external") {
+                compare(schema, schema.pointer(&name[1..]).unwrap(), path, mismatches);
+            }
+            return;
+        }
+        let mut descend = |key: Option<&str>, child: &Value| {
+            let path: Vec<_> = path.iter().copied().chain(key).collect();
+            compare(schema, child, &path, mismatches);
+        };
+        node["anyOf"].as_array().into_iter().flatten().for_each(|child| descend(None, child));
+        node["properties"]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .for_each(|(key, child)| descend(Some(key), child));
+        for (keyword, key) in [("additionalProperties", "*"), ("items", "[]")] {
+            node.get(keyword).into_iter().for_each(|child| descend(Some(key), child));
+        }
+        let (declared, probe, marker): (BTreeSet<&str>, _, _) = match (&node["properties"], &node["enum"]) {
+            (Value::Object(keys), _) => {
+                (keys.keys().map(String::as_str).collect(), json!({"qqqq": 1}), "valid keys here: ")
+            }
+            (_, Value::Array(words)) => {
+                (words.iter().filter_map(Value::as_str).collect(), json!("qqqq"), "expected ")
+            }
+            _ => return,
+        };
+        let errors = errors_at(path, probe);
+        let line = errors.lines().find(|line| line.contains("qqqq")).unwrap_or_default();
+        let words = line.split_once(marker).unwrap_or_default().1.split([' ', ',', ')', '`', ':']);
+        let accepted: BTreeSet<_> = words.filter(|word| !["", "one", "of", "or"].contains(word)).collect();
+        if accepted != declared {
+            mismatches.push(format!("{}: the schema has {declared:?}, but: {line}", path.join(".")));
+        }
+    }
+
+    #[test]
+    fn json_schema_has_exactly_the_keys_and_keywords_that_are_read() {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/apply.schema.json");
+        let schema: Value = serde_json::from_str(&fs::read_to_string(file).unwrap()).unwrap();
+        let mut mismatches = Vec::new();
+        compare(&schema, &schema, &[], &mut mismatches);
+        assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
+    }
+
+    #[test]
+    fn inline_token_is_rejected_without_being_quoted() {
+        let errors = errors_at(&["callers", "*", "token"], json!("wrn_secret"));
+        assert!(errors.contains("expected {file: PATH}") && !errors.contains("secret"), "{errors}");
+    }
+}

@@ -1,0 +1,541 @@
+//! Compares a document with the current state, and decides which changes to make. Performs no I/O.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
+
+use warren_api::v1::AppliedChange;
+use warren_core::{
+    config::{GroupConfig, MAX_RESOURCES},
+    config_reader::{ProblemCollector, format_duration},
+    id::{CallerId, CustomerId, GroupId, Name},
+};
+use warren_gateway_config::config::GatewayConfig;
+use warren_identity::bearer_secret::hash_secret;
+use warren_store::{
+    CallerRecord, Creator, CustomerRecord, CustomerRef, GroupRecord, ResourceGrant, Scope, UserRecord,
+    UserRole,
+};
+
+use super::document::{DeclaredCaller, DeclaredGroup, ScopedName, SetupDocument};
+use crate::{
+    api::{
+        pending_config::{ConfigPatch, ConfigTree, read_tree, resources_of},
+        revoke_issued_credentials::describe_expiry,
+    },
+    grpc::{callers::cap_expiry, groups::FIRST_GENERATION},
+    method_table,
+    service_account_rule::ServiceAccountRule,
+};
+
+/// What exists in the user's scope.
+pub(super) struct CurrentState {
+    pub(super) customers: Vec<CustomerRecord>,
+    pub(super) groups: Vec<GroupSetup>,
+    pub(super) callers: Vec<CallerRecord>,
+    pub(super) users: Vec<UserRecord>,
+}
+
+#[derive(Clone)]
+pub(super) struct GroupSetup {
+    pub(super) record: GroupRecord,
+    /// The config, including pending changes.
+    pub(super) config: ConfigTree,
+    pub(super) listen: BTreeMap<Name, SocketAddr>,
+    pub(super) service_accounts: Vec<ServiceAccountRule>,
+    pub(super) agent_count: usize,
+    /// Whether a change would have to wait for the group.
+    pub(super) is_offline: bool,
+}
+
+pub(super) enum Operation {
+    CreateCustomer(CustomerRecord),
+    CreateGroup(GroupRecord),
+    SetServiceAccounts(GroupRecord, Vec<ServiceAccountRule>),
+    /// `patch` is `None` if only ports change.
+    SetConfig {
+        group: GroupRecord,
+        patch: Option<ConfigPatch>,
+        listen: BTreeMap<Name, SocketAddr>,
+    },
+    /// Creates a caller with the declared token, or else a generated one.
+    CreateCaller(CallerRecord, Option<String>),
+    /// Saves a caller, with its token if that has changed.
+    UpdateCaller(CallerRecord, Option<String>),
+    DeleteCaller(CallerRecord),
+    DeleteGroup(GroupRecord),
+    DeleteCustomer(CustomerRecord),
+}
+
+/// An operation, and how it is shown to the user.
+pub(super) struct Step {
+    pub(super) operation: Operation,
+    pub(super) changes: Vec<AppliedChange>,
+}
+
+/// A port that a resource is to get.
+pub(super) struct PortClaim {
+    pub(super) path: String,
+    pub(super) group: GroupRecord,
+    pub(super) resource: Name,
+    pub(super) address: SocketAddr,
+    /// The resource that gives up the port in the same document.
+    pub(super) previous_owner: Option<(GroupId, Name)>,
+}
+
+#[derive(Default)]
+pub(super) struct SetupPlan {
+    pub(super) steps: Vec<Step>,
+    pub(super) ports: Vec<PortClaim>,
+}
+
+pub(super) struct Planner<'a> {
+    pub(super) current: &'a CurrentState,
+    pub(super) user: &'a UserRecord,
+    pub(super) config: &'a GatewayConfig,
+    pub(super) prune: bool,
+    pub(super) now_s: u64,
+    pub(super) problems: &'a ProblemCollector,
+}
+
+/// The state after the steps so far.
+#[derive(Default)]
+struct Draft {
+    plan: SetupPlan,
+    customers: Vec<CustomerRecord>,
+    /// The customers that the document declares or refers to.
+    used_customers: BTreeSet<CustomerId>,
+    /// The groups that the document declares, and later also those that it leaves alone.
+    groups: Vec<GroupSetup>,
+    callers: Vec<CallerRecord>,
+}
+
+impl Operation {
+    /// The API method whose permission the operation needs, and under whose name it is audited.
+    pub(super) const fn method(&self) -> &'static str {
+        match self {
+            Self::CreateCustomer(_) => "Customers/Create",
+            Self::CreateGroup(_) => "Groups/Create",
+            Self::SetServiceAccounts(..) => "Config/Apply",
+            Self::SetConfig { .. } => "Config/Set",
+            Self::CreateCaller(..) => "Callers/Create",
+            Self::UpdateCaller(..) => "Callers/Update",
+            Self::DeleteCaller(_) => "Callers/Delete",
+            Self::DeleteGroup(_) => "Groups/Delete",
+            Self::DeleteCustomer(_) => "Customers/Delete",
+        }
+    }
+
+    /// Operations run in this order. A deleted caller frees its token first, and pods may enroll only once
+    /// their group is set up.
+    const fn phase(&self) -> u8 {
+        match self {
+            Self::CreateCustomer(_) => 0,
+            Self::CreateGroup(_) => 1,
+            Self::DeleteCaller(_) => 2,
+            Self::SetConfig { .. } => 3,
+            Self::CreateCaller(..) | Self::UpdateCaller(..) => 4,
+            Self::DeleteGroup(_) => 5,
+            Self::SetServiceAccounts(..) => 6,
+            Self::DeleteCustomer(_) => 7,
+        }
+    }
+}
+
+impl Planner<'_> {
+    /// Returns the steps in order. They may be carried out only if no problem was reported.
+    pub(super) fn plan(&self, document: &SetupDocument) -> SetupPlan {
+        let mut draft = Draft { customers: self.current.customers.clone(), ..Draft::default() };
+        for (index, name) in document.customers.iter().enumerate() {
+            self.plan_customer(&mut draft, &format!("customers[{index}]"), name);
+        }
+        let declared: Vec<_> =
+            document.groups.iter().filter(|group| self.plan_group(&mut draft, group)).collect();
+        self.plan_undeclared_groups(&mut draft);
+        self.check_service_accounts(&draft, &declared);
+        self.claim_ports(&mut draft, &declared);
+        let callers = document.callers.iter().filter_map(|caller| {
+            let customer = self.resolve_customer(&mut draft, &caller.path, &caller.name)?;
+            Some((caller, customer.map_or(Scope::All, Scope::Customer)))
+        });
+        let callers: Vec<_> = callers.collect();
+        self.plan_undeclared_callers(&mut draft, &callers);
+        for (caller, scope) in callers {
+            self.plan_caller(&mut draft, caller, scope);
+        }
+        self.plan_undeclared_customers(&mut draft);
+        draft.plan.steps.sort_by_key(|step| step.operation.phase());
+        draft.plan
+    }
+
+    fn add_step(&self, draft: &mut Draft, path: &str, operation: Operation, changes: Vec<AppliedChange>) {
+        if let Some(denial) =
+            method_table::find_spec(operation.method()).and_then(|spec| spec.denial_reason(self.user))
+        {
+            self.problems.report(path, denial);
+        }
+        draft.plan.steps.push(Step { operation, changes });
+    }
+
+    fn plan_customer(&self, draft: &mut Draft, path: &str, name: &Name) {
+        if let Some(existing) = draft.customers.iter().find(|customer| customer.name == *name) {
+            draft.used_customers.insert(existing.id);
+            return;
+        }
+        let id = CustomerId::from_random(rand::random());
+        let record = CustomerRecord { id, name: name.clone(), created_s: self.now_s };
+        draft.used_customers.insert(id);
+        draft.customers.push(record.clone());
+        let changes = vec![change("create", "customer", name, Vec::new())];
+        self.add_step(draft, path, Operation::CreateCustomer(record), changes);
+    }
+
+    fn plan_undeclared_customers(&self, draft: &mut Draft) {
+        let is_pruning = self.prune && self.user.scope == Scope::All;
+        for customer in self.current.customers.iter().filter(|_| is_pruning) {
+            if !draft.used_customers.contains(&customer.id) {
+                let changes = vec![change("delete", "customer", &customer.name, Vec::new())];
+                self.add_step(draft, "customers", Operation::DeleteCustomer(customer.clone()), changes);
+            }
+        }
+    }
+
+    /// Returns the owner of `name`, which defaults to the user's own customer. Returns `None` after an error.
+    fn resolve_customer(
+        &self,
+        draft: &mut Draft,
+        path: &str,
+        name: &ScopedName,
+    ) -> Option<Option<CustomerRef>> {
+        let wanted = match (&name.customer, &self.user.scope) {
+            (Some(wanted), _) => wanted,
+            (None, Scope::Customer(own)) => &own.name,
+            (None, _) => return Some(None),
+        };
+        let Some(customer) = draft.customers.iter().find(|customer| customer.name == *wanted) else {
+            self.problems.report(path, format!("customer `{wanted}` not found; add it to `customers`"));
+            return None;
+        };
+        draft.used_customers.insert(customer.id);
+        Some(Some(customer.clone().into()))
+    }
+
+    /// Returns whether the group was added to the draft.
+    fn plan_group(&self, draft: &mut Draft, declared: &DeclaredGroup) -> bool {
+        let path = &declared.path;
+        let Some(customer) = self.resolve_customer(draft, path, &declared.name) else { return false };
+        let is_same = |group: &&GroupSetup| {
+            group.record.name == declared.name.name && group.record.customer == customer
+        };
+        if draft.groups.iter().any(|group| is_same(&group)) {
+            self.problems.report(path, "the group is declared twice");
+            return false;
+        }
+        let existing = self.current.groups.iter().find(is_same).cloned();
+        let mut group = existing.unwrap_or_else(|| {
+            let record = GroupRecord {
+                id: GroupId::from_random(rand::random()),
+                name: declared.name.name.clone(),
+                customer,
+                created_s: self.now_s,
+                generation: FIRST_GENERATION,
+            };
+            let changes = vec![change("create", "group", record.label(), Vec::new())];
+            self.add_step(draft, path, Operation::CreateGroup(record.clone()), changes);
+            let (config, listen, service_accounts) = Default::default();
+            GroupSetup { record, config, listen, service_accounts, agent_count: 0, is_offline: true }
+        });
+        self.plan_config(draft, declared, &mut group);
+        self.plan_service_accounts(draft, declared, &mut group);
+        draft.groups.push(group);
+        true
+    }
+
+    fn plan_config(&self, draft: &mut Draft, declared: &DeclaredGroup, group: &mut GroupSetup) {
+        let patch = ConfigPatch { config: declared.config.clone(), prune: self.prune };
+        let (before, validity) = read_tree(group.config.clone());
+        if validity.is_err() {
+            self.problems
+                .report(&declared.path, "the group's config has settings that this gateway does not know");
+        }
+        group.config = patch.apply_to(std::mem::take(&mut group.config));
+        let (before, after) = (before.config, read_tree(group.config.clone()).0.config);
+        if after.resources.len() > MAX_RESOURCES {
+            self.problems
+                .report(&declared.path, format!("the group would have more than {MAX_RESOURCES} resources"));
+        }
+        let (label, mut changes, mut listen) = (group.record.label(), Vec::new(), BTreeMap::new());
+        for name in before.resources.keys().chain(after.resources.keys()).collect::<BTreeSet<_>>() {
+            let (old, new) = (before.resources.get(name), after.resources.get(name));
+            let mut diff = diff_lines(old.filter(|_| old != new), new.filter(|_| old != new));
+            let held = group.listen.get(name).copied();
+            let wanted =
+                declared.listen.get(name).map(|listen| listen.with_default_host(self.config.ingress.host));
+            let is_held = |wanted: &SocketAddr| {
+                held.is_some_and(|held| held.ip() == wanted.ip() && [0, held.port()].contains(&wanted.port()))
+            };
+            if let Some(wanted) = wanted.filter(|wanted| !is_held(wanted)) {
+                let describe = |address| format!("listen {address}");
+                diff.extend(diff_lines(held.map(describe), Some(describe(wanted))));
+                listen.insert(name.clone(), wanted);
+                group.listen.insert(name.clone(), wanted);
+            }
+            let action = match (old, new) {
+                (None, _) => "create",
+                (_, None) => "delete",
+                _ => "update",
+            };
+            if new.is_none() {
+                group.listen.remove(name);
+            }
+            if !diff.is_empty() {
+                changes.push(change(action, "resource", format!("{label}/{name}"), diff));
+            }
+        }
+        let [old, new] =
+            [&before, &after].map(|config| GroupConfig { resources: BTreeMap::new(), ..config.clone() });
+        if old != new {
+            changes.push(change("update", "group", label, old.diff(&new)));
+        }
+        if !changes.is_empty() {
+            let patch = (before != after).then_some(patch);
+            changes.iter_mut().for_each(|change| change.pending = group.is_offline && patch.is_some());
+            let operation = Operation::SetConfig { group: group.record.clone(), patch, listen };
+            self.add_step(draft, &declared.path, operation, changes);
+        }
+    }
+
+    fn plan_service_accounts(&self, draft: &mut Draft, declared: &DeclaredGroup, group: &mut GroupSetup) {
+        let rules: Vec<_> =
+            declared.service_accounts.iter().flatten().map(|(_, rule)| rule.clone()).collect();
+        let old = &group.service_accounts;
+        let diff = diff_lines(
+            old.iter().filter(|rule| !rules.contains(rule)),
+            rules.iter().filter(|rule| !old.contains(rule)),
+        );
+        if diff.is_empty() || (declared.service_accounts.is_none() && !self.prune) {
+            return;
+        }
+        let path = format!("{}.service_accounts", declared.path);
+        // A token does not name its group, so a tenant could otherwise claim another tenant's pods.
+        if self.user.role != UserRole::Admin || self.user.scope != Scope::All {
+            self.problems.report(
+                &path,
+                "permission denied: only an admin with global scope can change service accounts",
+            );
+        }
+        group.service_accounts.clone_from(&rules);
+        let changes = vec![change("update", "group", group.record.label(), diff)];
+        self.add_step(draft, &path, Operation::SetServiceAccounts(group.record.clone(), rules), changes);
+    }
+
+    fn plan_undeclared_groups(&self, draft: &mut Draft) {
+        let declared: BTreeSet<_> = draft.groups.iter().map(|group| group.record.id).collect();
+        for group in self.current.groups.iter().filter(|group| !declared.contains(&group.record.id)) {
+            if !self.prune {
+                draft.groups.push(group.clone());
+                continue;
+            }
+            let label = group.record.label();
+            if group.agent_count > 0 {
+                let message = format!(
+                    "pruning group `{label}` would permanently revoke its agents ({}); declare the group, or delete it first",
+                    group.agent_count
+                );
+                self.problems.report("groups", message);
+            }
+            let changes = vec![change("delete", "group", label, Vec::new())];
+            self.add_step(draft, "groups", Operation::DeleteGroup(group.record.clone()), changes);
+        }
+    }
+
+    /// `declared` is in the order of `draft.groups`.
+    fn check_service_accounts(&self, draft: &Draft, declared: &[&DeclaredGroup]) {
+        for (declared, group) in declared.iter().zip(&draft.groups) {
+            for (path, rule) in declared.service_accounts.iter().flatten() {
+                if rule.cluster.is_none() && self.config.kubernetes.api_server.is_none() {
+                    let message = "this gateway does not run in Kubernetes; set `issuer` and `keys` instead";
+                    self.problems.report(format!("{path}.cluster"), message);
+                }
+                let mut others = draft.groups.iter().filter(|other| other.record.id != group.record.id);
+                if let Some(other) =
+                    others.find(|other| other.service_accounts.iter().any(|it| it.overlaps(rule)))
+                {
+                    let other = other.record.label();
+                    self.problems.report(
+                        path,
+                        format!("group `{other}` accepts the same tokens; use another account or audience"),
+                    );
+                }
+            }
+        }
+    }
+
+    /// `declared` is in the order of `draft.groups`.
+    fn claim_ports(&self, draft: &mut Draft, declared: &[&DeclaredGroup]) {
+        let (before, after) = (owners_by_port(&self.current.groups), owners_by_port(&draft.groups));
+        for (declared, group) in declared.iter().zip(&draft.groups) {
+            for name in declared.listen.keys() {
+                let Some(&address) = group.listen.get(name) else { continue };
+                let path = format!("{}.resources.{name}.listen", declared.path);
+                let is_other = |(owner, resource): &&(&GroupRecord, &Name)| {
+                    (owner.id, *resource) != (group.record.id, name)
+                };
+                let holders = before.get(&address).map(Vec::as_slice).unwrap_or_default();
+                if holders.iter().any(|holder| !is_other(&holder)) {
+                    continue;
+                }
+                if let Some((owner, resource)) = after.get(&address).into_iter().flatten().find(is_other) {
+                    self.problems.report(
+                        path,
+                        format!("{address} is also used by resource `{}/{resource}`", owner.label()),
+                    );
+                    continue;
+                }
+                // The port of another group is quarantined for everyone but global users.
+                let previous = holders
+                    .first()
+                    .filter(|(owner, _)| owner.id == group.record.id || self.user.scope == Scope::All);
+                let previous_owner = previous.map(|(owner, resource)| (owner.id, Name::clone(resource)));
+                let (group, resource) = (group.record.clone(), name.clone());
+                draft.plan.ports.push(PortClaim { path, group, resource, address, previous_owner });
+            }
+        }
+    }
+
+    fn plan_undeclared_callers(&self, draft: &mut Draft, declared: &[(&DeclaredCaller, Scope)]) {
+        for caller in &self.current.callers {
+            let is_declared =
+                declared.iter().any(|(it, scope)| it.name.name == caller.name && *scope == caller.scope);
+            // A document cannot declare a caller that belongs to a single group.
+            if self.prune && !is_declared && !matches!(caller.scope, Scope::Group(_)) {
+                let changes = vec![change("delete", "caller", caller.label(), Vec::new())];
+                self.add_step(draft, "callers", Operation::DeleteCaller(caller.clone()), changes);
+            } else {
+                draft.callers.push(caller.clone());
+            }
+        }
+    }
+
+    fn plan_caller(&self, draft: &mut Draft, declared: &DeclaredCaller, scope: Scope) {
+        let (path, max) = (&declared.path, self.config.max_caller_lifetime);
+        let is_same = |caller: &&CallerRecord| caller.name == declared.name.name && caller.scope == scope;
+        let existing = draft.callers.iter().find(is_same).cloned();
+        let hash = declared.token.as_deref().map(hash_secret);
+        let new_hash = hash.filter(|hash| existing.as_ref().is_none_or(|caller| caller.token_hash != *hash));
+        if let Some(hash) = new_hash
+            && (draft.callers.iter().any(|caller| caller.token_hash == hash)
+                || self.current.users.iter().any(|user| user.token.hash == hash))
+        {
+            self.problems.report(format!("{path}.token"), "another caller or user has the same token");
+        }
+        if let Some(max) = max.filter(|max| declared.expires_s > Some(self.now_s + max.as_secs())) {
+            let message =
+                format!("must be within {}, this gateway's maximum caller lifetime", format_duration(max));
+            self.problems.report(format!("{path}.expires_at"), message);
+        }
+        // Applying a document again must not extend a token beyond the maximum lifetime.
+        let capped_s =
+            existing.as_ref().filter(|_| max.is_some() && new_hash.is_none()).and_then(|it| it.expires_s);
+        let expires_s = cap_expiry(declared.expires_s.or(capped_s), max, self.now_s);
+        let mut allow = Vec::new();
+        for (index, text) in declared.allow.iter().enumerate() {
+            let grant = self.resolve_grant(draft, &format!("{path}.allow[{index}]"), text, &scope);
+            allow.extend(grant.filter(|grant| !allow.contains(grant)));
+        }
+        let mut record = existing.clone().unwrap_or_else(|| CallerRecord {
+            id: CallerId::from_random(rand::random()),
+            name: declared.name.name.clone(),
+            scope,
+            allow: Vec::new(),
+            created_s: self.now_s,
+            token_hash: [0; 32],
+            scram_verifier: None,
+            expires_s,
+            creator: Some(Creator::from(self.user)),
+        });
+        let describe = |grant: &ResourceGrant| {
+            let mut groups = draft.groups.iter().chain(&self.current.groups);
+            let group = groups.find(|group| group.record.id == grant.group);
+            let group = group.map_or_else(|| grant.group.to_string(), |group| group.record.label());
+            format!("allow {group}/{}", grant.resource.as_ref().map_or("*", Name::as_str))
+        };
+        let mut diff = diff_lines(
+            record.allow.iter().filter(|grant| !allow.contains(grant)).map(describe),
+            allow.iter().filter(|grant| !record.allow.contains(grant)).map(describe),
+        );
+        if record.expires_s != expires_s || (existing.is_none() && expires_s.is_some()) {
+            diff.extend(diff_lines(
+                existing.as_ref().map(|it| describe_expiry(it.expires_s)),
+                Some(describe_expiry(expires_s)),
+            ));
+        }
+        (record.allow, record.expires_s) = (allow, expires_s);
+        if let Some(hash) = new_hash {
+            diff.push("+ new token".to_owned());
+            (record.token_hash, record.created_s, record.creator) =
+                (hash, self.now_s, Some(Creator::from(self.user)));
+        }
+        // An expired caller is deleted after a while, and must not come back then.
+        if diff.is_empty() || (existing.is_none() && record.is_expired(self.now_s)) {
+            return;
+        }
+        draft.callers.push(record.clone());
+        let (label, token) = (record.label(), declared.token.clone().filter(|_| new_hash.is_some()));
+        let (action, operation) = match existing {
+            Some(_) => ("update", Operation::UpdateCaller(record, token)),
+            None => ("create", Operation::CreateCaller(record, token)),
+        };
+        self.add_step(draft, path, operation, vec![change(action, "caller", label, diff)]);
+    }
+
+    /// Resolves `GROUP/RESOURCE`. A group's name without a customer means one of the caller's own customer.
+    fn resolve_grant(&self, draft: &Draft, path: &str, text: &str, scope: &Scope) -> Option<ResourceGrant> {
+        let fail = |message: String| {
+            self.problems.report(path, message);
+            None
+        };
+        let Some((group, resource)) = text.rsplit_once('/') else {
+            return fail(format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`"));
+        };
+        let label = match scope.label() {
+            Some(customer) if !group.contains('/') => format!("{customer}/{group}"),
+            _ => group.to_owned(),
+        };
+        let Some(group) = draft.groups.iter().find(|group| group.record.label() == label) else {
+            return fail(format!("group `{label}` not found; write a customer's group as CUSTOMER/GROUP"));
+        };
+        if !scope.contains_group(&group.record) {
+            return fail(format!("group `{label}` does not belong to the same customer as the caller"));
+        }
+        if resource != "*" && !resources_of(&group.config).is_some_and(|all| all.contains_key(resource)) {
+            return fail(format!("resource `{text}` not found"));
+        }
+        // An invalid name has been reported where it is declared.
+        Some(ResourceGrant { group: group.record.id, resource: resource.parse().ok() })
+    }
+}
+
+fn owners_by_port(groups: &[GroupSetup]) -> BTreeMap<SocketAddr, Vec<(&GroupRecord, &Name)>> {
+    let mut owners = BTreeMap::<_, Vec<_>>::new();
+    for group in groups {
+        for (name, address) in group.listen.iter().filter(|(_, address)| address.port() != 0) {
+            owners.entry(*address).or_default().push((&group.record, name));
+        }
+    }
+    owners
+}
+
+fn change(action: &str, kind: &str, name: impl ToString, diff: Vec<String>) -> AppliedChange {
+    let (action, kind, name) = (action.to_owned(), kind.to_owned(), name.to_string());
+    AppliedChange { action, kind, name, diff, ..AppliedChange::default() }
+}
+
+fn diff_lines<T: std::fmt::Display>(
+    old: impl IntoIterator<Item = T>,
+    new: impl IntoIterator<Item = T>,
+) -> Vec<String> {
+    let removed = old.into_iter().map(|value| format!("- {value}"));
+    removed.chain(new.into_iter().map(|value| format!("+ {value}"))).collect()
+}

@@ -1,0 +1,117 @@
+//! Applies the gateway's declarative setup file when the gateway starts, and whenever the file changes.
+//!
+//! Gateways that share a store need no lock. Each step is idempotent, so the loser of a race finds nothing left
+//! to do when it retries. An unchanged file is never applied twice, so a gateway that still has the previous
+//! file during a rollout does not undo the new one.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use thiserror::Error;
+use tokio::{
+    sync::oneshot,
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+use tracing::{info, warn};
+use warren_api::v1::ApplyRequest;
+use warren_core::{backoff::Backoff, status::ConditionKind};
+use warren_net::text_file;
+
+use crate::{
+    auth::Actor,
+    context::AdminContext,
+    error::Problem,
+    grpc::apply::{
+        self,
+        external_values::{list_external_sources, read_external_values},
+    },
+    preauth_limits::ApiState,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30), Duration::MAX);
+
+#[derive(Debug, Error)]
+enum ApplyFileError {
+    #[error("failed to read `{}`: {cause}", path.display())]
+    Read { path: PathBuf, cause: io::Error },
+    #[error(transparent)]
+    Apply(#[from] Problem),
+}
+
+/// Runs until it is dropped. Drops `first_attempt` after the first attempt, or at once if no file is configured.
+pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
+    let (Some(path), prune) = (context.config.apply.file.clone(), context.config.apply.prune) else { return };
+    let (state, mut first_attempt) = (ApiState::new(context), Some(first_attempt));
+    let mut latest = ApplyRequest { prune, ..ApplyRequest::default() };
+    let (mut backoff, mut retry_at, mut last_error) = (RETRY_BACKOFF, Some(Instant::now()), None);
+    loop {
+        let result = match read_request(path.clone(), latest.clone()).await {
+            Ok(request) if request == latest && retry_at.is_none_or(|at| Instant::now() < at) => None,
+            Ok(request) => {
+                if request != latest {
+                    backoff = RETRY_BACKOFF;
+                }
+                latest = request;
+                Some(apply_request(&state, &path, &latest).await)
+            }
+            Err(cause) => Some(Err(ApplyFileError::Read { path: path.clone(), cause })),
+        };
+        let conditions = state.context.registry.gateway_conditions();
+        match result {
+            None => {}
+            Some(Ok(())) => {
+                (retry_at, last_error) = (None, None);
+                conditions.clear(ConditionKind::ApplyFailed);
+            }
+            Some(Err(error)) => {
+                let error = error.to_string();
+                // A first failure may be a lost race with another gateway.
+                if last_error.is_some() {
+                    conditions.raise(ConditionKind::ApplyFailed, &error.replace("\n  ", "; "));
+                }
+                if last_error.as_ref() != Some(&error) {
+                    warn!(error, "failed to apply the setup file, retrying");
+                }
+                retry_at = Some(Instant::now() + backoff.next_delay(rand::random()));
+                last_error = Some(error);
+            }
+        }
+        drop(first_attempt.take());
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Reads the document and the values that it refers to. Parses it only if it differs from `previous`.
+async fn read_request(path: PathBuf, previous: ApplyRequest) -> io::Result<ApplyRequest> {
+    let read = move || {
+        let document = text_file::read(&path)?;
+        let sources = match document == previous.document {
+            true => previous.values.into_iter().map(|value| value.source).collect(),
+            false => list_external_sources(&document),
+        };
+        let values = read_external_values(&sources, path.parent().unwrap_or(&path));
+        Ok(ApplyRequest { document, values, dry_run: false, prune: previous.prune })
+    };
+    spawn_blocking(read).await?
+}
+
+async fn apply_request(state: &ApiState, path: &Path, request: &ApplyRequest) -> Result<(), ApplyFileError> {
+    let file = path.display().to_string();
+    let response = Box::pin(apply::run(state, &Actor::gateway(), &file, request)).await?;
+    for change in &response.changes {
+        info!(
+            action = change.action,
+            kind = change.kind,
+            name = change.name,
+            pending = change.pending,
+            "declared change applied"
+        );
+    }
+    info!(file, changes = response.changes.len(), "setup file applied");
+    Ok(())
+}

@@ -1,0 +1,120 @@
+//! `warren apply`: makes customers, groups, resources and callers match a file.
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::Args;
+use serde::Serialize;
+use warren_api::v1;
+use warren_core::config_reader::{ConfigError, ConfigProblem, ProblemLocation, parse_yaml};
+use warren_gateway::{list_external_sources, read_external_values};
+
+use super::config::document;
+use crate::{
+    client::{AdminClient, ConnectionArgs, with_custom_deadline},
+    output::{OutputFormat, TextPage, View},
+    views::non_empty,
+};
+
+/// A document may change many groups, one after the other. The gateway has the same limit.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example file (see docs/guides/apply.md):
+  groups:
+    site-1:
+      resources:
+        db: {target: 'db.internal:5432', listen: 5432}
+  callers:
+    etl: {allow: [site-1/db], token: {env: ETL_TOKEN}}")]
+pub(crate) struct ApplyArgs {
+    /// YAML or JSON file, or - for stdin
+    #[arg(long, short, value_name = "FILE")]
+    file: PathBuf,
+    /// Print the changes without making them
+    #[arg(long)]
+    dry_run: bool,
+    /// Also delete everything in your scope that the file does not declare
+    #[arg(long)]
+    prune: bool,
+    #[command(flatten)]
+    api: ConnectionArgs,
+}
+
+#[derive(Serialize)]
+struct ApplyReport {
+    dry_run: bool,
+    changes: Vec<ChangeView>,
+}
+
+#[derive(Serialize)]
+struct ChangeView {
+    action: String,
+    kind: String,
+    name: String,
+    diff: Vec<String>,
+    pending: bool,
+    /// The generated token of a new caller.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<String>,
+}
+
+pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let (document, origin) = (document::read(&args.file)?, document::display_name(&args.file));
+    parse_yaml(&origin, &document)?;
+    let directory = args.file.parent().unwrap_or(&args.file);
+    let values = read_external_values(&list_external_sources(&document), directory);
+    let request = v1::ApplyRequest { document, dry_run: true, prune: args.prune, values };
+    let api = args.api.connect().await?;
+    // Only a dry run returns every error, however many there are.
+    let mut response = send(&api, request.clone()).await?;
+    if !response.errors.is_empty() {
+        let problems = response.errors.into_iter().map(|error| to_problem(error, &origin)).collect();
+        return Err(ConfigError { origin, problems }.into());
+    }
+    if !args.dry_run && !response.changes.is_empty() {
+        response = send(&api, v1::ApplyRequest { dry_run: false, ..request }).await?;
+    }
+    let changes = response.changes.into_iter().map(ChangeView::from).collect();
+    format.show(&ApplyReport { dry_run: args.dry_run, changes })
+}
+
+async fn send(api: &AdminClient, request: v1::ApplyRequest) -> anyhow::Result<v1::ApplyResponse> {
+    let mut request = tonic::Request::new(request);
+    request.set_timeout(APPLY_TIMEOUT);
+    Ok(with_custom_deadline(APPLY_TIMEOUT, api.config().apply(request)).await?)
+}
+
+fn to_problem(v1::DocumentError { line, path, message }: v1::DocumentError, file: &str) -> ConfigProblem {
+    let location = match usize::try_from(line) {
+        Ok(0) | Err(_) => ProblemLocation::Unknown,
+        Ok(line) => ProblemLocation::Line { file: file.to_owned(), line },
+    };
+    ConfigProblem { path, message, location }
+}
+
+impl From<v1::AppliedChange> for ChangeView {
+    fn from(v1::AppliedChange { action, kind, name, diff, pending, token }: v1::AppliedChange) -> Self {
+        Self { action, kind, name, diff, pending, token: non_empty(token) }
+    }
+}
+
+impl View for ApplyReport {
+    fn render(&self, page: &mut TextPage) {
+        let mut lines = Vec::new();
+        for ChangeView { action, kind, name, diff, pending, token } in &self.changes {
+            let note = if *pending { " (pending until the group has agents and quorum)" } else { "" };
+            lines.push(format!("{action} {kind} {name}{note}"));
+            lines.extend(diff.iter().map(|line| format!("  {line}")));
+            lines.extend(token.iter().map(|token| format!("  token (shown only once): {token}")));
+        }
+        let count = self.changes.len();
+        let changes = format!("{count} change{}", if count == 1 { "" } else { "s" });
+        lines.push(match (count, self.dry_run) {
+            (0, _) => "No changes.".to_owned(),
+            (_, true) => format!("Dry run: {changes} would be made."),
+            (_, false) => format!("Applied {changes}."),
+        });
+        page.lines(lines);
+    }
+}
