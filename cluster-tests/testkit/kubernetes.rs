@@ -1,12 +1,13 @@
-//! A mock Kubernetes API server that reports the replica count of one StatefulSet.
+//! A mock Kubernetes API server that reports the replica count of one StatefulSet, and serves fixed objects.
 
 use std::{
+    collections::BTreeMap,
     fs,
-    io::{BufRead, BufReader, Write},
+    io::{BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     path::Path,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
     thread,
@@ -24,7 +25,10 @@ const TOKEN: &str = "a pod's token";
 pub struct FakeKubernetesApi {
     address: SocketAddr,
     replicas: Arc<AtomicU32>,
+    objects: Arc<ObjectsByPath>,
 }
+
+type ObjectsByPath = Mutex<BTreeMap<String, String>>;
 
 impl FakeKubernetesApi {
     /// Serves `stateful_set` in the namespace `site`, and writes the service account's token and CA
@@ -46,13 +50,20 @@ impl FakeKubernetesApi {
         let desired = Arc::new(AtomicU32::new(replicas));
         let (replicas, path) =
             (desired.clone(), format!("/apis/apps/v1/namespaces/site/statefulsets/{stateful_set}"));
+        let objects = Arc::new(ObjectsByPath::default());
+        let served = objects.clone();
         thread::spawn(move || {
             for socket in listener.incoming().flatten() {
                 // Errors show up in the client's log.
-                let _ = respond(socket, &tls, &path, desired.load(Relaxed));
+                let _ = respond(socket, &tls, &path, desired.load(Relaxed), &served);
             }
         });
-        Self { address, replicas }
+        Self { address, replicas, objects }
+    }
+
+    /// Serves `body` at `path`. A PATCH request replaces it with its own body.
+    pub fn put(&self, path: &str, body: &str) {
+        self.objects.lock().expect("no thread has panicked").insert(path.to_owned(), body.to_owned());
     }
 
     /// Sets the replica count, like `kubectl scale`. The test must start and stop the pods itself.
@@ -65,15 +76,30 @@ impl FakeKubernetesApi {
     }
 }
 
-fn respond(socket: TcpStream, tls: &Arc<ServerConfig>, path: &str, replicas: u32) -> std::io::Result<()> {
+fn respond(
+    socket: TcpStream,
+    tls: &Arc<ServerConfig>,
+    path: &str,
+    replicas: u32,
+    objects: &ObjectsByPath,
+) -> std::io::Result<()> {
     let connection = ServerConnection::new(tls.clone()).map_err(std::io::Error::other)?;
     let mut stream = BufReader::new(StreamOwned::new(connection, socket));
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head)? > 0 {}
-    let is_allowed =
-        head.starts_with(&format!("GET {path} ")) && head.contains(&format!("Bearer {TOKEN}\r\n"));
-    let (status, body) = match is_allowed {
-        true => {
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let mut patch = String::new();
+    stream.by_ref().take(length.unwrap_or(0)).read_to_string(&mut patch)?;
+    let has_token = head.contains(&format!("Bearer {TOKEN}\r\n"));
+    let mut objects = objects.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let (status, body) = match objects.get_mut(head.split(' ').nth(1).unwrap_or_default()) {
+        Some(object) if has_token => {
+            if head.starts_with("PATCH ") {
+                *object = patch;
+            }
+            ("200 OK", object.clone())
+        }
+        None if has_token && head.starts_with(&format!("GET {path} ")) => {
             // Pods ask while they terminate, so at least one is not ready.
             let status = format!(r#"{{"readyReplicas": {}}}"#, replicas.saturating_sub(1));
             (
@@ -81,7 +107,7 @@ fn respond(socket: TcpStream, tls: &Arc<ServerConfig>, path: &str, replicas: u32
                 format!(r#"{{"metadata": {{}}, "spec": {{"replicas": {replicas}}}, "status": {status}}}"#),
             )
         }
-        false => ("403 Forbidden", String::new()),
+        _ => ("403 Forbidden", String::new()),
     };
     write!(stream.get_mut(), "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
     stream.get_mut().flush()
