@@ -27,7 +27,7 @@ pub(crate) enum AgentServiceCommand {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  warren agent install --gateway https://gateway.example.com --ca ca.pem --token @site-1.jwt
+  warren agent install --gateway https://gateway.example.com --token @site-1.jwt
   warren agent install --gateway https://gateway.example.com --token @/dev/stdin < site-1.jwt
   warren agent install --gateway https://gateway.example.com --token @site-1.jwt --dry-run
   warren agent install

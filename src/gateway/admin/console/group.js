@@ -102,8 +102,8 @@ function reachabilityBadge({ healthy_agents: up, total_agents: total }) {
 async function addAgent(group) {
   const { token } = await post('tokens', { group, max_uses: 1 });
   openDialog(t`Add agent`,
-    el('p', {}, t`Copy the warren binary and the gateway’s CA certificate (ca.pem) to a host on your private network, then run this command as root:`),
-    copyableText(`warren agent install --gateway ${location.origin} --ca ca.pem --token ${token}`),
+    el('p', {}, t`Copy the warren binary to a host on your private network, then run this command as root:`),
+    copyableText(`warren agent install --gateway ${location.origin} --token ${token}`),
     el('p', { class: 'soft' }, t`This token can enroll one agent and expires in one hour. It will not be shown again.`), closeButton(t`Done`));
 }
 
