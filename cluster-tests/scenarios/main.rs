@@ -10,6 +10,7 @@ mod agent_selection;
 mod bad_input;
 mod bandwidth_limits;
 mod black_hole;
+mod bulk_connections;
 mod callers;
 mod certificates;
 mod chaos;

@@ -122,6 +122,10 @@ pub struct AgentConfig {
     pub resume_timeout: Duration,
     /// Leaves all TLS records to rustls, instead of using Warren's record layer on tunnels.
     pub rustls_only: bool,
+    /// Selects BBR congestion control for tunnels where the kernel allows it. Default: `true`.
+    pub bbr: bool,
+    /// Maximum number of bulk connections to each gateway. Zero disables them. Default: 20.
+    pub max_bulk_connections: u16,
     /// The Raft timing profile. Default: `lan`.
     #[serde(serialize_with = "serialize_profile")]
     pub raft_profile: RaftProfile,
@@ -356,6 +360,8 @@ impl AgentConfig {
             ("tunnels", self.tunnels != reloaded.tunnels),
             ("threads", self.threads != reloaded.threads),
             ("rustls_only", self.rustls_only != reloaded.rustls_only),
+            ("bbr", self.bbr != reloaded.bbr),
+            ("max_bulk_connections", self.max_bulk_connections != reloaded.max_bulk_connections),
             ("resume_timeout", self.resume_timeout != reloaded.resume_timeout),
             ("raft_profile", self.raft_profile != reloaded.raft_profile),
             ("limits.sessions", self.max_sessions != reloaded.max_sessions),

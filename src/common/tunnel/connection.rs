@@ -20,6 +20,7 @@ use crate::{
     memory_budget::Budget,
 };
 
+mod bulk;
 mod bundle_state;
 mod bundles_by_peer;
 mod driver;

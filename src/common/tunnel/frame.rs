@@ -135,6 +135,14 @@ pub enum Frame {
     ResumeDone {
         connection_seq: u64,
     },
+    /// The number of bulk connections that the sender could use now. The side that dials opens them.
+    BulkDemand {
+        connections: u16,
+    },
+    /// The total amount of session data that the sender has received on this bulk connection, in bytes.
+    BulkAck {
+        received: u64,
+    },
 }
 
 impl Frame {
@@ -160,7 +168,9 @@ impl Frame {
             | Self::Drain { .. }
             | Self::Close { .. }
             | Self::Abandon { .. }
-            | Self::ResumeDone { .. } => 0,
+            | Self::ResumeDone { .. }
+            | Self::BulkDemand { .. }
+            | Self::BulkAck { .. } => 0,
         }
     }
 
@@ -183,6 +193,8 @@ impl Frame {
             Self::ResumeAck { .. } => T::ResumeAck,
             Self::Abandon { .. } => T::Abandon,
             Self::ResumeDone { .. } => T::ResumeDone,
+            Self::BulkDemand { .. } => T::BulkDemand,
+            Self::BulkAck { .. } => T::BulkAck,
         }
     }
 }

@@ -14,6 +14,7 @@
 //! bytes.
 
 pub mod accept_websocket;
+pub mod congestion_control;
 pub mod connection;
 pub mod dial;
 pub mod echo;

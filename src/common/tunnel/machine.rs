@@ -31,6 +31,7 @@ use crate::{
     session::{CreditDue, SessionBuffers},
 };
 
+mod bulk;
 mod bundle;
 mod config;
 mod event;
@@ -44,7 +45,8 @@ mod tests;
 mod timeouts;
 mod transmit;
 
-pub use bundle::{Bundle, TunnelKey};
+use bulk::{BulkLink, BulkRoute, BulkSenders};
+pub use bundle::{BulkCounts, Bundle, TunnelKey};
 pub(crate) use config::PACKET_PAYLOAD_SIZE;
 pub use config::{Config, Liveness, TunnelRole};
 pub use event::{OpenRejection, ProtocolError, RecvOutcome, SessionSendError, TunnelEvent};
@@ -92,6 +94,9 @@ pub struct Tunnel {
     is_resumable: bool,
     /// Events for the bundle to handle.
     bundle_events: Vec<BundleEvent>,
+    bulk_senders: BulkSenders,
+    /// Set if this is a bulk connection, which has no sessions of its own.
+    bulk_link: Option<Box<BulkLink>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,6 +119,9 @@ impl Tunnel {
     pub fn new(config: Config, role: TunnelRole, mut hello: Hello, budget: Budget, now: Instant) -> Self {
         hello.window = config.initial_window;
         hello.max_frame = config.max_frame;
+        if config.max_bulk_connections > 0 && !config.resume_timeout.is_zero() {
+            hello.features |= Hello::BULK_SUPPORT;
+        }
         Self {
             role,
             hello,
@@ -137,6 +145,8 @@ impl Tunnel {
             events: VecDeque::new(),
             is_resumable: false,
             bundle_events: Vec::new(),
+            bulk_senders: BulkSenders::default(),
+            bulk_link: None,
             config,
         }
     }
@@ -268,6 +278,7 @@ impl Tunnel {
         self.set_phase(id, SessionPhase::Open);
         let mut entry = self.sessions.remove(&id)?;
         entry.phase = phase;
+        self.bulk_senders.remove(id);
         self.resource_sessions -= usize::from(entry.kind == SessionKind::Resource);
         if self.sessions.is_empty() && self.sessions.capacity() > 1024 {
             self.sessions.shrink_to_fit();
@@ -334,7 +345,9 @@ impl Tunnel {
         });
         let mut ids: Vec<u64> = self.sessions.keys().copied().collect();
         ids.sort_unstable();
-        if self.is_resumable {
+        if self.is_bulk() {
+            self.bundle_events.push(BundleEvent::BulkChanged);
+        } else if self.is_resumable {
             if reason.allows_resume() {
                 ids.retain(|id| self.sessions[id].kind != SessionKind::Resource);
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use metrics::{Counter, counter, histogram};
+use metrics::{Counter, counter, gauge, histogram};
 use warren_core::metric_description::{MetricInfo, MetricKind};
 
 use crate::frame::{CloseReason, OpenResult, ResetReason};
@@ -29,6 +29,10 @@ pub const TCP_SEGMENTS_TOTAL: &str = "warren_tunnel_tcp_segments_total";
 pub const TCP_RETRANSMITS_TOTAL: &str = "warren_tunnel_tcp_retransmits_total";
 /// Tunnels closed because the peer violated the protocol.
 pub const PROTOCOL_ERRORS_TOTAL: &str = "warren_tunnel_protocol_errors_total";
+/// Open bulk connections.
+pub const BULK_CONNECTIONS: &str = "warren_tunnel_bulk_connections";
+/// Failed attempts to open a bulk connection.
+pub const BULK_FAILURES_TOTAL: &str = "warren_tunnel_bulk_connection_failures_total";
 
 /// All metrics of this crate.
 pub const CATALOG: &[MetricInfo] = &[
@@ -98,6 +102,18 @@ pub const CATALOG: &[MetricInfo] = &[
         labels: &[],
         help: "Number of tunnels that were closed because the peer violated the protocol.",
     },
+    MetricInfo {
+        name: BULK_CONNECTIONS,
+        kind: MetricKind::Gauge,
+        labels: &[],
+        help: "Number of open bulk connections, which carry large transfers beside the tunnels.",
+    },
+    MetricInfo {
+        name: BULK_FAILURES_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &[],
+        help: "Number of failed attempts to open a bulk connection. Reported by agents only.",
+    },
 ];
 
 /// Cached handles to the counters of one direction.
@@ -131,6 +147,14 @@ pub(crate) fn record_resume() {
 
 pub(crate) fn record_close(reason: CloseReason) {
     counter!(CLOSED_TOTAL, "reason" => reason.as_str()).increment(1);
+}
+
+pub(crate) fn add_bulk_connections(change: f64) {
+    gauge!(BULK_CONNECTIONS).increment(change);
+}
+
+pub(crate) fn record_bulk_failure() {
+    counter!(BULK_FAILURES_TOTAL).increment(1);
 }
 
 pub(crate) fn record_protocol_error() {

@@ -11,6 +11,7 @@ use crate::{frame::ResumePoint, memory_budget::Budget};
 
 mod chunks;
 mod recv;
+mod reorder;
 mod send;
 #[cfg(test)]
 mod tests;
@@ -18,6 +19,7 @@ mod tests;
 use chunks::ChunkQueue;
 pub(crate) use recv::CreditDue;
 use recv::RecvSide;
+use reorder::ReorderBuffer;
 use send::SendSide;
 
 /// A flow control or sequencing violation by the peer.
@@ -33,6 +35,8 @@ pub enum SessionViolation {
     Credit { consumed: u64, acked: u64, sent: u64 },
     #[error("invalid resume offset {received} ({acked} acknowledged, {sent} sent)")]
     Resume { received: u64, acked: u64, sent: u64 },
+    #[error("data that is out of order has more than {max} fragments")]
+    Fragments { max: usize },
 }
 
 /// Both directions of one session. Dropping it releases its memory from the budget.
@@ -73,6 +77,11 @@ impl SessionBuffers {
         let freed = self.send.rewind(point)?;
         self.budget.release(freed);
         Ok(())
+    }
+
+    /// Sends the data from `offset` again, except for what the peer has already acknowledged.
+    pub(crate) fn retransmit_from(&mut self, offset: u64) {
+        self.send.retransmit_from(offset);
     }
 
     /// Queues bytes from the front of `bytes` until `queue_limit` bytes are unsent. Returns the number taken.
@@ -127,6 +136,51 @@ impl SessionBuffers {
         self.recv.handle_fin(offset)
     }
 
+    /// Handles data from the session's own tunnel, where it may be duplicated or ahead of data that is still
+    /// on a bulk connection.
+    pub(crate) fn handle_unordered_data(
+        &mut self,
+        offset: u64,
+        bytes: Bytes,
+    ) -> Result<(), SessionViolation> {
+        if self.recv.is_next_in_order(offset) {
+            return self.handle_data(offset, bytes);
+        }
+        // The higher limit makes a bulk connection fail first, which ends no session.
+        self.buffer_data(offset, bytes, 2 * self.recv.max_fragments())?;
+        self.reassemble();
+        Ok(())
+    }
+
+    /// Buffers data from a bulk connection. Only [`Self::reassemble`] makes it readable.
+    pub(crate) fn handle_bulk_data(&mut self, offset: u64, bytes: Bytes) -> Result<(), SessionViolation> {
+        self.buffer_data(offset, bytes, self.recv.max_fragments())
+    }
+
+    /// Handles a fin that may be ahead of data that is still on a bulk connection.
+    pub(crate) fn handle_unordered_fin(&mut self, offset: u64) -> Result<(), SessionViolation> {
+        self.recv.buffer_fin(offset)?;
+        self.reassemble();
+        Ok(())
+    }
+
+    /// Makes readable the buffered data that is next in order. Returns whether there was any, or a fin.
+    pub(crate) fn reassemble(&mut self) -> bool {
+        self.recv.reassemble()
+    }
+
+    fn buffer_data(
+        &mut self,
+        offset: u64,
+        bytes: Bytes,
+        max_fragments: usize,
+    ) -> Result<(), SessionViolation> {
+        let before = self.recv.held_bytes();
+        let result = self.recv.buffer_data(offset, bytes, max_fragments);
+        self.budget.charge(self.recv.held_bytes() - before);
+        result
+    }
+
     /// Returns up to `max` received bytes.
     pub(crate) fn read(&mut self, max: usize, now: Instant) -> Option<Bytes> {
         let bytes = self.recv.read(max, now)?;
@@ -142,7 +196,7 @@ impl SessionBuffers {
 
     /// The number of received bytes that have not been read.
     pub(crate) fn unread_len(&self) -> usize {
-        self.recv.held_bytes()
+        (self.recv.received() - self.recv.consumed()) as usize
     }
 
     /// Announces a read of at most `allowance` bytes that a bandwidth limit has granted. The next credit then

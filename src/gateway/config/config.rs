@@ -91,6 +91,10 @@ pub struct GatewayConfig {
     pub tunnel: TunnelTimeouts,
     /// Leaves all TLS records to rustls, instead of using Warren's record layer on tunnels.
     pub rustls_only: bool,
+    /// Selects BBR congestion control for tunnels where the kernel allows it. Default: `true`.
+    pub bbr: bool,
+    /// Maximum number of bulk connections to each agent or `warren connect` process. Zero disables them. Default: 20.
+    pub max_bulk_connections: u16,
     pub limits: GatewayLimits,
     pub notify: Vec<notify::ReceiverConfig>,
     #[serde(serialize_with = "config_dump::display")]
@@ -356,6 +360,8 @@ impl Default for GatewayConfig {
             threads: None,
             agent_wait_timeout: Duration::from_secs(5),
             rustls_only: false,
+            bbr: true,
+            max_bulk_connections: 20,
             tunnel: TunnelTimeouts {
                 ping_interval: Duration::from_secs(2),
                 suspect_timeout: Duration::from_secs(4),

@@ -24,7 +24,7 @@ use warren_core::{
     instance::INSTANCE_HEADER,
 };
 use warren_identity::{IdentityError, PeerIdentity};
-use warren_net::keyed_limiter::KeyedLimiter;
+use warren_net::keyed_limiter::{KeyedLimiter, Permit};
 use warren_store::{AgentRecord, Store, StoreError, clock::now_s, with_cached_reads};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
@@ -72,6 +72,8 @@ struct AgentTunnelsInner {
     echo_interval: Duration,
     hello: Hello,
     limiter: KeyedLimiter<GroupId>,
+    /// Bulk connections have their own limit, so that they never keep an agent from connecting.
+    bulk_limiter: KeyedLimiter<GroupId>,
     tasks: TaskTracker,
     draining: CancellationToken,
 }
@@ -82,7 +84,8 @@ pub struct TunnelLimits {
     pub gateway: GatewayId,
     pub tunnel_config: Config,
     pub echo_interval: Duration,
-    /// Maximum number of concurrent tunnels. One group gets at most half of them.
+    /// Maximum number of concurrent tunnels. One group gets at most half of them. A quarter as many bulk
+    /// connections are allowed in addition.
     pub max_tunnels: usize,
     /// The memory budget for the sessions of all tunnels.
     pub budget: Budget,
@@ -136,6 +139,7 @@ impl AgentTunnels {
             echo_interval: limits.echo_interval,
             hello,
             limiter: KeyedLimiter::fair_share(limits.max_tunnels, FAIR_SHARE_FACTOR),
+            bulk_limiter: KeyedLimiter::fair_share(limits.max_tunnels / 4, FAIR_SHARE_FACTOR),
             tasks: TaskTracker::new(),
             draining,
         };
@@ -214,10 +218,7 @@ impl AgentTunnels {
         let permit = permit.map_err(|held| AgentTunnelRejection::TunnelLimit { held })?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
         let (inner, identity) = (self.inner.clone(), identity.clone());
-        self.inner.tasks.spawn(async move {
-            inner.handshake_and_run(upgrading, identity).await;
-            drop(permit);
-        });
+        self.inner.tasks.spawn(inner.handshake_and_run(upgrading, identity, permit));
         Ok(response)
     }
 }
@@ -243,7 +244,12 @@ impl AgentTunnelsInner {
         }
     }
 
-    async fn handshake_and_run(self: Arc<Self>, upgrading: PendingUpgrade, identity: PeerIdentity) {
+    async fn handshake_and_run(
+        self: Arc<Self>,
+        upgrading: PendingUpgrade,
+        identity: PeerIdentity,
+        permit: Permit<GroupId>,
+    ) {
         let negotiated = match tunnel_handshake_drain::upgrade_and_handshake(
             &self.bundles,
             upgrading,
@@ -268,6 +274,14 @@ impl AgentTunnelsInner {
                 return debug!(agent = %identity.agent, error = &error as &dyn Error, "tunnel handshake failed");
             }
         };
+        if negotiated.peer.is_bulk_connection() {
+            drop(permit);
+            let Ok(_permit) = self.bulk_limiter.try_acquire(identity.group) else {
+                count_rejection(RejectionReason::NotAdmitted("bulk_connection_limit"));
+                return debug!(agent = %identity.agent, "bulk connection rejected: limit reached");
+            };
+            return Box::pin(self.bundles.serve_bulk_connection(identity.agent.number(), negotiated)).await;
+        }
         let (handle, driver) = self.bundles.join(identity.agent.number(), negotiated);
         let driver = self.tasks.spawn(driver.into_task());
         self.run_tunnel(handle, identity).await;

@@ -401,6 +401,8 @@ impl GatewayComponents {
             budget.clone(),
             drain.clone(),
         );
+        // Tunnels between gateways have no bulk connections.
+        let tunnel = warren_tunnel::Config { max_bulk_connections: config.max_bulk_connections, ..tunnel };
         let callers_config = CallersConfig {
             gateway: info.id,
             access_keys: state.token_key.access_keys(),
@@ -583,6 +585,7 @@ fn tunnel_config(config: &GatewayConfig) -> warren_tunnel::Config {
         dead_timeout: config.tunnel.dead_timeout,
         resume_timeout: config.tunnel.resume_timeout,
         rustls_only: config.rustls_only,
+        bbr: config.bbr,
         ..Default::default()
     }
 }

@@ -63,6 +63,9 @@ pub(crate) struct ConnectArgs {
     /// How long to keep accepting connections after SIGTERM; useful when running as a sidecar [default: 0s]
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     linger: Option<Duration>,
+    /// Keep the system's TCP congestion control instead of selecting BBR
+    #[arg(long)]
+    no_bbr: bool,
     /// Run a command with the local addresses set as environment variables, and exit when the command finishes
     #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "COMMAND")]
     exec: Vec<String>,
@@ -87,7 +90,7 @@ pub(crate) async fn run(args: ConnectArgs, format: OutputFormat) -> anyhow::Resu
     if let Some(file) = &args.ready_file {
         ready_file::remove(file)?;
     }
-    let tunnel = ClientTunnel::connect(&args.api.connection_config()?).await?;
+    let tunnel = ClientTunnel::connect_with_bbr(&args.api.connection_config()?, !args.no_bbr).await?;
     let result = serve(&args, format, &tunnel).await;
     // After `--exec` or `--stdio`, data may still be in flight. After a signal, exit without waiting for it.
     let close_timeout = if args.exec.is_empty() && !args.stdio { STOP_TIMEOUT } else { FLUSH_TIMEOUT };

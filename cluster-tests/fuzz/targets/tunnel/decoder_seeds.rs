@@ -107,6 +107,8 @@ fn one_of_each() -> Vec<Frame> {
         Frame::ResumeAck { session: 1, result: ResumeResult::Ok, point, preface: 100 },
         Frame::Abandon { connection_seq: 3 },
         Frame::ResumeDone { connection_seq: 3 },
+        Frame::BulkDemand { connections: 3 },
+        Frame::BulkAck { received: 10 },
     ]
 }
 

@@ -214,6 +214,8 @@ impl Simulation {
                 preface: 0,
             },
             FrameType::Abandon => Frame::Abandon { connection_seq: script.pick(&[1, 2, 3, 4, u64::MAX]) },
+            FrameType::BulkDemand => Frame::BulkDemand { connections: script.pick(&[1, 0, u16::MAX]) },
+            FrameType::BulkAck => Frame::BulkAck { received: script.byte().into() },
             FrameType::ResumeDone => {
                 Frame::ResumeDone { connection_seq: script.pick(&[1, 2, 3, 4, u64::MAX]) }
             }

@@ -178,6 +178,8 @@ pub(super) async fn build(
     let tunnel_config = TunnelConfig {
         resume_timeout: config.resume_timeout,
         rustls_only: config.rustls_only,
+        bbr: config.bbr,
+        max_bulk_connections: config.max_bulk_connections,
         ..TunnelConfig::default()
     };
     let bundles = Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default());

@@ -11,7 +11,7 @@ use warren_core::{instance::INSTANCE_HEADER, uplink::DisconnectReason};
 use warren_net::{dial::DialError, tls::TlsFailure};
 use warren_tunnel::{
     CloseReason, Hello, IncomingSession, SessionKind, TunnelClosed, TunnelHandle,
-    dial::dial_with_headers,
+    dial::{DialedStream, dial_with_headers},
     peer_relay,
     replica::{self, GatewaySelector, MISDIRECTED, RESUME_SLOT},
 };
@@ -132,18 +132,23 @@ impl TunnelTask {
         }
     }
 
-    async fn dial_and_serve(&self, usage: &mut TunnelUsage) -> Result<TunnelClosed, DialError> {
-        let TunnelContext { connector, tls, bundles, instance, dial_count, .. } = &self.context;
-        let sequence = dial_count.fetch_add(1, Relaxed) + 1;
+    async fn dial(&self, selectors: &[GatewaySelector]) -> Result<DialedStream, DialError> {
+        let TunnelContext { connector, tls, instance, .. } = &self.context;
         let (tls, inspection) = tls.client_config();
         let (url, mut headers) = (self.gateway.to_string(), HeaderMap::new());
-        self.selectors.iter().for_each(|selector| selector.append_to(&mut headers));
+        selectors.iter().for_each(|selector| selector.append_to(&mut headers));
         // Digits and commas are always a valid header value.
         let value = HeaderValue::try_from(instance.to_string()).unwrap_or(HeaderValue::from_static(""));
         headers.insert(INSTANCE_HEADER, value);
         let dialed = dial_with_headers(&url, tls, connector.as_ref(), headers).await;
         inspection.warn_if_inspected(&self.gateway);
-        let dialed = dialed?;
+        dialed
+    }
+
+    async fn dial_and_serve(&self, usage: &mut TunnelUsage) -> Result<TunnelClosed, DialError> {
+        let TunnelContext { bundles, instance, dial_count, .. } = &self.context;
+        let sequence = dial_count.fetch_add(1, Relaxed) + 1;
+        let dialed = self.dial(&self.selectors).await?;
         let mut hello = Hello::new(instance.boot_id, sequence, u16::try_from(self.slot).unwrap_or(u16::MAX));
         if self.context.relay.is_some() {
             hello.features |= peer_relay::FEATURE;
@@ -162,7 +167,11 @@ impl TunnelTask {
         if handle.ready().await.is_ok() {
             self.tunnels.connected.lock().insert(self.connection_seq, handle.clone());
             self.send_event(TunnelEvent::Connected).await;
-            self.serve(&handle, gateway, usage).await;
+            let same_gateway = [GatewaySelector::Only(gateway)];
+            tokio::select! {
+                () = self.serve(&handle, gateway, usage) => {}
+                never = bundles.dial_bulk_connections(&handle, || self.dial(&same_gateway)) => match never {},
+            }
             self.tunnels.connected.lock().remove(&self.connection_seq);
         }
         let closed = handle.closed().await;

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     frame::{OpenRequest, OpenResult, ResetReason},
-    machine::{Bundle, Liveness, SessionIdHasher, Tunnel, TunnelEvent, TunnelKey},
+    machine::{BulkCounts, Bundle, Liveness, SessionIdHasher, Tunnel, TunnelEvent, TunnelKey},
     metrics,
 };
 
@@ -36,6 +36,8 @@ pub(super) fn register_waker(slot: &mut Option<Waker>, cx: &Context<'_>) {
 #[derive(Debug)]
 pub(super) struct SharedBundle {
     pub(super) state: Mutex<BundleState>,
+    /// Held by the task that dials the bundle's bulk connections.
+    pub(super) bulk_dialer: tokio::sync::Mutex<()>,
     pub(super) sockets: super::tcp_stats::TrackedSockets,
 }
 
@@ -57,6 +59,8 @@ pub(super) struct BundleState {
     /// Whether the background task is running that resets sessions that have waited too long for a new
     /// tunnel.
     pub(super) has_expiry_task: bool,
+    /// Set while a task dials the bundle's bulk connections.
+    pub(super) bulk_counts: Option<watch::Sender<BulkCounts>>,
 }
 
 /// Per-tunnel state outside the state machine.
@@ -104,8 +108,13 @@ impl SharedBundle {
             slots: HashMap::default(),
             tunnels: HashMap::default(),
             has_expiry_task: false,
+            bulk_counts: None,
         };
-        Arc::new(Self { state: Mutex::new(state), sockets: Default::default() })
+        Arc::new(Self {
+            state: Mutex::new(state),
+            bulk_dialer: Default::default(),
+            sockets: Default::default(),
+        })
     }
 
     /// Adds a tunnel to the bundle.
@@ -140,10 +149,10 @@ impl SharedBundle {
         let tunnel_key = state.bundle.tunnel_of(session);
         let result = operation(&mut state);
         let driver = tunnel_key.and_then(|key| state.driver_to_wake(key));
+        let mut wakers = Vec::new();
+        state.collect_modified_drivers(&mut wakers);
         drop(state);
-        if let Some(driver) = driver {
-            driver.wake();
-        }
+        driver.into_iter().chain(wakers).for_each(Waker::wake);
         result
     }
 
@@ -200,7 +209,8 @@ impl BundleState {
             (Some(next), Some(armed)) => next < armed,
             (next, armed) => next.is_some() && armed.is_none(),
         };
-        if tunnel.has_transmit() || tunnel.has_events() || has_earlier_timeout() {
+        if tunnel.has_transmit() || tunnel.has_events() || tunnel.has_bundle_events() || has_earlier_timeout()
+        {
             state.driver.take()
         } else {
             None
@@ -212,6 +222,10 @@ impl BundleState {
         if self.bundle.has_modified_tunnels() {
             for key in self.bundle.take_modified_tunnels() {
                 wakers.extend(self.driver_to_wake(key));
+            }
+            if let Some(published) = &self.bulk_counts {
+                let counts = self.bundle.bulk_counts();
+                published.send_if_modified(|current| std::mem::replace(current, counts) != counts);
             }
         }
     }

@@ -146,6 +146,16 @@ impl Bundles {
         sample_sockets(&sockets, MetricDetail::PerTunnel)
     }
 
+    /// Returns the bundle of a peer process, if it has one.
+    pub(super) fn find(&self, peer_id: u64, boot_id: u64) -> Option<Arc<SharedBundle>> {
+        let peers = self.inner.peers.lock();
+        peers
+            .get(&peer_id)?
+            .iter()
+            .filter(|peer| peer.boot_id == boot_id)
+            .find_map(|peer| peer.bundle.upgrade())
+    }
+
     fn all_bundles(&self) -> Vec<Arc<SharedBundle>> {
         let peers = self.inner.peers.lock();
         peers.values().flatten().filter_map(|peer| peer.bundle.upgrade()).collect()

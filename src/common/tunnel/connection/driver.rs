@@ -404,7 +404,8 @@ impl<S> Drop for Driver<S> {
             .bundle
             .with_tunnel(key, now(), |tunnel| tunnel.handle_connection_lost("the tunnel task was stopped"));
         state.dispatch_events(key, &mut self.deferred);
-        let closed = state.closed(key).cloned();
+        let is_bulk = state.bundle.tunnel(key).is_some_and(Tunnel::is_bulk);
+        let closed = state.closed(key).cloned().filter(|_| !is_bulk);
         state.remove_closed_tunnel(key);
         state.bundle.handle_driver_stopped(key);
         drop(state);

@@ -84,8 +84,8 @@ pub struct TunnelStats {
 /// Opens and accepts sessions on one tunnel. Cheap to clone. Dropping it does not close the tunnel.
 #[derive(Debug, Clone)]
 pub struct TunnelHandle {
-    shared: Arc<SharedBundle>,
-    signals: Arc<TunnelSignals>,
+    pub(super) shared: Arc<SharedBundle>,
+    pub(super) signals: Arc<TunnelSignals>,
 }
 
 impl TunnelHandle {

@@ -11,6 +11,7 @@ use warren_net::tls::TlsStream;
 
 use super::{Transport, TunnelClosed, bundle_state::now};
 use crate::{
+    congestion_control,
     frame::{CloseReason, Frame, Hello},
     machine::{Config, Tunnel, TunnelEvent, TunnelRole},
     memory_budget::Budget,
@@ -34,11 +35,13 @@ pub struct NegotiatedTunnel<S> {
 impl NegotiatedTunnel<TlsStream> {
     /// Enables the TLS stream's optimizations: Warren's record layer if both peers have certificates and
     /// [`Config::rustls_only`](crate::Config::rustls_only) is off, and [early close
-    /// detection](Self::with_close_check).
+    /// detection](Self::with_close_check). Also selects the socket's congestion control.
     pub fn with_tls_optimizations(mut self) -> Self {
         let is_agent = self.tunnel.role() == TunnelRole::Agent;
         self.wire.track_socket(if is_agent { self.tunnel.own_hello() } else { &self.peer });
         self.wire.enable_tls_optimizations(self.tunnel.config().rustls_only);
+        let path = congestion_control::configure(self.wire.socket(), self.tunnel.config().bbr);
+        self.tunnel.set_sender_path(path);
         self
     }
 }

@@ -63,6 +63,10 @@ pub(super) enum ReadOutcome {
 }
 
 impl Transport<TlsStream> {
+    pub(super) fn socket(&self) -> &tokio::net::TcpStream {
+        self.stream.socket()
+    }
+
     pub(super) fn track_socket(&mut self, agent_hello: &Hello) {
         self.tracked_socket = TcpEndpoints::of(self.stream.socket())
             .map(|endpoints| TrackedSocket::new(endpoints, agent_hello));

@@ -84,6 +84,8 @@ codes! {
         ResumeAck = 13 "resume_ack",
         Abandon = 14 "abandon",
         ResumeDone = 15 "resume_done",
+        BulkDemand = 16 "bulk_demand",
+        BulkAck = 17 "bulk_ack",
     }
 }
 

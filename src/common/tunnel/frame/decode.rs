@@ -207,7 +207,18 @@ impl FrameHeader {
 
 fn is_tunnel_level(kind: FrameType) -> bool {
     use FrameType as T;
-    matches!(kind, T::Hello | T::Ping | T::Pong | T::Drain | T::Close | T::Abandon | T::ResumeDone)
+    matches!(
+        kind,
+        T::Hello
+            | T::Ping
+            | T::Pong
+            | T::Drain
+            | T::Close
+            | T::Abandon
+            | T::ResumeDone
+            | T::BulkDemand
+            | T::BulkAck
+    )
 }
 
 fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
@@ -275,5 +286,9 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
         },
         FrameType::Abandon => Frame::Abandon { connection_seq: f.u64("connection_seq")? },
         FrameType::ResumeDone => Frame::ResumeDone { connection_seq: f.u64("connection_seq")? },
+        FrameType::BulkDemand => {
+            Frame::BulkDemand { connections: u16::from_be_bytes(f.read_array("connections")?) }
+        }
+        FrameType::BulkAck => Frame::BulkAck { received: f.u64("received")? },
     })
 }

@@ -61,6 +61,8 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
         Frame::Abandon { connection_seq } | Frame::ResumeDone { connection_seq } => {
             out.put_u64(*connection_seq)
         }
+        Frame::BulkDemand { connections } => out.put_u16(*connections),
+        Frame::BulkAck { received } => out.put_u64(*received),
     }
     let length = (out.len() - start - HEADER_LEN) as u32;
     out[start + 4..start + 8].copy_from_slice(&length.to_be_bytes());

@@ -36,6 +36,17 @@ pub struct Hello {
 }
 
 impl Hello {
+    /// The feature bit of a process that accepts bulk connections, and therefore data that is out of order.
+    pub const BULK_SUPPORT: u64 = 1 << 2;
+    /// The feature bit with which the dialing side marks a bulk connection. `connection_seq` then identifies
+    /// a tunnel between the same two processes.
+    pub const BULK_CONNECTION: u64 = 1 << 3;
+
+    /// Whether the sender opened this connection as a bulk connection rather than as a tunnel.
+    pub fn is_bulk_connection(&self) -> bool {
+        self.features & Self::BULK_CONNECTION != 0
+    }
+
     /// Creates a hello for this release. The state machine overwrites `window` and `max_frame` from its
     /// configuration.
     pub fn new(boot_id: u64, connection_seq: u64, slot: u16) -> Self {

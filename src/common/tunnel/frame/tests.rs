@@ -119,6 +119,8 @@ fn frame() -> impl Strategy<Value = Frame> {
         ),
         any::<u64>().prop_map(|connection_seq| Frame::Abandon { connection_seq }),
         any::<u64>().prop_map(|connection_seq| Frame::ResumeDone { connection_seq }),
+        any::<u16>().prop_map(|connections| Frame::BulkDemand { connections }),
+        any::<u64>().prop_map(|received| Frame::BulkAck { received }),
     ]
 }
 
@@ -327,6 +329,8 @@ fn readme_frame_table_matches_encoder() {
         Frame::ResumeAck { session, result: ResumeResult::Ok, point, preface },
         Frame::Abandon { connection_seq: 0 },
         Frame::ResumeDone { connection_seq: 0 },
+        Frame::BulkDemand { connections: 0 },
+        Frame::BulkAck { received: 0 },
     ];
     assert_eq!(frames.each_ref().map(Frame::frame_type), FrameType::ALL, "one of each kind");
     let table = text.lines().skip_while(|line| *line != "| Frame | Offset | Size | Field |").skip(2);

@@ -28,6 +28,9 @@ use super::{Config, Liveness, ProtocolError, SessionIdHasher, Tunnel, TunnelEven
 use crate::frame::{CloseReason, Frame, ResetReason};
 
 mod abandoned_tunnels;
+mod bulk;
+mod bulk_demand;
+mod delivery_window;
 mod migration;
 mod operations;
 mod pacing;
@@ -35,6 +38,8 @@ mod parked;
 mod recent_session_ids;
 
 use abandoned_tunnels::AbandonedTunnels;
+pub use bulk::BulkCounts;
+use bulk::BulkPool;
 use parked::ParkedSessions;
 use recent_session_ids::RecentSessions;
 
@@ -63,6 +68,7 @@ pub struct Bundle {
     completed: RecentSessions,
     /// On the agent, the sessions that were recently passed to the application to accept or reject.
     offered: RecentSessions,
+    bulk: Option<Box<BulkPool>>,
     modified: Vec<TunnelKey>,
     events: VecDeque<TunnelEvent>,
 }
@@ -81,18 +87,23 @@ impl Bundle {
             stopped: BTreeSet::new(),
             completed: RecentSessions::default(),
             offered: RecentSessions::default(),
+            bulk: None,
             modified: Vec::new(),
             events: VecDeque::new(),
         }
     }
 
-    /// Adds a tunnel, and resumes parked sessions on it.
+    /// Adds a bulk connection, or adds a tunnel and resumes parked sessions on it.
     pub fn join(&mut self, mut tunnel: Tunnel, now: Instant) -> TunnelKey {
         if !self.config.resume_timeout.is_zero() {
             tunnel.enable_resumption();
         }
         self.next_key += 1;
         let key = TunnelKey(self.next_key);
+        if tunnel.is_bulk() {
+            self.join_bulk(key, tunnel, now);
+            return key;
+        }
         let is_abandoned = self.abandoned.is_abandoned_by_peer(tunnel.connection_seq());
         self.tunnels.insert(key, tunnel);
         if is_abandoned {
@@ -101,6 +112,7 @@ impl Bundle {
         } else {
             self.abandon_suspect_tunnels(now);
             self.migrate_to(key);
+            self.update_bulk(now);
         }
         key
     }
@@ -110,9 +122,9 @@ impl Bundle {
         self.tunnels.get(&key)
     }
 
-    /// All tunnels, oldest first, including ended ones that are not removed yet.
+    /// All tunnels, oldest first, including ended ones that are not removed yet. Excludes bulk connections.
     pub fn tunnels(&self) -> impl Iterator<Item = (TunnelKey, &Tunnel)> {
-        self.tunnels.iter().map(|(key, tunnel)| (*key, tunnel))
+        self.tunnels.iter().filter(|(_, tunnel)| !tunnel.is_bulk()).map(|(key, tunnel)| (*key, tunnel))
     }
 
     /// Runs `operation` on one tunnel, then handles its effects on the others. Returns `None` for an unknown
@@ -128,6 +140,7 @@ impl Bundle {
         if tunnel.has_bundle_events() {
             self.handle_bundle_events(key, now);
         }
+        self.distribute_segments(Some(now));
         Some(result)
     }
 
@@ -137,6 +150,11 @@ impl Bundle {
     ///
     /// Fails if the frame violates the protocol. That tunnel has then already ended.
     pub fn handle_frame(&mut self, key: TunnelKey, frame: Frame, now: Instant) -> Result<(), ProtocolError> {
+        if self.is_bulk_connection(key) {
+            let result = self.handle_bulk_frame(key, frame, now);
+            self.distribute_segments(Some(now));
+            return result;
+        }
         let opened = if let Frame::Open { session, .. } = frame { Some(session) } else { None };
         if let Some(session) = opened.filter(|id| self.role == TunnelRole::Agent && self.has_session(*id)) {
             let error = ProtocolError::SessionReused { session };
@@ -164,6 +182,9 @@ impl Bundle {
     /// Handles the timeouts of one tunnel.
     pub fn handle_timeout(&mut self, key: TunnelKey, now: Instant) {
         self.with_tunnel(key, now, |tunnel| tunnel.handle_timeout(now));
+        if self.bulk.as_ref().is_some_and(|pool| pool.next_update() <= now) {
+            self.update_bulk(now);
+        }
         if self.tunnels.get(&key).is_some_and(|tunnel| tunnel.liveness() == Liveness::Suspect) {
             self.abandon_suspect_tunnels(now);
         }

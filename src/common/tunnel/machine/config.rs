@@ -91,6 +91,11 @@ pub struct Config {
     pub close_timeout: Duration,
     /// Leaves all TLS records to rustls, instead of using Warren's faster record layer. Default `false`.
     pub rustls_only: bool,
+    /// Selects BBR congestion control where the kernel allows it. Default `true`.
+    pub bbr: bool,
+    /// Maximum number of bulk connections to one peer process. Zero disables them, and so does a zero
+    /// [`Self::resume_timeout`]. Default 0.
+    pub max_bulk_connections: u16,
 }
 
 impl Default for Config {
@@ -115,6 +120,8 @@ impl Default for Config {
             resume_timeout: Duration::from_secs(30),
             close_timeout: Duration::from_secs(1),
             rustls_only: false,
+            bbr: true,
+            max_bulk_connections: 0,
         }
     }
 }

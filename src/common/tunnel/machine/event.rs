@@ -68,6 +68,10 @@ pub enum ProtocolError {
     Session { session: u64, source: SessionViolation },
     #[error("reset flood: {count} pending sessions were reset within {}", warren_core::message_formatting::display_duration(*window))]
     ResetFlood { count: u32, window: Duration },
+    #[error("{0} frame sent on the wrong kind of connection")]
+    ConnectionKind(&'static str),
+    #[error("the peer acknowledged {received} bytes on a bulk connection, but {sent} were sent")]
+    BulkAck { received: u64, sent: u64 },
     #[error("the peer is not reading responses ({count} queued)")]
     ControlQueueFull { count: usize },
 }

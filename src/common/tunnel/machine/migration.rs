@@ -22,6 +22,10 @@ pub(super) enum BundleEvent {
     ResumeDone { connection_seq: u64 },
     /// Agent: a session has completed normally.
     Completed { session: u64 },
+    /// The tunnel has a new bulk sender, or a bulk connection has ended.
+    BulkChanged,
+    /// The peer could use this many bulk connections.
+    BulkDemand { connections: u16 },
 }
 
 impl Tunnel {
@@ -38,7 +42,7 @@ impl Tunnel {
         self.is_resumable = true;
     }
 
-    pub(super) fn has_bundle_events(&self) -> bool {
+    pub(crate) fn has_bundle_events(&self) -> bool {
         !self.bundle_events.is_empty()
     }
 
@@ -105,6 +109,7 @@ impl Tunnel {
         let point = entry.session.resume_point();
         self.insert_session(id, entry);
         self.lanes.push_control(Frame::ResumeAck { session: id, result, point, preface: 0 });
+        self.reassemble(id);
         self.schedule_send(id, Lane::Bulk);
         self.schedule_credit(id, now);
         self.remove_if_complete(id);
@@ -184,6 +189,7 @@ impl Tunnel {
                     self.events.push_back(TunnelEvent::Opened { session, result, detail });
                 }
                 self.events.push_back(TunnelEvent::Resumed { session });
+                self.reassemble(session);
                 self.schedule_send(session, Lane::Bulk);
                 self.schedule_credit(session, now);
                 self.remove_if_complete(session);

@@ -42,6 +42,12 @@ impl Tunnel {
             self.events.push_back(TunnelEvent::Recovered);
         }
         let name = frame.name();
+        if let Some(link) = &mut self.bulk_link
+            && link.handle_frame(&frame)?
+        {
+            return Ok(());
+        }
+        let is_unordered = self.supports_bulk();
         match frame {
             Frame::Hello(hello) => self.receive_hello(hello, now)?,
             Frame::Open { session, request } => self.receive_open(session, request)?,
@@ -51,12 +57,15 @@ impl Tunnel {
             Frame::Data { session, offset, bytes } => {
                 let Some(entry) = self.established_session(session, name)? else { return Ok(()) };
                 let violation = |source| ProtocolError::Session { session, source };
-                if entry.released {
-                    // Both directions are closed, so `handle_data` rejects any further data.
-                    return entry.session.handle_data(offset, bytes).map_err(violation);
+                let had_fin = entry.session.has_received_fin();
+                match is_unordered {
+                    true => entry.session.handle_unordered_data(offset, bytes).map_err(violation)?,
+                    false => entry.session.handle_data(offset, bytes).map_err(violation)?,
                 }
-                entry.session.handle_data(offset, bytes).map_err(violation)?;
-                self.wake_reader(session);
+                // After the fin, only duplicates are accepted.
+                if !had_fin {
+                    self.wake_reader(session);
+                }
             }
             Frame::Credit { session, consumed, window } => {
                 let Some(entry) = self.established_session(session, name)? else { return Ok(()) };
@@ -68,7 +77,10 @@ impl Tunnel {
             }
             Frame::Fin { session, offset } => {
                 let Some(entry) = self.established_session(session, name)? else { return Ok(()) };
-                let result = entry.session.handle_fin(offset);
+                let result = match is_unordered {
+                    true => entry.session.handle_unordered_fin(offset),
+                    false => entry.session.handle_fin(offset),
+                };
                 result.map_err(|source| ProtocolError::Session { session, source })?;
                 self.wake_reader(session);
                 self.schedule_credit(session, now);
@@ -77,7 +89,8 @@ impl Tunnel {
             Frame::Reset { session, reason, detail } => self.receive_reset(session, reason, detail, now)?,
             Frame::Ping { nonce } => self.lanes.push_pong(nonce),
             Frame::Pong { nonce } => {
-                if let Some(rtt) = self.keepalive.handle_pong(nonce, now) {
+                if let Some(rtt) = self.keepalive.handle_pong(nonce, now).filter(|_| !self.is_bulk()) {
+                    self.bulk_senders.record_rtt(rtt, is_unordered);
                     self.events.push_back(TunnelEvent::RoundTrip { rtt });
                 }
             }
@@ -95,6 +108,12 @@ impl Tunnel {
                 self.bundle_events.push(BundleEvent::Abandon { connection_seq })
             }
             Frame::ResumeDone { connection_seq } => self.receive_resume_done(connection_seq)?,
+            Frame::BulkDemand { connections } => {
+                if is_unordered {
+                    self.bundle_events.push(BundleEvent::BulkDemand { connections });
+                }
+            }
+            Frame::BulkAck { .. } => return Err(ProtocolError::ConnectionKind(name)),
         }
         match self.lanes.control_len() {
             count if count > self.config.max_control_queue => Err(ProtocolError::ControlQueueFull { count }),
@@ -124,6 +143,9 @@ impl Tunnel {
             }
         }
         self.peer = Some(hello);
+        if hello.is_bulk_connection() || self.hello.is_bulk_connection() {
+            self.bulk_link = Some(Box::default());
+        }
         self.phase = TunnelPhase::Ready;
         self.keepalive.start(now);
         self.events.push_back(TunnelEvent::Ready { peer: hello });
@@ -175,6 +197,7 @@ impl Tunnel {
             entry.session.handle_window(window);
             entry.preface = preface;
             self.set_phase(session, SessionPhase::Open);
+            self.reassemble(session);
             self.schedule_send(session, Lane::Bulk);
         } else {
             self.remove_session(session);

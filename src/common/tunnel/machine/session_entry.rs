@@ -66,6 +66,8 @@ pub(super) enum Lane {
     None,
     Sparse,
     Bulk,
+    /// Waiting for room on a bulk connection.
+    Offload,
 }
 
 impl SessionPhase {

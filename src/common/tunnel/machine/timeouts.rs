@@ -14,14 +14,15 @@ impl Tunnel {
     /// When [`handle_timeout`](Self::handle_timeout) must be called next.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let times = match self.phase {
-            TunnelPhase::Handshaking => [Some(self.hello_deadline), None, None, None],
+            TunnelPhase::Handshaking => [Some(self.hello_deadline), None, None, None, None],
             TunnelPhase::Ready => [
                 self.keepalive.poll_timeout(),
                 self.open_deadlines.first().map(|(at, _)| *at),
                 self.credit_deadline,
                 self.drain.as_ref().filter(|drain| !drain.done).map(|drain| drain.deadline),
+                self.bulk_senders.next_update,
             ],
-            TunnelPhase::Closing | TunnelPhase::Closed => [None; 4],
+            TunnelPhase::Closing | TunnelPhase::Closed => [None; 5],
         };
         times.into_iter().flatten().min()
     }

@@ -14,7 +14,8 @@ use std::{
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    CreditDue, Lane, PACKET_PAYLOAD_SIZE, SessionPhase, Tunnel, TunnelPhase, operations::MAX_SPARSE_BYTES,
+    BulkLink, BulkRoute, BundleEvent, CreditDue, Lane, PACKET_PAYLOAD_SIZE, SessionPhase, Tunnel,
+    TunnelPhase, operations::MAX_SPARSE_BYTES,
 };
 use crate::frame::{Frame, OpenResult, encode, encode_data_header};
 
@@ -57,6 +58,11 @@ impl SendQueues {
 
     pub(super) fn push_credit(&mut self, session: u64) {
         self.credits.push_back(session);
+    }
+
+    /// Empties the bulk lane, and returns its sessions.
+    pub(super) fn take_bulk(&mut self) -> VecDeque<u64> {
+        std::mem::take(&mut self.bulk)
     }
 
     /// The number of frames encoded so far.
@@ -119,7 +125,9 @@ impl SendQueues {
 impl Tunnel {
     /// Whether [`poll_transmit`](Self::poll_transmit) may have something to send.
     pub fn has_transmit(&self) -> bool {
-        self.phase != TunnelPhase::Closed && (!self.lanes.is_empty() || self.keepalive.is_ping_due())
+        let has_bulk = self.is_ready() && self.bulk_link.as_deref().is_some_and(BulkLink::has_transmit);
+        self.phase != TunnelPhase::Closed
+            && (!self.lanes.is_empty() || self.keepalive.is_ping_due() || has_bulk)
     }
 
     /// Whether an open or resume frame is waiting to be sent.
@@ -137,6 +145,7 @@ impl Tunnel {
         self.lanes.batch += 1;
         self.transmit_hello_and_pings(now);
         if self.lanes.scratch.len() < max_bytes && self.transmit_control_queue(max_bytes) {
+            self.transmit_segments(max_bytes, out);
             self.transmit_credits(now, max_bytes);
             let frames = self.transmit_sparse(max_bytes / 2, out);
             let used: usize = out[first..].iter().map(Bytes::len).sum();
@@ -149,6 +158,9 @@ impl Tunnel {
     /// Adds a session to the send queue `lane`, if it has something to send and is not queued already.
     pub(super) fn schedule_send(&mut self, id: u64, lane: Lane) {
         let Some(entry) = self.sessions.get_mut(&id) else { return };
+        if self.bulk_senders.observe(id, entry) {
+            self.bundle_events.push(BundleEvent::BulkChanged);
+        }
         let is_resuming = matches!(entry.phase, SessionPhase::Resuming { .. });
         if is_resuming
             || entry.lane != Lane::None
@@ -156,8 +168,13 @@ impl Tunnel {
         {
             return;
         }
-        entry.lane = lane;
-        match lane {
+        entry.lane = match self.bulk_senders.route(id, entry) {
+            BulkRoute::Tunnel => lane,
+            BulkRoute::BulkConnection => Lane::Offload,
+            BulkRoute::WaitUntilOpen => return,
+        };
+        match entry.lane {
+            Lane::Offload => self.bulk_senders.waiting.push_back(id),
             Lane::Sparse => self.lanes.sparse.push_back(id),
             Lane::Bulk | Lane::None => self.lanes.bulk.push_back(id),
         }
@@ -188,8 +205,32 @@ impl Tunnel {
         self.lanes.control.is_empty()
     }
 
+    /// On a bulk connection, encodes the acknowledgment and the segments that the bundle has assigned to it.
+    fn transmit_segments(&mut self, max_bytes: usize, out: &mut Vec<Bytes>) {
+        let is_ready = self.is_ready();
+        let Some(link) = self.bulk_link.as_mut().filter(|_| is_ready) else { return };
+        if let Some(received) = link.poll_ack() {
+            self.lanes.encode_frame(&Frame::BulkAck { received });
+        }
+        let mut bytes = 0;
+        for _ in 0..MAX_BATCH_FRAMES {
+            let Some(segment) = link.poll_segment() else { return };
+            self.lanes.frames += 1;
+            encode_data_header(segment.session, segment.offset, segment.len, &mut self.lanes.scratch);
+            self.lanes.move_encoded_to(out);
+            out.extend(segment.chunks);
+            bytes += segment.len;
+            if bytes >= max_bytes {
+                return;
+            }
+        }
+    }
+
     fn transmit_credits(&mut self, now: Instant, max_bytes: usize) {
-        let (rtt, max_window) = (self.keepalive.min_rtt(), self.config.max_window);
+        // Data on a bulk connection also waits in its queue, and for the retransmission of lost packets.
+        let delay_factor = if self.bulk_senders.has_connections() { 2 } else { 1 };
+        let (rtt, max_window) =
+            (self.keepalive.min_rtt().map(|rtt| rtt * delay_factor), self.config.max_window);
         while self.lanes.scratch.len() < max_bytes {
             let Some(id) = self.lanes.credits.pop_front() else { return };
             let Some(entry) = self.sessions.get_mut(&id) else { continue };
@@ -242,6 +283,10 @@ impl Tunnel {
         let max_frame = self.peer.map_or(0, |peer| peer.max_frame).min(self.config.max_frame) as usize;
         let Some(entry) = self.sessions.get_mut(&id) else { return 0 };
         entry.lane = Lane::None;
+        // The session may have become a bulk sender since it was queued.
+        if self.bulk_senders.route(id, entry) != BulkRoute::Tunnel {
+            return 0;
+        }
         let count = entry.session.sendable_len().min(max).min(max_frame);
         if count > 0 {
             self.lanes.frames += 1;

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
-use super::{ChunkQueue, SessionViolation};
+use super::{ChunkQueue, ReorderBuffer, SessionViolation};
 use crate::{frame::ResumePoint, memory_budget::Budget};
 
 /// At or above this RTT, windows grow in larger steps.
@@ -41,7 +41,10 @@ pub(super) struct RecvSide {
     /// The time and `consumed` offset at which the current throughput measurement began. If `None`, the next
     /// read starts one.
     measurement_start: Option<(Instant, u64)>,
+    /// Set once the fin and all data before it have arrived.
     fin: Option<u64>,
+    /// What has arrived beyond `received`.
+    reorder: Option<Box<ReorderBuffer>>,
     /// While a bandwidth limit paces the reader, the consumed bytes after which a credit is due. Otherwise 0.
     paced_step: u32,
     /// Bytes that paced credits have granted beyond those consumed, and that the limit has yet to count.
@@ -70,6 +73,7 @@ impl RecvSide {
             initial_window: window,
             measurement_start: None,
             fin: None,
+            reorder: None,
             paced_step: 0,
             paced_growth: 0,
         }
@@ -100,6 +104,86 @@ impl RecvSide {
         }
         self.fin = Some(offset);
         Ok(())
+    }
+
+    pub(super) fn is_next_in_order(&self, offset: u64) -> bool {
+        offset == self.received && self.reorder.is_none()
+    }
+
+    /// The number of fragments at which their bookkeeping reaches about a tenth of the window.
+    pub(super) fn max_fragments(&self) -> usize {
+        64 + (self.limit - self.consumed) as usize / 2048
+    }
+
+    /// Buffers data at any offset within the window, and ignores the bytes that have already arrived.
+    pub(super) fn buffer_data(
+        &mut self,
+        offset: u64,
+        mut bytes: Bytes,
+        max_fragments: usize,
+    ) -> Result<(), SessionViolation> {
+        let end = offset.saturating_add(bytes.len() as u64);
+        if let Some(fin) = self.announced_fin().filter(|fin| end > *fin) {
+            return Err(SessionViolation::AfterFin { fin });
+        }
+        if end > self.limit {
+            return Err(SessionViolation::OverWindow { end, limit: self.limit });
+        }
+        if end <= self.received {
+            return Ok(());
+        }
+        let start = offset.max(self.received);
+        let reorder = self.reorder.get_or_insert_default();
+        if reorder.run_count() >= max_fragments && start > self.received {
+            return Err(SessionViolation::Fragments { max: max_fragments });
+        }
+        bytes.advance((start - offset) as usize);
+        reorder.insert(start, bytes);
+        Ok(())
+    }
+
+    /// Records a fin that takes effect once all data before it has arrived.
+    pub(super) fn buffer_fin(&mut self, offset: u64) -> Result<(), SessionViolation> {
+        if let Some(fin) = self.announced_fin() {
+            return Err(SessionViolation::AfterFin { fin });
+        }
+        if self.is_next_in_order(offset) {
+            return self.handle_fin(offset);
+        }
+        let expected = self.received + self.reorder_span();
+        if !(expected..=self.limit).contains(&offset) {
+            return Err(SessionViolation::Offset { offset, expected });
+        }
+        self.reorder.get_or_insert_default().fin = Some(offset);
+        Ok(())
+    }
+
+    /// Moves what is next in order out of the reorder buffer. Returns whether there was anything.
+    pub(super) fn reassemble(&mut self) -> bool {
+        let Some(reorder) = &mut self.reorder else { return false };
+        let before = (self.received, self.fin);
+        while let Some(mut run) = reorder.take_run(self.received) {
+            self.received += run.len() as u64;
+            while let Some(chunk) = run.pop(usize::MAX) {
+                self.queue.push(chunk);
+            }
+        }
+        if reorder.fin == Some(self.received) {
+            self.fin = reorder.fin.take();
+        }
+        if reorder.run_count() == 0 && reorder.fin.is_none() {
+            self.reorder = None;
+        }
+        before != (self.received, self.fin)
+    }
+
+    fn announced_fin(&self) -> Option<u64> {
+        self.fin.or_else(|| self.reorder.as_ref()?.fin)
+    }
+
+    /// How far the data that has arrived extends beyond the first gap, in bytes.
+    fn reorder_span(&self) -> u64 {
+        self.reorder.as_ref().map_or(0, |reorder| reorder.end().saturating_sub(self.received))
     }
 
     pub(super) fn read(&mut self, max: usize, now: Instant) -> Option<Bytes> {
@@ -169,6 +253,10 @@ impl RecvSide {
     /// Returns the receive state from which the peer resumes sending on a new tunnel. The bytes consumed so
     /// far count as credited, and the throughput measurement restarts.
     pub(super) fn resume_point(&mut self) -> ResumePoint {
+        // The peer sends its fin again unless the resume point reports it.
+        if let Some(reorder) = &mut self.reorder {
+            reorder.fin = None;
+        }
         self.measurement_start = None;
         self.limit = self.limit.max(self.consumed + u64::from(self.window));
         self.credited = self.consumed;
@@ -199,7 +287,7 @@ impl RecvSide {
     }
 
     pub(super) fn held_bytes(&self) -> usize {
-        self.queue.len()
+        self.queue.len() + self.reorder.as_ref().map_or(0, |reorder| reorder.len())
     }
 
     pub(super) fn window_growth(&self) -> usize {
@@ -207,7 +295,7 @@ impl RecvSide {
     }
 
     /// Adjusts the receive window. It grows if it was consumed in under two round trips, since it then limits
-    /// throughput. It is halved while the memory budget is exhausted.
+    /// throughput, and if reordering takes up much of it. It is halved while the memory budget is exhausted.
     fn tune_window(&mut self, now: Instant, rtt: Option<Duration>, max_window: u32, budget: &Budget) {
         if budget.is_exhausted() {
             let before = self.window_growth();
@@ -215,6 +303,9 @@ impl RecvSide {
             budget.release_growth(before - self.window_growth());
             self.measurement_start = None;
             return;
+        }
+        if self.reorder_span() > u64::from(self.window / 4) {
+            self.try_grow_window(2, max_window, budget);
         }
         let Some((since, from)) = self.measurement_start else { return };
         if self.consumed - from < u64::from(self.window) {
@@ -226,14 +317,22 @@ impl RecvSide {
         let Some(rtt) = rtt.filter(|rtt| elapsed < *rtt * 2) else { return };
         for factor in [16, 8, 4, 2].into_iter().skip_while(|factor| *factor > max_growth_factor(elapsed, rtt))
         {
-            let next = self.window.saturating_mul(factor).min(max_window);
-            // Growth back to the initial window needs no reservation.
-            let extra = next.saturating_sub(self.initial_window) as usize;
-            if next > self.window && budget.try_reserve_growth(extra.saturating_sub(self.window_growth())) {
-                self.window = next;
+            if self.try_grow_window(factor, max_window, budget) {
                 return;
             }
         }
+    }
+
+    fn try_grow_window(&mut self, factor: u32, max_window: u32, budget: &Budget) -> bool {
+        let next = self.window.saturating_mul(factor).min(max_window);
+        // Growth back to the initial window needs no reservation.
+        let extra = next.saturating_sub(self.initial_window) as usize;
+        let grows =
+            next > self.window && budget.try_reserve_growth(extra.saturating_sub(self.window_growth()));
+        if grows {
+            self.window = next;
+        }
+        grows
     }
 }
 

@@ -18,6 +18,9 @@ pub(super) struct SendSide {
     /// Kept for retransmission if the session resumes on another tunnel.
     retained: ChunkQueue,
     sent: u64,
+    /// The highest value that `sent` has had. After a rewind, data up to here may still reach the peer on a
+    /// bulk connection.
+    max_sent: u64,
     acked: u64,
     /// The offset up to which the peer allows sending. It never decreases.
     limit: u64,
@@ -43,6 +46,7 @@ impl SendSide {
             queued: ChunkQueue::default(),
             retained: ChunkQueue::default(),
             sent: 0,
+            max_sent: 0,
             acked: 0,
             limit: window.min(MAX_SEND_WINDOW).into(),
             fin: FinState::Open,
@@ -84,6 +88,7 @@ impl SendSide {
             out.push(chunk);
         }
         self.sent += count as u64;
+        self.max_sent = self.max_sent.max(self.sent);
         (offset, count)
     }
 
@@ -96,10 +101,10 @@ impl SendSide {
     /// Applies a cumulative credit, in which the fin counts as one more byte. Returns the number of bytes
     /// freed.
     pub(super) fn handle_credit(&mut self, consumed: u64, window: u32) -> Result<usize, SessionViolation> {
-        let ended = self.is_fin_sent() && consumed == self.sent + 1;
+        let ended = self.is_fin_sent() && consumed == self.max_sent + 1;
         let bytes = consumed - u64::from(ended);
-        if bytes < self.acked || bytes > self.sent {
-            return Err(SessionViolation::Credit { consumed, acked: self.acked, sent: self.sent });
+        if bytes < self.acked || bytes > self.max_sent {
+            return Err(SessionViolation::Credit { consumed, acked: self.acked, sent: self.max_sent });
         }
         if ended {
             self.fin = FinState::Acknowledged;
@@ -108,6 +113,9 @@ impl SendSide {
     }
 
     fn acknowledge(&mut self, consumed: u64, window: u32) -> usize {
+        if consumed > self.sent {
+            self.seek(consumed);
+        }
         let freed = (consumed - self.acked) as usize;
         self.retained.drop_front(freed);
         self.acked = consumed;
@@ -119,20 +127,36 @@ impl SendSide {
     /// freed.
     pub(super) fn rewind(&mut self, point: &ResumePoint) -> Result<usize, SessionViolation> {
         let ResumePoint { received, consumed, window, finished } = *point;
-        let ended = received == self.sent && self.is_fin_sent();
-        let possible = self.acked <= consumed && consumed <= received && received <= self.sent;
+        let ended = received == self.max_sent && self.is_fin_sent();
+        let possible = self.acked <= consumed && consumed <= received && received <= self.max_sent;
         if !possible || (finished && !ended) || (!finished && self.fin == FinState::Acknowledged) {
-            return Err(SessionViolation::Resume { received, acked: self.acked, sent: self.sent });
+            return Err(SessionViolation::Resume { received, acked: self.acked, sent: self.max_sent });
         }
         let freed = self.acknowledge(consumed, window);
-        let mut retransmit = self.retained.split_off((received - consumed) as usize);
-        retransmit.append(std::mem::take(&mut self.queued));
-        self.queued = retransmit;
-        self.sent = received;
+        self.seek(received);
         if self.fin == FinState::Sent && !finished {
             self.fin = FinState::Queued;
         }
         Ok(freed)
+    }
+
+    /// Requeues the unacknowledged bytes from `offset` on.
+    pub(super) fn retransmit_from(&mut self, offset: u64) {
+        self.seek(offset.clamp(self.acked, self.sent));
+    }
+
+    /// Makes `offset`, which lies between `acked` and `max_sent`, the next byte to send.
+    fn seek(&mut self, offset: u64) {
+        if offset < self.sent {
+            let mut retransmit = self.retained.split_off((offset - self.acked) as usize);
+            retransmit.append(std::mem::take(&mut self.queued));
+            self.queued = retransmit;
+            self.sent = offset;
+        }
+        while let Some(chunk) = self.queued.pop((offset - self.sent) as usize) {
+            self.sent += chunk.len() as u64;
+            self.retained.push(chunk);
+        }
     }
 
     /// Allows sending up to offset `consumed + window`. Never lowers the current limit.

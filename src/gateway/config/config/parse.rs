@@ -95,6 +95,9 @@ pub(super) fn parse_config(
     ingress.finish();
 
     config.rustls_only = root.boolean("rustls_only").unwrap_or(config.rustls_only);
+    set_if_some(&mut config.bbr, root.boolean("bbr"));
+    let max_bulk_connections = root.integer("max_bulk_connections", 0..=64).map(|count| count as u16);
+    set_if_some(&mut config.max_bulk_connections, max_bulk_connections);
     parse_tunnel_section(root.section("tunnel"), &mut config);
     parse_limits_section(root.section("limits"), &mut config);
 

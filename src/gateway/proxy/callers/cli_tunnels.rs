@@ -19,17 +19,18 @@ use axum::{
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy, sink},
-    sync::Semaphore,
+    sync::{OwnedSemaphorePermit, Semaphore},
     time::timeout,
 };
 use tracing::{debug, info};
 use warren_core::{config::Protocol, id::GatewayId};
 use warren_identity::s3_access_key::access_key_id_for_hash;
+use warren_net::{keyed_limiter::KeyedLimiter, tls::TlsStream};
 use warren_protocols::{caller_tunnel::RENEW_TOKEN_SESSION, rejection::MAX_MESSAGE_LEN, s3::KEYS_SESSION};
 use warren_store::clock::now_ms;
 use warren_tunnel::{
-    Budget, Bundles, CloseReason, Config, Hello, IncomingSession, OpenResult, SessionKind, SessionStream,
-    TunnelHandle, TunnelRole,
+    Budget, Bundles, CloseReason, Config, Hello, IncomingSession, NegotiatedTunnel, OpenResult, SessionKind,
+    SessionStream, TunnelHandle, TunnelRole,
     accept_websocket::{self, PendingUpgrade},
     echo::serve_echo,
     websocket::WebSocketSide,
@@ -39,7 +40,11 @@ use super::{
     CallerError, CallerServices, Principal, http::HttpFrontend, logins::LoginServer,
     token_auth::MAX_TOKEN_LEN,
 };
-use crate::{dispatch::TOKEN_INVALID_DETAIL, tunnel_handshake_drain};
+use crate::{
+    dispatch::TOKEN_INVALID_DETAIL,
+    metrics::{RejectionReason, count_rejection},
+    tunnel_handshake_drain,
+};
 
 mod client;
 
@@ -49,6 +54,8 @@ use client::TunnelClient;
 const MAX_TUNNELS: usize = 10_000;
 /// Maximum number of concurrent tunnels per token. Each client process opens one.
 const MAX_TUNNELS_PER_TOKEN: usize = 100;
+/// Maximum number of concurrent bulk connections of all callers. One token gets at most half of them.
+const MAX_BULK_CONNECTIONS: usize = 1024;
 /// How long a caller has to send its request, and to read the response, on a control session.
 const CONTROL_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent echo and control sessions per tunnel.
@@ -68,6 +75,8 @@ pub(super) struct CallerTunnels {
     /// The open tunnels, and closed ones whose sessions wait to resume, by connection sequence number.
     tunnels: Mutex<BTreeMap<u64, CallerTunnel>>,
     permits: Arc<Semaphore>,
+    /// Counts bulk connections by token hash.
+    bulk_limiter: KeyedLimiter<[u8; 32]>,
 }
 
 #[derive(Debug)]
@@ -96,6 +105,7 @@ impl CallerTunnels {
             connection_seq: AtomicU64::new(0),
             tunnels: Mutex::default(),
             permits: Arc::new(Semaphore::new(MAX_TUNNELS)),
+            bulk_limiter: KeyedLimiter::fair_share(MAX_BULK_CONNECTIONS, 1),
         }
     }
 
@@ -141,11 +151,7 @@ impl CallerTunnels {
         self.check_tunnel_limit(&principal)?;
         let permit = self.permits.clone().try_acquire_owned().map_err(|_| CallerError::TunnelLimit)?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
-        let tunnels = self.clone();
-        self.services.tasks.spawn(async move {
-            tunnels.serve(upgrading, principal, remote_addr).await;
-            drop(permit);
-        });
+        self.services.tasks.spawn(self.clone().serve(upgrading, principal, remote_addr, permit));
         Ok(response)
     }
 
@@ -154,6 +160,7 @@ impl CallerTunnels {
         upgrading: PendingUpgrade,
         principal: Principal,
         remote_addr: SocketAddr,
+        permit: OwnedSemaphorePermit,
     ) {
         let connection_seq = self.connection_seq.fetch_add(1, Relaxed) + 1;
         let hello =
@@ -169,6 +176,10 @@ impl CallerTunnels {
                     );
                 }
             };
+        if handshake.peer.is_bulk_connection() {
+            drop(permit);
+            return Box::pin(self.serve_bulk_connection(handshake, &principal)).await;
+        }
         let (client, handle, driver) = {
             let (mut tunnels, process_id) = (self.tunnels.lock(), handshake.peer.gateway_id);
             let mut clients = tunnels.values().map(|tunnel| &tunnel.client);
@@ -203,6 +214,25 @@ impl CallerTunnels {
             tunnel.is_open &= *seq != connection_seq;
             tunnel.is_open || tunnel.handle.stats().parked > 0
         });
+    }
+
+    /// Adds a bulk connection to the tunnel that its hello names, which must belong to the same client.
+    async fn serve_bulk_connection(&self, connection: NegotiatedTunnel<TlsStream>, principal: &Principal) {
+        let hello = connection.peer;
+        let client = self.tunnels.lock().get(&hello.connection_seq).map(|tunnel| tunnel.client.clone());
+        let Some(client) =
+            client.filter(|client| client.owns_tunnel(hello.gateway_id, &principal.token_hash))
+        else {
+            return debug!(
+                caller = &*principal.name,
+                "bulk connection rejected: the caller has no such tunnel"
+            );
+        };
+        let Ok(_permit) = self.bulk_limiter.try_acquire(principal.token_hash) else {
+            count_rejection(RejectionReason::NotAdmitted("bulk_connection_limit"));
+            return debug!(caller = &*principal.name, "bulk connection rejected: limit reached");
+        };
+        self.bundles.serve_bulk_connection(client.bundle_id, connection).await;
     }
 
     /// Accepts sessions until the tunnel closes.

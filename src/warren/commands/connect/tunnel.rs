@@ -34,7 +34,7 @@ use warren_protocols::{
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, OpenError, OpenRequest, OpenResult, PendingOpen,
     ResetReason, SessionStream, TunnelHandle, TunnelRole, TunnelStatus,
-    dial::dial_with_headers,
+    dial::{DialedStream, dial_with_headers},
     replica::{GatewaySelector, resume_sessions},
     splice::SpliceOutcome,
     websocket::WebSocketSide,
@@ -48,6 +48,10 @@ use crate::{
 
 /// Buffer memory for all sessions together, in bytes.
 const MEMORY_BUDGET: usize = 256 << 20;
+/// Maximum number of bulk connections to the gateway.
+const MAX_BULK_CONNECTIONS: u16 = 20;
+/// How often an exiting client checks whether its last data has been delivered.
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a new session waits for the tunnel to reconnect.
 const RECONNECT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for opening a session. Covers the gateway's wait for an agent and up to three attempts.
@@ -133,6 +137,11 @@ impl ClientTunnel {
     /// Connects to the gateway. The first attempt is not retried, so configuration errors are reported
     /// immediately.
     pub(crate) async fn connect(config: &ConnectionConfig) -> Result<Self, CliError> {
+        Self::connect_with_bbr(config, true).await
+    }
+
+    /// Like [`Self::connect`]. Without `bbr`, the tunnel keeps the system's congestion control.
+    pub(super) async fn connect_with_bbr(config: &ConnectionConfig, bbr: bool) -> Result<Self, CliError> {
         let drivers = TaskTracker::new();
         let (config, generation) = (Arc::new(config.clone()), Arc::new(AtomicU64::new(0)));
         let dialer = ClientTunnelDialer {
@@ -144,7 +153,7 @@ impl ClientTunnel {
             bundles: Bundles::with_side(
                 WebSocketSide::Client,
                 TunnelRole::Gateway,
-                Config::default(),
+                Config { bbr, max_bulk_connections: MAX_BULK_CONNECTIONS, ..Config::default() },
                 Budget::new(MEMORY_BUDGET),
             ),
             // Use a random value, so that no other process can resume this process's sessions.
@@ -164,7 +173,16 @@ impl ClientTunnel {
     /// Waits up to `drain_timeout` for open sessions to finish, then closes the tunnel.
     pub(crate) async fn close(self, drain_timeout: Duration) {
         self.sessions.close();
-        drop(timeout(drain_timeout, self.sessions.wait()).await);
+        // The close frame would overtake data that is still on a bulk connection.
+        let is_delivering =
+            || matches!(&*self.tunnel.borrow(), ClientTunnelState::Up(tunnel) if tunnel.stats().sessions > 0);
+        let finished = async {
+            self.sessions.wait().await;
+            while is_delivering() {
+                sleep(FLUSH_POLL_INTERVAL).await;
+            }
+        };
+        drop(timeout(drain_timeout, finished).await);
         self.reconnect_task.abort();
         if let ClientTunnelState::Up(tunnel) = &*self.tunnel.borrow() {
             tunnel.close(CloseReason::Shutdown, "client exited");
@@ -216,13 +234,33 @@ impl ClientTunnel {
 }
 
 impl ClientTunnelDialer {
-    async fn dial(&self, selector: GatewaySelector) -> Result<TunnelHandle, CliError> {
+    fn authorization(&self) -> Result<HeaderValue, CliError> {
         let mut authorization = HeaderValue::from_str(&format!("Bearer {}", self.token))
             .map_err(|_| CliError::usage("the token contains invalid characters"))?;
         authorization.set_sensitive(true);
+        Ok(authorization)
+    }
+
+    async fn dial_stream(
+        &self,
+        selector: GatewaySelector,
+        authorization: HeaderValue,
+    ) -> Result<DialedStream, DialError> {
         let mut headers = selector.to_headers();
         headers.insert(AUTHORIZATION, authorization);
-        let dialed = dial_with_headers(&self.config.api, self.tls.clone(), &Direct, headers).await;
+        dial_with_headers(&self.config.api, self.tls.clone(), &Direct, headers).await
+    }
+
+    /// Opens bulk connections for `tunnel` as they are needed, with the current token.
+    async fn dial_bulk_connections(&self, tunnel: &TunnelHandle) -> Infallible {
+        // The gateway has already accepted the token.
+        let Ok(authorization) = self.authorization() else { return std::future::pending().await };
+        let selector = GatewaySelector::Only(tunnel.stats().peer.map_or(0, |hello| hello.gateway_id));
+        self.bundles.dial_bulk_connections(tunnel, || self.dial_stream(selector, authorization.clone())).await
+    }
+
+    async fn dial(&self, selector: GatewaySelector) -> Result<TunnelHandle, CliError> {
+        let dialed = self.dial_stream(selector, self.authorization()?).await;
         let dialed = dialed.map_err(|error| self.dial_error(error))?;
         let handshake = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await;
         let handshake = handshake.map_err(|error| self.unreachable("").with_source(error))?;
@@ -266,8 +304,14 @@ impl ClientTunnelDialer {
     async fn run_tunnel_until_idle(&self, gateway: u64) {
         // Each session reports its own failure if it never resumes.
         let Ok(tunnel) = Box::pin(self.dial(GatewaySelector::Only(gateway))).await else { return };
-        while timeout(IDLE_CHECK_INTERVAL, tunnel.closed()).await.is_err() {
-            tunnel.close_if_idle();
+        let closed = async {
+            while timeout(IDLE_CHECK_INTERVAL, tunnel.closed()).await.is_err() {
+                tunnel.close_if_idle();
+            }
+        };
+        tokio::select! {
+            () = closed => {}
+            never = self.dial_bulk_connections(&tunnel) => match never {},
         }
     }
 
@@ -312,11 +356,15 @@ impl ClientTunnelDialer {
         }
     }
 
-    /// Offers each new token to the gateway, which then extends the sessions that the token allows.
+    /// Offers each new token to the gateway, which then extends the sessions that the token allows. In
+    /// between, dials the tunnel's bulk connections, which need the current token.
     async fn renew_token_on_change(&mut self, tunnel: &TunnelHandle) -> Infallible {
         let mut reported = String::new();
         loop {
-            let token = self.wait_for_token_other_than(&self.token).await;
+            let token = tokio::select! {
+                token = self.wait_for_token_other_than(&self.token) => token,
+                never = self.dial_bulk_connections(tunnel) => match never {},
+            };
             let response =
                 control_request::<RenewalResponse>(tunnel, RENEW_TOKEN_SESSION, token.as_bytes()).await;
             match response.map_or_else(|error| Some(format!("{error:#}")), |response| response.error) {

@@ -20,7 +20,12 @@ impl Bundle {
         while let Some(tunnel) = self.tunnels.get_mut(&key).filter(|tunnel| tunnel.has_bundle_events()) {
             for event in tunnel.take_bundle_events() {
                 match event {
-                    BundleEvent::Ended { reason } => self.handle_tunnel_ended(key, reason, now),
+                    BundleEvent::Ended { reason } => {
+                        self.handle_tunnel_ended(key, reason, now);
+                        self.update_bulk(now);
+                    }
+                    BundleEvent::BulkChanged => self.update_bulk(now),
+                    BundleEvent::BulkDemand { connections } => self.handle_bulk_demand(connections, now),
                     BundleEvent::Resume { session, point } => self.handle_resume(key, session, &point, now),
                     BundleEvent::Abandon { connection_seq } => self.handle_abandon(key, connection_seq, now),
                     BundleEvent::ResumeDone { connection_seq } => {
@@ -83,7 +88,7 @@ impl Bundle {
 
     /// Selects the tunnel to migrate sessions to, if any is alive.
     fn best_tunnel(&self, now: Instant) -> Option<TunnelKey> {
-        let usable = |tunnel: &Tunnel| tunnel.is_ready() && tunnel.liveness() == Liveness::Alive;
+        let usable = |tunnel: &Tunnel| tunnel.carries_sessions() && tunnel.liveness() == Liveness::Alive;
         let usable = self.tunnels.iter().filter(|(_, tunnel)| usable(tunnel));
         usable
             .min_by_key(|(key, tunnel)| {
@@ -159,8 +164,11 @@ impl Bundle {
 
     fn handle_abandon(&mut self, sender: TunnelKey, connection_seq: u64, now: Instant) {
         let is_abandoned = |(key, tunnel): (&TunnelKey, &Tunnel)| {
-            (tunnel.connection_seq() == connection_seq && *key != sender && !tunnel.is_ended())
-                .then_some(*key)
+            (tunnel.connection_seq() == connection_seq
+                && *key != sender
+                && !tunnel.is_ended()
+                && !tunnel.is_bulk())
+            .then_some(*key)
         };
         self.abandoned.record_peer_abandoned(connection_seq);
         let Some(key) = self.tunnels.iter().find_map(is_abandoned) else { return };

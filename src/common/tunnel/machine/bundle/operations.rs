@@ -108,7 +108,9 @@ impl Bundle {
     /// Fails if the session is gone or closed for writing.
     pub fn send(&mut self, id: u64, bytes: &mut Bytes) -> Result<usize, SessionSendError> {
         if let Some(tunnel) = self.session_tunnels.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
-            return tunnel.send(id, bytes);
+            let sent = tunnel.send(id, bytes);
+            self.distribute_segments(None);
+            return sent;
         }
         let config = &self.config;
         self.parked.get_mut(id).map_or(Err(SessionSendError::Gone), |entry| entry.send(bytes, config))

@@ -1,6 +1,7 @@
 //! Tests of session migration between tunnels.
 
 mod apps;
+mod bulk;
 mod cut_at_every_byte;
 mod driver;
 mod helpers;

@@ -72,15 +72,17 @@ proptest! {
     /// A resume point that the receiver cannot have reached is rejected and changes nothing.
     #[test]
     fn invalid_resume_point_is_rejected(before in vec(step(), 1..60), by in 1u64..1000, which in 0..4) {
-        let mut direction = TransferModel::new(20_000);
+        let (mut direction, mut max_sent) = (TransferModel::new(20_000), 0);
         for step in &before {
             direction.step(step)?;
+            max_sent = direction.sender.sent().max(max_sent);
         }
         let sender = &mut direction.sender;
         let (sent, acked) = (sender.sent(), direction.written - sender.unacknowledged());
         let point = |received, consumed, finished| ResumePoint { received, consumed, window: 0, finished };
         let wrong = match which {
-            0 => point(sent + by, acked, false),
+            // Data from before a rewind may still arrive on a bulk connection, so only more is invalid.
+            0 => point(max_sent + by, acked, false),
             1 => point(acked, acked + by, false),
             2 if acked > 0 => point(sent, acked - by.min(acked), false),
             // No fin was ever sent.

@@ -113,11 +113,23 @@ impl SimNetwork {
     /// Connects the agent and returns the link. Each side joins its bundle `joins_after` receiving the
     /// other's hello.
     pub(super) fn dial(&mut self, slot: u16, latency: [Duration; 2], joins_after: [Duration; 2]) -> usize {
+        self.dial_with_features(slot, 0, latency, joins_after)
+    }
+
+    /// Like [`Self::dial`], with feature bits in the agent's hello.
+    pub(super) fn dial_with_features(
+        &mut self,
+        slot: u16,
+        features: u64,
+        latency: [Duration; 2],
+        joins_after: [Duration; 2],
+    ) -> usize {
         let connection_seq = self.links.len() as u64 + 1;
         let ends = SIDES.map(|side| {
             let host = &self.hosts[side];
             let role = if side == GATEWAY { TunnelRole::Gateway } else { TunnelRole::Agent };
             let hello = Hello::new(side as u64 + 1, if side == AGENT { connection_seq } else { 0 }, slot);
+            let hello = Hello { features: if side == AGENT { features } else { 0 }, ..hello };
             let budget = host.budget.child(host.config.budget);
             let tunnel = Tunnel::new(host.config.clone(), role, hello, budget, self.now);
             LinkEnd {

@@ -1,0 +1,168 @@
+//! Dials and accepts bulk connections. The state machine decides how many there are, and what they carry.
+
+use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use parking_lot::Mutex;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until},
+};
+use tracing::{debug, warn};
+use warren_core::{backoff::Backoff, message_formatting::error_chain};
+use warren_net::{dial::DialError, tls::TlsStream};
+
+use super::{Bundles, NegotiatedTunnel, SharedBundle, TunnelClosed, TunnelHandle, attach_tunnel};
+use crate::{dial::DialedStream, frame::Hello, machine::BulkCounts, metrics};
+
+/// The delays between failed attempts. A connection that closes within `stable_after` counts as one.
+const BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(200), Duration::from_secs(30), Duration::from_secs(5));
+/// How long nothing is dialed after the proxy has rejected this client, so that its account is not locked.
+const PROXY_REJECTION_PAUSE: Duration = Duration::from_secs(300);
+/// The number of consecutive failures at which a warning is logged.
+const FAILURES_BEFORE_WARNING: u32 = 5;
+
+/// Why a bulk connection could not be established.
+#[derive(Debug, thiserror::Error)]
+enum BulkDialError {
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error(transparent)]
+    Closed(#[from] TunnelClosed),
+    #[error("the connection reached a different gateway process than the tunnel")]
+    OtherPeer,
+}
+
+/// What it takes to add a bulk connection to one bundle.
+struct BulkDialer<'a, F> {
+    bundles: &'a Bundles,
+    shared: &'a Arc<SharedBundle>,
+    hello: Hello,
+    peer: Hello,
+    dial: F,
+    paused_until: Mutex<Instant>,
+}
+
+impl Bundles {
+    /// Opens bulk connections to the peer of `tunnel` whenever either side needs them. `dial` must connect and
+    /// authenticate as it did for the tunnel. Poll this for as long as the tunnel is open. The connections
+    /// close on their own.
+    pub async fn dial_bulk_connections<F, D>(&self, tunnel: &TunnelHandle, dial: F) -> Infallible
+    where
+        F: Fn() -> D,
+        D: Future<Output = Result<DialedStream, DialError>>,
+    {
+        let shared = &tunnel.shared;
+        let hellos = {
+            let state = shared.state.lock();
+            let tunnel = state.bundle.tunnel(tunnel.signals.key).filter(|tunnel| tunnel.supports_bulk());
+            tunnel.and_then(|tunnel| Some((tunnel.bulk_hello(), *tunnel.peer()?)))
+        };
+        let Some((hello, peer)) = hellos else { return pending().await };
+        // One tunnel dials for its whole bundle.
+        let _turn = shared.bulk_dialer.lock().await;
+        let mut counts = {
+            let mut state = shared.state.lock();
+            let current = state.bundle.bulk_counts();
+            state.bulk_counts.insert(watch::Sender::new(current)).subscribe()
+        };
+        let paused_until = Mutex::new(Instant::now());
+        let dialer = BulkDialer { bundles: self, shared, hello, peer, dial, paused_until };
+        let mut slots = FuturesUnordered::new();
+        loop {
+            let wanted = counts.borrow_and_update().wanted;
+            for index in slots.len()..wanted {
+                slots.push(Box::pin(dialer.run_slot(index, counts.clone())));
+            }
+            tokio::select! {
+                Ok(()) = counts.changed() => {}
+                Some(()) = slots.next() => {}
+                else => return pending().await,
+            }
+        }
+    }
+
+    /// Runs a bulk connection that a peer has opened, until it closes. Drops it if the peer process has no
+    /// tunnel. `peer_id` is the same as for [`Self::join`].
+    pub async fn serve_bulk_connection(&self, peer_id: u64, negotiated: NegotiatedTunnel<TlsStream>) {
+        match self.find(peer_id, negotiated.peer.boot_id) {
+            Some(shared) => drop(spawn_connection(&shared, negotiated).await),
+            None => debug!("bulk connection rejected: the peer has no tunnel"),
+        }
+    }
+}
+
+impl<F, D> BulkDialer<'_, F>
+where
+    F: Fn() -> D,
+    D: Future<Output = Result<DialedStream, DialError>>,
+{
+    /// Keeps one connection open while more than `index` are wanted. The first slot tries alone, so that a
+    /// proxy that rejects this client sees one failed login.
+    async fn run_slot(&self, index: usize, mut counts: watch::Receiver<BulkCounts>) {
+        let (mut backoff, mut failures) = (BACKOFF, 0);
+        let is_wanted = move |counts: &BulkCounts| {
+            index < counts.wanted && counts.open < counts.wanted && (index == 0 || counts.open > 0)
+        };
+        while counts.wait_for(is_wanted).await.is_ok() {
+            let paused_until = *self.paused_until.lock();
+            if paused_until > Instant::now() {
+                sleep_until(paused_until).await;
+                continue;
+            }
+            match self.dial_and_run().await {
+                Ok(()) => (backoff, failures) = (BACKOFF, 0),
+                Err(BulkDialError::Dial(error)) if error.is_proxy_rejection() => {
+                    metrics::record_bulk_failure();
+                    *self.paused_until.lock() = Instant::now() + PROXY_REJECTION_PAUSE;
+                    let error = error_chain(&error);
+                    warn!(error, "the proxy rejected a bulk connection; large transfers may be slow");
+                }
+                Err(error) => {
+                    metrics::record_bulk_failure();
+                    failures += 1;
+                    let error = error_chain(&error);
+                    if index == 0 && failures == FAILURES_BEFORE_WARNING {
+                        warn!(error, "failed to open a bulk connection; large transfers may be slow");
+                    } else {
+                        debug!(index, error, "failed to open a bulk connection, retrying");
+                    }
+                    sleep(backoff.next_delay(rand::random())).await;
+                }
+            }
+        }
+    }
+
+    async fn dial_and_run(&self) -> Result<(), BulkDialError> {
+        let dialed = (self.dial)().await?;
+        let negotiated = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await?;
+        if (negotiated.peer.gateway_id, negotiated.peer.boot_id) != (self.peer.gateway_id, self.peer.boot_id)
+        {
+            return Err(BulkDialError::OtherPeer);
+        }
+        let opened_at = Instant::now();
+        match spawn_connection(self.shared, negotiated.with_tls_optimizations()).await {
+            Ok(closed) if opened_at.elapsed() < BACKOFF.stable_after => Err(closed.into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn spawn_connection(
+    shared: &Arc<SharedBundle>,
+    negotiated: NegotiatedTunnel<TlsStream>,
+) -> tokio::task::JoinHandle<TunnelClosed> {
+    let NegotiatedTunnel { wire, tunnel, frames, .. } = negotiated;
+    // The accepting side has not set the options yet. Without them, the connection is only slower.
+    let _ = crate::dial::configure_socket(wire.socket());
+    let (_, driver) = attach_tunnel(shared, tunnel, wire, frames);
+    tokio::spawn(async move {
+        debug!("bulk connection established");
+        metrics::add_bulk_connections(1.0);
+        let closed = driver.into_task().await;
+        metrics::add_bulk_connections(-1.0);
+        debug!(reason = %closed.reason, detail = closed.detail, by_peer = closed.by_peer, "bulk connection closed");
+        closed
+    })
+}

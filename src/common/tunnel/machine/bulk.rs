@@ -1,0 +1,302 @@
+//! One connection's part in bulk transfers. [`Bundle`](super::Bundle) coordinates the connections.
+//!
+//! A tunnel finds its bulk senders and cuts their data into segments. A bulk connection sends the segments
+//! that it is given, and acknowledges those that it receives.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+
+use super::{Lane, ProtocolError, SessionEntry, SessionPhase, Tunnel};
+use crate::{
+    congestion_control::SenderPath,
+    frame::{Frame, Hello, SessionKind},
+    session::SessionViolation,
+};
+
+/// Below this RTT, TCP recovers from a loss so quickly that one connection fills the path.
+const MIN_WAN_RTT: Duration = Duration::from_millis(3);
+/// A session with more unacknowledged bytes than this is a bulk sender.
+const BULK_THRESHOLD: u64 = 32 * 1024;
+/// A tunnel needs bulk connections once its bulk senders have this many unacknowledged bytes together.
+const LOAD_THRESHOLD: u64 = 128 * 1024;
+/// Maximum number of bulk senders that a tunnel tracks. More would not change the number of connections.
+const MAX_TRACKED_SENDERS: usize = 64;
+
+/// Which bulk senders leave their tunnel.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Offload {
+    #[default]
+    None,
+    /// The first bulk connection is being opened. One session uses the tunnel meanwhile, and the others wait,
+    /// because data that is in the tunnel's socket cannot be taken back.
+    AllExcept(u64),
+    All,
+}
+
+/// Where a session's next data goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BulkRoute {
+    Tunnel,
+    BulkConnection,
+    /// On a bulk connection, the data could overtake the session's open frame.
+    WaitUntilOpen,
+}
+
+/// The bulk senders of a tunnel.
+#[derive(Debug, Default)]
+pub(super) struct BulkSenders {
+    pub(super) path: SenderPath,
+    /// When the bundle reviews its bulk connections next.
+    pub(super) next_update: Option<Instant>,
+    /// The sessions in [`Lane::Offload`], in round-robin order.
+    pub(super) waiting: VecDeque<u64>,
+    /// The lowest RTT ever measured, which load cannot inflate. `None` unless both sides support bulk
+    /// connections.
+    base_rtt: Option<Duration>,
+    offload: Offload,
+    senders: BTreeMap<u64, SenderState>,
+    is_loaded: bool,
+}
+
+#[derive(Debug)]
+struct SenderState {
+    unacknowledged: u64,
+    /// The session has made progress since the bundle's last periodic update.
+    is_active: bool,
+}
+
+impl BulkSenders {
+    pub(super) fn record_rtt(&mut self, rtt: Duration, supports_bulk: bool) {
+        if supports_bulk {
+            self.base_rtt = Some(self.base_rtt.map_or(rtt, |base| base.min(rtt)));
+        }
+    }
+
+    pub(super) fn base_rtt(&self) -> Option<Duration> {
+        self.base_rtt
+    }
+
+    /// Records a session's state after a write or a credit. Returns whether [`Self::count`] has increased.
+    pub(super) fn observe(&mut self, id: u64, entry: &SessionEntry) -> bool {
+        if self.base_rtt.is_none_or(|rtt| rtt < MIN_WAN_RTT) {
+            return false;
+        }
+        let before = self.count();
+        if !is_bulk_sender(entry) {
+            // Under load, a transfer keeps its place between two bursts.
+            if !self.is_loaded {
+                self.remove(id);
+            }
+        } else if self.senders.len() < MAX_TRACKED_SENDERS || self.senders.contains_key(&id) {
+            let unacknowledged = entry.session.unacknowledged();
+            self.senders.insert(id, SenderState { unacknowledged, is_active: true });
+            self.is_loaded = self.is_loaded
+                || self.senders.values().map(|sender| sender.unacknowledged).sum::<u64>() >= LOAD_THRESHOLD;
+        }
+        self.count() > before
+    }
+
+    pub(super) fn remove(&mut self, id: u64) {
+        self.senders.remove(&id);
+    }
+
+    /// The number of bulk senders, or 0 if they send too little to need a bulk connection.
+    pub(super) fn count(&self) -> usize {
+        if self.is_loaded { self.senders.len() } else { 0 }
+    }
+
+    /// The oldest bulk sender.
+    pub(super) fn first(&self) -> Option<u64> {
+        self.senders.keys().next().copied().filter(|_| self.is_loaded)
+    }
+
+    pub(super) fn has_connections(&self) -> bool {
+        self.offload == Offload::All
+    }
+
+    pub(super) fn route(&self, id: u64, entry: &SessionEntry) -> BulkRoute {
+        let stays = self.offload == Offload::None || self.offload == Offload::AllExcept(id);
+        if stays || !is_bulk_sender(entry) || entry.session.sendable_len() == 0 {
+            BulkRoute::Tunnel
+        } else if entry.phase == SessionPhase::Open {
+            BulkRoute::BulkConnection
+        } else if entry.session.sent() < BULK_THRESHOLD {
+            // The peer may need the first bytes to accept the session.
+            BulkRoute::Tunnel
+        } else {
+            BulkRoute::WaitUntilOpen
+        }
+    }
+}
+
+fn is_bulk_sender(entry: &SessionEntry) -> bool {
+    // A session that must not deliver data late depends on the liveness of its own tunnel.
+    entry.session.unacknowledged() > BULK_THRESHOLD
+        && entry.kind == SessionKind::Resource
+        && !entry.forbids_delay()
+}
+
+/// The payload of one data frame on a bulk connection.
+#[derive(Debug)]
+pub(super) struct Segment {
+    pub(super) session: u64,
+    pub(super) offset: u64,
+    pub(super) len: usize,
+    pub(super) chunks: Vec<Bytes>,
+}
+
+/// What a bulk connection has yet to send.
+#[derive(Debug, Default)]
+pub(super) struct BulkLink {
+    segments: VecDeque<Segment>,
+    queued_len: usize,
+    received: u64,
+    acknowledged: u64,
+}
+
+impl BulkLink {
+    /// Returns `true` for a frame that only the bundle handles further, and fails for a session's control
+    /// frame.
+    pub(super) fn handle_frame(&mut self, frame: &Frame) -> Result<bool, ProtocolError> {
+        match frame {
+            Frame::Data { bytes, .. } => {
+                self.received += bytes.len() as u64;
+                Ok(true)
+            }
+            Frame::BulkAck { .. } => Ok(true),
+            Frame::Ping { .. } | Frame::Pong { .. } | Frame::Close { .. } | Frame::BulkDemand { .. } => {
+                Ok(false)
+            }
+            _ => Err(ProtocolError::ConnectionKind(frame.name())),
+        }
+    }
+
+    pub(super) fn has_transmit(&self) -> bool {
+        self.received > self.acknowledged || !self.segments.is_empty()
+    }
+
+    /// The number of bytes that wait for the connection to become writable.
+    pub(super) fn queued_len(&self) -> usize {
+        self.queued_len
+    }
+
+    pub(super) fn push_segment(&mut self, segment: Segment) {
+        self.queued_len += segment.len;
+        self.segments.push_back(segment);
+    }
+
+    pub(super) fn poll_segment(&mut self) -> Option<Segment> {
+        let segment = self.segments.pop_front()?;
+        self.queued_len -= segment.len;
+        Some(segment)
+    }
+
+    /// Returns the total to acknowledge, if it has changed.
+    pub(super) fn poll_ack(&mut self) -> Option<u64> {
+        (std::mem::replace(&mut self.acknowledged, self.received) < self.received).then_some(self.received)
+    }
+}
+
+impl Tunnel {
+    /// Whether this is a bulk connection, which carries data for the sessions of its bundle's tunnels.
+    pub fn is_bulk(&self) -> bool {
+        self.bulk_link.is_some()
+    }
+
+    /// Whether both sides support bulk connections.
+    pub fn supports_bulk(&self) -> bool {
+        self.peer.is_some_and(|peer| peer.features & self.hello.features & Hello::BULK_SUPPORT != 0)
+    }
+
+    /// The hello for a bulk connection to this tunnel's peer.
+    pub fn bulk_hello(&self) -> Hello {
+        let features = self.hello.features | Hello::BULK_CONNECTION;
+        Hello { features, connection_seq: self.connection_seq(), ..self.hello }
+    }
+
+    /// Records how this side's TCP connection sends, which determines how many bulk connections it needs.
+    pub fn set_sender_path(&mut self, path: SenderPath) {
+        self.bulk_senders.path = path;
+    }
+
+    /// Whether this is a tunnel that can carry sessions now.
+    pub(super) fn carries_sessions(&self) -> bool {
+        self.is_ready() && !self.is_bulk()
+    }
+
+    pub(super) fn set_offload(&mut self, offload: Offload) {
+        if std::mem::replace(&mut self.bulk_senders.offload, offload) == offload {
+            return;
+        }
+        for id in std::mem::take(&mut self.bulk_senders.waiting).into_iter().chain(self.lanes.take_bulk()) {
+            if let Some(entry) = self.sessions.get_mut(&id) {
+                entry.lane = Lane::None;
+                self.schedule_send(id, Lane::Bulk);
+            }
+        }
+    }
+
+    /// Forgets the bulk senders that have been idle since the last call.
+    pub(super) fn expire_bulk_senders(&mut self) {
+        let BulkSenders { senders, is_loaded, .. } = &mut self.bulk_senders;
+        if !*is_loaded {
+            return;
+        }
+        senders.retain(|id, sender| {
+            std::mem::take(&mut sender.is_active)
+                || self.sessions.get(id).is_some_and(|entry| entry.session.sendable_len() > 0)
+        });
+        *is_loaded = !senders.is_empty();
+    }
+
+    /// Takes up to `max` bytes from the session whose turn it is on a bulk connection.
+    pub(super) fn next_segment(&mut self, max: usize) -> Option<Segment> {
+        while let Some(session) = self.bulk_senders.waiting.pop_front() {
+            let Some(entry) = self.sessions.get_mut(&session) else { continue };
+            entry.lane = Lane::None;
+            let mut chunks = Vec::new();
+            let (offset, len) = entry.session.next_data(max, &mut chunks);
+            self.schedule_send(session, Lane::Bulk);
+            self.wake_writer(session);
+            if len > 0 {
+                return Some(Segment { session, offset, len, chunks });
+            }
+        }
+        None
+    }
+
+    /// Sends a session's data again from `offset`, because a bulk connection may have lost it.
+    pub(super) fn retransmit_from(&mut self, id: u64, offset: u64) {
+        if let Some(entry) = self.sessions.get_mut(&id) {
+            entry.session.retransmit_from(offset);
+            self.schedule_send(id, Lane::Bulk);
+        }
+    }
+
+    /// Handles data that arrived on a bulk connection for one of this tunnel's sessions.
+    pub(super) fn receive_bulk_data(
+        &mut self,
+        id: u64,
+        offset: u64,
+        bytes: Bytes,
+    ) -> Result<(), SessionViolation> {
+        if let Some(entry) = self.sessions.get_mut(&id) {
+            entry.session.handle_bulk_data(offset, bytes)?;
+            self.reassemble(id);
+        }
+        Ok(())
+    }
+
+    /// Passes data from bulk connections to the reader. Until the session is open, the data stays buffered,
+    /// because it may have overtaken the `OpenAck` or `ResumeAck`.
+    pub(super) fn reassemble(&mut self, id: u64) {
+        let entry = self.sessions.get_mut(&id).filter(|entry| entry.phase == SessionPhase::Open);
+        if entry.is_some_and(|entry| entry.session.reassemble()) {
+            self.wake_reader(id);
+        }
+    }
+}

@@ -1,0 +1,323 @@
+//! Spreads the data of bulk senders over a bundle's bulk connections.
+//!
+//! Sessions that share a TCP connection share its congestion window, its queue and every wait for a lost
+//! packet. So on a long path, bulk data leaves the tunnels, which stay free for small messages. Sessions do not
+//! move: all of their other frames remain on their tunnel, and the receiver reorders the data by offset. When a
+//! bulk connection ends, the data that it has not delivered is sent again.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use tracing::debug;
+
+use super::{
+    Bundle, TunnelKey,
+    bulk_demand::{BulkLoad, PeerDemand},
+    delivery_window::DeliveryWindow,
+};
+use crate::{
+    frame::{CloseReason, Frame, MAX_DATA_LEN},
+    machine::{PACKET_PAYLOAD_SIZE, ProtocolError, Tunnel, bulk::Offload},
+};
+
+/// Time between two reviews of the load.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
+/// A bulk connection that is no longer needed closes after this long without data.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How many round trips bulk senders wait for the first bulk connection. Opening it takes about five.
+const FIRST_CONNECTION_RTTS: u32 = 10;
+/// A connection takes no more segments while this many bytes wait for its socket.
+const MAX_QUEUED_LEN: usize = 2 * PACKET_PAYLOAD_SIZE;
+
+/// The state of a bundle's bulk connections.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct BulkCounts {
+    /// The number of connections that either side could use now.
+    pub wanted: usize,
+    pub open: usize,
+}
+
+/// Exists only while a bundle has bulk connections or has recently needed one.
+#[derive(Debug)]
+pub(super) struct BulkPool {
+    connections: BTreeMap<TunnelKey, DeliveryWindow>,
+    /// The number of connections that this side sends on.
+    demand: usize,
+    peer_demand: PeerDemand,
+    wanted: usize,
+    last_wanted: Instant,
+    /// When bulk senders stop waiting for the first connection, and use their tunnels.
+    wait_deadline: Option<Instant>,
+    /// The tunnels' smoothed RTT, which includes the path's queue but not that of a bulk connection's socket.
+    rtt: Duration,
+    /// The bytes delivered since `last_review`, if there were senders and connections at that time.
+    delivered: Option<u64>,
+    bytes_per_rtt: Option<u64>,
+    last_review: Instant,
+    /// The tunnel that supplied the last segment.
+    last_source: TunnelKey,
+    /// The latest time that the bundle was given. Writes to a session come without one.
+    now: Instant,
+}
+
+impl BulkPool {
+    fn new(now: Instant) -> Box<Self> {
+        Box::new(Self {
+            connections: BTreeMap::new(),
+            demand: 0,
+            peer_demand: PeerDemand::default(),
+            wanted: 0,
+            last_wanted: now,
+            wait_deadline: None,
+            rtt: Duration::ZERO,
+            delivered: None,
+            bytes_per_rtt: None,
+            last_review: now,
+            last_source: TunnelKey(0),
+            now,
+        })
+    }
+
+    pub(super) fn next_update(&self) -> Instant {
+        self.last_review + UPDATE_INTERVAL
+    }
+}
+
+impl Bundle {
+    /// How many bulk connections the bundle has and needs. A change also modifies its tunnels: see
+    /// [`Self::take_modified_tunnels`].
+    pub fn bulk_counts(&self) -> BulkCounts {
+        let counts = |pool: &BulkPool| BulkCounts { wanted: pool.wanted, open: pool.connections.len() };
+        self.bulk.as_deref().map(counts).unwrap_or_default()
+    }
+
+    pub(super) fn join_bulk(&mut self, key: TunnelKey, mut connection: Tunnel, now: Instant) {
+        let open = self.bulk_counts().open;
+        if connection.supports_bulk() && open < self.config.max_bulk_connections.into() {
+            let pool = self.bulk.get_or_insert_with(|| BulkPool::new(now));
+            pool.connections.insert(key, DeliveryWindow::new(now));
+        } else {
+            connection.close(CloseReason::Duplicate, "the limit on bulk connections has been reached");
+        }
+        self.tunnels.insert(key, connection);
+        self.update_bulk(now);
+    }
+
+    pub(super) fn is_bulk_connection(&self, key: TunnelKey) -> bool {
+        self.bulk.as_ref().is_some_and(|pool| pool.connections.contains_key(&key))
+    }
+
+    /// Handles a frame on a bulk connection.
+    pub(super) fn handle_bulk_frame(
+        &mut self,
+        key: TunnelKey,
+        frame: Frame,
+        now: Instant,
+    ) -> Result<(), ProtocolError> {
+        self.with_tunnel(key, now, |tunnel| tunnel.handle_frame(frame.clone(), now)).unwrap_or(Ok(()))?;
+        let Some(pool) = &mut self.bulk else { return Ok(()) };
+        let Some(window) = pool.connections.get_mut(&key) else { return Ok(()) };
+        let result = match frame {
+            Frame::Data { session, offset, bytes } => {
+                window.last_used = now;
+                self.receive_bulk_data(session, offset, bytes)
+            }
+            Frame::BulkAck { received } => window.handle_ack(received, pool.rtt, now).map(|count| {
+                pool.delivered = pool.delivered.map(|total| total + count);
+            }),
+            _ => Ok(()),
+        };
+        if let Err(error) = &result {
+            self.with_tunnel(key, now, |tunnel| tunnel.close_with_protocol_error(error));
+        }
+        result
+    }
+
+    /// Data for an unknown session is ignored: the sender waits until both sides know a session, so it has
+    /// ended.
+    fn receive_bulk_data(&mut self, session: u64, offset: u64, bytes: Bytes) -> Result<(), ProtocolError> {
+        let key = self.tunnel_of(session);
+        let result = match key.and_then(|key| self.tunnels.get_mut(&key)) {
+            Some(tunnel) => tunnel.receive_bulk_data(session, offset, bytes),
+            None => self
+                .parked
+                .get_mut(session)
+                .map_or(Ok(()), |entry| entry.session.handle_bulk_data(offset, bytes)),
+        };
+        if let Some(key) = key {
+            mark_modified(&mut self.modified, key);
+        }
+        result.map_err(|source| ProtocolError::Session { session, source })
+    }
+
+    pub(super) fn handle_bulk_demand(&mut self, connections: u16, now: Instant) {
+        self.bulk.get_or_insert_with(|| BulkPool::new(now)).peer_demand.record(connections.into(), now);
+        self.update_bulk(now);
+    }
+
+    /// Assigns segments to the bulk connections that have room. The oldest connection is filled first, so
+    /// that those that are not needed become idle.
+    pub(super) fn distribute_segments(&mut self, now: Option<Instant>) {
+        let Some(pool) = &mut self.bulk else { return };
+        pool.now = now.unwrap_or(pool.now);
+        let used = pool.demand.min(pool.connections.len()).max(1);
+        // Without BBR, the first connection must leave data for those that are still being opened.
+        let is_alone = pool.demand <= 1;
+        for (key, window) in pool.connections.iter_mut().take(used) {
+            loop {
+                let waiting = self.tunnels.iter().filter(|(_, tunnel)| {
+                    tunnel.carries_sessions() && !tunnel.bulk_senders.waiting.is_empty()
+                });
+                let next_source =
+                    waiting.map(|(key, _)| *key).min_by_key(|key| (*key <= pool.last_source, *key));
+                let Some(source) = next_source else { return };
+                let Some(connection) = self.tunnels.get(key) else { break };
+                let is_writable =
+                    connection.bulk_link.as_ref().is_some_and(|link| link.queued_len() < MAX_QUEUED_LEN);
+                if !is_writable || !window.has_room(is_alone) {
+                    break;
+                }
+                let max_frame = connection.peer().map_or(0, |peer| peer.max_frame as usize).min(MAX_DATA_LEN);
+                let len = window.segment_len().min(max_frame);
+                pool.last_source = source;
+                mark_modified(&mut self.modified, source);
+                let segment = self.tunnels.get_mut(&source).and_then(|tunnel| tunnel.next_segment(len));
+                let link = self.tunnels.get_mut(key).and_then(|connection| connection.bulk_link.as_mut());
+                if let Some((segment, link)) = segment.zip(link) {
+                    window.record_sent(segment.session, segment.offset, segment.len, pool.now);
+                    link.push_segment(segment);
+                    mark_modified(&mut self.modified, *key);
+                }
+            }
+        }
+    }
+
+    /// Adapts to a change in the connections or the load. Also due at [`BulkPool::next_update`].
+    pub(super) fn update_bulk(&mut self, now: Instant) {
+        let is_loaded = || self.session_carriers().any(|tunnel| tunnel.bulk_senders.count() > 0);
+        if self.bulk.is_none() && !is_loaded() {
+            return;
+        }
+        let mut pool = self.bulk.take().unwrap_or_else(|| BulkPool::new(now));
+        pool.rtt = self.session_carriers().filter_map(Tunnel::rtt).min().unwrap_or(pool.rtt);
+        let is_review = pool.next_update() <= now;
+        if is_review {
+            self.review_load(&mut pool, now);
+        }
+        self.update_demand(&mut pool, is_review, now);
+        self.remove_bulk_connections(&mut pool, now);
+
+        let first_sender = self.session_carriers().filter_map(|tunnel| tunnel.bulk_senders.first()).min();
+        let offload = if !pool.connections.is_empty() {
+            pool.wait_deadline = None;
+            Offload::All
+        } else if let Some(first) = first_sender
+            && now
+                < *pool
+                    .wait_deadline
+                    .get_or_insert(now + (pool.rtt * FIRST_CONNECTION_RTTS).max(UPDATE_INTERVAL))
+        {
+            Offload::AllExcept(first)
+        } else {
+            Offload::None
+        };
+        let is_idle = pool.connections.is_empty() && pool.last_wanted + IDLE_TIMEOUT <= now;
+        for (key, tunnel) in self.tunnels.iter_mut().filter(|(_, tunnel)| tunnel.carries_sessions()) {
+            tunnel.set_offload(offload);
+            tunnel.bulk_senders.next_update = (!is_idle).then(|| pool.next_update());
+            mark_modified(&mut self.modified, *key);
+        }
+        self.bulk = (!is_idle).then_some(pool);
+        self.distribute_segments(Some(now));
+    }
+
+    fn session_carriers(&self) -> impl Iterator<Item = &Tunnel> {
+        self.tunnels.values().filter(|tunnel| tunnel.carries_sessions())
+    }
+
+    fn review_load(&mut self, pool: &mut BulkPool, now: Instant) {
+        self.tunnels.values_mut().for_each(Tunnel::expire_bulk_senders);
+        pool.connections.values_mut().for_each(|window| window.expire(pool.rtt, now));
+        let rtts = (now - pool.last_review).as_secs_f64() / pool.rtt.as_secs_f64();
+        let is_busy = !pool.connections.is_empty()
+            && self.session_carriers().any(|tunnel| tunnel.bulk_senders.count() > 0);
+        pool.bytes_per_rtt = pool.delivered.filter(|_| is_busy).map(|bytes| (bytes as f64 / rtts) as u64);
+        pool.delivered = is_busy.then_some(0);
+        pool.last_review = now;
+    }
+
+    /// Computes the demand, and announces it if it has risen or a review is due.
+    fn update_demand(&mut self, pool: &mut BulkPool, is_review: bool, now: Instant) {
+        let loaded =
+            || self.session_carriers().map(|tunnel| &tunnel.bulk_senders).filter(|it| it.count() > 0);
+        let load = BulkLoad {
+            senders: loaded().map(|senders| senders.count()).sum(),
+            tolerates_loss: loaded().all(|it| it.base_rtt().is_some_and(|rtt| it.path.tolerates_loss(rtt))),
+            bytes_per_rtt: pool.bytes_per_rtt,
+        };
+        let max = usize::from(self.config.max_bulk_connections);
+        let demand = load.connections().min(max);
+        let wanted = demand.max(pool.peer_demand.connections(now).min(max));
+        if (demand, wanted) != (pool.demand, pool.wanted) {
+            debug!(
+                demand,
+                wanted,
+                open = pool.connections.len(),
+                senders = load.senders,
+                tolerates_loss = load.tolerates_loss,
+                bytes_per_rtt = load.bytes_per_rtt,
+                rtt_ms = pool.rtt.as_secs_f64() * 1e3,
+                "demand for bulk connections changed"
+            );
+        }
+        if demand > pool.demand || (is_review && demand > 0) {
+            // The tunnels may still be draining data from before the first bulk connection.
+            let first_connection = pool.connections.keys().next().copied();
+            for (key, tunnel) in &mut self.tunnels {
+                if tunnel.is_ready() && (!tunnel.is_bulk() || Some(*key) == first_connection) {
+                    tunnel.lanes.push_control(Frame::BulkDemand { connections: demand as u16 });
+                    mark_modified(&mut self.modified, *key);
+                }
+            }
+        }
+        if wanted > 0 {
+            pool.last_wanted = now;
+        }
+        (pool.demand, pool.wanted) = (demand, wanted);
+    }
+
+    /// Closes the connections that are not needed, and retransmits what ended connections may have lost.
+    fn remove_bulk_connections(&mut self, pool: &mut BulkPool, now: Instant) {
+        // Only tunnels are subject to revocation, fencing and drills, so no bulk connection may outlive them.
+        let has_tunnel = self.session_carriers().next().is_some();
+        let keys: Vec<_> = pool.connections.keys().rev().copied().collect();
+        for key in keys {
+            if let Some(connection) = self.tunnels.get_mut(&key) {
+                let is_idle = pool.connections[&key].last_used + IDLE_TIMEOUT <= now;
+                if !has_tunnel {
+                    connection.close(CloseReason::Recycled, "the last tunnel has closed");
+                } else if is_idle && pool.connections.len() > pool.wanted {
+                    connection.close(CloseReason::Recycled, "the bulk connection is idle");
+                }
+                if connection.is_ready() {
+                    continue;
+                }
+                mark_modified(&mut self.modified, key);
+            }
+            let undelivered = pool.connections.remove(&key).map(|window| window.undelivered());
+            for (session, offset) in undelivered.unwrap_or_default() {
+                // A parked session needs nothing: it resumes from the peer's first gap.
+                self.tunnels.values_mut().for_each(|tunnel| tunnel.retransmit_from(session, offset));
+            }
+        }
+    }
+}
+
+fn mark_modified(modified: &mut Vec<TunnelKey>, key: TunnelKey) {
+    if !modified.contains(&key) {
+        modified.push(key);
+    }
+}

@@ -1,0 +1,78 @@
+//! Decides how many bulk connections a bundle needs.
+
+use std::time::{Duration, Instant};
+
+/// How long the peer's demand is valid. The peer repeats it while it lasts.
+const PEER_DEMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// TCP sends about this many bytes per round trip even under heavy loss. If a connection's share is smaller,
+/// the path is full, and more connections would only add timeouts.
+const MIN_BYTES_PER_RTT: u64 = 4 * 1024;
+
+/// What this side is sending.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct BulkLoad {
+    pub(super) senders: usize,
+    /// One connection keeps its rate under random loss.
+    pub(super) tolerates_loss: bool,
+    /// What all bulk connections together delivered per round trip, once that is known.
+    pub(super) bytes_per_rtt: Option<u64>,
+}
+
+impl BulkLoad {
+    /// With loss-based congestion control, each sender gets the connection that it would have without a
+    /// tunnel. A few more make up for the time that it takes to open them.
+    pub(super) fn connections(self) -> usize {
+        if self.senders == 0 || self.tolerates_loss {
+            return self.senders.min(1);
+        }
+        let useful = self.bytes_per_rtt.map_or(u64::MAX, |bytes| 2 + bytes / MIN_BYTES_PER_RTT);
+        (self.senders + 1 + self.senders / 8).min(usize::try_from(useful).unwrap_or(usize::MAX))
+    }
+}
+
+/// The peer's highest recent demand. Its announcements use several connections, so they may be out of order.
+#[derive(Debug, Default)]
+pub(super) struct PeerDemand(Option<(usize, Instant)>);
+
+impl PeerDemand {
+    pub(super) fn record(&mut self, connections: usize, now: Instant) {
+        if connections >= self.connections(now) {
+            self.0 = Some((connections, now + PEER_DEMAND_TIMEOUT));
+        }
+    }
+
+    pub(super) fn connections(&self, now: Instant) -> usize {
+        self.0.filter(|(_, expires)| now < *expires).map_or(0, |(connections, _)| connections)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_follow_senders_congestion_control_and_capacity() {
+        for (senders, tolerates_loss, bytes_per_rtt, expected) in [
+            (0, true, None, 0),
+            (0, false, None, 0),
+            (16, true, None, 1),
+            (1, false, None, 2),
+            (16, false, None, 19),
+            (16, false, Some(400_000), 19),
+            (16, false, Some(6_000), 3),
+            (16, false, Some(0), 2),
+        ] {
+            let load = BulkLoad { senders, tolerates_loss, bytes_per_rtt };
+            assert_eq!(load.connections(), expected, "{load:?}");
+        }
+    }
+
+    #[test]
+    fn peer_demand_falls_only_when_it_expires() {
+        let (now, mut demand) = (Instant::now(), PeerDemand::default());
+        demand.record(5, now);
+        demand.record(2, now + PEER_DEMAND_TIMEOUT / 2);
+        assert_eq!(demand.connections(now + PEER_DEMAND_TIMEOUT / 2), 5);
+        assert_eq!(demand.connections(now + PEER_DEMAND_TIMEOUT), 0);
+    }
+}
