@@ -7,7 +7,7 @@
 //! Nothing here has a deadline, because a busy machine can miss any deadline. Each step waits, showing
 //! progress, until it succeeds, gets a definite error, or a child process exits.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, net::SocketAddr, time::Duration};
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
@@ -68,6 +68,9 @@ pub(crate) struct DemoArgs {
         conflicts_with = "target"
     )]
     sessions: u32,
+    /// Run only the sample web server, on this address. The warren-demo Helm chart uses it as a target
+    #[arg(long, value_name = "ADDR", conflicts_with_all = ["target", "json", "once"])]
+    sample_server: Option<SocketAddr>,
 }
 
 /// The `--json` output. With `--once`, the usage guide is omitted, because the demo has already stopped.
@@ -81,6 +84,12 @@ struct DemoOutput<'a, R> {
 
 pub(crate) async fn run(args: DemoArgs) -> anyhow::Result<()> {
     let mut signals = ShutdownSignals::listen()?;
+    if let Some(address) = args.sample_server {
+        let listener =
+            warren_net::listen::bind(address).with_context(|| format!("failed to listen on {address}"))?;
+        signals.drain.run_until_cancelled(sample_services::serve_web(listener)).await;
+        return Ok(());
+    }
     let directory = create_private_temp_dir().context("failed to create a temporary directory")?;
     let processes = ChildProcesses::new(directory.path());
     let display = ProgressOutput::new(args.json);

@@ -54,7 +54,7 @@ async fn echo(mut stream: TcpStream) {
     let _ = io::copy(&mut reader, &mut writer).await;
 }
 
-async fn serve_web(listener: TcpListener) {
+pub(super) async fn serve_web(listener: TcpListener) {
     let page = Router::new().route("/", get(async || PAGE));
     if let Err(error) = axum::serve(listener, page).await {
         tracing::error!(%error, "sample web server failed");
