@@ -178,7 +178,9 @@ fn replacement_that_cannot_join_is_not_ready_and_status_names_its_predecessor() 
     site.run(&["agents", "revoke", &old, "--force"]).assert_success();
     // The token predates the outage, so it may have been stolen.
     let (approval, _) = eventually("the status asks for an approval", TIMEOUT, || {
-        condition(&site.member(&id), "replacement_approval_required")
+        let member = site.member(&id);
+        condition(&member, "replacement_approval_required")
+            .filter(|_| condition(&member, "not_joined").is_none())
     });
     assert!(approval["advice"].to_string().contains(&format!("warren agents approve {id}")), "{approval}");
     site.run(&["agents", "approve", &id]).assert_success();

@@ -123,7 +123,7 @@ impl GroupRules<'_> {
                 let cause = member
                     .conditions
                     .worst()
-                    .filter(|_| member.conditions.contains(ConditionKind::NotJoined));
+                    .filter(|_| !member.conditions.contains(ConditionKind::NoTunnel));
                 cause.map(|cause| alert(AlertKind::AgentDegraded, cause, &member.reason))
             }
             _ => None,

@@ -275,7 +275,7 @@ impl ConditionKind {
                 other == Self::NoTunnel
             }
             Self::IdentityInUse | Self::ShuttingDown => matches!(other, Self::NoTunnel | Self::NoQuorum),
-            Self::RelayApprovalRequired => other == Self::NotJoined,
+            Self::RelayApprovalRequired | Self::ReplacementApprovalRequired => other == Self::NotJoined,
             Self::RaftStopped | Self::Resynchronizing => other == Self::NoQuorum,
             _ => false,
         }

@@ -220,7 +220,12 @@ pub fn assess_member(observed: &MemberObservations) -> MemberAssessment {
                 // Nothing else about such an agent is worth repairing.
                 conditions = ConditionSet::default();
             }
+            let is_not_joined = condition.kind == ConditionKind::NotJoined;
             conditions.extend([condition]);
+            if is_not_joined {
+                // The advice to check the other agents misleads if this one only needs approval.
+                conditions = conditions.without_symptoms();
+            }
             status
         }
         None => {
