@@ -20,6 +20,7 @@ use hyper::{
     client::conn::{http1, http2},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+#[cfg(target_os = "linux")]
 use socket2::{SockRef, Socket};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -71,7 +72,7 @@ pub(super) struct UpstreamConnection {
 #[derive(Debug)]
 pub(super) struct TcpPeer {
     /// A second handle for setting options, because hyper owns the stream.
-    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux has TCP_USER_TIMEOUT"))]
+    #[cfg(target_os = "linux")]
     socket: Socket,
     address: IpAddr,
     /// When the target was last known to resolve to `address`.
@@ -80,8 +81,12 @@ pub(super) struct TcpPeer {
 
 impl TcpPeer {
     pub(super) fn new(stream: &TcpStream) -> io::Result<Self> {
-        let (socket, address) = (SockRef::from(stream).try_clone()?, stream.peer_addr()?.ip());
-        Ok(Self { socket, address, resolved_at: Instant::now() })
+        Ok(Self {
+            #[cfg(target_os = "linux")]
+            socket: SockRef::from(stream).try_clone()?,
+            address: stream.peer_addr()?.ip(),
+            resolved_at: Instant::now(),
+        })
     }
 
     /// Sets how long sent data may stay unacknowledged (RFC 9293, section 3.8.3). Only Linux supports this.
@@ -91,7 +96,7 @@ impl TcpPeer {
             tracing::debug!(%error, "failed to set TCP_USER_TIMEOUT on application socket");
         }
         #[cfg(not(target_os = "linux"))]
-        let _ = limit;
+        let _ = (self, limit);
     }
 }
 
