@@ -210,8 +210,8 @@ fn main_message_has_the_cause_hop_resource_and_session_id() {
             "TLS handshake with the target failed: the server certificate",
             "`tls=ca:SECRET`",
         ];
-        // The agent remembers that the password of `app` was rejected, and would report that first.
-        fixture.check_resource(client, "tls", &target, "user=other,password=secret:pw,tls=ca:ca", &expected);
+        // The password's rejection, which the agent remembers, must not hide this error.
+        fixture.check_resource(client, "tls", &target, "user=app,password=secret:pw,tls=ca:ca", &expected);
     }
     let plain = http_app::mirror().to_string();
     fixture.check_resource("http", "secret", &plain, "bearer=secret:none", &["secret `none` not found"]);

@@ -107,6 +107,10 @@ pub trait BackendContext: Send + Sync {
     /// Fails if the resource's CA bundle is unavailable or its policy refuses this use.
     async fn tls(&self) -> Result<TlsSettings, LoginError>;
 
+    /// Records the database that the caller has named, if servers can authenticate each one differently. A
+    /// rejected password is then blocked only for that database. Call this before [`Self::account`].
+    fn record_requested_database(&mut self, database: &[u8]);
+
     /// Returns the site's account, with a password that enforces its secret policy. Until the result of this
     /// attempt is known, the account's other logins may have to wait.
     ///

@@ -97,6 +97,9 @@ async fn start_session(
     startup: Startup,
     agent: &mut dyn BackendContext,
 ) -> Result<(TargetStream, Bytes), LoginError> {
+    // `pg_hba.conf` has separate rules for each database, and for replication.
+    let kind: &[u8] = if startup.is_replication() { b"replication/" } else { b"" };
+    agent.record_requested_database(&[kind, requested_database(&startup).unwrap_or_default()].concat());
     let mut account = agent.account().await?;
     let mut stream = negotiate_tls(socket, agent).await?;
     let settings = &agent.resource().login;
@@ -212,11 +215,14 @@ async fn send_cancel_request(stream: &mut TargetStream, packet: &[u8]) -> io::Re
     Ok(())
 }
 
+/// Returns the database that the client has named. Clients that are given none send their user name, or nothing.
+fn requested_database(startup: &Startup) -> Option<&[u8]> {
+    startup.get_bytes("database").filter(|name| Some(*name) != startup.get_bytes("user") && !name.is_empty())
+}
+
 /// Replaces the user in the client's startup message, and sets the default database and the application name.
 fn apply_account(mut startup: Startup, account: Account<'_>) -> Startup {
-    // Clients that are given no database send their user name, or nothing.
-    let is_requested = |name: &[u8]| Some(name) != startup.get_bytes("user") && !name.is_empty();
-    if !startup.get_bytes("database").is_some_and(is_requested) {
+    if requested_database(&startup).is_none() {
         startup.set("database", account.database.unwrap_or(account.user));
     }
     startup.set("user", account.user);

@@ -75,6 +75,8 @@ async fn start_session(
     mut request: LoginRequest,
     agent: &mut dyn BackendContext,
 ) -> Result<(ServerStream, Bytes), LoginError> {
+    // A contained database has its own users and passwords.
+    agent.record_requested_database(request.login.database().as_bytes());
     let mut server = agent.resource().target.server_name().to_owned();
     let (mut tls_mode, mut is_redirected) = (TlsMode::AfterPrelogin, false);
     loop {

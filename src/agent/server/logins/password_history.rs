@@ -5,6 +5,9 @@
 //!
 //! If the secret changes before the server does, logins continue with the password that the server last
 //! accepted. As soon as the server rejects that one, the new password gets another attempt.
+//!
+//! A server can authenticate each database differently, and callers choose the database. A rejection therefore
+//! has a [`LoginScope`], so that one caller cannot block the password for the others.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,7 +16,10 @@ use std::{
 };
 
 use tokio::sync::Mutex as AsyncMutex;
-use warren_core::{config::MAX_RESOURCES, id::Name};
+use warren_core::{
+    config::{MAX_RESOURCES, TargetTls},
+    id::Name,
+};
 use warren_protocols::site_account::ServerError;
 use warren_secrets::Secret;
 
@@ -35,6 +41,15 @@ pub(super) struct PasswordHistory {
 pub(super) struct AccountKey {
     pub(super) target: String,
     pub(super) user: String,
+}
+
+/// What decides a login's result besides the account and its password.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct LoginScope {
+    /// The resource's TLS setting, or `None` if a rejection applies to all of them.
+    pub(super) tls: Option<TargetTls>,
+    /// A hash of the database that the caller named, or `None` for the resource's default.
+    pub(super) database: Option<u64>,
 }
 
 /// The password for one login attempt.
@@ -64,6 +79,7 @@ struct AcceptedPassword {
 #[derive(Debug)]
 struct RejectedPassword {
     account: AccountKey,
+    scope: LoginScope,
     password: Secret,
     error: ServerError,
     expires_at: Option<Instant>,
@@ -78,18 +94,23 @@ impl PasswordHistory {
     pub(super) fn choose(
         &mut self,
         account: &AccountKey,
+        scope: &LoginScope,
         current: &Secret,
         now: Instant,
     ) -> Result<PasswordChoice, ServerError> {
         self.rejected.retain(|record| record.expires_at.is_none_or(|expires_at| now < expires_at));
         let accepted = self.accepted.iter().find(|record| record.is_for(account, current));
         let accepted = accepted.map(|record| &record.password);
-        let rejected =
-            self.rejected.iter().find(|record| record.account == *account && record.password == *current);
-        let (password, status) = match (rejected, accepted) {
+        let rejection_of = |password: &Secret| {
+            let mut records = self.rejected.iter().filter(|record| record.scope.covers(scope));
+            records.find(|record| record.account == *account && record.password == *password)
+        };
+        let (password, status) = match (rejection_of(current), accepted) {
             (None, Some(accepted)) if accepted == current => (current, PasswordStatus::Accepted),
             (None, _) => (current, PasswordStatus::Unconfirmed),
-            (Some(_), Some(accepted)) if current.may_fall_back_to(accepted) => {
+            (Some(_), Some(accepted))
+                if rejection_of(accepted).is_none() && current.may_fall_back_to(accepted) =>
+            {
                 (accepted, PasswordStatus::Previous)
             }
             (Some(rejected), _) => return Err(rejected.error.clone()),
@@ -103,23 +124,37 @@ impl PasswordHistory {
         push_bounded(&mut self.accepted, AcceptedPassword { account, password });
     }
 
-    /// Blocks the password until `retry_at`, or permanently if that is `None`.
+    /// Blocks the password in `scope` until `retry_at`, or permanently if that is `None`.
     pub(super) fn record_rejected(
         &mut self,
         account: AccountKey,
+        scope: LoginScope,
         password: Secret,
         error: ServerError,
         retry_at: Option<Instant>,
     ) {
-        let before = self.accepted.len();
-        self.accepted.retain(|old| old.account != account || old.password != password);
-        // If the server's password has changed, its earlier rejections no longer count.
-        let has_changed = self.accepted.len() < before;
+        let is_same = |old: &AcceptedPassword| old.account == account && old.password == password;
+        // If the server's password has changed, its rejections of other values no longer count.
+        let has_changed = self.accepted.iter().any(is_same);
+        if scope.database.is_none() {
+            self.accepted.retain(|old| !is_same(old));
+        }
         self.rejected.retain(|old| {
-            let is_outdated = has_changed && old.password.name() == password.name();
-            old.account != account || !(is_outdated || old.password == password)
+            let is_outdated = if old.password == password {
+                scope.covers(&old.scope)
+            } else {
+                has_changed && old.password.name() == password.name()
+            };
+            old.account != account || !is_outdated
         });
-        push_bounded(&mut self.rejected, RejectedPassword { account, password, error, expires_at: retry_at });
+        // Callers can name any number of databases, which must not evict the other records.
+        if self.rejected.len() == MAX_RECORDS
+            && let Some(index) = self.rejected.iter().position(|old| old.scope.database.is_some())
+        {
+            self.rejected.remove(index);
+        }
+        let record = RejectedPassword { account, scope, password, error, expires_at: retry_at };
+        push_bounded(&mut self.rejected, record);
     }
 
     /// Forgets the values of every secret for which `exists` returns false.
@@ -135,6 +170,13 @@ impl PasswordHistory {
         let lock = self.attempt_locks.get(account).and_then(Weak::upgrade).unwrap_or_default();
         self.attempt_locks.insert(account.clone(), Arc::downgrade(&lock));
         lock
+    }
+}
+
+impl LoginScope {
+    /// Returns whether a rejection in this scope also blocks the logins in `other`.
+    fn covers(&self, other: &Self) -> bool {
+        self.tls == other.tls && (self.database.is_none() || self.database == other.database)
     }
 }
 
@@ -157,6 +199,8 @@ mod tests {
 
     use super::*;
 
+    const DEFAULT: LoginScope = LoginScope { tls: None, database: None };
+
     fn account(target: &str) -> AccountKey {
         AccountKey { target: target.to_owned(), user: "orders".to_owned() }
     }
@@ -170,15 +214,25 @@ mod tests {
         }
     }
 
-    /// Logs in to a server that locks accounts. Returns whether that worked, and the number of rejections.
     fn log_in(history: &mut PasswordHistory, secret: &str, server: &str) -> (bool, usize) {
+        log_in_to(history, None, secret, server)
+    }
+
+    /// Logs in to a server that locks accounts. Returns whether that worked, and the number of rejections.
+    fn log_in_to(
+        history: &mut PasswordHistory,
+        database: Option<u64>,
+        secret: &str,
+        server: &str,
+    ) -> (bool, usize) {
+        let scope = LoginScope { tls: None, database };
         let (account, mut rejections) = (account("dc:636"), 0);
-        while let Ok(choice) = history.choose(&account, &Secret::for_test(secret), Instant::now()) {
+        while let Ok(choice) = history.choose(&account, &scope, &Secret::for_test(secret), Instant::now()) {
             if choice.password == Secret::for_test(server) {
                 history.record_accepted(account, choice.password);
                 return (true, rejections);
             }
-            history.record_rejected(account.clone(), choice.password, error(), None);
+            history.record_rejected(account.clone(), scope.clone(), choice.password, error(), None);
             rejections += 1;
         }
         (false, rejections)
@@ -204,10 +258,14 @@ mod tests {
     #[test]
     fn any_sequence_of_changes_is_survived_if_the_secret_changes_first() {
         let values = ["a", "b", "c"];
-        for mut sequence in 0..4_usize.pow(6) {
+        // The databases of the even and the odd logins.
+        let patterns = [[None, None], [Some(1), Some(1)], [Some(1), None]];
+        for (mut sequence, databases) in
+            (0..4_usize.pow(6)).flat_map(|index| patterns.map(|one| (index, one)))
+        {
             let (mut history, mut secret, mut server) = (PasswordHistory::default(), "a", "a");
-            for _ in 0..=6 {
-                let (is_logged_in, rejections) = log_in(&mut history, secret, server);
+            for database in databases.into_iter().cycle().take(7) {
+                let (is_logged_in, rejections) = log_in_to(&mut history, database, secret, server);
                 assert!(is_logged_in && rejections <= 1, "{history:?}");
                 match values.get(sequence % 4) {
                     Some(value) => secret = value,
@@ -219,11 +277,30 @@ mod tests {
     }
 
     #[test]
+    fn database_with_another_password_blocks_only_itself() {
+        let mut history = PasswordHistory::default();
+        assert_eq!(log_in(&mut history, "a", "a"), (true, 0));
+        for rejections in [1, 0] {
+            for database in [1, 2] {
+                assert_eq!(log_in_to(&mut history, Some(database), "a", "other"), (false, rejections));
+            }
+        }
+        assert_eq!(log_in_to(&mut history, Some(3), "a", "a"), (true, 0));
+        // It does not take the previous value away during a rotation.
+        assert!(!log_in_to(&mut history, Some(1), "b", "other").0);
+        assert_eq!(log_in(&mut history, "b", "a"), (true, 1));
+        // A rejection for the default database blocks all of them.
+        assert!(!log_in(&mut history, "b", "c").0);
+        assert_eq!(log_in_to(&mut history, Some(4), "b", "c"), (false, 0));
+    }
+
+    #[test]
     fn only_the_rejected_password_is_blocked_until_the_delay_expires() {
         let secret = Secret::for_test;
         let (mut history, now) = (PasswordHistory::default(), Instant::now());
-        history.record_rejected(account("db:5432"), secret("old"), error(), Some(now + RETRY_DELAY));
-        let mut rejection = |target, value, now| history.choose(&account(target), &secret(value), now).err();
+        history.record_rejected(account("db:5432"), DEFAULT, secret("old"), error(), Some(now + RETRY_DELAY));
+        let mut rejection =
+            |target, value, now| history.choose(&account(target), &DEFAULT, &secret(value), now).err();
         assert_eq!(rejection("db:5432", "old", now), Some(error()));
         assert_eq!(rejection("db:5432", "new", now), None);
         assert_eq!(rejection("db:5433", "old", now), None);
@@ -234,10 +311,10 @@ mod tests {
     fn permanent_rejection_outlasts_the_delay_and_other_passwords() {
         let (mut history, account, secret) =
             (PasswordHistory::default(), account("dc:636"), Secret::for_test);
-        history.record_rejected(account.clone(), secret("old"), error(), None);
-        history.record_rejected(account.clone(), secret("typo"), error(), None);
+        history.record_rejected(account.clone(), DEFAULT, secret("old"), error(), None);
+        history.record_rejected(account.clone(), DEFAULT, secret("typo"), error(), None);
         let later = Instant::now() + RETRY_DELAY * 10_000;
-        assert_eq!(history.choose(&account, &secret("old"), later), Err(error()));
+        assert_eq!(history.choose(&account, &DEFAULT, &secret("old"), later), Err(error()));
     }
 
     #[test]

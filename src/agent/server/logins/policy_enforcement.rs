@@ -1,6 +1,9 @@
 //! The agent's [`BackendContext`], which applies the egress policy, the secret policy and lockout protection.
 
-use std::time::{Duration, Instant};
+use std::{
+    hash::{DefaultHasher, Hash, Hasher},
+    time::{Duration, Instant},
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -20,7 +23,7 @@ use warren_secrets::{Secret, SecretChannel, SecretPurpose};
 
 use super::{
     LoginCaller, LoginClient, LoginFailure,
-    password_history::{AccountKey, PasswordChoice, PasswordStatus, RETRY_DELAY},
+    password_history::{AccountKey, LoginScope, PasswordChoice, PasswordStatus, RETRY_DELAY},
 };
 use crate::metrics;
 
@@ -36,6 +39,7 @@ pub(super) struct LoginContext {
     /// another target.
     current: LoginTarget,
     caller: LoginCaller,
+    scope: LoginScope,
     dial_timeout: Duration,
     /// The password of the current attempt, once the backend has requested it.
     password: Option<PasswordChoice>,
@@ -58,11 +62,16 @@ impl LoginContext {
         caller: LoginCaller,
         dial_timeout: Duration,
     ) -> Self {
+        // A rejection must not hide another resource's TLS error. Where servers lock accounts, it applies to
+        // every resource, and backends negotiate TLS first.
+        let tls =
+            (!backend_for(resource.protocol).servers_lock_accounts()).then(|| resource.login.tls.clone());
         Self {
             logins: logins.clone(),
             configured: resource.clone(),
             current: resource.clone(),
             caller,
+            scope: LoginScope { tls, database: None },
             dial_timeout,
             password: None,
             retries: 0,
@@ -143,6 +152,7 @@ impl LoginContext {
             let retry_at = (!self.server_locks_accounts()).then(|| Instant::now() + RETRY_DELAY);
             self.logins.passwords.lock().record_rejected(
                 self.account_key(),
+                self.scope.clone(),
                 password,
                 error.clone(),
                 retry_at,
@@ -180,7 +190,12 @@ impl LoginContext {
     async fn choose_password(&self, mut bypass_cache: bool) -> Result<PasswordChoice, LoginFailure> {
         loop {
             let current = self.load_password(bypass_cache).await?;
-            let choice = self.logins.passwords.lock().choose(&self.account_key(), &current, Instant::now());
+            let choice = self.logins.passwords.lock().choose(
+                &self.account_key(),
+                &self.scope,
+                &current,
+                Instant::now(),
+            );
             match choice {
                 Ok(choice) => return Ok(choice),
                 Err(error) if bypass_cache => return Err(self.rejection_of(Some(&current), error)),
@@ -252,6 +267,15 @@ impl BackendContext for LoginContext {
             }
         };
         Ok(TlsSettings { verification: Some(verification), required })
+    }
+
+    fn record_requested_database(&mut self, database: &[u8]) {
+        let default = self.configured.login.database.as_ref().map_or("", |database| database.as_str());
+        if !database.is_empty() && database != default.as_bytes() {
+            let mut hasher = DefaultHasher::new();
+            database.hash(&mut hasher);
+            self.scope.database = Some(hasher.finish());
+        }
     }
 
     async fn account(&mut self) -> Result<SiteAccount, LoginError> {
