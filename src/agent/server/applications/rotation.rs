@@ -193,8 +193,11 @@ impl CredentialRotation {
     }
 
     /// Records that a request with a password succeeded. `url` is a hash of its method and URL.
-    pub(super) fn record_success(&mut self, url: u64) {
-        (self.challenges, self.paused_until) = (0, None);
+    pub(super) fn record_success(&mut self, url: u64, now: Instant) {
+        // A request that began before the pause proves nothing, because its URL may need no password.
+        if self.paused_until.is_none_or(|until| until <= now) {
+            (self.challenges, self.paused_until) = (0, None);
+        }
         if !self.known_urls.contains(&url) {
             self.known_urls.truncate(MAX_KNOWN_URLS - 1);
             self.known_urls.push_front(url);
@@ -263,7 +266,7 @@ mod tests {
     #[test]
     fn only_urls_that_used_to_work_can_pause_a_password() {
         let (now, mut state) = (Instant::now(), CredentialRotation::new(Secret::for_test("a")));
-        state.record_success(1);
+        state.record_success(1, now);
         assert!((0..9).all(|_| !state.record_challenge(2, now)));
         assert_eq!([state.record_challenge(1, now), state.record_challenge(1, now)], [false, true]);
         let mut allowed = |now| (0..9).filter(|_| state.plan(true, now).is_some()).count();
@@ -300,14 +303,19 @@ mod tests {
     #[test]
     fn only_a_probe_that_is_not_rejected_lets_the_next_request_probe() {
         let (now, mut state) = (Instant::now(), CredentialRotation::new(Secret::for_test("a")));
-        state.record_success(1);
+        state.record_success(1, now);
         let slow = state.plan(true, now).unwrap();
         assert_eq!([state.record_challenge(1, now), state.record_challenge(1, now)], [false, true]);
         state.record_outcome(&slow, PlanOutcome::FirstAccepted, now);
+        state.record_success(2, now);
         assert!(state.plan(true, now).is_none());
         let later = now + RETRY_DELAY;
         assert_eq!(send(&mut state, &["a"], true, later), (true, 0));
         assert_eq!(send(&mut state, &[], true, later), (false, 1));
         assert!(state.plan(true, later).is_none());
+        let last = later + RETRY_DELAY;
+        assert_eq!(send(&mut state, &["a"], true, last), (true, 0));
+        state.record_success(1, last);
+        assert!((0..2).all(|_| state.plan(true, last).is_some()));
     }
 }

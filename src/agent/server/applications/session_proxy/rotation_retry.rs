@@ -85,7 +85,7 @@ impl HttpSessionProxy {
             rotation.record_outcome(&plan, outcome, Instant::now());
             let (Some(url), Ok(response)) = (url, &result) else { return };
             if response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED {
-                rotation.record_success(url);
+                rotation.record_success(url, Instant::now());
             } else if asks_for_password(response) && rotation.record_challenge(url, Instant::now()) {
                 sampled!(warn, secret = %current.name(), %target, "password rejected, pausing requests");
             }
