@@ -17,7 +17,7 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use warren_protocols::ntlm::{self, NtlmLogin};
-use warren_testkit::{PgBouncer, Postgres, Site, SqlClient, SqlServer, eventually};
+use warren_testkit::{PgBouncer, Postgres, Site, SqlClient, SqlServer, eventually, target};
 
 use super::{
     http_resources::{create_caller_token, curl},
@@ -77,6 +77,17 @@ fn wrong_password_behind_pgbouncer_is_reported_and_not_repeated() {
     fs::write(site.path("pooled"), "third").unwrap();
     (0..2).for_each(|_| assert_eq!(query("postgres").unwrap(), "1", "the previous password still works"));
     assert_eq!(failed_logins(), 2);
+}
+
+#[test]
+fn login_health_check_starts_with_a_proxy_header() {
+    let (site, received) = (start_site(&[("pw", "file:", "")]), Arc::new(Mutex::new(Vec::new())));
+    let options = ["--postgres", "user=app,password=secret:pw", "--proxy-protocol"];
+    site.create_resource_with("shop", target::recorder(received.clone()), &options);
+    let (header, _) = eventually("the target is checked", TIMEOUT, || {
+        received.lock().unwrap().first_chunk::<16>().copied()
+    });
+    assert_eq!(&header, b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0");
 }
 
 #[test]

@@ -20,7 +20,7 @@ use warren_protocols::{
 use warren_secrets::{SecretError, SecretStore};
 use warren_tunnel::{OpenResult, SessionStream};
 
-use crate::targets::{DialFailure, TargetDialer};
+use crate::targets::{DialFailure, ProxySource, TargetDialer};
 
 mod greeting_cache;
 mod password_history;
@@ -43,8 +43,8 @@ pub(crate) struct LoginClient {
 #[derive(Debug, Default)]
 pub(crate) struct LoginCaller {
     pub(crate) name: String,
-    /// The caller's address, if the target expects a PROXY protocol header.
-    pub(crate) proxy_source: Option<String>,
+    /// Set if the target expects a PROXY protocol header.
+    pub(crate) proxy_source: Option<ProxySource>,
 }
 
 /// A login that has progressed far enough for the agent to accept its session.
@@ -166,11 +166,13 @@ impl LoginClient {
     pub(crate) async fn probe(
         &self,
         resource: &LoginTarget,
+        proxy_source: Option<ProxySource>,
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
-        let context = LoginContext::new(self, resource, LoginCaller::default(), time_limit);
+        let caller = LoginCaller { name: String::new(), proxy_source };
+        let context = LoginContext::new(self, resource, caller, time_limit);
         context.precheck_password().await?;
-        let socket = self.targets.dial(&resource.target, time_limit).await?;
+        let socket = context.dial(&resource.target).await?;
         let login = log_in_with_password_retry(socket, Operation::Probe, context, time_limit).await?;
         match login.outcome {
             Err(error) if error.cause != ErrorCause::Other => {

@@ -52,7 +52,7 @@ use crate::{
     metrics,
     session_spans::{DialAttempt, SessionSummary, SessionTrace},
     target_failover::{FailoverPurpose, TargetFailover},
-    targets::{DialFailure, TargetDialer},
+    targets::{DialFailure, ProxySource, TargetDialer},
     tunnel_verified_flag::TunnelVerification,
 };
 
@@ -361,7 +361,7 @@ impl SessionHandler {
             return Ok(SessionBackend::Socket(socket));
         };
         let remaining = time_limit.saturating_sub(elapsed);
-        let proxy_source = one.proxy_protocol.then(|| request.open.caller.clone());
+        let proxy_source = one.proxy_protocol.then(|| ProxySource::Caller(request.open.caller.clone()));
         let caller = LoginCaller { name: request.open.caller_name.clone(), proxy_source };
         let login = self.0.logins.log_in(socket, target, bytes, caller, remaining).await?;
         Ok(SessionBackend::Login(Box::new(login)))

@@ -44,6 +44,7 @@ pub(crate) use egress_policy::EgressPolicy;
 pub(crate) use failed_targets::FailedTargets;
 pub(crate) use failure::{DialFailure, RuleSet};
 pub(crate) use open_connections::{BusyTargets, OpenConnections, RemoteReports};
+pub(crate) use proxy_protocol::ProxySource;
 pub(crate) use resolve::CanonicalResolver;
 pub(crate) use resolved_targets::{ResolvedTargets, TargetAddresses};
 
@@ -158,8 +159,8 @@ impl TargetDialer {
         let unknown = || DialFailure::UnknownResource(name.to_string());
         let resource = resource.ok_or_else(unknown)?;
         let target = resource.target().ok_or_else(unknown)?;
-        let result =
-            self.dial_for_caller(target, resource.proxy_protocol.then_some(caller), time_limit).await;
+        let source = resource.proxy_protocol.then(|| ProxySource::Caller(caller.to_owned()));
+        let result = self.dial_for_caller(target, source.as_ref(), time_limit).await;
         if let (HealthCheckMode::Off, Some(outcomes)) = (resource.probe, &self.outcomes) {
             let failure = result.as_ref().err().map(ToString::to_string);
             // Dropping an outcome is harmless when the queue is already full of them.
@@ -169,16 +170,16 @@ impl TargetDialer {
         result
     }
 
-    /// Like [`Self::dial`], and sends a PROXY protocol header if the caller's address `proxy_source` is set.
+    /// Like [`Self::dial`], and sends a PROXY protocol header if `proxy_source` is set.
     pub(crate) async fn dial_for_caller(
         &self,
         target: &Target,
-        proxy_source: Option<&str>,
+        proxy_source: Option<&ProxySource>,
         time_limit: Duration,
     ) -> Result<TcpStream, DialFailure> {
         let mut socket = self.dial(target, time_limit).await?;
-        if let Some(caller) = proxy_source {
-            let sent = send_proxy_protocol_header(&mut socket, caller).await;
+        if let Some(proxy_source) = proxy_source {
+            let sent = send_proxy_protocol_header(&mut socket, proxy_source).await;
             sent.map_err(|source| DialFailure::Internal { target: target.clone(), source })?;
         }
         Ok(socket)
@@ -301,10 +302,13 @@ fn filter_allowed_addresses(
     }
 }
 
-/// Sends a PROXY protocol header with the caller's address.
-async fn send_proxy_protocol_header(socket: &mut TcpStream, caller: &str) -> io::Result<()> {
-    let caller = caller.parse().map_err(io::Error::other)?;
-    let header = proxy_protocol::encode_header(caller, socket.peer_addr()?);
+async fn send_proxy_protocol_header(socket: &mut TcpStream, source: &ProxySource) -> io::Result<()> {
+    let header = match source {
+        ProxySource::Caller(caller) => {
+            proxy_protocol::encode_header(caller.parse().map_err(io::Error::other)?, socket.peer_addr()?)
+        }
+        ProxySource::HealthCheck => proxy_protocol::encode_local_header(),
+    };
     // These are the connection's first bytes, so the send buffer has space and this does not block.
     socket.write_all(&header).await
 }

@@ -181,8 +181,8 @@ impl LoginContext {
         self.dial(&self.current.target).await
     }
 
-    async fn dial(&self, target: &Target) -> Result<TcpStream, LoginFailure> {
-        let source = self.caller.proxy_source.as_deref();
+    pub(super) async fn dial(&self, target: &Target) -> Result<TcpStream, LoginFailure> {
+        let source = self.caller.proxy_source.as_ref();
         Ok(self.logins.targets.dial_for_caller(target, source, self.dial_timeout).await?)
     }
 

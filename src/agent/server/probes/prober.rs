@@ -21,7 +21,7 @@ use crate::{
     config::ReloadableConfig,
     logins::{LoginClient, LoginFailure},
     target_failover::{FailoverPurpose, TargetFailover},
-    targets::{DialFailure, TargetDialer},
+    targets::{DialFailure, ProxySource, TargetDialer},
 };
 
 /// How often a healthy target that refuses a check is tried again before the failure counts. Another agent's
@@ -61,7 +61,8 @@ impl Prober {
         let service = match &resource.kind {
             ResourceKind::Tcp(target) => return Ok(self.probe_tcp(name, target, time_limit).await?),
             ResourceKind::Login(database) => {
-                let check = self.logins.probe(database, time_limit);
+                let source = resource.proxy_protocol.then_some(ProxySource::HealthCheck);
+                let check = self.logins.probe(database, source, time_limit);
                 return self.probe_protocol(name, &database.target, Box::pin(check)).await;
             }
             ResourceKind::Http(target, http) => {

@@ -7,8 +7,23 @@ use std::net::{IpAddr, SocketAddr};
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// Protocol version 2, command PROXY.
 const VERSION_AND_COMMAND: u8 = 0x21;
+/// Protocol version 2, command LOCAL, and no addresses.
+const LOCAL_CONNECTION: [u8; 4] = [0x20, 0, 0, 0];
 const TCP_OVER_IPV4: u8 = 0x11;
 const TCP_OVER_IPV6: u8 = 0x21;
+
+/// On whose behalf the agent connects to a target that expects a header.
+#[derive(Debug, Clone)]
+pub(crate) enum ProxySource {
+    /// The caller at this address.
+    Caller(String),
+    HealthCheck,
+}
+
+/// Encodes the header for a connection that the agent opens for itself.
+pub(super) fn encode_local_header() -> Vec<u8> {
+    [&SIGNATURE[..], &LOCAL_CONNECTION[..]].concat()
+}
 
 /// Encodes the header for a connection from `caller` to `target`.
 pub(super) fn encode_header(caller: SocketAddr, target: SocketAddr) -> Vec<u8> {
