@@ -19,7 +19,7 @@ use tokio::{
     time::timeout,
 };
 use warren_core::{
-    config::{Resource, ResourceKind},
+    config::{HealthCheckMode, Resource, ResourceKind},
     destination::Target,
     group_view::GroupView,
     id::Name,
@@ -399,7 +399,7 @@ impl SessionHandler {
             return Err(OpenRejection { result: OpenResult::Denied, detail });
         }
         let greeting = match self.0.targets.failed.current(name, resource) {
-            Some(target) => self.0.logins.greetings.get(target).await,
+            Some(target) => self.0.logins.greetings.get(target, resource.probe != HealthCheckMode::Off).await,
             None => None,
         };
         Ok(SessionBackend::Reply(greeting.unwrap_or_default()))

@@ -26,11 +26,38 @@ impl GreetingCache {
         });
     }
 
-    /// Returns the server's latest greeting without connecting to it.
-    pub(crate) async fn get(&self, target: &Target) -> Option<Bytes> {
+    /// Records that a health check has failed, so that requests no longer wait for it.
+    pub(crate) fn record_failed_check(&self, target: &Target) {
+        let is_known = self.0.borrow().contains_key(&target.to_string());
+        if !is_known {
+            self.insert(target, Bytes::new());
+        }
+    }
+
+    /// Returns the server's latest greeting without connecting to it. It is empty after a failed first check.
+    pub(crate) async fn get(&self, target: &Target, has_health_checks: bool) -> Option<Bytes> {
         let (mut greetings, key) = (self.0.subscribe(), target.to_string());
-        let cached = greetings.wait_for(|greetings| greetings.contains_key(&key));
+        let cached = greetings.wait_for(|greetings| !has_health_checks || greetings.contains_key(&key));
         let greetings = timeout(FIRST_CHECK_TIMEOUT, cached).await.ok()?.ok()?;
         greetings.get(&key).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn request_waits_only_for_a_first_health_check() {
+        let (cache, target) = (GreetingCache::default(), "db:3306".parse::<Target>().unwrap());
+        assert_eq!(cache.get(&target, false).now_or_never(), Some(None));
+        assert_eq!(cache.get(&target, true).now_or_never(), None);
+        cache.record_failed_check(&target);
+        assert_eq!(cache.get(&target, true).now_or_never(), Some(Some(Bytes::new())));
+        cache.insert(&target, "hello".into());
+        cache.record_failed_check(&target);
+        assert_eq!(cache.get(&target, true).await.unwrap(), "hello");
     }
 }

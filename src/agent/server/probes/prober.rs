@@ -63,7 +63,8 @@ impl Prober {
             ResourceKind::Login(database) => {
                 let source = resource.proxy_protocol.then_some(ProxySource::HealthCheck);
                 let check = self.logins.probe(database, source, time_limit);
-                return self.probe_protocol(name, &database.target, Box::pin(check)).await;
+                let result = self.probe_protocol(name, &database.target, Box::pin(check)).await;
+                return result.inspect_err(|_| self.logins.greetings.record_failed_check(&database.target));
             }
             ResourceKind::Http(target, http) => {
                 let check = self.applications.probe(target, http, time_limit);
