@@ -214,6 +214,8 @@ fn main_message_has_the_cause_hop_resource_and_session_id() {
         fixture.check_resource(client, "tls", &target, "user=app,password=secret:pw,tls=ca:ca", &expected);
     }
     let plain = http_app::mirror().to_string();
+    let ssh = target::greeter("SSH-2.0-server\r\n").to_string();
+    fixture.check_resource("mysql", "ssh", &ssh, login, &["check the resource's type and target port"]);
     fixture.check_resource("http", "secret", &plain, "bearer=secret:none", &["secret `none` not found"]);
     fixture.check_resource("http", "policy", &plain, "bearer=secret:pw", &["secret `pw` is not allowed"]);
 

@@ -161,7 +161,11 @@ impl GreetedConnection {
 ///
 /// Fails if the server sends an error or an unsupported greeting, or on an I/O error.
 pub async fn read_greeting(socket: &mut TcpStream) -> Result<Greeting, LoginError> {
-    let (_, payload) = packet::read(socket, MAX_PAYLOAD_LEN).await?;
+    let (_, payload) = packet::read(socket, MAX_PAYLOAD_LEN).await.map_err(|error| match error.kind() {
+        // The text banner of another protocol reads as a huge length.
+        std::io::ErrorKind::InvalidData => LoginError::Protocol,
+        _ => error.into(),
+    })?;
     if payload.first() == Some(&0xff) {
         return Err(LoginError::Server(parse_error(&payload)));
     }

@@ -408,6 +408,10 @@ fn describe_error(error: &hyper::Error) -> String {
     if let Some(failure) = TlsFailure::find(error) {
         return failure.to_string();
     }
+    if error.is_closed() || error.is_canceled() {
+        return "the server closed the connection or sent data before the request; check the target port"
+            .to_owned();
+    }
     let source = std::error::Error::source(error).map(|source| format!(": {source}"));
     format!("{error}{}", source.unwrap_or_default())
 }
