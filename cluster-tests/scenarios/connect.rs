@@ -153,8 +153,11 @@ fn connect_tells_clients_why_and_recovers_with_a_new_token() {
     let create = |name: &str, lifetime: &str| {
         issue_token(&site, &["create", name, "--allow", "site/*", "--expires", lifetime])
     };
-    let resources = ["tcp", "http", "postgres", "mysql", "sqlserver", "ldap"];
+    site.create_resource("down", target::refusing());
+    let resources = ["tcp", "http", "postgres", "mysql", "sqlserver", "ldap", "down"];
     let job = ConnectJob::start(&site, &site.url(), &create("first", "1h"), &resources);
+    let (status, error) = http::get(job.port(6), "/").unwrap();
+    assert!(status == 503 && error.contains("resource site/down,"), "{status} {error}");
     job.write_token(&create("brief", "1s"));
     site.run(&["callers", "delete", "first"]).assert_success();
     let expired = "the token for `brief` has expired";
@@ -165,7 +168,7 @@ fn connect_tells_clients_why_and_recovers_with_a_new_token() {
     let tsql = "TDSVER=7.4 tsql -H 127.0.0.1 -p $PORT -U app -P any";
     let ldapsearch = "ldapsearch -x -H ldap://127.0.0.1:$PORT -b dc=corp";
     let proxied = "curl -q -sSi --noproxy '' http://site.http/ --proxy";
-    let cases: [(SocketAddr, &str, &str); 12] = [
+    let cases: [(SocketAddr, &str, &str); 13] = [
         (job.port(1), curl, expired),
         (job.port(2), psql, expired),
         (job.port(3), "mariadb --no-defaults --skip-ssl -h 127.0.0.1 -P $PORT -e 'SELECT 1'", expired),
@@ -174,6 +177,7 @@ fn connect_tells_clients_why_and_recovers_with_a_new_token() {
         // The protocol of a TCP resource is recognized from the request.
         (job.port(0), curl, expired),
         (job.port(0), psql, expired),
+        (job.port(0), &format!("PGSSLMODE=require {psql}"), expired),
         (job.port(0), tsql, expired),
         (job.port(0), ldapsearch, expired),
         (job.proxy(), &format!("{proxied} http://127.0.0.1:$PORT"), expired),

@@ -21,8 +21,10 @@ use crate::{
 /// is a JSON object whose `error` is a message, or `null` on success.
 pub const RENEW_TOKEN_SESSION: &str = "renew-token";
 
-/// How long a client of an unknown protocol has to send a recognizable request.
-const DETECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a client of an unknown protocol has to send its first byte.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long that client has to complete a recognizable request, including any TLS handshake.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(3);
 const MYSQL_PORT: u16 = 3306;
 /// The first byte of every LDAP message: a BER `SEQUENCE` (RFC 4511, section 4.1.1).
 const LDAP_MESSAGE: u8 = 0x30;
@@ -48,7 +50,9 @@ pub async fn reject_client<S: ByteStream + 'static>(
         let protocol = match protocol {
             Some(protocol) => protocol,
             None if target_port == MYSQL_PORT => Protocol::Login(LoginProtocol::Mysql),
-            None => guess_protocol(*client.fill_buf().await.ok()?.first()?)?,
+            None => {
+                guess_protocol(*timeout(FIRST_BYTE_TIMEOUT, client.fill_buf()).await.ok()?.ok()?.first()?)?
+            }
         };
         match protocol {
             Protocol::Login(login) => frontend_for(login).prepare_rejection(&mut client, rejection).await,
@@ -128,7 +132,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn client_of_a_tcp_resource_gets_an_error_only_in_a_recognized_protocol() {
         let cases: [(&str, u16, &[u8], &[u8]); 11] = [
-            ("PostgreSQL", 1, b"\0\0\0\x08\x04\xd2\x16\x2f\0\0\0\x10\0\x03\0\0user\0a\0\0", b"NE"),
+            ("PostgreSQL", 1, b"\0\0\0\x08\x04\xd2\x16\x30\0\0\0\x10\0\x03\0\0user\0a\0\0", b"NE"),
             ("MySQL", 3306, b"", b"\x0c\0\0\0\xff"),
             ("LDAP", 1, b"\x30\x0c\x02\x01\x01\x60\x07\x02\x01\x03\x04\0\x80\0", b"\x30"),
             ("HTTP/1.1", 1, b"GET / HTTP/1.1\r\n\r\n", b"HTTP/1.1 403 no  token\r\n"),

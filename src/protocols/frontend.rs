@@ -91,9 +91,11 @@ pub trait Frontend: Debug + Send + Sync {
         gateway: &dyn FrontendContext,
     ) -> Result<Option<Box<dyn AgentSession>>, HandshakeError>;
 
-    /// Reads as much of a login as the protocol requires before an error, declining TLS, and returns the
-    /// encoded `rejection`. Returns `None` if the client does not speak this protocol. `warren connect` uses
-    /// this when it cannot open a session, and sets the timeout.
+    /// Reads as much of a login as the protocol requires before an error, and returns the encoded
+    /// `rejection`, which is empty if it had to be sent over TLS.
+    ///
+    /// Returns `None` if the client does not speak this protocol. `warren connect` uses this when it cannot
+    /// open a session, and sets the timeout.
     async fn prepare_rejection(&self, client: &mut DynStream, rejection: &Rejection) -> Option<Bytes>;
 }
 

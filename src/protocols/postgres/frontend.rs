@@ -1,10 +1,15 @@
 //! The gateway's side of a PostgreSQL login.
 
-use std::{sync::OnceLock, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
+use rustls::{ServerConfig, crypto::aws_lc_rs, pki_types::PrivatePkcs8KeyDer};
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
+use tokio_rustls::TlsAcceptor;
 use warren_net::tls::{TlsStream, channel_binding};
 
 use super::{
@@ -108,8 +113,18 @@ impl Frontend for PostgresFrontend {
     }
 
     async fn prepare_rejection(&self, mut client: &mut DynStream, rejection: &Rejection) -> Option<Bytes> {
-        let is_login = matches!(read_startup(&mut client).await, Ok(FirstPacket::Startup(_)));
-        is_login.then(|| encode_rejection(rejection))
+        for _ in 0..MAX_STARTUP_PACKETS {
+            match read_first_packet(&mut client).await.ok()? {
+                FirstPacket::Startup(_) => return Some(encode_rejection(rejection)),
+                FirstPacket::GssEncRequest => client.write_all(b"N").await.ok()?,
+                FirstPacket::SslRequest => {
+                    reject_over_tls(client, &encode_rejection(rejection)).await?;
+                    return Some(Bytes::new());
+                }
+                FirstPacket::CancelRequest(_) => break,
+            }
+        }
+        None
     }
 }
 
@@ -155,6 +170,24 @@ async fn negotiate_tls(
         }
     }
     Err(ClientLoginError::ExpectedPassword.into())
+}
+
+/// Accepts an `SSLRequest` with a throwaway certificate, and answers the startup message with `error`. Clients
+/// with `sslmode=require` show no error that arrives without TLS. No password is requested.
+async fn reject_over_tls(client: &mut DynStream, error: &[u8]) -> Option<()> {
+    let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).ok()?;
+    let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
+    let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .ok()?
+        .with_no_client_auth()
+        .with_single_cert(vec![identity.cert.der().clone()], key.into())
+        .ok()?;
+    client.write_all(b"S").await.ok()?;
+    let mut stream = TlsAcceptor::from(Arc::new(config)).accept(client).await.ok()?;
+    read_first_packet(&mut stream).await.ok()?;
+    stream.write_all(error).await.ok()?;
+    stream.shutdown().await.ok()
 }
 
 /// Reads a startup message or a `CancelRequest`, and declines encryption because the stream already has it.

@@ -30,13 +30,16 @@ const STABLE_PORT_RANGE: std::ops::Range<u16> = 20_000..30_000;
 /// Delay after a failed accept, such as when the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// Stands for no generation, so that the next session waits for the gateway's response.
+const UNCONFIRMED: u64 = u64::MAX;
+
 /// What the connections to one local port have in common.
 struct ForwardedPort {
     tunnel: ClientTunnel,
     resource: String,
     protocol: Option<Protocol>,
     target_port: u16,
-    /// The latest [generation](ClientTunnel::generation) in which the resource was known to be allowed.
+    /// The latest [generation](ClientTunnel::generation) in which a session was opened, or [`UNCONFIRMED`].
     allowed_generation: AtomicU64,
 }
 
@@ -64,7 +67,12 @@ pub(super) async fn listen_and_forward(
         resource: endpoint.resource.clone(),
         protocol: endpoint.parsed_protocol(),
         target_port: endpoint.port,
-        allowed_generation: AtomicU64::new(0),
+        // The gateway itself reports errors in the other protocols.
+        allowed_generation: AtomicU64::new(if endpoint.parsed_protocol().is_some() {
+            0
+        } else {
+            UNCONFIRMED
+        }),
     });
     for listener in listeners {
         let port = port.clone();
@@ -131,6 +139,7 @@ impl ForwardedPort {
                         && let Err(error) = response.await
                         && !matches!(error, OpenError::Reset(_))
                     {
+                        self.allowed_generation.store(UNCONFIRMED, Relaxed);
                         print_stderr(format_args!("{resource}: {}", describe_open_error(&error)));
                         return true;
                     }
@@ -163,7 +172,8 @@ impl ForwardedPort {
     }
 
     /// Opens a session. Forwarding normally starts without waiting for the gateway's response, which is then
-    /// returned. After the token has changed, this waits for it, so that a client can be told about a denial.
+    /// returned. At first, after a failure and after the token has changed, this waits for it, so that the
+    /// client can be told why it gets no session.
     async fn open(&self) -> Result<(SessionStream, Option<PendingOpen>), CliError> {
         let (session, response) = self.tunnel.open(&self.resource).await?;
         let generation = self.tunnel.generation();
