@@ -93,6 +93,12 @@ pub(super) fn embeds_credential(text: &str) -> bool {
     EMBEDDED.is_match(text)
 }
 
+/// Whether `account`, the `USER:PASSWORD` before an `@`, has so short a password that the `@` is probably part of
+/// it, as in `svc:P@ss/word`. What follows must then not be taken for a host or a domain.
+pub(super) fn ends_within_password(account: &str) -> bool {
+    account.split_once(':').is_some_and(|(_, password)| (1..MIN_SECRET_LEN).contains(&password.len()))
+}
+
 /// Whether `text` has a run of six or more letters and digits that includes a digit.
 fn looks_random(text: &str) -> bool {
     let mut runs = text.split(|c: char| !c.is_ascii_alphanumeric());

@@ -184,10 +184,16 @@ fn malformed_input_is_reported_with_its_line() {
 }
 
 #[test]
-fn end_of_an_ntlm_password_is_not_taken_for_the_domain() {
-    let output =
-        all_output(&EVERY_PROFILE.replace("web:$PW@PLANT/ws", "svc:P@ssw0rd").replace("$PW", "swordfish"));
-    assert!(output.contains("`auth` is ambiguous") && !output.contains("ssw0rd"), "{output}");
+fn end_of_a_password_is_not_taken_for_a_domain_or_a_host() {
+    for (from, to) in [
+        ("web:$PW@PLANT/ws", "svc:P@zzw0rd"),
+        ("web:$PW@PLANT/ws", "svc:P@zz/word"),
+        ("parts:$PW@my.plant.example:3307/parts", "svc:P@zz/word"),
+        ("parts:$PW@", "svc:P@zz/word@"),
+    ] {
+        let output = all_output(&EVERY_PROFILE.replace(from, to).replace("$PW", "swordfish"));
+        assert!(output.contains("is ambiguous") && !output.contains("zz"), "{to}: {output}");
+    }
 }
 
 #[test]

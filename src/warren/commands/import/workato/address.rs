@@ -4,7 +4,7 @@ use percent_encoding::percent_decode_str;
 use warren_core::destination::Target;
 
 use crate::commands::import::{
-    credentials::is_secret_key,
+    credentials::{ends_within_password, is_secret_key},
     source::{ImportError, SourceNode},
 };
 
@@ -48,10 +48,10 @@ impl ServerUrl {
             let may_have_at_sign = is_secret_key(key) || key.to_ascii_lowercase().contains("user");
             key.contains('@') || (value.contains('@') && (!may_have_at_sign || authority.contains('@')))
         };
-        if path.contains('@') || parameters.iter().any(is_misplaced) {
+        let (account, servers) = authority.rsplit_once('@').unwrap_or(("", authority));
+        if path.contains('@') || ends_within_password(account) || parameters.iter().any(is_misplaced) {
             return Err(node.unsupported("the URL is ambiguous; percent-encode or remove its credentials"));
         }
-        let (account, servers) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (user, password) = account.split_once(':').unwrap_or((account, ""));
         for (key, value) in [("user", user), ("password", password)] {
             if !value.is_empty() {

@@ -9,7 +9,7 @@ use super::{
     check_name, forwarded,
 };
 use crate::commands::import::{
-    credentials::embeds_credential,
+    credentials::{embeds_credential, ends_within_password},
     plan::SecretToSeal,
     source::{HIDDEN_KEY, ImportError, SourceNode},
 };
@@ -186,7 +186,7 @@ pub(super) fn ntlm(translator: &mut Translator, profile: &SourceNode) -> Result<
     let (account, realm) =
         auth.rsplit_once('@').unwrap_or(if auth.contains(':') { (auth, "") } else { ("", auth) });
     // Without a workstation, what looks like the domain may be the end of the password.
-    if account.contains([':', '@']) && !realm.contains('/') {
+    if (account.contains([':', '@']) && !realm.contains('/')) || ends_within_password(account) {
         return Err(profile.unsupported("`auth` is ambiguous; set `username` and `password` separately"));
     }
     let account_user = account.split(':').next().filter(|user| !user.is_empty());
