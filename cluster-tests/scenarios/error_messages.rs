@@ -8,7 +8,7 @@ use std::{
 };
 
 use warren_testkit::{
-    MariaDb, Postgres, Site, SqlClient, SqlServer, eventually, http_app, mysql_client, poll_until,
+    MariaDb, Postgres, Site, SqlClient, SqlServer, caller, eventually, http_app, mysql_client, poll_until,
     requirements::{Requirement, require},
     target,
 };
@@ -16,6 +16,7 @@ use warren_testkit::{
 use super::http_resources::{create_caller_token, curl};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
+const CLIENTS: [&str; 8] = ["postgres", "mysql", "sqlserver", "ldap", "http", "head", "tunnel", "connect"];
 const ANY_SERVER: [&str; 4] = ["--for", "127.0.0.1:1024-65535", "--min-tls", "require"];
 
 /// A site with one agent, and the messages that were not as expected.
@@ -27,9 +28,13 @@ struct ErrorFixture {
 
 impl ErrorFixture {
     fn start() -> Self {
+        Self::with_agent_config("egress: {deny: ['127.0.0.9']}\n")
+    }
+
+    fn with_agent_config(text: &str) -> Self {
         let mut site = Site::builder().gateway_config("agent_wait_timeout: 1s\n").start();
         let (key, config) = (site.site_key(), site.path("errors.yaml"));
-        fs::write(&config, "egress: {deny: ['127.0.0.9']}\n").unwrap();
+        fs::write(&config, text).unwrap();
         site.add_agent("a1", &["--site-key", &key, "--config", config.to_str().unwrap()]);
         site.wait_for_members(1);
         let token = create_caller_token(&site, "etl", "site/*");
@@ -175,7 +180,7 @@ fn main_message_has_the_cause_hop_resource_and_session_id() {
 
     let (closed, login) = (target::refusing().to_string(), "user=app,password=secret:pw");
     let mut resources = Vec::new();
-    for client in ["postgres", "mysql", "sqlserver", "ldap", "http", "head", "tunnel", "connect"] {
+    for client in CLIENTS {
         let settings = if matches!(client, "http" | "head") { "tls=off" } else { login };
         let refused = format!("on agent a1: {closed} refused the connection");
         resources.push((client, fixture.check_resource(client, "refused", &closed, settings, &[&refused])));
@@ -252,6 +257,37 @@ fn main_message_has_the_cause_hop_resource_and_session_id() {
         if !message.contains("invalid token (Warren gateway: invalid_token)") {
             fixture.mismatches.push(format!("{client}-invalid: {message}"));
         }
+    }
+    fixture.finish();
+}
+
+#[test]
+#[ignore = "needs psql, mariadb, ldapsearch and curl"]
+fn dns_failures_timeouts_and_limits_are_named() {
+    require(&["psql", "mariadb", "ldapsearch", "curl"].map(Requirement::Program));
+    let mut fixture = ErrorFixture::with_agent_config("dial_timeout: 200ms\nlimits: {sessions: 4}\n");
+    let (unknown, silent) = ("db.invalid:1234", target::black_hole().to_string());
+    fixture.site.set_secret("pw", "any", &[&ANY_SERVER[..], &["--for", unknown]].concat()).assert_success();
+    let mut resources = Vec::new();
+    for client in CLIENTS {
+        let settings =
+            if matches!(client, "http" | "head") { "tls=off" } else { "user=app,password=secret:pw" };
+        fixture.check_resource(
+            client,
+            "dns",
+            unknown,
+            settings,
+            &["failed to resolve `db.invalid`", "dns_failed"],
+        );
+        let expected = [silent.as_str(), "timed out after", "agent: timeout"];
+        resources.push((client, fixture.check_resource(client, "timeout", &silent, settings, &expected)));
+    }
+    let echo = fixture.site.create_resource("echo", target::echo());
+    let _open = [(); 4].map(|()| eventually("a session opens", TIMEOUT, || caller::open_echo(echo).ok()));
+    for (client, address) in resources {
+        let name = format!("{client}-timeout");
+        let message = fixture.message(client, &name, address, &fixture.token);
+        fixture.check(&format!("{client}-limit"), &message, &["session limit", "agent: busy", &name], true);
     }
     fixture.finish();
 }
