@@ -290,7 +290,7 @@ mod tests {
     #[test]
     fn checkpoint_is_served_only_while_the_agent_is_behind_and_has_no_quorum() {
         let mut newer = GroupState::default();
-        newer.lineage.record(warren_core::state::RequestId(1));
+        newer.lineage.record(warren_core::state::RequestId(1), 1);
         newer.revision = 7;
         let acknowledged = Bytes::from(newer.export_config().to_bytes());
         newer.revision = 8;

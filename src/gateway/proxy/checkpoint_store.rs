@@ -117,8 +117,8 @@ pub async fn update(registry: &Registry, store: &Store, group: GroupId) -> Resul
     result
 }
 
-/// Waits until the committed change `request`, which was made after version number `after`, is in the store's
-/// checkpoint. Returns `false` if it is not there in time, in which case the change may have been lost.
+/// Waits until the store's checkpoint has the change by which `request` produced `revision`, after version
+/// number `after`. Returns `false` if it is not there in time, in which case the change may have been lost.
 ///
 /// A commit is not proof enough, because a clone of a voter lets Raft form two quorums. Each checkpoint
 /// includes the previous one, so only one of their histories is acknowledged. If the store is not writable, or
@@ -128,17 +128,18 @@ pub async fn wait_until_saved(
     store: &Store,
     group: GroupId,
     request: RequestId,
+    revision: Revision,
     after: u64,
 ) -> bool {
     let (deadline, mut changes) = (Instant::now() + SAVE_TIMEOUT, registry.watch_group(group));
     let is_saved = || {
         let stored = registry.stored_checkpoint(group);
-        stored.is_some_and(|stored| stored.checkpoint.lineage.includes_request(request, after))
+        stored.is_some_and(|stored| stored.checkpoint.lineage.includes_request(request, revision, after))
     };
     while !is_saved() {
         let status = registry.checkpoint_status(group);
         let has_change = |view: &Snapshot| {
-            view.config.lineage.includes_request(request, after) && status.is_up_to_date(view)
+            view.config.lineage.includes_request(request, revision, after) && status.is_up_to_date(view)
         };
         if status.agreed.as_deref().is_some_and(has_change) {
             match timeout_at(deadline, update(registry, store, group)).await {

@@ -10,9 +10,9 @@
 //! faults and the network delays, but not the members' random timers or tokio's branch order. A failing seed
 //! may therefore need several runs to fail again.
 //!
-//! Under all faults, no two edits are acknowledged with one revision, and no acknowledged edit is lost. Raft's
-//! own guarantees are checked too, until a fault breaks its assumptions: all members or the only voter are
-//! rolled back, or a member is cloned.
+//! Under all faults, no two edits are acknowledged with one revision, and no acknowledged edit is lost unless
+//! every copy of it is rolled back. Raft's own guarantees are checked too, until a fault breaks its
+//! assumptions: all members or the only voter are rolled back, or a member is cloned.
 //!
 //! Other tests cover TLS, the writer thread and the real database file (`store/tests/crash.rs`).
 

@@ -11,7 +11,7 @@ const ACKNOWLEDGED: u64 = 20;
 fn lineage(requests: impl IntoIterator<Item = u64>) -> ConfigLineage {
     let mut lineage = ConfigLineage::default();
     for request in requests {
-        lineage.record(RequestId(request.into()));
+        lineage.record(RequestId(request.into()), 1);
     }
     lineage
 }

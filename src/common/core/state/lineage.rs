@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use super::RequestId;
+use super::{RequestId, Revision};
 
 /// How many versions a group's state remembers.
 const MAX_VERSIONS: usize = 256;
@@ -20,7 +20,9 @@ pub const MAX_REPORTED_VERSIONS: usize = 32;
 pub struct ConfigVersion {
     /// Greater than the number of every change that came before.
     pub number: u64,
-    /// Tells changes with the same number apart. See [`RequestId::stamp`].
+    /// Tells changes with the same number apart. The upper half is a hash of the request and the revision
+    /// that it produced. The lower half is a hash of the earlier versions, because a retried request can be
+    /// applied in two diverged histories.
     pub stamp: u64,
 }
 
@@ -44,10 +46,11 @@ impl ConfigLineage {
         version.number <= self.forgotten || self.versions.contains(&version)
     }
 
-    /// Returns whether the config includes the change that `request` made some time after version number
-    /// `after`.
-    pub fn includes_request(&self, request: RequestId, after: u64) -> bool {
-        self.forgotten > after || self.versions.iter().any(|version| version.stamp == request.stamp())
+    /// Returns whether the config includes the change by which `request` produced `revision`, some time after
+    /// version number `after`.
+    pub fn includes_request(&self, request: RequestId, revision: Revision, after: u64) -> bool {
+        let hash = request_hash(request, revision);
+        self.forgotten > after || self.versions.iter().any(|version| version.stamp >> 32 == hash)
     }
 
     /// Returns the latest [`MAX_REPORTED_VERSIONS`] versions.
@@ -58,10 +61,11 @@ impl ConfigLineage {
         recent
     }
 
-    /// Records the change that `request` makes, and returns its version.
-    pub fn record(&mut self, request: RequestId) -> ConfigVersion {
-        let version =
-            ConfigVersion { number: self.latest().number.saturating_add(1), stamp: request.stamp() };
+    /// Records the change by which `request` produces `revision`, and returns its version.
+    pub fn record(&mut self, request: RequestId, revision: Revision) -> ConfigVersion {
+        let ancestry = hash32(self.versions.iter().map(|version| version.stamp));
+        let stamp = request_hash(request, revision) << 32 | ancestry;
+        let version = ConfigVersion { number: self.latest().number.saturating_add(1), stamp };
         self.versions.push_back(version);
         self.keep_latest(MAX_VERSIONS);
         version
@@ -83,11 +87,18 @@ impl ConfigLineage {
     }
 }
 
-impl RequestId {
-    /// Returns the stamp of the [`ConfigVersion`] that this request creates.
-    pub const fn stamp(self) -> u64 {
-        (self.0 >> 64) as u64 ^ self.0 as u64
-    }
+fn request_hash(request: RequestId, revision: Revision) -> u64 {
+    hash32([(request.0 >> 64) as u64, request.0 as u64, revision])
+}
+
+/// Returns a 32-bit multiplicative hash (Knuth, TAOCP volume 3, section 6.4). It is part of the replicated
+/// state, so it must be the same in every build, which the standard library's hashers do not promise.
+fn hash32(words: impl IntoIterator<Item = u64>) -> u64 {
+    const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+    words
+        .into_iter()
+        .fold(GOLDEN_RATIO, |hash, word| (hash.rotate_left(29) ^ word).wrapping_mul(GOLDEN_RATIO))
+        >> 32
 }
 
 impl From<(u64, u64)> for ConfigVersion {

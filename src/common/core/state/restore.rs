@@ -104,7 +104,7 @@ impl PortableConfig {
             return other.clone();
         }
         let mut merged = self.merge_entries(other);
-        merged.lineage.record(request);
+        merged.lineage.record(request, merged.revision);
         merged
     }
 
@@ -202,7 +202,7 @@ impl GroupState {
         }
         merged.members.retain(|id, _| !self.departed.contains(id));
         let config = self.import_all_but_config(merged);
-        self.lineage.record(proposal.request);
+        self.lineage.record(proposal.request, self.revision + 1);
         for id in self.members.keys().copied().collect::<BTreeSet<_>>() {
             self.apply_saved_settings(id);
         }
@@ -226,7 +226,8 @@ impl GroupState {
 
     /// Records the version of a change from the current config to `config`.
     pub(super) fn record_config_version(&mut self, config: &GroupConfig, request: RequestId) {
-        let (version, versions) = (self.lineage.record(request), &mut self.entry_versions);
+        let revision = self.revision + Revision::from(*config != self.config);
+        let (version, versions) = (self.lineage.record(request, revision), &mut self.entry_versions);
         versions.resources.retain(|name, _| config.resources.contains_key(name));
         for (name, resource) in &config.resources {
             if self.config.resources.get(name) != Some(resource) {
@@ -243,7 +244,7 @@ impl GroupState {
 
     /// Records the version of a change that has stored or deleted a secret.
     pub(super) fn record_secret_version(&mut self, name: &Name, request: RequestId) {
-        self.entry_versions.secrets.insert(name.clone(), self.lineage.record(request));
+        self.entry_versions.secrets.insert(name.clone(), self.lineage.record(request, self.revision));
         self.entry_versions.secrets.retain(|name, _| self.secrets.contains_key(name));
     }
 
@@ -254,9 +255,9 @@ impl GroupState {
                 MemberSettings { admin_state: member.admin_state, weight: member.weight, tier: member.tier };
             self.entry_versions
                 .members
-                .insert(id, Versioned { version: self.lineage.record(request), value });
+                .insert(id, Versioned { version: self.lineage.record(request, self.revision), value });
         } else if self.entry_versions.members.remove(&id).is_some() {
-            self.lineage.record(request);
+            self.lineage.record(request, self.revision);
         }
     }
 

@@ -121,7 +121,7 @@ impl ScopedApi {
         let before = agreed.max(status.acknowledged().number);
         let (id, epoch, revision) = self.commit(group, actor, command).await?;
         if !needs_checkpoint
-            || checkpoint_store::wait_until_saved(registry, store, group.id, id, before).await
+            || checkpoint_store::wait_until_saved(registry, store, group.id, id, revision, before).await
         {
             // This comes last, because a later epoch may have merged the change from a history that had lost.
             epoch_fence::acknowledge(store, group.id, epoch, revision).await?;

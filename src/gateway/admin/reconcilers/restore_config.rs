@@ -198,7 +198,8 @@ async fn report_restore(
             let agreed =
                 registry.checkpoint_status(group).agreed.filter(|agreed| status.is_up_to_date(agreed));
             if let Some(agreed) = agreed {
-                return !agreed.config.lineage.versions.iter().any(|version| version.stamp == id.stamp());
+                // With `u64::MAX`, only a version that is still listed counts.
+                return !agreed.config.lineage.includes_request(id, revision, u64::MAX);
             }
             if changes.changed().await.is_err() {
                 return false;

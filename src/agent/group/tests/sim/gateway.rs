@@ -24,7 +24,7 @@ use warren_core::{
     group_view::{GroupView, MembershipRole},
     id::{AgentId, GroupId},
     quorum_view::{AgentReport, QuorumView, VoterSet},
-    state::{ConfigVersion, GroupState, RequestId, Revision},
+    state::{ConfigLineage, ConfigVersion, GroupState, RequestId, Revision},
 };
 use warren_identity::TokenKey;
 
@@ -141,16 +141,23 @@ impl SimGateway {
     }
 
     /// Returns whether a committed edit is safe enough to be acknowledged.
-    pub(super) fn is_saved(&self, edit: u64) -> bool {
+    pub(super) fn is_saved(&self, edit: u64, revision: Revision) -> bool {
         let (model, request) = (self.state.lock(), RequestId(edit.into()));
         let voters = &model.quorum_view.voter_set().voters;
         let responding = model.reports.iter().filter(|view| voters.contains(&view.me)).count();
-        let is_reported = model
-            .reports
-            .iter()
-            .any(|view| view.state.lineage.includes_request(request, 0) && model.is_up_to_date(view));
-        model.checkpoint.as_ref().is_some_and(|(stored, _)| stored.lineage.includes_request(request, 0))
+        let is_reported = model.reports.iter().any(|view| {
+            view.state.lineage.includes_request(request, revision, 0) && model.is_up_to_date(view)
+        });
+        model
+            .checkpoint
+            .as_ref()
+            .is_some_and(|(stored, _)| stored.lineage.includes_request(request, revision, 0))
             || is_reported && responding <= voters.len() / 2
+    }
+
+    /// Returns the lineage of the stored checkpoint.
+    pub(super) fn saved_lineage(&self) -> ConfigLineage {
+        self.state.lock().stored().map(|stored| stored.lineage.clone()).unwrap_or_default()
     }
 
     /// Returns the trust update for `agent`, or `None` if its uplink is cut.

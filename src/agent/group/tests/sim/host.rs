@@ -265,7 +265,7 @@ impl SimHost {
     async fn is_acknowledged(&self, epoch: u64, edit: u64, revision: Revision) -> bool {
         let gateway = &self.site.gateway;
         let is_saved = async {
-            while !gateway.is_saved(edit) {
+            while !gateway.is_saved(edit, revision) {
                 sleep(Duration::from_millis(20)).await;
             }
         };

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use warren_core::{
     group_view::GroupView,
     id::AgentId,
-    state::{GroupState, MAX_HISTORY_ENTRIES, RequestId, Revision},
+    state::{ConfigLineage, GroupState, MAX_HISTORY_ENTRIES, RequestId, Revision},
 };
 
 /// Clients pause at this revision until the faults end, so that the final history has every edit.
@@ -27,6 +27,7 @@ struct ObservedHistory {
     highest_revision: Revision,
     highest_acknowledged: Revision,
     reads: u64,
+    edits_without_copy: u64,
     have_faults_ended: bool,
     has_recovered: bool,
     /// A fault has broken Raft's assumptions, so the members' logs may contradict each other.
@@ -76,10 +77,13 @@ impl Oracle {
         let mut observed = self.0.lock();
         let begun = observed.edits[&edit];
         if let EditOutcome::Acknowledged(revision) = outcome {
-            if revision <= begun.floor || observed.edits.values().any(|other| other.outcome == outcome) {
-                observed
-                    .violation
-                    .get_or_insert(format!("two writers: edit {edit} repeats revision {revision}"));
+            let twin =
+                observed.edits.iter().find(|(_, other)| other.outcome == outcome).map(|(twin, _)| *twin);
+            if revision <= begun.floor || twin.is_some() {
+                observed.violation.get_or_insert(format!(
+                    "two writers: edit {edit} repeats revision {revision} of edit {twin:?}, and began at {}",
+                    begun.floor
+                ));
             }
             observed.highest_acknowledged = observed.highest_acknowledged.max(revision);
             observed.has_recovered |= begun.began_after_faults;
@@ -93,6 +97,22 @@ impl Oracle {
 
     pub(super) fn allow_forks(&self) {
         self.0.lock().may_fork = true;
+    }
+
+    /// Records that every member is rolled back. An edit that was acknowledged while no majority reported to
+    /// the gateway is not in the checkpoint (`saved`) yet, so it has no copy left.
+    pub(super) fn forget_edits_not_in(&self, saved: &ConfigLineage) {
+        let observed = &mut *self.0.lock();
+        observed.highest_acknowledged = 0;
+        for (edit, ObservedEdit { outcome, .. }) in &mut observed.edits {
+            let EditOutcome::Acknowledged(revision) = *outcome else { continue };
+            if saved.includes_request(RequestId((*edit).into()), revision, 0) {
+                observed.highest_acknowledged = observed.highest_acknowledged.max(revision);
+            } else {
+                *outcome = EditOutcome::Unknown;
+                observed.edits_without_copy += 1;
+            }
+        }
     }
 
     /// Returns the lowest revision that a linearizable read starting now may return.
@@ -182,7 +202,7 @@ impl Oracle {
                     acknowledged += 1;
                     // A restored edit is in the lineage, but not in the history.
                     let is_missing = found != Some(&revision) && revision >= oldest && !observed.may_fork;
-                    if is_missing || !state.lineage.includes_request(RequestId((*edit).into()), 0) {
+                    if is_missing || !state.lineage.includes_request(RequestId((*edit).into()), revision, 0) {
                         return Err(format!(
                             "edit {edit} was acknowledged as revision {revision}, and is {found:?}"
                         ));
@@ -195,7 +215,10 @@ impl Oracle {
             }
         }
         let (edits, reads, terms) = (observed.edits.len(), observed.reads, observed.leaders.len());
-        Ok(format!("{acknowledged} of {edits} edits acknowledged, {reads} reads, {terms} terms"))
+        let lost = observed.edits_without_copy;
+        Ok(format!(
+            "{acknowledged} of {edits} edits acknowledged, {lost} without a copy, {reads} reads, {terms} terms"
+        ))
     }
 }
 

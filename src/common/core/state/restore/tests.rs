@@ -50,9 +50,23 @@ fn request_is_recognized_only_in_its_own_history() {
     assert_eq!(forks.each_ref().map(|fork| fork.revision), [2, 2, 1]);
     for (own, fork) in (2..).zip(&forks) {
         let included: Vec<_> =
-            (2..=4).filter(|id| fork.lineage.includes_request(RequestId(*id), 1)).collect();
+            (2..=4).filter(|id| fork.lineage.includes_request(RequestId(*id), fork.revision, 1)).collect();
         assert_eq!(included, [own]);
     }
+}
+
+#[test]
+fn request_retried_in_diverged_histories_does_not_make_them_equal() {
+    let mut requests = Requests::default();
+    let base = requests.after(&GroupState::default(), &[put("db", 1)]);
+    let forks = [put("db", 2), put("db", 3), put("db", 1)].map(|edit| requests.after(&base, &[edit]));
+    let [first, second, third] = forks.map(|fork| Requests(9).after(&fork, &[put("web", 1)]));
+
+    assert_eq!(first.lineage.latest().number, second.lineage.latest().number);
+    assert!(!second.lineage.includes(first.lineage.latest()), "it lacks the edit before the retried one");
+    assert_eq!((first.revision, third.revision), (3, 2));
+    let confirms = |revision| third.lineage.includes_request(RequestId(10), revision, 1);
+    assert_eq!((confirms(2), confirms(3)), (true, false), "only its own revision is confirmed");
 }
 
 fn delete(name: &str) -> GroupCommand {
