@@ -8,11 +8,16 @@ use std::{
 
 use jiff::{SignedDuration, Timestamp};
 
-/// Formats a duration for a message: `250ms`, `5s`, `1h 30m`. Milliseconds are omitted from one minute up.
+/// Formats a duration for a message: `250ms`, `1.5s`, `5s`, `1h 30m`. Seconds are rounded to tenths, and
+/// fractions are omitted from one minute up.
 pub fn display_duration(duration: Duration) -> String {
     let millis = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
-    let millis = if millis < 60_000 { millis } else { millis - millis % 1_000 };
-    format!("{:#}", SignedDuration::from_millis(millis))
+    let tenths = millis.saturating_add(50) / 100;
+    match millis {
+        ..1_000 => format!("{:#}", SignedDuration::from_millis(millis)),
+        1_000..60_000 if tenths % 10 != 0 => format!("{}.{}s", tenths / 10, tenths % 10),
+        _ => format!("{:#}", SignedDuration::from_secs(tenths / 10)),
+    }
 }
 
 /// Formats a time for a message as RFC 3339 in UTC, truncated to seconds.
@@ -79,6 +84,8 @@ mod tests {
     #[test]
     fn durations_are_formatted_with_units() {
         assert_eq!(display_duration(Duration::from_micros(250_900)), "250ms");
+        assert_eq!(display_duration(Duration::from_millis(1_500)), "1.5s");
+        assert_eq!(display_duration(Duration::from_millis(1_981)), "2s");
         assert_eq!(display_duration(Duration::from_secs(5)), "5s");
         assert_eq!(display_duration(Duration::from_secs(5_400)), "1h 30m");
         assert_eq!(display_duration(Duration::from_millis(90_400)), "1m 30s");
