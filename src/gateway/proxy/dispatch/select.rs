@@ -2,7 +2,7 @@
 
 use std::{
     ops::ControlFlow::{self, Break, Continue},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use tokio::{sync::watch, time::timeout_at};
@@ -17,6 +17,10 @@ use crate::{
     registry::{ChosenAgent, GroupEntry, RouteRequest, RouteResult},
     sessions::SessionFailure,
 };
+
+/// How long a session waits for a resource that the connected agents have not reported. It may have just been
+/// created through a peer gateway.
+const UNKNOWN_RESOURCE_WAIT: Duration = Duration::from_millis(500);
 
 /// Where a session goes.
 pub(super) enum SelectedRoute {
@@ -50,6 +54,7 @@ impl DispatcherInner {
         }
         let mut may_try_peers = may_forward;
         let mut declined = None;
+        let mut unknown_since: Option<tokio::time::Instant> = None;
         loop {
             changes.mark_unchanged();
             peer_connected.mark_unchanged();
@@ -69,6 +74,8 @@ impl DispatcherInner {
             // An unknown resource is conclusive only while agents are connected. Otherwise, the view may be
             // stale.
             let is_conclusive = no_agent.failure == SessionFailure::UnknownResource && group.has_tunnels();
+            unknown_since = is_conclusive.then(|| unknown_since.unwrap_or_else(tokio::time::Instant::now));
+            let until = unknown_since.map_or(until, |since| until.min(since + UNKNOWN_RESOURCE_WAIT));
             let is_draining = self.shutdown.drain.is_cancelled();
             let mut wake = until;
             if may_forward && !is_conclusive {

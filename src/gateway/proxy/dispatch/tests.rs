@@ -19,8 +19,12 @@ struct DispatchFixture {
 
 impl DispatchFixture {
     fn new() -> Self {
+        Self::with_agent_wait_timeout(Duration::from_millis(400))
+    }
+
+    fn with_agent_wait_timeout(agent_wait_timeout: Duration) -> Self {
         let (registry, sessions) = (Registry::default(), SessionLog::default());
-        let limits = DispatchLimits { agent_wait_timeout: Duration::from_millis(400), ..Default::default() };
+        let limits = DispatchLimits { agent_wait_timeout, ..Default::default() };
         let dispatcher = Dispatcher::new(
             registry.clone(),
             Default::default(),
@@ -239,17 +243,12 @@ async fn caller_is_reset_without_agent_or_resource() {
     let fixture = DispatchFixture::new();
     assert!(round_trip(fixture.connect_caller().await, "hello").await.is_err());
     assert_eq!(fixture.first_record().await.outcome.as_str(), "no_agent_available");
-    let (fixture, _members) = DispatchFixture::with_agents(&[echo_handler]).await;
-    let (client, accepted) = tcp_pair().await;
-    let from = accepted.peer_addr().unwrap();
-    let resource_key = ResourceKey { group: test_group_id(), resource: name("nothing") };
-    fixture.dispatcher.spawn_tcp_session(
-        accepted,
-        from,
-        resource_key,
-        SessionMeters::for_group("site".into()),
-    );
-    assert!(round_trip(client, "hello").await.is_err());
+    // A connected agent settles that there is no such resource, so the caller does not wait for another.
+    let fixture = DispatchFixture::with_agent_wait_timeout(Duration::from_secs(3_600));
+    let member = connect_agent(&fixture.registry, 1, echo_handler).await;
+    fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &["other"]));
+    let response = round_trip(fixture.connect_caller().await, "hello");
+    assert!(tokio::time::timeout(Duration::from_secs(60), response).await.unwrap().is_err());
     assert_eq!(fixture.first_record().await.outcome.as_str(), "unknown_resource");
 }
 
