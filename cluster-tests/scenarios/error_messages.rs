@@ -279,7 +279,8 @@ fn dns_failures_timeouts_and_limits_are_named() {
             settings,
             &["failed to resolve `db.invalid`", "dns_failed"],
         );
-        let expected = [silent.as_str(), "timed out after", "agent: timeout"];
+        let status = if matches!(client, "head" | "connect") { "504 Gateway Timeout" } else { "" };
+        let expected = [silent.as_str(), "timed out after", "agent: timeout", status];
         resources.push((client, fixture.check_resource(client, "timeout", &silent, settings, &expected)));
     }
     let echo = fixture.site.create_resource("echo", target::echo());

@@ -12,10 +12,11 @@
 //! and [`is_retryable`] allows it, the request is retried on another.
 
 use hyper::{
-    HeaderMap, Method, Version,
+    HeaderMap, Method, StatusCode, Version,
     header::{self, HeaderName},
     http::{HeaderValue, request},
 };
+use warren_tunnel::OpenResult;
 
 mod auth_header_token;
 mod browser_policy;
@@ -52,8 +53,17 @@ pub const ERROR_HEADER: HeaderName = HeaderName::from_static("warren-error");
 
 /// Returns whether this status from a folder or a command is a failure that is logged and explained. Others,
 /// such as 404 and 412, are part of normal operation.
-pub fn is_service_failure(status: hyper::StatusCode) -> bool {
+pub fn is_service_failure(status: StatusCode) -> bool {
     status.is_server_error() || matches!(status.as_u16(), 400 | 403 | 413 | 423 | 429)
+}
+
+/// Returns the status for a session that did not reach its target (RFC 9110, section 15.6).
+pub const fn status_for_open_result(result: OpenResult) -> StatusCode {
+    match result {
+        OpenResult::Busy | OpenResult::Draining | OpenResult::MaxSessions => StatusCode::SERVICE_UNAVAILABLE,
+        OpenResult::Timeout => StatusCode::GATEWAY_TIMEOUT,
+        _ => StatusCode::BAD_GATEWAY,
+    }
 }
 
 /// Returns an error message as a header value. Anything but printable ASCII becomes `?`.

@@ -4,8 +4,13 @@
 use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use warren_tunnel::OpenResult;
 
-use crate::{caller_tunnel::encode_http_rejection, http::MAX_HEADERS, rejection::Rejection};
+use crate::{
+    caller_tunnel::encode_http_rejection,
+    http::{MAX_HEADERS, status_for_open_result},
+    rejection::Rejection,
+};
 
 const MAX_HEAD_LEN: usize = 8 * 1024;
 const HOP_BY_HOP: [&str; 4] = ["connection", "keep-alive", "proxy-authorization", "proxy-connection"];
@@ -39,16 +44,24 @@ impl ProxyProtocol {
     }
 
     /// Returns the reply that reports a failed connection. Only HTTP can carry the reason.
-    pub fn failure_reply(self, reason: &str) -> Vec<u8> {
+    pub fn failure_reply(self, result: OpenResult, reason: &str) -> Vec<u8> {
         match self {
-            // Host unreachable.
-            Self::Socks => vec![SOCKS_VERSION, 4, 0, 1, 0, 0, 0, 0, 0, 0],
+            Self::Socks => {
+                // RFC 1928, section 6: not allowed, connection refused, TTL expired, or host unreachable.
+                let code = match result {
+                    OpenResult::Denied => 2,
+                    OpenResult::Refused => 5,
+                    OpenResult::Timeout => 6,
+                    _ => 4,
+                };
+                vec![SOCKS_VERSION, code, 0, 1, 0, 0, 0, 0, 0, 0]
+            }
             Self::Http => {
-                let length = reason.len() + 1;
+                let (status, length) = (status_for_open_result(result), reason.len() + 1);
                 // After `CONNECT`, clients show only the status line.
                 let phrase = reason.replace(|character: char| !matches!(character, ' '..='~'), "?");
                 format!(
-                    "HTTP/1.1 502 Bad Gateway: {phrase}\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{reason}\n"
+                    "HTTP/1.1 {status}: {phrase}\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{reason}\n"
                 )
                 .into_bytes()
             }
@@ -99,7 +112,7 @@ pub async fn read_request(
         return Ok(None);
     }
     if !is_printable(&host) {
-        socket.write_all(&ProxyProtocol::Socks.failure_reply("")).await?;
+        socket.write_all(&ProxyProtocol::Socks.failure_reply(OpenResult::DnsFailed, "")).await?;
         return Ok(None);
     }
     Ok(Some((format!("{host}:{port}"), ProxyProtocol::Socks, Vec::new())))
@@ -188,6 +201,21 @@ mod tests {
             (strip_trailing_dot("shop.corp.:80"), strip_trailing_dot("a:1")),
             ("shop.corp:80".into(), "a:1".into())
         );
+    }
+
+    #[test]
+    fn failure_reply_has_the_code_for_its_cause() {
+        let cases = [
+            (OpenResult::Refused, 5, "502 Bad Gateway"),
+            (OpenResult::DnsFailed, 4, "502 Bad Gateway"),
+            (OpenResult::Busy, 4, "503 Service Unavailable"),
+            (OpenResult::Timeout, 6, "504 Gateway Timeout"),
+        ];
+        for (result, code, status) in cases {
+            assert_eq!(ProxyProtocol::Socks.failure_reply(result, "why")[1], code);
+            let response = String::from_utf8(ProxyProtocol::Http.failure_reply(result, "why")).unwrap();
+            assert!(response.starts_with(&format!("HTTP/1.1 {status}: why\r\n")), "{response}");
+        }
     }
 
     #[test]

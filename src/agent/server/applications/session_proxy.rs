@@ -424,6 +424,9 @@ impl RequestError {
             Self::Login(LoginFailure::NotAllowed(_)) => {
                 (StatusCode::BAD_GATEWAY, OpenResult::SecretNotAllowed.as_str())
             }
+            Self::Login(failure) if failure.open_result() == OpenResult::Timeout => {
+                (StatusCode::GATEWAY_TIMEOUT, "application")
+            }
             Self::Login(_) | Self::Upstream(_) | Self::Stale(_) => (StatusCode::BAD_GATEWAY, "application"),
         };
         let text = format!("upstream request to {upstream} failed: {self}\n");

@@ -141,7 +141,7 @@ impl CallerError {
             | Self::AmbiguousDatabase { .. }
             | Self::LoginUnsupported { .. }
             | Self::Upgrade(_) => StatusCode::BAD_REQUEST,
-            Self::OpenFailed(_) => StatusCode::BAD_GATEWAY,
+            Self::OpenFailed(error) => error.failure.http_status(),
             Self::Stopping | Self::TunnelLimit | Self::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
         }
     }

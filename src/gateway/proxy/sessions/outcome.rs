@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
+use warren_protocols::http::status_for_open_result;
 use warren_tunnel::{OpenResult, ResetReason};
 
 /// The state of a session, or how it ended.
@@ -53,6 +55,14 @@ impl SessionFailure {
             Self::Stopping => OpenResult::Draining,
             Self::NoAgent | Self::SessionLimit => OpenResult::Busy,
             Self::TunnelLost | Self::AgentTimeout | Self::CallerDisconnected => OpenResult::Internal,
+        }
+    }
+
+    /// Returns the status for the caller of an HTTP request, including `CONNECT`.
+    pub(crate) const fn http_status(self) -> StatusCode {
+        match self {
+            Self::AgentTimeout => StatusCode::GATEWAY_TIMEOUT,
+            _ => status_for_open_result(self.open_result()),
         }
     }
 

@@ -10,7 +10,7 @@ use tokio::{
 };
 use warren_protocols::frontend::send_rejection;
 use warren_protocols::local_proxy::{read_request, strip_trailing_dot};
-use warren_tunnel::{ResetReason, splice::splice};
+use warren_tunnel::{OpenResult, ResetReason, splice::splice};
 
 use super::tunnel::{ClientTunnel, client_rejection, describe_open_error, report_lost_session};
 use crate::{
@@ -53,14 +53,14 @@ async fn proxy_connection(tunnel: ClientTunnel, mut socket: TcpStream) {
     let destination = strip_trailing_dot(&destination);
     let opened = match tunnel.open(&destination).await {
         Ok((session, response)) => {
-            response.await.map(|()| session).map_err(|error| describe_open_error(&error))
+            response.await.map(|()| session).map_err(|error| (error.result(), describe_open_error(&error)))
         }
         Err(failure) if failure.exit_code() == Exit::Refused => {
             print_stderr(format_args!("{destination}: {failure}"));
             let reply = protocol.token_rejected_reply(&client_rejection(&failure));
             return send_rejection(&mut socket, &reply).await;
         }
-        Err(failure) => Err(failure.to_string()),
+        Err(failure) => Err((None, failure.to_string())),
     };
     match opened {
         Ok(session) => {
@@ -73,9 +73,10 @@ async fn proxy_connection(tunnel: ClientTunnel, mut socket: TcpStream) {
                 report_lost_session(&destination, &report.end);
             }
         }
-        Err(reason) => {
+        Err((result, reason)) => {
             print_stderr(format_args!("{destination}: {reason}"));
-            send_rejection(&mut socket, &protocol.failure_reply(&reason)).await;
+            let reply = protocol.failure_reply(result.unwrap_or(OpenResult::Unreachable), &reason);
+            send_rejection(&mut socket, &reply).await;
         }
     }
 }

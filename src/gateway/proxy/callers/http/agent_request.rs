@@ -28,7 +28,7 @@ use warren_protocols::{
     rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
     s3,
 };
-use warren_tunnel::{OpenResult, ResetReason, SessionError};
+use warren_tunnel::{ResetReason, SessionError};
 
 use super::{
     AuthenticatedCaller, HttpConnection, MAX_HEAD_LEN, RequestPolicy, agent_error, command_outcome,
@@ -42,7 +42,7 @@ use crate::{
         CallerInfo, OpenFailure, PendingStream, RequestSession, SessionPurpose, TOKEN_INVALID_DETAIL,
     },
     error_response::{failure_response, rejection_response},
-    sessions::{SessionFailure, SessionOutcome},
+    sessions::SessionOutcome,
 };
 
 /// Maximum number of retries of an idempotent request whose session was lost.
@@ -455,7 +455,7 @@ impl UpstreamError {
     fn into_response(self, summary: &str, policy: &RequestPolicy) -> Response<Body> {
         let (status, context, detail) = match self {
             Self::NotOpened(OpenFailure { failure, context, detail }) => {
-                (http_status_for_failure(failure), context, detail)
+                (failure.http_status(), context, detail)
             }
             Self::Lost { context, detail } => (StatusCode::BAD_GATEWAY, context, detail),
         };
@@ -468,21 +468,6 @@ impl UpstreamError {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
         response
-    }
-}
-
-const fn http_status_for_failure(failure: SessionFailure) -> StatusCode {
-    match failure {
-        SessionFailure::NoAgent
-        | SessionFailure::SessionLimit
-        | SessionFailure::Stopping
-        | SessionFailure::AgentRejected(OpenResult::Busy | OpenResult::Draining | OpenResult::MaxSessions) => {
-            StatusCode::SERVICE_UNAVAILABLE
-        }
-        SessionFailure::AgentTimeout | SessionFailure::AgentRejected(OpenResult::Timeout) => {
-            StatusCode::GATEWAY_TIMEOUT
-        }
-        _ => StatusCode::BAD_GATEWAY,
     }
 }
 
