@@ -80,6 +80,32 @@ fn wrong_password_behind_pgbouncer_is_reported_and_not_repeated() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
+fn database_with_its_own_authentication_does_not_lock_out_other_callers() {
+    let database = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    database.sql("CREATE ROLE app LOGIN PASSWORD 'first'");
+    let directory = format!("ldapserver=127.0.0.1 ldapport={} ldapprefix=cn=", target::refusing().port());
+    database.enable_tls(&format!("host hr all all ldap {directory}\nhost all all all scram-sha-256"));
+    let site = start_site(&[("pw", "file:", "")]);
+    let login = "user=app,password=secret:pw,database=postgres";
+    let target = format!("127.0.0.1:{}", database.port());
+    let port = site.create_resource_with("shop", target, &["--postgres", login]).port();
+    let token = create_caller_token(&site, "etl", "site/shop");
+    let query = |name: &str| {
+        let mut psql = Command::new(database.tool_path("psql"));
+        psql.env("PGPASSWORD", &token).args(["-X", "-At", "-c", "SELECT 1"]);
+        psql.arg(format!("host=127.0.0.1 port={port} user=etl sslmode=require dbname={name}"));
+        stdout_or_stderr(&psql.output().unwrap())
+    };
+    for _ in 0..2 {
+        let error = query("hr").unwrap_err();
+        assert!(error.contains("rejected the login for user `app`"), "{error}");
+        assert_eq!([query("postgres").unwrap(), query("template1").unwrap()], ["1", "1"]);
+    }
+    assert_eq!(database.log().matches("LDAP authentication failed").count(), 1, "{}", database.log());
+}
+
+#[test]
 fn login_health_check_starts_with_a_proxy_header() {
     let (site, received) = (start_site(&[("pw", "file:", "")]), Arc::new(Mutex::new(Vec::new())));
     let options = ["--postgres", "user=app,password=secret:pw", "--proxy-protocol"];
