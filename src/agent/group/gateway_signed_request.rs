@@ -7,7 +7,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use warren_api::convert::{ConvertError, GroupChangeRequest, GroupOperation, decode_change_request};
-use warren_core::state::{MAX_CACHED_RESULTS, Proposal, ProposalRejection};
+use warren_core::state::{GroupState, MAX_CACHED_RESULTS, Proposal, ProposalRejection};
 
 use crate::{
     authorize_proposal, error::ProposeError, leader_message_types::LeaderRequest,
@@ -51,6 +51,16 @@ impl SignedRequest {
         Err(ProposeError::WrongEpoch { own, requested })
     }
 
+    /// Checks that `state` has every change that gateways have acknowledged. A group that has gone back in
+    /// time must not answer from its outdated config.
+    pub(crate) fn check_acknowledged(&self, state: &GroupState) -> Result<(), ProposalRejection> {
+        if state.lineage.includes(self.request.acknowledged) {
+            Ok(())
+        } else {
+            Err(ProposalRejection::RolledBack)
+        }
+    }
+
     /// Converts this to the request that the leader executes.
     pub(crate) fn to_leader_request(&self) -> LeaderRequest {
         let GroupChangeRequest { id: request, author, command, .. } = self.request.clone();
@@ -82,11 +92,7 @@ pub(crate) fn verify_signature_and_age(
     verify_with(signed, &member.options.group.to_string(), last, |message, signature| {
         member.trust.verify_gateway_signature(message, signature).unwrap_or(true)
     })?;
-    // A group that has gone back in time must not answer from its outdated config.
-    if !member.applied_state.borrow().state.lineage.includes(signed.request.acknowledged) {
-        return Err(ProposalRejection::RolledBack);
-    }
-    Ok(())
+    signed.check_acknowledged(&member.state())
 }
 
 fn verify_with(

@@ -52,7 +52,10 @@ pub(crate) async fn submit(
             RaftStatus::Uninitialized => Err(LeaderError::Failed(ProposeError::NotReady)),
             RaftStatus::Stopped(cause) => Err(LeaderError::Failed(ProposeError::Stopped(cause))),
             RaftStatus::Leader | RaftStatus::LeaderWithoutQuorum => {
-                execute_as_leader(member, &request, origin, deadline).await
+                match signed.map_or(Ok(()), |signed| signed.check_acknowledged(&member.state())) {
+                    Ok(()) => execute_as_leader(member, &request, origin, deadline).await,
+                    Err(rejection) => Ok(LeaderResponse::Answer(Err(rejection))),
+                }
             }
             RaftStatus::Follower(leader) => {
                 forward_to_leader(member, leader, &request, signed, deadline).await
