@@ -24,7 +24,7 @@ pub(crate) struct AppliedDigest {
     pub(crate) digest: u64,
 }
 
-/// What a follower concludes from its leader's response to a ping.
+/// What a follower concludes from its leader's ping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaderLog {
     Consistent,
@@ -34,8 +34,8 @@ pub(crate) enum LeaderLog {
     Diverged,
 }
 
-/// Compares a follower with its leader. `committed` is the follower's commit index before it sent the ping,
-/// and `leader_last` is the index of the leader's last entry.
+/// Compares a follower with its leader. `leader_last` is the index of the leader's last entry, and
+/// `committed` is an index that the follower had committed before the leader read `leader_last`.
 pub(crate) fn compare_with_leader(
     own: AppliedDigest,
     committed: u64,

@@ -26,7 +26,7 @@ use crate::{
     membership::{self, JoiningMember},
     metrics::GROUP_PEER_REQUESTS_REJECTED_TOTAL,
     options::PeerCaller,
-    ping::{applied_digest, ping_peer},
+    ping::{check_leader_log, ping_peer},
     pre_vote::live_leader,
     raft_network::{InstallSnapshotHeader, SNAPSHOT_CHUNK_BYTES},
     raft_types::{LogId, RaftNode, RaftSnapshot, Types, Vote},
@@ -495,14 +495,16 @@ impl Peer for PeerService {
         self.require_member(caller)?;
         let now = Instant::now();
         self.member.peers.record_incoming_ping(caller, now);
+        if let Some(progress) = request.get_ref().leader {
+            check_leader_log(&self.member, caller, progress).await;
+        }
         let term = self.member.raft.metrics().borrow().current_term;
         let last_log = self.member.log.last_log_id().map(|last| encode_json(&last)).transpose()?;
-        let applied = applied_digest(&self.member);
+        let applied = self.member.applied_state.borrow().applied.map_or(0, |id| id.index);
         Ok(Response::new(v1::PingResponse {
             term,
             leader: live_leader(&self.member).map(|leader| leader.to_string()).unwrap_or_default(),
-            applied: applied.index,
-            request_digest: applied.digest,
+            applied,
             process_id: self.member.context.process_id,
             reachable_peers: self.member.peers.reachable_peers(now).iter().map(ToString::to_string).collect(),
             last_log: last_log.unwrap_or_default(),

@@ -51,6 +51,8 @@ pub(crate) struct PeerReport {
     pub(crate) shutting_down: bool,
     /// The highest feature level that the peer supports.
     pub(crate) level: FeatureLevel,
+    /// Index of the last log entry that the peer has applied.
+    pub(crate) applied: u64,
 }
 
 impl PeerReport {
@@ -61,6 +63,7 @@ impl PeerReport {
             has_quorum: response.leadership_confirmed,
             shutting_down: response.shutting_down,
             level: FeatureLevel::capped_to_newest(response.feature_level),
+            applied: response.applied,
         }
     }
 }
@@ -86,6 +89,11 @@ impl PeerTable {
             record.report = report;
             (record.refused, record.ping_in_flight) = (false, false);
         }
+    }
+
+    /// Returns the applied index in the peer's latest response, or 0 if there was none.
+    pub(crate) fn applied_by(&self, peer: AgentId) -> u64 {
+        self.0.lock().get(&peer).map_or(0, |record| record.report.applied)
     }
 
     pub(crate) fn record_missed_ping(&self, peer: AgentId, now: Instant) {

@@ -12,7 +12,7 @@ use crate::{
     divergence::{AppliedDigest, LeaderLog, compare_with_leader},
     local_member_state::{LocalMember, RaftStatus},
     peer_table::PeerReport,
-    raft_types::{LogId, RaftNode},
+    raft_types::RaftNode,
 };
 
 /// Time between two pings to the same peer.
@@ -37,14 +37,12 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
             let Some(node) = nodes.get(&peer).cloned() else { continue };
             let member = member.clone();
             pings.spawn(async move {
-                let committed = member.log.commit_index();
                 let request = ping_peer(&member, peer, &node, PING_TIMEOUT);
                 let response = member.stop.run_until_cancelled(request).await.flatten();
                 let now = Instant::now();
                 match response {
                     Some(response) => {
                         member.peers.record_ping_response(peer, PeerReport::from_response(&response), now);
-                        check_leader_log(&member, peer, &response, committed).await;
                     }
                     None => member.peers.record_missed_ping(peer, now),
                 }
@@ -55,33 +53,46 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
     pings.wait().await;
 }
 
-/// If `peer` is this member's leader, checks that their logs agree. `committed` is this member's commit index
-/// from before the ping.
-async fn check_leader_log(member: &LocalMember, peer: AgentId, response: &v1::PingResponse, committed: u64) {
-    let is_leader = member.status() == RaftStatus::Follower(peer)
-        && response.leadership_confirmed == Some(true)
-        && response.term == member.log.term();
-    if !is_leader {
+/// Returns what a ping tells `peer` about this member's log, if this member is the leader.
+fn leader_progress(member: &LocalMember, peer: AgentId) -> Option<v1::LeaderProgress> {
+    if member.status() != RaftStatus::Leader {
+        return None;
+    }
+    let recipient_applied = member.peers.applied_by(peer);
+    let AppliedDigest { index: applied, digest: request_digest } = applied_digest(member);
+    let (term, last_index) = (member.log.term(), member.log.last_log_id()?.index);
+    Some(v1::LeaderProgress { term, last_index, applied, request_digest, recipient_applied })
+}
+
+/// If `peer` is this member's leader, checks that their logs agree.
+///
+/// The leader sends its progress unasked, because a follower may be unable to call it: the log of a follower
+/// of a leader's clone has the clone's address.
+pub(crate) async fn check_leader_log(member: &LocalMember, peer: AgentId, progress: v1::LeaderProgress) {
+    if member.status() != RaftStatus::Follower(peer) || progress.term != member.log.term() {
         return;
     }
-    let Ok(leader_last) = serde_json::from_slice::<LogId>(&response.last_log) else { return };
-    let leader = AppliedDigest { index: response.applied, digest: response.request_digest };
-    match compare_with_leader(applied_digest(member), committed, leader, leader_last.index) {
+    let own = applied_digest(member);
+    // This member may have replaced its log since its previous response.
+    let committed = progress.recipient_applied.min(own.index);
+    let leader = AppliedDigest { index: progress.applied, digest: progress.request_digest };
+    let is_in_leaders_term =
+        || member.log.last_log_id().is_some_and(|last| last.leader_id.term >= progress.term);
+    match compare_with_leader(own, committed, leader, progress.last_index) {
         LeaderLog::Consistent => {}
-        LeaderLog::Behind
-            if member.log.last_log_id() > Some(leader_last) && member.trust.is_local_voter(member.me()) =>
-        {
+        // Only a log that is as recent as the leader's, and longer, can win an election.
+        LeaderLog::Behind if is_in_leaders_term() && member.trust.is_local_voter(member.me()) => {
             tracing::warn!(leader = %peer, "leader has lost committed entries, starting an election");
             // An error means that Raft has stopped.
             let _ = member.raft.trigger().elect().await;
         }
         LeaderLog::Behind | LeaderLog::Diverged => {
-            member.diverged_in_term.get_or_init(|| response.term);
+            member.diverged_in_term.get_or_init(|| progress.term);
         }
     }
 }
 
-pub(crate) fn applied_digest(member: &LocalMember) -> AppliedDigest {
+fn applied_digest(member: &LocalMember) -> AppliedDigest {
     let current = member.applied_state.borrow();
     AppliedDigest { index: current.applied.map_or(0, |id| id.index), digest: current.state.request_digest() }
 }
@@ -98,7 +109,7 @@ pub(crate) async fn ping_peer(
     }
     let mut client = member.pool.client(peer, &node.address);
     let envelope = member.pool.envelope(peer, member.log.identity(), node.log_id);
-    let mut request = Request::new(v1::PingRequest { envelope });
+    let mut request = Request::new(v1::PingRequest { envelope, leader: leader_progress(member, peer) });
     request.set_timeout(ping_timeout);
     let response = timeout(ping_timeout, client.ping(request)).await;
     member.pool.record_rpc_result(peer, matches!(response, Ok(Ok(_))));

@@ -129,7 +129,7 @@ impl Survivor {
                 from_log_id: self.log.stored.identity.log_id,
                 to_log_id: self.nodes.get(&other.agent).map_or(0, |node| node.log_id),
             };
-            let ping = client.ping(Request::new(v1::PingRequest { envelope: Some(envelope) }));
+            let ping = client.ping(Request::new(v1::PingRequest { envelope: Some(envelope), leader: None }));
             matches!(timeout(ping_timeout, ping).await, Ok(Ok(_))).then_some(other.agent)
         });
         join_all(pings).await.into_iter().flatten().collect()

@@ -2772,6 +2772,26 @@ pub struct TransferLeadershipResponse {}
 pub struct PingRequest {
     #[prost(message, optional, tag = "1")]
     pub envelope: ::core::option::Option<Envelope>,
+    /// Set only by a leader that a majority has recently acknowledged.
+    #[prost(message, optional, tag = "2")]
+    pub leader: ::core::option::Option<LeaderProgress>,
+}
+/// Lets a follower check that the entries that it has committed are the leader's. It discards its log if they are not.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaderProgress {
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// Index of the leader's last log entry.
+    #[prost(uint64, tag = "2")]
+    pub last_index: u64,
+    #[prost(uint64, tag = "3")]
+    pub applied: u64,
+    /// Digest of the latest requests that the leader has applied, as of `applied`.
+    #[prost(uint64, tag = "4")]
+    pub request_digest: u64,
+    /// The recipient's `applied` in its previous response, which the leader received before it read `last_index`.
+    #[prost(uint64, tag = "5")]
+    pub recipient_applied: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PingResponse {
@@ -2801,10 +2821,6 @@ pub struct PingResponse {
     /// Random ID of the recipient's process.
     #[prost(uint64, tag = "9")]
     pub process_id: u64,
-    /// Digest of the latest requests that the recipient has applied, as of `applied`. A follower whose digest differs from
-    /// the leader's at the same index discards its log.
-    #[prost(uint64, tag = "10")]
-    pub request_digest: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportBandwidthRequest {

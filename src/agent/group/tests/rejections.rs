@@ -25,7 +25,7 @@ async fn misaddressed_rpcs_are_rejected() {
     let member = agent(1);
     let mut client = client_as(&cluster, member);
     let mut code = async |group, from, to| {
-        let ping = client.ping(v1::PingRequest { envelope: envelope(group, from, to) }).await;
+        let ping = client.ping(v1::PingRequest { envelope: envelope(group, from, to), leader: None }).await;
         ping.map_err(|status| status.code()).map(drop)
     };
     assert_eq!(code(cluster.id, member, agent(1)).await, Ok(()));

@@ -41,7 +41,7 @@ async fn request_forged_vote(cluster: &TestCluster, caller: u64, to: u64) -> Res
 
 async fn ping(cluster: &TestCluster, caller: u64, to: u64, epoch: u64) -> Result<(), Status> {
     let envelope = envelope(cluster.id, agent(caller), agent(to)).map(|call| v1::Envelope { epoch, ..call });
-    client(cluster, caller, to).ping(v1::PingRequest { envelope }).await.map(drop)
+    client(cluster, caller, to).ping(v1::PingRequest { envelope, leader: None }).await.map(drop)
 }
 
 async fn propose(

@@ -67,7 +67,7 @@ async fn wrong_agent_at_peer_address_is_rejected() {
         TlsPeerDialer::new(&caller, fixed_egress_policy(permissive_config()), "127.0.0.1:1").unwrap();
     let expected_peer = AgentId::from_random(3);
     let error = PeerClient::new(dialer.channel(expected_peer, &member.address))
-        .ping(v1::PingRequest { envelope: None })
+        .ping(v1::PingRequest::default())
         .await
         .unwrap_err();
     let message = crate::enrollment_client::error_chain(&error);
@@ -98,9 +98,7 @@ async fn egress_policy_applies_to_peer_addresses() {
     let call = async |live: ReloadableConfig| {
         let dialer = TlsPeerDialer::new(&caller, fixed_egress_policy(live), "127.0.0.1:1").unwrap();
         let mut client = PeerClient::new(dialer.channel(expected_peer, &address));
-        crate::enrollment_client::error_chain(
-            &client.ping(v1::PingRequest { envelope: None }).await.unwrap_err(),
-        )
+        crate::enrollment_client::error_chain(&client.ping(v1::PingRequest::default()).await.unwrap_err())
     };
     let deny_all = || {
         let mut live = permissive_config();
