@@ -61,6 +61,17 @@ impl Problem {
         Self { reason: reason.into(), ..self }
     }
 
+    /// Marks an error that occurred when the change, or a part of it, may already have been made. The message
+    /// says so too, because most clients show nothing else.
+    pub(crate) fn after_possible_change(self) -> Self {
+        if self.maybe_applied {
+            return self;
+        }
+        let message =
+            format!("{}; the change may still be applied, so check before trying again", self.message);
+        Self { maybe_applied: true, message, ..self }
+    }
+
     pub(crate) fn not_found(kind: &'static str, name: &str) -> Self {
         let reason = format!("unknown_{}", kind.replace(' ', "_"));
         Self::new(Code::NotFound, reason, format!("{kind} `{name}` not found"))
@@ -250,6 +261,14 @@ mod tests {
         assert!(is_maybe_applied("timeout", false), "a timeout always has an unknown outcome");
         assert_eq!(failed("no_leader"), Code::Unavailable);
         assert_eq!(failed("timeout"), Code::DeadlineExceeded);
+    }
+
+    #[test]
+    fn error_after_a_possible_change_says_so_once() {
+        let status =
+            Status::from(Problem::invalid("no port").after_possible_change().after_possible_change());
+        assert!(status.metadata().contains_key(MAYBE_APPLIED_KEY));
+        assert_eq!(status.message().matches("may still be applied").count(), 1, "{}", status.message());
     }
 
     #[test]

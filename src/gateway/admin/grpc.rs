@@ -90,6 +90,9 @@ impl AdminServices {
             if result.as_ref().is_err_and(|problem| problem.maybe_applied) {
                 recorder.record_line(MAYBE_APPLIED_LINE.to_owned());
             }
+            // A step that fails after a commit does not undo it.
+            let result =
+                if recorder.has_commit() { result.map_err(Problem::after_possible_change) } else { result };
             let outcome = result.as_ref().map(drop).map_err(|problem| problem.message.as_str());
             state.audit_user_action(&actor.0, recorder.take(), action, &subject, outcome).await;
             result

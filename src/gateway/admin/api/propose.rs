@@ -68,6 +68,9 @@ pub(crate) async fn propose_with_id(
     let (request_id, author) = (id.to_string(), author.to_owned());
     let request = ChangeRequest { request_id, epoch, author, command: Some(command), ..Default::default() };
     let (started, rejection) = (Instant::now(), ProposalRejection::RolledBack);
+    let mut was_sent = false;
+    // A leader that refused may have succeeded one that had appended the request.
+    let mark = |problem: Problem, was_sent| if was_sent { problem.after_possible_change() } else { problem };
     let outcome = loop {
         let status = registry.checkpoint_status(group);
         if !(is_fenced && status.is_rolled_back()) {
@@ -75,21 +78,23 @@ pub(crate) async fn propose_with_id(
             let request = ChangeRequest { acknowledged, ..request.clone() };
             // Whole seconds, because an error message quotes this duration.
             let remaining = timeout.saturating_sub(Duration::from_secs(started.elapsed().as_secs()));
-            match registry.propose(group, request, remaining).await?.outcome {
+            let response = registry.propose(group, request, remaining).await;
+            match response.map_err(|error| mark(error.into(), was_sent))?.outcome {
                 // A new leader also says this until it has applied its log.
-                Some(Outcome::Refused(refused)) if refused.reason == rejection.reason() => {}
+                Some(Outcome::Refused(refused)) if refused.reason == rejection.reason() => was_sent = true,
                 outcome => break outcome,
             }
         }
         if started.elapsed() >= ROLLBACK_WAIT_TIMEOUT {
-            return Err(Problem::new(Code::Unavailable, rejection.reason(), rejection.to_string()));
+            let problem = Problem::new(Code::Unavailable, rejection.reason(), rejection.to_string());
+            return Err(mark(problem, was_sent));
         }
         sleep(ROLLBACK_RETRY_INTERVAL).await;
     };
     match outcome {
         Some(Outcome::Revision(revision)) => Ok(revision),
         Some(Outcome::Refused(refused)) => Err(Problem::from_rejected_proposal(refused)),
-        Some(Outcome::Failed(failed)) => Err(Problem::from_failed_proposal(failed)),
+        Some(Outcome::Failed(failed)) => Err(mark(Problem::from_failed_proposal(failed), was_sent)),
         None => Err(Problem::new(
             Code::Internal,
             "invalid_agent_response",
@@ -120,6 +125,7 @@ impl ScopedApi {
         let agreed = status.agreed.as_ref().map_or(0, |view| view.config.lineage.latest().number);
         let before = agreed.max(status.acknowledged().number);
         let (id, epoch, revision) = self.commit(group, actor, command).await?;
+        self.audit.record_commit();
         if !needs_checkpoint
             || checkpoint_store::wait_until_saved(registry, store, group.id, id, revision, before).await
         {

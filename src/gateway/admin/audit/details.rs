@@ -16,6 +16,8 @@ pub(crate) struct AuditDetails {
     pub(super) changes: Vec<String>,
     /// The entry that was written ahead of a config change, and that the final entry replaces.
     pub(super) provisional: Option<ProvisionalEntry>,
+    /// Whether a group has committed a change for this request.
+    pub(super) has_commit: bool,
 }
 
 impl AuditRecorder {
@@ -44,6 +46,14 @@ impl AuditRecorder {
 
     pub(crate) fn set_provisional_entry(&self, entry: ProvisionalEntry) {
         self.0.lock().provisional = Some(entry);
+    }
+
+    pub(crate) fn record_commit(&self) {
+        self.0.lock().has_commit = true;
+    }
+
+    pub(crate) fn has_commit(&self) -> bool {
+        self.0.lock().has_commit
     }
 
     pub(crate) fn take(&self) -> AuditDetails {

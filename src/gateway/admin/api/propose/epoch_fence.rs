@@ -51,11 +51,10 @@ pub(super) async fn acknowledge(
         Ok(true) => return Ok(()),
         Ok(false) => {
             warn!(%group, epoch, revision, "change not acknowledged because a later epoch was granted");
-            let message = "the group was recovered while the change was being made, so the change may or may not \
-                           have been applied; check before trying again";
+            let message = "the group was recovered while the change was being made";
             Problem::new(Code::Unavailable, "epoch_changed", message)
         }
         Err(error) => Problem::from(error),
     };
-    Err(Problem { maybe_applied: true, ..problem })
+    Err(problem.after_possible_change())
 }

@@ -125,7 +125,7 @@ async fn wait_until_active(store: &Store, grant: &EpochGrant, deadline: Instant)
     while Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
         let grants = store.epoch_grants().ledger(grant.group).await;
-        let grants = grants.map_err(|error| Problem { maybe_applied: true, ..Problem::from(error) })?;
+        let grants = grants.map_err(|error| Problem::from(error).after_possible_change())?;
         if grants.active_epoch() == grant.epoch {
             return Ok(());
         }
@@ -155,7 +155,7 @@ impl From<RecoveryRefused> for Problem {
 impl From<GrantError> for Problem {
     fn from(error: GrantError) -> Self {
         match error {
-            GrantError::Store(error) => Self { maybe_applied: true, ..Self::from(error) },
+            GrantError::Store(error) => Self::from(error).after_possible_change(),
             other => Self::new(Code::Unavailable, "recovering", format!("{other}; try again shortly")),
         }
     }
