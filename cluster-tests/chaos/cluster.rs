@@ -41,6 +41,8 @@ pub(super) struct ChaosCluster {
     pub(super) temporary_agent: Option<TemporaryAgent>,
     /// A second process with the identity of a member.
     pub(super) clone: Option<TemporaryAgent>,
+    /// The IDs of the agents that have been cloned.
+    pub(super) cloned: Vec<String>,
     temporary_agent_count: usize,
     /// The addresses of the resources for callers.
     pub(super) interactive: SocketAddr,
@@ -113,6 +115,7 @@ impl ChaosCluster {
             relays: member_relays,
             temporary_agent: None,
             clone: None,
+            cloned: Vec::new(),
             temporary_agent_count: 0,
             interactive,
             bulk,
@@ -145,6 +148,7 @@ impl ChaosCluster {
         backups::snapshot(&original.process, &original.data_dir(), &self.site.path("clone").join("data"));
         let agent = launch_agent(&self.site, "clone", &original.name, &relays, &self.tokens[index]);
         self.clone = Some(TemporaryAgent { agent, _relays: relays });
+        self.cloned.push(self.site.agents[index].id.clone());
     }
 
     /// Takes the first backup of the gateway and of each member.

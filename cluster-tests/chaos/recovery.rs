@@ -6,7 +6,10 @@ use warren_testkit::{
     GROUP, http, poll_until,
     rpc::{
         RpcClient,
-        admin::{AgentStatus, GetStatusRequest, GetStatusResponse, MemberRole},
+        admin::{
+            AgentStatus, ClearAgentCloneRequest, EmptyResponse, GetStatusRequest, GetStatusResponse,
+            MemberRole,
+        },
     },
 };
 
@@ -40,6 +43,14 @@ pub(super) fn wait_for_recovery(
             execute_action(&admin, &AdminAction::SetAdminState(agent.id.clone(), AdminState::Enabled)).ok()
         })
         .ok_or_else(|| format!("{} cannot be enabled", agent.name))?;
+    }
+    // A cloned agent serves, but is degraded until an admin has looked into it. Other agents must not be flagged.
+    for agent in &cluster.cloned {
+        let request = ClearAgentCloneRequest { agent: agent.clone() };
+        let clear =
+            || admin.call::<_, EmptyResponse>("Agents/ClearClone", request.clone(), CALL_TIMEOUT).ok();
+        poll_until(CONVERGENCE_TIMEOUT, clear)
+            .ok_or_else(|| format!("the clone flag of {agent} cannot be cleared"))?;
     }
     let mut last_error = String::new();
     let healthy = poll_until(CONVERGENCE_TIMEOUT, || match check_group_health(cluster, &admin) {

@@ -91,6 +91,14 @@ fn documents_by_revision(
             )));
         }
     }
+    // The search would find this too, but only after trying every order of the indeterminate writes.
+    for entry in entries.iter().filter(|entry| entry.outcome == CallOutcome::Rejected) {
+        if let Op::Write { document, .. } = entry.op
+            && let Some((revision, _)) = documents.iter().find(|(_, seen)| **seen == document)
+        {
+            return Err(Inconsistency(format!("a rejected write became revision {revision}: {entry:?}")));
+        }
+    }
     Ok(documents)
 }
 

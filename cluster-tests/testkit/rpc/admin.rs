@@ -146,6 +146,13 @@ pub struct UpdateResourceRequest {
     pub description: Option<String>,
 }
 
+/// `Agents/ClearClone`.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct ClearAgentCloneRequest {
+    #[prost(string, tag = "1")]
+    pub agent: String,
+}
+
 /// `Agents/Revoke`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RevokeAgentRequest {
