@@ -15,3 +15,4 @@ pub mod slot_limiter;
 pub mod tcp_info;
 pub mod text_file;
 pub mod tls;
+pub mod transport;

@@ -14,5 +14,7 @@ pub use client::{channel_binding, client_config, connect, connect_with_client_ce
 pub use client_cert::{ClientCertificate, ClientCertificateError};
 pub use error::{TargetTlsError, TlsFailure, describe_tls_error};
 pub use secret_policy_verifier::TlsPeer;
-pub use stream::{EmbeddedHandshake, SocketStream, TlsStream, is_peer_closed};
+pub use stream::{EmbeddedHandshake, TlsStream, is_peer_closed};
 pub use verify::{CertVerification, with_self_signed_roots};
+
+pub use crate::transport::SocketStream;

@@ -1,4 +1,4 @@
-//! A TLS stream over TCP that batches reads and writes.
+//! A TLS stream that batches reads and writes.
 //!
 //! rustls implements the protocol and the cryptography, and this module does the I/O through its unbuffered
 //! API. The buffered API needs two system calls per record and returns plaintext in 16 KiB chunks. Those
@@ -45,6 +45,8 @@ use plaintext::PlaintextQueue;
 use record_codec::{RecordCodec, TlsProgress};
 use retained_buffer_limit::SharedBuffers;
 
+use crate::transport::{SocketStream, Transport, TransportLayer};
+
 /// Maximum size of one socket read, in bytes.
 const MAX_READ_SIZE: usize = 256 * 1024;
 /// Minimum size of one socket read, in bytes. It fits a whole record.
@@ -53,7 +55,7 @@ const MIN_READ_SIZE: usize = 17 * 1024;
 /// A client or server TLS connection.
 #[derive(Debug)]
 pub struct TlsStream {
-    socket: TcpStream,
+    socket: Transport,
     records: RecordCodec,
     key_extraction: KeyExtraction,
     /// Ciphertext that is not decrypted yet. Between reads, this is less than one record.
@@ -94,8 +96,9 @@ impl TlsStream {
     pub async fn connect(
         config: Arc<ClientConfig>,
         name: ServerName<'static>,
-        socket: TcpStream,
+        socket: impl Into<Transport>,
     ) -> io::Result<Self> {
+        let socket = socket.into();
         let key_extraction = KeyExtraction::allowed_if(config.enable_secret_extraction);
         let session = UnbufferedClientConnection::new(config, name).map_err(to_io_error)?;
         Self::finish_handshake(RecordCodec::Client(session.into()), key_extraction, socket, BytesMut::new())
@@ -107,8 +110,8 @@ impl TlsStream {
     /// # Errors
     ///
     /// Fails on an I/O error, or with `InvalidData` wrapping a `rustls::Error`.
-    pub async fn accept(config: Arc<ServerConfig>, socket: TcpStream) -> io::Result<Self> {
-        Self::accept_buffered(config, socket, BytesMut::new()).await
+    pub async fn accept(config: Arc<ServerConfig>, socket: impl Into<Transport>) -> io::Result<Self> {
+        Self::accept_buffered(config, socket.into(), BytesMut::new()).await
     }
 
     /// Like [`Self::accept`], but selects the configuration from the ClientHello.
@@ -146,7 +149,7 @@ impl TlsStream {
                 }
             }
         };
-        let mut stream = Self::accept_buffered(config, socket, read).await?;
+        let mut stream = Self::accept_buffered(config, socket.into(), read).await?;
         stream.local_certificate = certificate;
         Ok(stream)
     }
@@ -192,9 +195,7 @@ impl TlsStream {
         cx: &mut Context<'_>,
         chunks: &mut Vec<BytesMut>,
     ) -> Poll<io::Result<()>> {
-        while self.plaintext.is_empty() && !self.received_close_notify {
-            ready!(self.poll_read_and_decrypt(cx, None))?;
-        }
+        ready!(self.poll_read_ready(cx))?;
         let first = chunks.len();
         self.plaintext.move_to(chunks);
         self.shared_buffers.copy_if_over_limit(&mut chunks[first..]);
@@ -206,19 +207,19 @@ impl TlsStream {
         self.local_certificate.as_ref()?.cert.first()
     }
 
-    /// The underlying TCP socket.
+    /// The underlying TCP socket, below any proxy or WebSocket.
     pub fn socket(&self) -> &TcpStream {
-        &self.socket
+        self.socket.socket()
     }
 
     /// Whether the peer has closed its side or the connection has failed. See [`is_peer_closed`].
     pub fn is_peer_closed(&self) -> bool {
-        is_peer_closed(&self.socket)
+        is_peer_closed(self.socket())
     }
 
     async fn accept_buffered(
         config: Arc<ServerConfig>,
-        socket: TcpStream,
+        socket: Transport,
         incoming: BytesMut,
     ) -> io::Result<Self> {
         let key_extraction = KeyExtraction::allowed_if(config.enable_secret_extraction);
@@ -230,7 +231,7 @@ impl TlsStream {
     async fn finish_handshake(
         records: RecordCodec,
         key_extraction: KeyExtraction,
-        socket: TcpStream,
+        socket: Transport,
         incoming: BytesMut,
     ) -> io::Result<Self> {
         let mut stream = Self {
@@ -338,7 +339,7 @@ impl TlsStream {
             }
             self.outgoing.mark_sent(count);
         }
-        Poll::Ready(Ok(()))
+        Pin::new(&mut self.socket).poll_flush(cx)
     }
 
     /// Like a vectored write, but never combines two slices in one record. Some peers require one packet per
@@ -438,10 +439,14 @@ impl AsyncWrite for TlsStream {
     }
 }
 
-/// A byte stream that is layered on a TCP socket.
-pub trait SocketStream: AsyncRead + AsyncWrite + Unpin {
-    /// The underlying TCP socket.
-    fn socket(&self) -> &TcpStream;
+impl TransportLayer for TlsStream {
+    #[inline]
+    fn poll_read_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.plaintext.is_empty() && !self.received_close_notify {
+            ready!(self.poll_read_and_decrypt(cx, None))?;
+        }
+        Poll::Ready(Ok(()))
+    }
 }
 
 impl SocketStream for TlsStream {

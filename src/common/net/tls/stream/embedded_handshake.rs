@@ -77,7 +77,7 @@ impl EmbeddedHandshake {
         let Self { records, incoming, plaintext, outgoing } = self;
         TlsStream {
             shared_buffers: super::SharedBuffers::default(),
-            socket,
+            socket: socket.into(),
             records,
             key_extraction: KeyExtraction::Disabled,
             incoming,

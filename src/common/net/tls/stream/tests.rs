@@ -79,11 +79,12 @@ async fn response_to_non_tls_input(end: impl AsyncFnOnce(TcpStream) -> io::Error
 async fn non_tls_peer_gets_exactly_one_alert() {
     const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
     let (server, client) = configs();
-    let accept = async |socket| TlsStream::accept(server, socket).await.unwrap_err();
+    let accept = async |socket: TcpStream| TlsStream::accept(server, socket).await.unwrap_err();
     let (error, response) = response_to_non_tls_input(accept).await;
     assert_eq!((error.kind(), &*response), (io::ErrorKind::InvalidData, &ALERT[..]));
-    let connect =
-        async |socket| TlsStream::connect(client, "localhost".try_into().unwrap(), socket).await.unwrap_err();
+    let connect = async |socket: TcpStream| {
+        TlsStream::connect(client, "localhost".try_into().unwrap(), socket).await.unwrap_err()
+    };
     let (error, response) = response_to_non_tls_input(connect).await;
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     assert!(response.ends_with(&ALERT), "its hello, and one alert: {response:?}");
