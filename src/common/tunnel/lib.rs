@@ -6,7 +6,8 @@
 //!
 //! The tokio half does the I/O. [`dial`] and [`accept_websocket`] establish a byte stream. [`connection`] runs the
 //! state machine on it, and provides a [`TunnelHandle`] and [`SessionStream`]s. [`splice`], [`relay`],
-//! [`echo`] and [`peer_relay`] are built on sessions.
+//! [`echo`] and [`peer_relay`] are built on sessions. [`websocket_transport`] carries a whole TLS connection
+//! through a load balancer that terminates TLS.
 //!
 //! `README.md` specifies the wire format and its versioning rules.
 //!
@@ -29,6 +30,7 @@ pub mod session;
 pub mod shaper;
 pub mod splice;
 pub mod websocket;
+pub mod websocket_transport;
 
 pub use connection::{
     Bundles, DelayedOpenError, Driver, IncomingSession, NegotiatedTunnel, OpenError, PeerDrain, PendingOpen,

@@ -51,6 +51,8 @@ pub struct GatewayConfig {
     pub trust_source_networks: bool,
     /// The load balancers whose PROXY headers and `X-Forwarded-For` are believed.
     pub trusted_proxies: TrustedProxies,
+    /// Accepts TLS connections inside a WebSocket, for clients behind a load balancer that terminates TLS.
+    pub websocket_transport: bool,
     #[serde(flatten)]
     pub caller_certificate: Option<CertificateFiles>,
     /// The URL that peer gateways connect to. Defaults to `public_url`.
@@ -243,6 +245,7 @@ pub struct GatewayOverrides {
     pub aliases: Vec<String>,
     pub domain: Option<String>,
     pub trusted_proxies: Vec<String>,
+    pub websocket_transport: bool,
     pub caller_cert: Option<PathBuf>,
     pub caller_key: Option<PathBuf>,
     pub internal_url: Option<String>,
@@ -334,6 +337,7 @@ impl Default for GatewayConfig {
             domain: None,
             trust_source_networks: false,
             trusted_proxies: TrustedProxies::default(),
+            websocket_transport: false,
             caller_certificate: None,
             internal_url: None,
             metrics: None,

@@ -30,6 +30,7 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto,
 };
+use parking_lot::Mutex;
 use rustls::{ServerConfig, pki_types::CertificateDer, server::ClientHello};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -43,7 +44,10 @@ use tracing::{debug, trace};
 use warren_core::{config::LoginProtocol, id::GatewayId};
 use warren_identity::{GatewayIdentity, PeerIdentity, tls::failure_reason};
 use warren_net::{listen::is_disconnect, preauth_pool::Ticket, tls::TlsStream};
-use warren_tunnel::accept_websocket;
+use warren_tunnel::{
+    accept_websocket::{self, PendingUpgrade},
+    websocket_transport,
+};
 
 use crate::{
     callers::{CallerRequestKind, Callers, ENDPOINTS_PATH, SniRoute},
@@ -57,6 +61,7 @@ use crate::{
 };
 
 mod tunnel_routing;
+mod websocket;
 
 /// The ALPN protocols of the main port.
 pub const ALPN: &[&str] = &["h2", "http/1.1"];
@@ -87,6 +92,8 @@ pub struct ListenerLimits {
     pub max_connections: usize,
     /// Timeout for the TLS handshake.
     pub handshake_timeout: Duration,
+    /// Whether a client may open a second TLS connection inside a WebSocket.
+    pub allows_websocket_transport: bool,
 }
 
 /// The server for the gateway's main port.
@@ -118,6 +125,24 @@ struct MainPortClient {
     certificate: Option<CertificateDer<'static>>,
     /// The client has sent a request.
     has_sent_request: AtomicBool,
+    /// The connection is inside a WebSocket, so no load balancer has seen its requests.
+    is_in_websocket: bool,
+    /// The WebSocket that this connection is about to become, and the address of its client.
+    accepted_websocket: Mutex<Option<(PendingUpgrade, SocketAddr)>>,
+}
+
+impl MainPortClient {
+    fn new(certificates: Option<&[CertificateDer<'static>]>, address: SocketAddr) -> Self {
+        let identity = PeerIdentity::from_chain(certificates, SystemTime::now());
+        Self {
+            info: ClientInfo { address, auth_state: Default::default(), identity },
+            gateway: GatewayIdentity::from_chain(certificates),
+            certificate: certificates.and_then(<[_]>::first).cloned(),
+            has_sent_request: AtomicBool::new(false),
+            is_in_websocket: false,
+            accepted_websocket: Mutex::new(None),
+        }
+    }
 }
 
 impl MainListener {
@@ -176,34 +201,50 @@ impl MainListener {
     }
 
     async fn serve_connection(self: Arc<Self>, socket: TcpStream, from: SocketAddr, mut ticket: Ticket) {
-        let handshake = tokio::select! {
-            done = timeout(self.limits.handshake_timeout, self.detect_and_handshake(socket, from)) => done,
-            () = ticket.evicted() => return count_rejection(RejectionReason::HandshakeEvicted),
-            () = self.stop.cancelled() => return,
-        };
-        let stream = match handshake {
-            Ok(Ok(AcceptedConnection::Tls(stream))) => *stream,
-            Ok(Ok(AcceptedConnection::Login(socket, protocol))) => {
+        let handshake = Box::pin(self.detect_and_handshake(socket, from));
+        let stream = match self.limit_handshake(handshake, from, &mut ticket).await {
+            Some(AcceptedConnection::Tls(stream)) => *stream,
+            Some(AcceptedConnection::Login(socket, protocol)) => {
                 return self.callers.serve_detected_login(socket, from, protocol, ticket);
             }
-            Ok(Ok(AcceptedConnection::Sni(stream, route))) => {
+            Some(AcceptedConnection::Sni(stream, route)) => {
                 return self.callers.serve_sni(*stream, from, route, ticket);
             }
+            None => return,
+        };
+        let client = Arc::new(MainPortClient::new(stream.peer_certificates(), from));
+        self.clone().serve_http(stream, client.clone(), ticket).await;
+        let accepted = client.accepted_websocket.lock().take();
+        if let Some((upgrade, from)) = accepted {
+            Box::pin(self.serve_websocket(upgrade, from)).await;
+        }
+    }
+
+    /// Runs a handshake until it times out or is evicted. Counts a failure, and returns `None` for it.
+    async fn limit_handshake<T>(
+        &self,
+        handshake: impl Future<Output = io::Result<T>>,
+        from: SocketAddr,
+        ticket: &mut Ticket,
+    ) -> Option<T> {
+        let result = tokio::select! {
+            done = timeout(self.limits.handshake_timeout, handshake) => {
+                done.map_err(|_| RejectionReason::HandshakeTimeout)
+            }
+            () = ticket.evicted() => Err(RejectionReason::HandshakeEvicted),
+            () = self.stop.cancelled() => return None,
+        };
+        match result {
+            Ok(Ok(accepted)) => return Some(accepted),
             Ok(Err(error)) => {
                 if !is_disconnect(&error) {
                     count_rejection(RejectionReason::HandshakeFailed(failure_reason(&error)));
                 }
-                return debug!(remote_addr = %from, error = &error as &dyn Error, "TLS handshake failed");
+                debug!(remote_addr = %from, error = &error as &dyn Error, "TLS handshake failed");
             }
-            Err(_) => return count_rejection(RejectionReason::HandshakeTimeout),
-        };
-        let certificates = stream.peer_certificates();
-        let identity = PeerIdentity::from_chain(certificates, SystemTime::now());
-        let info = ClientInfo { address: from, auth_state: Default::default(), identity };
-        let gateway = GatewayIdentity::from_chain(certificates);
-        let certificate = certificates.and_then(<[_]>::first).cloned();
-        let client = MainPortClient { info, gateway, certificate, has_sent_request: AtomicBool::new(false) };
-        self.serve_http(stream, client, ticket).await;
+            Err(reason) => count_rejection(reason),
+        }
+        None
     }
 
     async fn detect_and_handshake(
@@ -231,7 +272,7 @@ impl MainListener {
         })
     }
 
-    async fn serve_http(self: Arc<Self>, stream: TlsStream, client: MainPortClient, ticket: Ticket) {
+    async fn serve_http(self: Arc<Self>, stream: TlsStream, client: Arc<MainPortClient>, ticket: Ticket) {
         let is_h2 = stream.alpn_protocol() == Some(b"h2");
         let mut builder = auto::Builder::new(TokioExecutor::new());
         builder
@@ -247,7 +288,6 @@ impl MainListener {
             .max_header_list_size(MAX_HEADER_BYTES as u32)
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
         let builder = if is_h2 { builder.http2_only() } else { builder.http1_only() };
-        let client = Arc::new(client);
         let (server, service_client) = (self.clone(), client.clone());
         let service = service_fn(move |request| {
             service_client.has_sent_request.store(true, Relaxed);
@@ -310,7 +350,11 @@ impl MainListener {
     }
 
     async fn route_request(&self, mut request: Request<Incoming>, client: &MainPortClient) -> Response<Body> {
-        let address = request_address(self.callers.trusted_proxies(), client.info.address, request.headers());
+        let address = match client.is_in_websocket {
+            // The client itself wrote any `X-Forwarded-For` here.
+            true => client.info.address,
+            false => request_address(self.callers.trusted_proxies(), client.info.address, request.headers()),
+        };
         let (path, info) = (request.uri().path(), ClientInfo { address, ..client.info.clone() });
         let kind = match request.method() {
             &Method::CONNECT => Some(CallerRequestKind::Connect),
@@ -322,6 +366,9 @@ impl MainListener {
         }
         if request.uri().path() == accept_websocket::PATH {
             return Box::pin(self.route_tunnel(&mut request, client, info)).await;
+        }
+        if request.uri().path() == websocket_transport::PATH && !client.is_in_websocket {
+            return self.accept_websocket(&mut request, client, address);
         }
         if let Some(response) = self.reject_misdirected(&request) {
             record_rejection(RejectionReason::UnknownPath, client);
@@ -436,18 +483,15 @@ impl DisconnectReason {
 
 #[cfg(test)]
 mod tests {
-    use warren_identity::IdentityError;
     use warren_net::preauth_pool::Pool;
 
     use super::*;
 
     fn client(has_sent_request: bool) -> MainPortClient {
-        let info = ClientInfo {
-            address: ([192, 0, 2, 1], 1).into(),
-            auth_state: Default::default(),
-            identity: Err(IdentityError::NoCertificate),
-        };
-        MainPortClient { info, gateway: None, certificate: None, has_sent_request: has_sent_request.into() }
+        MainPortClient {
+            has_sent_request: has_sent_request.into(),
+            ..MainPortClient::new(None, ([192, 0, 2, 1], 1).into())
+        }
     }
 
     fn authenticated_client() -> MainPortClient {

@@ -274,6 +274,8 @@ pub(crate) enum RejectionReason {
     Stopping,
     StoreUnavailable,
     InvalidUpgrade,
+    /// A client used a `wss://` URL, but `websocket_transport` is off.
+    WebSocketDisabled,
     Unverified,
     /// The agent and the gateway have no tunnel protocol version in common.
     VersionMismatch,
@@ -300,6 +302,7 @@ impl RejectionReason {
             Self::Stopping => "stopping",
             Self::StoreUnavailable => "store_unavailable",
             Self::InvalidUpgrade => "invalid_upgrade",
+            Self::WebSocketDisabled => "websocket_disabled",
             Self::Unverified => "tunnel_unverified",
             Self::VersionMismatch => "version_mismatch",
         }

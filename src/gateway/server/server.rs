@@ -508,6 +508,7 @@ impl GatewayComponents {
         let limits = ListenerLimits {
             max_connections: config.limits.connections,
             handshake_timeout: Duration::from_secs(5),
+            allows_websocket_transport: config.websocket_transport,
         };
         let router = warren_admin::routes(context).into_axum_router();
         Ok(MainListener::new(

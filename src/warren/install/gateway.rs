@@ -274,6 +274,9 @@ fn settings_from_flags(flags: &GatewayOverrides) -> FlatSettings {
     let number = |text: String| text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from);
     let mut flat: FlatSettings =
         texts.into_iter().filter_map(|(key, text)| Some((key.to_owned(), number(text?)))).collect();
+    if flags.websocket_transport {
+        flat.insert("/websocket_transport".to_owned(), true.into());
+    }
     for (key, list) in [
         ("/aliases", &flags.aliases),
         ("/trusted_proxies", &flags.trusted_proxies),

@@ -95,6 +95,9 @@ pub(crate) struct GatewaySettings {
         help_heading = "Network"
     )]
     pub(super) trusted_proxies: Vec<String>,
+    /// Accept wss:// clients, which carry their TLS connection inside a WebSocket, for a load balancer that terminates TLS
+    #[arg(long, env = "WARREN_WEBSOCKET_TRANSPORT", help_heading = "TLS")]
+    pub(super) websocket_transport: bool,
     /// TLS certificate (PEM) to present to callers that do not trust the gateway's CA. It can come from a public CA and is reloaded when the file changes
     #[arg(long, env = "WARREN_CALLER_CERT", value_name = "FILE", help_heading = "TLS")]
     pub(super) caller_cert: Option<PathBuf>,

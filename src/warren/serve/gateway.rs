@@ -180,6 +180,7 @@ pub(crate) fn overrides(args: &GatewaySettings) -> Result<GatewayOverrides, CliE
         aliases: args.aliases.clone(),
         domain: args.domain.clone(),
         trusted_proxies: args.trusted_proxies.clone(),
+        websocket_transport: args.websocket_transport,
         caller_cert: args.caller_cert.clone(),
         caller_key: args.caller_key.clone(),
         internal_url: args.internal_url.clone(),

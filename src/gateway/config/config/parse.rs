@@ -43,6 +43,8 @@ pub(super) fn parse_config(
     let proxies = root.list("trusted_proxies").unwrap_or_default();
     config.trusted_proxies.0 =
         parse_list_override(&root, "trusted_proxies", &overrides.trusted_proxies).unwrap_or(proxies);
+    config.websocket_transport =
+        root.boolean("websocket_transport") == Some(true) || overrides.websocket_transport;
     config.caller_certificate = parse_caller_certificate(&mut root, overrides);
     config.internal_url = root.parse_with_override("internal_url", overrides.internal_url.as_deref());
     check_domain_conflicts(&root, &config);
