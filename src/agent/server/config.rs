@@ -85,7 +85,7 @@ pub struct AgentConfig {
     /// The API server of the cluster that the agent runs in, if any.
     #[serde(skip)]
     pub kubernetes_api: Option<KubernetesApi>,
-    /// PEM files with the CA certificates of TLS inspection proxies. Default: none.
+    /// PEM files with the CA certificates of proxies and load balancers. Default: none.
     pub extra_ca: Vec<PathBuf>,
     /// The outbound proxy, used only for gateway connections. Default: taken from the environment, or none.
     pub proxy: ProxySettings,
@@ -386,10 +386,13 @@ struct ConfigSource {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GatewayUrl {
     target: Target,
+    is_websocket: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("invalid gateway URL `{0}`: expected https://HOST or https://HOST:PORT")]
+#[error(
+    "invalid gateway URL `{0}`: expected https://HOST or https://HOST:PORT (wss:// for the WebSocket transport)"
+)]
 pub struct GatewayUrlError(String);
 
 impl GatewayUrl {
@@ -399,6 +402,11 @@ impl GatewayUrl {
 
     pub fn port(&self) -> u16 {
         self.target.port()
+    }
+
+    /// Whether the scheme is `wss`, which carries mTLS inside a WebSocket.
+    pub fn is_websocket(&self) -> bool {
+        self.is_websocket
     }
 }
 
@@ -410,17 +418,22 @@ impl FromStr for GatewayUrl {
     fn from_str(text: &str) -> Result<Self, GatewayUrlError> {
         const HTTPS: u16 = 443;
         let invalid = || GatewayUrlError(text.to_owned());
-        let authority = text.strip_prefix("https://").ok_or_else(invalid)?;
+        let (scheme, authority) = text.split_once("://").ok_or_else(invalid)?;
+        let is_websocket = match scheme {
+            "https" => false,
+            "wss" => true,
+            _ => return Err(invalid()),
+        };
         let authority = authority.strip_suffix('/').unwrap_or(authority);
         let bare = authority.trim_start_matches('[').trim_end_matches(']');
         let target = authority.parse().or_else(|_| Target::new(bare, HTTPS)).map_err(|_| invalid())?;
-        Ok(Self { target })
+        Ok(Self { target, is_websocket })
     }
 }
 
 impl fmt::Display for GatewayUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "https://{}", self.target)
+        write!(f, "{}://{}", if self.is_websocket { "wss" } else { "https" }, self.target)
     }
 }
 

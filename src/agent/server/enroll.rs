@@ -152,8 +152,9 @@ async fn attempt_enrollment(
         Some(discovered) => (discovered.roots, discovered.load_balancer_cas),
         None => (TrustStore::new(tls::gateway_roots(ca, None)?)?, extra_ca.cloned()),
     };
+    let connector = config.proxy.connector(extra_ca.iter().chain([&roots]));
     let tls = GatewayTls::new(roots, extra_ca, None, ALPN)?;
-    let client = FailoverClient::new(config.gateways.clone(), config.proxy.connector(), tls);
+    let client = FailoverClient::new(config.gateways.clone(), connector, tls);
     send_enroll_request(&client, &request).await.map_err(|error| match error {
         GatewayRequestError::Rejected { .. } => EnrollError::Rejected(error),
         _ => EnrollError::Request(error),

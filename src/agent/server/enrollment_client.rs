@@ -4,10 +4,8 @@
 use std::{error::Error, future, io, sync::Arc, time::Duration};
 
 use hyper_util::rt::TokioIo;
-use rustls_pki_types::ServerName;
 use thiserror::Error;
-use tokio::{net::TcpStream, time::timeout};
-use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio::time::timeout;
 use tonic::{
     Code, Request, Response, Status,
     service::{Interceptor, interceptor::InterceptedService},
@@ -19,25 +17,19 @@ use warren_core::{
     instance::{AgentInstance, INSTANCE_HEADER},
     message_formatting,
 };
-use warren_identity::tls;
-use warren_net::{
-    dial::{Connector, DialError},
-    tls::describe_tls_error,
-};
+use warren_net::{dial::Connector, tls::TlsStream};
+use warren_tunnel::dial::{GatewayChannel, dial_grpc};
 
-use crate::{
-    config::GatewayUrl,
-    gateway_tls::{self, GatewayTls, InspectionFlag},
-};
+use crate::{config::GatewayUrl, gateway_tls::GatewayTls};
 
-/// Timeout for each of the TLS and HTTP/2 handshakes. Dialing has its own timeout.
+/// Timeout for the HTTP/2 handshake. Dialing has its own timeout.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for one RPC.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The gRPC metadata key that carries the gateway's reason code.
 const REASON_KEY: &str = "warren-reason";
 /// Reason code: the agent has been revoked.
-const REVOKED: &str = "revoked";
+pub(crate) const REVOKED: &str = "revoked";
 /// Reason code: an operator must approve the agent first.
 const AWAITING_APPROVAL: &str = "awaiting_approval";
 /// The ALPN protocols of connections to the Enrollment service. gRPC requires HTTP/2.
@@ -93,14 +85,14 @@ impl FailoverClient {
         Self { instance: InstanceMetadata(Some(instance.to_string())), ..self }
     }
 
-    /// Tries the gateways in order until one accepts the request. Each attempt takes at most 35 s, including
-    /// a proxy.
+    /// Tries the gateways in order until one accepts the request. Each attempt takes at most 45 s, including
+    /// a proxy and a WebSocket.
     ///
     /// If all fail, returns the first rejection or, if there was none, the last connection error. A
     /// revocation is returned immediately.
     pub(crate) async fn call_any_gateway<T, F>(
         &self,
-        call: impl Fn(EnrollmentClient<InterceptedService<Channel, InstanceMetadata>>) -> F,
+        call: impl Fn(EnrollmentClient<InterceptedService<GatewayChannel, InstanceMetadata>>) -> F,
     ) -> Result<T, GatewayRequestError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -131,45 +123,37 @@ impl FailoverClient {
     async fn call_gateway<T, F>(
         &self,
         gateway: &GatewayUrl,
-        call: impl Fn(EnrollmentClient<InterceptedService<Channel, InstanceMetadata>>) -> F,
+        call: impl Fn(EnrollmentClient<InterceptedService<GatewayChannel, InstanceMetadata>>) -> F,
     ) -> Result<T, GatewayRequestError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let (stream, inspection) = self.dial(gateway).await?;
-        inspection.warn_if_inspected(gateway);
-        let channel = timeout(HANDSHAKE_TIMEOUT, channel(gateway, stream))
+        let stream = self.dial(gateway).await?;
+        let channel = timeout(HANDSHAKE_TIMEOUT, Box::pin(channel(gateway, stream)))
             .await
             .map_err(|_| timeout_error(gateway, "HTTP/2 handshake", HANDSHAKE_TIMEOUT))?
             .map_err(|error| unreachable_error(gateway, error_chain(&error)))?;
-        let client = EnrollmentClient::with_interceptor(channel, self.instance.clone());
+        let client = EnrollmentClient::with_interceptor(GatewayChannel(channel), self.instance.clone());
         let response = timeout(REQUEST_TIMEOUT, call(client)).await;
         let response = response.map_err(|_| timeout_error(gateway, "request", REQUEST_TIMEOUT))?;
-        response
-            .map(Response::into_inner)
-            .map_err(|status| grpc_status_to_error(gateway, &status, &inspection))
+        response.map(Response::into_inner).map_err(|status| grpc_status_to_error(gateway, &status))
     }
 
-    async fn dial(
-        &self,
-        gateway: &GatewayUrl,
-    ) -> Result<(TlsStream<TcpStream>, InspectionFlag), GatewayRequestError> {
-        let connected = self.connector.connect(gateway.host(), gateway.port()).await;
-        let socket = connected.map_err(|error| match is_proxy_rejection(&error) {
-            true => GatewayRequestError::ProxyRejected {
-                gateway: gateway.to_string(),
-                cause: error_chain(&error),
-            },
-            false => unreachable_error(gateway, error_chain(&error)),
-        })?;
-        let name = ServerName::try_from(gateway.host().to_owned())
-            .map_err(|error| unreachable_error(gateway, error.to_string()))?;
-        let (tls, inspection) = self.tls.client_config();
-        let stream = timeout(HANDSHAKE_TIMEOUT, TlsConnector::from(tls).connect(name, socket))
-            .await
-            .map_err(|_| timeout_error(gateway, "TLS handshake", HANDSHAKE_TIMEOUT))?
-            .map_err(|error| unreachable_error(gateway, error_chain(&add_tls_hint(error))))?;
-        Ok((stream, inspection))
+    /// Connects to the gateway itself. Where TLS is terminated, a request would only reveal and use up the
+    /// registration token.
+    async fn dial(&self, gateway: &GatewayUrl) -> Result<TlsStream, GatewayRequestError> {
+        let (tls, observer) = self.tls.client_config(gateway);
+        let dialed = dial_grpc(&gateway.to_string(), tls, self.connector.as_ref()).await;
+        if let Some(cause) = observer.describe_termination(gateway) {
+            return Err(unreachable_error(gateway, cause));
+        }
+        dialed.map_err(|error| {
+            let cause = observer.describe_untrusted(gateway, &error).unwrap_or_else(|| error_chain(&error));
+            match error.is_proxy_rejection() {
+                true => GatewayRequestError::ProxyRejected { gateway: gateway.to_string(), cause },
+                false => unreachable_error(gateway, cause),
+            }
+        })
     }
 }
 
@@ -184,16 +168,8 @@ fn timeout_error(gateway: &GatewayUrl, step: &str, after: Duration) -> GatewayRe
     )
 }
 
-/// Returns whether the proxy will keep rejecting this agent until an operator intervenes.
-pub(crate) fn is_proxy_rejection(error: &DialError) -> bool {
-    matches!(error, DialError::Proxy(error) if error.failure.needs_operator())
-}
-
 /// Starts HTTP/2 on an existing connection. The channel serves one call and does not reconnect.
-async fn channel(
-    gateway: &GatewayUrl,
-    stream: TlsStream<TcpStream>,
-) -> Result<Channel, tonic::transport::Error> {
+async fn channel(gateway: &GatewayUrl, stream: TlsStream) -> Result<Channel, tonic::transport::Error> {
     // Use http://, because tonic would add its own TLS layer for https://. The URL only sets `:authority`.
     let authority = format!("http://{}:{}", bracket_ipv6(gateway.host()), gateway.port());
     let mut stream = Some(TokioIo::new(stream));
@@ -201,19 +177,6 @@ async fn channel(
         future::ready(stream.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
     });
     Endpoint::from_shared(authority)?.connect_with_connector(connector).await
-}
-
-/// The hint shown when the gateway's certificate is not signed by a trusted CA.
-pub const UNTRUSTED_CA_HINT: &str = "pass the gateway's CA certificate with --ca";
-
-/// Adds a hint to the most common first-start error, an unknown CA.
-fn add_tls_hint(error: io::Error) -> io::Error {
-    match tls::failure_reason(&error) {
-        "unknown_issuer" => {
-            io::Error::other(format!("certificate is not signed by a trusted CA; {UNTRUSTED_CA_HINT}"))
-        }
-        _ => describe_tls_error(error),
-    }
 }
 
 /// Formats an error and its chain of sources as `a: b: c`, omitting repeated messages.
@@ -234,17 +197,8 @@ pub(crate) fn error_chain(error: &dyn Error) -> String {
     chain
 }
 
-fn grpc_status_to_error(
-    gateway: &GatewayUrl,
-    status: &Status,
-    inspection: &InspectionFlag,
-) -> GatewayRequestError {
-    let hint = match status.code() {
-        Code::Unauthenticated if inspection.is_inspected() => {
-            format!("; {}", gateway_tls::missing_client_cert_hint(gateway))
-        }
-        _ => String::new(),
-    };
+/// Classifies an error. Only a gateway sends a reason code, so an error without one is always retried.
+fn grpc_status_to_error(gateway: &GatewayUrl, status: &Status) -> GatewayRequestError {
     let gateway = gateway.to_string();
     let reason = status.metadata().get(REASON_KEY).and_then(|value| value.to_str().ok());
     let is_final = matches!(
@@ -262,12 +216,12 @@ fn grpc_status_to_error(
         Some(AWAITING_APPROVAL) => {
             GatewayRequestError::AwaitingApproval { message: add_approval_hint(status.message()) }
         }
-        _ if !is_final => GatewayRequestError::Unreachable { gateway, cause: describe_status(status) },
-        reason => GatewayRequestError::Rejected {
+        Some(reason) if is_final => GatewayRequestError::Rejected {
             gateway,
-            reason: reason.map_or_else(|| status.code().description().to_owned(), str::to_owned),
-            message: format!("{}{hint}", status.message()),
+            reason: reason.to_owned(),
+            message: status.message().to_owned(),
         },
+        _ => GatewayRequestError::Unreachable { gateway, cause: describe_status(status) },
     }
 }
 
@@ -310,7 +264,7 @@ mod tests {
         let gateway = "https://gw.corp".parse().unwrap();
         let mut refused = Status::permission_denied("token was rotated away");
         refused.metadata_mut().insert(REASON_KEY, "token_rotated".parse().unwrap());
-        let classified = grpc_status_to_error(&gateway, &refused, &InspectionFlag::default());
+        let classified = grpc_status_to_error(&gateway, &refused);
         assert!(
             matches!(&classified, GatewayRequestError::Rejected { reason, .. } if reason == "token_rotated")
         );
@@ -318,9 +272,15 @@ mod tests {
             classified.to_string(),
             "https://gw.corp:443 rejected the request: token was rotated away (token_rotated)"
         );
-        for status in [Status::unavailable("x"), Status::resource_exhausted("x"), Status::internal("x")] {
+        for status in [
+            Status::permission_denied("revoked"),
+            Status::unimplemented(""),
+            Status::unavailable("x"),
+            Status::resource_exhausted("x"),
+            Status::internal("x"),
+        ] {
             assert!(matches!(
-                grpc_status_to_error(&gateway, &status, &InspectionFlag::default()),
+                grpc_status_to_error(&gateway, &status),
                 GatewayRequestError::Unreachable { .. }
             ));
         }

@@ -68,7 +68,8 @@ pub use config::{
 };
 pub use doctor::run_doctor;
 pub use enroll::EnrollError;
-pub use enrollment_client::{GatewayRequestError, UNTRUSTED_CA_HINT};
+pub use enrollment_client::GatewayRequestError;
+pub use gateway_tls::{TLS_TERMINATED_MESSAGE, UNTRUSTED_CA_HINT};
 pub use identity::{LEAVE_REQUEST_FILE, StoredIdentityError};
 pub use log_buffer::LogBuffer;
 pub use recover::{RecoverError, StoppedAgent};

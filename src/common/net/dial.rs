@@ -10,9 +10,12 @@ use std::{
 
 use tokio::{net::TcpStream, time::timeout};
 
+use crate::transport::Transport;
+
 mod background_dns_lookup;
 mod error;
 mod happy_eyeballs;
+mod middlebox_response;
 mod proxy;
 pub mod proxy_env;
 #[cfg(test)]
@@ -21,6 +24,7 @@ mod tests;
 pub use background_dns_lookup::Resolver;
 pub use error::DialError;
 pub use happy_eyeballs::{connect_first, connect_first_with};
+pub use middlebox_response::MiddleboxResponse;
 pub use proxy::{Proxy, ProxyError, ProxyFailure, ProxyUrlError, ViaProxy};
 
 /// Timeout for a DNS lookup. The system resolver waits 5 s for each unresponsive name server.
@@ -35,9 +39,9 @@ const MAX_ADDRESSES: usize = 16;
 static RESOLVER: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(16));
 
 /// A connection attempt.
-pub type ConnectFuture<'a> = Pin<Box<dyn Future<Output = Result<TcpStream, DialError>> + Send + 'a>>;
+pub type ConnectFuture<'a> = Pin<Box<dyn Future<Output = Result<Transport, DialError>> + Send + 'a>>;
 
-/// Opens TCP connections, directly ([`Direct`]) or through a proxy ([`ViaProxy`]).
+/// Opens connections, directly ([`Direct`]) or through a proxy ([`ViaProxy`]).
 pub trait Connector: std::fmt::Debug + Send + Sync {
     /// Connects to a host name or IP address. Implementations must enforce their own timeout.
     fn connect<'a>(&'a self, host: &'a str, port: u16) -> ConnectFuture<'a>;
@@ -52,7 +56,8 @@ impl Connector for Direct {
         Box::pin(async move {
             let addresses = resolve_with_timeout(host, port).await?;
             let connected = timeout(CONNECT_TIMEOUT, connect_any(host, port, addresses)).await;
-            connected.map_err(|_| DialError::Timeout { step: "connecting", after: CONNECT_TIMEOUT })?
+            let timed_out = |_| DialError::Timeout { step: "connecting", after: CONNECT_TIMEOUT };
+            connected.map_err(timed_out)?.map(Transport::Tcp)
         })
     }
 }

@@ -238,11 +238,7 @@ impl ProxySelection<'_> {
             Self::Direct => Ok(None),
             Self::Configured(via) => Ok(via.proxy_for(host, port).cloned()),
             Self::Environment => {
-                let (bypass, _) = proxy_env::parse_no_proxy(&proxy_env::no_proxy().unwrap_or_default());
-                let is_bypassed = bypass.iter().any(|pattern| pattern.matches(host, None, port));
-                let Some((variable, url)) = proxy_env::proxy_url().filter(|_| !is_bypassed) else {
-                    return Ok(None);
-                };
+                let Some((variable, url)) = proxy_env::proxy_url_for(host, port) else { return Ok(None) };
                 url.parse().map(Some).map_err(|cause| HttpError::ProxyUrl { variable, cause })
             }
         }

@@ -10,7 +10,10 @@ mod system_roots;
 mod verify;
 
 pub(crate) use client::client_config_with_current_roots;
-pub use client::{channel_binding, client_config, connect, connect_with_client_cert, tls12_client_config};
+pub use client::{
+    channel_binding, client_config, connect, connect_with_client_cert, middlebox_client_config,
+    tls12_client_config,
+};
 pub use client_cert::{ClientCertificate, ClientCertificateError};
 pub use error::{TargetTlsError, TlsFailure, describe_tls_error};
 pub use secret_policy_verifier::TlsPeer;

@@ -1,38 +1,52 @@
 //! The client side of establishing a tunnel: TCP, TLS 1.3 and the WebSocket upgrade (RFC 6455, section 4.1).
+//!
+//! Every connection to a gateway is opened here, by agents, the CLI and peer gateways alike:
+//!
+//! ```text
+//! Connector (direct or proxy) ─▶ for wss://, TLS and a WebSocket ─▶ TLS 1.3 ─▶ tunnel upgrade, or gRPC
+//! ```
 
 use std::{io, sync::Arc, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Empty, Limited};
+use http_body_util::Empty;
 use hyper::{
-    Request, Response, StatusCode, Uri,
-    body::Incoming,
+    Request, StatusCode, Uri,
     client::conn::http1,
     header::{self, HeaderMap},
 };
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
-use rustls_pki_types::ServerName;
+use rustls_pki_types::{ServerName, TrustAnchor};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{net::TcpStream, time::timeout};
 use warren_net::{
     dial::{Connector, DialError},
-    tls::TlsStream,
+    tls::{TlsFailure, TlsStream, middlebox_client_config},
+    transport::Transport,
 };
 
-use crate::{accept_websocket, websocket::accept_key};
+use crate::{
+    accept_websocket,
+    websocket::{WebSocketSide, accept_key},
+    websocket_transport,
+};
 
 mod diagnostic_steps;
+mod grpc_channel;
+mod response;
 #[cfg(test)]
 mod tests;
 
-pub use diagnostic_steps::{GatewayResponse, probe_authorization, probe_tls};
+pub use diagnostic_steps::{GatewayResponse, probe_authorization, probe_tls, probe_websocket};
+pub use grpc_channel::GatewayChannel;
 
 /// Timeout for the TLS handshake, and separately for the upgrade.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of a rejection's response body, in bytes.
-const MAX_REJECTION_BODY_SIZE: usize = 4 * 1024;
+/// The upgrade requires HTTP/1.1, and the gateway's port would otherwise negotiate HTTP/2.
+const UPGRADE_ALPN: &[u8] = b"http/1.1";
+const GRPC_ALPN: &[u8] = b"h2";
 #[cfg(target_os = "linux")]
 const USER_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE: TcpKeepalive =
@@ -48,19 +62,58 @@ pub struct DialedStream {
     pub read_buf: Bytes,
 }
 
+/// The TLS settings for a connection to a gateway.
+#[derive(Debug, Clone)]
+pub struct DialTls {
+    gateway: Arc<ClientConfig>,
+    /// Set only if `gateway` is safe to use inside a WebSocket.
+    load_balancer_cas: Option<Arc<[TrustAnchor<'static>]>>,
+}
+
+impl DialTls {
+    /// Creates the settings for a `wss://` URL. The outer connection trusts the system trust store and
+    /// `load_balancer_cas`. `gateway` must trust only Warren's CA, or the load balancer could impersonate the
+    /// gateway.
+    pub fn for_websocket(gateway: Arc<ClientConfig>, load_balancer_cas: Vec<TrustAnchor<'static>>) -> Self {
+        Self { gateway, load_balancer_cas: Some(load_balancer_cas.into()) }
+    }
+}
+
+/// The settings for an `https://` URL.
+impl From<Arc<ClientConfig>> for DialTls {
+    fn from(gateway: Arc<ClientConfig>) -> Self {
+        Self { gateway, load_balancer_cas: None }
+    }
+}
+
+/// Connects to the gateway at `url` and negotiates HTTP/2. Wrap the channel in a [`GatewayChannel`].
+///
+/// # Errors
+///
+/// Fails if the URL is invalid, if any step fails or times out, or if the server does not support HTTP/2.
+pub async fn dial_grpc(url: &str, tls: DialTls, connector: &dyn Connector) -> Result<TlsStream, DialError> {
+    let gateway = TunnelUrl::parse(url)?;
+    let stream = connect_tls(&gateway, gateway.server_name()?, tls, connector, GRPC_ALPN).await?;
+    if stream.alpn_protocol() != Some(GRPC_ALPN) {
+        return Err(DialError::NoHttp2 { host: gateway.host });
+    }
+    Ok(stream)
+}
+
 /// Dials the gateway at `https://host[:port][/prefix]` and upgrades `prefix/tunnel`. Takes at most 15 s, or
-/// 25 s through a proxy, plus up to 15 s for DNS.
+/// 25 s through a proxy, plus up to 15 s for DNS. With `wss://`, does the same inside a
+/// [WebSocket](websocket_transport), which takes up to 10 s more.
 ///
 /// # Errors
 ///
 /// Fails if the URL is invalid, if any step fails or times out, or if the gateway rejects the request.
 pub async fn dial(
     url: &str,
-    tls: Arc<ClientConfig>,
+    tls: impl Into<DialTls>,
     connector: &dyn Connector,
 ) -> Result<DialedStream, DialError> {
     let gateway = TunnelUrl::parse(url)?;
-    connect_and_upgrade(&gateway, gateway.server_name()?, tls, connector).await
+    connect_and_upgrade(&gateway, gateway.server_name()?, tls.into(), connector).await
 }
 
 /// Like [`dial`], with additional headers in the upgrade request.
@@ -70,12 +123,12 @@ pub async fn dial(
 /// Fails like [`dial`].
 pub async fn dial_with_headers(
     url: &str,
-    tls: Arc<ClientConfig>,
+    tls: impl Into<DialTls>,
     connector: &dyn Connector,
     headers: HeaderMap,
 ) -> Result<DialedStream, DialError> {
     let gateway = TunnelUrl { headers, ..TunnelUrl::parse(url)? };
-    connect_and_upgrade(&gateway, gateway.server_name()?, tls, connector).await
+    connect_and_upgrade(&gateway, gateway.server_name()?, tls.into(), connector).await
 }
 
 /// Like [`dial_with_headers`], but verifies the certificate against `name` instead of the URL's host.
@@ -86,26 +139,58 @@ pub async fn dial_with_headers(
 pub async fn dial_with_server_name(
     url: &str,
     name: ServerName<'static>,
-    tls: Arc<ClientConfig>,
+    tls: impl Into<DialTls>,
     connector: &dyn Connector,
     headers: HeaderMap,
 ) -> Result<DialedStream, DialError> {
-    connect_and_upgrade(&TunnelUrl { headers, ..TunnelUrl::parse(url)? }, name, tls, connector).await
+    connect_and_upgrade(&TunnelUrl { headers, ..TunnelUrl::parse(url)? }, name, tls.into(), connector).await
 }
 
 async fn connect_and_upgrade(
     gateway: &TunnelUrl,
     name: ServerName<'static>,
-    tls: Arc<ClientConfig>,
+    tls: DialTls,
     connector: &dyn Connector,
 ) -> Result<DialedStream, DialError> {
-    let socket = connector.connect(&gateway.host, gateway.port).await?;
-    configure_socket(&socket)
+    let stream = connect_tls(gateway, name, tls, connector, UPGRADE_ALPN).await?;
+    Box::pin(request_upgrade(gateway, stream)).await
+}
+
+async fn connect_tls(
+    gateway: &TunnelUrl,
+    name: ServerName<'static>,
+    tls: DialTls,
+    connector: &dyn Connector,
+    alpn: &[u8],
+) -> Result<TlsStream, DialError> {
+    let transport = connector.connect(&gateway.host, gateway.port).await?;
+    configure_socket(transport.socket())
         .map_err(|source| DialError::Connect { address: gateway.authority.clone(), source })?;
-    let stream = tls_handshake(gateway, name, tls, socket).await?;
-    timeout(STEP_TIMEOUT, request_upgrade(gateway, stream))
-        .await
-        .map_err(|_| DialError::Timeout { step: "WebSocket upgrade", after: STEP_TIMEOUT })?
+    let transport = Box::pin(open_websocket(gateway, &tls, transport)).await?;
+    Box::pin(tls_handshake(gateway, name, tls.gateway, transport, alpn)).await
+}
+
+/// Opens the outer WebSocket of a `wss://` URL. For other URLs, returns `transport` as is.
+async fn open_websocket(
+    gateway: &TunnelUrl,
+    tls: &DialTls,
+    transport: Transport,
+) -> Result<Transport, DialError> {
+    let Some(path) = gateway.websocket_path.clone() else { return Ok(transport) };
+    let Some(cas) = &tls.load_balancer_cas else {
+        return Err(DialError::Url { url: format!("wss://{}", gateway.authority) });
+    };
+    // The load balancer reads this request, so it must not carry a token.
+    let outer = TunnelUrl { path, headers: HeaderMap::new(), ..gateway.clone() };
+    let opening = async {
+        let no_roots = |_| DialError::Tls { host: outer.host.clone(), failure: TlsFailure::UnknownIssuer };
+        let config = Arc::new(middlebox_client_config(cas).await.map_err(no_roots)?);
+        let stream = tls_handshake(&outer, outer.server_name()?, config, transport, UPGRADE_ALPN).await?;
+        let DialedStream { stream, read_buf } = request_upgrade(&outer, stream).await?;
+        websocket_transport::open(stream, &read_buf, WebSocketSide::Client)
+            .map_err(|_| DialError::NotAGateway { host: outer.host.clone() })
+    };
+    opening.await.map_err(|error| DialError::WebSocket(Box::new(error)))
 }
 
 /// Sets a tunnel's socket options: `TCP_NODELAY` and keepalive, and on Linux `TCP_NOTSENT_LOWAT` and a 10 s
@@ -126,12 +211,16 @@ pub fn configure_socket(socket: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
+#[derive(Clone)]
 struct TunnelUrl {
     host: String,
     port: u16,
     /// The host and optional port as written in the URL. Used for the `Host` header and in errors.
     authority: String,
+    /// The path of the tunnel endpoint.
     path: String,
+    /// The path of the outer WebSocket, if the scheme is `wss`.
+    websocket_path: Option<String>,
     /// Additional request headers, such as a caller's `Authorization`.
     headers: HeaderMap,
 }
@@ -145,18 +234,21 @@ impl TunnelUrl {
     fn parse(url: &str) -> Result<Self, DialError> {
         let invalid_url = || DialError::Url { url: url.to_owned() };
         let uri: Uri = url.parse().map_err(|_| invalid_url())?;
-        let authority =
-            uri.authority().filter(|_| uri.scheme_str() == Some("https")).ok_or_else(invalid_url)?;
+        let authority = uri
+            .authority()
+            .filter(|_| matches!(uri.scheme_str(), Some("https" | "wss")))
+            .ok_or_else(invalid_url)?;
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
         if host.is_empty() || authority.as_str().contains('@') {
             return Err(invalid_url());
         }
-        let path = format!("{}{}", uri.path().trim_end_matches('/'), accept_websocket::PATH);
+        let path = |endpoint: &str| format!("{}{endpoint}", uri.path().trim_end_matches('/'));
         Ok(Self {
             host,
             port: authority.port_u16().unwrap_or(443),
             authority: authority.to_string(),
-            path,
+            path: path(accept_websocket::PATH),
+            websocket_path: (uri.scheme_str() == Some("wss")).then(|| path(websocket_transport::PATH)),
             headers: HeaderMap::new(),
         })
     }
@@ -166,11 +258,11 @@ async fn tls_handshake(
     gateway: &TunnelUrl,
     name: ServerName<'static>,
     tls: Arc<ClientConfig>,
-    socket: TcpStream,
+    socket: Transport,
+    alpn: &[u8],
 ) -> Result<TlsStream, DialError> {
     let mut tls = Arc::unwrap_or_clone(tls);
-    // The upgrade requires HTTP/1.1, and the gateway's port would otherwise negotiate HTTP/2.
-    tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+    tls.alpn_protocols = vec![alpn.to_vec()];
     let tls_handshake = TlsStream::connect(Arc::new(tls), name, socket);
     match timeout(STEP_TIMEOUT, tls_handshake).await {
         Ok(Ok(stream)) => Ok(stream),
@@ -186,6 +278,8 @@ async fn request_upgrade(gateway: &TunnelUrl, stream: TlsStream) -> Result<Diale
     let key = BASE64_STANDARD.encode(rand::random::<[u8; 16]>());
     let mut request = Request::get(&gateway.path)
         .header(header::HOST, &gateway.authority)
+        // Web application firewalls block requests without one.
+        .header(header::USER_AGENT, "warren")
         .header(header::CONNECTION, "upgrade")
         .header(header::UPGRADE, "websocket")
         .header(header::SEC_WEBSOCKET_VERSION, "13")
@@ -196,8 +290,7 @@ async fn request_upgrade(gateway: &TunnelUrl, stream: TlsStream) -> Result<Diale
     let exchange = async {
         let response = sender.send_request(request).await.map_err(upgrade_failed)?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            let status = response.status().as_u16();
-            return Err(DialError::Rejected { status, body: read_body_text(response).await });
+            return Err(response::read_rejection(response).await);
         }
         if response.headers().get(header::SEC_WEBSOCKET_ACCEPT) != Some(&accept_key(key.as_bytes())) {
             return Err(DialError::NotAGateway { host: gateway.host.clone() });
@@ -205,19 +298,18 @@ async fn request_upgrade(gateway: &TunnelUrl, stream: TlsStream) -> Result<Diale
         hyper::upgrade::on(response).await.map_err(upgrade_failed)
     };
     let mut exchange = std::pin::pin!(exchange);
-    let upgraded = tokio::select! {
-        upgraded = &mut exchange => upgraded?,
-        // The connection has passed the stream, or its error, to `exchange`.
-        _ = connection.with_upgrades() => exchange.await?,
-    };
+    let upgraded = timeout(STEP_TIMEOUT, async {
+        tokio::select! {
+            upgraded = &mut exchange => upgraded,
+            // The connection has passed the stream, or its error, to `exchange`.
+            _ = connection.with_upgrades() => exchange.await,
+        }
+    });
+    let upgraded = upgraded
+        .await
+        .map_err(|_| DialError::Timeout { step: "WebSocket upgrade", after: STEP_TIMEOUT })??;
     let parts = upgraded
         .downcast::<TokioIo<TlsStream>>()
         .expect("the upgraded stream has the type passed to the handshake");
     Ok(DialedStream { stream: parts.io.into_inner(), read_buf: parts.read_buf })
-}
-
-/// Reads a response body as text. Returns an empty string if the body is unreadable or too large.
-async fn read_body_text(response: Response<Incoming>) -> String {
-    let body = Limited::new(response.into_body(), MAX_REJECTION_BODY_SIZE).collect().await;
-    body.map(|body| String::from_utf8_lossy(&body.to_bytes()).trim().to_owned()).unwrap_or_default()
 }

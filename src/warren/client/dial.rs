@@ -5,7 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rustls::{ClientConfig, pki_types::ServerName};
-use tokio::{net::TcpStream, time::timeout};
+use tokio::time::timeout;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::Uri;
 use tower::util::BoxCloneSyncService;
@@ -14,6 +14,7 @@ use warren_net::{
     dial::{Connector as _, DialError, Direct},
     text_file,
     tls::{TlsFailure, with_self_signed_roots},
+    transport::Transport,
 };
 
 use super::ConnectionConfig;
@@ -21,7 +22,7 @@ use crate::exit::CliError;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-type GatewayStream = TokioIo<TlsStream<TcpStream>>;
+type GatewayStream = TokioIo<TlsStream<Transport>>;
 
 /// The connector in the form that tonic accepts.
 pub(super) type TonicConnector = BoxCloneSyncService<Uri, GatewayStream, CliError>;
@@ -100,7 +101,7 @@ impl ApiDialer {
             _ => self.connect_error("check the URL and that the gateway is running").with_source(error),
         })?;
         // Best effort: without TCP_NODELAY, RPCs are only slower.
-        let _ = tcp.set_nodelay(true);
+        let _ = tcp.socket().set_nodelay(true);
         let handshake = timeout(HANDSHAKE_TIMEOUT, self.tls.connect(self.name.clone(), tcp)).await;
         let stream = handshake.map_err(|_| self.timeout_error())?;
         Ok(TokioIo::new(stream.map_err(|error| self.handshake_error(&error))?))

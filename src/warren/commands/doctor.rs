@@ -185,6 +185,7 @@ const fn is_gateway_check(name: CheckKind) -> bool {
             | CheckKind::Dns
             | CheckKind::Tcp
             | CheckKind::ProxyConnect
+            | CheckKind::Websocket
             | CheckKind::Tls
             | CheckKind::Auth
             | CheckKind::Clock

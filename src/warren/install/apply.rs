@@ -173,6 +173,11 @@ fn permanent_failure_hint(lines: &[String]) -> Option<&'static str> {
             "this agent was revoked; to enroll it as a new agent, run `warren agent install --re-enroll --token @FILE`",
         );
     }
+    if log_contains(warren_agent::TLS_TERMINATED_MESSAGE) {
+        return Some(
+            "a proxy or load balancer terminates TLS; exempt the gateway from TLS inspection, enable TLS passthrough, or rerun this command with a wss:// gateway URL",
+        );
+    }
     log_contains(warren_agent::UNTRUSTED_CA_HINT).then_some(
         "the gateway's certificate is not trusted; rerun this command and pass the gateway's ca.pem with --ca",
     )

@@ -96,7 +96,7 @@ pub(super) async fn build(
     // Discard a stale leave request, which was meant for an earlier shutdown.
     warn_if_not_saved(data_dir.take_leave_request(SystemTime::now()));
     config.proxy.log_routes(&config.gateways);
-    let (connector, extra_ca) = (config.proxy.connector(), load_extra_ca(&config)?);
+    let extra_ca = load_extra_ca(&config)?;
     // Bind before enrolling, so that a fatal port conflict does not use up the token.
     let (socket, peer_bound) = bind_peer_listener(&config, &data_dir, &conditions)?.unzip();
     let identity = Arc::new(load_or_enroll(&config, &data_dir, extra_ca.as_ref(), &conditions).await?);
@@ -162,6 +162,7 @@ pub(super) async fn build(
         instance: instance.clone(),
         conditions: conditions.clone(),
     };
+    let connector = config.proxy.connector(extra_ca.iter().chain([&identity.gateway_cas]));
     let failover =
         |tls| FailoverClient::new(config.gateways.clone(), connector.clone(), tls).with_instance(&instance);
     let client = failover(tls(client_cert(), enrollment_client::ALPN)?);

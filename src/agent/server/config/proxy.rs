@@ -4,6 +4,7 @@ use std::{fmt, path::PathBuf, sync::Arc};
 
 use serde_json::{Value, json};
 use warren_core::{config_reader::SectionReader, destination::DestinationPattern, serialize_as};
+use warren_identity::TrustStore;
 use warren_net::{
     dial::{Connector, Direct, Proxy, ProxyUrlError, ViaProxy, proxy_env},
     text_file,
@@ -53,9 +54,16 @@ impl PartialEq for ProxySettings {
 serialize_as!(ProxySettings, |settings| settings.to_config_value());
 
 impl ProxySettings {
-    pub(crate) fn connector(&self) -> Arc<dyn Connector> {
+    /// Returns the connector for gateways. An `https://` proxy is verified with the system trust store and with
+    /// the CAs in `trusted` other than Warren's.
+    pub(crate) fn connector<'a>(
+        &self,
+        trusted: impl IntoIterator<Item = &'a Arc<TrustStore>>,
+    ) -> Arc<dyn Connector> {
         match self.via_proxy() {
-            Some(via_proxy) => Arc::new(via_proxy),
+            Some(via_proxy) => Arc::new(
+                via_proxy.with_cas(trusted.into_iter().flat_map(|it| it.third_party_roots()).collect()),
+            ),
             None => Arc::new(Direct),
         }
     }

@@ -28,6 +28,8 @@ pub enum CheckKind {
     Tcp,
     /// The proxy allows a connection to the gateway.
     ProxyConnect,
+    /// For a `wss://` URL, the load balancer's certificate and the WebSocket upgrade.
+    Websocket,
     /// The gateway's certificate, and which CA verifies it.
     Tls,
     /// The gateway accepts this agent's certificate.
@@ -201,6 +203,7 @@ impl CheckKind {
             Self::Dns => "dns",
             Self::Tcp => "tcp",
             Self::ProxyConnect => "proxy-connect",
+            Self::Websocket => "websocket",
             Self::Tls => "tls",
             Self::Auth => "auth",
             Self::Clock => "clock",

@@ -19,7 +19,7 @@ pub(super) use config_and_disk::{
 };
 pub(super) use gateway::{
     TlsObservation, auth_check, clock_skew_check, dns_check, proxy_connect_check, proxy_settings_check,
-    tcp_check, tls_check,
+    tcp_check, tls_check, websocket_check,
 };
 pub(super) use identity::{EnrollmentState, TokenClaims, identity_check};
 

@@ -6,13 +6,14 @@ use std::{
 };
 
 use rustls_pki_types::CertificateDer;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::lookup_host;
 use warren_identity::{Validity, peer_identity::issuer_name};
 use warren_net::{
     dial::{Connector, Direct},
     tls::TlsStream,
+    transport::Transport,
 };
-use warren_tunnel::dial::{probe_authorization, probe_tls};
+use warren_tunnel::dial::{probe_authorization, probe_tls, probe_websocket};
 
 use super::{
     CheckResult, CheckRunner, Timed,
@@ -71,14 +72,14 @@ impl GatewayChecker<'_, '_> {
         self.record(evaluate::proxy_settings_check(proxy, source, &settings.ignored));
     }
 
-    async fn check_connect(&mut self) -> Option<TcpStream> {
+    async fn check_connect(&mut self) -> Option<Transport> {
         let config = self.config;
         let (host, port) = config.proxy.first_hop(self.gateway);
         self.check_dns(host, port).await?;
         let proxy = config.proxy.proxy_for(self.gateway);
         let Timed { result, elapsed } =
             self.run_step(CheckKind::Tcp, BACKSTOP_TIMEOUT, Direct.connect(host, port)).await?;
-        let peer = result.as_ref().ok().and_then(|socket| socket.peer_addr().ok());
+        let peer = result.as_ref().ok().and_then(|socket| socket.socket().peer_addr().ok());
         let address = peer.map_or_else(|| format!("{host}:{port}"), |peer| peer.to_string());
         self.record(evaluate::tcp_check(&address, result.as_ref().map(drop), proxy).with_duration(elapsed));
         let socket = result.ok()?;
@@ -86,7 +87,7 @@ impl GatewayChecker<'_, '_> {
             return Some(socket);
         }
         drop(socket);
-        let connector = config.proxy.connector();
+        let connector = config.proxy.connector(self.credentials.trust_stores());
         let connecting = connector.connect(self.gateway.host(), self.gateway.port());
         let Timed { result, elapsed } =
             self.run_step(CheckKind::ProxyConnect, BACKSTOP_TIMEOUT, connecting).await?;
@@ -111,28 +112,37 @@ impl GatewayChecker<'_, '_> {
         result.ok().filter(|addresses| !addresses.is_empty()).map(drop)
     }
 
-    async fn check_tls(&mut self, socket: TcpStream) -> Option<TlsStream> {
+    async fn check_tls(&mut self, mut socket: Transport) -> Option<TlsStream> {
         let Some(tls) = &self.credentials.tls else {
             self.record(CheckKind::Tls.skipped("no CA certificates are available to verify the gateway"));
             return None;
         };
-        let (tls, inspection, presented) = tls.client_config_capturing_chain();
+        let (tls, observer) = tls.client_config(self.gateway);
         let url = self.gateway.to_string();
+        if self.gateway.is_websocket() {
+            let step =
+                self.run_step(CheckKind::Websocket, BACKSTOP_TIMEOUT, probe_websocket(&url, &tls, socket));
+            let Timed { result, elapsed } = step.await?;
+            self.record(evaluate::websocket_check(result.as_ref().map(drop)).with_duration(elapsed));
+            socket = result.ok()?;
+        }
         let Timed { result, elapsed } =
             self.run_step(CheckKind::Tls, BACKSTOP_TIMEOUT, probe_tls(&url, tls, socket)).await?;
-        let leaf = presented.chain().first().map(CertificateDer::as_ref);
-        let verified_by = self.credentials.find_verifying_ca(presented.chain(), self.gateway.host());
+        let chain = observer.chain();
+        let leaf = chain.first().map(CertificateDer::as_ref);
+        let verified_by = self.credentials.find_verifying_ca(&chain, self.gateway.host());
         let observed = TlsObservation {
             issuer: leaf.and_then(|leaf| issuer_name(leaf).ok()),
             validity: leaf.and_then(|leaf| Validity::from_der(leaf).ok()),
             verified_by: verified_by.map(str::to_owned),
-            is_inspected: inspection.is_inspected(),
+            is_terminated: observer.is_terminated(),
             ca_file: self.config.ca.clone(),
         };
         let check =
             evaluate::tls_check(self.gateway, result.as_ref().map(drop), &observed, SystemTime::now());
         self.record(check.with_duration(elapsed));
-        result.ok()
+        // The next check would test the middlebox, and could repeat its claims as the gateway's.
+        result.ok().filter(|_| !observed.is_terminated)
     }
 
     async fn check_auth(&mut self, stream: TlsStream) {

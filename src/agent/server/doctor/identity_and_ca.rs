@@ -61,6 +61,10 @@ impl AgentCredentials {
         self.identity.as_ref().map(|identity| identity.ids.agent)
     }
 
+    pub(super) fn trust_stores(&self) -> impl Iterator<Item = &Arc<TrustStore>> {
+        self.ca_sources.iter().map(|ca| &ca.store)
+    }
+
     /// Returns the description of the first CA set that verifies `chain`.
     pub(super) fn find_verifying_ca(&self, chain: &[CertificateDer<'_>], host: &str) -> Option<&str> {
         let ((leaf, intermediates), name) = (chain.split_first()?, ServerName::try_from(host).ok()?);

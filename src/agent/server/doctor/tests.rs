@@ -163,7 +163,7 @@ async fn tls_inspection_fails_even_with_trusted_ca() {
     let tls = expect_first_failure(&report, CheckKind::Tls);
     assert!(tls.hint.as_ref().unwrap().contains("from TLS inspection"), "{tls:?}");
     assert!(tls.message.contains("(extra_ca)"), "{tls:?}");
-    assert_eq!(find_check(&report, CheckKind::Auth).unwrap().status, CheckStatus::Failed);
+    assert!(find_check(&report, CheckKind::Auth).is_none(), "{report:?}");
     assert_eq!(report.outcome(), DoctorOutcome::Failed);
 }
 

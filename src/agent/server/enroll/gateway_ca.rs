@@ -71,10 +71,11 @@ async fn fetch_by_fingerprint(
     fingerprint: CaFingerprint,
     load_balancer_cas: Option<Arc<TrustStore>>,
 ) -> Result<String, EnrollError> {
+    let connector = config.proxy.connector(&load_balancer_cas);
     let tls = GatewayTls::unverified(load_balancer_cas, ALPN)?;
     let mut error = EnrollError::CaUnavailable("no gateways are configured".to_owned());
     for gateway in &config.gateways {
-        let client = FailoverClient::new(vec![gateway.clone()], config.proxy.connector(), tls.clone());
+        let client = FailoverClient::new(vec![gateway.clone()], connector.clone(), tls.clone());
         let response =
             client.call_any_gateway(|mut client| async move { client.get_ca(v1::GetCaRequest {}).await });
         error = match response.await.map(|response| fingerprint.find_in(&response.certificates)) {

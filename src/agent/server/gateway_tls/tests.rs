@@ -7,7 +7,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use warren_api::v1;
 use warren_core::id::GatewayId;
-use warren_net::dial::{DialError, Direct};
+use warren_net::dial::Direct;
 use warren_tunnel::dial::dial;
 
 use super::*;
@@ -67,9 +67,9 @@ async fn inspection_is_detected_only_with_proxy_ca() {
     let try_dial = async |extra, url: &str| {
         let certificate = Some(identity.certificate.clone());
         let tls = GatewayTls::new(identity.gateway_cas.clone(), extra, certificate, uplink::ALPN).unwrap();
-        let (config, inspected) = tls.client_config();
+        let (config, observer) = tls.client_config(&url.parse().unwrap());
         let result = dial(url, config, &Direct).await;
-        (result.map(drop), inspected.is_inspected())
+        (result.map(drop), observer.is_terminated())
     };
     let upstream = proxy_url.to_string();
     let (result, inspected) = try_dial(Some(proxy_ca.clone()), &gateway.url).await;
@@ -96,6 +96,21 @@ async fn inspected_request_error_suggests_exemption() {
     let pending = failover
         .call_any_gateway(|mut client| async move { client.renew(v1::RenewRequest::default()).await });
     let error = pending.await.unwrap_err();
-    assert!(matches!(&error, GatewayRequestError::Rejected { .. }), "{error}");
+    assert!(matches!(&error, GatewayRequestError::Unreachable { .. }), "{error}");
     assert!(error.to_string().contains("exempt 127.0.0.1 from TLS inspection"), "{error}");
+}
+
+#[tokio::test]
+async fn token_is_not_sent_to_a_trusted_server_that_terminates_tls() {
+    let (site, proxy) = (Arc::new(TestSite::new()), TestSite::new());
+    let gateway = FakeGateway::start(site.clone(), 1).await;
+    let gateway_ca = TrustStore::from_pem(&site.authority.bundle_pem()).unwrap();
+    let proxy_url = start_inspecting_proxy(&proxy, &gateway, gateway_ca).await;
+    let trusted = TrustStore::from_pem(&proxy.authority.bundle_pem()).unwrap();
+    let tls = GatewayTls::new(trusted, None, None, enrollment_client::ALPN).unwrap();
+    let failover = FailoverClient::new(vec![proxy_url], Arc::new(Direct), tls);
+    let pending = failover
+        .call_any_gateway(|mut client| async move { client.enroll(v1::EnrollRequest::default()).await });
+    let error = pending.await.unwrap_err().to_string();
+    assert!(error.contains(TLS_TERMINATED_MESSAGE), "{error}");
 }

@@ -11,7 +11,7 @@ use warren_core::{instance::INSTANCE_HEADER, uplink::DisconnectReason};
 use warren_net::{dial::DialError, tls::TlsFailure};
 use warren_tunnel::{
     CloseReason, Hello, IncomingSession, SessionKind, TunnelClosed, TunnelHandle,
-    dial::{DialedStream, dial_with_headers},
+    dial::{DialTls, DialedStream, dial_with_headers},
     peer_relay,
     replica::{self, GatewaySelector, MISDIRECTED, RESUME_SLOT},
 };
@@ -19,8 +19,8 @@ use warren_tunnel::{
 use super::{ConnectedTunnels, TunnelContext};
 use crate::{
     config::GatewayUrl,
-    enrollment_client::{error_chain, is_proxy_rejection},
-    gateway_tls,
+    enrollment_client::{REVOKED, error_chain},
+    gateway_tls::{self, HandshakeObserver},
     tunnel_verified_flag::TunnelVerification,
 };
 
@@ -78,11 +78,15 @@ pub(super) struct TunnelTask {
 impl TunnelTask {
     /// Dials, serves until the tunnel ends, reports how it ended, and resumes the sessions that it stranded.
     pub(super) async fn run(self) {
+        let (tls, observer) = self.context.tls.client_config(&self.gateway);
         let mut usage = TunnelUsage::default();
-        let (reason, detail) = match Box::pin(self.dial_and_serve(&mut usage)).await {
+        let (reason, detail) = match Box::pin(self.dial_and_serve(tls, &mut usage)).await {
             Ok(closed) => (disconnect_reason_for_close(closed.reason), closed.to_string()),
             Err(DialError::Rejected { status: MISDIRECTED, .. }) if !self.selectors.is_empty() => {
                 return self.send_event(TunnelEvent::Declined).await;
+            }
+            Err(error) if observer.is_terminated() => {
+                (DisconnectReason::Unreachable, self.describe_dial_error(&error, &observer))
             }
             Err(error) => {
                 if let DialError::Rejected { status: FORBIDDEN, .. }
@@ -90,7 +94,7 @@ impl TunnelTask {
                 {
                     self.context.certificate_rejected.send_replace(());
                 }
-                (disconnect_reason_for_dial_error(&error), self.describe_dial_error(&error))
+                (disconnect_reason_for_dial_error(&error), self.describe_dial_error(&error, &observer))
             }
         };
         self.send_event(TunnelEvent::Ended { reason, detail }).await;
@@ -123,32 +127,30 @@ impl TunnelTask {
         if self.events.is_closed() {
             return;
         }
-        match Box::pin(self.dial_and_serve(&mut TunnelUsage::default())).await {
+        let (tls, observer) = self.context.tls.client_config(&self.gateway);
+        match Box::pin(self.dial_and_serve(tls, &mut TunnelUsage::default())).await {
             Ok(closed) => tracing::info!(detail = closed.to_string(), "tunnel for resumed sessions closed"),
             Err(error) => {
-                let error = self.describe_dial_error(&error);
+                let error = self.describe_dial_error(&error, &observer);
                 tracing::info!(error, "failed to reach the gateway that holds waiting sessions");
             }
         }
     }
 
-    async fn dial(&self, selectors: &[GatewaySelector]) -> Result<DialedStream, DialError> {
-        let TunnelContext { connector, tls, instance, .. } = &self.context;
-        let (tls, inspection) = tls.client_config();
+    async fn dial(&self, tls: DialTls, selectors: &[GatewaySelector]) -> Result<DialedStream, DialError> {
+        let TunnelContext { connector, instance, .. } = &self.context;
         let (url, mut headers) = (self.gateway.to_string(), HeaderMap::new());
         selectors.iter().for_each(|selector| selector.append_to(&mut headers));
         // Digits and commas are always a valid header value.
         let value = HeaderValue::try_from(instance.to_string()).unwrap_or(HeaderValue::from_static(""));
         headers.insert(INSTANCE_HEADER, value);
-        let dialed = dial_with_headers(&url, tls, connector.as_ref(), headers).await;
-        inspection.warn_if_inspected(&self.gateway);
-        dialed
+        dial_with_headers(&url, tls, connector.as_ref(), headers).await
     }
 
-    async fn dial_and_serve(&self, usage: &mut TunnelUsage) -> Result<TunnelClosed, DialError> {
+    async fn dial_and_serve(&self, tls: DialTls, usage: &mut TunnelUsage) -> Result<TunnelClosed, DialError> {
         let TunnelContext { bundles, instance, dial_count, .. } = &self.context;
         let sequence = dial_count.fetch_add(1, Relaxed) + 1;
-        let dialed = self.dial(&self.selectors).await?;
+        let dialed = self.dial(tls, &self.selectors).await?;
         let mut hello = Hello::new(instance.boot_id, sequence, u16::try_from(self.slot).unwrap_or(u16::MAX));
         if self.context.relay.is_some() {
             hello.features |= peer_relay::FEATURE;
@@ -168,9 +170,10 @@ impl TunnelTask {
             self.tunnels.connected.lock().insert(self.connection_seq, handle.clone());
             self.send_event(TunnelEvent::Connected).await;
             let same_gateway = [GatewaySelector::Only(gateway)];
+            let dial_bulk = || self.dial(self.context.tls.client_config(&self.gateway).0, &same_gateway);
             tokio::select! {
                 () = self.serve(&handle, gateway, usage) => {}
-                never = bundles.dial_bulk_connections(&handle, || self.dial(&same_gateway)) => match never {},
+                never = bundles.dial_bulk_connections(&handle, dial_bulk) => match never {},
             }
             self.tunnels.connected.lock().remove(&self.connection_seq);
         }
@@ -180,13 +183,16 @@ impl TunnelTask {
         Ok(closed)
     }
 
-    fn describe_dial_error(&self, error: &DialError) -> String {
-        let message = format!("{}: {}", self.gateway, error_chain(error));
-        match error {
-            DialError::Rejected { status: UNAUTHORIZED, .. } => {
-                format!("{message}; {}", gateway_tls::missing_client_cert_hint(&self.gateway))
-            }
-            _ => message,
+    fn describe_dial_error(&self, error: &DialError, observer: &HandshakeObserver) -> String {
+        let gateway = &self.gateway;
+        let cause = observer.describe_untrusted(gateway, error).unwrap_or_else(|| error_chain(error));
+        let hint = observer.describe_termination(gateway).or_else(|| {
+            matches!(error, DialError::Rejected { status: UNAUTHORIZED, .. })
+                .then(|| gateway_tls::missing_client_cert_hint(gateway))
+        });
+        match hint {
+            Some(hint) => format!("{gateway}: {cause}; {hint}"),
+            None => format!("{gateway}: {cause}"),
         }
     }
 
@@ -258,10 +264,8 @@ fn disconnect_reason_for_close(reason: CloseReason) -> DisconnectReason {
 
 fn disconnect_reason_for_dial_error(error: &DialError) -> DisconnectReason {
     match error {
-        error if is_proxy_rejection(error) => DisconnectReason::ProxyRefused,
-        DialError::Rejected { status: FORBIDDEN, body } if body.contains("revoked") => {
-            DisconnectReason::Revoked
-        }
+        error if error.is_proxy_rejection() => DisconnectReason::ProxyRefused,
+        DialError::Rejected { reason, .. } if reason == REVOKED => DisconnectReason::Revoked,
         DialError::Rejected { status: CONFLICT, .. } => DisconnectReason::Fenced,
         DialError::Rejected { status: UNAUTHORIZED | FORBIDDEN, .. } => DisconnectReason::Unauthorized,
         DialError::Tls { failure: TlsFailure::ClientCertificateRejected(_), .. } => {
@@ -273,16 +277,24 @@ fn disconnect_reason_for_dial_error(error: &DialError) -> DisconnectReason {
 
 #[cfg(test)]
 mod tests {
+    use warren_net::dial::MiddleboxResponse;
+
     use super::*;
 
     #[test]
     fn gateway_rejection_is_distinguished_from_outage() {
-        let rejected = |status, body: &str| {
-            disconnect_reason_for_dial_error(&DialError::Rejected { status, body: body.into() })
+        let rejected = |status, reason: &str| {
+            let body = "revoked".into();
+            disconnect_reason_for_dial_error(&DialError::Rejected { status, reason: reason.into(), body })
         };
-        assert_eq!(rejected(403, "agent agt-1 is revoked"), DisconnectReason::Revoked);
+        assert_eq!(rejected(403, "revoked"), DisconnectReason::Revoked);
         assert_eq!(rejected(403, "no"), DisconnectReason::Unauthorized);
         assert_eq!(rejected(503, "draining"), DisconnectReason::Unreachable);
+        let block_page = MiddleboxResponse::new(hyper::StatusCode::FORBIDDEN, "Your access was revoked.");
+        let forged = DialError::Rejected { status: 403, reason: REVOKED.into(), body: String::new() };
+        for error in [DialError::Middlebox(block_page), DialError::WebSocket(Box::new(forged))] {
+            assert_eq!(disconnect_reason_for_dial_error(&error), DisconnectReason::Unreachable, "{error}");
+        }
         assert_eq!(disconnect_reason_for_close(CloseReason::Revoked), DisconnectReason::Revoked);
         assert!(disconnect_reason_for_close(CloseReason::Fenced).needs_operator());
         assert!(

@@ -17,7 +17,7 @@ use rustls::{
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls_pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
 use warren_core::id::GroupId;
 
 use super::{TlsError, crypto_provider, roots_from_pem};
@@ -37,6 +37,8 @@ struct Verifiers {
     roots: Arc<RootCertStore>,
     clients: Arc<dyn ClientCertVerifier>,
     servers: Arc<WebPkiServerVerifier>,
+    /// Like `servers`, with only the roots of internal CAs. `None` if there are none.
+    internal_servers: Option<Arc<WebPkiServerVerifier>>,
     /// Subject names of the roots that belong to a gateway's internal CA.
     internal_roots: Vec<DistinguishedName>,
 }
@@ -63,6 +65,19 @@ impl TrustStore {
     /// Returns a verifier of the server's chain and name, for a client that adds its own checks.
     pub fn server_verifier(self: &Arc<Self>) -> Arc<dyn ServerCertVerifier> {
         ServerVerifier::new(self.clone(), None)
+    }
+
+    /// Like [`Self::server_verifier`], but trusts only the roots of a gateway's internal CA. No public or
+    /// corporate CA, and so no proxy or load balancer, can issue a certificate that it accepts.
+    pub fn internal_server_verifier(self: &Arc<Self>) -> Arc<dyn ServerCertVerifier> {
+        let mut verifier = Arc::unwrap_or_clone(ServerVerifier::new(self.clone(), None));
+        verifier.is_internal_only = true;
+        Arc::new(verifier)
+    }
+
+    /// Returns the roots that do not belong to a gateway's internal CA.
+    pub fn third_party_roots(&self) -> Vec<TrustAnchor<'static>> {
+        self.roots().roots.iter().filter(|root| !is_internal_subject(&root.subject)).cloned().collect()
     }
 
     /// Returns the current roots.
@@ -96,6 +111,8 @@ impl Verifiers {
         }
         let mut internal_roots = roots.subjects();
         internal_roots.retain(is_internal_root);
+        let internal = roots.roots.iter().filter(|root| is_internal_subject(&root.subject));
+        let internal = Arc::new(RootCertStore { roots: internal.cloned().collect() });
         let roots = Arc::new(roots);
         let verifier_error = |source| TlsError::Verifier { source };
         Ok(Self {
@@ -105,6 +122,9 @@ impl Verifiers {
             servers: WebPkiServerVerifier::builder_with_provider(roots.clone(), crypto_provider())
                 .build()
                 .map_err(verifier_error)?,
+            internal_servers: WebPkiServerVerifier::builder_with_provider(internal, crypto_provider())
+                .build()
+                .ok(),
             roots,
             internal_roots,
         })
@@ -156,12 +176,13 @@ impl ClientCertVerifier for ClientVerifier {
 }
 
 /// Verifies server certificates, and optionally the server's group.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct ServerVerifier {
     trust: Arc<TrustStore>,
     group: Option<GroupId>,
     /// CA names sent in the `ClientHello`, so that a gateway with two certificates presents the trusted one.
     hints: Option<Vec<DistinguishedName>>,
+    is_internal_only: bool,
 }
 
 impl ServerVerifier {
@@ -169,13 +190,17 @@ impl ServerVerifier {
     /// agent of that group.
     pub(super) fn new(trust: Arc<TrustStore>, group: Option<GroupId>) -> Arc<Self> {
         let hints = Some(trust.current.load().internal_roots.clone()).filter(|roots| !roots.is_empty());
-        Arc::new(Self { trust, group, hints })
+        Arc::new(Self { trust, group, hints, is_internal_only: false })
     }
 }
 
 /// Returns whether `name` is the subject of a gateway's internal CA. All such names share a prefix.
 pub(super) fn is_internal_root(name: &DistinguishedName) -> bool {
-    name.as_ref().windows(ROOT_NAME_PREFIX.len()).any(|part| part == ROOT_NAME_PREFIX.as_bytes())
+    is_internal_subject(name.as_ref())
+}
+
+fn is_internal_subject(name: &[u8]) -> bool {
+    name.windows(ROOT_NAME_PREFIX.len()).any(|part| part == ROOT_NAME_PREFIX.as_bytes())
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -191,7 +216,11 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let servers = &self.trust.current.load().servers;
+        let verifiers = self.trust.current.load();
+        let servers = match self.is_internal_only {
+            true => verifiers.internal_servers.as_ref().ok_or(CertificateError::UnknownIssuer)?,
+            false => &verifiers.servers,
+        };
         let verified = servers.verify_server_cert(leaf, intermediates, name, ocsp, now)?;
         check_peer_group(leaf, self.group, now)?;
         Ok(verified)

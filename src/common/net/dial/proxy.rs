@@ -1,19 +1,23 @@
-//! Connects through an outbound proxy, with HTTP CONNECT or SOCKS5.
+//! Connects through an outbound proxy, with HTTP CONNECT (optionally over TLS) or SOCKS5.
 //!
 //! The proxy resolves the server's host name, because a host behind a firewall may have no public DNS. The
 //! handshake never reads past the proxy's response, since the bytes that follow belong to the server.
 
-use std::{fmt, path::PathBuf, time::Duration};
+use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
+use rustls_pki_types::{ServerName, TrustAnchor};
 use tokio::{
     fs::File,
     io::{self, AsyncReadExt},
-    net::TcpStream,
     time::timeout,
 };
 use warren_core::destination::{DestinationPattern, Target};
 
 use super::{ConnectFuture, Connector, DialError, Direct};
+use crate::{
+    tls::{TlsFailure, TlsStream, middlebox_client_config},
+    transport::Transport,
+};
 
 mod error;
 mod http_connect;
@@ -35,7 +39,7 @@ const MAX_PASSWORD_FILE_SIZE: u64 = 1024;
 
 /// A proxy's address and credentials. `Display` and `Debug` omit the credentials.
 ///
-/// Parsed from `http://[USER[:PASSWORD]@]HOST[:PORT]`, `socks5://…`, or `HOST:PORT` for HTTP. The username
+/// Parsed from `http://[USER[:PASSWORD]@]HOST[:PORT]`, `https://…`, `socks5://…`, or `HOST:PORT` for HTTP. The username
 /// and password may be percent-encoded.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proxy {
@@ -43,11 +47,14 @@ pub struct Proxy {
     address: Target,
     user: Option<String>,
     password: Option<PasswordSource>,
+    /// The CAs that may sign the certificate of an `https://` proxy, in addition to the system's.
+    cas: Vec<TrustAnchor<'static>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProxyProtocol {
     Http,
+    Https,
     Socks5,
 }
 
@@ -77,6 +84,12 @@ impl ViaProxy {
     /// are given as an IP address.
     pub fn new(proxy: Proxy, bypass: Vec<DestinationPattern>) -> Self {
         Self { proxy, bypass }
+    }
+
+    /// Trusts `cas`, in addition to the system trust store, for the certificate of an `https://` proxy.
+    pub fn with_cas(mut self, cas: Vec<TrustAnchor<'static>>) -> Self {
+        self.proxy.cas = cas;
+        self
     }
 
     /// The proxy to use for this server, or `None` if the server is on the bypass list.
@@ -115,7 +128,7 @@ impl Proxy {
             format!("{}:{}@", url::percent_encode(&user), url::percent_encode(&password))
         });
         // With `socks5h`, the proxy resolves the server's name.
-        let scheme = if self.protocol == ProxyProtocol::Socks5 { "socks5h" } else { "http" };
+        let scheme = if self.protocol == ProxyProtocol::Socks5 { "socks5h" } else { self.protocol.scheme() };
         Ok(format!("{scheme}://{}{}", userinfo.unwrap_or_default(), self.address))
     }
 
@@ -138,20 +151,35 @@ impl Proxy {
     }
 
     /// Connects to the proxy (5 s timeout) and performs its handshake (10 s timeout).
-    async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, AttemptError> {
+    async fn connect(&self, host: &str, port: u16) -> Result<Transport, AttemptError> {
         let credentials = self.load_credentials().await?;
         let connected = Direct.connect(self.address.host(), self.address.port()).await;
-        let mut socket = connected.map_err(AttemptError::unreachable)?;
+        let socket = connected.map_err(AttemptError::unreachable)?;
         let credentials = credentials.as_ref();
         let handshake = async {
-            match self.protocol {
-                ProxyProtocol::Http => http_connect::handshake(&mut socket, host, port, credentials).await,
-                ProxyProtocol::Socks5 => socks::handshake(&mut socket, host, port, credentials).await,
+            let mut socket = socket;
+            if self.protocol == ProxyProtocol::Https {
+                socket = self.start_tls(socket).await.map_err(ProxyFailure::Tls)?;
             }
+            match self.protocol {
+                ProxyProtocol::Http | ProxyProtocol::Https => {
+                    http_connect::handshake(&mut socket, host, port, credentials).await?
+                }
+                ProxyProtocol::Socks5 => socks::handshake(&mut socket, host, port, credentials).await?,
+            }
+            Ok::<_, AttemptError>(socket)
         };
-        let result = timeout(HANDSHAKE_TIMEOUT, handshake).await;
-        result.map_err(|_| ProxyFailure::Timeout { after: HANDSHAKE_TIMEOUT })??;
-        Ok(socket)
+        let result = timeout(HANDSHAKE_TIMEOUT, Box::pin(handshake)).await;
+        result.map_err(|_| ProxyFailure::Timeout { after: HANDSHAKE_TIMEOUT })?
+    }
+
+    async fn start_tls(&self, socket: Transport) -> Result<Transport, TlsFailure> {
+        let name = ServerName::try_from(self.address.host().to_owned());
+        let name =
+            name.map_err(|_| TlsFailure::Other("its hostname is not a valid TLS server name".into()))?;
+        let config = middlebox_client_config(&self.cas).await.map_err(|_| TlsFailure::UnknownIssuer)?;
+        let stream = TlsStream::connect(Arc::new(config), name, socket).await;
+        Ok(Transport::Layered(Box::new(stream.map_err(|error| TlsFailure::from_handshake_error(&error))?)))
     }
 
     async fn load_credentials(&self) -> Result<Option<ProxyCredentials>, AttemptError> {
@@ -178,6 +206,7 @@ impl ProxyProtocol {
     const fn scheme(self) -> &'static str {
         match self {
             Self::Http => "http",
+            Self::Https => "https",
             Self::Socks5 => "socks5",
         }
     }

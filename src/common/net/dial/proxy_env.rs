@@ -7,6 +7,12 @@ pub fn proxy_url() -> Option<(&'static str, String)> {
     first_set_variable(&["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"])
 }
 
+/// Like [`proxy_url`], but `None` if `NO_PROXY` lists this server.
+pub fn proxy_url_for(host: &str, port: u16) -> Option<(&'static str, String)> {
+    let (bypass, _) = parse_no_proxy(&no_proxy().unwrap_or_default());
+    proxy_url().filter(|_| !bypass.iter().any(|pattern| pattern.matches(host, None, port)))
+}
+
 /// The value of `NO_PROXY` or `no_proxy`.
 pub fn no_proxy() -> Option<String> {
     first_set_variable(&["NO_PROXY", "no_proxy"]).map(|(_, value)| value)

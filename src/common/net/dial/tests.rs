@@ -37,7 +37,7 @@ async fn ipv6_only_host_is_reachable() {
     let listener = TcpListener::bind("[::1]:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let socket = Direct.connect("::1", address.port()).await.unwrap();
-    assert_eq!(socket.peer_addr().unwrap(), address);
+    assert_eq!(socket.socket().peer_addr().unwrap(), address);
     // The earlier addresses refuse the connection or are unreachable.
     let dead = ["127.0.0.1:1".parse().unwrap(), "[::1]:1".parse().unwrap()];
     let socket =

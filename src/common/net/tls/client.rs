@@ -4,12 +4,12 @@ use std::sync::{Arc, OnceLock};
 
 use aws_lc_rs::digest;
 use rustls::{
-    ClientConfig, SupportedProtocolVersion,
+    ClientConfig, RootCertStore, SupportedProtocolVersion,
     client::Resumption,
     crypto::aws_lc_rs::default_provider,
     version::{TLS12, TLS13},
 };
-use rustls_pki_types::ServerName;
+use rustls_pki_types::{ServerName, TrustAnchor};
 use tokio::net::TcpStream;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -18,7 +18,7 @@ use super::{
     error::{TargetTlsError, TlsFailure},
     secret_policy_verifier::PolicyVerifier,
     stream::TlsStream,
-    system_roots::current_system_roots,
+    system_roots::{current_system_roots, system_roots},
     verify::{CertVerification, RootsOrigin, ca_verifier, verifier},
 };
 
@@ -102,6 +102,25 @@ pub(crate) async fn client_config_with_current_roots(
     alpn: Option<&str>,
 ) -> Result<ClientConfig, TargetTlsError> {
     let roots = tokio::task::spawn_blocking(current_system_roots).await.map_err(|_| TargetTlsError::Roots)?;
+    config_with_system_roots(roots, alpn)
+}
+
+/// Builds the configuration for an `https://` proxy or a load balancer that terminates TLS. It trusts the
+/// system trust store and `cas`, and offers only HTTP/1.1.
+///
+/// # Errors
+///
+/// Fails if there are no CA certificates at all.
+pub async fn middlebox_client_config(cas: &[TrustAnchor<'static>]) -> Result<ClientConfig, TargetTlsError> {
+    let system = tokio::task::spawn_blocking(system_roots).await.map_err(|_| TargetTlsError::Roots)?;
+    let roots = RootCertStore { roots: cas.iter().chain(&system.roots).cloned().collect() };
+    config_with_system_roots(Arc::new(roots), Some("http/1.1"))
+}
+
+fn config_with_system_roots(
+    roots: Arc<RootCertStore>,
+    alpn: Option<&str>,
+) -> Result<ClientConfig, TargetTlsError> {
     let verifier = ca_verifier(roots, RootsOrigin::System, Arc::new(default_provider()))?;
     // No certificate matches this pin, which is replaced below.
     let mut config = client_config(&CertVerification::Pin([0; 32]), alpn)?;

@@ -132,6 +132,16 @@ impl TlsFailure {
         }
     }
 
+    /// Returns advice to append to the message if the server is a proxy or a load balancer.
+    pub(crate) const fn middlebox_advice(&self) -> &'static str {
+        match self {
+            Self::UnknownIssuer | Self::UntrustedIssuer(_) | Self::SelfSigned(_) => {
+                "; add its CA certificate to the system trust store, or to the --ca file along with the gateway's"
+            }
+            _ => "",
+        }
+    }
+
     const fn resource_advice(&self) -> &'static str {
         match self {
             Self::UnknownIssuer

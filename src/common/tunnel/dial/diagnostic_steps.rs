@@ -2,24 +2,22 @@
 //! fails.
 //!
 //! ```text
-//! Connector::connect ─▶ probe_tls ─▶ probe_authorization
+//! Connector::connect ─▶ probe_websocket ─▶ probe_tls ─▶ probe_authorization
 //! ```
 //! No tunnel is established, because it would replace one of the running agent's tunnels.
-
-use std::sync::Arc;
 
 use bytes::Bytes;
 use http_body_util::Empty;
 use hyper::{Request, Response, body::Incoming, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
-use rustls::ClientConfig;
-use tokio::{net::TcpStream, time::timeout};
-use warren_net::tls::TlsStream;
+use tokio::time::timeout;
+use warren_net::{tls::TlsStream, transport::Transport};
 
-use super::{DialError, STEP_TIMEOUT, TunnelUrl, configure_socket, read_body_text, tls_handshake};
-
-/// The header in which a gateway sends the reason code for a rejection.
-const REASON_HEADER: &str = "warren-reason";
+use super::{
+    DialError, DialTls, STEP_TIMEOUT, TunnelUrl, UPGRADE_ALPN, configure_socket, open_websocket,
+    response::{REASON_HEADER, read_body_text},
+    tls_handshake,
+};
 
 /// A gateway's response to a request for the tunnel path without an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,17 +31,26 @@ pub struct GatewayResponse {
     pub date: Option<String>,
 }
 
-/// Performs the TLS handshake on `socket`, which is connected to the gateway at `url`.
+/// Opens the WebSocket of a `wss://` URL on `transport`, which is connected to that URL's host.
+///
+/// # Errors
+///
+/// Fails if the URL is invalid, or if the outer TLS handshake or the upgrade fails or takes more than 5 s.
+pub async fn probe_websocket(url: &str, tls: &DialTls, transport: Transport) -> Result<Transport, DialError> {
+    Box::pin(open_websocket(&TunnelUrl::parse(url)?, tls, transport)).await
+}
+
+/// Performs the TLS handshake on `transport`, which is connected to the gateway at `url`.
 ///
 /// # Errors
 ///
 /// Fails if the URL is invalid, or if the handshake fails or takes more than 5 s.
-pub async fn probe_tls(url: &str, tls: Arc<ClientConfig>, socket: TcpStream) -> Result<TlsStream, DialError> {
+pub async fn probe_tls(url: &str, tls: DialTls, transport: Transport) -> Result<TlsStream, DialError> {
     let gateway = TunnelUrl::parse(url)?;
     let name = gateway.server_name()?;
-    configure_socket(&socket)
+    configure_socket(transport.socket())
         .map_err(|source| DialError::Connect { address: gateway.authority.clone(), source })?;
-    tls_handshake(&gateway, name, tls, socket).await
+    tls_handshake(&gateway, name, tls.gateway, transport, UPGRADE_ALPN).await
 }
 
 /// Checks whether the gateway at `url` would accept this agent. The gateway verifies the certificate as it
@@ -64,6 +71,7 @@ async fn send_probe_request(gateway: &TunnelUrl, stream: TlsStream) -> Result<Ga
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(request_failed)?;
     let request = Request::get(&gateway.path)
         .header(header::HOST, &gateway.authority)
+        .header(header::USER_AGENT, "warren")
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
         .map_err(|_| DialError::Url { url: format!("https://{}{}", gateway.authority, gateway.path) })?;
@@ -81,5 +89,5 @@ async fn read_probe_response(response: Response<Incoming>) -> GatewayResponse {
     let header = |name: &str| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
     let (reason, date) = (header(REASON_HEADER), header(header::DATE.as_str()));
     let status = response.status().as_u16();
-    GatewayResponse { status, reason, text: read_body_text(response).await, date }
+    GatewayResponse { status, reason, text: read_body_text(response.into_body()).await, date }
 }

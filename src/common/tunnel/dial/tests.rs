@@ -1,5 +1,6 @@
 //! Tests of dialing a gateway over TLS on loopback.
 
+use hyper::Response;
 use hyper_util::server::conn::auto;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::{RootCertStore, ServerConfig, crypto::aws_lc_rs, server::WebPkiClientVerifier};
@@ -9,10 +10,7 @@ use tokio::{
     net::TcpListener,
 };
 use tokio_rustls::TlsAcceptor;
-use warren_net::{
-    dial::{Direct, ViaProxy},
-    tls::TlsFailure,
-};
+use warren_net::dial::{Direct, ViaProxy};
 
 use super::*;
 use crate::{
@@ -90,7 +88,10 @@ async fn spawn_gateway(tls: TlsAcceptor, accepts_agents: bool) -> String {
             let Ok(stream) = tls.accept(socket).await else { continue };
             let service = hyper::service::service_fn(move |mut request| async move {
                 if !accepts_agents {
-                    let rejection = Response::builder().status(403).body("agent is revoked".to_owned());
+                    let rejection = Response::builder()
+                        .status(403)
+                        .header("warren-reason", "revoked")
+                        .body("agent is revoked".to_owned());
                     return Ok::<_, hyper::Error>(rejection.unwrap());
                 }
                 let (response, upgrading) = upgrade(&mut request).unwrap();
@@ -205,7 +206,7 @@ async fn rejection_includes_status_and_body() {
     let error =
         dial(&url, authority.client(authority.issue("agent", default_params)), &Direct).await.unwrap_err();
     assert!(
-        matches!(&error, DialError::Rejected { status: 403, body } if body == "agent is revoked"),
+        matches!(&error, DialError::Rejected { status: 403, reason, body } if reason == "revoked" && body == "agent is revoked"),
         "{error:?}"
     );
 }

@@ -183,7 +183,7 @@ async fn revocation_closes_tunnel_and_sessions_of_enrolled_agent() {
     let closed = timeout(Duration::from_secs(5), handle.closed()).await.unwrap();
     assert_eq!(closed.reason, CloseReason::Revoked);
     assert_eq!(caller.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
-    let Err(DialError::Rejected { status, body }) = gateway.dial(enrolled.tls.clone()).await else {
+    let Err(DialError::Rejected { status, body, .. }) = gateway.dial(enrolled.tls.clone()).await else {
         panic!("a revoked agent was accepted")
     };
     assert_eq!(status, 403);

@@ -416,7 +416,7 @@ impl ClientTunnelDialer {
 
     fn dial_error(&self, error: DialError) -> CliError {
         match error {
-            DialError::Rejected { status: 401 | 403, body } => CliError::new(Exit::Refused, body),
+            DialError::Rejected { status: 401 | 403, body, .. } => CliError::new(Exit::Refused, body),
             DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => {
                 self.unreachable(&format!(" ({})", untrusted_ca_hint(self.config.ca.is_some())))
             }

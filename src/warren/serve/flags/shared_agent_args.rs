@@ -56,7 +56,7 @@ pub(crate) struct SiteArgs {
     /// Local address of connections to targets; give at most one per address family [default: chosen by the system]
     #[arg(long = "source-address", env = "WARREN_SOURCE_ADDRESS", value_name = "IP", value_delimiter = ',')]
     pub(crate) source_addresses: Vec<String>,
-    /// Proxy for gateway connections: http://HOST:PORT, socks5://HOST:PORT or none. To authenticate, put USER:PASSWORD@ before HOST
+    /// Proxy for gateway connections: http://HOST:PORT, https://HOST:PORT, socks5://HOST:PORT or none. To authenticate, put USER:PASSWORD@ before HOST
     #[arg(
         long,
         env = "WARREN_PROXY",

@@ -103,7 +103,7 @@ fn no_proxy_follows_common_conventions() {
 #[test]
 fn proxy_errors_are_reported_without_passwords() {
     let flag = || ConfigOverrides {
-        proxy: proxy_url("--proxy", "https://u:secret@p"),
+        proxy: proxy_url("--proxy", "http://u:secret@wpad.corp/proxy.pac"),
         ..ConfigOverrides::default()
     };
     let cases = [
@@ -123,7 +123,7 @@ fn proxy_errors_are_reported_without_passwords() {
             vec!["1 error", "proxy: SOCKS5 authentication requires both a username"],
         ),
         ("proxy: [a]\n", ConfigOverrides::default(), vec!["proxy: expected a mapping, found a list"]),
-        ("", flag(), vec!["1 error", "proxy: https:// proxy URLs are not supported"]),
+        ("", flag(), vec!["1 error", "PAC) files are not supported"]),
         ("", proxy_env_overrides("http://u:secret@", ""), vec!["1 error", "HTTPS_PROXY: invalid proxy URL"]),
         (
             "proxy: {url: 'http://u:secret@p', password_file: /x}\n",

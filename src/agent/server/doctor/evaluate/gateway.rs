@@ -7,9 +7,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use hyper::StatusCode;
 use warren_identity::{Validity, ca};
 use warren_net::{
-    dial::{DialError, Proxy, ProxyFailure},
+    dial::{DialError, MiddleboxResponse, Proxy, ProxyFailure},
     tls::TlsFailure,
 };
 use warren_tunnel::dial::GatewayResponse;
@@ -104,10 +105,19 @@ pub(in crate::doctor) fn proxy_connect_check(
     CheckKind::ProxyConnect.failed(error_chain(error), hint).mark_gateway_unreachable()
 }
 
+pub(in crate::doctor) fn websocket_check(result: Result<(), &DialError>) -> CheckResult {
+    let Err(error) = result else { return CheckKind::Websocket.passed("opened the WebSocket transport") };
+    let hint = "check the load balancer's configuration; see docs/guides/load-balancers.md";
+    CheckKind::Websocket.failed(error_chain(error), hint).mark_gateway_unreachable()
+}
+
 pub(super) fn proxy_failure_hint(failure: &ProxyFailure) -> &'static str {
     match failure {
         ProxyFailure::Unreachable => {
             "check that the proxy is running and that its address and port are correct"
+        }
+        ProxyFailure::Tls(_) => {
+            "check the proxy's certificate, and that this port uses TLS (if not, use http://)"
         }
         ProxyFailure::PasswordFile { .. } => "make `proxy.password_file` readable by the agent's user",
         ProxyFailure::BadCredentials { .. } => {
@@ -117,7 +127,7 @@ pub(super) fn proxy_failure_hint(failure: &ProxyFailure) -> &'static str {
             "add a username to the proxy URL (http://USER@HOST:PORT) and set `proxy.password_file`"
         }
         ProxyFailure::UnsupportedAuthScheme { .. } => {
-            "configure the proxy to accept Basic authentication, or to allow this host without authentication"
+            "run px or cntlm on this host and use it as the proxy (see docs/guides/proxies.md), or have the proxy allow this host without authentication"
         }
         ProxyFailure::Forbidden { .. } => {
             "configure the proxy to allow CONNECT to the gateway's host and port"
@@ -125,7 +135,9 @@ pub(super) fn proxy_failure_hint(failure: &ProxyFailure) -> &'static str {
         ProxyFailure::UpstreamUnreachable { .. } => {
             "the proxy cannot reach the gateway; check DNS and firewall rules on the proxy host"
         }
-        ProxyFailure::NotAProxy { .. } => "check the proxy's port and URL scheme (http:// or socks5://)",
+        ProxyFailure::NotAProxy { .. } => {
+            "check the proxy's port and URL scheme (http://, https:// or socks5://)"
+        }
         ProxyFailure::UnexpectedResponse { .. }
         | ProxyFailure::HeadTooLarge { .. }
         | ProxyFailure::Closed
@@ -143,9 +155,8 @@ pub(in crate::doctor) struct TlsObservation {
     pub(in crate::doctor) validity: Option<Validity>,
     /// A description of the local CA that verified the server's certificate.
     pub(in crate::doctor) verified_by: Option<String>,
-    /// Whether a proxy is inspecting TLS, which is assumed if only a CA from the `extra_ca` setting verified
-    /// the certificate.
-    pub(in crate::doctor) is_inspected: bool,
+    /// Whether a proxy or load balancer with a trusted certificate terminates TLS.
+    pub(in crate::doctor) is_terminated: bool,
     /// The configured CA certificate file, if any.
     pub(in crate::doctor) ca_file: Option<PathBuf>,
 }
@@ -162,12 +173,9 @@ pub(in crate::doctor) fn tls_check(
         let expiry = observed.validity.map(|validity| format_duration(validity.remaining(now)));
         let expiry = expiry.map(|left| format!(", expires in {left}")).unwrap_or_default();
         let message = format!("certificate issued by {issuer}, trusted via {verified_by}{expiry}");
-        if observed.is_inspected {
-            let hint = format!(
-                "a proxy is inspecting TLS, which blocks the agent's mTLS tunnels; exempt {} from TLS inspection",
-                gateway.host()
-            );
-            return CheckKind::Tls.failed(message, hint);
+        if observed.is_terminated {
+            let message = format!("{}: {message}", gateway_tls::TLS_TERMINATED_MESSAGE);
+            return CheckKind::Tls.failed(message, gateway_tls::termination_hint(gateway));
         }
         return CheckKind::Tls.passed(message);
     };
@@ -183,6 +191,10 @@ pub(in crate::doctor) fn tls_check(
         DialError::Tls { failure: TlsFailure::WrongName { presented, .. }, .. } => (
             format!("certificate issued by {issuer} is not valid for {} (it is valid for {presented})", gateway.host()),
             "check that the hostname in --gateway matches the gateway's --public-url".to_owned(),
+        ),
+        DialError::Tls { failure: TlsFailure::Closed, .. } => (
+            "the connection was closed before any TLS response".to_owned(),
+            format!("if there is a load balancer, check that it has a healthy backend and an SNI route for {}; otherwise, check the port and any firewall", gateway.host()),
         ),
         DialError::Timeout { .. } => (
             error_chain(error),
@@ -201,7 +213,7 @@ pub(in crate::doctor) fn tls_check(
 /// Returns the hint for an untrusted issuer. A gateway's private CA has a recognizable name. Any other issuer
 /// is a TLS inspection proxy or a third-party CA.
 fn untrusted_issuer_hint(gateway: &GatewayUrl, issuer: &str, ca_file: Option<&Path>) -> String {
-    if issuer.contains(ca::ROOT_NAME_PREFIX) {
+    if gateway.is_websocket() || issuer.contains(ca::ROOT_NAME_PREFIX) {
         let fix = "--ca (to print the certificate, run `warren ca` on the gateway host)";
         return match ca_file {
             None => format!("the gateway uses a private CA; pass its certificate with {fix}"),
@@ -212,9 +224,9 @@ fn untrusted_issuer_hint(gateway: &GatewayUrl, issuer: &str, ca_file: Option<&Pa
         };
     }
     format!(
-        "if the issuer is a TLS inspection proxy, exempt {} from inspection (see docs/guides/proxies.md); \
-         if it is the gateway's CA, pass its certificate with --ca",
-        gateway.host()
+        "if a proxy or load balancer terminates TLS, {}; if the issuer is the gateway's CA, pass its \
+         certificate with --ca",
+        gateway_tls::termination_hint(gateway)
     )
 }
 
@@ -252,12 +264,14 @@ pub(in crate::doctor) fn auth_check(
         }
     };
     let GatewayResponse { status, reason, text, .. } = response;
-    let message = format!("HTTP {status}: {}", sanitize_untrusted_text(text));
     if reason.is_none() {
+        let message =
+            MiddleboxResponse::new(StatusCode::from_u16(*status).unwrap_or_default(), text).to_string();
         let hint = "this response did not come from a Warren gateway; check the host and port, and make \
                       sure that a load balancer is not responding in place of the gateway";
         return CheckKind::Auth.failed(message, hint);
     }
+    let message = format!("HTTP {status}: {}", sanitize_untrusted_text(text));
     let hint: &str = match (status, enrolled) {
         (400, true) => return CheckKind::Auth.passed("the gateway accepted this agent's certificate"),
         (401, false) => {

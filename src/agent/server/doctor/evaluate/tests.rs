@@ -200,13 +200,13 @@ fn proxy_check_distinguishes_no_proxy_from_a_bypassed_one() {
 #[test]
 fn inspected_tls_connection_fails_check() {
     let observed =
-        TlsObservation { issuer: Some("CN=Corp".into()), is_inspected: true, ..TlsObservation::default() };
+        TlsObservation { issuer: Some("CN=Corp".into()), is_terminated: true, ..TlsObservation::default() };
     let check = tls_check(&gateway(), Ok(()), &observed, unix_time(0));
     assert!(
         check.status == CheckStatus::Failed && hint_of(&check).contains("exempt gw.example"),
         "{check:?}"
     );
-    let observed = TlsObservation { is_inspected: false, ..observed };
+    let observed = TlsObservation { is_terminated: false, ..observed };
     assert_eq!(tls_check(&gateway(), Ok(()), &observed, unix_time(0)).status, CheckStatus::Ok);
 }
 
@@ -238,8 +238,8 @@ fn auth_check_distinguishes_gateway_from_other_servers() {
 fn each_proxy_failure_has_a_hint() {
     for (failure, expected) in [
         (ProxyFailure::Unreachable, "address and port"),
-        (ProxyFailure::BadCredentials { detail: "407" }, "password_file"),
-        (ProxyFailure::NoCredentials { detail: "407" }, "USER@"),
+        (ProxyFailure::BadCredentials { detail: "407".into() }, "password_file"),
+        (ProxyFailure::NoCredentials { detail: "407".into() }, "USER@"),
         (ProxyFailure::Forbidden { destination: "gw:443".into(), detail: "403".into() }, "allow CONNECT"),
         (
             ProxyFailure::UpstreamUnreachable { destination: "gw:443".into(), detail: "503".into() },

@@ -3,6 +3,7 @@
 use std::{error::Error, io, path::PathBuf, time::Duration};
 
 use super::{DialError, Proxy};
+use crate::tls::TlsFailure;
 
 /// A failed connection attempt through a proxy.
 #[derive(Debug, thiserror::Error)]
@@ -19,15 +20,21 @@ pub struct ProxyError {
 pub enum ProxyFailure {
     #[error("is unreachable")]
     Unreachable,
+    /// The TLS handshake with an `https://` proxy failed.
+    #[error("failed the TLS handshake: {}{}", .0, .0.middlebox_advice())]
+    Tls(TlsFailure),
     #[error("is configured with an unusable password file `{}`", path.display())]
     PasswordFile { path: PathBuf },
     #[error("rejected the username or password ({detail})")]
-    BadCredentials { detail: &'static str },
+    BadCredentials { detail: String },
     #[error("requires authentication ({detail}); add a username and password to the proxy URL")]
-    NoCredentials { detail: &'static str },
+    NoCredentials { detail: String },
     /// The HTTP proxy does not offer Basic authentication.
-    #[error("requires {offered} authentication, but only Basic is supported ({detail})")]
-    UnsupportedAuthScheme { offered: String, detail: &'static str },
+    #[error(
+        "requires {offered} authentication, but only Basic is supported ({detail}); for Kerberos or \
+         NTLM, use a local relay such as px or cntlm as the proxy"
+    )]
+    UnsupportedAuthScheme { offered: String, detail: String },
     #[error("denied the connection to {destination} ({detail})")]
     Forbidden { destination: String, detail: String },
     /// The proxy could not reach the destination.
@@ -55,6 +62,7 @@ impl ProxyFailure {
     pub const fn as_str(&self) -> &'static str {
         match self {
             Self::Unreachable => "proxy_unreachable",
+            Self::Tls(_) => "proxy_tls_failed",
             Self::PasswordFile { .. } => "proxy_password_file",
             Self::BadCredentials { .. } | Self::NoCredentials { .. } | Self::UnsupportedAuthScheme { .. } => {
                 "proxy_auth_failed"

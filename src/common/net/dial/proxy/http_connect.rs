@@ -3,12 +3,10 @@
 //! A general HTTP client would read past the response, into the server's first bytes.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{ProxyCredentials, ProxyFailure, error::AttemptError, format_authority};
+use crate::transport::Transport;
 
 /// Maximum size of the response's status line and headers, in bytes.
 pub(super) const MAX_HEAD_SIZE: usize = 16 * 1024;
@@ -19,7 +17,7 @@ const NOT_HTTP: ProxyFailure = ProxyFailure::NotAProxy { expected: "HTTP" };
 
 /// Asks the proxy to connect to `host`. Bytes that follow the response stay in the socket.
 pub(super) async fn handshake(
-    socket: &mut TcpStream,
+    socket: &mut Transport,
     host: &str,
     port: u16,
     credentials: Option<&ProxyCredentials>,
@@ -37,38 +35,26 @@ pub(super) async fn handshake(
         "CONNECT {destination} HTTP/1.1\r\nHost: {destination}\r\nUser-Agent: warren\r\n{authorization}\r\n"
     );
     socket.write_all(request.as_bytes()).await?;
+    socket.flush().await?;
     let head = read_head(socket).await?;
     check_response(&head, destination, credentials.is_some()).map_err(AttemptError::from)
 }
 
-/// Reads the response head, up to and including the empty line. Peeks first, so that it consumes nothing
+/// Reads the response head, up to and including the empty line. Reads single bytes, so that it consumes nothing
 /// more.
-async fn read_head(socket: &mut TcpStream) -> Result<Vec<u8>, AttemptError> {
+async fn read_head(socket: &mut Transport) -> Result<Vec<u8>, AttemptError> {
     let mut head = Vec::new();
-    let mut peeked = [0; 2048];
-    loop {
-        let limit = peeked.len().min(MAX_HEAD_SIZE - head.len());
-        if limit == 0 {
+    while !head.ends_with(HEAD_TERMINATOR) {
+        if head.len() == MAX_HEAD_SIZE {
             return Err(ProxyFailure::HeadTooLarge { max: MAX_HEAD_SIZE }.into());
         }
-        let peeked_len = socket.peek(&mut peeked[..limit]).await?;
-        if peeked_len == 0 {
-            return Err(ProxyFailure::Closed.into());
-        }
-        let before = head.len();
-        head.extend_from_slice(&peeked[..peeked_len]);
-        // The terminator may be split across two reads.
-        let from = before.saturating_sub(HEAD_TERMINATOR.len() - 1);
-        let end = head[from..].windows(HEAD_TERMINATOR.len()).position(|bytes| bytes == HEAD_TERMINATOR);
-        head.truncate(end.map_or(head.len(), |at| from + at + HEAD_TERMINATOR.len()));
-        socket.read_exact(&mut peeked[..head.len() - before]).await?;
-        if !head.iter().zip(HEAD_PREFIX).all(|(found, expected)| found == expected) {
+        let byte = socket.read_u8().await?;
+        if HEAD_PREFIX.get(head.len()).is_some_and(|expected| *expected != byte) {
             return Err(NOT_HTTP.into());
         }
-        if end.is_some() {
-            return Ok(head);
-        }
+        head.push(byte);
     }
+    Ok(head)
 }
 
 fn check_response(head: &[u8], destination: String, has_credentials: bool) -> Result<(), ProxyFailure> {
@@ -93,9 +79,12 @@ fn check_response(head: &[u8], destination: String, has_credentials: bool) -> Re
 fn classify_auth_failure(
     headers: &[httparse::Header<'_>],
     has_credentials: bool,
-    detail: &'static str,
+    status: &str,
 ) -> ProxyFailure {
     let challenges = headers.iter().filter(|header| header.name.eq_ignore_ascii_case("proxy-authenticate"));
+    // The realm shows who is asking. cntlm sends a Basic challenge when its own password is wrong.
+    let realm = challenges.clone().find_map(|header| parse_realm(header.value));
+    let detail = realm.map_or_else(|| status.to_owned(), |realm| format!("{status}, realm \"{realm}\""));
     let schemes: Vec<&str> = challenges.filter_map(|header| parse_auth_scheme(header.value)).collect();
     if !schemes.is_empty() && !schemes.iter().any(|auth_scheme| auth_scheme.eq_ignore_ascii_case("basic")) {
         return ProxyFailure::UnsupportedAuthScheme { offered: schemes.join(", "), detail };
@@ -113,10 +102,17 @@ fn parse_auth_scheme(value: &[u8]) -> Option<&str> {
     is_valid.then_some(word)
 }
 
+/// Returns the printable part of the quoted realm of a challenge (RFC 9110, section 11.5).
+fn parse_realm(value: &[u8]) -> Option<String> {
+    Some(printable(std::str::from_utf8(value).ok()?.split_once("realm=\"")?.1.split('"').next()?))
+}
+
 /// Formats the status code and the printable part of the reason phrase.
 fn format_status(status: u16, reason: &str) -> String {
-    const MAX_REASON_LEN: usize = 60;
-    let reason: String =
-        reason.chars().filter(|c| *c == ' ' || c.is_ascii_graphic()).take(MAX_REASON_LEN).collect();
-    format!("{status} {reason}").trim_end().to_owned()
+    format!("{status} {}", printable(reason)).trim_end().to_owned()
+}
+
+fn printable(text: &str) -> String {
+    const MAX_LEN: usize = 60;
+    text.chars().filter(|c| *c == ' ' || c.is_ascii_graphic()).take(MAX_LEN).collect()
 }

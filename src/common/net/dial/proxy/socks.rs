@@ -2,11 +2,11 @@
 
 use std::io::ErrorKind;
 
-use tokio::net::TcpStream;
 use tokio_socks::{Error, tcp::Socks5Stream};
 use tokio_util::io::InspectWriter;
 
 use super::{ProxyCredentials, ProxyFailure, error::AttemptError, format_authority};
+use crate::transport::Transport;
 
 pub(super) const INVALID_PASSWORD_LENGTH: &str = "SOCKS5 requires a password of 1 to 255 bytes";
 
@@ -20,7 +20,7 @@ pub(super) fn is_valid_field_length(text: &str) -> bool {
 
 /// Asks the proxy to resolve `host` and connect to it. Bytes that follow the reply stay in the socket.
 pub(super) async fn handshake(
-    socket: &mut TcpStream,
+    socket: &mut Transport,
     host: &str,
     port: u16,
     credentials: Option<&ProxyCredentials>,
@@ -47,15 +47,15 @@ pub(super) async fn handshake(
     let rejected = |detail: &str| ProxyFailure::UnexpectedResponse { detail: format!("SOCKS5 {detail}") };
     let failure = match error {
         Error::Io(error) if is_authenticating && error.kind() == ErrorKind::UnexpectedEof => {
-            ProxyFailure::BadCredentials { detail: "SOCKS5 connection closed during authentication" }
+            ProxyFailure::BadCredentials { detail: "SOCKS5 connection closed during authentication".into() }
         }
         Error::Io(error) => return Err(error.into()),
-        _ if is_authenticating => ProxyFailure::BadCredentials { detail: "SOCKS5" },
+        _ if is_authenticating => ProxyFailure::BadCredentials { detail: "SOCKS5".into() },
         Error::NoAcceptableAuthMethods if credentials.is_some() => {
-            ProxyFailure::BadCredentials { detail: "SOCKS5" }
+            ProxyFailure::BadCredentials { detail: "SOCKS5".into() }
         }
         Error::NoAcceptableAuthMethods | Error::AuthorizationRequired => {
-            ProxyFailure::NoCredentials { detail: "SOCKS5" }
+            ProxyFailure::NoCredentials { detail: "SOCKS5".into() }
         }
         Error::InvalidTargetAddress(_) if !is_valid_field_length(host) => {
             ProxyFailure::InvalidHost { destination: destination() }

@@ -48,7 +48,7 @@ async fn read_request_head(socket: &mut TcpStream) -> String {
     String::from_utf8(request).unwrap()
 }
 
-async fn connect(url: &str, host: &str) -> Result<TcpStream, ProxyError> {
+async fn connect(url: &str, host: &str) -> Result<Transport, ProxyError> {
     let via = ViaProxy::new(url.parse().unwrap(), Vec::new());
     match via.connect(host, 443).await {
         Ok(socket) => Ok(socket),
@@ -106,12 +106,12 @@ async fn http_proxy_failures_have_specific_messages() {
         (
             &[b"HTTP/1.1 407 Proxy Authentication Required\r\nProxy-Authenticate: Basic realm=\"x\"\r\n\r\n<html>"],
             "proxy_auth_failed",
-            "rejected the username or password (407)",
+            "rejected the username or password (407, realm \"x\")",
         ),
         (
             &[b"HTTP/1.1 407 No\r\nProxy-Authenticate: Negotiate\r\nproxy-authenticate: NTLM x\r\n\r\n"],
             "proxy_auth_failed",
-            "requires Negotiate, NTLM authentication, but only Basic is supported (407)",
+            "requires Negotiate, NTLM authentication, but only Basic is supported (407); for Kerberos or NTLM, use a local relay such as px or cntlm as the proxy",
         ),
         (
             &[b"HTTP/1.1 403 Forbidden\r\n\r\n"],
@@ -142,7 +142,7 @@ async fn http_proxy_failures_have_specific_messages() {
         assert_eq!(DialError::from(error).as_str(), label);
     }
     let (address, _) = spawn_http_proxy(&[b"HTTP/1.1 407 No\r\nProxy-Authenticate: Basic\r\n\r\n"]).await;
-    assert_eq!(failure(&address).await, ProxyFailure::NoCredentials { detail: "407" });
+    assert_eq!(failure(&address).await, ProxyFailure::NoCredentials { detail: "407".into() });
 }
 
 #[tokio::test]
@@ -293,7 +293,7 @@ async fn socks_failures_have_specific_messages() {
     let address = spawn_socks_proxy(&[GREETING, &[5, 0xFF]]).await;
     assert_eq!(
         failure(&format!("socks5://{address}")).await,
-        ProxyFailure::NoCredentials { detail: "SOCKS5" }
+        ProxyFailure::NoCredentials { detail: "SOCKS5".into() }
     );
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("socks5://{}", listener.local_addr().unwrap());
@@ -309,7 +309,7 @@ async fn bypassed_host_is_dialed_directly() {
     let via = |pattern: &str| ViaProxy::new(proxy.clone(), vec![pattern.parse().unwrap()]);
     for pattern in ["127.0.0.0/8", "127.0.0.1", "*", &address.to_string()] {
         let socket = via(pattern).connect("127.0.0.1", address.port()).await.unwrap();
-        assert_eq!(socket.peer_addr().unwrap(), address, "{pattern}");
+        assert_eq!(socket.socket().peer_addr().unwrap(), address, "{pattern}");
     }
     for pattern in ["127.0.0.1:1", "10.0.0.0/8", "gw.example"] {
         let error = via(pattern).connect("127.0.0.1", address.port()).await.unwrap_err();
@@ -355,7 +355,8 @@ fn proxy_urls_parse_and_display_without_password() {
     );
     assert_eq!(format("socks5h://u:se@cret/secret@h"), is("socks5://h:1080", "socks5://u@h:1080"));
     for (url, error) in [
-        ("https://proxy:3128", ProxyUrlError::Https),
+        ("http://wpad.corp/wpad.dat", ProxyUrlError::Pac),
+        ("file:///etc/Proxy.PAC", ProxyUrlError::Pac),
         ("ftp://proxy", ProxyUrlError::Malformed),
         ("", ProxyUrlError::Malformed),
         ("http://", ProxyUrlError::Malformed),

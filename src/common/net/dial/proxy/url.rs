@@ -8,17 +8,21 @@ use warren_core::destination::Target;
 use super::{PasswordSource, Proxy, ProxyProtocol, socks};
 
 const HTTP_PORT: u16 = 80;
+const HTTPS_PORT: u16 = 443;
 const SOCKS_PORT: u16 = 1080;
 
 /// An invalid proxy URL or password setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProxyUrlError {
     #[error(
-        "invalid proxy URL: expected http://[USER:PASSWORD@]HOST:PORT, socks5://[USER:PASSWORD@]HOST:PORT or none"
+        "invalid proxy URL: expected http://[USER:PASSWORD@]HOST:PORT, the same with https:// or socks5://, or none"
     )]
     Malformed,
-    #[error("https:// proxy URLs are not supported; use http:// or socks5://")]
-    Https,
+    #[error(
+        "proxy auto-config (PAC) files are not supported; use the proxy that the file selects for the \
+         gateway, or a local relay such as px"
+    )]
+    Pac,
     #[error("the proxy username or password is not valid UTF-8 after percent-decoding")]
     Encoding,
     #[error("the proxy username must not be empty or contain a colon")]
@@ -40,11 +44,14 @@ impl Proxy {
     /// conflict.
     pub fn parse(url: &str, password_file: Option<PathBuf>) -> Result<Self, ProxyUrlError> {
         let (scheme, rest) = url.trim().split_once("://").unwrap_or(("http", url.trim()));
+        if is_pac_url(rest) {
+            return Err(ProxyUrlError::Pac);
+        }
         let (protocol, port) = match scheme.to_ascii_lowercase().as_str() {
             "http" => (ProxyProtocol::Http, HTTP_PORT),
+            "https" => (ProxyProtocol::Https, HTTPS_PORT),
             // `socks5h` conventionally means that the proxy resolves names. Warren always does that.
             "socks5" | "socks5h" => (ProxyProtocol::Socks5, SOCKS_PORT),
-            "https" => return Err(ProxyUrlError::Https),
             _ => return Err(ProxyUrlError::Malformed),
         };
         let (userinfo, authority) = match rest.rsplit_once('@') {
@@ -67,7 +74,7 @@ impl Proxy {
             (None, Some(_)) if user.is_none() => return Err(ProxyUrlError::NoUser),
             (given, file) => given.or(file.map(PasswordSource::File)),
         };
-        let proxy = Self { protocol, address, user, password };
+        let proxy = Self { protocol, address, user, password, cas: Vec::new() };
         if protocol == ProxyProtocol::Socks5 && !proxy.has_valid_socks_credentials() {
             return Err(ProxyUrlError::Socks);
         }
@@ -101,6 +108,13 @@ impl FromStr for Proxy {
 
 pub(super) fn percent_encode(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+/// Whether a URL, given without its scheme, has the path of a PAC file.
+fn is_pac_url(rest: &str) -> bool {
+    let path = rest.rsplit('@').next().and_then(|rest| rest.split_once('/')).map(|(_, path)| path);
+    let path = path.unwrap_or_default().to_ascii_lowercase();
+    path.contains(".pac") || path.contains("wpad.dat")
 }
 
 fn parse_address(authority: &str, port: u16) -> Option<Target> {
