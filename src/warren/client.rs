@@ -6,9 +6,10 @@ use tonic::{
     Request, Response, Status,
     metadata::{Ascii, MetadataValue},
     service::{Interceptor, interceptor::InterceptedService},
-    transport::{Channel, Endpoint},
+    transport::Endpoint,
 };
 use warren_api::v1;
+use warren_tunnel::dial::GatewayChannel;
 
 use crate::exit::CliError;
 
@@ -17,7 +18,7 @@ mod dial;
 mod error;
 
 pub(crate) use connection_args::{ConnectionArgs, ConnectionConfig, resolve_token};
-pub(crate) use dial::{client_tls_config, untrusted_ca_hint};
+pub(crate) use dial::GatewayDialer;
 pub(crate) use error::RpcError;
 
 /// Deadline of one RPC, including the time that the gateway waits for the group.
@@ -33,7 +34,7 @@ pub(crate) struct AdminClient {
 }
 
 /// The transport used by the generated clients.
-pub(crate) type AuthChannel = InterceptedService<Channel, BearerAuth>;
+pub(crate) type AuthChannel = InterceptedService<GatewayChannel, BearerAuth>;
 
 /// An interceptor that adds the bearer token and the deadline to every RPC. It rereads the token each time, so
 /// that a long-running command outlives it.
@@ -73,7 +74,7 @@ impl AdminClient {
     pub(crate) async fn connect(config: &ConnectionConfig) -> Result<Self, CliError> {
         let header = bearer_header(&config.token)
             .ok_or_else(|| CliError::usage("the API token contains invalid characters"))?;
-        let dialer = dial::ApiDialer::new(config)?;
+        let dialer = GatewayDialer::new(config)?;
         let connector = dialer.into_connector().await?;
         // The connector handles TLS. An https URI would make tonic require its own TLS configuration.
         let endpoint = Endpoint::from_shared(format!("http://{}", config.authority()))
@@ -87,7 +88,7 @@ impl AdminClient {
                 .with_source(error)
         })?;
         let auth = BearerAuth { config: Arc::new(config.clone()), header };
-        Ok(Self { service: InterceptedService::new(channel, auth) })
+        Ok(Self { service: InterceptedService::new(GatewayChannel(channel), auth) })
     }
 }
 

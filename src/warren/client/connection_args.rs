@@ -52,6 +52,10 @@ pub(crate) struct ConnectionConfig {
     /// The saved context that the token comes from, if any.
     token_context: Option<String>,
     pub(crate) ca: Option<PathBuf>,
+    /// Whether the scheme is `wss`, which carries TLS inside a WebSocket.
+    pub(crate) is_websocket: bool,
+    /// Whether to ignore the proxy variables in the environment.
+    pub(crate) is_direct: bool,
 }
 
 impl ConnectionArgs {
@@ -133,13 +137,13 @@ impl ConnectionConfig {
     pub(crate) fn new(api: &str, token: &str, ca: Option<PathBuf>) -> Result<Self, CliError> {
         let invalid = || {
             CliError::usage(format!(
-                "invalid gateway URL `{api}`; expected https://HOST or https://HOST:PORT"
+                "invalid gateway URL `{api}`; expected https://HOST or https://HOST:PORT (wss:// for the WebSocket transport)"
             ))
         };
         let uri: Uri = api.parse().map_err(|error| invalid().with_source(error))?;
         let host = uri.host().map(|host| host.trim_matches(['[', ']']).to_owned());
         let host = host.filter(|host| !host.is_empty()).ok_or_else(invalid)?;
-        if uri.scheme_str() != Some("https") || !matches!(uri.path(), "" | "/") {
+        if !matches!(uri.scheme_str(), Some("https" | "wss")) || !matches!(uri.path(), "" | "/") {
             return Err(invalid());
         }
         Ok(Self {
@@ -152,6 +156,8 @@ impl ConnectionConfig {
             token: resolve_token(token)?,
             token_source: token.to_owned(),
             token_context: None,
+            is_websocket: uri.scheme_str() == Some("wss"),
+            is_direct: false,
             ca,
         })
     }
@@ -223,7 +229,8 @@ mod tests {
         let access = |api| ConnectionConfig::new(api, "t", None);
         assert_eq!(access("https://gw").unwrap().authority(), "gw:443");
         assert_eq!(access("https://[::1]:8443/").unwrap().authority(), "[::1]:8443");
-        for invalid in ["gw:443", "http://gw", "https://", "https://gw/path", ""] {
+        assert!(access("wss://gw").unwrap().is_websocket);
+        for invalid in ["ws://gw", "gw:443", "http://gw", "https://", "https://gw/path", ""] {
             let message = access(invalid).unwrap_err().to_string();
             assert!(message.contains("invalid gateway URL"), "{invalid}: {message}");
         }

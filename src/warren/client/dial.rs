@@ -1,141 +1,156 @@
-//! Opens TLS connections to the admin API, with errors that say what the user should check.
+//! Connects the CLI to the gateway, through a proxy if there is one, with errors that say what to check.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{env, sync::Arc};
 
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use rustls::{ClientConfig, pki_types::ServerName};
-use tokio::time::timeout;
-use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::transport::Uri;
 use tower::util::BoxCloneSyncService;
 use warren_identity::tls::{self, TrustStore};
 use warren_net::{
-    dial::{Connector as _, DialError, Direct},
+    dial::{Connector, DialError, Direct, Proxy, ViaProxy, proxy_env},
     text_file,
-    tls::{TlsFailure, with_self_signed_roots},
-    transport::Transport,
+    tls::{TlsFailure, TlsStream, with_self_signed_roots},
 };
+use warren_tunnel::dial::{DialTls, dial_grpc};
 
 use super::ConnectionConfig;
-use crate::exit::CliError;
+use crate::exit::{CliError, Exit};
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Names the proxy, or is `none`. It overrides the conventional variables, including `NO_PROXY`.
+const PROXY_VARIABLE: &str = "WARREN_PROXY";
 
-type GatewayStream = TokioIo<TlsStream<Transport>>;
+type GatewayStream = TokioIo<TlsStream>;
 
 /// The connector in the form that tonic accepts.
 pub(super) type TonicConnector = BoxCloneSyncService<Uri, GatewayStream, CliError>;
 
-#[derive(Clone)]
-pub(super) struct ApiDialer {
+/// The route to a gateway and the CAs to trust, for both the admin API and tunnels.
+#[derive(Debug, Clone)]
+pub(crate) struct GatewayDialer {
     api: String,
-    host: String,
-    port: u16,
-    name: ServerName<'static>,
-    tls: TlsConnector,
+    pub(crate) tls: DialTls,
+    pub(crate) connector: Arc<dyn Connector>,
+    /// The environment variable that names the proxy.
+    proxy_variable: Option<&'static str>,
     has_ca: bool,
 }
 
-/// Builds a client TLS configuration that trusts the configured CA certificate, or else the system's roots.
-pub(crate) fn client_tls_config(config: &ConnectionConfig) -> Result<Arc<ClientConfig>, CliError> {
-    let roots = match &config.ca {
-        Some(path) => {
-            let unreadable =
-                || CliError::usage(format!("failed to load CA certificate `{}`", path.display()));
-            let pem = text_file::read(path).map_err(|error| unreadable().with_source(error))?;
-            tls::roots_from_pem(&pem).map_err(|error| unreadable().with_source(error))?
-        }
-        None => tls::native_roots().map_err(|error| {
-            CliError::usage("failed to load the system trust store (pass --ca FILE or set WARREN_CA)")
-                .with_source(error)
-        })?,
-    };
-    let unusable = |error| CliError::usage("failed to configure TLS").with_source(error);
-    let trust = TrustStore::new(roots).map_err(unusable)?;
-    let verifier = with_self_signed_roots(trust.server_verifier(), trust.roots());
-    let mut config = Arc::unwrap_or_clone(tls::agent_client_config(trust, None, &["h2"]).map_err(unusable)?);
-    config.dangerous().set_certificate_verifier(verifier);
-    Ok(Arc::new(config))
-}
-
-impl ApiDialer {
-    pub(super) fn new(config: &ConnectionConfig) -> Result<Self, CliError> {
-        let name = ServerName::try_from(config.host.clone()).map_err(|error| {
-            CliError::usage(format!("invalid host name `{}`", config.host)).with_source(error)
-        })?;
-        let tls = TlsConnector::from(client_tls_config(config)?);
-        Ok(Self {
-            api: config.api.clone(),
-            host: config.host.clone(),
-            port: config.port,
-            name,
-            tls,
-            has_ca: config.ca.is_some(),
-        })
+impl GatewayDialer {
+    /// Reads the CA certificate, or else the system trust store, and the proxy variables.
+    pub(crate) fn new(config: &ConnectionConfig) -> Result<Self, CliError> {
+        let unusable = |error| CliError::usage("failed to configure TLS").with_source(error);
+        let trust = TrustStore::new(load_roots(config)?).map_err(unusable)?;
+        let mut tls = tls::agent_client_config(trust.clone(), None, &[]).map_err(unusable)?;
+        Arc::make_mut(&mut tls).dangerous().set_certificate_verifier(match config.is_websocket {
+            true => trust.internal_server_verifier(),
+            false => with_self_signed_roots(trust.server_verifier(), trust.roots()),
+        });
+        let tls = match config.is_websocket {
+            true => DialTls::for_websocket(tls, trust.roots().roots.clone()),
+            false => tls.into(),
+        };
+        let (proxy_variable, proxy) = proxy_from_environment(config)?.unzip();
+        let connector: Arc<dyn Connector> = match proxy {
+            Some(proxy) => Arc::new(ViaProxy::new(proxy, Vec::new()).with_cas(trust.third_party_roots())),
+            None => Arc::new(Direct),
+        };
+        Ok(Self { api: config.api.clone(), tls, connector, proxy_variable, has_ca: config.ca.is_some() })
     }
 
     /// Dials once and returns a connector that yields this connection first and dials new ones afterward.
     pub(super) async fn into_connector(self) -> Result<TonicConnector, CliError> {
-        let first = Arc::new(Mutex::new(Some(self.dial().await?)));
+        let first = Arc::new(Mutex::new(Some(Box::new(self.dial_api().await?))));
         let service = tower::service_fn(move |_: Uri| {
             let initial = first.lock().take();
             let dialer = self.clone();
             async move {
                 match initial {
-                    Some(stream) => Ok(stream),
-                    None => dialer.dial().await,
+                    Some(stream) => Ok(*stream),
+                    None => dialer.dial_api().await,
                 }
             }
         });
         Ok(BoxCloneSyncService::new(service))
     }
 
-    async fn dial(&self) -> Result<GatewayStream, CliError> {
-        let tcp = Direct.connect(&self.host, self.port).await.map_err(|error| match error {
-            DialError::Timeout { .. } => self.timeout_error().with_source(error),
-            // Drop the source error, which only repeats the message.
-            DialError::Refused { .. } => self
-                .connect_error("check the URL and that the gateway is running")
-                .with_source(error.to_string()),
-            _ => self.connect_error("check the URL and that the gateway is running").with_source(error),
-        })?;
-        // Best effort: without TCP_NODELAY, RPCs are only slower.
-        let _ = tcp.socket().set_nodelay(true);
-        let handshake = timeout(HANDSHAKE_TIMEOUT, self.tls.connect(self.name.clone(), tcp)).await;
-        let stream = handshake.map_err(|_| self.timeout_error())?;
-        Ok(TokioIo::new(stream.map_err(|error| self.handshake_error(&error))?))
+    async fn dial_api(&self) -> Result<GatewayStream, CliError> {
+        let dialed = dial_grpc(&self.api, self.tls.clone(), self.connector.as_ref()).await;
+        dialed.map(TokioIo::new).map_err(|error| self.explain_error(error))
     }
 
-    fn handshake_error(&self, error: &io::Error) -> CliError {
-        match TlsFailure::from_handshake_error(error) {
-            TlsFailure::UnknownIssuer => self.connect_error(untrusted_ca_hint(self.has_ca)),
-            failure @ TlsFailure::WrongName { .. } => {
-                self.connect_error(&format!("{failure}; check the URL"))
+    /// Converts a failure to dial. Only the gateway's own rejection of the token exits as refused.
+    pub(crate) fn explain_error(&self, error: DialError) -> CliError {
+        const CHECK_URL: &str = "check the URL and that the gateway is running";
+        match error {
+            DialError::Rejected { status: 401 | 403, body, .. } => CliError::new(Exit::Refused, body),
+            DialError::Proxy(_) => {
+                let variable = self.proxy_variable.unwrap_or(PROXY_VARIABLE);
+                let hint = format!("the proxy is set by {variable}; to bypass it, set {PROXY_VARIABLE}=none");
+                self.unreachable(&hint).with_source(error)
             }
-            failure @ (TlsFailure::Expired(_) | TlsFailure::NotYetValid(_)) => {
-                self.connect_error(&failure.to_string())
+            DialError::Timeout { .. } => {
+                self.unreachable("timed out; check the URL and your firewall rules").with_source(error)
             }
-            failure => self
-                .connect_error("TLS 1.3 handshake failed; check that the URL points to a Warren gateway")
-                .with_source(failure),
+            // Drop the source error, which only repeats the message.
+            DialError::Refused { .. } => self.unreachable(CHECK_URL).with_source(error.to_string()),
+            DialError::Dns { .. } | DialError::Connect { .. } => self
+                .unreachable(&format!("{CHECK_URL}; if this host needs a proxy, set HTTPS_PROXY"))
+                .with_source(error),
+            DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => {
+                self.unreachable(untrusted_ca_hint(self.has_ca))
+            }
+            DialError::Tls { failure: failure @ TlsFailure::WrongName { .. }, .. } => {
+                self.unreachable(&format!("{failure}; check the URL"))
+            }
+            DialError::Tls {
+                failure: failure @ (TlsFailure::Expired(_) | TlsFailure::NotYetValid(_)),
+                ..
+            } => self.unreachable(&failure.to_string()),
+            DialError::Tls { .. } => self
+                .unreachable("TLS 1.3 handshake failed; check that the URL points to a Warren gateway")
+                .with_source(error),
+            error => self.unreachable("").with_source(error),
         }
     }
 
-    fn timeout_error(&self) -> CliError {
-        self.connect_error("timed out; check the URL and your firewall rules")
+    /// Returns the error for a failed connection. `hint` may be empty.
+    pub(crate) fn unreachable(&self, hint: &str) -> CliError {
+        let hint = if hint.is_empty() { String::new() } else { format!(" ({hint})") };
+        CliError::unreachable(format!("failed to connect to the gateway at {}{hint}", self.api))
     }
+}
 
-    fn connect_error(&self, hint: &str) -> CliError {
-        CliError::unreachable(format!("failed to connect to the gateway at {} ({hint})", self.api))
-    }
+fn load_roots(config: &ConnectionConfig) -> Result<rustls::RootCertStore, CliError> {
+    let Some(path) = &config.ca else {
+        return tls::native_roots().map_err(|error| {
+            CliError::usage("failed to load the system trust store (pass --ca FILE or set WARREN_CA)")
+                .with_source(error)
+        });
+    };
+    let unreadable = || CliError::usage(format!("failed to load CA certificate `{}`", path.display()));
+    let pem = text_file::read(path).map_err(|error| unreadable().with_source(error))?;
+    tls::roots_from_pem(&pem).map_err(|error| unreadable().with_source(error))
+}
+
+/// Returns the proxy for this gateway and the variable that names it. The rules are the same as an agent's.
+fn proxy_from_environment(config: &ConnectionConfig) -> Result<Option<(&'static str, Proxy)>, CliError> {
+    let explicit = env::var(PROXY_VARIABLE).ok().filter(|url| !url.trim().is_empty());
+    let named = explicit
+        .map(|url| (PROXY_VARIABLE, url))
+        .or_else(|| proxy_env::proxy_url_for(&config.host, config.port));
+    let Some((variable, url)) = named.filter(|(_, url)| !config.is_direct && url.trim() != "none") else {
+        return Ok(None);
+    };
+    let proxy = Proxy::parse(&url, None).map_err(|error| CliError::usage(format!("{variable}: {error}")))?;
+    Ok(Some((variable, proxy)))
 }
 
 /// Returns the hint for an untrusted gateway certificate. `has_ca` is whether the user specified a CA
 /// certificate.
-pub(crate) const fn untrusted_ca_hint(has_ca: bool) -> &'static str {
+const fn untrusted_ca_hint(has_ca: bool) -> &'static str {
     if has_ca {
-        "its certificate is not signed by a trusted CA; check that the CA certificate you specified belongs to this gateway"
+        "its certificate is not signed by a trusted CA; check that the CA certificate you specified belongs to this gateway, and that no proxy inspects TLS"
     } else {
         "its certificate is not signed by a trusted CA; pass the CA certificate with --ca or WARREN_CA"
     }
@@ -146,14 +161,14 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::exit::Exit;
 
     async fn connect_failure(port: u16, dir: &std::path::Path) -> (Exit, String) {
         let ca = dir.join("ca.pem");
         let authority =
             warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
         std::fs::write(&ca, authority.bundle_pem()).unwrap();
-        let config = ConnectionConfig::new(&format!("https://127.0.0.1:{port}"), "t", Some(ca)).unwrap();
+        let mut config = ConnectionConfig::new(&format!("https://127.0.0.1:{port}"), "t", Some(ca)).unwrap();
+        config.is_direct = true;
         let error = super::super::AdminClient::connect(&config).await.unwrap_err();
         (error.exit_code(), format!("{:#}", anyhow::Error::new(error)))
     }

@@ -139,7 +139,11 @@ fn select_context(args: &LoginArgs, contexts: &ContextFile) -> Result<(String, S
             let mut names = contexts.current.iter().chain(contexts.contexts.keys());
             let saved =
                 names.find(|name| contexts.contexts.get(*name).is_some_and(|saved| has_url(saved, url)));
-            Some(saved.map_or(url.trim_start_matches("https://"), String::as_str).to_owned())
+            Some(
+                saved
+                    .map_or(url.trim_start_matches("https://").trim_start_matches("wss://"), String::as_str)
+                    .to_owned(),
+            )
         }
     };
     let saved = name.as_ref().and_then(|name| contexts.contexts.get(name));

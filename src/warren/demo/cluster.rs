@@ -193,7 +193,8 @@ impl<'a> DemoCluster<'a> {
 
 async fn connect(gateway: &DemoGateway, display: &ProgressOutput) -> anyhow::Result<AdminClient> {
     let token = format!("@{}", gateway.token.display());
-    let connection = ConnectionConfig::new(&gateway.url, &token, Some(gateway.ca.clone()))?;
+    let mut connection = ConnectionConfig::new(&gateway.url, &token, Some(gateway.ca.clone()))?;
+    connection.is_direct = true;
     loop {
         match AdminClient::connect(&connection).await {
             Err(failure) if failure.exit_code() == Exit::Unreachable => {

@@ -13,7 +13,8 @@ use super::{
 };
 use crate::client::resolve_token;
 
-const PROXY_VARIABLES: [&str; 5] = ["http_proxy", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
+const PROXY_VARIABLES: [&str; 6] =
+    ["WARREN_PROXY", "http_proxy", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
 
 /// How to use the running demo. Part of the `--json` output.
 #[derive(Debug, Serialize)]
@@ -50,9 +51,7 @@ impl DemoGuide {
 
     /// Returns the instructions. `target` is the user's own service, if any.
     pub(super) fn lines(&self, target: Option<&Target>) -> Vec<String> {
-        let has_proxy =
-            PROXY_VARIABLES.iter().any(|name| env::var_os(name).is_some_and(|url| !url.is_empty()));
-        let curl = if has_proxy { "curl --noproxy '*'" } else { "curl" };
+        let curl = if has_proxy() { "curl --noproxy '*'" } else { "curl" };
         let (listen, agent) = (&self.endpoints[0].listen, &self.agents[0]);
         let mut lines =
             vec![String::new(), "The demo runs until you press Ctrl-C. In another terminal, try:".into()];
@@ -80,6 +79,10 @@ impl DemoGuide {
     }
 }
 
+fn has_proxy() -> bool {
+    PROXY_VARIABLES.iter().any(|name| env::var_os(name).is_some_and(|url| !url.is_empty()))
+}
+
 /// Returns a shell script that points the CLI at the demo's gateway. It also adds this binary's directory to
 /// `PATH`, since `cargo run` does not install it.
 fn env_script(gateway: &DemoGateway) -> String {
@@ -89,6 +92,9 @@ fn env_script(gateway: &DemoGateway) -> String {
         shell_quote(&format!("@{}", gateway.token.display())),
         shell_quote(&gateway.ca.display().to_string()),
     );
+    if has_proxy() {
+        script += "export WARREN_PROXY=none\n";
+    }
     if let Ok(binary) = env::current_exe()
         && let Some(directory) = binary.parent()
     {

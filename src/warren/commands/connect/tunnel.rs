@@ -2,6 +2,7 @@
 
 use std::{
     convert::Infallible,
+    error::Error as _,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -10,7 +11,6 @@ use std::{
 };
 
 use axum::http::{HeaderValue, header::AUTHORIZATION};
-use rustls::ClientConfig;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -23,10 +23,7 @@ use warren_core::{
     backoff::Backoff,
     config::{LoginProtocol, Protocol},
 };
-use warren_net::{
-    dial::{DialError, Direct},
-    tls::TlsFailure,
-};
+use warren_net::dial::DialError;
 use warren_protocols::{
     caller_tunnel::RENEW_TOKEN_SESSION,
     rejection::{Rejection, RejectionKind},
@@ -41,7 +38,7 @@ use warren_tunnel::{
 };
 
 use crate::{
-    client::{ConnectionConfig, client_tls_config, untrusted_ca_hint},
+    client::{ConnectionConfig, GatewayDialer},
     exit::{CliError, Exit},
     output::print_stderr,
 };
@@ -60,7 +57,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before a new token is offered again on a tunnel that did not switch to it.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Delay before a rejected token is tried again, in case the rejection was temporary.
+/// Delay before a rejected token or proxy password is tried again, in case the rejection was temporary.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How long to wait for the final frames to reach the gateway.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -116,7 +113,7 @@ struct RenewalResponse {
 #[derive(Clone)]
 struct ClientTunnelDialer {
     config: Arc<ConnectionConfig>,
-    tls: Arc<ClientConfig>,
+    gateway: GatewayDialer,
     /// The token that the gateway last saw on a tunnel. Sessions resume only on a tunnel with that token.
     token: String,
     generation: Arc<AtomicU64>,
@@ -146,7 +143,7 @@ impl ClientTunnel {
         let (config, generation) = (Arc::new(config.clone()), Arc::new(AtomicU64::new(0)));
         let dialer = ClientTunnelDialer {
             config: config.clone(),
-            tls: client_tls_config(&config)?,
+            gateway: GatewayDialer::new(&config)?,
             token: config.token.clone(),
             generation: generation.clone(),
             drivers: drivers.clone(),
@@ -248,7 +245,8 @@ impl ClientTunnelDialer {
     ) -> Result<DialedStream, DialError> {
         let mut headers = selector.to_headers();
         headers.insert(AUTHORIZATION, authorization);
-        dial_with_headers(&self.config.api, self.tls.clone(), &Direct, headers).await
+        let GatewayDialer { tls, connector, .. } = &self.gateway;
+        dial_with_headers(&self.config.api, tls.clone(), connector.as_ref(), headers).await
     }
 
     /// Opens bulk connections for `tunnel` as they are needed, with the current token.
@@ -261,9 +259,9 @@ impl ClientTunnelDialer {
 
     async fn dial(&self, selector: GatewaySelector) -> Result<TunnelHandle, CliError> {
         let dialed = self.dial_stream(selector, self.authorization()?).await;
-        let dialed = dialed.map_err(|error| self.dial_error(error))?;
+        let dialed = dialed.map_err(|error| self.gateway.explain_error(error))?;
         let handshake = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await;
-        let handshake = handshake.map_err(|error| self.unreachable("").with_source(error))?;
+        let handshake = handshake.map_err(|error| self.gateway.unreachable("").with_source(error))?;
         let gateway = handshake.peer.gateway_id;
         let (handle, driver) = self.bundles.join(gateway, handshake.with_tls_optimizations());
         self.drivers.spawn(driver.into_task());
@@ -336,9 +334,13 @@ impl ClientTunnelDialer {
                 Err(failure) => failure,
             };
             if failure.exit_code() == Exit::Unreachable {
+                let cause = failure.source().and_then(|cause| cause.downcast_ref::<DialError>());
+                delay = match cause.is_some_and(DialError::is_proxy_rejection) {
+                    true => REJECTED_RETRY_DELAY,
+                    false => backoff.next_delay(rand::random()),
+                };
                 report_once(&mut reported, format!("{:#}; retrying", anyhow::Error::new(failure)));
                 state.send_replace(ClientTunnelState::Down);
-                delay = backoff.next_delay(rand::random());
                 continue;
             }
             let remedy = match self.config.is_token_replaceable() {
@@ -397,9 +399,9 @@ impl ClientTunnelDialer {
     /// came from a pipe or its file is being rewritten.
     fn reload_ca(&mut self) {
         if self.config.ca.as_ref().is_none_or(|path| path.is_file())
-            && let Ok(tls) = client_tls_config(&self.config)
+            && let Ok(gateway) = GatewayDialer::new(&self.config)
         {
-            self.tls = tls;
+            self.gateway = gateway;
         }
     }
 
@@ -412,24 +414,6 @@ impl ClientTunnelDialer {
             Ok(TunnelStatus { closed: Some(closed), .. }) => closed.detail.clone(),
             _ => "the gateway is shutting down or restarting".to_owned(),
         }
-    }
-
-    fn dial_error(&self, error: DialError) -> CliError {
-        match error {
-            DialError::Rejected { status: 401 | 403, body, .. } => CliError::new(Exit::Refused, body),
-            DialError::Tls { failure: TlsFailure::UnknownIssuer, .. } => {
-                self.unreachable(&format!(" ({})", untrusted_ca_hint(self.config.ca.is_some())))
-            }
-            // Drop the source errors, which only repeat the message.
-            error @ (DialError::Refused { .. } | DialError::Tls { .. }) => {
-                self.unreachable("").with_source(error.to_string())
-            }
-            error => self.unreachable("").with_source(error),
-        }
-    }
-
-    fn unreachable(&self, hint: &str) -> CliError {
-        CliError::unreachable(format!("failed to connect to the gateway at {}{hint}", self.config.api))
     }
 }
 
