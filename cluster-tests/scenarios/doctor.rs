@@ -47,7 +47,9 @@ fn doctor_passes_without_disturbing_running_agent() {
         has_target.then_some(report)
     });
     assert_eq!(report["ok"], true, "{report}");
-    for name in ["config", "data-dir", "identity", "ca", "proxy", "tcp", "tls", "auth", "agent", "peers"] {
+    for name in
+        ["config", "data-dir", "identity", "ca", "proxy", "tcp", "tls", "auth", "mtu", "agent", "peers"]
+    {
         assert_eq!(find_check(&report, name)["status"], "ok", "{report}");
     }
     assert_eq!(find_check(&report, "egress")["status"], "warn", "{report}");
@@ -72,7 +74,9 @@ fn doctor_passes_without_disturbing_running_agent() {
     // The command created no files in the data directory, and did not open or replace a tunnel.
     assert_eq!(list_files(&site.agents[0].data_dir()), before);
     let new_log = site.agents[0].process.log().split_off(log.len());
-    assert!(!new_log.contains("tunnel closed") && !new_log.contains("WARN"), "{new_log}");
+    // Other tests may keep the host's CPU busy.
+    let has_warning = new_log.lines().any(|line| line.contains("WARN") && !line.contains("high CPU usage"));
+    assert!(!new_log.contains("tunnel closed") && !has_warning, "{new_log}");
     assert_eq!(site.member(&site.agents[0].id)["tunnels"], 2);
     drop(open);
 }

@@ -55,6 +55,7 @@ mod isolation;
 mod issued_tokens;
 mod ldap;
 mod linearizability;
+mod link_diagnostics;
 mod load_balancers;
 mod logins_idle_clients;
 mod logins_mysql;

@@ -2,7 +2,9 @@
 //! agent and its targets.
 //!
 //! ```text
-//! config ─▶ data-dir ─▶ identity ─▶ for each gateway: proxy ─▶ dns ─▶ tcp ─▶ proxy-connect ─▶ tls ─▶ auth ─▶ clock
+//! config ─▶ data-dir ─▶ bbr ─▶ identity
+//!        ─▶ for each gateway: proxy ─▶ dns ─▶ tcp ─▶ proxy-connect ─▶ tls ─▶ auth ─▶ clock
+//!                                   ─▶ mtu ─▶ throughput
 //!        ─▶ secrets, folders, commands ─▶ the running agent, its peers and targets ─▶ the quick-start target
 //! ```
 //! The `evaluate` module and `running_agent::evaluate_responses` turn observations into results without I/O.
@@ -19,11 +21,13 @@ use warren_core::config_reader::ConfigError;
 
 use crate::config::AgentConfig;
 
+mod bbr;
 mod check_result;
 mod data_dir;
 mod evaluate;
 mod gateway;
 mod identity_and_ca;
+mod link;
 mod local_services;
 mod running_agent;
 mod secret;
@@ -31,34 +35,52 @@ mod target;
 #[cfg(test)]
 mod tests;
 
+pub use bbr::BbrSupport;
 pub use check_result::{CheckKind, CheckResult, CheckStatus, DoctorOutcome, DoctorReport};
 
 /// Timeout for checks that access the disk, since a network file system can hang.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// What a run of `doctor` may do.
+#[derive(Debug, Clone, Copy)]
+pub struct DoctorOptions {
+    /// Checks that have not finished within this time fail.
+    pub total_timeout: Duration,
+    /// Whether to fill the link to each gateway for a few seconds, to measure it.
+    pub test_throughput: bool,
+}
+
+impl DoctorOptions {
+    /// Returns the options for a run without a throughput test.
+    pub const fn with_timeout(total_timeout: Duration) -> Self {
+        Self { total_timeout, test_throughput: false }
+    }
+}
+
 /// Runs all checks in order, and passes each result to `on_check` as it completes.
 ///
-/// Checks that have not finished within `total_timeout` fail. Each step also has its own timeout: 15 s
-/// through a proxy, and 5 s otherwise.
+/// Besides the total timeout, each step has its own: 15 s through a proxy, and 5 s otherwise.
 pub fn run_doctor<'a>(
     config: &'a AgentConfig,
-    total_timeout: Duration,
+    options: DoctorOptions,
     on_check: &'a mut dyn FnMut(&CheckResult),
 ) -> LocalBoxFuture<'a, DoctorReport> {
-    Box::pin(run_checks(config, total_timeout, on_check))
+    Box::pin(run_checks(config, options, on_check))
 }
 
 async fn run_checks(
     config: &AgentConfig,
-    total_timeout: Duration,
+    options: DoctorOptions,
     on_check: &mut dyn FnMut(&CheckResult),
 ) -> DoctorReport {
-    let mut runner = CheckRunner { checks: Vec::new(), on_check, deadline: Instant::now() + total_timeout };
+    let mut runner =
+        CheckRunner { checks: Vec::new(), on_check, deadline: Instant::now() + options.total_timeout };
     runner.record(evaluate::config_check(config));
     data_dir::check_data_dir(config, &mut runner).await;
+    runner.record(bbr::bbr_check(BbrSupport::detect(), config.bbr));
     let credentials = identity_and_ca::check_identity(config, &mut runner).await;
     for gateway in &config.gateways {
-        gateway::check_gateway(config, &credentials, gateway, &mut runner).await;
+        gateway::check_gateway(config, &credentials, gateway, options, &mut runner).await;
     }
     secret::check_secrets(config, &mut runner).await;
     local_services::check_folders_and_commands(config, &mut runner).await;

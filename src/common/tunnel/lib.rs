@@ -20,6 +20,7 @@ pub mod connection;
 pub mod dial;
 pub mod echo;
 pub mod frame;
+pub mod link_test;
 pub mod machine;
 pub mod memory_budget;
 pub mod metrics;

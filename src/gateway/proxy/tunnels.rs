@@ -30,6 +30,7 @@ use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
     accept_websocket::{self, PendingUpgrade, UpgradeError},
     echo::{EchoError, check_echo},
+    link_test::THROUGHPUT_HEADER,
     peer_relay, replica,
 };
 
@@ -42,6 +43,8 @@ use crate::{
     registry::{AgentLiveness, AgentTunnel, Registry, TunnelAdmissionError},
     tunnel_handshake_drain::{self, TunnelSetupError},
 };
+
+mod link_tests;
 
 /// Timeout for the hello exchange, and again for the first echo.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,6 +75,7 @@ struct AgentTunnelsInner {
     echo_interval: Duration,
     hello: Hello,
     limiter: KeyedLimiter<GroupId>,
+    throughput_tests: link_tests::ThroughputTests,
     /// Bulk connections have their own limit, so that they never keep an agent from connecting.
     bulk_limiter: KeyedLimiter<GroupId>,
     tasks: TaskTracker,
@@ -110,6 +114,8 @@ enum AgentTunnelRejection {
         "the gateway is near its tunnel limit and this group already has {held} tunnels; connect to another gateway"
     )]
     TunnelLimit { held: usize },
+    #[error("too many recent throughput tests; try again in 30 seconds")]
+    ThroughputTestLimit,
     #[error("the gateway's store is unavailable")]
     Store(#[source] StoreError),
     #[error(transparent)]
@@ -134,6 +140,7 @@ impl AgentTunnels {
             registry,
             store,
             relay,
+            throughput_tests: link_tests::ThroughputTests::new(limits.tunnel_config.bbr),
             resume_timeout: limits.tunnel_config.resume_timeout,
             bundles: Bundles::new(TunnelRole::Gateway, limits.tunnel_config, limits.budget),
             echo_interval: limits.echo_interval,
@@ -152,6 +159,9 @@ impl AgentTunnels {
         request: &mut Request<B>,
         identity: Result<&PeerIdentity, IdentityError>,
     ) -> Response<Body> {
+        if let Some(response) = link_tests::echo_padding(request.headers()) {
+            return response;
+        }
         self.accept_tunnel(request, identity).await.unwrap_or_else(|rejection| {
             count_rejection(rejection.metric_reason());
             debug!(error = &rejection as &dyn Error, "tunnel rejected");
@@ -201,6 +211,9 @@ impl AgentTunnels {
             return Err(AgentTunnelRejection::Stopping);
         }
         let record = self.inner.authorize_agent(identity).await?;
+        if request.headers().contains_key(THROUGHPUT_HEADER) {
+            return self.inner.throughput_tests.start(request, identity);
+        }
         // `doctor` asks without a WebSocket key. It presents the certificate on disk, which may be out of
         // date.
         if request.headers().contains_key(SEC_WEBSOCKET_KEY) {
@@ -438,6 +451,7 @@ impl AgentTunnelRejection {
             Self::Stopping => RejectionReason::Stopping,
             Self::Drill(_) => RejectionReason::NotAdmitted(TunnelAdmissionError::Drill.as_str()),
             Self::TunnelLimit { .. } => RejectionReason::TunnelLimit,
+            Self::ThroughputTestLimit => RejectionReason::NotAdmitted("throughput_test_limit"),
             Self::Store(_) => RejectionReason::StoreUnavailable,
             Self::Upgrade(_) => RejectionReason::InvalidUpgrade,
         }
@@ -452,6 +466,7 @@ impl AgentTunnelRejection {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Self::IdentityInUse(_) => StatusCode::CONFLICT,
+            Self::ThroughputTestLimit => StatusCode::TOO_MANY_REQUESTS,
             Self::Upgrade(_) => StatusCode::BAD_REQUEST,
         };
         text_response(status, self.metric_reason().as_str(), &self.to_string())

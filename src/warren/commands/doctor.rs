@@ -10,7 +10,8 @@ use tokio::{process::Command, time::timeout};
 use warren_agent::{
     AgentConfig,
     doctor::{
-        CheckKind, CheckResult, CheckStatus, DoctorOutcome, DoctorReport, invalid_config_report, run_doctor,
+        CheckKind, CheckResult, CheckStatus, DoctorOptions, DoctorOutcome, DoctorReport,
+        invalid_config_report, run_doctor,
     },
 };
 
@@ -34,6 +35,7 @@ const AGENT_UNIT: &str = "warren-agent.service";
 #[command(after_help = "\
 Examples:
   warren doctor --config /etc/warren/agent.yaml
+  warren doctor --throughput
   warren doctor --data-dir /var/lib/warren/agent --gateway https://gateway.example.com --ca ca.pem --token @site-1.jwt
 
 Exit codes: 0 no check failed (warnings are allowed), 1 a check failed, 2 invalid config, 4 gateway unreachable.")]
@@ -43,9 +45,12 @@ pub(crate) struct DoctorArgs {
     config: Option<PathBuf>,
     #[command(flatten)]
     site: SiteArgs,
-    /// Timeout for all checks combined [default: 30s]
-    #[arg(long, value_name = "DURATION", default_value = "30s", hide_default_value = true, value_parser = parse_nonzero_timeout)]
+    /// Timeout for all checks combined [default: 30s, or 3m with --throughput]
+    #[arg(long, value_name = "DURATION", default_value = "30s", default_value_if("throughput", "true", "3m"), hide_default_value = true, value_parser = parse_nonzero_timeout)]
     timeout: Duration,
+    /// Measure the link to each gateway by filling it for 3 seconds each way; ignores bandwidth limits
+    #[arg(long)]
+    throughput: bool,
 }
 
 pub(crate) async fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Result<()> {
@@ -60,8 +65,9 @@ pub(crate) async fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Resul
     };
     let config = args.config.as_deref().or_else(|| default_config_path(&args.site));
     let is_installed = config == Some(Path::new(INSTALLED_CONFIG));
+    let options = DoctorOptions { total_timeout: args.timeout, test_throughput: args.throughput };
     let mut report = match AgentConfig::load(config, overrides_from_site_and_env(&args.site)) {
-        Ok(config) => run_doctor(&config, args.timeout, &mut print_check).await,
+        Ok(config) => run_doctor(&config, options, &mut print_check).await,
         Err(error) => {
             let report = invalid_config_report(&error);
             report.checks.iter().for_each(&mut print_check);
@@ -171,9 +177,10 @@ fn section_heading(check: &CheckResult) -> String {
         (CheckKind::Secret | CheckKind::Folder | CheckKind::Commands, _) => {
             "Secrets, folders and commands".to_owned()
         }
-        (CheckKind::Egress | CheckKind::Agent | CheckKind::Peers | CheckKind::Target, _) => {
-            "Agent and targets".to_owned()
-        }
+        (
+            CheckKind::Egress | CheckKind::Agent | CheckKind::Tunnel | CheckKind::Peers | CheckKind::Target,
+            _,
+        ) => "Agent and targets".to_owned(),
         _ => "Host".to_owned(),
     }
 }
@@ -189,6 +196,8 @@ const fn is_gateway_check(name: CheckKind) -> bool {
             | CheckKind::Tls
             | CheckKind::Auth
             | CheckKind::Clock
+            | CheckKind::Mtu
+            | CheckKind::Throughput
     )
 }
 

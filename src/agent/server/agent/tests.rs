@@ -160,7 +160,12 @@ async fn enrollment_waits_for_approval_and_reports_it() {
         timeout(TEST_TIMEOUT, raised.wait_for(|now| now.contains(kind))).await.unwrap().unwrap().clone();
     let message = &raised.get(kind).unwrap().detail;
     assert_eq!(message, "agt-1 needs approval (run `warren agents approve agt-1`)");
-    let report = crate::doctor::run_doctor(&config, TEST_TIMEOUT, &mut |_| ()).await;
+    let report = crate::doctor::run_doctor(
+        &config,
+        crate::doctor::DoctorOptions::with_timeout(TEST_TIMEOUT),
+        &mut |_| (),
+    )
+    .await;
     let identity =
         report.checks.iter().find(|check| check.name == crate::doctor::CheckKind::Identity).unwrap();
     assert!(identity.message.contains("warren agents approve agt-1"), "{identity:?}");

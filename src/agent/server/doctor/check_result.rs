@@ -16,6 +16,8 @@ pub enum CheckKind {
     DiskSpace,
     /// The fsync latency of the data directory's disk.
     DiskLatency,
+    /// The kernel lets the agent select BBR congestion control.
+    Bbr,
     /// The agent's certificate or, before enrollment, its registration token.
     Identity,
     /// The CA certificates that verify gateways.
@@ -36,6 +38,10 @@ pub enum CheckKind {
     Auth,
     /// The clock skew between this host and the gateway.
     Clock,
+    /// Full-size packets reach the gateway and come back.
+    Mtu,
+    /// The speed of one connection to the gateway. Runs only on request.
+    Throughput,
     /// A secret defined in the agent's config file.
     Secret,
     /// A folder defined in the agent's config file.
@@ -46,6 +52,8 @@ pub enum CheckKind {
     Egress,
     /// The running agent.
     Agent,
+    /// The TCP statistics of one of the running agent's tunnels.
+    Tunnel,
     /// The health of the other agents in the group, as the running agent reports it.
     Peers,
     /// The reachability of one target.
@@ -197,6 +205,7 @@ impl CheckKind {
             Self::DataDir => "data-dir",
             Self::DiskSpace => "disk-space",
             Self::DiskLatency => "disk-latency",
+            Self::Bbr => "bbr",
             Self::Identity => "identity",
             Self::Ca => "ca",
             Self::Proxy => "proxy",
@@ -207,11 +216,14 @@ impl CheckKind {
             Self::Tls => "tls",
             Self::Auth => "auth",
             Self::Clock => "clock",
+            Self::Mtu => "mtu",
+            Self::Throughput => "throughput",
             Self::Egress => "egress",
             Self::Secret => "secret",
             Self::Folder => "folder",
             Self::Commands => "commands",
             Self::Agent => "agent",
+            Self::Tunnel => "tunnel",
             Self::Peers => "peers",
             Self::Target => "target",
         }

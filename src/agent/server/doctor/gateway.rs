@@ -16,10 +16,11 @@ use warren_net::{
 use warren_tunnel::dial::{probe_authorization, probe_tls, probe_websocket};
 
 use super::{
-    CheckResult, CheckRunner, Timed,
+    CheckResult, CheckRunner, DoctorOptions, Timed,
     check_result::CheckKind,
     evaluate::{self, TlsObservation},
     identity_and_ca::AgentCredentials,
+    link::LinkTester,
 };
 use crate::config::{AgentConfig, GatewayUrl};
 
@@ -33,13 +34,29 @@ pub(super) async fn check_gateway(
     config: &AgentConfig,
     credentials: &AgentCredentials,
     gateway: &GatewayUrl,
+    options: DoctorOptions,
     runner: &mut CheckRunner<'_>,
 ) {
     let mut checker = GatewayChecker { config, credentials, gateway, runner };
     checker.check_proxy_settings();
     let Some(socket) = checker.check_connect().await else { return };
-    let Some(stream) = checker.check_tls(socket).await else { return };
-    checker.check_auth(stream).await;
+    let address = socket.socket().peer_addr().ok().filter(|_| config.proxy.proxy_for(gateway).is_none());
+    let stream = checker.check_tls(socket).await;
+    let has_tls = stream.is_some();
+    if let Some(stream) = stream {
+        checker.check_auth(stream).await;
+    }
+    let Some(link) = LinkTester::new(config, credentials, gateway) else { return };
+    // This runs after a failed handshake too, because an MTU black hole may be the cause.
+    link.check_mtu(address, runner).await;
+    if !options.test_throughput || !has_tls {
+        return;
+    }
+    match credentials.agent_id() {
+        Some(_) => link.check_throughput(runner).await,
+        None => runner
+            .record(CheckKind::Throughput.skipped("the agent is not enrolled yet").with_subject(gateway)),
+    }
 }
 
 struct GatewayChecker<'a, 's> {

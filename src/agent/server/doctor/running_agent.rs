@@ -13,6 +13,7 @@ use warren_core::{
     status::{Condition, ConditionKind, ConditionSet, Severity},
 };
 use warren_group::metrics as group;
+use warren_tunnel::metrics as tunnel;
 
 use super::{CheckResult, CheckRunner, check_result::CheckKind, evaluate};
 use crate::{config::AgentConfig, metrics};
@@ -111,6 +112,9 @@ pub(super) fn evaluate_responses(responses: &AgentResponses, agent_id: AgentId) 
     if conditions.contains(ConditionKind::Revoked) {
         return checks;
     }
+    let mut tunnels: Vec<_> = samples.samples(tunnel::TCP_RTT_SECONDS).collect();
+    tunnels.sort_by_key(|&(labels, _)| labels);
+    checks.extend(tunnels.into_iter().filter_map(|(labels, rtt_s)| evaluate_tunnel(labels, rtt_s, samples)));
     checks.push(evaluate_peers(samples));
     let resources = samples.samples_by_label(metrics::RESOURCE_HEALTH, "resource");
     checks.extend(resources.filter_map(|(name, up)| evaluate_resource(name, up, samples)));
@@ -138,6 +142,29 @@ fn evaluate_condition(condition: &Condition) -> Option<CheckResult> {
         Severity::Warning => CheckKind::Agent.warning(message).with_hint(kind.advice()),
         Severity::Info => CheckKind::Agent.passed(message).with_hint(kind.advice()),
     })
+}
+
+/// Evaluates the series with these raw `labels`. Returns `None` for a closed tunnel, whose RTT is NaN.
+fn evaluate_tunnel(labels: &str, rtt_s: f64, samples: MetricsText<'_>) -> Option<CheckResult> {
+    /// With fewer segments than this, the share of retransmissions is mostly chance.
+    const MIN_SEGMENTS: f64 = 5_000.0;
+    let name = find_label(labels, "tunnel").filter(|_| rtt_s.is_finite())?;
+    let algorithm = find_label(labels, "congestion_control")?;
+    let total =
+        |metric| samples.samples(metric).find(|(other, _)| *other == labels).map_or(0.0, |(_, value)| value);
+    let sent = total(tunnel::TCP_SEGMENTS_TOTAL);
+    let percent = 100.0 * total(tunnel::TCP_RETRANSMITS_TOTAL) / sent.max(1.0);
+    let message =
+        format!("{:.1} ms RTT, {algorithm}, {percent:.1}% of {sent} segments retransmitted", rtt_s * 1e3);
+    // Transfers that overflow the queue of a healthy link cause retransmissions too, most of all with BBR.
+    let max_percent = if algorithm.starts_with("bbr") { 25.0 } else { 10.0 };
+    let check = if sent >= MIN_SEGMENTS && percent >= max_percent {
+        let hint = "the link is faulty or congested; see docs/guides/slow-links.md";
+        CheckKind::Tunnel.warning(message).with_hint(hint)
+    } else {
+        CheckKind::Tunnel.passed(message)
+    };
+    Some(check.with_subject(name))
 }
 
 fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {

@@ -41,7 +41,10 @@ fn enrolled_data_dir(site: &TestSite) -> std::path::PathBuf {
 
 async fn run_and_validate(config: &AgentConfig) -> DoctorReport {
     let mut reported = Vec::new();
-    let report = run_doctor(config, TEST_TIMEOUT, &mut |check| reported.push(check.clone())).await;
+    let report = run_doctor(config, DoctorOptions::with_timeout(TEST_TIMEOUT), &mut |check| {
+        reported.push(check.clone())
+    })
+    .await;
     assert_eq!(reported, report.checks, "every check is passed to the callback");
     let has_hint_if_failed =
         |check: &CheckResult| check.status != CheckStatus::Failed || check.hint.is_some();
@@ -177,7 +180,7 @@ async fn unresponsive_gateway_hits_overall_timeout() {
     let mut config = test_config(&site, &data, &url, &gateway.ca, "");
     config.gateways.push(gateway.url.parse().unwrap());
     let (total_timeout, start) = (Duration::from_millis(700), Instant::now());
-    let report = run_doctor(&config, total_timeout, &mut |_| {}).await;
+    let report = run_doctor(&config, DoctorOptions::with_timeout(total_timeout), &mut |_| {}).await;
     assert!(start.elapsed() < TEST_TIMEOUT / 2, "{:?}", start.elapsed());
     assert!(expect_first_failure(&report, CheckKind::Tls).message.contains("the overall timeout expired"));
     let second = report.failures().nth(1).unwrap();

@@ -94,3 +94,23 @@ fn foreign_process_at_metrics_address_is_a_warning() {
         assert!(checks.len() == 1 && checks[0].status == CheckStatus::Warn, "{checks:?}");
     }
 }
+
+#[test]
+fn tunnel_check_warns_about_loss_that_limits_throughput() {
+    for (algorithm, rtt, sent, retransmitted, expected) in [
+        ("cubic", "0.05", 100_000, 4_000, Some(CheckStatus::Ok)),
+        ("cubic", "0.05", 100_000, 15_000, Some(CheckStatus::Warn)),
+        ("cubic", "0.05", 100, 50, Some(CheckStatus::Ok)),
+        ("bbr", "0.05", 100_000, 15_000, Some(CheckStatus::Ok)),
+        ("bbr", "0.05", 100_000, 30_000, Some(CheckStatus::Warn)),
+        ("bbr", "NaN", 100_000, 30_000, None),
+    ] {
+        let labels = format!("{{tunnel=\"0\",congestion_control=\"{algorithm}\"}}");
+        let metrics = format!(
+            "warren_tunnel_tcp_rtt_seconds{labels} {rtt}\nwarren_tunnel_tcp_segments_total{labels} {sent}\n\
+             warren_tunnel_tcp_retransmits_total{labels} {retransmitted}\n"
+        );
+        let check = check_statuses(200, &metrics).into_iter().find(|(kind, _)| *kind == CheckKind::Tunnel);
+        assert_eq!(check.map(|(_, status)| status), expected, "{metrics}");
+    }
+}
