@@ -5,6 +5,7 @@ use std::{fs, io::ErrorKind, path::Path, time::Duration};
 use anyhow::Context;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
+use warren_agent::doctor::BbrSupport;
 
 use super::{
     describe, detect,
@@ -63,6 +64,12 @@ impl PlanExecutor<'_> {
                     format!("step {number} of {count} failed: {line} (fix the problem and rerun the command)")
                 })?,
             }
+        }
+        // Starting the service has loaded the kernel module, if that is possible.
+        if let Some(advice) = ready.as_ref().and_then(|_| BbrSupport::detect().advice()) {
+            print_stderr(format_args!(
+                "note: BBR congestion control is not available, so packet loss will slow transfers; {advice}"
+            ));
         }
         Ok(ready)
     }
