@@ -70,11 +70,15 @@ impl Replicas {
     }
 
     fn start_clients(&mut self) -> Clients {
-        let (site, url) = (&mut self.site, format!("https://{}", self.front));
+        self.start_clients_at(format!("https://{}", self.front), self.site.ca_path())
+    }
+
+    fn start_clients_at(&mut self, url: String, ca: String) -> Clients {
+        let site = &mut self.site;
         let env = [
             ("WARREN_URL", url.clone()),
             ("REGISTRATION_JWT", site.create_token(&[])),
-            ("WARREN_CA", site.ca_path()),
+            ("WARREN_CA", ca.clone()),
             ("NAME", "agent".to_owned()),
             ("WARREN_DATA_DIR", site.path("agent").join("data").display().to_string()),
             ("WARREN_PEER_LISTEN", "127.0.0.1:0".to_owned()),
@@ -85,7 +89,7 @@ impl Replicas {
         site.wait_for_members(1);
         let port = site.create_resource("echo", target::echo()).port();
         let created = site.run_json(&["callers", "create", "app", "--allow", "site/echo"]);
-        let (ca, token) = (site.ca_path(), created["token"].as_str().unwrap());
+        let token = created["token"].as_str().unwrap();
         let args = ["connect", "--api", &url, "--ca", &ca, "--token", token, "site/echo", "--listen=0"];
         let mut connect =
             Process::start("connect", &site.path("connect"), &args.map(String::from), &LaunchEnv::default());
@@ -117,6 +121,13 @@ impl Clients {
     }
 }
 
+/// Returns the first code block under a heading of the guide.
+pub(crate) fn documented_config(heading: &str) -> &'static str {
+    let guide = include_str!("../../docs/guides/load-balancers.md");
+    let block = guide.split_once(&format!("### {heading}\n")).unwrap().1.split("```").nth(1).unwrap();
+    block.split_once('\n').unwrap().1
+}
+
 /// Like a balancer that hashes the source address and has changed its mapping.
 #[test]
 #[ignore = "needs PostgreSQL and HAProxy"]
@@ -135,14 +146,13 @@ mod manual {
     use warren_testkit::http;
 
     use super::*;
-    use crate::trusted_proxies::connect_from;
-
-    /// Returns the first code block under a heading of the guide.
-    fn documented_config(heading: &str) -> &'static str {
-        let guide = include_str!("../../docs/guides/load-balancers.md");
-        let block = guide.split_once(&format!("### {heading}\n")).unwrap().1.split("```").nth(1).unwrap();
-        block.split_once('\n').unwrap().1
-    }
+    use crate::{
+        middleboxes::{
+            CLIENT_ADDRESS, GATEWAY_FLAGS, assert_client_address_is_recorded, terminating_config,
+            write_certificates,
+        },
+        trusted_proxies::connect_from,
+    };
 
     #[test]
     #[ignore = "needs PostgreSQL and HAProxy"]
@@ -204,6 +214,33 @@ mod manual {
                 assert_eq!(greeting("127.0.0.78"), "", "{heading}");
             }
             eventually(heading, TIMEOUT, || caller::verify_echo(clients.ports[3], 1 << 20).ok());
+        }
+    }
+
+    #[test]
+    #[ignore = "needs PostgreSQL, HAProxy, nginx, Traefik and Caddy"]
+    fn documented_terminating_configs_keep_sessions_and_addresses() {
+        for (name, program) in [
+            ("HAProxy", Program::Haproxy),
+            ("nginx", Program::Nginx),
+            ("Traefik", Program::Traefik),
+            ("Caddy", Program::Caddy),
+        ] {
+            let mut replicas = Replicas::start(GATEWAY_FLAGS);
+            let (gateways, front, nat) = (replicas.addresses("listen"), replicas.front, free_address());
+            let ca = write_certificates(&replicas.site);
+            let config = terminating_config(&replicas.site, name, front, &gateways);
+            let mut balancer = LoadBalancer::start(program, &replicas.site.path("balancer"), &config, front);
+            // Gives the clients an address that differs from the load balancer's.
+            let config = format!("listen nat\n bind {nat}\n server front {front} source {CLIENT_ADDRESS}\n");
+            let _nat = LoadBalancer::start(Program::Haproxy, &replicas.site.path("nat"), &config, nat);
+            let url = format!("wss://{nat}");
+            let mut clients = replicas.start_clients_at(url.clone(), ca.clone());
+            for _ in 0..3 {
+                clients.survive(name, || balancer.restart());
+            }
+            caller::verify_echo(clients.ports[3], 16 << 20).unwrap();
+            assert_client_address_is_recorded(&replicas.site, &[("WARREN_API", &url), ("WARREN_CA", &ca)]);
         }
     }
 }

@@ -65,6 +65,7 @@ mod logins_sqlserver;
 mod logins_unauthenticated;
 mod malformed_frames;
 mod metrics_endpoints;
+mod middleboxes;
 mod multi_gateway;
 mod notifications;
 mod online_recovery;
