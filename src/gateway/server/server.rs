@@ -15,7 +15,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use rustls::ServerConfig;
+use rustls::{ServerConfig, client::verify_server_name, pki_types::ServerName, server::ParsedCertificate};
 use thiserror::Error;
 use tokio::{
     net::TcpListener,
@@ -332,6 +332,14 @@ fn certificate_aliases(config: &GatewayConfig) -> Vec<Alias> {
     config.aliases.iter().cloned().chain(addresses).chain(wildcard).collect()
 }
 
+fn is_valid_for_name(certificate: &CallerCertificate, name: &str) -> bool {
+    let leaf = certificate.key.leaf();
+    match (ParsedCertificate::try_from(&leaf), ServerName::try_from(name)) {
+        (Ok(parsed), Ok(name)) => verify_server_name(&parsed, &name).is_ok(),
+        _ => false,
+    }
+}
+
 /// The certificates that the gateway presents.
 struct GatewayCertificates {
     certificate: ServerCertificate,
@@ -344,6 +352,11 @@ impl GatewayCertificates {
     fn new(config: &GatewayConfig, certificate: ServerCertificate) -> Result<Self, GatewayStartError> {
         let caller_certificate = config.caller_certificate.clone().map(CallerCertificate::open).transpose();
         let caller_certificate = caller_certificate.map_err(SetupError::from)?;
+        if let (Some(callers), Some(domain)) = (&caller_certificate, &config.domain)
+            && !is_valid_for_name(callers, &format!("any--resource.{domain}"))
+        {
+            warn!(%domain, "caller_cert has no wildcard for the domain, so clients will reject resource hostnames");
+        }
         let login_tls =
             tls::caller_server_config(build_cert_resolver(&certificate, caller_certificate.as_ref()), &[])?;
         Ok(Self { certificate, caller_certificate, login_tls })
