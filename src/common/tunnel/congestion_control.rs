@@ -21,7 +21,12 @@ impl SenderPath {
     /// Whether BBR controls most of a path whose end-to-end RTT is `rtt`. If the TCP connection is much
     /// shorter, it ends at a proxy or load balancer, whose congestion control is unknown.
     pub fn tolerates_loss(&self, rtt: Duration) -> bool {
-        self.uses_bbr && self.tcp_rtt.is_none_or(|tcp_rtt| tcp_rtt * 2 >= rtt)
+        self.uses_bbr && (self.tcp_rtt.is_none() || self.is_direct(rtt))
+    }
+
+    /// Whether the TCP connection is known to span most of a path whose end-to-end RTT is `rtt`.
+    pub fn is_direct(&self, rtt: Duration) -> bool {
+        self.tcp_rtt.is_some_and(|tcp_rtt| tcp_rtt * 2 >= rtt)
     }
 }
 
@@ -45,6 +50,9 @@ pub(crate) fn configure(socket: &TcpStream, bbr: bool) -> SenderPath {
     else {
         return SenderPath::default();
     };
+    // The accepting side has not set this yet. Without it, small messages only wait longer.
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(crate::dial::NOTSENT_LOWAT);
     let selected = bbr.then(|| select_bbr(socket));
     let info = endpoints.info().ok();
     let path = SenderPath {

@@ -53,7 +53,7 @@ const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(10)).with_interval(Duration::from_secs(5));
 /// Limits the unsent bytes in the kernel's buffer, which a ping or keystroke would have to wait behind.
 #[cfg(target_os = "linux")]
-const NOTSENT_LOWAT: u32 = 128 * 1024;
+pub(crate) const NOTSENT_LOWAT: u32 = 128 * 1024;
 
 /// An upgraded stream that is ready for a tunnel, with any bytes that were already read from it.
 #[derive(Debug)]

@@ -101,6 +101,8 @@ pub enum Frame {
     },
     Pong {
         nonce: u64,
+        /// The sender's monotonic clock in microseconds, if both sides support bulk connections.
+        clock_us: Option<u64>,
     },
     /// Asks the peer to open no new sessions. Sessions still open at the deadline are reset.
     Drain {

@@ -38,6 +38,7 @@ mod event;
 mod liveness;
 mod migration;
 mod operations;
+mod queue_delay;
 mod receive;
 mod session_entry;
 #[cfg(test)]

@@ -100,7 +100,7 @@ fn one_of_each() -> Vec<Frame> {
         Frame::Fin { session: 1, offset: 10 },
         Frame::Reset { session: 1, reason: ResetReason::TargetReset, detail: detail() },
         Frame::Ping { nonce: 1 },
-        Frame::Pong { nonce: 1 },
+        Frame::Pong { nonce: 1, clock_us: None },
         Frame::Drain { deadline_ms: 30_000, detail: detail() },
         Frame::Close { reason: CloseReason::Shutdown, detail: detail() },
         Frame::Resume { session: 1, point },

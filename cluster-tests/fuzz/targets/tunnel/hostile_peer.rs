@@ -201,7 +201,7 @@ impl Simulation {
             FrameType::Fin => Frame::Fin { session, offset: self.generate_send_offset(script, session) },
             FrameType::Reset => Frame::Reset { session, reason: script.pick(ResetReason::ALL), detail },
             FrameType::Ping => Frame::Ping { nonce: script.byte().into() },
-            FrameType::Pong => Frame::Pong { nonce: script.byte().into() },
+            FrameType::Pong => Frame::Pong { nonce: script.byte().into(), clock_us: None },
             FrameType::Drain => Frame::Drain { deadline_ms: script.pick(&[0, 1000, u32::MAX]), detail },
             FrameType::Close => Frame::Close { reason: script.pick(CloseReason::ALL), detail },
             FrameType::Resume => {

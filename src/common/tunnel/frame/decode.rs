@@ -272,7 +272,7 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
             detail: f.read_detail()?,
         },
         FrameType::Ping => Frame::Ping { nonce: f.u64("nonce")? },
-        FrameType::Pong => Frame::Pong { nonce: f.u64("nonce")? },
+        FrameType::Pong => Frame::Pong { nonce: f.u64("nonce")?, clock_us: f.u64("clock").ok() },
         FrameType::Drain => Frame::Drain { deadline_ms: f.u32("deadline")?, detail: f.read_detail()? },
         FrameType::Close => {
             Frame::Close { reason: f.read_code("reason", CloseReason::from_code)?, detail: f.read_detail()? }

@@ -43,7 +43,13 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
             out.put_u8(reason.code());
             put_detail(out, detail);
         }
-        Frame::Ping { nonce } | Frame::Pong { nonce } => out.put_u64(*nonce),
+        Frame::Ping { nonce } => out.put_u64(*nonce),
+        Frame::Pong { nonce, clock_us } => {
+            out.put_u64(*nonce);
+            if let Some(clock_us) = clock_us {
+                out.put_u64(*clock_us);
+            }
+        }
         Frame::Drain { deadline_ms, detail } => {
             out.put_u32(*deadline_ms);
             put_detail(out, detail);

@@ -110,7 +110,7 @@ fn frame() -> impl Strategy<Value = Frame> {
             detail
         }),
         any::<u64>().prop_map(|nonce| Frame::Ping { nonce }),
-        any::<u64>().prop_map(|nonce| Frame::Pong { nonce }),
+        any::<(u64, Option<u64>)>().prop_map(|(nonce, clock_us)| Frame::Pong { nonce, clock_us }),
         (any::<u32>(), detail()).prop_map(|(deadline_ms, detail)| Frame::Drain { deadline_ms, detail }),
         (close, detail()).prop_map(|(reason, detail)| Frame::Close { reason, detail }),
         (session(), point()).prop_map(|(session, point)| Frame::Resume { session, point }),
@@ -322,7 +322,7 @@ fn readme_frame_table_matches_encoder() {
         Frame::Fin { session, offset: 0 },
         Frame::Reset { session, reason: ResetReason::Internal, detail: detail.clone() },
         Frame::Ping { nonce: 0 },
-        Frame::Pong { nonce: 0 },
+        Frame::Pong { nonce: 0, clock_us: Some(0) },
         Frame::Drain { deadline_ms: 0, detail: detail.clone() },
         Frame::Close { reason: CloseReason::Shutdown, detail },
         Frame::Resume { session, point },

@@ -10,7 +10,9 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Lane, ProtocolError, SessionEntry, SessionPhase, Tunnel};
+use super::{
+    BundleEvent, Lane, ProtocolError, SessionEntry, SessionPhase, Tunnel, queue_delay::QueueDelayMeter,
+};
 use crate::{
     congestion_control::SenderPath,
     frame::{Frame, Hello, SessionKind},
@@ -31,8 +33,8 @@ const MAX_TRACKED_SENDERS: usize = 64;
 pub(super) enum Offload {
     #[default]
     None,
-    /// The first bulk connection is being opened. One session uses the tunnel meanwhile, and the others wait,
-    /// because data that is in the tunnel's socket cannot be taken back.
+    /// The first bulk connection is being opened, and a proxy may buffer megabytes that cannot be taken back.
+    /// One session uses the tunnel meanwhile, and the others wait.
     AllExcept(u64),
     All,
 }
@@ -50,6 +52,9 @@ pub(super) enum BulkRoute {
 #[derive(Debug, Default)]
 pub(super) struct BulkSenders {
     pub(super) path: SenderPath,
+    pub(super) queue_delay: QueueDelayMeter,
+    /// The tunnel pings once per round trip, and reports the queueing delay to its bundle.
+    is_probing: bool,
     /// When the bundle reviews its bulk connections next.
     pub(super) next_update: Option<Instant>,
     /// The sessions in [`Lane::Offload`], in round-robin order.
@@ -109,9 +114,10 @@ impl BulkSenders {
         if self.is_loaded { self.senders.len() } else { 0 }
     }
 
-    /// The oldest bulk sender.
-    pub(super) fn first(&self) -> Option<u64> {
-        self.senders.keys().next().copied().filter(|_| self.is_loaded)
+    /// The oldest bulk sender, unless the tunnel's socket is known to bound the data that waits on the path.
+    pub(super) fn first_behind_proxy(&self) -> Option<u64> {
+        let is_direct = self.base_rtt.is_some_and(|rtt| self.path.is_direct(rtt));
+        self.senders.keys().next().copied().filter(|_| self.is_loaded && !is_direct)
     }
 
     pub(super) fn has_connections(&self) -> bool {
@@ -226,6 +232,21 @@ impl Tunnel {
     /// Whether this is a tunnel that can carry sessions now.
     pub(super) fn carries_sessions(&self) -> bool {
         self.is_ready() && !self.is_bulk()
+    }
+
+    pub(super) fn set_probing(&mut self, is_probing: bool) {
+        self.bulk_senders.is_probing = is_probing;
+        if is_probing {
+            self.keepalive.request_ping();
+        }
+    }
+
+    pub(super) fn measure_queue_delay(&mut self, peer_clock_us: u64, rtt: Duration, now: Instant) {
+        let delay = self.bulk_senders.queue_delay.measure(peer_clock_us, rtt, now);
+        if self.bulk_senders.is_probing {
+            self.bundle_events.push(BundleEvent::QueueDelay { delay });
+            self.keepalive.request_ping();
+        }
     }
 
     pub(super) fn set_offload(&mut self, offload: Offload) {

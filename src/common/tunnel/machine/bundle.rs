@@ -35,6 +35,7 @@ mod migration;
 mod operations;
 mod pacing;
 mod parked;
+mod queue_limit;
 mod recent_session_ids;
 
 use abandoned_tunnels::AbandonedTunnels;

@@ -124,6 +124,11 @@ impl Keepalive {
         self.next_ping.map(|ping| ping.min(silence))
     }
 
+    /// Makes a ping due now, unless one is still unanswered.
+    pub(super) fn request_ping(&mut self) {
+        self.ping_due |= self.outstanding.is_empty();
+    }
+
     pub(super) fn is_ping_due(&self) -> bool {
         self.ping_due
     }

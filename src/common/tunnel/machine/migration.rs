@@ -26,6 +26,8 @@ pub(super) enum BundleEvent {
     BulkChanged,
     /// The peer could use this many bulk connections.
     BulkDemand { connections: u16 },
+    /// The tunnel that probes the path has measured its queueing delay.
+    QueueDelay { delay: Duration },
 }
 
 impl Tunnel {

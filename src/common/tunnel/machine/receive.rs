@@ -88,9 +88,12 @@ impl Tunnel {
             }
             Frame::Reset { session, reason, detail } => self.receive_reset(session, reason, detail, now)?,
             Frame::Ping { nonce } => self.lanes.push_pong(nonce),
-            Frame::Pong { nonce } => {
+            Frame::Pong { nonce, clock_us } => {
                 if let Some(rtt) = self.keepalive.handle_pong(nonce, now).filter(|_| !self.is_bulk()) {
                     self.bulk_senders.record_rtt(rtt, is_unordered);
+                    if let Some(clock_us) = clock_us {
+                        self.measure_queue_delay(clock_us, rtt, now);
+                    }
                     self.events.push_back(TunnelEvent::RoundTrip { rtt });
                 }
             }

@@ -188,7 +188,8 @@ impl Tunnel {
             self.lanes.encode_frame(&Frame::Ping { nonce });
         }
         while let Some(nonce) = self.lanes.pongs.pop_front() {
-            self.lanes.encode_frame(&Frame::Pong { nonce });
+            let clock_us = self.supports_bulk().then(|| self.bulk_senders.queue_delay.clock_us(now));
+            self.lanes.encode_frame(&Frame::Pong { nonce, clock_us });
         }
     }
 

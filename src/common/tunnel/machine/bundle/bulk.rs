@@ -17,6 +17,7 @@ use super::{
     Bundle, TunnelKey,
     bulk_demand::{BulkLoad, PeerDemand},
     delivery_window::DeliveryWindow,
+    queue_limit::QueueLimit,
 };
 use crate::{
     frame::{CloseReason, Frame, MAX_DATA_LEN},
@@ -29,6 +30,8 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How many round trips bulk senders wait for the first bulk connection. Opening it takes about five.
 const FIRST_CONNECTION_RTTS: u32 = 10;
+/// The delivery rate is measured over at least this many round trips, because acknowledgments come in bursts.
+const MEASUREMENT_RTTS: f64 = 4.0;
 /// A connection takes no more segments while this many bytes wait for its socket.
 const MAX_QUEUED_LEN: usize = 2 * PACKET_PAYLOAD_SIZE;
 
@@ -53,9 +56,11 @@ pub(super) struct BulkPool {
     wait_deadline: Option<Instant>,
     /// The tunnels' smoothed RTT, which includes the path's queue but not that of a bulk connection's socket.
     rtt: Duration,
-    /// The bytes delivered since `last_review`, if there were senders and connections at that time.
-    delivered: Option<u64>,
+    /// The start of a measurement and the bytes delivered since, while there are senders and connections.
+    delivered: Option<(Instant, u64)>,
     bytes_per_rtt: Option<u64>,
+    /// Set while this side sends on one connection with BBR.
+    queue_limit: Option<QueueLimit>,
     last_review: Instant,
     /// The tunnel that supplied the last segment.
     last_source: TunnelKey,
@@ -75,6 +80,7 @@ impl BulkPool {
             rtt: Duration::ZERO,
             delivered: None,
             bytes_per_rtt: None,
+            queue_limit: None,
             last_review: now,
             last_source: TunnelKey(0),
             now,
@@ -126,7 +132,10 @@ impl Bundle {
                 self.receive_bulk_data(session, offset, bytes)
             }
             Frame::BulkAck { received } => window.handle_ack(received, pool.rtt, now).map(|count| {
-                pool.delivered = pool.delivered.map(|total| total + count);
+                pool.delivered = pool.delivered.map(|(since, total)| (since, total + count));
+                if let Some(limit) = &mut pool.queue_limit {
+                    limit.record_delivered(count);
+                }
             }),
             _ => Ok(()),
         };
@@ -158,6 +167,14 @@ impl Bundle {
         self.update_bulk(now);
     }
 
+    pub(super) fn handle_queue_delay(&mut self, key: TunnelKey, delay: Duration, now: Instant) {
+        let limit = self.bulk.as_mut().and_then(|pool| pool.queue_limit.as_mut());
+        let Some((limit, tunnel)) = limit.zip(self.tunnels.get_mut(&key)) else { return };
+        if tunnel.bulk_senders.base_rtt().is_some_and(|rtt| !limit.update(delay, rtt, now)) {
+            tunnel.bulk_senders.queue_delay.reset();
+        }
+    }
+
     /// Assigns segments to the bulk connections that have room. The oldest connection is filled first, so
     /// that those that are not needed become idle.
     pub(super) fn distribute_segments(&mut self, now: Option<Instant>) {
@@ -165,7 +182,8 @@ impl Bundle {
         pool.now = now.unwrap_or(pool.now);
         let used = pool.demand.min(pool.connections.len()).max(1);
         // Without BBR, the first connection must leave data for those that are still being opened.
-        let is_alone = pool.demand <= 1;
+        let single_limit =
+            (pool.demand <= 1).then(|| pool.queue_limit.as_ref().map_or(u64::MAX, QueueLimit::bytes));
         for (key, window) in pool.connections.iter_mut().take(used) {
             loop {
                 let waiting = self.tunnels.iter().filter(|(_, tunnel)| {
@@ -177,7 +195,7 @@ impl Bundle {
                 let Some(connection) = self.tunnels.get(key) else { break };
                 let is_writable =
                     connection.bulk_link.as_ref().is_some_and(|link| link.queued_len() < MAX_QUEUED_LEN);
-                if !is_writable || !window.has_room(is_alone) {
+                if !is_writable || !window.has_room(single_limit) {
                     break;
                 }
                 let max_frame = connection.peer().map_or(0, |peer| peer.max_frame as usize).min(MAX_DATA_LEN);
@@ -188,6 +206,9 @@ impl Bundle {
                 let link = self.tunnels.get_mut(key).and_then(|connection| connection.bulk_link.as_mut());
                 if let Some((segment, link)) = segment.zip(link) {
                     window.record_sent(segment.session, segment.offset, segment.len, pool.now);
+                    if let Some(limit) = &mut pool.queue_limit {
+                        limit.record_in_flight(window.bytes_in_flight());
+                    }
                     link.push_segment(segment);
                     mark_modified(&mut self.modified, *key);
                 }
@@ -210,7 +231,8 @@ impl Bundle {
         self.update_demand(&mut pool, is_review, now);
         self.remove_bulk_connections(&mut pool, now);
 
-        let first_sender = self.session_carriers().filter_map(|tunnel| tunnel.bulk_senders.first()).min();
+        let first_sender =
+            self.session_carriers().filter_map(|tunnel| tunnel.bulk_senders.first_behind_proxy()).min();
         let offload = if !pool.connections.is_empty() {
             pool.wait_deadline = None;
             Offload::All
@@ -225,7 +247,9 @@ impl Bundle {
             Offload::None
         };
         let is_idle = pool.connections.is_empty() && pool.last_wanted + IDLE_TIMEOUT <= now;
+        let mut needs_probe = pool.queue_limit.is_some();
         for (key, tunnel) in self.tunnels.iter_mut().filter(|(_, tunnel)| tunnel.carries_sessions()) {
+            tunnel.set_probing(std::mem::take(&mut needs_probe));
             tunnel.set_offload(offload);
             tunnel.bulk_senders.next_update = (!is_idle).then(|| pool.next_update());
             mark_modified(&mut self.modified, *key);
@@ -241,12 +265,15 @@ impl Bundle {
     fn review_load(&mut self, pool: &mut BulkPool, now: Instant) {
         self.tunnels.values_mut().for_each(Tunnel::expire_bulk_senders);
         pool.connections.values_mut().for_each(|window| window.expire(pool.rtt, now));
-        let rtts = (now - pool.last_review).as_secs_f64() / pool.rtt.as_secs_f64();
         let is_busy = !pool.connections.is_empty()
             && self.session_carriers().any(|tunnel| tunnel.bulk_senders.count() > 0);
-        pool.bytes_per_rtt = pool.delivered.filter(|_| is_busy).map(|bytes| (bytes as f64 / rtts) as u64);
-        pool.delivered = is_busy.then_some(0);
         pool.last_review = now;
+        let measured = pool.delivered.filter(|_| is_busy);
+        let measured = measured.map(|(since, bytes)| ((now - since).div_duration_f64(pool.rtt), bytes));
+        if measured.is_none_or(|(rtts, _)| rtts >= MEASUREMENT_RTTS) {
+            pool.bytes_per_rtt = measured.map(|(rtts, bytes)| (bytes as f64 / rtts) as u64);
+            pool.delivered = is_busy.then_some((now, 0));
+        }
     }
 
     /// Computes the demand, and announces it if it has risen or a review is due.
@@ -286,6 +313,8 @@ impl Bundle {
         if wanted > 0 {
             pool.last_wanted = now;
         }
+        let uses_bbr = demand > 0 && load.tolerates_loss && !pool.connections.is_empty();
+        pool.queue_limit = uses_bbr.then(|| pool.queue_limit.take().unwrap_or_default());
         (pool.demand, pool.wanted) = (demand, wanted);
     }
 

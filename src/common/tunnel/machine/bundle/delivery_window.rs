@@ -47,9 +47,14 @@ impl DeliveryWindow {
         Self { in_flight, sent: 0, delivered: 0, recent, limit: MIN_LIMIT, last_used: now }
     }
 
-    /// Whether the connection may take another segment. The limit is pointless if it `is_alone`.
-    pub(super) fn has_room(&self, is_alone: bool) -> bool {
-        self.in_flight.len() < MAX_SEGMENTS_IN_FLIGHT && (is_alone || self.sent - self.delivered < self.limit)
+    /// Whether the connection may take another segment. `other_limit`, in bytes, replaces its own.
+    pub(super) fn has_room(&self, other_limit: Option<u64>) -> bool {
+        self.in_flight.len() < MAX_SEGMENTS_IN_FLIGHT
+            && self.bytes_in_flight() < other_limit.unwrap_or(self.limit)
+    }
+
+    pub(super) fn bytes_in_flight(&self) -> u64 {
+        self.sent - self.delivered
     }
 
     /// The maximum length of the next segment. A slow connection gets short ones, so that sessions take turns.
@@ -117,7 +122,7 @@ mod tests {
         let start = Instant::now();
         let mut window = DeliveryWindow::new(start);
         window.record_sent(1, 0, 40_000, start);
-        assert!(!window.has_room(false) && window.has_room(true));
+        assert!(!window.has_room(None) && window.has_room(Some(50_000)));
         assert_eq!(window.handle_ack(10_000, RTT, start + RTT), Ok(10_000));
         assert_eq!(window.limit, MIN_LIMIT + 40_000, "delivered without queueing");
         assert_eq!(window.handle_ack(20_000, RTT, start + RTT * 2), Ok(10_000));

@@ -26,6 +26,7 @@ impl Bundle {
                     }
                     BundleEvent::BulkChanged => self.update_bulk(now),
                     BundleEvent::BulkDemand { connections } => self.handle_bulk_demand(connections, now),
+                    BundleEvent::QueueDelay { delay } => self.handle_queue_delay(key, delay, now),
                     BundleEvent::Resume { session, point } => self.handle_resume(key, session, &point, now),
                     BundleEvent::Abandon { connection_seq } => self.handle_abandon(key, connection_seq, now),
                     BundleEvent::ResumeDone { connection_seq } => {

@@ -105,7 +105,7 @@ fn control_frames_are_sent_before_data() {
     assert!(
         matches!(
             &frames[..3],
-            [Frame::Pong { nonce: 9 }, Frame::Open { session: 2, .. }, Frame::Data { .. }]
+            [Frame::Pong { nonce: 9, .. }, Frame::Open { session: 2, .. }, Frame::Data { .. }]
         ),
         "{frames:?}"
     );

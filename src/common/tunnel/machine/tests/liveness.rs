@@ -92,7 +92,7 @@ fn blocked_connection_queues_only_one_ping() {
     let mut now = pair.now;
     for _ in 0..20 {
         now += 2 * SECOND;
-        pair.gateway.tunnel.handle_frame(Frame::Pong { nonce: 0 }, now).unwrap();
+        pair.gateway.tunnel.handle_frame(Frame::Pong { nonce: 0, clock_us: None }, now).unwrap();
         pair.gateway.tunnel.handle_timeout(now);
     }
     assert!(matches!(&pair.gateway.next_batch(now)[..], [Frame::Ping { .. }]));
