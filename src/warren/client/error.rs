@@ -1,9 +1,9 @@
 //! The error of a failed admin API call, with its reason code, hint and exit code.
 
-use std::{error::Error, time::Duration};
+use std::{error::Error, iter::successors, time::Duration};
 
 use thiserror::Error;
-use tonic::{Code, Status};
+use tonic::{Code, Status, TimeoutExpired};
 
 use crate::exit::Exit;
 
@@ -45,15 +45,16 @@ impl From<Status> for RpcError {
     fn from(status: Status) -> Self {
         let reason = status.metadata().get(REASON_METADATA_KEY).and_then(|value| value.to_str().ok());
         let reason = reason.unwrap_or_default().to_owned();
-        let is_transport_error = reason.is_empty() && status.source().is_some();
-        let message = match status.message() {
-            _ if is_transport_error => "lost the connection to the gateway before it responded".to_owned(),
-            "" => format!("the gateway returned an error: {}", status.code().description()),
-            message => message.to_owned(),
+        // The outer layers of a transport error only repeat its root cause, in debug format.
+        let cause = successors(status.source(), |&error| error.source()).last().filter(|_| reason.is_empty());
+        let message = match (cause, status.message()) {
+            (Some(cause), _) if cause.is::<TimeoutExpired>() => "the gateway did not respond".to_owned(),
+            (Some(_), _) => "lost the connection to the gateway before it responded".to_owned(),
+            (None, "") => format!("the gateway returned an error: {}", status.code().description()),
+            (None, message) => message.to_owned(),
         };
-        let code = status.code();
-        let source = is_transport_error.then(|| Box::new(status) as Box<dyn Error + Send + Sync>);
-        Self { code, reason, message, source }
+        let source = cause.map(|cause| Box::<dyn Error + Send + Sync>::from(cause.to_string()));
+        Self { code: status.code(), reason, message, source }
     }
 }
 
@@ -182,6 +183,10 @@ mod tests {
         let broken = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
         let error = RpcError::from(Status::from_error(Box::new(broken)));
         assert_eq!(error.exit_code(), Exit::Unreachable);
+        assert_eq!(error.source().unwrap().to_string(), "connection reset");
+        let expired = RpcError::from(Status::from_error(Box::new(TimeoutExpired(()))));
+        assert_eq!(expired.to_string(), "the gateway did not respond");
+        assert_eq!(expired.exit_code(), Exit::Unreachable);
         assert_eq!(RpcError::timed_out(Duration::from_secs(10)).exit_code(), Exit::Unreachable);
     }
 }
