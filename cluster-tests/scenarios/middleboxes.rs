@@ -225,11 +225,10 @@ fn middlebox_is_never_taken_for_the_gateway() {
     drop(balancer);
 
     // After enrollment.
+    let reports = || site.agents[0].process.log().matches(TERMINATED).count();
+    let before = reports();
     let _balancer = start_balancer(&blocking);
-    wait_for_log(&site.agents[0], "responded instead of the gateway: HTTP 403");
+    eventually("a tunnel reports the termination", TIMEOUT, || (reports() > before).then_some(()));
     let log = site.agents[0].process.log();
-    assert!(
-        !log.replace("Your access was revoked", "").contains("revoked") && !log.contains("<html"),
-        "{log}"
-    );
+    assert!(!log.contains("revoked") && !log.contains("<html"), "{log}");
 }

@@ -28,7 +28,8 @@ struct Leaf {
 
 impl Pki {
     pub(super) fn new() -> Self {
-        let [system, site, gateway] = ["system", "site", "gateway"].map(|name| {
+        // Agents take a server for a middlebox unless its CA is named like a gateway's.
+        let [system, site, gateway] = ["system", "site", warren_identity::ca::ROOT_NAME_PREFIX].map(|name| {
             let mut params = CertificateParams::default();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             params.distinguished_name.push(DnType::CommonName, name);

@@ -1,8 +1,8 @@
 //! The TLS client configuration for gateway connections, with detection of TLS termination.
 //!
 //! A proxy or load balancer that terminates TLS cannot present the agent's client certificate to the gateway, so
-//! tunnels cannot work even if the agent trusts it. The agent recognizes one during the handshake, before it
-//! sends a token. This is a diagnostic: only certificate verification authenticates the server.
+//! tunnels cannot work even if the agent trusts it. The agent recognizes one during the handshake and
+//! aborts it, so such a server receives neither a token nor a tunnel.
 
 use std::sync::Arc;
 
@@ -119,8 +119,7 @@ impl HandshakeObserver {
         self.0.lock().chain.clone()
     }
 
-    /// Returns whether the server had a trusted certificate but is not a gateway. Nothing that such a server
-    /// sends is the gateway's decision about this agent.
+    /// Returns whether the server had a trusted certificate but is not a gateway. The handshake has then failed.
     pub(crate) fn is_terminated(&self) -> bool {
         let observed = self.0.lock();
         observed.is_trusted && (observed.has_foreign_certificate || !observed.has_gateway_certificate_request)
@@ -171,7 +170,8 @@ pub(crate) fn missing_client_cert_hint(gateway: &GatewayUrl) -> String {
     )
 }
 
-/// Verifies against the gateway CAs and, if the issuer is unknown, against `extra_ca`.
+/// Verifies against the gateway CAs, and fails the handshake if TLS is terminated. `extra_ca` only tells a known
+/// middlebox from an untrusted server.
 #[derive(Debug)]
 struct RecordingVerifier {
     gateway_cas: Arc<dyn ServerCertVerifier>,
@@ -210,6 +210,10 @@ impl ServerCertVerifier for RecordingVerifier {
             [leaf].into_iter().chain(intermediates).map(|der| der.clone().into_owned()).collect();
         observed.is_trusted = result.is_ok();
         observed.has_foreign_certificate = is_foreign;
+        drop(observed);
+        if self.observer.is_terminated() {
+            return Err(CertificateError::ApplicationVerificationFailure.into());
+        }
         result
     }
 

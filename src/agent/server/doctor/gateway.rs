@@ -155,11 +155,11 @@ impl GatewayChecker<'_, '_> {
             is_terminated: observer.is_terminated(),
             ca_file: self.config.ca.clone(),
         };
-        let check =
-            evaluate::tls_check(self.gateway, result.as_ref().map(drop), &observed, SystemTime::now());
+        // With a middlebox, the certificate was valid and the agent aborted the handshake.
+        let verified = if observed.is_terminated { Ok(()) } else { result.as_ref().map(drop) };
+        let check = evaluate::tls_check(self.gateway, verified, &observed, SystemTime::now());
         self.record(check.with_duration(elapsed));
-        // The next check would test the middlebox, and could repeat its claims as the gateway's.
-        result.ok().filter(|_| !observed.is_terminated)
+        result.ok()
     }
 
     async fn check_auth(&mut self, stream: TlsStream) {

@@ -79,7 +79,7 @@ async fn inspection_is_detected_only_with_proxy_ca() {
         assert!(matches!(result, Err(DialError::Tls { .. })) && !inspected, "{result:?}");
     }
     let (result, inspected) = try_dial(Some(proxy_ca), &upstream).await;
-    assert!(matches!(result, Err(DialError::Rejected { status: 401, .. })) && inspected, "{result:?}");
+    assert!(matches!(result, Err(DialError::Tls { .. })) && inspected, "{result:?}");
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ use super::{ConnectedTunnels, TunnelContext};
 use crate::{
     config::GatewayUrl,
     enrollment_client::{REVOKED, error_chain},
-    gateway_tls::{self, HandshakeObserver},
+    gateway_tls::HandshakeObserver,
     tunnel_verified_flag::TunnelVerification,
 };
 
@@ -84,9 +84,6 @@ impl TunnelTask {
             Ok(closed) => (disconnect_reason_for_close(closed.reason), closed.to_string()),
             Err(DialError::Rejected { status: MISDIRECTED, .. }) if !self.selectors.is_empty() => {
                 return self.send_event(TunnelEvent::Declined).await;
-            }
-            Err(error) if observer.is_terminated() => {
-                (DisconnectReason::Unreachable, self.describe_dial_error(&error, &observer))
             }
             Err(error) => {
                 if let DialError::Rejected { status: FORBIDDEN, .. }
@@ -185,15 +182,9 @@ impl TunnelTask {
 
     fn describe_dial_error(&self, error: &DialError, observer: &HandshakeObserver) -> String {
         let gateway = &self.gateway;
-        let cause = observer.describe_untrusted(gateway, error).unwrap_or_else(|| error_chain(error));
-        let hint = observer.describe_termination(gateway).or_else(|| {
-            matches!(error, DialError::Rejected { status: UNAUTHORIZED, .. })
-                .then(|| gateway_tls::missing_client_cert_hint(gateway))
-        });
-        match hint {
-            Some(hint) => format!("{gateway}: {cause}; {hint}"),
-            None => format!("{gateway}: {cause}"),
-        }
+        let known =
+            observer.describe_termination(gateway).or_else(|| observer.describe_untrusted(gateway, error));
+        format!("{gateway}: {}", known.unwrap_or_else(|| error_chain(error)))
     }
 
     /// Accepts sessions until the tunnel closes. `gateway` is the gateway's numeric ID.
