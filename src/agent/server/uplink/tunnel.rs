@@ -31,6 +31,8 @@ const FORBIDDEN: u16 = 403;
 const CONFLICT: u16 = 409;
 /// If a tunnel that breaks has received a session this recently, another may have been on its way.
 const RECENT_SESSION_WINDOW: Duration = Duration::from_secs(60);
+/// Pause in resuming sessions after a proxy has rejected the agent, so that retries do not lock its account.
+const PROXY_REJECTED_DELAY: Duration = Duration::from_secs(10);
 
 /// An event from a tunnel, with the indexes that identify the tunnel and its connection attempt.
 #[derive(Debug)]
@@ -128,8 +130,11 @@ impl TunnelTask {
         match Box::pin(self.dial_and_serve(tls, &mut TunnelUsage::default())).await {
             Ok(closed) => tracing::info!(detail = closed.to_string(), "tunnel for resumed sessions closed"),
             Err(error) => {
-                let error = self.describe_dial_error(&error, &observer);
-                tracing::info!(error, "failed to reach the gateway that holds waiting sessions");
+                let cause = self.describe_dial_error(&error, &observer);
+                tracing::info!(error = cause, "failed to reach the gateway that holds waiting sessions");
+                if error.is_proxy_rejection() {
+                    tokio::time::sleep(PROXY_REJECTED_DELAY).await;
+                }
             }
         }
     }

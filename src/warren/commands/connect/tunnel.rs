@@ -301,7 +301,11 @@ impl ClientTunnelDialer {
 
     async fn run_tunnel_until_idle(&self, gateway: u64) {
         // Each session reports its own failure if it never resumes.
-        let Ok(tunnel) = Box::pin(self.dial(GatewaySelector::Only(gateway))).await else { return };
+        let tunnel = match Box::pin(self.dial(GatewaySelector::Only(gateway))).await {
+            Ok(tunnel) => tunnel,
+            Err(failure) if is_proxy_rejection(&failure) => return sleep(REJECTED_RETRY_DELAY).await,
+            Err(_) => return,
+        };
         let closed = async {
             while timeout(IDLE_CHECK_INTERVAL, tunnel.closed()).await.is_err() {
                 tunnel.close_if_idle();
@@ -334,8 +338,7 @@ impl ClientTunnelDialer {
                 Err(failure) => failure,
             };
             if failure.exit_code() == Exit::Unreachable {
-                let cause = failure.source().and_then(|cause| cause.downcast_ref::<DialError>());
-                delay = match cause.is_some_and(DialError::is_proxy_rejection) {
+                delay = match is_proxy_rejection(&failure) {
                     true => REJECTED_RETRY_DELAY,
                     false => backoff.next_delay(rand::random()),
                 };
@@ -415,6 +418,11 @@ impl ClientTunnelDialer {
             _ => "the gateway is shutting down or restarting".to_owned(),
         }
     }
+}
+
+fn is_proxy_rejection(failure: &CliError) -> bool {
+    let cause = failure.source().and_then(|cause| cause.downcast_ref::<DialError>());
+    cause.is_some_and(DialError::is_proxy_rejection)
 }
 
 /// Sends the control request `name` with `body`, and parses the JSON response.
