@@ -87,7 +87,20 @@ impl Replicas {
         agent.process.wait_ready();
         site.agents.push(agent);
         site.wait_for_members(1);
-        let port = site.create_resource("echo", target::echo()).port();
+        // Without a host, each gateway listens on its own address.
+        let echo = target::echo().to_string();
+        let created = site.run_json(&[
+            "resources",
+            "create",
+            "echo",
+            "--group",
+            "site",
+            "--target",
+            &echo,
+            "--listen",
+            "0",
+        ]);
+        let port = created["listen"].as_str().unwrap().rsplit(':').next().unwrap().parse::<u16>().unwrap();
         let created = site.run_json(&["callers", "create", "app", "--allow", "site/echo"]);
         let token = created["token"].as_str().unwrap();
         let args = ["connect", "--api", &url, "--ca", &ca, "--token", token, "site/echo", "--listen=0"];
