@@ -119,7 +119,13 @@ impl PasswordHistory {
     }
 
     pub(super) fn record_accepted(&mut self, account: AccountKey, password: Secret) {
-        self.rejected.retain(|old| old.account != account || old.password != password);
+        // If the password was known to work, another success says nothing about a database that rejected it.
+        let was_accepted = self.accepted.iter().any(|old| old.account == account && old.password == password);
+        self.rejected.retain(|old| {
+            old.account != account
+                || old.password != password
+                || (was_accepted && old.scope.database.is_some())
+        });
         self.accepted.retain(|old| !old.is_for(&account, &password));
         push_bounded(&mut self.accepted, AcceptedPassword { account, password });
     }
@@ -286,6 +292,7 @@ mod tests {
             }
         }
         assert_eq!(log_in_to(&mut history, Some(3), "a", "a"), (true, 0));
+        assert_eq!(log_in_to(&mut history, Some(1), "a", "other"), (false, 0));
         // It does not take the previous value away during a rotation.
         assert!(!log_in_to(&mut history, Some(1), "b", "other").0);
         assert_eq!(log_in(&mut history, "b", "a"), (true, 1));
