@@ -378,7 +378,7 @@ fn agent_crashes_fail_only_logins_in_flight() {
         .map(|mut psql| {
             std::thread::spawn(move || {
                 let (mut succeeded, mut failed) = (0, Vec::new());
-                while Instant::now() < until {
+                while Instant::now() < until || succeeded + failed.len() < 15 {
                     match stdout_or_stderr(&psql.output().unwrap()) {
                         Ok(_) => succeeded += 1,
                         Err(error) => failed.push(error),
