@@ -1,5 +1,6 @@
 # Prometheus alerting rules for Warren. Each alert has a runbook in docs/reference/alerts.md, and `grafana/check-dashboards` tests that it fires.
 #
+# A replaced agent briefly has two warren_agent_info series, of which topk keeps one.
 # Agent metrics have no group label, so the rules join them with warren_agent_info. An agent may be connected to only some of
 # the gateways, so the rules take the maximum across gateways.
 groups:
@@ -29,12 +30,12 @@ groups:
           (
             max by (group) (
               (warren_group_members{health="up"} - ignoring (health) floor(warren_group_voters / 2))
-              * on (job, instance) group_left (group) warren_agent_info
+              * on (job, instance) group_left (group) topk by (job, instance) (1, warren_agent_info)
             ) <= 1
             and on (group)
             min by (group) (
               sum without (health) (warren_group_members{health!="up"})
-              * on (job, instance) group_left (group) warren_agent_info
+              * on (job, instance) group_left (group) topk by (job, instance) (1, warren_agent_info)
             ) > 0
           )
         for: 5m
@@ -47,7 +48,7 @@ groups:
 
       - alert: WarrenGroupNoQuorum
         expr: |
-          max by (group) (warren_group_has_quorum * on (job, instance) group_left (group) warren_agent_info) == 0
+          max by (group) (warren_group_has_quorum * on (job, instance) group_left (group) topk by (job, instance) (1, warren_agent_info)) == 0
           or (
             max by (group) (warren_gateway_group_condition{condition="no_quorum"})
             unless on (group) warren_gateway_group_state{state=~"healthy|at_risk"} == 1
@@ -85,10 +86,10 @@ groups:
           or
           (
             max by (group, resource, condition) (
-              warren_agent_resource_condition * on (job, instance) group_left (group) warren_agent_info
+              warren_agent_resource_condition * on (job, instance) group_left (group) topk by (job, instance) (1, warren_agent_info)
             )
             and on (group, resource)
-            max by (group, resource) (warren_agent_resource_health * on (job, instance) group_left (group) warren_agent_info) == 0
+            max by (group, resource) (warren_agent_resource_health * on (job, instance) group_left (group) topk by (job, instance) (1, warren_agent_info)) == 0
           )
         for: 2m
         labels: {severity: warning}
@@ -149,9 +150,9 @@ groups:
 
       - alert: WarrenAgentPartitioned
         expr: |
-          (warren_group_has_quorum * on (job, instance) group_left (group, agent) warren_agent_info) == 0
+          (warren_group_has_quorum * on (job, instance) group_left (group, agent) topk by (job, instance) (1, warren_agent_info)) == 0
           and on (group)
-          max by (group) (warren_group_has_quorum * on (job, instance) group_left (group) warren_agent_info) == 1
+          max by (group) (warren_group_has_quorum * on (job, instance) group_left (group) topk by (job, instance) (1, warren_agent_info)) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -163,9 +164,9 @@ groups:
       - alert: WarrenConfigLag
         expr: |
           (
-            max by (group) (warren_group_config_revision * on (job, instance) group_left (group) warren_agent_info)
+            max by (group) (warren_group_config_revision * on (job, instance) group_left (group) topk by (job, instance) (1, warren_agent_info))
             - on (group) group_right ()
-            (warren_group_config_revision * on (job, instance) group_left (group, agent) warren_agent_info)
+            (warren_group_config_revision * on (job, instance) group_left (group, agent) topk by (job, instance) (1, warren_agent_info))
           ) > 0
         for: 2m
         labels: {severity: warning}
@@ -177,7 +178,7 @@ groups:
 
       - alert: WarrenRaftStopped
         expr: |
-          (warren_raft_stopped * on (job, instance) group_left (group, agent) warren_agent_info) == 1
+          (warren_raft_stopped * on (job, instance) group_left (group, agent) topk by (job, instance) (1, warren_agent_info)) == 1
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -189,7 +190,7 @@ groups:
       - alert: WarrenFrequentLeaderChanges
         expr: |
           max by (group) (
-            increase(warren_raft_leader_changes_total[15m]) * on (job, instance) group_left (group) warren_agent_info
+            increase(warren_raft_leader_changes_total[15m]) * on (job, instance) group_left (group) topk by (job, instance) (1, warren_agent_info)
           ) > 4
         labels: {severity: warning}
         annotations:
@@ -202,7 +203,7 @@ groups:
         expr: |
           (
             histogram_quantile(0.99, rate(warren_raft_append_duration_seconds_bucket[10m]))
-            * on (job, instance) group_left (group, agent) warren_agent_info
+            * on (job, instance) group_left (group, agent) topk by (job, instance) (1, warren_agent_info)
           ) > 0.1
         for: 10m
         labels: {severity: warning}
@@ -216,7 +217,7 @@ groups:
     rules:
       - alert: WarrenAgentDisconnected
         expr: |
-          (warren_agent_tunnels * on (job, instance) group_left (group, agent) warren_agent_info) == 0
+          (warren_agent_tunnels * on (job, instance) group_left (group, agent) topk by (job, instance) (1, warren_agent_info)) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -357,7 +358,7 @@ groups:
       # Agent certificates are valid for 7 days and renewed halfway through. Gateway certificates last 90 days, and the CA 10 years.
       - alert: WarrenCertificateExpiringSoon
         expr: |
-          (warren_agent_certificate_expiry_timestamp_seconds * on (job, instance) group_left (group, agent) warren_agent_info) - time() < 2 * 86400
+          (warren_agent_certificate_expiry_timestamp_seconds * on (job, instance) group_left (group, agent) topk by (job, instance) (1, warren_agent_info)) - time() < 2 * 86400
           or warren_gateway_certificate_expiry_timestamp_seconds{certificate="gateway"} - time() < 14 * 86400
           or warren_gateway_certificate_expiry_timestamp_seconds{certificate="ca"} - time() < 90 * 86400
         for: 10m
@@ -370,7 +371,7 @@ groups:
 
       - alert: WarrenCertificateExpiryImminent
         expr: |
-          (warren_agent_certificate_expiry_timestamp_seconds * on (job, instance) group_left (group, agent) warren_agent_info) - time() < 6 * 3600
+          (warren_agent_certificate_expiry_timestamp_seconds * on (job, instance) group_left (group, agent) topk by (job, instance) (1, warren_agent_info)) - time() < 6 * 3600
           or warren_gateway_certificate_expiry_timestamp_seconds - time() < 86400
         labels: {severity: critical}
         annotations:

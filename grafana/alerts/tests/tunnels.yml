@@ -34,3 +34,14 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: []
+  # A pod has lost its volume. Its old and new IDs briefly share one instance, which must not break the join.
+  - interval: 30s
+    input_series:
+      - {series: 'warren_agent_info{job="warren", instance="site/a-0", group="site", agent="a-0", id="1"}', values: '1x2'}
+      - {series: 'warren_agent_info{job="warren", instance="site/a-0", group="site", agent="a-0", id="2"}', values: '_x3 1x9'}
+      - {series: 'warren_agent_tunnels{job="warren", instance="site/a-0"}', values: '2x2 0x9'}
+    promql_expr_test:
+      - expr: count by (alertname, agent) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="WarrenAgentDisconnected", agent="a-0"}', value: 1}
