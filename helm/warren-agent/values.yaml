@@ -3,10 +3,13 @@
 # Required. Gateway URLs, such as [https://gateway.example.com]. Tunnels are spread across all of them.
 gateways: []
 
+# `global.image` overrides these values, for a parent chart that installs both charts.
 image:
   repository: warren
   # Defaults to the chart's appVersion.
   tag: ""
+  # Pins the image, such as sha256:9f86d0...
+  digest: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
@@ -14,12 +17,18 @@ image:
 replicas: 3
 
 # If true, agents removed by a scale-down leave the group. This grants the pods read access to their own StatefulSet.
-# If false, they remain in the group until you revoke them.
+# If false, they remain in the group until they are revoked, and a pod always drains for the full timeout.
 leaveOnScaleDown: true
 
-# Registration token, shared by all replicas. A pod needs it on first start, and again if it has left the group.
+# Only pods with this ordinal or a higher one are upgraded. Set it to 1 to keep one agent on the old release.
+updatePartition: 0
+
+# How agents enroll. By default, each uses its pod's ServiceAccount token, and the gateway must declare that account.
 token:
-  # The token itself, which the chart stores in a Secret: --set-file token.value=site-1.jwt
+  # Audience of the ServiceAccount token.
+  audience: warren
+  # A registration token to use instead, which the chart stores in a Secret: --set-file token.value=site-1.jwt
+  # It must be valid whenever a replica is added or loses its volume.
   value: ""
   # Alternatively, the name and key of an existing Secret.
   secret: ""
@@ -29,8 +38,13 @@ token:
 # Use the same key for every agent at the site. The chart does not generate one, because re-rendering would replace it.
 siteKey: {secret: "", key: site-key}
 
-# CA certificate for verifying the gateway (from `warren ca`). Defaults to the system trust store.
+# How agents verify the gateway. Set at most one. The default is the CA that a registration token identifies, or else
+# the system trust store.
 ca:
+  # For a gateway in this cluster: the [NAMESPACE/]NAME of the ConfigMap in which it publishes its CA certificate.
+  publishedConfigMap: ""
+  # For a gateway elsewhere: its CA's fingerprint (sha256:HEX), which it logs at startup.
+  fingerprint: ""
   # The certificate itself: --set-file ca.pem=ca.pem
   pem: ""
   # Alternatively, the name and key of an existing ConfigMap or Secret.
@@ -40,8 +54,9 @@ ca:
 
 # Volume for each agent's identity and Raft log. An agent that loses its volume enrolls again with a new ID.
 persistence:
-  # Set to false to use an emptyDir instead. Every new pod then enrolls again, so create the token with --ephemeral.
+  # Set to false to use an emptyDir instead. Every new pod then enrolls again, so a registration token must be --ephemeral.
   enabled: true
+  # A StatefulSet cannot change this later. To grow the volumes, edit each PersistentVolumeClaim instead.
   size: 1Gi
   # Defaults to the cluster's default StorageClass. Prefer local disks, because every config change is synced to disk.
   storageClass: ""
@@ -87,6 +102,9 @@ metrics:
     enabled: false
     interval: 15s
     labels: {}
+    # Applied after the chart's own rules, which set `instance` to a name.
+    relabelings: []
+    metricRelabelings: []
   # Alert rules for both gateways and agents. If the charts share a Prometheus, enable them in only one chart.
   alerts:
     enabled: false
@@ -114,14 +132,49 @@ networkPolicy:
   # - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
   monitoring: []
   # NetworkPolicy egress rules. If empty, all egress is allowed. Otherwise, they must cover the gateway, the targets
-  # and (for leaveOnScaleDown) the Kubernetes API. DNS and the other agents are always allowed.
+  # and (for leaveOnScaleDown and ca.publishedConfigMap) the Kubernetes API. DNS and the other agents are always allowed.
   egress: []
 
 serviceAccount:
-  # If false, the namespace's default ServiceAccount is used and is granted read access to the StatefulSet.
+  # If false, the existing ServiceAccount `name` is used and is granted read access to the StatefulSet.
   create: true
+  # Defaults to the release's full name, or to `default` if create is false.
+  name: ""
   annotations: {}
 
+# The defaults meet the restricted Pod Security Standard. Any user ID works. On OpenShift, the chart omits the three
+# default IDs so that the cluster assigns them. Elsewhere, set an ID to null to omit it.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+# Probe timing. The defaults tolerate a pause of several seconds.
+livenessProbe: {periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
+readinessProbe: {periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 3}
+
+# `helm test` fails if a pod is not ready.
+test:
+  # Also fail if no agent can reach a resource's target.
+  resources: true
+  # Resource ports to open a session to, such as [db.warren:5432]. The gateway's networkPolicy.callers must allow it.
+  connect: []
+  # How long to retry before failing.
+  waitSeconds: 20
+
+# A constraint without a labelSelector selects this release's pods.
+topologySpreadConstraints:
+  - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
+
+# Labels for every object and pod, except the volume claims.
+commonLabels: {}
 podAnnotations: {}
 podLabels: {}
 nodeSelector: {}

@@ -4,12 +4,35 @@
 # Its hostname is included in the gateway's certificate.
 publicUrl: ""
 
+# `global.image` overrides these values, for a parent chart that installs both charts.
 image:
   repository: warren
   # Defaults to the chart's appVersion.
   tag: ""
+  # Pins the image, such as sha256:9f86d0...
+  digest: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
+
+# Customers, groups, resources and callers, which the gateway applies without a restart. See docs/guides/apply.md.
+apply:
+  # Each resource with a `listen` port gets a Service. For example:
+  #   groups:
+  #     site-1:
+  #       resources: {db: {target: "db.internal:5432", listen: 5432}}
+  #       service_accounts: [{cluster: local, namespace: site, name: site-1-warren-agent}]
+  document: {}
+  # Delete everything that the document does not declare. An empty document is not applied.
+  prune: false
+  # Existing Secret to mount at /etc/warren/tokens, for callers with `token: {file: /etc/warren/tokens/KEY}`.
+  secret: ""
+
+# Publishes the gateway's CA certificate in the ConfigMap FULLNAME-ca, for agents and callers in this cluster.
+publishCa: true
+
+# Existing Secret with the token of the user `admin`, such as "wrn_$(openssl rand -hex 32)". Restart the pods after you
+# change it. By default, the first pod generates a token, which a rollout loses with PostgreSQL.
+adminToken: {secret: "", key: token}
 
 # More than one replica requires PostgreSQL. Set to 0 for store maintenance.
 replicas: 1
@@ -60,8 +83,9 @@ persistence:
   # Keep the claim after `helm uninstall`. If the store is lost, every agent must enroll again.
   keep: true
 
-# How long a terminating pod waits for open sessions to finish.
-drainTimeoutSeconds: 30
+# How long a terminating pod waits for open sessions to finish. The default is 30 with PostgreSQL. With SQLite it is 1,
+# because no gateway accepts new sessions meanwhile.
+drainTimeoutSeconds: null
 # How long a terminating pod keeps accepting connections while it is removed from Service endpoints.
 shutdownDelaySeconds: 5
 
@@ -75,29 +99,39 @@ bindAddress: 0.0.0.0
 
 # Service for agents and the CLI. The gateway terminates TLS, so the load balancer must pass it through.
 service:
-  type: LoadBalancer
+  # Defaults to ClusterIP if ingress or tlsRoute is enabled, and to LoadBalancer otherwise.
+  type: ""
   port: 443
+  nodePort: null
+  loadBalancerClass: ""
   annotations: {}
   # Local preserves client IP addresses, which the gateway uses to rate-limit unauthenticated clients.
   externalTrafficPolicy: ""
   loadBalancerSourceRanges: []
 
-# Requires an ingress controller with TLS passthrough, such as ingress-nginx with --enable-ssl-passthrough.
+# A Gateway API TLSRoute for the host in publicUrl, config.aliases and *.DOMAIN (config.domain).
+tlsRoute:
+  enabled: false
+  # Older Gateway API releases have only gateway.networking.k8s.io/v1alpha2, in their experimental channel.
+  apiVersion: gateway.networking.k8s.io/v1
+  # Gateway listeners with `tls.mode: Passthrough`, such as [{name: edge, namespace: infra, sectionName: tls}].
+  parentRefs: []
+
+# An Ingress for the same host names. Turn on your controller's TLS passthrough with its annotation, such as
+# {haproxy.org/ssl-passthrough: "true"}.
 ingress:
   enabled: false
   className: ""
-  # Defaults to the hostname of publicUrl.
-  host: ""
-  annotations:
-    nginx.ingress.kubernetes.io/ssl-passthrough: "true"
+  annotations: {}
+  tls: []
 
 # Ports and Services through which callers reach resources.
 callers:
   # Port range for resources that do not specify a port.
   firstPort: 20000
   lastPort: 20999
-  # Services to create for resources. Each entry can also set `type` and `annotations`.
-  # For example, for `warren resources create db --listen 0.0.0.0:15432 ...`:
+  # Additional Services. An entry whose targetPort is a declared resource's `listen` port replaces that resource's Service.
+  # Each entry can also set `type` and `annotations`. For example:
   # - {name: db, port: 5432, targetPort: 15432}
   services: []
 
@@ -111,6 +145,9 @@ metrics:
     enabled: false
     interval: 15s
     labels: {}
+    # Applied after the chart's own rules, which set `instance` to a name.
+    relabelings: []
+    metricRelabelings: []
   # Alert rules for both gateways and agents. If the charts share a Prometheus, enable them in only one chart.
   alerts:
     enabled: false
@@ -120,9 +157,12 @@ metrics:
     enabled: false
     labels: {grafana_dashboard: "1"}
 
-# Existing kubernetes.io/tls Secret (for example, from cert-manager) with a certificate for callers
-# that do not trust the gateway's CA.
-callerCertificate: {secret: ""}
+# Certificate for clients that do not trust the gateway's CA.
+callerCertificate:
+  # Name of a kubernetes.io/tls Secret. With issuerRef, it defaults to FULLNAME-tls.
+  secret: ""
+  # Creates a cert-manager Certificate for the same host names as tlsRoute, such as {name: letsencrypt, kind: ClusterIssuer}.
+  issuerRef: {}
 
 # Existing Secret to mount at /etc/warren/notify, for webhook secrets and SMTP passwords used in `config.notify`.
 notify: {secret: ""}
@@ -154,10 +194,51 @@ networkPolicy:
   monitoring: []
 
 serviceAccount:
-  # If false, the namespace's default ServiceAccount is used. The gateway never mounts a Kubernetes API token.
+  # If false, the existing ServiceAccount `name` is used. Its token is mounted only for publishCa and `cluster: local`.
   create: true
+  # Defaults to the release's full name, or to `default` if create is false.
+  name: ""
   annotations: {}
 
+# The defaults meet the restricted Pod Security Standard. Any user ID works. On OpenShift, the chart omits the three
+# default IDs so that the cluster assigns them. Elsewhere, set an ID to null to omit it.
+# With SQLite, set replicas to 0 before you change an ID, because the kubelet may not apply fsGroup to a mounted volume.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+# Probe timing. The defaults tolerate a pause of several seconds.
+livenessProbe: {periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
+readinessProbe: {periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 3}
+
+# `helm test` fails if the gateway is not ready.
+test:
+  # Also fail if any group or resource cannot be served or apply.document has errors, and open a session through each
+  # resource's Service.
+  resources: true
+  # How long to retry before failing.
+  waitSeconds: 20
+
+# Applies with PostgreSQL. A constraint without a labelSelector selects this release's pods.
+topologySpreadConstraints:
+  - {topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, matchLabelKeys: [pod-template-hash]}
+  - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, matchLabelKeys: [pod-template-hash]}
+
+# Extra environment variables and volumes, for example for a proxy or additional CA certificates.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+
+# Labels for every object and pod.
+commonLabels: {}
 podAnnotations: {}
 podLabels: {}
 nodeSelector: {}

@@ -2,7 +2,7 @@
 {{- default .Chart.Name .Values.nameOverride | trunc 63 | trimSuffix "-" }}
 {{- end }}
 
-{{/* A pod of a StatefulSet has a label of the set's name, a dash and a hash of ten characters, and 63 are the most. */}}
+{{/* A pod's revision label is this name plus 11 characters, and must not exceed 63. */}}
 {{- define "warren-agent.fullname" -}}
 {{- if .Values.fullnameOverride }}
 {{- .Values.fullnameOverride | trunc 52 | trimSuffix "-" }}
@@ -18,7 +18,7 @@ app.kubernetes.io/name: {{ include "warren-agent.name" . }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{/* Of the pod of `helm test`, which asks for metrics as monitoring does. */}}
+{{/* Labels of the `helm test` pod. They keep it out of the Services, and admit it to the metrics port. */}}
 {{- define "warren-agent.test" -}}
 app.kubernetes.io/name: {{ printf "%s-test" (include "warren-agent.name" . | trunc 58 | trimSuffix "-") }}
 app.kubernetes.io/instance: {{ .Release.Name }}
@@ -30,14 +30,61 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 app.kubernetes.io/part-of: warren
+{{- with .Values.commonLabels }}
+{{ toYaml . }}
+{{- end }}
 {{- end }}
 
 {{- define "warren-agent.serviceAccount" -}}
-{{- ternary (include "warren-agent.fullname" .) "default" .Values.serviceAccount.create }}
+{{- .Values.serviceAccount.name | default (ternary (include "warren-agent.fullname" .) "default" .Values.serviceAccount.create) }}
 {{- end }}
 
 {{- define "warren-agent.image" -}}
-{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}
+{{- $image := include "warren-agent.imageValues" . | fromYaml }}
+{{- $image.repository }}:{{ default .Chart.AppVersion $image.tag }}{{ with $image.digest }}@{{ . }}{{ end }}
+{{- end }}
+
+{{- define "warren-agent.imageValues" -}}
+{{- toYaml (mergeOverwrite (deepCopy .Values.image) ((.Values.global).image | default dict)) }}
+{{- end }}
+
+{{/* The fields that all pods share: where they may run, and as whom. */}}
+{{- define "warren-agent.podSpec" -}}
+automountServiceAccountToken: false
+# Service link variables can collide with Warren's own WARREN_* variables.
+enableServiceLinks: false
+{{- with (include "warren-agent.imageValues" . | fromYaml).pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ . }}
+  {{- end }}
+{{- end }}
+{{- $context := deepCopy .Values.podSecurityContext }}
+{{- if .Capabilities.APIVersions.Has "security.openshift.io/v1" }}
+{{- range $key := list "runAsUser" "runAsGroup" "fsGroup" }}
+{{- if eq (int (get $context $key)) 65532 }}{{ $_ := unset $context $key }}{{ end }}
+{{- end }}
+{{- end }}
+securityContext:
+  {{- toYaml $context | nindent 2 }}
+{{- with .Values.nodeSelector }}
+nodeSelector:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* Gives each constraint without a labelSelector one that selects this release's pods. */}}
+{{- define "warren-agent.topologySpread" -}}
+{{- $selector := dict "labelSelector" (dict "matchLabels" (include "warren-agent.selector" . | fromYaml)) }}
+{{- $constraints := list }}
+{{- range .Values.topologySpreadConstraints }}
+{{- $constraints = append $constraints (hasKey . "labelSelector" | ternary . (merge (deepCopy .) $selector)) }}
+{{- end }}
+{{- toYaml $constraints }}
 {{- end }}
 
 {{- define "warren-agent.peers" -}}
@@ -48,28 +95,12 @@ app.kubernetes.io/part-of: warren
 {{- default (printf "%s-token" (include "warren-agent.fullname" .)) .Values.token.secret }}
 {{- end }}
 
-{{/* What the restricted Pod Security Standard asks of a container, and a file system that is read-only. */}}
-{{- define "warren-agent.confined" -}}
-allowPrivilegeEscalation: false
-readOnlyRootFilesystem: true
-capabilities:
-  drop: [ALL]
-{{- end }}
-
-{{- define "warren-agent.confinedPod" -}}
-runAsNonRoot: true
-runAsUser: 65532
-runAsGroup: 65532
-seccompProfile:
-  type: RuntimeDefault
-{{- end }}
-
-{{/* Whether there is a file for the export of traces. */}}
+{{/* Not empty if the trace exporter needs a Secret. */}}
 {{- define "warren-agent.otlpSecrets" -}}
 {{- with .Values.otlp }}{{- if and .endpoint (or (.caSecret).name (.headersSecret).name) }}yes{{- end }}{{- end }}
 {{- end }}
 
-{{/* Rules between values, in words; types and forms stand in values.schema.json. */}}
+{{/* Checks combinations of values. values.schema.json checks their types. */}}
 {{- define "warren-agent.check" -}}
 {{- if not .Values.gateways }}
 {{- fail "gateways is required: set it to a list of gateway URLs, such as [https://gateway.example.com]" }}
@@ -78,8 +109,8 @@ seccompProfile:
 {{- fail "set only one of token.value and token.secret" }}
 {{- end }}
 {{- with .Values.ca }}
-{{- if gt (len (compact (list .pem .configMap .secret))) 1 }}
-{{- fail "set only one of ca.pem, ca.configMap and ca.secret" }}
+{{- if gt (len (compact (list .pem .configMap .secret .fingerprint .publishedConfigMap))) 1 }}
+{{- fail "set only one of ca.pem, ca.configMap, ca.secret, ca.fingerprint and ca.publishedConfigMap" }}
 {{- end }}
 {{- end }}
 {{- if and .Values.metrics.serviceMonitor.enabled .Values.networkPolicy.enabled (not .Values.networkPolicy.monitoring) }}

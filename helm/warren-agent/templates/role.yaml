@@ -1,5 +1,5 @@
 {{- if .Values.leaveOnScaleDown }}
-# A terminating pod reads its StatefulSet's replica count to detect a scale-down.
+# A terminating pod reads its StatefulSet to detect a scale-down, and whether any other pod is ready.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

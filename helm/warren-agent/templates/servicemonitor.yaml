@@ -19,5 +19,17 @@ spec:
   endpoints:
     - port: metrics
       interval: {{ .interval }}
+      # Dashboards and alerts identify a process by `instance`, which would be the pod's changing IP address.
+      relabelings:
+        - sourceLabels: [__meta_kubernetes_namespace, __meta_kubernetes_pod_name]
+          separator: /
+          targetLabel: instance
+        {{- with .relabelings }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      {{- with .metricRelabelings }}
+      metricRelabelings:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
 {{- end }}
 {{- end }}

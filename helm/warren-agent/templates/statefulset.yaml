@@ -1,4 +1,5 @@
 {{- include "warren-agent.check" . }}
+{{- $usesApi := or .Values.leaveOnScaleDown .Values.ca.publishedConfigMap }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -12,7 +13,9 @@ spec:
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
-  # Gives each agent time to catch up before the next one is replaced.
+    rollingUpdate:
+      partition: {{ .Values.updatePartition }}
+  # An agent is ready once it has caught up. This gives a new one time to become a voter as well.
   minReadySeconds: 10
   persistentVolumeClaimRetentionPolicy:
     whenScaled: {{ .Values.persistence.whenScaled }}
@@ -24,7 +27,7 @@ spec:
     metadata:
       labels:
         {{- include "warren-agent.selector" . | nindent 8 }}
-        {{- with .Values.podLabels }}
+        {{- with merge (dict) .Values.podLabels .Values.commonLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
@@ -35,29 +38,16 @@ spec:
         {{- end }}
     spec:
       serviceAccountName: {{ include "warren-agent.serviceAccount" . }}
-      automountServiceAccountToken: false
-      # Service link variables can collide with Warren's own WARREN_* variables.
-      enableServiceLinks: false
+      {{- include "warren-agent.podSpec" . | nindent 6 }}
       # No preStop hook is needed: on SIGTERM, the agent notifies the gateway and drains.
       terminationGracePeriodSeconds: {{ add .Values.drainTimeoutSeconds (ternary 30 15 .Values.leaveOnScaleDown) }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ . }}
-        {{- end }}
-      {{- end }}
-      securityContext:
-        {{- include "warren-agent.confinedPod" . | nindent 8 }}
-        fsGroup: 65532
-        # Otherwise every mount makes the key files group-readable, and Warren refuses to load them.
-        fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: agent
           image: {{ include "warren-agent.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          imagePullPolicy: {{ (include "warren-agent.imageValues" . | fromYaml).pullPolicy }}
           args: [agent]
           env:
             - name: NAME
@@ -72,8 +62,12 @@ spec:
             - {name: WARREN_PEER_ADVERTISE, value: "$(NAME).{{ include "warren-agent.peers" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:7400"}
             - {name: WARREN_METRICS, value: "{{ .Values.bindAddress }}:9100"}
             - {name: WARREN_DRAIN_TIMEOUT, value: "{{ .Values.drainTimeoutSeconds }}s"}
-            {{- if or .Values.token.value .Values.token.secret }}
             - {name: REGISTRATION_JWT, value: "@/run/secrets/warren/token"}
+            {{- with .Values.ca.fingerprint }}
+            - {name: WARREN_CA_FINGERPRINT, value: {{ quote . }}}
+            {{- end }}
+            {{- with .Values.ca.publishedConfigMap }}
+            - {name: WARREN_CA_CONFIG_MAP, value: {{ contains "/" . | ternary . (print $.Release.Namespace "/" .) | quote }}}
             {{- end }}
             {{- if or .Values.ca.pem .Values.ca.configMap .Values.ca.secret }}
             - {name: WARREN_CA, value: /etc/warren/ca/ca.pem}
@@ -106,28 +100,25 @@ spec:
             - {name: metrics, containerPort: 9100}
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
-            periodSeconds: 10
-            failureThreshold: 6
+            {{- toYaml .Values.livenessProbe | nindent 12 }}
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
-            periodSeconds: 5
+            {{- toYaml .Values.readinessProbe | nindent 12 }}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
-            {{- include "warren-agent.confined" . | nindent 12 }}
+            {{- toYaml .Values.securityContext | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/warren}
             - {name: settings, mountPath: /etc/warren/agent.yaml, subPath: agent.yaml, readOnly: true}
-            {{- if or .Values.token.value .Values.token.secret }}
             - {name: token, mountPath: /run/secrets/warren, readOnly: true}
-            {{- end }}
             {{- if or .Values.ca.pem .Values.ca.configMap .Values.ca.secret }}
             - {name: ca, mountPath: /etc/warren/ca, readOnly: true}
             {{- end }}
             {{- if .Values.siteKey.secret }}
             - {name: site-key, mountPath: /etc/warren/site, readOnly: true}
             {{- end }}
-            {{- if .Values.leaveOnScaleDown }}
+            {{- if $usesApi }}
             - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
             {{- end }}
             {{- if include "warren-agent.otlpSecrets" . }}
@@ -162,6 +153,13 @@ spec:
             items: [{key: {{ .Values.token.key }}, path: token}]
             # The Secret can be deleted after all agents have enrolled.
             optional: true
+        {{- else }}
+        # The gateway accepts this token for enrollment. The Kubernetes API does not accept it.
+        - name: token
+          projected:
+            defaultMode: 0440
+            sources:
+              - serviceAccountToken: {path: token, audience: {{ quote .Values.token.audience }}, expirationSeconds: 600}
         {{- end }}
         {{- with .Values.ca }}
         {{- if .secret }}
@@ -176,8 +174,8 @@ spec:
             items: [{key: {{ ternary .key "ca.pem" (not (empty .configMap)) }}, path: ca.pem}]
         {{- end }}
         {{- end }}
-        {{- if .Values.leaveOnScaleDown }}
-        # A one-hour token, mounted only in the agent container.
+        {{- if $usesApi }}
+        # A one-hour token for the Kubernetes API.
         - name: account
           projected:
             defaultMode: 0440
@@ -209,14 +207,6 @@ spec:
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
       affinity:
         {{- if .Values.affinity }}
         {{- toYaml .Values.affinity | nindent 8 }}
@@ -239,12 +229,7 @@ spec:
           {{- end }}
         {{- end }}
       topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: topology.kubernetes.io/zone
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              {{- include "warren-agent.selector" . | nindent 14 }}
+        {{- include "warren-agent.topologySpread" . | nindent 8 }}
   {{- if .Values.persistence.enabled }}
   volumeClaimTemplates:
     - metadata:

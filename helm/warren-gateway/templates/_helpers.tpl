@@ -17,7 +17,7 @@ app.kubernetes.io/name: {{ include "warren-gateway.name" . }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{/* Of the pod of `helm test`, which asks for metrics as monitoring does. */}}
+{{/* Labels of the `helm test` pod. They keep it out of the Services, and admit it to the metrics port. */}}
 {{- define "warren-gateway.test" -}}
 app.kubernetes.io/name: {{ printf "%s-test" (include "warren-gateway.name" . | trunc 58 | trimSuffix "-") }}
 app.kubernetes.io/instance: {{ .Release.Name }}
@@ -29,14 +29,61 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 app.kubernetes.io/part-of: warren
+{{- with .Values.commonLabels }}
+{{ toYaml . }}
+{{- end }}
 {{- end }}
 
 {{- define "warren-gateway.serviceAccount" -}}
-{{- ternary (include "warren-gateway.fullname" .) "default" .Values.serviceAccount.create }}
+{{- .Values.serviceAccount.name | default (ternary (include "warren-gateway.fullname" .) "default" .Values.serviceAccount.create) }}
 {{- end }}
 
 {{- define "warren-gateway.image" -}}
-{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}
+{{- $image := include "warren-gateway.imageValues" . | fromYaml }}
+{{- $image.repository }}:{{ default .Chart.AppVersion $image.tag }}{{ with $image.digest }}@{{ . }}{{ end }}
+{{- end }}
+
+{{- define "warren-gateway.imageValues" -}}
+{{- toYaml (mergeOverwrite (deepCopy .Values.image) ((.Values.global).image | default dict)) }}
+{{- end }}
+
+{{/* The fields that all pods share: where they may run, and as whom. */}}
+{{- define "warren-gateway.podSpec" -}}
+automountServiceAccountToken: false
+# Service link variables can collide with Warren's own WARREN_* variables.
+enableServiceLinks: false
+{{- with (include "warren-gateway.imageValues" . | fromYaml).pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ . }}
+  {{- end }}
+{{- end }}
+{{- $context := deepCopy .Values.podSecurityContext }}
+{{- if .Capabilities.APIVersions.Has "security.openshift.io/v1" }}
+{{- range $key := list "runAsUser" "runAsGroup" "fsGroup" }}
+{{- if eq (int (get $context $key)) 65532 }}{{ $_ := unset $context $key }}{{ end }}
+{{- end }}
+{{- end }}
+securityContext:
+  {{- toYaml $context | nindent 2 }}
+{{- with .Values.nodeSelector }}
+nodeSelector:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* Gives each constraint without a labelSelector one that selects this release's pods. */}}
+{{- define "warren-gateway.topologySpread" -}}
+{{- $selector := dict "labelSelector" (dict "matchLabels" (include "warren-gateway.selector" . | fromYaml)) }}
+{{- $constraints := list }}
+{{- range .Values.topologySpreadConstraints }}
+{{- $constraints = append $constraints (hasKey . "labelSelector" | ternary . (merge (deepCopy .) $selector)) }}
+{{- end }}
+{{- toYaml $constraints }}
 {{- end }}
 
 {{- define "warren-gateway.claim" -}}
@@ -47,33 +94,86 @@ app.kubernetes.io/part-of: warren
 {{ include "warren-gateway.fullname" . | trunc 55 | trimSuffix "-" }}-metrics
 {{- end }}
 
-{{/* Not empty when there is, or may come to be, more than one. */}}
+{{- define "warren-gateway.caConfigMap" -}}
+{{ include "warren-gateway.fullname" . }}-ca
+{{- end }}
+
+{{- define "warren-gateway.callerSecret" -}}
+{{- with .Values.callerCertificate }}
+{{- .secret | default (empty .issuerRef | ternary "" (print (include "warren-gateway.fullname" $) "-tls")) }}
+{{- end }}
+{{- end }}
+
+{{- define "warren-gateway.serviceType" -}}
+{{- .Values.service.type | default (or .Values.ingress.enabled .Values.tlsRoute.enabled | ternary "ClusterIP" "LoadBalancer") }}
+{{- end }}
+
+{{/* A JSON list of the host names that reach the gateway, including the wildcard for resource host names. */}}
+{{- define "warren-gateway.hosts" -}}
+{{- $hosts := concat (list (urlParse .Values.publicUrl).hostname) (.Values.config.aliases | default list) }}
+{{- with .Values.config.domain }}{{ $hosts = append $hosts (print "*." .) }}{{ end }}
+{{- $names := list }}
+{{- range $hosts }}
+{{- if not (regexMatch "^[0-9.]+$|:" .) }}{{ $names = append $names (trimSuffix "." . | lower) }}{{ end }}
+{{- end }}
+{{- toJson (uniq $names) }}
+{{- end }}
+
+{{/* The gateway's config file. */}}
+{{- define "warren-gateway.config" -}}
+{{- $config := deepCopy .Values.config }}
+{{- if .Values.apply.document }}
+{{- $_ := set $config "apply" (dict "file" "/etc/warren/apply/setup.yaml" "prune" .Values.apply.prune) }}
+{{- end }}
+{{- if .Values.publishCa }}
+{{- $_ := set $config "kubernetes" (dict "ca_config_map" (print .Release.Namespace "/" (include "warren-gateway.caConfigMap" .))) }}
+{{- end }}
+{{- if .Values.adminToken.secret }}
+{{- $_ := set $config "admin_token_file" "/etc/warren/admin/token" }}
+{{- end }}
+{{- toYaml $config }}
+{{- end }}
+
+{{/* The setup file. A ServiceAccount of this cluster is in the release's namespace by default. */}}
+{{- define "warren-gateway.document" -}}
+{{- $document := deepCopy .Values.apply.document }}
+{{- range $group := $document.groups }}
+{{- range ($group).service_accounts }}
+{{- if and .cluster (not .namespace) }}{{ $_ := set . "namespace" $.Release.Namespace }}{{ end }}
+{{- end }}
+{{- end }}
+{{- toYaml $document }}
+{{- end }}
+
+{{/* A JSON list of callers.services, plus a Service for each other port on which a declared resource listens. */}}
+{{- define "warren-gateway.callerServices" -}}
+{{- $services := .Values.callers.services }}
+{{- $listed := list }}
+{{- range $services }}{{ $listed = append $listed (int .targetPort) }}{{ end }}
+{{- range $groupName, $group := .Values.apply.document.groups }}
+{{- range $name, $resource := ($group).resources }}
+{{- $listen := toString (($resource).listen | default 0) }}
+{{- $port := regexFind "[0-9]+$" $listen | int }}
+{{- if and $port (not (has $port $listed)) (not (regexMatch "^(127\\.|\\[::1\\])" $listen)) }}
+{{- $name = contains "/" $groupName | ternary (print $groupName "-" $name) $name }}
+{{- $services = append $services (dict "name" (regexReplaceAll "[^a-z0-9]" (lower $name) "-") "port" $port "targetPort" $port) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- toJson $services }}
+{{- end }}
+
+{{/* Not empty if there can be more than one replica. */}}
 {{- define "warren-gateway.several" -}}
 {{- if or (gt (int .Values.replicas) 1) .Values.autoscaling.enabled }}yes{{ end }}
 {{- end }}
 
-{{/* What the restricted Pod Security Standard asks of a container, and a file system that is read-only. */}}
-{{- define "warren-gateway.confined" -}}
-allowPrivilegeEscalation: false
-readOnlyRootFilesystem: true
-capabilities:
-  drop: [ALL]
-{{- end }}
-
-{{- define "warren-gateway.confinedPod" -}}
-runAsNonRoot: true
-runAsUser: 65532
-runAsGroup: 65532
-seccompProfile:
-  type: RuntimeDefault
-{{- end }}
-
-{{/* Whether there is a file for the export of traces. */}}
+{{/* Not empty if the trace exporter needs a Secret. */}}
 {{- define "warren-gateway.otlpSecrets" -}}
 {{- with .Values.otlp }}{{- if and .endpoint (or (.caSecret).name (.headersSecret).name) }}yes{{- end }}{{- end }}
 {{- end }}
 
-{{/* Rules between values, in words; types and forms stand in values.schema.json. */}}
+{{/* Checks combinations of values. values.schema.json checks their types. */}}
 {{- define "warren-gateway.check" -}}
 {{- if not .Values.publicUrl }}
 {{- fail "publicUrl is required: set it to the URL that agents and users connect to, such as https://gateway.example.com" }}
@@ -120,21 +220,34 @@ seccompProfile:
 {{- if gt (int .Values.callers.firstPort) (int .Values.callers.lastPort) }}
 {{- fail "callers.firstPort must not exceed callers.lastPort" }}
 {{- end }}
+{{- if and .Values.tlsRoute.enabled (not .Values.tlsRoute.parentRefs) }}
+{{- fail "tlsRoute.parentRefs is required: name a Gateway with a listener in TLS passthrough mode" }}
+{{- end }}
+{{- if and (or .Values.ingress.enabled .Values.tlsRoute.enabled .Values.callerCertificate.issuerRef) (eq (include "warren-gateway.hosts" .) "[]") }}
+{{- fail "ingress, tlsRoute and callerCertificate.issuerRef require a host name in publicUrl or config.aliases" }}
+{{- end }}
 {{- $callers := .Values.callers }}
+{{- $services := include "warren-gateway.callerServices" . | fromJsonArray }}
 {{- range $port, $use := dict "8443" "agents" "9100" "metrics" }}
 {{- if and (le (int $callers.firstPort) (int $port)) (ge (int $callers.lastPort) (int $port)) }}
 {{- fail (printf "the range from callers.firstPort to callers.lastPort includes port %s, which is reserved for %s" $port $use) }}
 {{- end }}
-{{- range $callers.services }}
+{{- range $services }}
 {{- if eq (int .targetPort) (int $port) }}
-{{- fail (printf "callers.services: %s uses targetPort %s, which is reserved for %s" .name $port $use) }}
+{{- fail (printf "Service %s uses targetPort %s, which is reserved for %s" .name $port $use) }}
 {{- end }}
 {{- end }}
 {{- end }}
 {{- $names := list (include "warren-gateway.fullname" .) (include "warren-gateway.metrics" .) }}
-{{- range $callers.services }}
+{{- range $services }}
 {{- if has .name $names }}
-{{- fail (printf "callers.services: a Service named %s already exists; choose another name" .name) }}
+{{- fail (printf "a Service named %s already exists; choose another name for port %d in callers.services" .name (int .targetPort)) }}
+{{- end }}
+{{- if not (regexMatch "^[a-z]([-a-z0-9]{0,61}[a-z0-9])?$" .name) }}
+{{- fail (printf "%s is not a valid Service name; choose a name for port %d in callers.services" .name (int .targetPort)) }}
+{{- end }}
+{{- if lt (int .targetPort) 1024 }}
+{{- fail (printf "resource %s cannot listen on port %d, because the gateway is not root; use a port from 1024, and map it in callers.services" .name (int .targetPort)) }}
 {{- end }}
 {{- $names = append $names .name }}
 {{- end }}

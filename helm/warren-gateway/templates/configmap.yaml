@@ -6,4 +6,8 @@ metadata:
     {{- include "warren-gateway.labels" . | nindent 4 }}
 data:
   gateway.yaml: |
-    {{- toYaml .Values.config | nindent 4 }}
+    {{- include "warren-gateway.config" . | nindent 4 }}
+  {{- if .Values.apply.document }}
+  setup.yaml: |
+    {{- include "warren-gateway.document" . | nindent 4 }}
+  {{- end }}

@@ -1,5 +1,8 @@
 {{- include "warren-gateway.check" . }}
 {{- $sqlite := eq .Values.store.type "sqlite" }}
+{{- $drainSeconds := kindIs "invalid" .Values.drainTimeoutSeconds | ternary (ternary 1 30 $sqlite) .Values.drainTimeoutSeconds }}
+{{- $callerSecret := include "warren-gateway.callerSecret" . }}
+{{- $usesApi := or .Values.publishCa (contains `"cluster":"local"` (toJson .Values.apply.document)) }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -12,8 +15,10 @@ spec:
   {{- end }}
   {{- if $sqlite }}
   strategy:
-    # Only one pod can use the SQLite file at a time.
-    type: Recreate
+    # The new pod starts while the old one still serves, and takes over when that releases the data directory.
+    rollingUpdate:
+      maxUnavailable: 1
+      maxSurge: 1
   {{- else }}
   strategy:
     rollingUpdate:
@@ -29,39 +34,26 @@ spec:
     metadata:
       labels:
         {{- include "warren-gateway.selector" . | nindent 8 }}
-        {{- with .Values.podLabels }}
+        {{- with merge (dict) .Values.podLabels .Values.commonLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
         kubectl.kubernetes.io/default-container: gateway
-        checksum/config: {{ toJson .Values.config | sha256sum }}
+        checksum/config: {{ include "warren-gateway.config" . | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
       serviceAccountName: {{ include "warren-gateway.serviceAccount" . }}
-      automountServiceAccountToken: false
-      # Service link variables can collide with Warren's own WARREN_* variables.
-      enableServiceLinks: false
-      terminationGracePeriodSeconds: {{ add .Values.shutdownDelaySeconds .Values.drainTimeoutSeconds 15 }}
+      {{- include "warren-gateway.podSpec" . | nindent 6 }}
+      terminationGracePeriodSeconds: {{ add .Values.shutdownDelaySeconds $drainSeconds 15 }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ . }}
-        {{- end }}
-      {{- end }}
-      securityContext:
-        {{- include "warren-gateway.confinedPod" . | nindent 8 }}
-        fsGroup: 65532
-        # Otherwise every mount makes the key files group-readable, and Warren refuses to load them.
-        fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: gateway
           image: {{ include "warren-gateway.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          imagePullPolicy: {{ (include "warren-gateway.imageValues" . | fromYaml).pullPolicy }}
           args: [gateway]
           env:
             - {name: WARREN_CONFIG, value: /etc/warren/gateway.yaml}
@@ -72,8 +64,8 @@ spec:
             - {name: WARREN_METRICS, value: "[::]:9100"}
             - {name: WARREN_INGRESS_HOST, value: {{ .Values.bindAddress | trimAll "[]" | quote }}}
             - {name: WARREN_INGRESS_PORTS, value: "{{ .Values.callers.firstPort }}-{{ .Values.callers.lastPort }}"}
-            - {name: WARREN_DRAIN_TIMEOUT, value: "{{ .Values.drainTimeoutSeconds }}s"}
-            {{- if .Values.callerCertificate.secret }}
+            - {name: WARREN_DRAIN_TIMEOUT, value: "{{ $drainSeconds }}s"}
+            {{- if $callerSecret }}
             - {name: WARREN_CALLER_CERT, value: /etc/warren/caller/tls.crt}
             - {name: WARREN_CALLER_KEY, value: /etc/warren/caller/tls.key}
             {{- end }}
@@ -115,19 +107,20 @@ spec:
             {{- end }}
             # Credentials for the CLI: kubectl exec deployment/{{ include "warren-gateway.fullname" . }} -- warren ...
             - {name: WARREN_API, value: "https://localhost:8443"}
-            - {name: WARREN_TOKEN, value: "@/var/lib/warren/gateway/admin.token"}
+            - {name: WARREN_TOKEN, value: "@{{ if .Values.adminToken.secret }}/etc/warren/admin/token{{ else }}/var/lib/warren/gateway/admin.token{{ end }}"}
             - {name: WARREN_CA, value: /var/lib/warren/gateway/ca.pem}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           ports:
             - {name: gateway, containerPort: 8443}
             - {name: metrics, containerPort: 9100}
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
-            periodSeconds: 10
-            failureThreshold: 6
+            {{- toYaml .Values.livenessProbe | nindent 12 }}
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
-            periodSeconds: 2
-            failureThreshold: 1
+            {{- toYaml .Values.readinessProbe | nindent 12 }}
           {{- if .Values.shutdownDelaySeconds }}
           lifecycle:
             preStop:
@@ -138,14 +131,14 @@ spec:
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
-            {{- include "warren-gateway.confined" . | nindent 12 }}
+            {{- toYaml .Values.securityContext | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/warren}
             - {name: settings, mountPath: /etc/warren/gateway.yaml, subPath: gateway.yaml, readOnly: true}
             {{- if and (not $sqlite) .Values.store.postgres.caSecret }}
             - {name: store-ca, mountPath: /etc/warren/store, readOnly: true}
             {{- end }}
-            {{- if .Values.callerCertificate.secret }}
+            {{- if $callerSecret }}
             - {name: caller-certificate, mountPath: /etc/warren/caller, readOnly: true}
             {{- end }}
             {{- if .Values.notify.secret }}
@@ -156,6 +149,21 @@ spec:
             {{- end }}
             {{- if include "warren-gateway.otlpSecrets" . }}
             - {name: otlp, mountPath: /etc/warren/otlp, readOnly: true}
+            {{- end }}
+            {{- if .Values.apply.document }}
+            - {name: apply, mountPath: /etc/warren/apply, readOnly: true}
+            {{- end }}
+            {{- if .Values.apply.secret }}
+            - {name: tokens, mountPath: /etc/warren/tokens, readOnly: true}
+            {{- end }}
+            {{- if .Values.adminToken.secret }}
+            - {name: admin, mountPath: /etc/warren/admin, readOnly: true}
+            {{- end }}
+            {{- if $usesApi }}
+            - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
         - name: data
@@ -176,10 +184,10 @@ spec:
             secretName: {{ .Values.store.postgres.caSecret }}
             items: [{key: ca.pem, path: ca.pem}]
         {{- end }}
-        {{- if .Values.callerCertificate.secret }}
+        {{- if $callerSecret }}
         - name: caller-certificate
           secret:
-            secretName: {{ .Values.callerCertificate.secret }}
+            secretName: {{ $callerSecret }}
             defaultMode: 0440
         {{- end }}
         {{- if .Values.notify.secret }}
@@ -215,28 +223,53 @@ spec:
               {{- end }}
               {{- end }}
         {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector:
+        {{- if .Values.apply.document }}
+        - name: apply
+          configMap:
+            name: {{ include "warren-gateway.fullname" . }}
+            items: [{key: setup.yaml, path: setup.yaml}]
+        {{- end }}
+        {{- with .Values.apply.secret }}
+        - name: tokens
+          secret:
+            secretName: {{ . }}
+            defaultMode: 0440
+        {{- end }}
+        {{- if .Values.adminToken.secret }}
+        - name: admin
+          secret:
+            secretName: {{ .Values.adminToken.secret }}
+            defaultMode: 0440
+            items: [{key: {{ .Values.adminToken.key }}, path: token}]
+        {{- end }}
+        {{- if $usesApi }}
+        # A one-hour token for the Kubernetes API.
+        - name: account
+          projected:
+            defaultMode: 0440
+            sources:
+              - serviceAccountToken: {path: token, expirationSeconds: 3600}
+              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
+        {{- end }}
+        {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.affinity }}
+        {{- end }}
+      {{- if .Values.affinity }}
       affinity:
-        {{- toYaml . | nindent 8 }}
+        {{- toYaml .Values.affinity | nindent 8 }}
+      {{- else if $sqlite }}
+      # On the old pod's node, the new one need not wait for the volume to be detached.
+      affinity:
+        podAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    {{- include "warren-gateway.selector" . | nindent 20 }}
       {{- end }}
       {{- if not $sqlite }}
       topologySpreadConstraints:
-        {{- range $key := list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
-        - maxSkew: 1
-          topologyKey: {{ $key }}
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              {{- include "warren-gateway.selector" $ | nindent 14 }}
-          # Ignore pods from the previous revision during an upgrade.
-          matchLabelKeys: [pod-template-hash]
-        {{- end }}
+        {{- include "warren-gateway.topologySpread" . | nindent 8 }}
       {{- end }}

@@ -13,14 +13,20 @@ spec:
   {{- with .Values.ingress.className }}
   ingressClassName: {{ . }}
   {{- end }}
+  {{- with .Values.ingress.tls }}
+  tls:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
   rules:
-    - host: {{ default (get (urlParse .Values.publicUrl) "hostname") .Values.ingress.host }}
+    {{- range include "warren-gateway.hosts" . | fromJsonArray }}
+    - host: {{ quote . }}
       http:
         paths:
           - path: /
             pathType: Prefix
             backend:
               service:
-                name: {{ include "warren-gateway.fullname" . }}
+                name: {{ include "warren-gateway.fullname" $ }}
                 port: {name: gateway}
+    {{- end }}
 {{- end }}

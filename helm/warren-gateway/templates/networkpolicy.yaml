@@ -13,14 +13,17 @@ spec:
   ingress:
     - ports:
         - {port: 8443}
-    {{- with .Values.networkPolicy.callers }}
+    {{- if .Values.networkPolicy.callers }}
     - ports:
         - {port: {{ $.Values.callers.firstPort }}, endPort: {{ $.Values.callers.lastPort }}}
-        {{- range $.Values.callers.services }}
+        {{- range include "warren-gateway.callerServices" . | fromJsonArray }}
         - {port: {{ .targetPort }}}
         {{- end }}
       from:
-        {{- toYaml . | nindent 8 }}
+        - podSelector:
+            matchLabels:
+              {{- include "warren-gateway.test" . | nindent 14 }}
+        {{- toYaml .Values.networkPolicy.callers | nindent 8 }}
     {{- end }}
     - ports:
         - {port: 9100}

@@ -19,5 +19,23 @@ spec:
   endpoints:
     - port: metrics
       interval: {{ .interval }}
+      # Dashboards and alerts identify a process by `instance`, which would be the pod's changing IP address.
+      relabelings:
+        {{- if eq $.Values.store.type "sqlite" }}
+        # Each pod is the same gateway under a new name.
+        - {targetLabel: instance, replacement: {{ $.Release.Namespace }}/{{ include "warren-gateway.fullname" $ }}}
+        - {action: labeldrop, regex: pod}
+        {{- else }}
+        - sourceLabels: [__meta_kubernetes_namespace, __meta_kubernetes_pod_name]
+          separator: /
+          targetLabel: instance
+        {{- end }}
+        {{- with .relabelings }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      {{- with .metricRelabelings }}
+      metricRelabelings:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
 {{- end }}
 {{- end }}

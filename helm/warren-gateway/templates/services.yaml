@@ -9,7 +9,10 @@ metadata:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  type: {{ .Values.service.type }}
+  type: {{ include "warren-gateway.serviceType" . }}
+  {{- with .Values.service.loadBalancerClass }}
+  loadBalancerClass: {{ . }}
+  {{- end }}
   {{- with .Values.service.externalTrafficPolicy }}
   externalTrafficPolicy: {{ . }}
   {{- end }}
@@ -18,7 +21,7 @@ spec:
     {{- toYaml . | nindent 4 }}
   {{- end }}
   ports:
-    - {name: gateway, port: {{ .Values.service.port }}, targetPort: gateway, appProtocol: https}
+    - {name: gateway, port: {{ .Values.service.port }}, targetPort: gateway, appProtocol: https{{ with .Values.service.nodePort }}, nodePort: {{ . }}{{ end }}}
   selector:
     {{- include "warren-gateway.selector" . | nindent 4 }}
 ---
@@ -37,7 +40,7 @@ spec:
     - {name: metrics, port: 9100, targetPort: metrics}
   selector:
     {{- include "warren-gateway.selector" . | nindent 4 }}
-{{- range .Values.callers.services }}
+{{- range include "warren-gateway.callerServices" . | fromJsonArray }}
 ---
 apiVersion: v1
 kind: Service

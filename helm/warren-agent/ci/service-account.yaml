@@ -1,0 +1,22 @@
+# with: warren:0.1.0@sha256:0000
+# with: team: platform
+# with: serviceAccountName: existing
+# with: runAsUser: 1000680000
+# without: 65532
+# with: failureThreshold: 9
+# with: audience: "warren"
+# with: {name: WARREN_CA_CONFIG_MAP, value: "site/gateway-ca"}
+# with: {name: account, mountPath
+# with: partition: 1
+# with: --connect=db.warren:5432
+gateways: [https://gateway.example.com]
+ca: {publishedConfigMap: gateway-ca}
+leaveOnScaleDown: false
+updatePartition: 1
+test: {connect: ["db.warren:5432"]}
+image: {digest: "sha256:0000000000000000000000000000000000000000000000000000000000000000"}
+commonLabels: {team: platform}
+serviceAccount: {create: false, name: existing}
+podSecurityContext: {runAsUser: 1000680000, runAsGroup: null, fsGroup: null}
+readinessProbe: {failureThreshold: 9}
+enabled: true

@@ -1,0 +1,3 @@
+# refused: cannot listen on port 22
+publicUrl: https://gateway.example.com
+apply: {document: {groups: {a: {resources: {ssh: {listen: 22}}}}}}

@@ -1,0 +1,3 @@
+# refused: tlsRoute.parentRefs is required
+publicUrl: https://gateway.example.com
+tlsRoute: {enabled: true}

@@ -1,0 +1,13 @@
+{{- if .Values.callerCertificate.issuerRef }}
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ include "warren-gateway.fullname" . }}
+  labels:
+    {{- include "warren-gateway.labels" . | nindent 4 }}
+spec:
+  secretName: {{ include "warren-gateway.callerSecret" . }}
+  dnsNames: {{ include "warren-gateway.hosts" . }}
+  issuerRef:
+    {{- toYaml .Values.callerCertificate.issuerRef | nindent 4 }}
+{{- end }}
