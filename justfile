@@ -139,7 +139,7 @@ test-systemd: build-debug
 test-docker:
     packaging/image/test-on-docker
 
-# Test the charts on a local Kubernetes control plane
+# Test the charts on a real Kubernetes node (requires root)
 [group("end-to-end")]
 test-kubernetes:
     helm/test-on-kubernetes

@@ -1,0 +1,149 @@
+"""The gateway and the three agents that most scenarios share."""
+
+import json
+import os
+import secrets
+import time
+
+from cluster import CHARTS, WORK, Namespace, eventually, run
+from load import Caller, query
+
+CLOUD, SITE = Namespace("warren"), Namespace("site")
+GATEWAY, AGENTS = "gateway-warren-gateway", "site-1-warren-agent"
+URL = "https://gateway.example.com"
+GROUP = {
+    "resources": {"db": {"target": "db.internal:5432", "listen": 5432}},
+    "service_accounts": [{"cluster": "local", "namespace": SITE.name, "name": AGENTS}],
+}
+GATEWAY_VALUES = {"publicUrl": URL, "apply": {"document": {"groups": {"site-1": GROUP}}}}
+AGENT_VALUES = {"gateways": [URL], "ca": {"publishedConfigMap": f"{CLOUD.name}/{GATEWAY}-ca"}}
+
+
+class Deployment:
+    def __init__(self):
+        self.store = None
+
+    def ensure(self, store="sqlite"):
+        """Installs the gateway and the agents if necessary, and waits until three agents serve."""
+        if self.store != store:
+            self.remove()
+            self.store = store
+            if "CHARTS" in os.environ:
+                self._install_with_token()
+            else:
+                self._install_gateway({**GATEWAY_VALUES, **(postgres_values() if store == "postgres" else {})})
+                self.install_agents()
+        self.wait_for_gateway()
+        self.wait_for_agents(3)
+
+    def remove(self):
+        if self.store:
+            self.store = None
+            run("kubectl", "delete", "namespace", SITE.name, CLOUD.name, "--ignore-not-found")
+
+    def install_agents(self):
+        SITE.install("site-1", "warren-agent", AGENT_VALUES)
+
+    def _install_gateway(self, values):
+        CLOUD.install("gateway", "warren-gateway", values)
+        # The part of a cloud's load balancer. CoreDNS has this address, and kube-proxy routes it.
+        status = json.dumps({"status": {"loadBalancer": {"ingress": [{"ip": "10.99.0.100"}]}}})
+        CLOUD.kubectl("patch", "service", GATEWAY, "--subresource", "status", "--type", "merge", "--patch", status)
+
+    def _install_with_token(self):
+        service = {"name": "db", "port": 5432, "targetPort": 15432}
+        self._install_gateway({"publicUrl": URL, "callers": {"services": [service]}})
+        self.wait_for_gateway()
+        self.cli("groups", "create", "site-1")
+        token = self.cli_json("tokens", "create", "--group", "site-1")["token"]
+        values = {"gateways": [URL], "token": {"value": token}, "ca": {"pem": self.cli("ca")}}
+        SITE.install("site-1", "warren-agent", values, "--wait")
+        self.cli("resources", "create", "db", "--group", "site-1", "--target", "db.internal:5432", "--listen", "0.0.0.0:15432")
+
+    def cli(self, *args):
+        return CLOUD.kubectl("exec", f"deployment/{GATEWAY}", "--", "warren", *args)
+
+    def cli_json(self, *args):
+        return json.loads(self.cli(*args, "--output", "json"))
+
+    def status(self):
+        return self.cli_json("groups", "status", "site-1")
+
+    def caller(self, label, outage=False):
+        return Caller(CLOUD.service_address("db"), label, outage)
+
+    def upgrade_gateway(self, values=None):
+        CLOUD.upgrade("gateway", "warren-gateway", values or new_revision())
+        self.wait_for_gateway()
+
+    def upgrade_agents(self, values=None, replicas=3):
+        SITE.upgrade("site-1", "warren-agent", {"replicas": replicas, **(new_revision() if values is None else values)})
+        self.wait_for_agents(replicas)
+
+    def wait_for_gateway(self):
+        CLOUD.kubectl("rollout", "status", f"deployment/{GATEWAY}", "--timeout", "5m")
+        wait_for_pods(CLOUD, "gateway", 2 if self.store == "postgres" else 1)
+
+    def wait_for_agents(self, count):
+        """Waits until the group has exactly one voting member for each pod, and serves."""
+        SITE.kubectl("rollout", "status", f"statefulset/{AGENTS}", "--timeout", "8m")
+        wait_for_pods(SITE, "site-1", count)
+
+        def is_complete():
+            status = self.status()
+            members = [(member["name"], member["role"]) for member in status["members"]]
+            voters = sorted(name for name, role in members if role in ("leader", "voter"))
+            if len(members) != count or voters != [f"{AGENTS}-{n}" for n in range(count)] or not status["quorum"]:
+                raise LookupError(members)
+            return True
+
+        eventually("the group's members are the pods", is_complete)
+        eventually("a query succeeds", lambda: query(CLOUD.service_address("db")))
+
+
+def new_revision():
+    """Values that replace every pod."""
+    return {"podAnnotations": {"revision": str(time.time())}}
+
+
+def wait_for_pods(namespace, release, count):
+    def are_ready():
+        pods = namespace.pods(release)
+        return len(pods) == count and all(
+            "deletionTimestamp" not in pod["metadata"] and pod["status"]["containerStatuses"][0]["ready"] for pod in pods
+        )
+
+    eventually(f"{release} has {count} ready pods", are_ready, timeout=180)
+    assert_no_restarts(namespace, release)
+
+
+def assert_no_restarts(namespace, release):
+    for pod in namespace.pods(release):
+        assert pod["status"]["containerStatuses"][0]["restartCount"] == 0, f"{pod['metadata']['name']} has restarted"
+
+
+def postgres_values():
+    """Starts a new PostgreSQL database on the node, and returns the values for two gateways that use it."""
+    data, tools = WORK / "postgres", sorted(WORK.joinpath("/usr/lib/postgresql").glob("*/bin"))[-1]
+    as_postgres = ("setpriv", "--reuid", "postgres", "--regid", "postgres", "--clear-groups", "env", "--chdir=/")
+    if not data.exists():
+        run("install", "-d", "-o", "postgres", data)
+        run(*as_postgres, tools / "initdb", "--no-sync", "--auth", "trust", data)
+        (data / "pg_hba.conf").write_text("host all all all trust\n")
+        options = "-h 10.99.0.1 -p 5433 -k '' -F"
+        run(*as_postgres, tools / "pg_ctl", "start", "-D", data, "-l", data / "server.log", "-o", options)
+    database = f"warren_{secrets.token_hex(4)}"
+    run(tools / "createdb", "-h", "10.99.0.1", "-p", 5433, "-U", "postgres", database)
+    key = run("openssl", "rand", "-base64", 32).strip()
+    CLOUD.secret("keys", **{"operator-key": key, "token": f"wrn_{secrets.token_hex(32)}"})
+    return {
+        "replicas": 2,
+        "store": {"type": "postgres", "postgres": {"url": f"postgres://postgres@db.internal:5433/{database}?sslmode=disable"}},
+        "operatorKey": {"secret": "keys"},
+        "adminToken": {"secret": "keys"},
+    }
+
+
+def render(chart, values):
+    namespace, release = (CLOUD, "gateway") if chart == "warren-gateway" else (SITE, "site-1")
+    return namespace.helm("template", release, f"{CHARTS}/{chart}", "--values", "-", stdin=json.dumps(values))
