@@ -135,9 +135,8 @@ pub struct Ingress {
 #[derive(Debug)]
 struct IngressInner {
     listeners: Mutex<BTreeMap<ResourceKey, ResourceListener>>,
-    /// Listeners that a peer gateway removed, and when. Local agents may still report the resource for a
-    /// while.
-    removed_by_peer: Mutex<BTreeMap<ResourceKey, Instant>>,
+    /// Listeners that were removed while agents may still report their resource, and when.
+    being_removed: Mutex<BTreeMap<ResourceKey, Instant>>,
     /// Why each resource's port could not be bound at the last attempt.
     port_errors: Mutex<BTreeMap<ResourceKey, String>>,
     host: IpAddr,
@@ -187,11 +186,11 @@ impl Ingress {
         dispatcher: Dispatcher,
         stop: CancellationToken,
     ) -> Self {
-        let (listeners, removed_by_peer, tasks) = (Mutex::default(), Mutex::default(), TaskTracker::new());
+        let (listeners, being_removed, tasks) = (Mutex::default(), Mutex::default(), TaskTracker::new());
         let IngressConfig { host, ports: range, dead_peer_timeout, .. } = *config;
         let inner = IngressInner {
             listeners,
-            removed_by_peer,
+            being_removed,
             port_errors: Mutex::default(),
             host,
             range,
@@ -270,6 +269,14 @@ impl Ingress {
     /// Closes a deleted resource's listener and removes it from the store. Open sessions continue.
     pub async fn close(&self, group: GroupId, resource: &Name) {
         self.inner.close(&ResourceKey { group, resource: resource.clone() }).await;
+    }
+
+    /// Like [`Ingress::close`], for a resource that is still in its group's config. If it is still there ten
+    /// seconds later, it gets a port again.
+    pub async fn close_before_deletion(&self, group: GroupId, resource: &Name) {
+        let key = ResourceKey { group, resource: resource.clone() };
+        self.inner.expect_removal(&key);
+        self.inner.close(&key).await;
     }
 
     /// Like [`Ingress::close`], for every resource of a group.

@@ -80,7 +80,7 @@ pub(crate) async fn run(
         .plan_document(actor, &current, origin, request)
         .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
     for (group, resource) in ports.into_iter().filter_map(|claim| claim.previous_owner) {
-        api.context.ingress.close(group, &resource).await;
+        api.context.ingress.close_before_deletion(group, &resource).await;
     }
     for step in &mut steps {
         let api = ScopedApi::new(&state.context, actor);

@@ -133,7 +133,7 @@ impl ListenerReconciler {
         let listening: BTreeSet<ResourceKey> = ingress.listener_keys_of_group(group).into_iter().collect();
         let keys = view.resources.keys().map(|resource| ResourceKey { group, resource: resource.clone() });
         let new: Vec<_> =
-            keys.filter(|key| !listening.contains(key) && !ingress.was_removed_by_peer(key)).collect();
+            keys.filter(|key| !listening.contains(key) && !ingress.is_being_removed(key)).collect();
         // Resources that failed before go last, so that they do not block the others.
         let (again, first): (Vec<_>, Vec<_>) = new.into_iter().partition(|key| self.failed.contains(key));
         let more = first.len() > MAX_NEW_PER_PASS;

@@ -14,8 +14,8 @@ use warren_store::ListenerRecord;
 
 use super::{IngressError, IngressInner, ResourceKey, ResourceListener, bind};
 
-/// How long an agent may still report a resource after a peer gateway has removed its listener.
-const PEER_REMOVAL_GRACE: Duration = Duration::from_secs(10);
+/// How long an agent may still report a resource after its listener has been removed.
+const REMOVAL_GRACE: Duration = Duration::from_secs(10);
 
 impl IngressInner {
     pub(super) fn apply_stored_listeners(self: &Arc<Self>, stored: Vec<ListenerRecord>) -> bool {
@@ -58,14 +58,19 @@ impl IngressInner {
         let Some(entry) = self.listeners.lock().remove(key) else { return };
         entry.stop.cancel();
         self.quarantine_port(key, &entry);
-        let (now, mut removed) = (Instant::now(), self.removed_by_peer.lock());
-        removed.retain(|_, at| now.duration_since(*at) < PEER_REMOVAL_GRACE);
-        removed.insert(key.clone(), now);
+        self.expect_removal(key);
         info!(group = %key.group, resource = %key.resource, "a peer gateway removed the resource's listener");
     }
 
-    pub(super) fn was_removed_by_peer(&self, key: &ResourceKey) -> bool {
-        self.removed_by_peer.lock().get(key).is_some_and(|at| at.elapsed() < PEER_REMOVAL_GRACE)
+    /// Keeps a resource that is about to leave its group's config from being assigned a new port.
+    pub(super) fn expect_removal(&self, key: &ResourceKey) {
+        let (now, mut removed) = (Instant::now(), self.being_removed.lock());
+        removed.retain(|_, at| now.duration_since(*at) < REMOVAL_GRACE);
+        removed.insert(key.clone(), now);
+    }
+
+    pub(super) fn is_being_removed(&self, key: &ResourceKey) -> bool {
+        self.being_removed.lock().get(key).is_some_and(|at| at.elapsed() < REMOVAL_GRACE)
     }
 
     fn restore_listener(self: Arc<Self>, key: ResourceKey, address: SocketAddr) {
