@@ -278,6 +278,7 @@ impl SimHost {
         loop {
             let view = group.watch_view().borrow().clone();
             if let Some(signed) = self.site.gateway.sign_restore(&view) {
+                self.site.oracle.record_restore();
                 // The gateway asks again if this fails.
                 let _ = group.propose_signed(&signed, REQUEST_TIMEOUT).await;
             }

@@ -29,6 +29,8 @@ struct ObservedHistory {
     reads: u64,
     edits_without_copy: u64,
     have_faults_ended: bool,
+    /// The gateway has restored its checkpoint, whose edits appear in the history as one revision.
+    was_restored: bool,
     has_recovered: bool,
     /// A fault has broken Raft's assumptions, so the members' logs may contradict each other.
     may_fork: bool,
@@ -97,6 +99,10 @@ impl Oracle {
 
     pub(super) fn allow_forks(&self) {
         self.0.lock().may_fork = true;
+    }
+
+    pub(super) fn record_restore(&self) {
+        self.0.lock().was_restored = true;
     }
 
     /// Records that every member is rolled back. An edit that was acknowledged while no majority reported to
@@ -201,7 +207,8 @@ impl Oracle {
                 (EditOutcome::Acknowledged(revision), found) => {
                     acknowledged += 1;
                     // A restored edit is in the lineage, but not in the history.
-                    let is_missing = found != Some(&revision) && revision >= oldest && !observed.may_fork;
+                    let is_history_whole = !observed.may_fork && !observed.was_restored;
+                    let is_missing = found != Some(&revision) && revision >= oldest && is_history_whole;
                     if is_missing || !state.lineage.includes_request(RequestId((*edit).into()), revision, 0) {
                         return Err(format!(
                             "edit {edit} was acknowledged as revision {revision}, and is {found:?}"
