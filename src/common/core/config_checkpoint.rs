@@ -56,6 +56,8 @@ impl ConfigCheckpoint {
 pub struct VoterProgress {
     /// 0 if the voter has no log.
     pub epoch: u64,
+    /// The epoch was started with a grant, which may have been withdrawn since.
+    pub has_grant: bool,
     pub applied: u64,
     /// Index of the last entry in the voter's log.
     pub last_log: u64,
@@ -87,7 +89,10 @@ pub fn detect_rollback(
         let is_log_shorter = (voter.epoch, voter.last_log.max(voter.applied)) < (known.epoch, known.applied);
         // In a later epoch, the log has already been replaced, and only the config remains to be restored.
         let is_same_log = checkpoint.is_some_and(|checkpoint| voter.epoch <= checkpoint.voter_set.epoch);
-        is_log_shorter || is_same_log && voter.applied >= voter.last_log && !has_config(voter)
+        // Nothing can be restored in an epoch whose grant never became active.
+        let is_stranded = voter.has_grant && voter.epoch > known.epoch;
+        is_log_shorter
+            || (is_same_log || is_stranded) && voter.applied >= voter.last_log && !has_config(voter)
     };
     let voters = || reports.iter().filter(|(id, _)| known.voters.contains(*id));
     // While part of the group works, a voter that is cut off from it is merely lagging. Counting that voter

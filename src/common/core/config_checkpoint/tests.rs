@@ -31,7 +31,7 @@ fn checkpoint(voters: usize) -> ConfigCheckpoint {
 
 /// A voter whose log is a prefix of the true one.
 fn voter(applied: u64, last_log: u64, quorum: bool) -> VoterProgress {
-    VoterProgress { epoch: 2, applied, last_log, quorum, lineage: lineage(1..=applied) }
+    VoterProgress { epoch: 2, has_grant: false, applied, last_log, quorum, lineage: lineage(1..=applied) }
 }
 
 /// Returns the survivor's position in `reports`, if they show a rollback in a group of `voters`.
@@ -49,7 +49,11 @@ fn rollback_is_detected_whatever_the_index_and_revision() {
         ..voter(90, 90, true)
     };
     let no_log = VoterProgress { epoch: 0, ..voter(0, 0, false) };
+    let stranded = |applied| VoterProgress { epoch: 3, has_grant: true, ..voter(applied, applied, true) };
     let table = [
+        ("grant withdrawn", 1, vec![stranded(5)], Some(0)),
+        ("grant withdrawn, two voters", 2, vec![voter(3, 3, false), stranded(5)], Some(1)),
+        ("grant withdrawn, nothing lost", 2, vec![voter(3, 3, false), stranded(20)], None),
         ("restored", 1, vec![voter(5, 5, true)], Some(0)),
         ("restored and still replaying", 1, vec![voter(2, 5, false)], Some(0)),
         ("index has grown past", 1, vec![diverged(5)], Some(0)),

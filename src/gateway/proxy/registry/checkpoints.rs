@@ -333,6 +333,7 @@ pub(crate) fn decode_listeners(group: GroupId, encoded: &[u8]) -> Vec<ListenerRe
 fn voter_progress(report: &Snapshot) -> VoterProgress {
     VoterProgress {
         epoch: report.epoch,
+        has_grant: report.raft.grant.is_some(),
         applied: report.applied,
         last_log: report.raft.last_log_index,
         quorum: report.quorum,

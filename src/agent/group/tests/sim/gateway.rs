@@ -247,7 +247,8 @@ impl GatewayModel {
         let progress = self.reports.iter().filter(|view| !view.raft.failed).map(|view| {
             let GroupView { me, epoch, applied, quorum, ref raft, ref state, .. } = **view;
             let lineage = state.lineage.recent();
-            (me, VoterProgress { epoch, applied, last_log: raft.last_log_index, quorum, lineage })
+            let has_grant = raft.grant.is_some();
+            (me, VoterProgress { epoch, has_grant, applied, last_log: raft.last_log_index, quorum, lineage })
         });
         detect_rollback(self.stored(), self.quorum_view.voter_set(), &progress.collect())
     }
