@@ -391,8 +391,12 @@ impl GroupEvidence {
         if self.is_complete_log(agent, report) {
             return false;
         }
-        // Until the active grant's survivor has reported its state, nothing is known about that epoch.
-        let missed_unknown_epoch = self.agreed.epoch < self.epoch() && report.epoch < self.epoch();
+        // Until the active grant's survivor has reported its state, nothing is known about that epoch. If the
+        // survivor has lost that epoch's log, there is nothing left to wait for.
+        let is_lost = |voter: &AgentId| self.report(*voter).is_some_and(|own| own.epoch < self.epoch());
+        let missed_unknown_epoch = self.agreed.epoch < self.epoch()
+            && report.epoch < self.epoch()
+            && !self.voters().iter().all(is_lost);
         missed_unknown_epoch || !report.has_agreed_state || report.revision < self.agreed.revision
     }
 }

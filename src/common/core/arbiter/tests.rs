@@ -213,6 +213,20 @@ fn member_that_missed_an_epoch_waits_for_an_admin() {
 }
 
 #[test]
+fn other_member_continues_if_the_survivor_loses_its_new_log() {
+    let two: &[u64] = &[1, 2];
+    let after_grant = |reports: &[(u64, MemberReport)]| {
+        let mut evidence = evidence(two, &[], reports);
+        evidence.ledger = evidence.ledger.with_active(signed(2, LATER));
+        issued(&evidence)
+    };
+    let log_lost = MemberReport { epoch: 0, ..behind(&[]) };
+    assert_eq!(after_grant(&[(1, report(two)), (2, log_lost.clone())]), Some((1, GrantReason::Failover)));
+    assert_eq!(after_grant(&[(1, behind(two)), (2, log_lost)]), None, "an acknowledged change is missing");
+    assert_eq!(after_grant(&[(1, report(two))]), None, "the survivor may come back with its log");
+}
+
+#[test]
 fn admin_recovery_picks_the_newest_log() {
     let five = &[1, 2, 3, 4, 5];
     let mut lost = evidence(five, &[], &[(1, behind(five)), (2, report(five)), (8, report(five))]);
