@@ -138,7 +138,7 @@ pub(crate) async fn enroll(
     Ok(())
 }
 
-/// Reads the token and finds the CA anew for each attempt, because both may have been replaced.
+/// Reads the token and finds the CA again for each attempt, because both may have been replaced.
 async fn attempt_enrollment(
     config: &AgentConfig,
     token: &RegistrationToken,

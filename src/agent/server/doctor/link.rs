@@ -65,7 +65,7 @@ impl<'a> LinkTester<'a> {
     }
 
     /// Looks for an MTU black hole (RFC 2923, section 2.1): a path on which a request stalls, unless both
-    /// ends are told to send smaller segments. `address` is the gateway's, or `None` behind a proxy, which
+    /// ends use a smaller maximum segment size. `address` is the gateway's, or `None` behind a proxy, which
     /// chooses its own segment size.
     pub(super) async fn check_mtu(&self, address: Option<SocketAddr>, runner: &mut CheckRunner<'_>) {
         let search = async {
