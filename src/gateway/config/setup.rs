@@ -252,8 +252,9 @@ fn load_operator_key(source: &OperatorKeySource, must_exist: bool) -> Result<Ope
 fn create_data_dir(path: &Path) -> Result<(), SetupError> {
     let failed = |action| move |source| SetupError::Io { action, path: path.to_owned(), source };
     permissions::create_private_dir(path).map_err(failed("create directory"))?;
+    let metadata = fs::metadata(path).map_err(failed("read the permissions of"))?;
     if let Some(mode) =
-        permissions::insecure_mode(&fs::metadata(path).map_err(failed("read the permissions of"))?)
+        permissions::insecure_mode(&metadata).filter(|_| !permissions::is_fs_group_dir(&metadata))
     {
         // Only warn, because some volumes do not allow a stricter mode. Secret files have mode 0600 anyway.
         warn!(path = %path.display(), mode = format!("{mode:o}"), "data directory is accessible to other users");

@@ -31,6 +31,12 @@ pub(super) enum LockError {
         path.display()
     )]
     InUse { path: PathBuf },
+    #[error(
+        "permission denied for data directory `{}`; run as its owner or change the owner (in Kubernetes, set \
+         fsGroup and delete the pod, so that the kubelet applies it)",
+        path.display()
+    )]
+    PermissionDenied { path: PathBuf },
     #[error("failed to lock data directory `{}`", path.display())]
     Io { path: PathBuf, source: io::Error },
 }
@@ -43,7 +49,10 @@ impl DataDirLock {
         drain_timeout: Duration,
         report: impl FnOnce(&str),
     ) -> Result<Self, LockError> {
-        let failed = |source| LockError::Io { path: data_dir.to_owned(), source };
+        let failed = |source: io::Error| match source.kind() {
+            io::ErrorKind::PermissionDenied => LockError::PermissionDenied { path: data_dir.to_owned() },
+            _ => LockError::Io { path: data_dir.to_owned(), source },
+        };
         let file = open_lock_file(data_dir).map_err(failed)?;
         let (started, timeout) = (Instant::now(), drain_timeout + EXIT_ALLOWANCE);
         let mut report = Some(report);

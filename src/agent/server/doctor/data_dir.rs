@@ -77,13 +77,13 @@ fn inspect_dir(path: &Path) -> DataDirState {
     }
 }
 
-/// Returns the owner's UID and this process's UID, if they differ.
+/// Returns the owner's UID and this process's UID, if they differ and no `fsGroup` makes up for that.
 #[cfg(unix)]
 fn owner_and_own_uid_if_different(metadata: &fs::Metadata) -> Option<(u32, u32)> {
     use std::os::unix::fs::MetadataExt;
 
     let (owner, current_uid) = (metadata.uid(), rustix::process::geteuid().as_raw());
-    (owner != current_uid).then_some((owner, current_uid))
+    (owner != current_uid && !permissions::is_fs_group_dir(metadata)).then_some((owner, current_uid))
 }
 
 /// Always returns `None`: Windows uses ACLs, so only a test write shows who has access.

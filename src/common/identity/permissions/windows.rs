@@ -21,6 +21,11 @@ pub fn insecure_key_mode(_file: &fs::File, _metadata: &Metadata) -> Option<u32> 
     None
 }
 
+/// Always returns `false`, because Kubernetes applies `fsGroup` only on Linux.
+pub fn is_fs_group_dir(_metadata: &Metadata) -> bool {
+    false
+}
+
 /// Creates a directory and its parents, which inherit the ACL of the nearest existing directory.
 ///
 /// # Errors
