@@ -37,8 +37,9 @@ const PENDING_PERIOD: &str = "2s";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const CALLERS: usize = 12;
 /// Titles of the queries that return no data in this test, each with the reason.
-const EXPECTED_EMPTY: [(&str, &str); 3] = [
+const EXPECTED_EMPTY: [(&str, &str); 4] = [
     ("customer", "the test group has no customer"),
+    ("Setup file", "the test gateway has no setup file"),
     ("Queued command calls", "no command reaches its concurrency limit"),
     ("Command calls over the limit", "no command reaches its concurrency limit"),
 ];

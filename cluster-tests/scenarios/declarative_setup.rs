@@ -2,6 +2,7 @@
 
 use std::{fs, net::SocketAddr, time::Duration};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use serde_json::Value;
 use warren_testkit::{CliOutput, ExtraGateway, GROUP, Postgres, Site, caller, eventually, target};
 
@@ -120,13 +121,22 @@ fn gateways_apply_their_file_and_follow_its_changes() {
     let mut site = Site::builder().gateway_args(&shared).start();
     let other = ExtraGateway::start(&site, 2, &shared);
     site.add_agent("agent-1", &[]);
+    let metrics = site.gateway.address("metrics").to_string();
     let has_failed = || site.status().to_string().contains("apply_failed");
     eventually("the invalid file is reported", TIMEOUT, || has_failed().then_some(()));
+    let probe = || {
+        let hash = digest(&SHA256, &fs::read(&file).unwrap());
+        let hash = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
+        site.run_text(&["probe", "--metrics", &metrics, "--setup-sha256", &hash])
+    };
+    let failed = probe();
+    assert!(failed.code == 1 && failed.stderr.contains("[apply_failed]"), "{failed:?}");
 
     write(&format!(
         "groups: {{new: {{}}, site: {{resources: {{db: {{target: '{echo}'}}}}}}}}\n\
          callers: {{etl: {{allow: ['site/*'], token: {{file: token}}}}}}"
     ));
+    eventually("the probe reports the new version", TIMEOUT, || (probe().code == 0).then_some(()));
     eventually("both gateways have applied the file", TIMEOUT, || {
         [&site.gateway, &other.process].iter().all(|it| it.log().contains("setup file applied")).then_some(())
     });

@@ -7,6 +7,7 @@ use warren_core::metric_description::{
     MetricInfo,
     MetricKind::{self, Counter, Gauge, Histogram},
 };
+use warren_identity::bearer_secret::hash_secret;
 
 /// Verified tunnels.
 pub const TUNNELS: &str = "warren_gateway_tunnels";
@@ -70,6 +71,8 @@ pub const CONFIG_RESTORES_TOTAL: &str = "warren_gateway_config_restores_total";
 pub const CHECKPOINT_FAILURES_TOTAL: &str = "warren_gateway_checkpoint_failures_total";
 /// Expiration time of the CA and gateway certificates.
 pub const CERTIFICATE_EXPIRY: &str = "warren_gateway_certificate_expiry_timestamp_seconds";
+/// Whether the latest version of the declarative setup file was applied.
+pub const SETUP_FILE_APPLIED: &str = "warren_gateway_setup_file_applied";
 
 /// All metrics of this crate.
 pub const CATALOG: &[MetricInfo] = &[
@@ -245,6 +248,12 @@ pub const CATALOG: &[MetricInfo] = &[
         &["certificate"],
         "Expiration time of the CA certificate (ca) and the gateway certificate (gateway), in seconds since the Unix epoch.",
     ),
+    metric(
+        SETUP_FILE_APPLIED,
+        Gauge,
+        &["sha256"],
+        "Whether the declarative setup file was applied (1) or not (0). The label is the SHA-256 hash of the version that the gateway read last.",
+    ),
 ];
 
 /// Why a connection, request or tunnel was rejected.
@@ -382,6 +391,13 @@ pub(crate) fn set_connected_peers(count: usize) {
 pub fn set_certificate_expiry(name: &'static str, not_after: SystemTime) {
     let expires = not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
     gauge!(CERTIFICATE_EXPIRY, "certificate" => name).set(expires.as_secs_f64());
+}
+
+/// Records whether a version of the setup file was applied. `None` removes the series of an older version.
+pub fn set_setup_file_applied(document: &str, is_applied: Option<bool>) {
+    let sha256 = hash_secret(document).map(|byte| format!("{byte:02x}")).concat();
+    let value = is_applied.map_or(f64::NAN, |is_applied| f64::from(u8::from(is_applied)));
+    gauge!(SETUP_FILE_APPLIED, "sha256" => sha256).set(value);
 }
 
 const fn metric(

@@ -17,13 +17,19 @@ use crate::{
     value_parsers::parse_timeout,
 };
 
+mod setup_file;
 mod unserved;
+
+use setup_file::SetupFileError;
 
 /// Timeout for one request. It is shorter than the default health check timeout of container runtimes.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a silent session is watched for a reset. This exceeds the gateway's default wait for an agent.
 const SESSION_OBSERVATION: Duration = Duration::from_secs(6);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a gateway may take to see a new setup file. The kubelet updates a mounted ConfigMap only when it
+/// syncs the pod, every 60 to 90 seconds by default.
+const SETUP_FILE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Large enough for the metrics of a gateway with thousands of resources.
 const MAX_RESPONSE_BYTES: u64 = 32 << 20;
 
@@ -45,6 +51,9 @@ pub(crate) struct ProbeArgs {
     /// Also fail if none of these processes can serve a group or resource, or if a setup file is not applied
     #[arg(long)]
     resources: bool,
+    /// First wait up to 3 minutes for the gateways to read the setup file with this hash, and fail unless they apply it
+    #[arg(long, value_name = "HEX")]
+    setup_sha256: Option<String>,
     /// Also open a session to this resource port (HOST:PORT), and fail if it is refused or reset; repeatable
     #[arg(long, value_name = "ADDR")]
     connect: Vec<String>,
@@ -55,12 +64,20 @@ pub(crate) struct ProbeArgs {
 
 pub(crate) async fn run(args: ProbeArgs) -> anyhow::Result<()> {
     let started = Instant::now();
+    let mut retrying_since = started;
     loop {
-        match check(&args).await {
+        let error = match check(&args).await {
             Ok(report) => return output::print(&report),
-            Err(error) if started.elapsed() >= args.wait => return Err(error),
-            Err(_) => sleep(RETRY_DELAY).await,
+            Err(error) => error,
+        };
+        if error.downcast_ref::<SetupFileError>() == Some(&SetupFileError::NotRead)
+            && started.elapsed() < SETUP_FILE_TIMEOUT
+        {
+            retrying_since = Instant::now();
+        } else if retrying_since.elapsed() >= args.wait {
+            return Err(error);
         }
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -73,6 +90,9 @@ async fn check(args: &ProbeArgs) -> anyhow::Result<String> {
             1 => body?,
             _ => format!("{address}: {}", body.with_context(|| address.clone())?),
         };
+    }
+    if let Some(sha256) = &args.setup_sha256 {
+        setup_file::check_applied(&fetch_metrics(&args.metrics).await?, sha256)?;
     }
     if args.resources {
         let unserved = unserved::find(&fetch_metrics(&args.metrics).await?);
@@ -172,6 +192,7 @@ mod tests {
             metrics: vec![metrics],
             live,
             resources: false,
+            setup_sha256: None,
             connect: Vec::new(),
             wait: Duration::ZERO,
         })

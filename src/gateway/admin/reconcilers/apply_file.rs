@@ -20,6 +20,7 @@ use tracing::{info, warn};
 use warren_api::v1::ApplyRequest;
 use warren_core::{backoff::Backoff, status::ConditionKind};
 use warren_net::text_file;
+use warren_proxy::metrics::set_setup_file_applied;
 
 use crate::{
     auth::Actor,
@@ -56,8 +57,13 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
                 if request != latest {
                     backoff = RETRY_BACKOFF;
                 }
-                latest = request;
-                Some(apply_request(&state, &path, &latest).await)
+                let previous = std::mem::replace(&mut latest, request);
+                let result = apply_request(&state, &path, &latest).await;
+                if previous.document != latest.document {
+                    set_setup_file_applied(&previous.document, None);
+                }
+                set_setup_file_applied(&latest.document, Some(result.is_ok()));
+                Some(result)
             }
             Err(cause) => Some(Err(ApplyFileError::Read { path: path.clone(), cause })),
         };
