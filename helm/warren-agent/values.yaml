@@ -3,7 +3,7 @@
 # Required. Gateway URLs, such as [https://gateway.example.com]. Tunnels are spread across all of them.
 gateways: []
 
-# `global.image` overrides these values, for a parent chart that installs both charts.
+# `global.warren.image` overrides these values, for a parent chart that installs both charts.
 image:
   repository: warren
   # Defaults to the chart's appVersion.
@@ -149,7 +149,8 @@ podSecurityContext:
   runAsUser: 65532
   runAsGroup: 65532
   fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
+  # Gives a new user ID access to the existing files. OnRootMismatch does so only if fsGroup changes too.
+  fsGroupChangePolicy: Always
   seccompProfile: {type: RuntimeDefault}
 securityContext:
   allowPrivilegeEscalation: false

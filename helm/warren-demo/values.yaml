@@ -1,8 +1,8 @@
 # Default values for warren-demo. The two sections below take the values of their charts.
 
 global:
-  image:
-    repository: warren
+  warren:
+    image: {repository: warren}
 
 warren-gateway:
   enabled: true

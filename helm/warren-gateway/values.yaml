@@ -4,7 +4,7 @@
 # Its hostname is included in the gateway's certificate.
 publicUrl: ""
 
-# `global.image` overrides these values, for a parent chart that installs both charts.
+# `global.warren.image` overrides these values, for a parent chart that installs both charts.
 image:
   repository: warren
   # Defaults to the chart's appVersion.
@@ -202,13 +202,13 @@ serviceAccount:
 
 # The defaults meet the restricted Pod Security Standard. Any user ID works. On OpenShift, the chart omits the three
 # default IDs so that the cluster assigns them. Elsewhere, set an ID to null to omit it.
-# With SQLite, set replicas to 0 before you change an ID, because the kubelet may not apply fsGroup to a mounted volume.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532
   runAsGroup: 65532
   fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
+  # Gives a new user ID access to the existing files. OnRootMismatch does so only if fsGroup changes too.
+  fsGroupChangePolicy: Always
   seccompProfile: {type: RuntimeDefault}
 securityContext:
   allowPrivilegeEscalation: false
@@ -224,7 +224,7 @@ test:
   # Also fail if any group or resource cannot be served or apply.document has errors, and open a session through each
   # resource's Service.
   resources: true
-  # How long to retry before failing.
+  # How long to retry before failing. The test first waits up to 3 minutes for the pods to see a new apply.document.
   waitSeconds: 20
 
 # Applies with PostgreSQL. A constraint without a labelSelector selects this release's pods.
@@ -243,6 +243,7 @@ podAnnotations: {}
 podLabels: {}
 nodeSelector: {}
 tolerations: []
+# With SQLite, the chart adds its own rules for replacing the pod.
 affinity: {}
 priorityClassName: ""
 nameOverride: ""

@@ -1,5 +1,6 @@
 {{- define "warren-agent.name" -}}
-{{- default .Chart.Name .Values.nameOverride | trunc 63 | trimSuffix "-" }}
+{{- /* As a subchart, the name is the alias, such as siteA or site_a. */}}
+{{- default (lower .Chart.Name | replace "_" "-") .Values.nameOverride | trunc 63 | trimSuffix "-" }}
 {{- end }}
 
 {{/* A pod's revision label is this name plus 11 characters, and must not exceed 63. */}}
@@ -7,32 +8,28 @@
 {{- if .Values.fullnameOverride }}
 {{- .Values.fullnameOverride | trunc 52 | trimSuffix "-" }}
 {{- else if contains (include "warren-agent.name" .) .Release.Name }}
-{{- .Release.Name | trunc 52 | trimSuffix "-" }}
+{{- .Release.Name | replace "." "-" | trunc 52 | trimSuffix "-" }}
 {{- else }}
-{{- printf "%s-%s" .Release.Name (include "warren-agent.name" .) | trunc 52 | trimSuffix "-" }}
+{{- printf "%s-%s" .Release.Name (include "warren-agent.name" .) | replace "." "-" | trunc 52 | trimSuffix "-" }}
 {{- end }}
 {{- end }}
 
 {{- define "warren-agent.selector" -}}
 app.kubernetes.io/name: {{ include "warren-agent.name" . }}
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end }}
 
 {{/* Labels of the `helm test` pod. They keep it out of the Services, and admit it to the metrics port. */}}
 {{- define "warren-agent.test" -}}
 app.kubernetes.io/name: {{ printf "%s-test" (include "warren-agent.name" . | trunc 58 | trimSuffix "-") }}
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end }}
 
+{{/* commonLabels can replace the defaults, but not the labels that selectors use. */}}
 {{- define "warren-agent.labels" -}}
-helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
-{{ include "warren-agent.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .Release.Service }}
-app.kubernetes.io/part-of: warren
-{{- with .Values.commonLabels }}
-{{ toYaml . }}
-{{- end }}
+{{- $chart := printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
+{{- $defaults := dict "helm.sh/chart" $chart "app.kubernetes.io/version" .Chart.AppVersion "app.kubernetes.io/managed-by" .Release.Service "app.kubernetes.io/part-of" "warren" }}
+{{- toYaml (merge (include "warren-agent.selector" . | fromYaml) (omit .Values.commonLabels "app.kubernetes.io/component") $defaults) }}
 {{- end }}
 
 {{- define "warren-agent.serviceAccount" -}}
@@ -45,7 +42,7 @@ app.kubernetes.io/part-of: warren
 {{- end }}
 
 {{- define "warren-agent.imageValues" -}}
-{{- toYaml (mergeOverwrite (deepCopy .Values.image) ((.Values.global).image | default dict)) }}
+{{- toYaml (mergeOverwrite (deepCopy .Values.image) (((.Values.global).warren).image | default dict)) }}
 {{- end }}
 
 {{/* The fields that all pods share: where they may run, and as whom. */}}

@@ -10,8 +10,6 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  # The alert rules select Warren processes by job label.
-  jobLabel: app.kubernetes.io/part-of
   selector:
     matchLabels:
       {{- include "warren-agent.selector" $ | nindent 6 }}
@@ -19,8 +17,10 @@ spec:
   endpoints:
     - port: metrics
       interval: {{ .interval }}
-      # Dashboards and alerts identify a process by `instance`, which would be the pod's changing IP address.
+      # Dashboards and alerts select Warren's processes by `job`. They identify each by `instance`, which would be the
+      # pod's changing IP address.
       relabelings:
+        - {targetLabel: job, replacement: warren}
         - sourceLabels: [__meta_kubernetes_namespace, __meta_kubernetes_pod_name]
           separator: /
           targetLabel: instance

@@ -26,10 +26,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "warren-agent.selector" . | nindent 8 }}
-        {{- with merge (dict) .Values.podLabels .Values.commonLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+        {{- merge (include "warren-agent.selector" . | fromYaml) .Values.podLabels .Values.commonLabels | toYaml | nindent 8 }}
       annotations:
         kubectl.kubernetes.io/default-container: agent
         checksum/config: {{ toJson (list .Values.config .Values.ca.pem) | sha256sum }}

@@ -1,11 +1,14 @@
 # with: warren:0.1.0@sha256:0000
 # with: team: platform
+# without: part-of: warren
+# without: not-a-selector
+# without: shop-image
 # with: serviceAccountName: existing
 # with: runAsUser: 1000680000
 # without: 65532
 # with: failureThreshold: 9
 # with: {name: resource, port: 5432, targetPort: 5432}
-# with: name: acme-plant-erp-v2
+# with: name: "acme-plant-erp-v2"
 # with: {name: resource, port: 22, targetPort: 2222}
 # without: {name: resource, port: 2222
 # without: targetPort: 7000
@@ -17,9 +20,13 @@
 # with: secretName: release-warren-gateway-tls
 # without: type: LoadBalancer
 # with: {name: WARREN_DRAIN_TIMEOUT, value: "1s"}
+# with: {key: setup-prune.yaml, path: setup.yaml}
+# with: key: checksum/user
+# with: topologyKey: rack
 publicUrl: https://gateway.example.com
 config: {domain: apps.example.com, aliases: [10.0.3.7], trusted_proxies: [10.0.0.0/8]}
 apply:
+  prune: true
   secret: caller-tokens
   document:
     customers: [acme]
@@ -43,8 +50,10 @@ extraEnv: [{name: HTTPS_PROXY, value: "http://proxy:3128"}]
 extraVolumes: [{name: extra, emptyDir: {}}]
 extraVolumeMounts: [{name: extra, mountPath: /extra}]
 image: {digest: "sha256:0000000000000000000000000000000000000000000000000000000000000000"}
-commonLabels: {team: platform}
+commonLabels: {team: platform, app.kubernetes.io/part-of: shop, app.kubernetes.io/name: not-a-selector}
 serviceAccount: {create: false, name: existing}
 podSecurityContext: {runAsUser: 1000680000, runAsGroup: null, fsGroup: null}
+affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: rack}]}}
 readinessProbe: {failureThreshold: 9}
 enabled: true
+global: {image: shop-image}

@@ -1,37 +1,34 @@
 {{- define "warren-gateway.name" -}}
-{{- default .Chart.Name .Values.nameOverride | trunc 63 | trimSuffix "-" }}
+{{- /* As a subchart, the name is the alias, such as siteA or site_a. */}}
+{{- default (lower .Chart.Name | replace "_" "-") .Values.nameOverride | trunc 63 | trimSuffix "-" }}
 {{- end }}
 
 {{- define "warren-gateway.fullname" -}}
 {{- if .Values.fullnameOverride }}
 {{- .Values.fullnameOverride | trunc 63 | trimSuffix "-" }}
 {{- else if contains (include "warren-gateway.name" .) .Release.Name }}
-{{- .Release.Name | trunc 63 | trimSuffix "-" }}
+{{- .Release.Name | replace "." "-" | trunc 63 | trimSuffix "-" }}
 {{- else }}
-{{- printf "%s-%s" .Release.Name (include "warren-gateway.name" .) | trunc 63 | trimSuffix "-" }}
+{{- printf "%s-%s" .Release.Name (include "warren-gateway.name" .) | replace "." "-" | trunc 63 | trimSuffix "-" }}
 {{- end }}
 {{- end }}
 
 {{- define "warren-gateway.selector" -}}
 app.kubernetes.io/name: {{ include "warren-gateway.name" . }}
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end }}
 
 {{/* Labels of the `helm test` pod. They keep it out of the Services, and admit it to the metrics port. */}}
 {{- define "warren-gateway.test" -}}
 app.kubernetes.io/name: {{ printf "%s-test" (include "warren-gateway.name" . | trunc 58 | trimSuffix "-") }}
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end }}
 
+{{/* commonLabels can replace the defaults, but not the labels that selectors use. */}}
 {{- define "warren-gateway.labels" -}}
-helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
-{{ include "warren-gateway.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .Release.Service }}
-app.kubernetes.io/part-of: warren
-{{- with .Values.commonLabels }}
-{{ toYaml . }}
-{{- end }}
+{{- $chart := printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
+{{- $defaults := dict "helm.sh/chart" $chart "app.kubernetes.io/version" .Chart.AppVersion "app.kubernetes.io/managed-by" .Release.Service "app.kubernetes.io/part-of" "warren" }}
+{{- toYaml (merge (include "warren-gateway.selector" . | fromYaml) (omit .Values.commonLabels "app.kubernetes.io/component") $defaults) }}
 {{- end }}
 
 {{- define "warren-gateway.serviceAccount" -}}
@@ -44,7 +41,7 @@ app.kubernetes.io/part-of: warren
 {{- end }}
 
 {{- define "warren-gateway.imageValues" -}}
-{{- toYaml (mergeOverwrite (deepCopy .Values.image) ((.Values.global).image | default dict)) }}
+{{- toYaml (mergeOverwrite (deepCopy .Values.image) (((.Values.global).warren).image | default dict)) }}
 {{- end }}
 
 {{/* The fields that all pods share: where they may run, and as whom. */}}
@@ -84,6 +81,33 @@ tolerations:
 {{- $constraints = append $constraints (hasKey . "labelSelector" | ternary . (merge (deepCopy .) $selector)) }}
 {{- end }}
 {{- toYaml $constraints }}
+{{- end }}
+
+{{/* Changes with the IDs that determine access to the volume. */}}
+{{- define "warren-gateway.userChecksum" -}}
+{{- $pod := .Values.podSecurityContext }}
+{{- toJson (list $pod.runAsUser $pod.fsGroup .Values.securityContext.runAsUser) | sha256sum | trunc 10 }}
+{{- end }}
+
+{{/*
+With SQLite, a new pod prefers the old pod's node, where it need not wait for the volume to be detached. If its IDs
+differ, it must not start next to the old pod: the kubelet applies fsGroup only once, and skips a local volume that is
+in use, so the new user could not open all files.
+*/}}
+{{- define "warren-gateway.affinity" -}}
+{{- $affinity := deepCopy (.Values.affinity | default dict) }}
+{{- if eq .Values.store.type "sqlite" }}
+{{- $oldPod := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "warren-gateway.selector" . | fromYaml)) }}
+{{- $otherIds := dict "key" "checksum/user" "operator" "NotIn" "values" (list (include "warren-gateway.userChecksum" .)) }}
+{{- range list
+  (list "podAffinity" "preferredDuringSchedulingIgnoredDuringExecution" (dict "weight" 100 "podAffinityTerm" $oldPod))
+  (list "podAntiAffinity" "requiredDuringSchedulingIgnoredDuringExecution" (merge (dict "labelSelector" (dict "matchExpressions" (list $otherIds))) $oldPod)) }}
+{{- $kind := index . 0 }}{{ $strength := index . 1 }}
+{{- $terms := append (dig $kind $strength (list) $affinity) (last .) }}
+{{- $affinity = mergeOverwrite $affinity (dict $kind (dict $strength $terms)) }}
+{{- end }}
+{{- end }}
+{{- toYaml $affinity }}
 {{- end }}
 
 {{- define "warren-gateway.claim" -}}
@@ -142,7 +166,12 @@ tolerations:
 {{- if and .cluster (not .namespace) }}{{ $_ := set . "namespace" $.Release.Namespace }}{{ end }}
 {{- end }}
 {{- end }}
-{{- toYaml $document }}
+{{- toYaml $document | trim }}
+{{- end }}
+
+{{/* Its key in the ConfigMap. Old pods that still prune must not see the document of a release that does not. */}}
+{{- define "warren-gateway.documentKey" -}}
+{{- ternary "setup-prune.yaml" "setup.yaml" .Values.apply.prune }}
 {{- end }}
 
 {{/* A JSON list of callers.services, plus a Service for each other port on which a declared resource listens. */}}

@@ -8,6 +8,6 @@ data:
   gateway.yaml: |
     {{- include "warren-gateway.config" . | nindent 4 }}
   {{- if .Values.apply.document }}
-  setup.yaml: |
+  {{ include "warren-gateway.documentKey" . }}: |
     {{- include "warren-gateway.document" . | nindent 4 }}
   {{- end }}

@@ -33,10 +33,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "warren-gateway.selector" . | nindent 8 }}
-        {{- with merge (dict) .Values.podLabels .Values.commonLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+        {{- merge (include "warren-gateway.selector" . | fromYaml) (dict "checksum/user" (include "warren-gateway.userChecksum" .)) .Values.podLabels .Values.commonLabels | toYaml | nindent 8 }}
       annotations:
         kubectl.kubernetes.io/default-container: gateway
         checksum/config: {{ include "warren-gateway.config" . | sha256sum }}
@@ -227,7 +224,7 @@ spec:
         - name: apply
           configMap:
             name: {{ include "warren-gateway.fullname" . }}
-            items: [{key: setup.yaml, path: setup.yaml}]
+            items: [{key: {{ include "warren-gateway.documentKey" . }}, path: setup.yaml}]
         {{- end }}
         {{- with .Values.apply.secret }}
         - name: tokens
@@ -254,21 +251,8 @@ spec:
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-      {{- if .Values.affinity }}
       affinity:
-        {{- toYaml .Values.affinity | nindent 8 }}
-      {{- else if $sqlite }}
-      # On the old pod's node, the new one need not wait for the volume to be detached.
-      affinity:
-        podAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels:
-                    {{- include "warren-gateway.selector" . | nindent 20 }}
-      {{- end }}
+        {{- include "warren-gateway.affinity" . | nindent 8 }}
       {{- if not $sqlite }}
       topologySpreadConstraints:
         {{- include "warren-gateway.topologySpread" . | nindent 8 }}

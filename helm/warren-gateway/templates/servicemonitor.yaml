@@ -10,8 +10,6 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  # The alert rules select Warren processes by job label.
-  jobLabel: app.kubernetes.io/part-of
   selector:
     matchLabels:
       {{- include "warren-gateway.selector" $ | nindent 6 }}
@@ -19,8 +17,10 @@ spec:
   endpoints:
     - port: metrics
       interval: {{ .interval }}
-      # Dashboards and alerts identify a process by `instance`, which would be the pod's changing IP address.
+      # Dashboards and alerts select Warren's processes by `job`. They identify each by `instance`, which would be the
+      # pod's changing IP address.
       relabelings:
+        - {targetLabel: job, replacement: warren}
         {{- if eq $.Values.store.type "sqlite" }}
         # Each pod is the same gateway under a new name.
         - {targetLabel: instance, replacement: {{ $.Release.Namespace }}/{{ include "warren-gateway.fullname" $ }}}

@@ -45,7 +45,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .name }}
+  name: {{ quote .name }}
   labels:
     {{- include "warren-gateway.labels" $ | nindent 4 }}
     app.kubernetes.io/component: callers

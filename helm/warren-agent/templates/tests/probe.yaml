@@ -3,10 +3,7 @@ kind: Pod
 metadata:
   name: {{ include "warren-agent.fullname" . | trunc 58 | trimSuffix "-" }}-test
   labels:
-    {{- include "warren-agent.test" . | nindent 4 }}
-    {{- with .Values.commonLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+    {{- merge (include "warren-agent.test" . | fromYaml) .Values.commonLabels | toYaml | nindent 4 }}
   annotations:
     helm.sh/hook: test
     # The pod stays, so that `helm test --logs` can read it.

@@ -3,10 +3,7 @@ kind: Pod
 metadata:
   name: {{ include "warren-gateway.fullname" . | trunc 58 | trimSuffix "-" }}-test
   labels:
-    {{- include "warren-gateway.test" . | nindent 4 }}
-    {{- with .Values.commonLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+    {{- merge (include "warren-gateway.test" . | fromYaml) .Values.commonLabels | toYaml | nindent 4 }}
   annotations:
     helm.sh/hook: test
     # The pod stays, so that `helm test --logs` can read it.
@@ -24,6 +21,9 @@ spec:
         - --metrics={{ include "warren-gateway.metrics" . }}:9100
         {{- if .Values.test.resources }}
         - --resources
+        {{- if .Values.apply.document }}
+        - --setup-sha256={{ print (include "warren-gateway.document" .) "\n" | sha256sum }}
+        {{- end }}
         {{- if or .Values.networkPolicy.callers (not .Values.networkPolicy.enabled) }}
         {{- range include "warren-gateway.callerServices" . | fromJsonArray }}
         - --connect={{ .name }}:{{ .port }}
