@@ -8,6 +8,8 @@ import subprocess
 import tarfile
 import threading
 import time
+import urllib.request
+from contextlib import contextmanager
 from pathlib import Path
 
 WORK = Path(os.environ.get("WORK", ""))
@@ -54,6 +56,27 @@ def eventually(what, check, timeout=120):
             result = error
         assert time.monotonic() < deadline, f"timed out waiting until {what}: {result}"
         time.sleep(1)
+
+
+def http_get(url):
+    """Returns the response's body, whatever its status."""
+    try:
+        return urllib.request.urlopen(url, timeout=30).read().decode()
+    except urllib.error.HTTPError as response:
+        return response.read().decode()
+
+
+@contextmanager
+def without_dns_cache():
+    """Turns off CoreDNS's cache, as kubeadm does for the cluster domain."""
+    corefile, log = WORK / "Corefile", WORK / "log" / "coredns.log"
+    original, reloads = corefile.read_text(), log.read_text().count("Reloading complete")
+    corefile.write_text(original.replace("cache 30", ""))
+    try:
+        eventually("CoreDNS has reloaded", lambda: log.read_text().count("Reloading complete") > reloads)
+        yield
+    finally:
+        corefile.write_text(original)
 
 
 class Namespace:
@@ -149,7 +172,7 @@ def create_volumes():
         "volumeBindingMode": "WaitForFirstConsumer",
     }]
     any_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}
-    for number in range(40):
+    for number in range(80):
         path = WORK / "volumes" / f"pv-{number}"
         path.mkdir(parents=True)
         spec = {

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import secrets
 import time
 
@@ -12,7 +13,7 @@ CLOUD, SITE = Namespace("warren"), Namespace("site")
 GATEWAY, AGENTS = "gateway-warren-gateway", "site-1-warren-agent"
 URL = "https://gateway.example.com"
 GROUP = {
-    "resources": {"db": {"target": "db.internal:5432", "listen": 5432}},
+    "resources": {"db": {"target": "db.internal:5432", "listen": 5432, "callers": "open"}},
     "service_accounts": [{"cluster": "local", "namespace": SITE.name, "name": AGENTS}],
 }
 GATEWAY_VALUES = {"publicUrl": URL, "apply": {"document": {"groups": {"site-1": GROUP}}}}
@@ -21,7 +22,7 @@ AGENT_VALUES = {"gateways": [URL], "ca": {"publishedConfigMap": f"{CLOUD.name}/{
 
 class Deployment:
     def __init__(self):
-        self.store = None
+        self.store = self.installed_at = None
 
     def ensure(self, store="sqlite"):
         """Installs the gateway and the agents if necessary, and waits until three agents serve."""
@@ -30,11 +31,20 @@ class Deployment:
             self.store = store
             if "CHARTS" in os.environ:
                 self._install_with_token()
+            elif store == "postgres":
+                self._install_as_remote_site(postgres_values())
             else:
-                self._install_gateway({**GATEWAY_VALUES, **(postgres_values() if store == "postgres" else {})})
+                self._install_gateway(GATEWAY_VALUES)
                 self.install_agents()
+            self.wait_for_gateway()
+            self.wait_for_agents(3)
+            self.installed_at = time.monotonic()
         self.wait_for_gateway()
         self.wait_for_agents(3)
+
+    def mark_broken(self):
+        """Makes the next scenario install everything again."""
+        self.store = self.store and "broken"
 
     def remove(self):
         if self.store:
@@ -49,6 +59,16 @@ class Deployment:
         # The part of a cloud's load balancer. CoreDNS has this address, and kube-proxy routes it.
         status = json.dumps({"status": {"loadBalancer": {"ingress": [{"ip": "10.99.0.100"}]}}})
         CLOUD.kubectl("patch", "service", GATEWAY, "--subresource", "status", "--type", "merge", "--patch", status)
+
+    def _install_as_remote_site(self, values):
+        """Follows "Agents in another cluster" in docs/guides/kubernetes.md."""
+        issuer = json.loads(run("kubectl", "get", "--raw", "/.well-known/openid-configuration"))["issuer"]
+        keys = json.loads(run("kubectl", "get", "--raw", "/openid/v1/jwks"))
+        group = {**GROUP, "service_accounts": [{"namespace": SITE.name, "name": AGENTS, "issuer": issuer, "keys": keys}]}
+        self._install_gateway({**values, "publicUrl": URL, "apply": {"document": {"groups": {"site-1": group}}}})
+        self.wait_for_gateway()
+        fingerprint = re.search("sha256:[0-9a-f]*", CLOUD.kubectl("logs", f"deployment/{GATEWAY}"))[0]
+        SITE.install("site-1", "warren-agent", {"gateways": [URL], "ca": {"fingerprint": fingerprint}})
 
     def _install_with_token(self):
         service = {"name": "db", "port": 5432, "targetPort": 15432}
@@ -69,8 +89,8 @@ class Deployment:
     def status(self):
         return self.cli_json("groups", "status", "site-1")
 
-    def caller(self, label, outage=False):
-        return Caller(CLOUD.service_address("db"), label, outage)
+    def caller(self, label, **options):
+        return Caller(CLOUD.service_address("db"), label, **options)
 
     def upgrade_gateway(self, values=None):
         CLOUD.upgrade("gateway", "warren-gateway", values or new_revision())

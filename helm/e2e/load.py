@@ -54,15 +54,15 @@ class Caller:
     unless `outage` is set. The gap is the longest time without a successful new session.
     """
 
-    def __init__(self, address, label, outage=False):
-        self.address, self.label, self.outage = address, label, outage
+    def __init__(self, address, label, outage=False, pooled=POOLED_CONNECTIONS):
+        self.address, self.label, self.outage, self.pooled = address, label, outage, pooled
         self.successes, self.failures, self.cuts, self.threads = [], [], [], []
         self.stopped = threading.Event()
 
     def __enter__(self):
         self.started = time.monotonic()
         self._spawn(self._open_sessions)
-        for _ in range(POOLED_CONNECTIONS):
+        for _ in range(self.pooled):
             self._spawn(self._hold_connection)
         time.sleep(1)
         return self

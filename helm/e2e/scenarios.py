@@ -1,24 +1,28 @@
 """The scenarios of helm/test-on-kubernetes. Each leaves three agents running, and all failures are reported."""
 
+import base64
 import json
 import os
-import subprocess
+import re
+import signal
 import sys
 import threading
 import time
 import traceback
-import urllib.parse
-import urllib.request
 from contextlib import contextmanager
-from pathlib import Path
 
 import cluster
-from cluster import WORK, CommandError, Namespace, eventually, failure_of, run
+from cluster import CHARTS, WORK, CommandError, Namespace, eventually, failure_of, http_get, run
 from deployment import (
     AGENT_VALUES, AGENTS, CLOUD, GATEWAY, GATEWAY_VALUES, SITE, Deployment, assert_no_restarts, render, wait_for_pods,
 )
-from load import EchoTarget
+from load import EchoTarget, query
+from monitoring import duplicate_legends, prometheus
 
+# As in the agent chart. Kubernetes allows no less.
+SERVICE_ACCOUNT_TOKEN_SECONDS = 600
+# What OpenShift assigns.
+OTHER_IDS = {"podSecurityContext": {"runAsUser": 1000680000, "runAsGroup": 0, "fsGroup": 1000680000}}
 SCENARIOS = {}
 warren = Deployment()
 
@@ -35,7 +39,7 @@ def scenario(store="sqlite"):
 @contextmanager
 def config_changes():
     """Changes the group's config once a second, and fails if any change fails."""
-    warren.cli("resources", "create", "scratch", "--group", "site-1", "--target", "db.internal:5432")
+    warren.cli("resources", "create", "scratch", "--group", "site-1", "--target", "db.internal:5432", "--callers", "open")
     stopped, results = threading.Event(), []
 
     def edit():
@@ -68,15 +72,27 @@ def member_ids():
     return {member["id"] for member in warren.status()["members"]}
 
 
-def http_get(url):
-    try:
-        return urllib.request.urlopen(url, timeout=10).read().decode()
-    except urllib.error.HTTPError as response:
-        return response.read().decode()
-
-
 def readiness(namespace, pod):
     return http_get(f"http://{namespace.get('pod', pod)['status']['podIP']}:9100/readyz")
+
+
+def gateway_pod():
+    return CLOUD.pods("gateway")[0]["metadata"]["name"]
+
+
+def assert_no_permission_warnings(namespace, release):
+    for pod in namespace.pods(release):
+        log = namespace.kubectl("logs", pod["metadata"]["name"])
+        assert not re.search("accessible to other|ermission denied|not permitted", log), log
+
+
+def token_of_another_cluster():
+    """Returns a token that is valid in every respect, except that another key has signed it."""
+    claims = SITE.kubectl("create", "token", AGENTS, "--audience", "warren").rsplit(".", 1)[0]
+    key, signature = WORK / "pki" / "other.key", WORK / "pki" / "other.signature"
+    run("openssl", "genrsa", "-out", key, 2048)
+    run("openssl", "dgst", "-sha256", "-sign", key, "-out", signature, stdin=claims)
+    return f"{claims}.{base64.urlsafe_b64encode(signature.read_bytes()).decode().rstrip('=')}"
 
 
 def evict(pod):
@@ -125,8 +141,61 @@ def gateway_upgrade():
 def gateway_delete():
     """The single SQLite gateway's pod is deleted."""
     with warren.caller("delete", outage=True):
-        CLOUD.kubectl("delete", "pod", CLOUD.pods("gateway")[0]["metadata"]["name"])
+        CLOUD.kubectl("delete", "pod", gateway_pod())
         warren.wait_for_gateway()
+
+
+@scenario()
+def gateway_pause():
+    """The single gateway is paused three times for 3 seconds, and stays in its Services."""
+    pid = int(run("pgrep", "--full", "--exact", "warren gateway"))
+    with warren.caller("pause"):
+        for _ in range(3):
+            os.kill(pid, signal.SIGSTOP)
+            time.sleep(3)
+            os.kill(pid, signal.SIGCONT)
+            time.sleep(3)
+
+
+@scenario()
+def gateway_user():
+    """The SQLite gateway gets another user ID, then another fsGroup too. Then its volume's root changes owner."""
+    for label, values in (("user", {"podSecurityContext": {"runAsUser": 1000}}), ("user and group", OTHER_IDS)):
+        with warren.caller(label, outage=True):
+            warren.upgrade_gateway(values)
+        assert_no_permission_warnings(CLOUD, "gateway")
+    CLOUD.upgrade("gateway", "warren-gateway", {"replicas": 0})
+    wait_for_pods(CLOUD, "gateway", 0)
+    os.chown(CLOUD.volume_path(GATEWAY), 0, 0)
+    os.chmod(CLOUD.volume_path(GATEWAY), 0o755)
+    warren.upgrade_gateway({"replicas": 1})
+    with config_changes():
+        warren.wait_for_agents(3)
+
+
+@scenario()
+def apply():
+    """An invalid document changes nothing and fails `helm test`. A valid one is applied without a restart."""
+
+    def declare(**resources):
+        document = {"groups": {"site-1": {"resources": resources}}}
+        CLOUD.upgrade("gateway", "warren-gateway", {"apply": {"document": document}})
+
+    pod, before = gateway_pod(), warren.cli("config", "get", "--group", "site-1")
+    valid = {"target": "db.internal:5432", "listen": 6000, "callers": "open"}
+    with warren.caller("apply"):
+        declare(added=valid, bad={"target": "no-port"}, worse={"target": "db.internal:1", "colour": "red"})
+        # A change to the pod makes the kubelet update its volumes now.
+        CLOUD.kubectl("annotate", "pod", pod, "--overwrite", f"sync={time.time()}")
+        assert "apply_failed" in failure_of(CLOUD.helm, "test", "gateway", "--logs")
+        assert warren.cli("config", "get", "--group", "site-1") == before
+        log = CLOUD.kubectl("logs", pod)
+        for path in ("bad.target", "worse.colour"):
+            assert re.search(rf"line \d+: groups.site-1.resources.{path}", log), log
+        CLOUD.helm("rollback", "gateway")
+        declare(added=valid)
+        CLOUD.helm("test", "gateway", "--logs")
+    assert query(CLOUD.service_address("added")) and gateway_pod() == pod
 
 
 @scenario()
@@ -139,9 +208,41 @@ def scale():
 
 @scenario()
 def agent_upgrade():
-    """The agents are upgraded while the config changes."""
+    """The agents are upgraded to other user and group IDs and rolled back, while the config changes."""
+    before = member_ids()
     with warren.caller("upgrade"), config_changes():
-        warren.upgrade_agents()
+        warren.upgrade_agents(OTHER_IDS)
+    assert_no_permission_warnings(SITE, "site-1")
+    with warren.caller("rollback"), config_changes():
+        SITE.helm("rollback", "site-1")
+        warren.wait_for_agents(3)
+    assert member_ids() == before
+
+
+@scenario()
+def agent_restart():
+    """The agents are restarted with kubectl while the config changes, and cluster DNS does not cache."""
+    with cluster.without_dns_cache(), warren.caller("restart"), config_changes():
+        SITE.kubectl("rollout", "restart", f"statefulset/{AGENTS}")
+        warren.wait_for_agents(3)
+
+
+@scenario()
+def agent_delete():
+    """An agent's pod is deleted, and then another one by force. No replacement crashes on the lock."""
+    for label, number, flags in (("delete", 0, ()), ("force", 1, ("--force", "--grace-period", 0))):
+        with warren.caller(label):
+            SITE.kubectl("delete", "pod", f"{AGENTS}-{number}", *flags)
+            warren.wait_for_agents(3)
+
+
+@scenario()
+def agent_delete_all():
+    """All agent pods are deleted at once: first while one has no sessions, then while all have some."""
+    for pooled in (2, 12):
+        with warren.caller(f"{pooled} pooled connections", outage=True, pooled=pooled):
+            SITE.kubectl("delete", "pod", *(f"{AGENTS}-{number}" for number in range(3)))
+            warren.wait_for_agents(3)
 
 
 @scenario()
@@ -161,6 +262,18 @@ def lost_volume():
         SITE.kubectl("delete", f"pvc/data-{AGENTS}-2", f"pod/{AGENTS}-2")
         warren.wait_for_agents(3)
     assert len(member_ids() - before) == 1
+
+
+@scenario()
+def late_replica():
+    """Replicas are added after every token of the install has expired, then removed along with their claims."""
+    time.sleep(max(0, warren.installed_at + SERVICE_ACCOUNT_TOKEN_SECONDS - time.monotonic()))
+    SITE.kubectl("delete", "pvc", f"data-{AGENTS}-3", f"data-{AGENTS}-4", "--ignore-not-found")
+    with warren.caller("to 5"):
+        warren.upgrade_agents({"persistence": {"whenScaled": "Delete"}}, 5)
+    with warren.caller("to 3"):
+        warren.upgrade_agents({}, 3)
+    eventually("their claims are deleted", lambda: len(SITE.get("pvc")["items"]) == 3)
 
 
 @scenario()
@@ -197,7 +310,7 @@ def target_down():
 
 @scenario()
 def foreign_tokens():
-    """Agents with an expired token, or of another namespace, account or audience, stay up but cannot join."""
+    """Agents with an expired token, or of another namespace, account, audience or cluster, stay up but cannot join."""
     other = Namespace("other")
     expired = warren.cli_json("tokens", "create", "--group", "site-1", "--expires", "1s")["token"]
     own_account = {"create": False, "name": AGENTS}
@@ -206,6 +319,7 @@ def foreign_tokens():
         "namespace": (other, "unknown_service_account", {"serviceAccount": {"name": AGENTS}}),
         "account": (SITE, "unknown_service_account", {}),
         "audience": (SITE, "token_wrong_audience", {"serviceAccount": own_account, "token": {"audience": "other"}}),
+        "cluster": (other, "unknown_cluster", {"token": {"value": token_of_another_cluster()}}),
     }
     with warren.caller("refused agents"):
         for case, (namespace, _, values) in cases.items():
@@ -219,78 +333,48 @@ def foreign_tokens():
     audit = warren.cli("audit", "list", "--output", "json")
     for case, (namespace, *_) in cases.items():
         namespace.uninstall(case)
-    for entry in (f"other/{AGENTS}", "site/account-warren-agent", "does not have the audience"):
+    for entry in (f"other/{AGENTS}", "site/account-warren-agent", "does not have the audience", "not issued by a cluster"):
         assert entry in audit, audit
     warren.wait_for_agents(3)
 
 
-@contextmanager
-def prometheus():
-    """Runs Prometheus as its operator would for the ServiceMonitors, and yields a function that queries it."""
-    import yaml
-
-    enabled = {"metrics": {"serviceMonitor": {"enabled": True}}, "networkPolicy": {"enabled": False}}
-    jobs = []
-    for chart, values in (("warren-gateway", GATEWAY_VALUES), ("warren-agent", AGENT_VALUES)):
-        objects = yaml.safe_load_all(render(chart, {**values, **enabled}))
-        spec = next(item["spec"] for item in objects if item and item["kind"] == "ServiceMonitor")
-        component = spec["selector"]["matchLabels"]["app.kubernetes.io/component"]
-        meta = "__meta_kubernetes_"
-        rules = [
-            {"action": "keep", "source_labels": [f"{meta}service_label_app_kubernetes_io_component"], "regex": component},
-            {"action": "keep", "source_labels": [f"{meta}endpoint_port_name"], "regex": "metrics"},
-            {"source_labels": [f"{meta}namespace"], "target_label": "namespace"},
-            {"source_labels": [f"{meta}pod_name"], "target_label": "pod"},
-            {"source_labels": [f"{meta}service_label_app_kubernetes_io_part_of"], "target_label": "job"},
-        ]
-        for rule in spec["endpoints"][0]["relabelings"]:
-            rules.append({key.replace("Label", "_label"): value for key, value in rule.items()})
-        discovery = {"role": "endpoints", "kubeconfig_file": os.environ["KUBECONFIG"]}
-        jobs.append({"job_name": chart, "kubernetes_sd_configs": [discovery], "relabel_configs": rules})
-    config = {
-        "global": {"scrape_interval": "5s", "evaluation_interval": "5s"},
-        "rule_files": [str(Path("grafana/alerts/warren.yml").resolve())],
-        "scrape_configs": jobs,
-    }
-    (WORK / "prometheus.yml").write_text(json.dumps(config))
-    started = time.time()
-
-    def query(expression):
-        parameters = urllib.parse.urlencode({"query": expression, "start": started, "end": time.time(), "step": 1})
-        response = json.loads(http_get(f"http://127.0.0.1:9090/api/v1/query_range?{parameters}"))
-        assert response["status"] == "success", f"{expression}: {response}"
-        return [series["metric"] for series in response["data"]["result"]]
-
-    with open(WORK / "log" / "prometheus.log", "w") as log:
-        server = subprocess.Popen(["prometheus", "--storage.tsdb.path=/run/prometheus"], cwd=WORK, stderr=log)
-    try:
-        eventually("Prometheus is ready", lambda: "is Ready" in http_get("http://127.0.0.1:9090/-/ready"))
-        yield query
-    finally:
-        server.terminate()
-
-
 @scenario()
 def monitoring():
-    """Replaced pods keep their scrape targets' labels, restarts show, and a replaced member is visible."""
-    with prometheus() as query:
-        eventually("all pods are scraped", lambda: len(query("up == 1")) == 4)
-        SITE.kubectl("delete", f"pvc/data-{AGENTS}-2", f"pod/{AGENTS}-2", f"pod/{AGENTS}-1")
-        warren.wait_for_agents(3)
+    """A rollout duplicates no series in the dashboards, restarts show, and a replaced member is visible."""
+    with prometheus() as select:
+        eventually("all pods are scraped", lambda: len(select("up == 1")) == 4)
+        warren.upgrade_agents()
         warren.upgrade_gateway()
-        eventually("the restarts show", lambda: len(query("changes(process_start_time_seconds[5m]) > 0")) == 3)
-        assert len(query("up")) == 4, query("up")
-        assert len(query(f'warren_agent_info{{agent="{AGENTS}-2"}}')) == 2
+        eventually("the restarts show", lambda: len(select("changes(process_start_time_seconds[10m]) > 0")) == 4)
+        assert len(select("up")) == 4, select("up")
+        duplicates = duplicate_legends(select)
+        assert not duplicates, duplicates
+        SITE.kubectl("delete", f"pvc/data-{AGENTS}-2", f"pod/{AGENTS}-2")
+        warren.wait_for_agents(3)
+        for metric in ("warren_agent_info", "warren_gateway_agent_serving"):
+            eventually(f"{metric} has both IDs", lambda: len(select(f'{metric}{{agent="{AGENTS}-2"}}')) == 2)
+        # The replaced member has two IDs now, but every query must still work.
+        duplicate_legends(select)
         assert "Evaluating rule failed" not in (WORK / "log" / "prometheus.log").read_text()
+
+
+@scenario(store=None)
+def custom_resources():
+    """The API server accepts the TLSRoute and the Certificate, with the definitions of their projects."""
+    run("kubectl", "apply", "--server-side", "--filename", os.environ["CRDS"])
+    run("kubectl", "wait", "--for", "condition=Established", "customresourcedefinitions", "--all")
+    manifests = run("helm", "template", f"{CHARTS}/warren-gateway", "--values", "helm/warren-gateway/ci/declared.yaml")
+    created = run("kubectl", "create", "--dry-run=server", "--validate=strict", "--filename", "-", stdin=manifests)
+    assert "tlsroute" in created and "certificate" in created, created
 
 
 @scenario(store="postgres")
 def postgres():
-    """Two gateways on PostgreSQL are upgraded, and one is deleted. The admin token works in every pod."""
+    """Two gateways on PostgreSQL, whose agents enroll as if from another cluster, are upgraded, and one is deleted."""
     with warren.caller("upgrade"):
         warren.upgrade_gateway()
     with warren.caller("delete"):
-        CLOUD.kubectl("delete", "pod", CLOUD.pods("gateway")[0]["metadata"]["name"])
+        CLOUD.kubectl("delete", "pod", gateway_pod())
         wait_for_pods(CLOUD, "gateway", 2)
     for pod in CLOUD.pods("gateway"):
         CLOUD.kubectl("exec", pod["metadata"]["name"], "--", "warren", "groups", "list")
@@ -320,6 +404,7 @@ def main(names):
             print(traceback.format_exc(), run("kubectl", "get", "pods", "--all-namespaces"))
             events = run("kubectl", "get", "events", "--all-namespaces", "--sort-by", ".lastTimestamp")
             (WORK / "log" / f"events-{name}.log").write_text(events)
+            warren.mark_broken()
     print(f"charts on Kubernetes: {len(names or SCENARIOS) - len(failed)} passed, {len(failed)} failed", *failed)
     return bool(failed)
 
