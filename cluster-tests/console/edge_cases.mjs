@@ -40,7 +40,7 @@ for (const [protocol, ...args] of [['h2'], ['http/1.1', '--disable-http2']]) {
   assert.ok(size < 150_000, `the first view has ${size} bytes`);
   const name = protocol.replace('/', '-');
   await button(first, 'Create group').click();
-  await first.getByLabel('Name').fill(name);
+  await first.getByLabel(/^Name/).fill(name);
   await button(first, 'Create').click();
   for (const tab of others) await tab.getByRole('link', { name }).waitFor();
   await browser.close();

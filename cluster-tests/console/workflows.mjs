@@ -46,13 +46,22 @@ await page.getByLabel('Token').fill(readFileSync(tokenFile, 'utf8'));
 await button('Sign in').click();
 
 await button('Create group').click();
-await page.getByLabel('Name').fill('Plant 1');
+await page.getByLabel(/^Name/).fill('Plant 1');
 await button('Create').click();
 await page.getByText('invalid name').waitFor();
-await page.getByLabel('Name').fill('plant-1');
+await page.getByLabel(/^Name/).fill('plant-1');
+await page.getByLabel('Display name').fill('Ohio <b>plant');
 await button('Create').click();
 await page.getByText('to get an install command').waitFor();
+await page.getByText('Ohio <b>plant').waitFor();
+await button('Edit group').click();
+await page.getByLabel('Expected agents').fill('1');
+await button('Save').click();
+await page.getByText('Expected agents: 1').waitFor();
 await button('Add agent').click();
+await page.getByLabel('Platform').selectOption('helm');
+await page.getByText('helm upgrade --install').waitFor();
+await page.getByLabel('Platform').selectOption('linux');
 const install = await page.getByText('warren agent install --gateway').innerText();
 // Keep the token out of screenshots.
 await page.getByText('warren agent install --gateway').evaluate((node) => { node.textContent = node.textContent.replace(/\S+$/, '…'); });

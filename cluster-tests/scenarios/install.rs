@@ -55,14 +55,15 @@ esac
 "#;
 
 /// A directory that stands in for a machine's root file system.
-struct FakeMachine<'a> {
+pub(super) struct FakeMachine<'a> {
     site: &'a Site,
-    root: PathBuf,
-    path: String,
+    pub(super) root: PathBuf,
+    /// A `PATH` that starts with the directory `commands` of the site.
+    pub(super) path: String,
 }
 
 impl<'a> FakeMachine<'a> {
-    fn new(site: &'a Site) -> Self {
+    pub(super) fn new(site: &'a Site) -> Self {
         let (root, commands) = (site.path("machine"), site.path("commands"));
         fs::create_dir_all(root.join("run/systemd/system")).unwrap();
         fs::create_dir_all(&commands).unwrap();

@@ -68,6 +68,7 @@ mod metrics_endpoints;
 mod middleboxes;
 mod multi_gateway;
 mod notifications;
+mod onboarding;
 mod online_recovery;
 mod outbound_proxies;
 mod outbound_proxies_http_client;

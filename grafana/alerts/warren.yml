@@ -22,27 +22,31 @@ groups:
       - alert: WarrenGroupAtRisk
         expr: |
           (
-            count by (group) (max by (group, agent, id) (warren_gateway_agent_serving) == 1) == 1
-            and on (group)
-            max by (group) (sum by (group, job, instance) (warren_gateway_agents{status!="awaiting_setup"})) > 1
+            (
+              count by (group) (max by (group, agent, id) (warren_gateway_agent_serving) == 1) == 1
+              and on (group)
+              max by (group) (sum by (group, job, instance) (warren_gateway_agents{status!="awaiting_setup"})) > 1
+            )
+            or
+            (
+              max by (group) (
+                (warren_group_members{health="up"} - ignoring (health) floor(warren_group_voters / 2))
+                * on (job, instance) group_left (group) topk by (job, instance) (1, warren_agent_info)
+              ) <= 1
+              and on (group)
+              min by (group) (
+                sum without (health) (warren_group_members{health!="up"})
+                * on (job, instance) group_left (group) topk by (job, instance) (1, warren_agent_info)
+              ) > 0
+            )
+            or max by (group) (warren_gateway_group_condition{condition="fewer_agents_than_expected"})
           )
-          or
-          (
-            max by (group) (
-              (warren_group_members{health="up"} - ignoring (health) floor(warren_group_voters / 2))
-              * on (job, instance) group_left (group) topk by (job, instance) (1, warren_agent_info)
-            ) <= 1
-            and on (group)
-            min by (group) (
-              sum without (health) (warren_group_members{health!="up"})
-              * on (job, instance) group_left (group) topk by (job, instance) (1, warren_agent_info)
-            ) > 0
-          )
+          unless on (group) warren_gateway_expected_agents == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Group {{ $labels.group }} has lost redundancy
-          description: One more agent failure will take the group down or cause it to lose quorum.
+          description: One more agent failure will take the group down or cause it to lose quorum, or fewer agents are online than expected.
           runbook: Run `warren groups status {{ $labels.group }}`, then restore or replace the failed agents.
           docs: docs/reference/alerts.md#warrengroupatrisk
 
@@ -62,7 +66,7 @@ groups:
           docs: docs/reference/alerts.md#warrengroupnoquorum
 
       - alert: WarrenGroupDegraded
-        expr: max by (group, condition) (warren_gateway_group_condition{severity="warning", condition!="no_quorum"})
+        expr: max by (group, condition) (warren_gateway_group_condition{severity="warning", condition!~"no_quorum|fewer_agents_than_expected"})
         for: 2m
         labels: {severity: warning}
         annotations:

@@ -36,7 +36,8 @@ token:
 
 # Existing Secret with the site key (from `warren site-key new`), which decrypts the group's secrets.
 # Use the same key for every agent at the site. The chart does not generate one, because re-rendering would replace it.
-siteKey: {secret: "", key: site-key}
+# Alternatively, `value` is the key itself, which the chart stores in a Secret: --set-file siteKey.value=site.key
+siteKey: {secret: "", key: site-key, value: ""}
 
 # How agents verify the gateway. Set at most one. The default is the CA that a registration token identifies, or else
 # the system trust store.

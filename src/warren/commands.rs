@@ -20,6 +20,7 @@ pub(crate) mod groups;
 pub(crate) mod import;
 pub(crate) mod login;
 pub(crate) mod man;
+mod metadata_flags;
 pub(crate) mod notifications;
 pub(crate) mod readiness_probe;
 pub(crate) mod recover;

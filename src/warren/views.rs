@@ -13,6 +13,7 @@ mod customer_user_audit;
 mod group;
 mod group_recovery;
 mod member;
+mod metadata;
 mod receiver;
 mod recovery;
 mod resource;
@@ -39,7 +40,7 @@ pub(crate) use resource_test::ProbeResultView;
 pub(crate) use secret::SecretView;
 pub(crate) use session::{SessionView, format_bytes};
 pub(crate) use timestamp::{DisplayTime, ceil_millis};
-pub(crate) use token::{NewTokenView, RegistrationTokenView};
+pub(crate) use token::{InstallCommandsView, InstallPlatform, NewTokenView, RegistrationTokenView};
 
 /// The result of a change: the ID of the changed object, and the resulting config revision.
 #[derive(Debug, Serialize)]

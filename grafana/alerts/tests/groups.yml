@@ -121,6 +121,20 @@ tests:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 16m
         exp_samples: []
+  # One group lacks an expected agent. Another has lost one of two, but expects only one.
+  - interval: 30s
+    input_series:
+      - {series: 'warren_gateway_group_condition{job="warren-gateway", instance="gw", group="site", condition="fewer_agents_than_expected", severity="warning"}', values: '1x30'}
+      - {series: 'warren_gateway_expected_agents{job="warren-gateway", instance="gw", group="site"}', values: '3x30'}
+      - {series: 'warren_gateway_expected_agents{job="warren-gateway", instance="gw", group="single"}', values: '1x30'}
+      - {series: 'warren_gateway_agent_serving{job="warren-gateway", instance="gw", group="single", agent="agent-9"}', values: '1x30'}
+      - {series: 'warren_gateway_agents{job="warren-gateway", instance="gw", group="single", status="active"}', values: '1x30'}
+      - {series: 'warren_gateway_agents{job="warren-gateway", instance="gw", group="single", status="no_response"}', values: '1x30'}
+    promql_expr_test:
+      - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="WarrenGroupAtRisk", group="site"}', value: 1}
   # One of three voters is down by its peers' judgement: another loss would end edits.
   - interval: 30s
     input_series:

@@ -105,6 +105,9 @@ tolerations:
 {{- if and .Values.token.value .Values.token.secret }}
 {{- fail "set only one of token.value and token.secret" }}
 {{- end }}
+{{- if and .Values.siteKey.value .Values.siteKey.secret }}
+{{- fail "set only one of siteKey.value and siteKey.secret" }}
+{{- end }}
 {{- with .Values.ca }}
 {{- if gt (len (compact (list .pem .configMap .secret .fingerprint .publishedConfigMap))) 1 }}
 {{- fail "set only one of ca.pem, ca.configMap, ca.secret, ca.fingerprint and ca.publishedConfigMap" }}

@@ -22,3 +22,14 @@ metadata:
 stringData:
   {{ .Values.token.key }}: {{ trim .Values.token.value | quote }}
 {{- end }}
+{{- if .Values.siteKey.value }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ include "warren-agent.fullname" . }}-site-key
+  labels:
+    {{- include "warren-agent.labels" . | nindent 4 }}
+stringData:
+  {{ .Values.siteKey.key }}: {{ trim .Values.siteKey.value | quote }}
+{{- end }}

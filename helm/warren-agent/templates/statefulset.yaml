@@ -69,7 +69,7 @@ spec:
             {{- if or .Values.ca.pem .Values.ca.configMap .Values.ca.secret }}
             - {name: WARREN_CA, value: /etc/warren/ca/ca.pem}
             {{- end }}
-            {{- if .Values.siteKey.secret }}
+            {{- if or .Values.siteKey.secret .Values.siteKey.value }}
             - {name: WARREN_SITE_KEY, value: /etc/warren/site/site.key}
             {{- end }}
             {{- if .Values.leaveOnScaleDown }}
@@ -112,7 +112,7 @@ spec:
             {{- if or .Values.ca.pem .Values.ca.configMap .Values.ca.secret }}
             - {name: ca, mountPath: /etc/warren/ca, readOnly: true}
             {{- end }}
-            {{- if .Values.siteKey.secret }}
+            {{- if or .Values.siteKey.secret .Values.siteKey.value }}
             - {name: site-key, mountPath: /etc/warren/site, readOnly: true}
             {{- end }}
             {{- if $usesApi }}
@@ -131,10 +131,10 @@ spec:
             sizeLimit: {{ .Values.persistence.size }}
         {{- end }}
         {{- with .Values.siteKey }}
-        {{- if .secret }}
+        {{- if or .secret .value }}
         - name: site-key
           secret:
-            secretName: {{ .secret }}
+            secretName: {{ .secret | default (printf "%s-site-key" (include "warren-agent.fullname" $)) }}
             defaultMode: 0440
             items: [{key: {{ .key }}, path: site.key}]
         {{- end }}

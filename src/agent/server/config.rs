@@ -252,8 +252,8 @@ pub struct ConfigOverrides {
     pub ca: Option<PathBuf>,
     pub ca_fingerprint: Option<String>,
     pub ca_config_map: Option<String>,
-    /// The path of the site key, from `--site-key` or `WARREN_SITE_KEY`.
-    pub site_key: Option<PathBuf>,
+    /// The site key, from `--site-key` or `WARREN_SITE_KEY`.
+    pub site_key: Option<SiteKeyArgument>,
     /// The registration token, from `--token` or `REGISTRATION_JWT`.
     pub token: Option<RegistrationToken>,
     /// The agent's name, from `--name` or `NAME`. It is also the name of the quick-start resource.
@@ -290,6 +290,34 @@ pub struct ConfigOverrides {
     pub kubernetes_host: Option<String>,
     /// The API server's port, from `KUBERNETES_SERVICE_PORT`.
     pub kubernetes_port: Option<String>,
+}
+
+/// The path of a site key file or, if it starts with `wsk_`, the key itself.
+#[derive(Clone)]
+pub struct SiteKeyArgument(PathBuf);
+
+impl SiteKeyArgument {
+    /// Returns the key's text, unless it is in a file.
+    pub fn inline(&self) -> Option<&str> {
+        self.0.to_str().filter(|text| text.starts_with(warren_identity::SiteKey::PREFIX))
+    }
+
+    /// Returns the path of the key's file, unless it is given inline.
+    pub fn file(&self) -> Option<&Path> {
+        self.inline().is_none().then_some(&*self.0)
+    }
+}
+
+impl From<std::ffi::OsString> for SiteKeyArgument {
+    fn from(text: std::ffi::OsString) -> Self {
+        Self(text.into())
+    }
+}
+
+impl fmt::Debug for SiteKeyArgument {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SiteKeyArgument").field("file", &self.file()).finish_non_exhaustive()
+    }
 }
 
 fn serialize_peer_listen<S: Serializer>(

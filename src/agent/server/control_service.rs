@@ -72,6 +72,8 @@ pub(crate) struct ControlContext {
     sessions: watch::Receiver<usize>,
     usage: watch::Receiver<HostUsage>,
     health: watch::Receiver<HealthReport>,
+    /// The number of agents that the group should have, as a gateway last reported it.
+    expected_agents: watch::Sender<u32>,
     started_at: Instant,
     /// The agent's current config, which provides the site key to report to gateways and the `remote_logs`
     /// setting.
@@ -98,6 +100,7 @@ impl ControlContext {
             sessions,
             usage,
             health,
+            expected_agents: watch::Sender::default(),
             started_at: Instant::now(),
             config: watch::channel(Arc::default()).1,
             prober: None,
@@ -112,6 +115,11 @@ impl ControlContext {
     /// Reports the agent's conditions to gateways.
     pub(crate) fn with_conditions(self, conditions: watch::Receiver<ConditionSet>) -> Self {
         Self { conditions, ..self }
+    }
+
+    /// Publishes the number of agents that gateways expect the group to have.
+    pub(crate) fn with_expected_agents(self, expected_agents: watch::Sender<u32>) -> Self {
+        Self { expected_agents, ..self }
     }
 
     /// Enables site key reporting, on-demand health checks and remote log access.
@@ -278,6 +286,7 @@ impl Control for ControlService {
         &self,
         request: Request<v1::UpdateTrustRequest>,
     ) -> Result<Response<v1::UpdateTrustResponse>, Status> {
+        self.context.expected_agents.send_replace(request.get_ref().expected_agents);
         let updated = self.context.group.update_trust(&parse_trust_update(request.get_ref())).await;
         updated.map_err(|error| Status::unavailable(error.to_string()))?;
         let (path, received) =

@@ -64,7 +64,7 @@ mod usage_sampler;
 pub use agent::{Agent, StartError};
 pub use config::{
     AgentConfig, ConfigOverrides, GatewayUrl, ProxySettings, ProxyUrl, QuickStartResource, RegistrationToken,
-    ReloadResult, ReloadableConfig, StatusPageAccess,
+    ReloadResult, ReloadableConfig, SiteKeyArgument, StatusPageAccess,
 };
 pub use doctor::run_doctor;
 pub use enroll::EnrollError;

@@ -18,9 +18,9 @@ pub struct Condition {
     /// Stable code, such as `port_unavailable`.
     #[prost(string, tag = "1")]
     pub code: ::prost::alloc::string::String,
-    /// `critical` (cannot serve sessions), `warning` (needs attention) or `info`.
-    #[prost(string, tag = "2")]
-    pub severity: ::prost::alloc::string::String,
+    /// How serious the condition is.
+    #[prost(enumeration = "Severity", tag = "2")]
+    pub severity: i32,
     /// What is wrong.
     #[prost(string, tag = "3")]
     pub message: ::prost::alloc::string::String,
@@ -264,6 +264,42 @@ impl RaftRole {
             "RAFT_ROLE_UNSPECIFIED" => Some(Self::Unspecified),
             "RAFT_ROLE_VOTER" => Some(Self::Voter),
             "RAFT_ROLE_LEARNER" => Some(Self::Learner),
+            _ => None,
+        }
+    }
+}
+/// How serious a condition is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Severity {
+    Unspecified = 0,
+    /// No action is needed.
+    Info = 1,
+    /// Needs attention.
+    Warning = 2,
+    /// Sessions cannot be served.
+    Critical = 3,
+}
+impl Severity {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SEVERITY_UNSPECIFIED",
+            Self::Info => "SEVERITY_INFO",
+            Self::Warning => "SEVERITY_WARNING",
+            Self::Critical => "SEVERITY_CRITICAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "SEVERITY_INFO" => Some(Self::Info),
+            "SEVERITY_WARNING" => Some(Self::Warning),
+            "SEVERITY_CRITICAL" => Some(Self::Critical),
             _ => None,
         }
     }
@@ -622,6 +658,18 @@ pub struct ResourceView {
     /// The IDs of the agents that the resource selects, most preferred first.
     #[prost(string, repeated, tag = "45")]
     pub selected_agent_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A name to show to users. Empty if there is none.
+    #[prost(string, tag = "70")]
+    pub display_name: ::prost::alloc::string::String,
+    /// The ID of this object in your own system. Empty if there is none.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Your own key-value pairs. They never affect routing.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     #[prost(oneof = "resource_view::Settings", tags = "21, 22, 23, 24, 25, 26, 27")]
     pub settings: ::core::option::Option<resource_view::Settings>,
 }
@@ -652,7 +700,7 @@ pub mod resource_view {
         Ldap(super::LoginSettings),
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateResourceRequest {
     /// The ID or name of the group.
     #[prost(string, tag = "1")]
@@ -713,6 +761,18 @@ pub struct CreateResourceRequest {
     /// `outbound=20Mbit,inbound=100Mbit`, where outbound is from the site. Defaults to `none`.
     #[prost(string, optional, tag = "60")]
     pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
+    /// A name to show to users, up to 128 characters.
+    #[prost(string, tag = "70")]
+    pub display_name: ::prost::alloc::string::String,
+    /// The ID of this object in your own system, up to 255 characters. It must be unique within the group.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Up to 32 key-value pairs of your own. They never affect routing.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     #[prost(
         oneof = "create_resource_request::Settings",
         tags = "14, 15, 16, 17, 18, 19, 20"
@@ -747,7 +807,7 @@ pub mod create_resource_request {
     }
 }
 /// Omitted fields keep their values. A settings object replaces all previous settings and sets the type.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateResourceRequest {
     /// The ID or name of the group.
     #[prost(string, tag = "1")]
@@ -805,6 +865,19 @@ pub struct UpdateResourceRequest {
     /// `outbound=20Mbit,inbound=100Mbit`, where outbound is from the site. `none` removes the limit.
     #[prost(string, optional, tag = "60")]
     pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
+    /// A name to show to users, up to 128 characters. An empty string removes it.
+    #[prost(string, optional, tag = "70")]
+    pub display_name: ::core::option::Option<::prost::alloc::string::String>,
+    /// The ID of this object in your own system, up to 255 characters. It must be unique within the group.
+    /// An empty string removes it.
+    #[prost(string, optional, tag = "71")]
+    pub external_id: ::core::option::Option<::prost::alloc::string::String>,
+    /// Labels to add or change. An empty value removes the label, and omitted labels are kept.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     #[prost(
         oneof = "update_resource_request::Settings",
         tags = "14, 15, 16, 17, 18, 19, 20"
@@ -1515,6 +1588,9 @@ pub struct UpdateTrustRequest {
     /// Signed proofs of the latest revocations in the group (at most 1024), which the agent stores.
     #[prost(bytes = "bytes", repeated, tag = "15")]
     pub revocation_proofs: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The number of agents that the group should have, or 0 if that is not set. Used only for status.
+    #[prost(uint32, tag = "70")]
+    pub expected_agents: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpdateTrustResponse {
@@ -4410,7 +4486,7 @@ pub mod enrollment_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Customer {
     /// Unique ID, prefixed with `cus-`.
     #[prost(string, tag = "1")]
@@ -4424,12 +4500,36 @@ pub struct Customer {
     /// Names of the customer's groups.
     #[prost(string, repeated, tag = "4")]
     pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A name to show to users. Empty if there is none.
+    #[prost(string, tag = "70")]
+    pub display_name: ::prost::alloc::string::String,
+    /// The ID of this object in your own system. Empty if there is none.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Your own key-value pairs. They never affect routing.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateCustomerRequest {
     /// 1 to 63 lowercase letters, digits, hyphens, underscores or periods, starting with a letter or digit.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// A name to show to users, up to 128 characters.
+    #[prost(string, tag = "70")]
+    pub display_name: ::prost::alloc::string::String,
+    /// The ID of this object in your own system, up to 255 characters. It must be unique among customers.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Up to 32 key-value pairs of your own. They never affect routing.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListCustomersRequest {
@@ -4439,6 +4539,15 @@ pub struct ListCustomersRequest {
     /// The `next_page_token` of the previous response. Omit it to get the first page.
     #[prost(string, tag = "2")]
     pub page_token: ::prost::alloc::string::String,
+    /// Return only customers whose name or display name contains this string.
+    #[prost(string, tag = "70")]
+    pub search: ::prost::alloc::string::String,
+    /// Return only results with exactly this external ID.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Return only results that have all of these labels, each given as `KEY=VALUE`, or as `KEY` for any value.
+    #[prost(string, repeated, tag = "72")]
+    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListCustomersResponse {
@@ -4458,6 +4567,25 @@ pub struct GetCustomerRequest {
     #[prost(string, tag = "1")]
     pub customer: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateCustomerRequest {
+    /// Customer name or ID.
+    #[prost(string, tag = "1")]
+    pub customer: ::prost::alloc::string::String,
+    /// A name to show to users, up to 128 characters. An empty string removes it.
+    #[prost(string, optional, tag = "70")]
+    pub display_name: ::core::option::Option<::prost::alloc::string::String>,
+    /// The ID of this object in your own system, up to 255 characters. It must be unique among customers.
+    /// An empty string removes it.
+    #[prost(string, optional, tag = "71")]
+    pub external_id: ::core::option::Option<::prost::alloc::string::String>,
+    /// Labels to add or change. An empty value removes the label, and omitted labels are kept.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteCustomerRequest {
     /// Customer name or ID.
@@ -4466,7 +4594,7 @@ pub struct DeleteCustomerRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteCustomerResponse {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Group {
     /// Unique ID, prefixed with `grp-`.
     #[prost(string, tag = "1")]
@@ -4492,8 +4620,23 @@ pub struct Group {
     /// Number of agents, excluding revoked agents.
     #[prost(uint32, tag = "8")]
     pub agents: u32,
+    /// A name to show to users. Empty if there is none.
+    #[prost(string, tag = "70")]
+    pub display_name: ::prost::alloc::string::String,
+    /// The ID of this object in your own system. Empty if there is none.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Your own key-value pairs. They never affect routing.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The number of agents that the group should have. 0 if it is not set.
+    #[prost(uint32, tag = "73")]
+    pub expected_agents: u32,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateGroupRequest {
     /// 1 to 63 lowercase letters, digits, hyphens, underscores or periods, starting with a letter or digit.
     #[prost(string, tag = "1")]
@@ -4502,13 +4645,29 @@ pub struct CreateGroupRequest {
     /// otherwise to none.
     #[prost(string, tag = "2")]
     pub customer: ::prost::alloc::string::String,
+    /// A name to show to users, up to 128 characters.
+    #[prost(string, tag = "70")]
+    pub display_name: ::prost::alloc::string::String,
+    /// The ID of this object in your own system, up to 255 characters. It must be unique among the customer's groups.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Up to 32 key-value pairs of your own. They never affect routing.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The number of agents that the group should have, up to 1000. With 1, a single agent is `healthy`. A group with fewer
+    /// agents online is `at_risk`. By default, any number above 1 is enough.
+    #[prost(uint32, tag = "73")]
+    pub expected_agents: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListGroupsRequest {
     /// Return only the groups of this customer (name or ID).
     #[prost(string, tag = "1")]
     pub customer: ::prost::alloc::string::String,
-    /// Return only groups whose full name (`CUSTOMER/GROUP`) contains this string.
+    /// Return only groups whose full name (`CUSTOMER/GROUP`) or display name contains this string.
     #[prost(string, tag = "2")]
     pub search: ::prost::alloc::string::String,
     /// Return only groups whose state is not `healthy`.
@@ -4520,6 +4679,12 @@ pub struct ListGroupsRequest {
     /// The `next_page_token` of the previous response. Omit it to get the first page.
     #[prost(string, tag = "5")]
     pub page_token: ::prost::alloc::string::String,
+    /// Return only results with exactly this external ID.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Return only results that have all of these labels, each given as `KEY=VALUE`, or as `KEY` for any value.
+    #[prost(string, repeated, tag = "72")]
+    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListGroupsResponse {
@@ -4541,6 +4706,29 @@ pub struct GetGroupRequest {
     /// Group name or ID.
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateGroupRequest {
+    /// Group name or ID.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// A name to show to users, up to 128 characters. An empty string removes it.
+    #[prost(string, optional, tag = "70")]
+    pub display_name: ::core::option::Option<::prost::alloc::string::String>,
+    /// The ID of this object in your own system, up to 255 characters. It must be unique among the customer's groups.
+    /// An empty string removes it.
+    #[prost(string, optional, tag = "71")]
+    pub external_id: ::core::option::Option<::prost::alloc::string::String>,
+    /// Labels to add or change. An empty value removes the label, and omitted labels are kept.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The number of agents that the group should have, up to 1000. With 1, a single agent is `healthy`. A group with fewer
+    /// agents online is `at_risk`. 0 removes the setting.
+    #[prost(uint32, optional, tag = "73")]
+    pub expected_agents: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteGroupRequest {
@@ -4673,6 +4861,21 @@ pub struct GroupStatus {
     /// The conditions of the gateway that answered. Only users with global scope see them.
     #[prost(message, repeated, tag = "31")]
     pub gateway_conditions: ::prost::alloc::vec::Vec<Condition>,
+    /// A name to show to users. Empty if there is none.
+    #[prost(string, tag = "70")]
+    pub display_name: ::prost::alloc::string::String,
+    /// The ID of this object in your own system. Empty if there is none.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Your own key-value pairs. They never affect routing.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The number of agents that the group should have. 0 if it is not set.
+    #[prost(uint32, tag = "73")]
+    pub expected_agents: u32,
 }
 /// The status of one agent within its group.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4746,6 +4949,18 @@ pub struct GroupMember {
     /// Why the agent cannot serve or is degraded, causes first.
     #[prost(message, repeated, tag = "30")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
+    /// A name to show to users. Empty if there is none.
+    #[prost(string, tag = "70")]
+    pub display_name: ::prost::alloc::string::String,
+    /// The ID of this object in your own system. Empty if there is none.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Your own key-value pairs. They never affect routing.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 /// One usage measurement from an agent's host.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4801,9 +5016,9 @@ pub struct Agent {
     /// When the gateway detected a second process using this agent's identity. Absent if that has not happened.
     #[prost(message, optional, tag = "11")]
     pub clone_detect_time: ::core::option::Option<::prost_types::Timestamp>,
-    /// The labels from the agent's configuration, each as `KEY=VALUE`.
+    /// The labels from the agent's own configuration, each as `KEY=VALUE`. Resources select agents by these.
     #[prost(string, repeated, tag = "20")]
-    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub routing_labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Whether the agent is revoked automatically when it stays offline.
     #[prost(bool, tag = "12")]
     pub ephemeral: bool,
@@ -4816,13 +5031,25 @@ pub struct Agent {
     /// Why the agent cannot serve or is degraded, causes first.
     #[prost(message, repeated, tag = "30")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
+    /// A name to show to users. Empty if there is none.
+    #[prost(string, tag = "70")]
+    pub display_name: ::prost::alloc::string::String,
+    /// The ID of this object in your own system. Empty if there is none.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Your own key-value pairs. They never affect routing.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListAgentsRequest {
     /// Return only the agents of this group (name or ID).
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
-    /// Return only agents whose name contains this string.
+    /// Return only agents whose name or display name contains this string.
     #[prost(string, tag = "2")]
     pub search: ::prost::alloc::string::String,
     /// Maximum number of results to return. By default, all results are returned.
@@ -4834,6 +5061,15 @@ pub struct ListAgentsRequest {
     /// Omit revoked agents.
     #[prost(bool, tag = "5")]
     pub exclude_revoked: bool,
+    /// Return only results with exactly this external ID.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Return only results that have all of these labels, each given as `KEY=VALUE`, or as `KEY` for any value.
+    #[prost(string, repeated, tag = "72")]
+    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Return only results that belong to this customer (name or ID).
+    #[prost(string, tag = "73")]
+    pub customer: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListAgentsResponse {
@@ -4852,6 +5088,25 @@ pub struct GetAgentRequest {
     /// Agent name or ID.
     #[prost(string, tag = "1")]
     pub agent: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateAgentRequest {
+    /// Agent name or ID.
+    #[prost(string, tag = "1")]
+    pub agent: ::prost::alloc::string::String,
+    /// A name to show to users, up to 128 characters. An empty string removes it.
+    #[prost(string, optional, tag = "70")]
+    pub display_name: ::core::option::Option<::prost::alloc::string::String>,
+    /// The ID of this object in your own system, up to 255 characters. Several agents can have the same one.
+    /// An empty string removes it.
+    #[prost(string, optional, tag = "71")]
+    pub external_id: ::core::option::Option<::prost::alloc::string::String>,
+    /// Labels to add or change. An empty value removes the label, and omitted labels are kept.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetAgentAdminStateRequest {
@@ -4971,7 +5226,7 @@ pub struct ListResourcesRequest {
     /// Return only the resources of this group (name or ID).
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
-    /// Return only resources whose name contains this string.
+    /// Return only resources whose name or display name contains this string.
     #[prost(string, tag = "2")]
     pub search: ::prost::alloc::string::String,
     /// Maximum number of results to return. By default, all results are returned.
@@ -4980,6 +5235,15 @@ pub struct ListResourcesRequest {
     /// The `next_page_token` of the previous response. Omit it to get the first page.
     #[prost(string, tag = "4")]
     pub page_token: ::prost::alloc::string::String,
+    /// Return only results with exactly this external ID.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Return only results that have all of these labels, each given as `KEY=VALUE`, or as `KEY` for any value.
+    #[prost(string, repeated, tag = "72")]
+    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Return only results that belong to this customer (name or ID).
+    #[prost(string, tag = "73")]
+    pub customer: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListResourcesResponse {
@@ -5091,7 +5355,7 @@ pub struct Token {
     #[prost(bool, tag = "13")]
     pub allow_relay: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateTokenRequest {
     /// Group name or ID.
     #[prost(string, tag = "1")]
@@ -5120,6 +5384,22 @@ pub struct CreateTokenRequest {
     /// admin's approval.
     #[prost(bool, tag = "8")]
     pub allow_relay: bool,
+    /// The display name of each agent that enrolls with the token, up to 128 characters.
+    #[prost(string, tag = "70")]
+    pub agent_display_name: ::prost::alloc::string::String,
+    /// The external ID of each agent that enrolls with the token, up to 255 characters.
+    #[prost(string, tag = "71")]
+    pub agent_external_id: ::prost::alloc::string::String,
+    /// The labels of each agent that enrolls with the token. They never affect routing.
+    #[prost(map = "string, string", tag = "72")]
+    pub agent_labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Make the install commands also install a site key. They then contain the text `<SITE_KEY>`, which you must replace
+    /// with the key. The key itself is never sent to the gateway.
+    #[prost(bool, tag = "73")]
+    pub site_key_placeholder: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateTokenResponse {
@@ -5129,6 +5409,38 @@ pub struct CreateTokenResponse {
     /// The registration token. It cannot be retrieved later.
     #[prost(string, tag = "2")]
     pub token: ::prost::alloc::string::String,
+    /// Commands that install an agent with the token. They contain the token, so treat them as secrets.
+    #[prost(message, optional, tag = "3")]
+    pub install: ::core::option::Option<InstallCommands>,
+}
+/// Ready-to-paste commands that install an agent.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InstallCommands {
+    /// The URL that agents connect to. Behind a load balancer that terminates TLS, it starts with `wss://`.
+    #[prost(string, tag = "1")]
+    pub gateway_url: ::prost::alloc::string::String,
+    /// Installs a systemd service.
+    #[prost(message, optional, tag = "2")]
+    pub linux: ::core::option::Option<InstallCommand>,
+    /// Starts a container.
+    #[prost(message, optional, tag = "3")]
+    pub docker: ::core::option::Option<InstallCommand>,
+    /// Installs the agent chart in Kubernetes.
+    #[prost(message, optional, tag = "4")]
+    pub helm: ::core::option::Option<InstallCommand>,
+    /// Installs a Windows service.
+    #[prost(message, optional, tag = "5")]
+    pub windows: ::core::option::Option<InstallCommand>,
+}
+/// The install command for one platform.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InstallCommand {
+    /// The command, on one line. It is for PowerShell on Windows, and for a POSIX shell elsewhere.
+    #[prost(string, tag = "1")]
+    pub command: ::prost::alloc::string::String,
+    /// Where to run the command and what it needs. Show this text with the command.
+    #[prost(string, tag = "2")]
+    pub instructions: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTokensRequest {
@@ -5243,12 +5555,12 @@ pub struct ApplyResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppliedChange {
-    /// `create`, `update` or `delete`.
-    #[prost(string, tag = "1")]
-    pub action: ::prost::alloc::string::String,
-    /// `customer`, `group`, `resource` or `caller`.
-    #[prost(string, tag = "2")]
-    pub kind: ::prost::alloc::string::String,
+    /// What is done to the object.
+    #[prost(enumeration = "ChangeAction", tag = "1")]
+    pub action: i32,
+    /// The kind of object.
+    #[prost(enumeration = "ObjectKind", tag = "2")]
+    pub kind: i32,
     /// The object's name, including its customer and group.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
@@ -6167,6 +6479,75 @@ impl TokenState {
         }
     }
 }
+/// What a declarative setup does to an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ChangeAction {
+    Unspecified = 0,
+    Create = 1,
+    Update = 2,
+    Delete = 3,
+}
+impl ChangeAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CHANGE_ACTION_UNSPECIFIED",
+            Self::Create => "CHANGE_ACTION_CREATE",
+            Self::Update => "CHANGE_ACTION_UPDATE",
+            Self::Delete => "CHANGE_ACTION_DELETE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CHANGE_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "CHANGE_ACTION_CREATE" => Some(Self::Create),
+            "CHANGE_ACTION_UPDATE" => Some(Self::Update),
+            "CHANGE_ACTION_DELETE" => Some(Self::Delete),
+            _ => None,
+        }
+    }
+}
+/// A kind of object that a declarative setup can declare.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ObjectKind {
+    Unspecified = 0,
+    Customer = 1,
+    Group = 2,
+    Resource = 3,
+    Caller = 4,
+}
+impl ObjectKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "OBJECT_KIND_UNSPECIFIED",
+            Self::Customer => "OBJECT_KIND_CUSTOMER",
+            Self::Group => "OBJECT_KIND_GROUP",
+            Self::Resource => "OBJECT_KIND_RESOURCE",
+            Self::Caller => "OBJECT_KIND_CALLER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "OBJECT_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "OBJECT_KIND_CUSTOMER" => Some(Self::Customer),
+            "OBJECT_KIND_GROUP" => Some(Self::Group),
+            "OBJECT_KIND_RESOURCE" => Some(Self::Resource),
+            "OBJECT_KIND_CALLER" => Some(Self::Caller),
+            _ => None,
+        }
+    }
+}
 /// What a user is allowed to do. Each role includes the permissions of the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -6396,6 +6777,30 @@ pub mod customers_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Customers", "Get"));
             self.inner.unary(req, path, codec).await
         }
+        /// Update a customer
+        ///
+        /// Changes a customer's display name, external ID or labels. Omitted fields keep their values.
+        pub async fn update(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdateCustomerRequest>,
+        ) -> std::result::Result<tonic::Response<super::Customer>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Customers/Update",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Customers", "Update"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Delete a customer
         ///
         /// Deletes a customer. The request fails if the customer still has groups.
@@ -6461,6 +6866,13 @@ pub mod customers_server {
         async fn get(
             &self,
             request: tonic::Request<super::GetCustomerRequest>,
+        ) -> std::result::Result<tonic::Response<super::Customer>, tonic::Status>;
+        /// Update a customer
+        ///
+        /// Changes a customer's display name, external ID or labels. Omitted fields keep their values.
+        async fn update(
+            &self,
+            request: tonic::Request<super::UpdateCustomerRequest>,
         ) -> std::result::Result<tonic::Response<super::Customer>, tonic::Status>;
         /// Delete a customer
         ///
@@ -6670,6 +7082,51 @@ pub mod customers_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Customers/Update" => {
+                    #[allow(non_camel_case_types)]
+                    struct UpdateSvc<T: Customers>(pub Arc<T>);
+                    impl<
+                        T: Customers,
+                    > tonic::server::UnaryService<super::UpdateCustomerRequest>
+                    for UpdateSvc<T> {
+                        type Response = super::Customer;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UpdateCustomerRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Customers>::update(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UpdateSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -6928,6 +7385,27 @@ pub mod groups_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Groups", "Get"));
             self.inner.unary(req, path, codec).await
         }
+        /// Update a group
+        ///
+        /// Changes a group's display name, external ID, labels or expected number of agents. Omitted fields keep their values.
+        pub async fn update(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdateGroupRequest>,
+        ) -> std::result::Result<tonic::Response<super::Group>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.v1.Groups/Update");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Groups", "Update"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Delete a group
         ///
         /// Deletes a group, revokes its agents and registration tokens, and closes its listeners. This cannot be undone. Refer
@@ -7041,6 +7519,13 @@ pub mod groups_server {
         async fn get(
             &self,
             request: tonic::Request<super::GetGroupRequest>,
+        ) -> std::result::Result<tonic::Response<super::Group>, tonic::Status>;
+        /// Update a group
+        ///
+        /// Changes a group's display name, external ID, labels or expected number of agents. Omitted fields keep their values.
+        async fn update(
+            &self,
+            request: tonic::Request<super::UpdateGroupRequest>,
         ) -> std::result::Result<tonic::Response<super::Group>, tonic::Status>;
         /// Delete a group
         ///
@@ -7266,6 +7751,51 @@ pub mod groups_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Groups/Update" => {
+                    #[allow(non_camel_case_types)]
+                    struct UpdateSvc<T: Groups>(pub Arc<T>);
+                    impl<
+                        T: Groups,
+                    > tonic::server::UnaryService<super::UpdateGroupRequest>
+                    for UpdateSvc<T> {
+                        type Response = super::Group;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UpdateGroupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Groups>::update(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UpdateSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -7593,6 +8123,27 @@ pub mod agents_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Agents", "Get"));
             self.inner.unary(req, path, codec).await
         }
+        /// Update an agent
+        ///
+        /// Changes an agent's display name, external ID or labels. Omitted fields keep their values. Routing is not affected.
+        pub async fn update(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdateAgentRequest>,
+        ) -> std::result::Result<tonic::Response<super::Agent>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.v1.Agents/Update");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Agents", "Update"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Enable, drain or disable an agent
         ///
         /// Sets whether an agent receives new sessions. Open sessions are not interrupted. Draining or disabling the last
@@ -7821,6 +8372,13 @@ pub mod agents_server {
             &self,
             request: tonic::Request<super::GetAgentRequest>,
         ) -> std::result::Result<tonic::Response<super::Agent>, tonic::Status>;
+        /// Update an agent
+        ///
+        /// Changes an agent's display name, external ID or labels. Omitted fields keep their values. Routing is not affected.
+        async fn update(
+            &self,
+            request: tonic::Request<super::UpdateAgentRequest>,
+        ) -> std::result::Result<tonic::Response<super::Agent>, tonic::Status>;
         /// Enable, drain or disable an agent
         ///
         /// Sets whether an agent receives new sessions. Open sessions are not interrupted. Draining or disabling the last
@@ -8045,6 +8603,51 @@ pub mod agents_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Agents/Update" => {
+                    #[allow(non_camel_case_types)]
+                    struct UpdateSvc<T: Agents>(pub Arc<T>);
+                    impl<
+                        T: Agents,
+                    > tonic::server::UnaryService<super::UpdateAgentRequest>
+                    for UpdateSvc<T> {
+                        type Response = super::Agent;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UpdateAgentRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Agents>::update(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UpdateSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -9240,8 +9843,8 @@ pub mod tokens_client {
         }
         /// Create a registration token
         ///
-        /// Creates a token that agents use to enroll in a group. The token appears only in this response and cannot be
-        /// retrieved later.
+        /// Creates a token that agents use to enroll in a group, and returns install commands for Linux, Docker, Helm and
+        /// Windows. The token appears only in this response and cannot be retrieved later.
         pub async fn create(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateTokenRequest>,
@@ -9352,8 +9955,8 @@ pub mod tokens_server {
     pub trait Tokens: std::marker::Send + std::marker::Sync + 'static {
         /// Create a registration token
         ///
-        /// Creates a token that agents use to enroll in a group. The token appears only in this response and cannot be
-        /// retrieved later.
+        /// Creates a token that agents use to enroll in a group, and returns install commands for Linux, Docker, Helm and
+        /// Windows. The token appears only in this response and cannot be retrieved later.
         async fn create(
             &self,
             request: tonic::Request<super::CreateTokenRequest>,

@@ -295,13 +295,15 @@ fn read(
     listen: Option<&mut BTreeMap<Name, ListenAddress>>,
 ) -> Result<GroupConfig, ConfigError> {
     let problems = ProblemCollector::default();
-    let config = read_section(SectionReader::root(parse_yaml(origin, text)?, &problems), listen);
+    let config =
+        read_section(SectionReader::root(parse_yaml(origin, text)?, &problems), listen, &mut |_, _| {});
     problems.into_result(origin, config).map_err(|error| error.with_line_numbers(text))
 }
 
 fn read_section(
     mut root: SectionReader<'_>,
     mut listen: Option<&mut BTreeMap<Name, ListenAddress>>,
+    read_extra_keys: &mut dyn FnMut(&str, &mut SectionReader<'_>),
 ) -> GroupConfig {
     let entries = root.section("resources").entries();
     if entries.len() > MAX_RESOURCES {
@@ -310,7 +312,7 @@ fn read_section(
     }
     let mut resources = BTreeMap::new();
     for (name, value) in entries {
-        resources.extend(read_resource(&name, value, listen.as_deref_mut(), &root));
+        resources.extend(read_resource(&name, value, listen.as_deref_mut(), read_extra_keys, &root));
     }
     let mut destinations = root.section("destinations");
     let rules = EgressRules {
@@ -327,10 +329,12 @@ fn read_resource(
     name: &str,
     value: Value,
     listen: Option<&mut BTreeMap<Name, ListenAddress>>,
+    read_extra_keys: &mut dyn FnMut(&str, &mut SectionReader<'_>),
     group: &SectionReader<'_>,
 ) -> Option<(Name, Resource)> {
     let (path, problems) = (group.path_of(&format!("resources.{name}")), group.problems());
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
+    read_extra_keys(name, &mut fields);
     let name = name.parse::<Name>().map_err(|error| problems.report(path, error)).ok();
     let resource = Resource::try_from(spec::read_spec(&mut fields)).map_err(|SpecError(errors)| {
         errors.iter().for_each(|error| fields.report(&error.field, &error.message));

@@ -21,6 +21,7 @@ pub mod instance;
 pub mod keyed_rate_limit;
 pub mod log_format;
 pub mod message_formatting;
+pub mod metadata;
 pub mod metric_description;
 pub mod preauth_admission;
 pub mod quorum_view;

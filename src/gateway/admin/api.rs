@@ -16,6 +16,7 @@ mod lookup;
 pub(crate) mod pagination;
 pub(crate) mod pending_config;
 pub(crate) mod propose;
+pub(crate) mod resource_metadata;
 pub(crate) mod revoke_issued_credentials;
 mod scoped_store;
 

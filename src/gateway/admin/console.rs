@@ -27,7 +27,7 @@ macro_rules! files {
 const INDEX: &str = "index.html";
 
 /// The name and content of each file. The index page comes first.
-const FILES: [(&str, &str); 21] = files![
+const FILES: [(&str, &str); 22] = files![
     "index.html",
     "style.css",
     "icon.svg",
@@ -37,6 +37,7 @@ const FILES: [(&str, &str); 21] = files![
     "dialog.js",
     "groups.js",
     "group.js",
+    "metadata.js",
     "config.js",
     "sessions.js",
     "callers.js",

@@ -9,6 +9,7 @@ use warren_core::{
     destination::DestinationError,
     id::NameError,
     message_formatting::{error_chain, truncate},
+    metadata::MetadataError,
 };
 use warren_net::sampled;
 use warren_proxy::{client_info::REASON_HEADER, ingress::IngressError};
@@ -70,6 +71,11 @@ impl Problem {
         let message =
             format!("{}; the change may still be applied, so check before trying again", self.message);
         Self { maybe_applied: true, message, ..self }
+    }
+
+    pub(crate) fn resource_exists(name: &str) -> Self {
+        let message = format!("resource `{name}` already exists");
+        Self { field: Some("name".into()), ..Self::new(Code::AlreadyExists, "resource_exists", message) }
     }
 
     pub(crate) fn not_found(kind: &'static str, name: &str) -> Self {
@@ -134,8 +140,14 @@ impl From<StoreError> for Problem {
         let reason_for = |kind: &str, suffix: &str| format!("{}_{suffix}", kind.replace(' ', "_"));
         match error {
             StoreError::AlreadyExists { what: kind, .. } => {
-                Self::new(Code::AlreadyExists, reason_for(kind, "exists"), message)
+                let field = (kind != "listener").then(|| "name".into());
+                Self { field, ..Self::new(Code::AlreadyExists, reason_for(kind, "exists"), message) }
             }
+            StoreError::ExternalIdInUse { .. } => Self {
+                code: Code::AlreadyExists,
+                ..Self::invalid_field("external_id", message).with_reason("external_id_exists")
+            },
+            StoreError::InvalidMetadata(error) => error.into(),
             StoreError::NotFound { what: kind, name } => Self::not_found(kind, &name),
             StoreError::CustomerInUse { .. } => {
                 Self::new(Code::FailedPrecondition, "customer_in_use", message)
@@ -202,6 +214,12 @@ macro_rules! invalid {
 }
 
 invalid!(NameError, DestinationError);
+
+impl From<MetadataError> for Problem {
+    fn from(error: MetadataError) -> Self {
+        Self::invalid_field(&error.field, error.message)
+    }
+}
 
 impl From<ConvertError> for Problem {
     fn from(error: ConvertError) -> Self {

@@ -23,6 +23,7 @@ mod enroll;
 mod error;
 mod framing;
 mod grpc;
+mod install_commands;
 mod method_table;
 mod oidc;
 mod peers;

@@ -32,19 +32,23 @@ pub(super) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(super) static METHODS: [MethodSpec; 57] = [
+pub(super) static METHODS: [MethodSpec; 60] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
+    admin_method("Customers/Update").with_min_scope(ScopeLevel::All),
     admin_method("Customers/Delete").with_min_scope(ScopeLevel::All),
     admin_method("Groups/Create").with_min_scope(ScopeLevel::Customer),
     viewer_method("Groups/List").with_fanout(),
     viewer_method("Groups/Get").routed_by(RoutingTarget::Group),
+    // With group scope, a user could probe the external IDs of the customer's other groups.
+    operator_method("Groups/Update").with_min_scope(ScopeLevel::Customer).routed_by(RoutingTarget::Group),
     admin_method("Groups/Delete").with_min_scope(ScopeLevel::Customer),
     viewer_method("Groups/GetStatus").routed_by(RoutingTarget::Group),
     admin_method("Groups/Recover").routed_by(RoutingTarget::Group),
     viewer_method("Agents/List").routed_by(RoutingTarget::Group).with_fanout(),
     viewer_method("Agents/Get").routed_by(RoutingTarget::ConnectedAgent),
+    operator_method("Agents/Update").routed_by(RoutingTarget::ConnectedAgent),
     operator_method("Agents/SetAdminState").routed_by(RoutingTarget::Agent),
     operator_method("Agents/SetWeight").routed_by(RoutingTarget::Agent),
     operator_method("Agents/SetTier").routed_by(RoutingTarget::Agent),

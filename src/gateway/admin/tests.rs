@@ -28,6 +28,7 @@ pub(crate) mod gateway;
 mod health_reflection;
 mod idempotency;
 mod malformed;
+mod metadata;
 mod pagination;
 mod rest;
 mod scopes;
@@ -54,7 +55,7 @@ fn newest_audit_entries(limit: u32) -> ListAuditRequest {
 }
 
 async fn add_group(client: &TestClient, name: &str, customer: &str) -> String {
-    let request = CreateGroupRequest { name: name.into(), customer: customer.into() };
+    let request = CreateGroupRequest { name: name.into(), customer: customer.into(), ..Default::default() };
     client.groups().create(request).await.unwrap().into_inner().id
 }
 
@@ -172,7 +173,11 @@ async fn ambiguous_group_name_is_rejected() {
     let gateway = TestGateway::new().await;
     let admin = gateway.admin();
     for name in ["acme", "other"] {
-        admin.customers().create(CreateCustomerRequest { name: name.into() }).await.unwrap();
+        admin
+            .customers()
+            .create(CreateCustomerRequest { name: name.into(), ..Default::default() })
+            .await
+            .unwrap();
         add_group(&admin, "prod", name).await;
     }
     let status = |group: &str| GetGroupStatusRequest { group: group.into() };
@@ -184,7 +189,11 @@ async fn ambiguous_group_name_is_rejected() {
     assert_eq!(one.state(), GroupState::AwaitingSetup);
     let unknown = admin.groups().get_status(status("nowhere")).await.unwrap_err();
     assert_eq!(code_and_reason(&unknown), (Code::NotFound, "unknown_group"));
-    let bad = admin.customers().create(CreateCustomerRequest { name: "Acme Inc".into() }).await.unwrap_err();
+    let bad = admin
+        .customers()
+        .create(CreateCustomerRequest { name: "Acme Inc".into(), ..Default::default() })
+        .await
+        .unwrap_err();
     assert_eq!(code_and_reason(&bad), (Code::InvalidArgument, "invalid"));
 }
 
@@ -192,7 +201,11 @@ async fn ambiguous_group_name_is_rejected() {
 async fn registration_tokens_check_customer_and_can_be_rotated_or_revoked() {
     let gateway = TestGateway::new().await;
     let admin = gateway.admin();
-    admin.customers().create(CreateCustomerRequest { name: "acme".into() }).await.unwrap();
+    admin
+        .customers()
+        .create(CreateCustomerRequest { name: "acme".into(), ..Default::default() })
+        .await
+        .unwrap();
     add_group(&admin, "site", "acme").await;
     let request = CreateTokenRequest { group: "site".into(), ..Default::default() };
     for invalid in [
@@ -525,7 +538,12 @@ async fn agents_are_listed_with_the_customer_of_their_group() {
     let remote = TestGateway::new().await;
     let local = remote.start_peer().await;
     for customer in ["acme", "zulu"] {
-        remote.admin().customers().create(CreateCustomerRequest { name: customer.into() }).await.unwrap();
+        remote
+            .admin()
+            .customers()
+            .create(CreateCustomerRequest { name: customer.into(), ..Default::default() })
+            .await
+            .unwrap();
         remote.start_customer_site(customer, "site", customer).await;
     }
     for gateway in [&remote, &local] {

@@ -51,7 +51,7 @@ pub struct Alert {
     /// The code of the condition that is the likeliest cause. Empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub condition: String,
-    /// Whether the affected agents shut down gracefully and are expected to return.
+    /// Whether the affected agents are expected soon, for example because they shut down gracefully.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expected: bool,
 }

@@ -149,6 +149,10 @@ impl GroupRules<'_> {
                 // The first agent is about to join. If it does not, it has an alert of its own.
                 (ConditionKind::NoAgents, _) | (_, Severity::Info) => None,
                 (ConditionKind::NoQuorum, _) => Some(with(AlertKind::NoQuorum, &cause.detail)),
+                // Allow time to install the other agents, or to restart one. A crash has its own alert.
+                (ConditionKind::FewerAgentsThanExpected, _) => {
+                    Some(Alert { expected: true, ..with(AlertKind::GroupDegraded, &cause.to_string()) })
+                }
                 (_, Severity::Critical) => Some(with(AlertKind::GroupDown, &cause.to_string())),
                 (_, Severity::Warning) => Some(with(AlertKind::GroupDegraded, &cause.to_string())),
             }

@@ -30,11 +30,13 @@ use warren_net::{
 };
 pub use warren_store::StoreLocation;
 
+mod install;
 pub mod notify;
 mod oidc;
 mod parse;
 mod values;
 
+pub use install::{AgentUrl, InstallConfig};
 pub use oidc::{OidcConfig, RoleRule};
 pub use values::{AccessLogTarget, Alias, PortRange, PublicUrl};
 
@@ -104,6 +106,7 @@ pub struct GatewayConfig {
     pub log: LogConfig,
     pub otlp: OtlpConfig,
     pub oidc: Option<OidcConfig>,
+    pub install: InstallConfig,
     pub apply: ApplyConfig,
     pub kubernetes: GatewayKubernetesConfig,
 }
@@ -385,6 +388,7 @@ impl Default for GatewayConfig {
             log: LogConfig { filter: "info".to_owned(), format: LogFormat::Text },
             otlp: OtlpConfig::default(),
             oidc: None,
+            install: InstallConfig::default(),
             apply: ApplyConfig::default(),
             kubernetes: GatewayKubernetesConfig {
                 api_server: None,

@@ -136,6 +136,7 @@ async fn send_trust_updates(
         let (mut update, recheck_after) =
             member_trust_update::build_trust_update(&agents, view.as_deref(), &voters, signer, now_s());
         update.revocation_proofs.clone_from(&proofs);
+        update.expected_agents = registry.expected_agents(tunnel.group);
         member_trust_update::add_grants(&mut update, &group.grants(), tunnel.agent);
         // The index changes with every log entry. An agent needs it only to check its log when it connects.
         let is_same = |last: &v1::UpdateTrustRequest| {

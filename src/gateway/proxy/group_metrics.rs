@@ -11,8 +11,9 @@ use warren_tunnel::Liveness;
 
 use crate::{
     metrics::{
-        AGENT_CONDITION, AGENT_SERVING, AGENTS, CLONED_AGENTS, CONFIG_REVISION, GROUP_CONDITION,
-        GROUP_REASON, GROUP_STATE, GROUP_STATE_CHANGE, PEER_SESSIONS, RESOURCE_CONDITION, SESSIONS, TUNNELS,
+        AGENT_CONDITION, AGENT_SERVING, AGENTS, CLONED_AGENTS, CONFIG_REVISION, EXPECTED_AGENTS,
+        GROUP_CONDITION, GROUP_REASON, GROUP_STATE, GROUP_STATE_CHANGE, PEER_SESSIONS, RESOURCE_CONDITION,
+        SESSIONS, TUNNELS,
     },
     registry::{GroupHealthReport, GroupObservation},
     sessions::OpenSessions,
@@ -45,6 +46,7 @@ pub fn set_group_gauges(
     for (status, count) in members {
         gauge!(AGENTS, "group" => label(), "status" => status.metric_label()).set(f64::from(count));
     }
+    gauge!(EXPECTED_AGENTS, "group" => label()).set(f64::from(report.evaluation.expected_agents));
     let as_gauge = |is_set: bool| if is_set { 1.0 } else { 0.0 };
     let health = report.evaluation.group;
     for state in GroupHealth::ALL {
@@ -118,7 +120,15 @@ fn changing_series(
 
 /// Removes the gauges of a deleted group. A gauge cannot be unregistered, but the exporter omits NaN values.
 pub fn clear_group_gauges(label: &str) {
-    for name in [TUNNELS, SESSIONS, PEER_SESSIONS, CONFIG_REVISION, GROUP_STATE_CHANGE, CLONED_AGENTS] {
+    for name in [
+        TUNNELS,
+        SESSIONS,
+        PEER_SESSIONS,
+        CONFIG_REVISION,
+        GROUP_STATE_CHANGE,
+        CLONED_AGENTS,
+        EXPECTED_AGENTS,
+    ] {
         gauge!(name, "group" => label.to_owned()).set(f64::NAN);
     }
     for status in MemberStatus::ALL {

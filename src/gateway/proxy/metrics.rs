@@ -26,6 +26,7 @@ pub const GROUP_STATE: &str = "warren_gateway_group_state";
 /// The reason for the group's state.
 pub const GROUP_REASON: &str = "warren_gateway_group_reason";
 /// Time of the group's last state change.
+pub const EXPECTED_AGENTS: &str = "warren_gateway_expected_agents";
 pub const GROUP_STATE_CHANGE: &str = "warren_gateway_group_state_change_timestamp_seconds";
 /// Sessions that are open or being opened.
 pub const SESSIONS: &str = "warren_gateway_sessions";
@@ -131,6 +132,12 @@ pub const CATALOG: &[MetricInfo] = &[
         Gauge,
         &["group", "reason"],
         "Reason for the group state, such as quorum_at_risk: 1 for the current reason and 0 for the others.",
+    ),
+    metric(
+        EXPECTED_AGENTS,
+        Gauge,
+        &["group"],
+        "Number of agents that the group should have, or 0 if that is not set.",
     ),
     metric(
         GROUP_STATE_CHANGE,

@@ -209,10 +209,23 @@ impl Registry {
         closed
     }
 
-    /// Records a group's display name and customer.
+    /// Records a group's label, customer and expected number of agents.
     pub fn set_group_record(&self, group: &GroupRecord) {
         let customer = group.customer.as_ref().map(|customer| customer.id);
         self.get_or_create_group(group.id).set_label_and_customer(&group.label(), customer);
+        self.set_expected_agents(group);
+    }
+
+    /// Records only a group's expected number of agents.
+    pub fn set_expected_agents(&self, group: &GroupRecord) {
+        let entry = self.get_or_create_group(group.id);
+        entry.with_health_tracker(|tracker| tracker.facts.expected_agents = group.expected_agents);
+    }
+
+    /// Returns the number of agents that the group should have, or 0 if that is not set.
+    pub(crate) fn expected_agents(&self, group: GroupId) -> u32 {
+        self.get_group(group)
+            .map_or(0, |entry| entry.with_health_tracker(|tracker| tracker.facts.expected_agents))
     }
 
     /// Returns whether `scope` covers the group.

@@ -1,6 +1,7 @@
 //! The store's error type.
 
 use thiserror::Error;
+use warren_core::metadata::MetadataError;
 
 /// A store error. Nothing was changed, except possibly after [`StoreError::Unavailable`].
 #[derive(Debug, Error)]
@@ -9,6 +10,11 @@ pub enum StoreError {
     AlreadyExists { what: &'static str, name: String },
     #[error("{what} `{name}` not found")]
     NotFound { what: &'static str, name: String },
+    /// `name` has the same owner as the object that was to get the ID.
+    #[error("already used by {what} `{name}`")]
+    ExternalIdInUse { what: &'static str, name: String },
+    #[error(transparent)]
+    InvalidMetadata(#[from] MetadataError),
     #[error("customer `{name}` still has groups; delete them first")]
     CustomerInUse { name: String },
     #[error("`{name}` is the last admin; create another admin first")]

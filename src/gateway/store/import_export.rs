@@ -80,9 +80,21 @@ const fn auto_increment_table(
     TableSchema { name, order: "number", columns, has_sequence: true }
 }
 
-static TABLES: [TableSchema; 14] = [
+static TABLES: [TableSchema; 15] = [
     table("settings", "key", &[("key", Text), ("value", Text)]),
-    table("customers", "id", &[("id", Text), ("name", Text), ("created_s", Number), ("deleted_s", Number)]),
+    table(
+        "customers",
+        "id",
+        &[
+            ("id", Text),
+            ("name", Text),
+            ("created_s", Number),
+            ("deleted_s", Number),
+            ("display_name", Text),
+            ("external_id", Text),
+            ("labels", Text),
+        ],
+    ),
     table(
         "groups",
         "id",
@@ -97,6 +109,10 @@ static TABLES: [TableSchema; 14] = [
             ("bootstrapped", Number),
             ("pending_config", Text),
             ("service_accounts", Text),
+            ("expected_agents", Number),
+            ("display_name", Text),
+            ("external_id", Text),
+            ("labels", Text),
         ],
     ),
     table(
@@ -116,6 +132,9 @@ static TABLES: [TableSchema; 14] = [
             ("ephemeral", Number),
             ("allow_relay", Number),
             ("members_offline", Number),
+            ("display_name", Text),
+            ("external_id", Text),
+            ("labels", Text),
             ("creator_id", Text),
             ("creator_name", Text),
         ],
@@ -152,6 +171,9 @@ static TABLES: [TableSchema; 14] = [
             ("swept", Number),
             ("replacement_token_s", Number),
             ("service_account", Text),
+            ("display_name", Text),
+            ("external_id", Text),
+            ("labels", Text),
             ("ephemeral", Number),
             ("allow_relay", Number),
         ],
@@ -177,6 +199,17 @@ static TABLES: [TableSchema; 14] = [
             ("applied", Number),
             ("snapshot", Bytes),
             ("audited_revision", Number),
+        ],
+    ),
+    table(
+        "resource_metadata",
+        "group_id, resource",
+        &[
+            ("group_id", Text),
+            ("resource", Text),
+            ("display_name", Text),
+            ("external_id", Text),
+            ("labels", Text),
         ],
     ),
     table("listeners", "group_id, resource", &[("group_id", Text), ("resource", Text), ("address", Text)]),

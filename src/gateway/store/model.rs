@@ -7,7 +7,10 @@ use std::{
 };
 
 use thiserror::Error;
-use warren_core::id::{AgentId, CustomerId, GatewayId, GroupId, Name, TokenId};
+use warren_core::{
+    id::{AgentId, CustomerId, GatewayId, GroupId, Name, TokenId},
+    metadata::Metadata,
+};
 
 mod audit_entry;
 mod caller;
@@ -27,6 +30,21 @@ pub struct CustomerRecord {
     pub id: CustomerId,
     pub name: Name,
     pub created_s: u64,
+    pub metadata: Metadata,
+}
+
+impl CustomerRecord {
+    /// Creates a customer without metadata.
+    pub fn new(id: CustomerId, name: Name, created_s: u64) -> Self {
+        Self { id, name, created_s, metadata: Metadata::default() }
+    }
+}
+
+/// A record before and after an update.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Updated<T> {
+    pub old: T,
+    pub new: T,
 }
 
 /// A group of agents that serve one site.
@@ -39,6 +57,9 @@ pub struct GroupRecord {
     pub created_s: u64,
     /// The current token generation. Tokens of earlier generations cannot enroll agents.
     pub generation: u32,
+    /// The number of agents that the group should have, or 0 if that is not set.
+    pub expected_agents: u32,
+    pub metadata: Metadata,
 }
 
 /// A customer's ID and name.
@@ -55,6 +76,19 @@ impl From<CustomerRecord> for CustomerRef {
 }
 
 impl GroupRecord {
+    /// Creates a group in its first token generation, without metadata.
+    pub fn new(id: GroupId, name: Name, customer: Option<CustomerRef>, created_s: u64) -> Self {
+        Self {
+            id,
+            name,
+            customer,
+            created_s,
+            generation: 1,
+            expected_agents: 0,
+            metadata: Metadata::default(),
+        }
+    }
+
     /// Returns `NAME` or `CUSTOMER/NAME`, which is unique among existing groups. Used in messages and
     /// metrics.
     pub fn label(&self) -> String {
@@ -98,7 +132,7 @@ pub struct SnapshotRecord {
 pub struct AgentRecord {
     pub id: AgentId,
     pub group: GroupId,
-    /// The display name, which need not be unique.
+    /// The name that the agent reports, which need not be unique.
     pub name: Name,
     /// Serial of the newest certificate issued to it, in lowercase hex.
     pub serial: String,
@@ -123,6 +157,7 @@ pub struct AgentRecord {
     pub ephemeral: bool,
     /// Whether the agent may join its group through the gateway's relay.
     pub allow_relay: bool,
+    pub metadata: Metadata,
     pub history: AgentHistory,
 }
 
@@ -267,6 +302,8 @@ pub struct TokenRecord {
     /// Whether all of the group's members were offline when the token was created.
     pub members_offline: bool,
     pub creator: Option<Creator>,
+    /// The metadata that its agents start with.
+    pub agent_metadata: Metadata,
 }
 
 /// Whether a token can enroll agents, and if not, why.
@@ -407,6 +444,7 @@ mod tests {
             allow_relay: false,
             members_offline: false,
             creator: None,
+            agent_metadata: Metadata::default(),
         };
         assert_eq!(token.state(3, 99), TokenState::Active);
         assert_eq!(token.state(3, 100), TokenState::Expired);

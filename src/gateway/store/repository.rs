@@ -21,8 +21,10 @@ pub mod groups;
 pub mod idempotency_keys;
 pub mod listeners;
 pub mod majority_snapshots;
+mod metadata;
 pub mod notifier;
 pub mod registration_tokens;
+pub mod resource_metadata;
 pub mod settings;
 pub mod users;
 
@@ -75,6 +77,11 @@ impl Store {
     /// The listen address of each resource, so that all gateways bind the same port, also after a restart.
     pub fn listeners(&self) -> listeners::ListenerRepository<'_> {
         listeners::ListenerRepository { db: &self.database }
+    }
+
+    /// The display name, external ID and labels of each resource.
+    pub fn resource_metadata(&self) -> resource_metadata::ResourceMetadataRepository<'_> {
+        resource_metadata::ResourceMetadataRepository { db: &self.database }
     }
 
     /// Users of the admin API.

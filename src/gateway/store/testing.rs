@@ -36,6 +36,7 @@ pub fn test_agent_record(id: AgentId) -> AgentRecord {
         ca_generation: 0,
         ephemeral: false,
         allow_relay: false,
+        metadata: Default::default(),
         history: AgentHistory::default(),
     }
 }
@@ -44,8 +45,7 @@ pub fn test_agent_record(id: AgentId) -> AgentRecord {
 pub async fn open_test_store(dir: &tempfile::TempDir) -> Store {
     let location = StoreLocation::Sqlite(dir.path().join("gateway.db"));
     let store = Store::open(&location).await.unwrap();
-    let record =
-        GroupRecord { id: test_group_id(), name: name("site"), customer: None, created_s: 1, generation: 1 };
+    let record = GroupRecord::new(test_group_id(), name("site"), None, 1);
     if store.groups().get(test_group_id()).await.unwrap().is_none() {
         store.groups().create(&record).await.unwrap();
     }
@@ -55,8 +55,7 @@ pub async fn open_test_store(dir: &tempfile::TempDir) -> Store {
 /// Enrolls agents in the test group, without certificates, and creates the group if needed. Returns their
 /// token's ID.
 pub async fn enroll_agents(store: &Store, agents: &[AgentId]) -> TokenId {
-    let record =
-        GroupRecord { id: test_group_id(), name: name("site"), customer: None, created_s: 1, generation: 1 };
+    let record = GroupRecord::new(test_group_id(), name("site"), None, 1);
     if store.groups().get(test_group_id()).await.unwrap().is_none() {
         store.groups().create(&record).await.unwrap();
     }
@@ -74,6 +73,7 @@ pub async fn enroll_agents(store: &Store, agents: &[AgentId]) -> TokenId {
         ephemeral: false,
         allow_relay: false,
         members_offline: false,
+        agent_metadata: Default::default(),
         creator: None,
     };
     store.tokens().create(&token).await.unwrap();

@@ -17,10 +17,15 @@ use super::*;
 
 mod epoch_grants;
 mod export_import;
+mod metadata;
 mod outage;
 mod tls;
 
 use epoch_grants::{contacts_are_listed_for_each_live_peer, one_of_rival_grants_wins_and_fences_changes};
+use metadata::{
+    agents_start_with_the_metadata_of_their_token, external_ids_are_unique_per_owner,
+    resource_metadata_is_per_group,
+};
 
 const NOW: u64 = 1_800_000_000;
 
@@ -103,6 +108,9 @@ on_each_store![
     revocations_are_permanent_and_ordered,
     only_swept_agents_are_purged,
     listeners_keep_address_across_restart,
+    external_ids_are_unique_per_owner,
+    agents_start_with_the_metadata_of_their_token,
+    resource_metadata_is_per_group,
     last_admin_cannot_be_deleted,
     user_names_are_per_scope_and_deleted_with_scope,
     sso_user_has_at_most_two_sessions_and_expires_with_them,
@@ -125,20 +133,14 @@ fn name(text: &str) -> Name {
 }
 
 async fn create_customer(store: &Store, number: u64, text: &str) -> CustomerRecord {
-    let customer = CustomerRecord { id: CustomerId::from_random(number), name: name(text), created_s: NOW };
+    let customer = CustomerRecord::new(CustomerId::from_random(number), name(text), NOW);
     store.customers().create(&customer).await.unwrap();
     customer
 }
 
 fn group_record(number: u64, text: &str, customer: Option<&CustomerRecord>) -> GroupRecord {
     let customer = customer.map(|customer| CustomerRef { id: customer.id, name: customer.name.clone() });
-    GroupRecord {
-        id: GroupId::from_random(number),
-        name: name(text),
-        customer,
-        created_s: NOW,
-        generation: 1,
-    }
+    GroupRecord::new(GroupId::from_random(number), name(text), customer, NOW)
 }
 
 async fn create_group(store: &Store, number: u64) -> GroupRecord {
@@ -162,6 +164,7 @@ async fn create_token(store: &Store, number: u64, group: &GroupRecord, max_uses:
         ephemeral: false,
         allow_relay: false,
         members_offline: false,
+        agent_metadata: Default::default(),
         creator: None,
     };
     store.tokens().create(&token).await.unwrap();
@@ -302,6 +305,7 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
             ephemeral: false,
             allow_relay: false,
             members_offline: false,
+            agent_metadata: Default::default(),
             creator: None,
         };
         store.tokens().create(&record).await.unwrap();
@@ -899,8 +903,7 @@ async fn change_by_other_gateway_triggers_notification() {
 async fn cached_lists_reflect_changes_by_other_process(fixture: TestStore) {
     let (store, other) = (&fixture.store, Store::open(&fixture.location).await.unwrap());
     let id = GroupId::from_random(1);
-    let group =
-        GroupRecord { id, name: "site".parse().unwrap(), customer: None, created_s: NOW, generation: 1 };
+    let group = GroupRecord::new(id, "site".parse().unwrap(), None, NOW);
     assert!(store.groups().list().await.unwrap().is_empty());
     other.groups().create(&group).await.unwrap();
     for _ in 0..2 {

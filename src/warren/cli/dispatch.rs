@@ -86,7 +86,7 @@ async fn run_client_command(command: CliCommand, format: OutputFormat) -> anyhow
         CliCommand::Customers(args) => customers::run(args, format).await,
         CliCommand::Groups(args) => groups::run(args, format).await,
         CliCommand::Agents(args) => agents::run(args, format).await,
-        CliCommand::Resources(args) => resources::run(args, format).await,
+        CliCommand::Resources(args) => Box::pin(resources::run(args, format)).await,
         CliCommand::Tokens(args) => tokens::run(args, format).await,
         CliCommand::Config(args) => config::run(args, format).await,
         CliCommand::Apply(args) => Box::pin(apply::run(args, format)).await,

@@ -8,7 +8,10 @@ use tokio::time::sleep;
 use tracing::Level;
 use warren_api::v1;
 
-use super::ApiCommand;
+use super::{
+    ApiCommand,
+    metadata_flags::{FilterArgs, MetadataArgs},
+};
 use crate::{
     client::{AdminClient, with_deadline},
     exit::CliError,
@@ -34,14 +37,26 @@ pub(crate) enum AgentsCommand {
         /// Include revoked agents (JSON and YAML output always includes them)
         #[arg(long)]
         all: bool,
-        /// Show only agents whose name contains this text
-        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
-        search: String,
+        /// Show only agents that belong to this customer (name or ID)
+        #[arg(long, value_name = "CUSTOMER")]
+        customer: Option<String>,
+        #[command(flatten)]
+        filter: FilterArgs,
         #[command(flatten)]
         pagination: PaginationArgs,
     },
     /// Show an agent's details
     Show(AgentSelector),
+    /// Change an agent's display name, external ID or labels
+    ///
+    /// Resources do not select agents by these labels, but by the routing labels in each agent's own configuration.
+    #[command(group = MetadataArgs::required_group())]
+    Update {
+        #[command(flatten)]
+        selector: AgentSelector,
+        #[command(flatten)]
+        metadata: MetadataArgs,
+    },
     /// Print an agent's recent logs
     ///
     /// A site can disable remote log access with `remote_logs: false` in the agent's config file.
@@ -165,11 +180,25 @@ struct AgentLogPage<'a> {
 pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat) -> anyhow::Result<()> {
     let api = command.api.connect().await?;
     match command.subcommand {
-        AgentsCommand::List { group, all, search, pagination: PaginationArgs { limit, page_token } } => {
+        AgentsCommand::List {
+            group,
+            all,
+            customer,
+            filter,
+            pagination: PaginationArgs { limit, page_token },
+        } => {
             let group = group.unwrap_or_default();
             let exclude_revoked = format.is_table() && !all;
-            let request =
-                v1::ListAgentsRequest { group, search, page_size: limit, page_token, exclude_revoked };
+            let request = v1::ListAgentsRequest {
+                group,
+                customer: customer.unwrap_or_default(),
+                search: filter.search,
+                external_id: filter.external_id.unwrap_or_default(),
+                labels: filter.labels,
+                page_size: limit,
+                page_token,
+                exclude_revoked,
+            };
             let response = with_deadline(api.agents().list(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
 
@@ -179,6 +208,15 @@ pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat
             let agent = selector.resolve_id(&api).await?;
             format
                 .show(&AgentView::from(with_deadline(api.agents().get(v1::GetAgentRequest { agent })).await?))
+        }
+        AgentsCommand::Update { selector, metadata } => {
+            let request = v1::UpdateAgentRequest {
+                agent: selector.resolve_id(&api).await?,
+                labels: metadata.labels(),
+                display_name: metadata.display_name,
+                external_id: metadata.external_id,
+            };
+            format.show(&AgentView::from(with_deadline(api.agents().update(request)).await?))
         }
         AgentsCommand::Logs { selector, lines, follow, debug, level } => {
             let debug = debug || level >= Some(Level::DEBUG);

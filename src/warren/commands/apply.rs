@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
 use serde::Serialize;
-use warren_api::v1;
+use warren_api::{enum_names::ApiEnum, v1};
 use warren_core::config_reader::{ConfigError, ConfigProblem, ProblemLocation, parse_yaml};
 use warren_gateway::{list_external_sources, read_external_values};
 
@@ -94,7 +94,9 @@ fn to_problem(v1::DocumentError { line, path, message }: v1::DocumentError, file
 }
 
 impl From<v1::AppliedChange> for ChangeView {
-    fn from(v1::AppliedChange { action, kind, name, diff, pending, token }: v1::AppliedChange) -> Self {
+    fn from(change: v1::AppliedChange) -> Self {
+        let (action, kind) = (change.action().json_name(), change.kind().json_name());
+        let v1::AppliedChange { name, diff, pending, token, .. } = change;
         Self { action, kind, name, diff, pending, token: non_empty(token) }
     }
 }

@@ -3,10 +3,13 @@
 use clap::Subcommand;
 use warren_api::v1;
 
-use super::ApiCommand;
+use super::{
+    ApiCommand,
+    metadata_flags::{FilterArgs, MetadataArgs},
+};
 use crate::{
     client::with_deadline,
-    output::{OutputFormat, RowList},
+    output::{OutputFormat, PaginationArgs, RowList},
     views::{CustomerView, DeleteOutput},
 };
 
@@ -16,13 +19,28 @@ pub(crate) enum CustomersCommand {
     Create {
         /// Customer name: up to 63 lowercase letters, digits, hyphens, underscores and periods, starting with a letter or digit
         name: String,
+        #[command(flatten)]
+        metadata: MetadataArgs,
     },
     /// List customers and their groups
-    List,
+    List {
+        #[command(flatten)]
+        filter: FilterArgs,
+        #[command(flatten)]
+        pagination: PaginationArgs,
+    },
     /// Show a customer's details
     Show {
         /// Customer name or ID
         customer: String,
+    },
+    /// Change a customer's display name, external ID or labels
+    #[command(group = MetadataArgs::required_group())]
+    Update {
+        /// Customer name or ID
+        customer: String,
+        #[command(flatten)]
+        metadata: MetadataArgs,
     },
     /// Delete a customer that has no groups
     Delete {
@@ -34,12 +52,35 @@ pub(crate) enum CustomersCommand {
 pub(crate) async fn run(command: ApiCommand<CustomersCommand>, format: OutputFormat) -> anyhow::Result<()> {
     let mut customers = command.api.connect().await?.customers();
     match command.subcommand {
-        CustomersCommand::Create { name } => {
-            let created = with_deadline(customers.create(v1::CreateCustomerRequest { name })).await?;
+        CustomersCommand::Create { name, metadata } => {
+            let request = v1::CreateCustomerRequest {
+                name,
+                labels: metadata.labels(),
+                display_name: metadata.display_name.unwrap_or_default(),
+                external_id: metadata.external_id.unwrap_or_default(),
+            };
+            let created = with_deadline(customers.create(request)).await?;
             format.show(&CustomerView::from(created))
         }
-        CustomersCommand::List => {
-            let response = with_deadline(customers.list(v1::ListCustomersRequest::default())).await?;
+        CustomersCommand::Update { customer, metadata } => {
+            let request = v1::UpdateCustomerRequest {
+                customer,
+                labels: metadata.labels(),
+                display_name: metadata.display_name,
+                external_id: metadata.external_id,
+            };
+            format.show(&CustomerView::from(with_deadline(customers.update(request)).await?))
+        }
+        CustomersCommand::List { filter, pagination: PaginationArgs { limit, page_token } } => {
+            let request = v1::ListCustomersRequest {
+                search: filter.search,
+                external_id: filter.external_id.unwrap_or_default(),
+                labels: filter.labels,
+                page_size: limit,
+                page_token,
+            };
+            let response = with_deadline(customers.list(request)).await?;
+            PaginationArgs::print_next_page_hint(&response.next_page_token);
             format.show(&response.customers.into_iter().map(CustomerView::from).collect::<RowList<_>>())
         }
         CustomersCommand::Show { customer } => {

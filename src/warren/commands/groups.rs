@@ -7,7 +7,10 @@ use warren_core::{
     config::{GroupConfig, GroupDocument},
 };
 
-use super::ApiCommand;
+use super::{
+    ApiCommand,
+    metadata_flags::{FilterArgs, MetadataArgs},
+};
 use crate::{
     client::{ConnectionArgs, with_deadline},
     exit::CliError,
@@ -26,15 +29,19 @@ pub(crate) enum GroupsCommand {
         /// Customer that owns the group (name or ID) [default: none]
         #[arg(long, value_name = "CUSTOMER")]
         customer: Option<String>,
+        /// Number of agents that the group should have; with 1, a single agent is healthy, and 0 removes the setting
+        #[arg(long, value_name = "N")]
+        expected_agents: Option<u32>,
+        #[command(flatten)]
+        metadata: MetadataArgs,
     },
     /// List groups
     List {
         /// Show only groups that belong to this customer (name or ID)
         #[arg(long, value_name = "CUSTOMER")]
         customer: Option<String>,
-        /// Show only groups whose name contains this text, such as acme/
-        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
-        search: String,
+        #[command(flatten)]
+        filter: FilterArgs,
         /// Show only groups that are not healthy
         #[arg(long = "unhealthy")]
         unhealthy: bool,
@@ -46,12 +53,16 @@ pub(crate) enum GroupsCommand {
         /// Group name or ID
         group: String,
     },
-    /// Set a group's bandwidth limit
+    /// Change a group's display name, external ID, labels, expected size or bandwidth limit
     ///
-    /// The limit applies to all agents together, and takes effect on open sessions. It is stored as `bandwidth` in the group's configuration.
-    #[command(after_help = "Examples:\n  warren groups update site-1 --bandwidth 90Mbit\n  \
+    /// The bandwidth limit applies to all agents together, and takes effect on open sessions. It is stored as `bandwidth` in the group's configuration.
+    #[command(group = MetadataArgs::required_group().args(["expected_agents", "bandwidth"]))]
+    #[command(
+        after_help = "Examples:\n  warren groups update site-1 --display-name 'Ohio plant' --expected-agents 1\n  \
+                      warren groups update site-1 --bandwidth 90Mbit\n  \
                       warren groups update site-1 --bandwidth outbound=20Mbit,inbound=100Mbit\n  \
-                      warren groups update site-1 --bandwidth none")]
+                      warren groups update site-1 --bandwidth none"
+    )]
     Update {
         /// Group name or ID
         group: String,
@@ -59,7 +70,12 @@ pub(crate) enum GroupsCommand {
         ///
         /// A single rate applies to each direction. Outbound is traffic from the site. Rates are bits per second (kbit, Mbit or Gbit), including protocol headers.
         #[arg(long, value_name = "LIMIT")]
-        bandwidth: BandwidthLimit,
+        bandwidth: Option<BandwidthLimit>,
+        /// Number of agents that the group should have; with 1, a single agent is healthy, and 0 removes the setting
+        #[arg(long, value_name = "N")]
+        expected_agents: Option<u32>,
+        #[command(flatten)]
+        metadata: MetadataArgs,
     },
     /// Delete a group, revoke its agents and tokens, and close its listeners
     Delete {
@@ -91,7 +107,7 @@ pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat
     }
     let mut groups = command.api.connect().await?.groups();
     match command.subcommand {
-        GroupsCommand::Create { name, customer } => {
+        GroupsCommand::Create { name, customer, expected_agents, metadata } => {
             if let Some((owner, group)) = name.split_once('/') {
                 let message = format!(
                     "invalid name `{name}`: a group name cannot contain a slash; to create a group for a customer, \
@@ -99,17 +115,32 @@ pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat
                 );
                 return Err(CliError::usage(message).into());
             }
-            let request = v1::CreateGroupRequest { name, customer: customer.unwrap_or_default() };
+            let request = v1::CreateGroupRequest {
+                name,
+                customer: customer.unwrap_or_default(),
+                expected_agents: expected_agents.unwrap_or_default(),
+                labels: metadata.labels(),
+                display_name: metadata.display_name.unwrap_or_default(),
+                external_id: metadata.external_id.unwrap_or_default(),
+            };
             format.show(&GroupView::from(with_deadline(groups.create(request)).await?))
         }
         GroupsCommand::List {
             customer,
-            search,
+            filter,
             unhealthy,
             pagination: PaginationArgs { limit, page_token },
         } => {
             let customer = customer.unwrap_or_default();
-            let request = v1::ListGroupsRequest { customer, search, unhealthy, page_size: limit, page_token };
+            let request = v1::ListGroupsRequest {
+                customer,
+                search: filter.search,
+                external_id: filter.external_id.unwrap_or_default(),
+                labels: filter.labels,
+                unhealthy,
+                page_size: limit,
+                page_token,
+            };
             let response = with_deadline(groups.list(request)).await?;
 
             PaginationArgs::print_next_page_hint(&response.next_page_token);
@@ -118,7 +149,22 @@ pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat
         GroupsCommand::Show { group } => {
             format.show(&GroupView::from(with_deadline(groups.get(v1::GetGroupRequest { group })).await?))
         }
-        GroupsCommand::Update { group, bandwidth } => {
+        GroupsCommand::Update { group, bandwidth, expected_agents, metadata } => {
+            let request = v1::UpdateGroupRequest {
+                group: group.clone(),
+                expected_agents,
+                labels: metadata.labels(),
+                display_name: metadata.display_name,
+                external_id: metadata.external_id,
+            };
+            // An operator with group scope may set only the bandwidth limit.
+            if request != (v1::UpdateGroupRequest { group: group.clone(), ..Default::default() }) {
+                let updated = with_deadline(groups.update(request)).await?;
+                if bandwidth.is_none() {
+                    return format.show(&GroupView::from(updated));
+                }
+            }
+            let Some(bandwidth) = bandwidth else { return Ok(()) };
             let revision = set_bandwidth(&command.api, &group, bandwidth).await?;
             let message =
                 format!("Set the bandwidth limit of group {group} to {bandwidth} (revision {revision}).");

@@ -20,7 +20,10 @@ mod resolve_and_confirm;
 use login_flags::LoginFlags;
 use resolve_and_confirm::{confirm_delete, resolve_group};
 
-use super::ApiCommand;
+use super::{
+    ApiCommand,
+    metadata_flags::{FilterArgs, MetadataArgs},
+};
 use crate::{
     client::with_deadline,
     exit::{CliError, Exit},
@@ -45,9 +48,11 @@ pub(crate) enum ResourcesCommand {
         /// Only include resources in this group (name or ID)
         #[arg(long, value_name = "GROUP")]
         group: Option<String>,
-        /// Only include resources whose name contains this text
-        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
-        search: String,
+        /// Show only resources that belong to this customer (name or ID)
+        #[arg(long, value_name = "CUSTOMER")]
+        customer: Option<String>,
+        #[command(flatten)]
+        filter: FilterArgs,
         #[command(flatten)]
         pagination: PaginationArgs,
     },
@@ -111,12 +116,15 @@ pub(crate) struct CreateResourceArgs {
     options: ResourceFlags,
     #[command(flatten)]
     logins: LoginFlags,
+    #[command(flatten)]
+    metadata: MetadataArgs,
     /// Fail unless the group's config is at this revision
     #[arg(long, value_name = "N")]
     expect_revision: Option<u64>,
 }
 
 #[derive(Debug, Args)]
+#[command(mut_group("changes", |group| group.args(MetadataArgs::IDS)))]
 pub(crate) struct UpdateResourceArgs {
     /// Resource name
     name: String,
@@ -127,6 +135,8 @@ pub(crate) struct UpdateResourceArgs {
     options: ResourceFlags,
     #[command(flatten)]
     logins: LoginFlags,
+    #[command(flatten)]
+    metadata: MetadataArgs,
     /// Fail unless the group's config is at this revision
     #[arg(long, value_name = "N")]
     expect_revision: Option<u64>,
@@ -166,7 +176,7 @@ struct ResourceFlags {
     /// Serve the resource only from these agents (comma-separated names or IDs, in order of preference)
     #[arg(long, value_name = "AGENTS", value_delimiter = ',')]
     agents: Vec<AgentRef>,
-    /// Serve the resource only from agents that have all of these labels (comma-separated)
+    /// Serve the resource only from agents that have all of these routing labels (comma-separated)
     #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',')]
     selector: Vec<AgentLabel>,
     /// Serve the resource from all agents (the default)
@@ -267,6 +277,9 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
                 group: args.group,
                 name: args.name,
                 listen: args.options.listen.unwrap_or_default(),
+                labels: args.metadata.labels(),
+                display_name: args.metadata.display_name.unwrap_or_default(),
+                external_id: args.metadata.external_id.unwrap_or_default(),
                 expected_revision: args.expect_revision,
                 ..Default::default()
             };
@@ -276,9 +289,22 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
             note.into_iter().for_each(print_stderr);
             Ok(())
         }
-        ResourcesCommand::List { group, search, pagination: PaginationArgs { limit, page_token } } => {
+        ResourcesCommand::List {
+            group,
+            customer,
+            filter,
+            pagination: PaginationArgs { limit, page_token },
+        } => {
             let group = group.unwrap_or_default();
-            let request = v1::ListResourcesRequest { group, search, page_size: limit, page_token };
+            let request = v1::ListResourcesRequest {
+                group,
+                customer: customer.unwrap_or_default(),
+                search: filter.search,
+                external_id: filter.external_id.unwrap_or_default(),
+                labels: filter.labels,
+                page_size: limit,
+                page_token,
+            };
             let response = with_deadline(resources.list(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);
             format.show(&response.resources.into_iter().map(ResourceDetails::from).collect::<RowList<_>>())
@@ -318,6 +344,9 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
                 group: resolve_group(&api, args.group, &args.name).await?,
                 name: args.name,
                 listen: args.options.listen,
+                labels: args.metadata.labels(),
+                display_name: args.metadata.display_name,
+                external_id: args.metadata.external_id,
                 expected_revision: args.expect_revision,
                 ..Default::default()
             };

@@ -6,21 +6,21 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use warren_api::{time, v1};
 
-use super::ApiCommand;
+use super::{ApiCommand, metadata_flags::parse_label};
 use crate::{
     client::{AdminClient, with_deadline},
     output::{OutputFormat, RowList, print, print_stderr},
     value_parsers::parse_lifetime,
-    views::{NewTokenView, RegistrationTokenView},
+    views::{InstallCommandsView, InstallPlatform, NewTokenView, RegistrationTokenView},
 };
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokensCommand {
     /// Create a registration token for a group; the token is shown only once
     #[command(
-        after_help = "Example:\n  warren tokens create --group site-1 --expires 1h --max-uses 3 > site-1.jwt"
+        after_help = "Examples:\n  warren tokens create --group site-1 --expires 1h --max-uses 3 > site-1.jwt\n  warren tokens create --group site-1 --install linux"
     )]
-    Create(CreateTokenArgs),
+    Create(Box<CreateTokenArgs>),
     /// List registration tokens, without their values
     List {
         /// Show only tokens for this group (name or ID)
@@ -66,6 +66,18 @@ pub(crate) struct CreateTokenArgs {
     /// Let agents that cannot reach the group's other agents join through the gateway without approval
     #[arg(long)]
     allow_relay: bool,
+    /// Print the command that installs an agent on this platform, instead of the token
+    #[arg(long, value_name = "PLATFORM", value_enum)]
+    install: Option<InstallPlatform>,
+    /// Display name of each agent that enrolls with the token
+    #[arg(long, value_name = "TEXT")]
+    agent_display_name: Option<String>,
+    /// External ID of each agent that enrolls with the token
+    #[arg(long, value_name = "ID")]
+    agent_external_id: Option<String>,
+    /// Label of each agent that enrolls with the token (repeatable); it never affects routing
+    #[arg(long = "agent-label", value_name = "KEY=VALUE", value_parser = parse_label)]
+    agent_labels: Vec<(String, String)>,
 }
 
 #[derive(Debug, Serialize)]
@@ -83,7 +95,7 @@ struct RotatedTokens<'a> {
 pub(crate) async fn run(command: ApiCommand<TokensCommand>, format: OutputFormat) -> anyhow::Result<()> {
     let api = command.api.connect().await?;
     match command.subcommand {
-        TokensCommand::Create(args) => create(&api, args, format).await,
+        TokensCommand::Create(args) => create(&api, *args, format).await,
         TokensCommand::List { group } => {
             let request = v1::ListTokensRequest { group: group.unwrap_or_default(), ..Default::default() };
             let response = with_deadline(api.tokens().list(request)).await?;
@@ -105,7 +117,7 @@ pub(crate) async fn run(command: ApiCommand<TokensCommand>, format: OutputFormat
     }
 }
 
-/// Creates and prints a token. In table format only the token goes to stdout, so that it can be redirected to
+/// Creates and prints a token. In table format only the token or command goes to stdout, so that it can be redirected to
 /// a file.
 async fn create(api: &AdminClient, args: CreateTokenArgs, format: OutputFormat) -> anyhow::Result<()> {
     let request = v1::CreateTokenRequest {
@@ -117,10 +129,15 @@ async fn create(api: &AdminClient, args: CreateTokenArgs, format: OutputFormat) 
         require_approval: args.require_approval,
         ephemeral: args.ephemeral,
         allow_relay: args.allow_relay,
+        agent_display_name: args.agent_display_name.unwrap_or_default(),
+        agent_external_id: args.agent_external_id.unwrap_or_default(),
+        agent_labels: args.agent_labels.into_iter().collect(),
+        site_key_placeholder: false,
     };
     let created = with_deadline(api.tokens().create(request)).await?;
     let new = NewTokenView {
         token: created.token,
+        install: InstallCommandsView::from(created.install.unwrap_or_default()),
         info: RegistrationTokenView::from(created.info.unwrap_or_default()),
     };
     if !format.is_table() {
@@ -138,7 +155,10 @@ async fn create(api: &AdminClient, args: CreateTokenArgs, format: OutputFormat) 
             "Agents that use this token need approval. Find them with `warren agents list`, then run `warren agents approve`.",
         );
     }
-    print(&new.token)
+    let Some(platform) = args.install else { return print(&new.token) };
+    let install = new.install.for_platform(platform);
+    print_stderr(&install.instructions);
+    print(&install.command)
 }
 
 /// Converts a lifetime for the API, which accepts only whole seconds.

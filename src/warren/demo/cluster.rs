@@ -172,7 +172,8 @@ impl<'a> DemoCluster<'a> {
 
     /// Creates the group and returns the path of a registration token for its agents.
     async fn create_group(&self) -> anyhow::Result<PathBuf> {
-        let request = v1::CreateGroupRequest { name: GROUP.into(), customer: String::new() };
+        let request =
+            v1::CreateGroupRequest { name: GROUP.into(), customer: String::new(), ..Default::default() };
         (self
             .call_with_retry(async |api| ignore_already_exists(api.groups().create(request.clone()).await))
             .await)

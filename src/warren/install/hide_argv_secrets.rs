@@ -13,7 +13,8 @@ use std::{
 use anyhow::Context;
 
 /// Each flag that may hold a secret, with its equivalent environment variable.
-const AGENT_SECRET_FLAGS: [(&str, &str); 2] = [("--token", "REGISTRATION_JWT"), ("--proxy", "WARREN_PROXY")];
+const AGENT_SECRET_FLAGS: [(&str, &str); 3] =
+    [("--token", "REGISTRATION_JWT"), ("--proxy", "WARREN_PROXY"), ("--site-key", "WARREN_SITE_KEY")];
 const CONNECT_SECRET_FLAGS: [(&str, &str); 1] = [("--token", "WARREN_TOKEN")];
 
 /// Re-executes the process with any secrets moved from its command line to its environment. Returns `Ok` if
@@ -53,8 +54,7 @@ fn extract_secrets(arguments: &[OsString]) -> (Vec<OsString>, Vec<(&'static str,
         let secret =
             secret_flags.iter().find_map(|(name, variable)| Some((*name, *variable, flag(name, argument)?)));
         match secret {
-            // `@FILE` is not a secret.
-            Some((name, variable, value)) if !value.as_bytes().starts_with(b"@") => {
+            Some((name, variable, value)) if !names_a_file(name, value.as_bytes()) => {
                 if argument == name {
                     rest.next();
                 }
@@ -66,6 +66,13 @@ fn extract_secrets(arguments: &[OsString]) -> (Vec<OsString>, Vec<(&'static str,
     (visible, secrets)
 }
 
+fn names_a_file(flag: &str, value: &[u8]) -> bool {
+    match flag {
+        "--site-key" => !value.starts_with(warren_identity::SiteKey::PREFIX.as_bytes()),
+        _ => value.starts_with(b"@"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -74,6 +81,14 @@ mod tests {
         let (visible, secrets) = extract_secrets(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
         let visible = visible.iter().map(|word| word.to_str().unwrap()).collect::<Vec<_>>().join(" ");
         (visible, secrets)
+    }
+
+    #[test]
+    fn site_key_is_hidden_unless_it_is_a_file() {
+        let (visible, secrets) = extract_from("agent install --site-key wsk_a --force");
+        assert_eq!(visible, "agent install --force");
+        assert_eq!(secrets, [("WARREN_SITE_KEY", "wsk_a".into())]);
+        assert_eq!(extract_from("agent --site-key site.key").0, "agent --site-key site.key");
     }
 
     #[test]

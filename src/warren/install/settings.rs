@@ -59,10 +59,11 @@ pub(super) fn merge_settings(
             return Err(CliError::usage(message).into());
         }
     }
-    let originals = [
-        ("ca", args.site.ca.as_deref().filter(|_| ca.is_some())),
-        ("site_key", args.site.site_key.as_deref()),
-    ];
+    let originals = ConfigOverrides {
+        ca: args.site.ca.clone().filter(|_| ca.is_some()),
+        site_key: args.site.site_key.clone(),
+        ..ConfigOverrides::default()
+    };
     let checked = validate(&merged, originals)?
         .map_err(|error| locate_errors(error, file.as_ref(), &origin, existing, &flag_paths(args)))?;
     if args.site.token.as_ref().is_some_and(|token| !token.is_empty()) {
@@ -225,33 +226,33 @@ fn load_ca(
     Ok(Some(text.into_bytes()))
 }
 
-/// Reads the `--site-key` file, and sets `site_key` in `incoming` to the path where it will be installed.
+/// Reads the `--site-key` value, and sets `site_key` in `incoming` to the path where it will be installed.
 fn load_site_key(
     paths: &InstallPaths,
     args: &AgentInstallArgs,
     incoming: &mut Map<String, Value>,
 ) -> anyhow::Result<Option<Zeroizing<String>>> {
-    let Some(path) = args.site.site_key.as_deref() else { return Ok(None) };
-    let text = text_file::read(path).with_context(|| format!("failed to read `{}`", path.display()))?;
+    let Some(key) = &args.site.site_key else { return Ok(None) };
+    let text = match key.file() {
+        Some(path) => {
+            text_file::read(path).with_context(|| format!("failed to read `{}`", path.display()))?
+        }
+        None => format!("{}\n", key.inline().unwrap_or_default()),
+    };
     incoming.insert("site_key".to_owned(), paths.site_key().display().to_string().into());
     Ok(Some(Zeroizing::new(text)))
 }
 
-/// Validates the settings with the agent's config loader. `originals` maps config keys to the source files to
+/// Validates the settings with the agent's config loader. `originals` has the sources of the files to
 /// validate, because their installed copies do not exist yet.
 fn validate(
     settings: &Map<String, Value>,
-    originals: [(&str, Option<&Path>); 2],
+    originals: ConfigOverrides,
 ) -> anyhow::Result<Result<AgentConfig, ConfigError>> {
-    let mut settings = settings.clone();
-    for (key, path) in originals {
-        settings.extend(path.map(|path| (key.to_owned(), path.display().to_string().into())));
-    }
-    let yaml =
-        serde_saphyr::to_string(&Value::Object(settings)).context("failed to serialize the configuration")?;
+    let yaml = serde_saphyr::to_string(settings).context("failed to serialize the configuration")?;
     let temp_file = tempfile::NamedTempFile::new().context("failed to create a temporary file")?;
     fs::write(temp_file.path(), yaml).context("failed to write a temporary file")?;
-    let read = AgentConfig::load(Some(temp_file.path()), ConfigOverrides::default());
+    let read = AgentConfig::load(Some(temp_file.path()), originals);
     // Do not show the temporary file's name in errors.
     Ok(read.map_err(|error| ConfigError { origin: "agent configuration".to_owned(), ..error }))
 }

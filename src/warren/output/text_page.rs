@@ -54,9 +54,10 @@ impl TextPage {
         let display_cell = |cell: String| {
             if cell.is_empty() { "-".into() } else { escape_control_chars(&cell).into_owned() }
         };
+        let (columns, rows) = columns::without_unused(columns, rows.into_iter().collect());
         let rows: Vec<Vec<String>> =
             rows.into_iter().map(|row| row.into_iter().map(display_cell).collect()).collect();
-        let fitted = columns::fit_to_width(columns, &rows, self.width);
+        let fitted = columns::fit_to_width(&columns, &rows, self.width);
         let kept: Vec<_> = fitted.iter().map(|column| column.index).collect();
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
@@ -146,6 +147,14 @@ mod tests {
             page.finish(),
             "group   demo\nleader  agt-1\n        agt-2\n\nA     B\n1     -\nlong  x\n"
         );
+    }
+
+    #[test]
+    fn metadata_column_is_shown_only_if_a_row_uses_it() {
+        let mut page = TextPage::new(false);
+        let row = |cells: [&str; 3]| cells.map(String::from).to_vec();
+        page.table(&["A", "DISPLAY NAME", "LABELS"], [row(["1", "", "a=b"]), row(["2", "", ""])]);
+        assert_eq!(page.finish(), "A  LABELS\n1  a=b\n2  -\n");
     }
 
     #[test]

@@ -94,7 +94,8 @@ fn extract_commands(text: &str) -> Vec<String> {
 
 /// Splits a command line into words. This only approximates shell quoting.
 fn split_words(line: &str) -> Vec<String> {
-    line.split_whitespace().map(|word| word.trim_matches(['\'', '"']).to_owned()).collect()
+    let word = regex_lite::Regex::new(r#"(?:'[^']*'|"[^"]*"|\S)+"#).unwrap();
+    word.find_iter(line).map(|word| word.as_str().trim_matches(['\'', '"']).to_owned()).collect()
 }
 
 /// Returns the link anchor of a Markdown heading, or an empty string for other lines.

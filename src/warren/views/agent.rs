@@ -4,7 +4,7 @@ use serde::Serialize;
 use warren_api::enum_names::{ApiEnum, label};
 use warren_api::v1;
 
-use super::{ConditionView, DisplayTime, condition::render_conditions};
+use super::{ConditionView, DisplayTime, condition::render_conditions, metadata::MetadataView};
 use crate::output::{TableRow, TextPage, View};
 
 #[derive(Debug, Serialize)]
@@ -13,7 +13,9 @@ pub(crate) struct AgentView {
     pub(crate) name: String,
     group: String,
     status: String,
-    labels: Vec<String>,
+    #[serde(flatten)]
+    metadata: MetadataView,
+    routing_labels: Vec<String>,
     tunnels: u32,
     sessions: u32,
     version: String,
@@ -37,7 +39,8 @@ impl From<v1::Agent> for AgentView {
             id: agent.id,
             name: agent.name,
             group: agent.group,
-            labels: agent.labels,
+            routing_labels: agent.routing_labels,
+            metadata: MetadataView::new(agent.display_name, agent.external_id, agent.labels),
             tunnels: agent.tunnels,
             sessions: agent.sessions,
             version: agent.version,
@@ -63,11 +66,14 @@ impl TableRow for AgentView {
         "SESSIONS",
         "ENROLLED",
         "CERT EXPIRES",
+        "ROUTING LABELS",
+        "DISPLAY NAME",
+        "EXTERNAL ID",
         "LABELS",
     ];
 
     fn cells(&self) -> Vec<String> {
-        vec![
+        self.metadata.append_cells(vec![
             self.id.clone(),
             self.name.clone(),
             self.group.clone(),
@@ -80,8 +86,8 @@ impl TableRow for AgentView {
             self.sessions.to_string(),
             self.enrolled.relative(),
             self.certificate_expires.relative(),
-            self.labels.join(","),
-        ]
+            self.routing_labels.join(","),
+        ])
     }
 
     fn render_notes(&self, page: &mut TextPage) {
@@ -96,9 +102,10 @@ impl View for AgentView {
     fn render(&self, page: &mut TextPage) {
         page.field("id", &self.id);
         page.field("name", &self.name);
+        self.metadata.render(page);
         page.field("group", &self.group);
         page.field("status", label(&self.status));
-        page.field("labels", self.labels.join(", "));
+        page.field("routing labels", self.routing_labels.join(", "));
         page.field("tunnels", self.tunnels);
         page.field("sessions", self.sessions);
         page.field("version", &self.version);

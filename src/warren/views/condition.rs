@@ -1,7 +1,7 @@
 //! Conditions, as status commands and lists show them.
 
 use serde::Serialize;
-use warren_api::v1;
+use warren_api::{enum_names::ApiEnum, v1};
 use warren_core::status::ConditionKind;
 
 use crate::output::TextPage;
@@ -19,7 +19,8 @@ impl ConditionView {
     /// Converts the conditions of `subject`, which is an agent's ID, a resource's name or empty.
     pub(crate) fn list(conditions: &[v1::Condition], group: &str, subject: &str) -> Vec<Self> {
         let convert = |condition: &v1::Condition| {
-            let v1::Condition { code, severity, message, advice } = condition.clone();
+            let v1::Condition { code, message, advice, .. } = condition.clone();
+            let severity = condition.severity().json_name();
             // A newer gateway may send a condition whose command this client does not know.
             let kind = ConditionKind::from_code(&code);
             let advice = kind.map_or(advice, |kind| kind.advice_with_command(group, subject));

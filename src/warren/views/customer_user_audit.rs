@@ -3,13 +3,15 @@
 use serde::Serialize;
 use warren_api::{enum_names::ApiEnum, v1};
 
-use super::{DisplayTime, non_empty};
+use super::{DisplayTime, metadata::MetadataView, non_empty};
 use crate::output::{TableRow, TextPage, View};
 
 #[derive(Debug, Serialize)]
 pub(crate) struct CustomerView {
     id: String,
     name: String,
+    #[serde(flatten)]
+    metadata: MetadataView,
     groups: Vec<String>,
     created: DisplayTime,
 }
@@ -55,8 +57,9 @@ pub(crate) struct AuditEntryView {
 
 impl From<v1::Customer> for CustomerView {
     fn from(customer: v1::Customer) -> Self {
-        let v1::Customer { id, name, create_time, groups } = customer;
-        Self { id, name, groups, created: DisplayTime::from(create_time) }
+        let v1::Customer { id, name, create_time, groups, display_name, external_id, labels } = customer;
+        let metadata = MetadataView::new(display_name, external_id, labels);
+        Self { id, name, metadata, groups, created: DisplayTime::from(create_time) }
     }
 }
 
@@ -93,10 +96,16 @@ impl From<v1::AuditEntry> for AuditEntryView {
 }
 
 impl TableRow for CustomerView {
-    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "GROUPS", "CREATED"];
+    const COLUMNS: &'static [&'static str] =
+        &["ID", "NAME", "GROUPS", "CREATED", "DISPLAY NAME", "EXTERNAL ID", "LABELS"];
 
     fn cells(&self) -> Vec<String> {
-        vec![self.id.clone(), self.name.clone(), self.groups.join(", "), self.created.relative()]
+        self.metadata.append_cells(vec![
+            self.id.clone(),
+            self.name.clone(),
+            self.groups.join(", "),
+            self.created.relative(),
+        ])
     }
 }
 
@@ -104,6 +113,7 @@ impl View for CustomerView {
     fn render(&self, page: &mut TextPage) {
         page.field("id", &self.id);
         page.field("name", &self.name);
+        self.metadata.render(page);
         page.field("groups", self.groups.join(", "));
         page.field("created", self.created.absolute_and_relative());
     }

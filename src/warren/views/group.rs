@@ -5,8 +5,8 @@ use warren_api::enum_names::{ApiEnum, label};
 use warren_api::v1;
 
 use super::{
-    ConditionView, DisplayTime, ResourceDetails, condition::render_conditions, member::MemberView, non_empty,
-    tunnel::TunnelView,
+    ConditionView, DisplayTime, ResourceDetails, condition::render_conditions, member::MemberView,
+    metadata::MetadataView, non_empty, tunnel::TunnelView,
 };
 use crate::output::{TableRow, TextPage, View};
 
@@ -19,6 +19,9 @@ pub(crate) struct GroupView {
     reason: String,
     message: String,
     agents: u32,
+    expected_agents: Option<u32>,
+    #[serde(flatten)]
+    metadata: MetadataView,
     created: DisplayTime,
 }
 
@@ -37,6 +40,9 @@ pub(crate) struct GroupStatusView {
     quorum: bool,
     term: u64,
     bandwidth: Option<String>,
+    expected_agents: Option<u32>,
+    #[serde(flatten)]
+    metadata: MetadataView,
     members: Vec<MemberView>,
     resources: Vec<ResourceDetails>,
     conditions: Vec<ConditionView>,
@@ -48,7 +54,20 @@ impl From<v1::Group> for GroupView {
         let state = group.state().json_name();
         let v1::Group { id, name, customer, create_time, agents, reason, message, .. } = group;
         let created = DisplayTime::from(create_time);
-        Self { id, name, customer: non_empty(customer), state, reason, message, agents, created }
+        let expected_agents = Some(group.expected_agents).filter(|count| *count > 0);
+        let metadata = MetadataView::new(group.display_name, group.external_id, group.labels);
+        Self {
+            id,
+            name,
+            customer: non_empty(customer),
+            state,
+            reason,
+            message,
+            agents,
+            expected_agents,
+            metadata,
+            created,
+        }
     }
 }
 
@@ -70,24 +89,34 @@ impl From<v1::GroupStatus> for GroupStatusView {
             quorum: status.quorum,
             term: status.term,
             bandwidth: status.bandwidth,
+            expected_agents: Some(status.expected_agents).filter(|count| *count > 0),
+            metadata: MetadataView::new(status.display_name, status.external_id, status.labels),
             members: status.members.into_iter().map(|member| MemberView::new(member, &group)).collect(),
             resources: status.resources.into_iter().map(ResourceDetails::from).collect(),
         }
     }
 }
 
+impl GroupView {
+    fn describe_agents(&self) -> String {
+        self.expected_agents
+            .map_or_else(|| self.agents.to_string(), |expected| format!("{} of {expected}", self.agents))
+    }
+}
+
 impl TableRow for GroupView {
-    const COLUMNS: &'static [&'static str] = &["ID", "NAME", "CUSTOMER", "STATE", "AGENTS", "CREATED"];
+    const COLUMNS: &'static [&'static str] =
+        &["ID", "NAME", "CUSTOMER", "STATE", "AGENTS", "CREATED", "DISPLAY NAME", "EXTERNAL ID", "LABELS"];
 
     fn cells(&self) -> Vec<String> {
-        vec![
+        self.metadata.append_cells(vec![
             self.id.clone(),
             self.name.clone(),
             self.customer.clone().unwrap_or_default(),
             label(&self.state),
-            self.agents.to_string(),
+            self.describe_agents(),
             self.created.relative(),
-        ]
+        ])
     }
 }
 
@@ -95,9 +124,10 @@ impl View for GroupView {
     fn render(&self, page: &mut TextPage) {
         page.field("id", &self.id);
         page.field("name", &self.name);
+        self.metadata.render(page);
         page.field("customer", self.customer.as_deref().unwrap_or("none"));
         page.field("state", state_with_reason(&label(&self.state), &self.message));
-        page.field("agents", self.agents);
+        page.field("agents", self.describe_agents());
         page.field("created", self.created.absolute_and_relative());
     }
 }
@@ -105,6 +135,7 @@ impl View for GroupView {
 impl View for GroupStatusView {
     fn render(&self, page: &mut TextPage) {
         page.field("group", format!("{} ({})", self.group, self.group_id));
+        self.metadata.render(page);
         page.field("state", state_with_reason(&label(&self.state), &self.message));
         page.field("since", self.since.absolute_and_relative());
         page.field("leader", self.leader_name());
@@ -116,6 +147,10 @@ impl View for GroupStatusView {
             false => "no (sessions continue, but the configuration cannot be changed)",
         };
         page.field("quorum", quorum);
+        page.field(
+            "expected agents",
+            self.expected_agents.map(|count| count.to_string()).unwrap_or_default(),
+        );
         let of_agents = self.members.iter().filter_map(|member| {
             member.bandwidth.as_ref().map(|limit| format!("{limit} for agent {}", member.name))
         });

@@ -6,12 +6,14 @@ use warren_api::time;
 use warren_api::v1;
 use warren_core::status::ConditionKind;
 
-use super::{ConditionView, DisplayTime, tunnel::TunnelView};
+use super::{ConditionView, DisplayTime, metadata::MetadataView, tunnel::TunnelView};
 
 #[derive(Debug, Serialize)]
 pub(crate) struct MemberView {
     pub(super) id: String,
     pub(super) name: String,
+    #[serde(flatten)]
+    metadata: MetadataView,
     status: String,
     message: String,
     since: DisplayTime,
@@ -79,6 +81,7 @@ impl MemberView {
             conditions: ConditionView::list(&member.conditions, group, &member.id),
             id: member.id,
             name: member.name,
+            metadata: MetadataView::new(member.display_name, member.external_id, member.labels),
             message: member.message,
             since: DisplayTime::from(member.since_time),
 
@@ -162,10 +165,13 @@ impl MemberView {
         "SEEN BY PEERS",
         "PEER PATH",
         "CERT EXPIRES",
+        "DISPLAY NAME",
+        "EXTERNAL ID",
+        "LABELS",
     ];
 
     pub(super) fn cells(&self) -> Vec<String> {
-        vec![
+        self.metadata.append_cells(vec![
             self.id.clone(),
             self.name.clone(),
             label(&self.status),
@@ -184,7 +190,7 @@ impl MemberView {
             },
             self.peer_path.unwrap_or_default().to_owned(),
             self.certificate_expires.relative(),
-        ]
+        ])
     }
 
     /// Returns a table row for each problem with the agent's status, its health as seen by peers, its system

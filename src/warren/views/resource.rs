@@ -7,7 +7,7 @@ use warren_core::config::{
     spec::{AgentsSpec, AuthSpec, HealthCheckSpec, ResourceSpec, SecretSpec, TlsSpec},
 };
 
-use super::{ConditionView, condition::render_conditions};
+use super::{ConditionView, condition::render_conditions, metadata::MetadataView};
 use crate::output::{TableRow, TextPage, View};
 
 /// A resource with its settings and health. Scripts depend on the first four fields.
@@ -21,6 +21,8 @@ pub(crate) struct ResourceDetails {
     #[serde(flatten)]
     spec: Box<ResourceSpec>,
     auth: GatewayAuth,
+    #[serde(flatten)]
+    metadata: MetadataView,
     #[serde(skip_serializing_if = "String::is_empty")]
     host: String,
     healthy_agents: u32,
@@ -52,6 +54,7 @@ impl From<v1::ResourceView> for ResourceDetails {
             },
             conditions: ConditionView::list(&view.conditions, &view.group, &view.name),
             name: view.name,
+            metadata: MetadataView::new(view.display_name, view.external_id, view.labels),
             group: view.group,
             listen: view.listen,
             revision: view.revision,
@@ -176,10 +179,13 @@ impl TableRow for ResourceDetails {
         "POLICY",
         "REVISION",
         "DESCRIPTION",
+        "DISPLAY NAME",
+        "EXTERNAL ID",
+        "LABELS",
     ];
 
     fn cells(&self) -> Vec<String> {
-        vec![
+        self.metadata.append_cells(vec![
             self.name.clone(),
             self.group.clone(),
             or_empty(&self.spec.r#type),
@@ -190,7 +196,7 @@ impl TableRow for ResourceDetails {
             or_empty(&self.effective_policy()),
             self.revision.to_string(),
             or_empty(&self.spec.description),
-        ]
+        ])
     }
 
     fn render_notes(&self, page: &mut TextPage) {
@@ -203,6 +209,7 @@ impl View for ResourceDetails {
         let spec = &*self.spec;
         let is_tcp = spec.r#type == Some(ResourceType::Tcp);
         page.field("resource", &self.name);
+        self.metadata.render(page);
         page.field("group", &self.group);
         page.field("type", or_empty(&spec.r#type));
         page.field("description", or_empty(&spec.description));

@@ -41,8 +41,8 @@ fn agent() -> AgentView {
 fn agent_renders_as_table_and_json() {
     assert_eq!(
         render_table(agent()),
-        "ID     NAME    GROUP  STATUS  VERSION  TUNNELS  SESSIONS  ENROLLED  CERT EXPIRES  LABELS\n\
-         agt-1  site-a  site   Active  0.1.0    2        0         -         -             -\n"
+        "ID     NAME    GROUP  STATUS  VERSION  TUNNELS  SESSIONS  ENROLLED  CERT EXPIRES\n\
+         agt-1  site-a  site   Active  0.1.0    2        0         -         -\n"
     );
     assert!(render_page(&agent()).contains("peer address  10.0.0.1:7400\n"));
     assert!(!render_page(&agent()).contains("identity"));
@@ -61,7 +61,7 @@ fn agent_renders_as_table_and_json() {
         json!({"id": "agt-1", "name": "site-a", "group": "site", "status": "active", "tunnels": 2, "sessions": 0,
                "version": "0.1.0", "peer_address": "10.0.0.1:7400", "enrolled": null, "certificate_expires": null,
                "clone_detected": null, "restore_detected": null, "last_seen": null, "ephemeral": false,
-               "labels": [], "conditions": []})
+               "display_name": null, "external_id": null, "labels": {}, "routing_labels": [], "conditions": []})
     );
 }
 
@@ -96,8 +96,8 @@ fn customer_renders_as_table_and_json() {
         CustomerView::from(v1::Customer {
             id: "cus-1".into(),
             name: "acme".into(),
-            create_time: None,
             groups,
+            ..Default::default()
         })
     };
     assert_eq!(render_table(customer()), "ID     NAME  GROUPS  CREATED\ncus-1  acme  a, b    -\n");
@@ -181,7 +181,8 @@ fn token_renders_as_table_and_json() {
         (token(0).describe_max_uses().as_str(), token(1).describe_max_uses().as_str()),
         ("any number of agents", "one agent")
     );
-    let new = NewTokenView { token: "eyJ".into(), info: token(3) };
+    let new =
+        NewTokenView { token: "eyJ".into(), info: token(3), install: v1::InstallCommands::default().into() };
     assert_eq!((&to_json(&new)["token"], &to_json(&new)["id"]), (&json!("eyJ"), &json!("tok-1")));
 }
 

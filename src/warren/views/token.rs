@@ -29,6 +29,51 @@ pub(crate) struct NewTokenView {
     pub(crate) token: String,
     #[serde(flatten)]
     pub(crate) info: RegistrationTokenView,
+    pub(crate) install: InstallCommandsView,
+}
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+pub(crate) enum InstallPlatform {
+    Linux,
+    Docker,
+    Helm,
+    Windows,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct InstallCommandsView {
+    gateway_url: String,
+    linux: InstallCommandView,
+    docker: InstallCommandView,
+    helm: InstallCommandView,
+    windows: InstallCommandView,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct InstallCommandView {
+    pub(crate) command: String,
+    pub(crate) instructions: String,
+}
+
+impl InstallCommandsView {
+    pub(crate) const fn for_platform(&self, platform: InstallPlatform) -> &InstallCommandView {
+        match platform {
+            InstallPlatform::Linux => &self.linux,
+            InstallPlatform::Docker => &self.docker,
+            InstallPlatform::Helm => &self.helm,
+            InstallPlatform::Windows => &self.windows,
+        }
+    }
+}
+
+impl From<v1::InstallCommands> for InstallCommandsView {
+    fn from(all: v1::InstallCommands) -> Self {
+        let [linux, docker, helm, windows] = [all.linux, all.docker, all.helm, all.windows].map(|one| {
+            let v1::InstallCommand { command, instructions } = one.unwrap_or_default();
+            InstallCommandView { command, instructions }
+        });
+        Self { gateway_url: all.gateway_url, linux, docker, helm, windows }
+    }
 }
 
 impl RegistrationTokenView {

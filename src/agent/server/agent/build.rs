@@ -184,6 +184,7 @@ pub(super) async fn build(
         ..TunnelConfig::default()
     };
     let bundles = Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default());
+    let (expected_agents_tx, expected_agents) = watch::channel(0);
     let tunnel_context = TunnelContext {
         gateways: config.gateways.clone(),
         connector,
@@ -197,6 +198,7 @@ pub(super) async fn build(
             probe_channels.report,
         )
         .with_conditions(conditions.subscribe())
+        .with_expected_agents(expected_agents_tx)
         .with_checkpoints(checkpoints)
         .with_tcp_stats(bundles.clone())
         .with_diagnostics(live.subscribe(), health_checker.prober(), log_buffer),
@@ -239,7 +241,8 @@ pub(super) async fn build(
             group.watch_view(),
             uplink_status.clone(),
             uplink.watch_gateway_outage(),
-        ),
+        )
+        .with_expected_agents(expected_agents),
         listener: PeerListener::new(socket, relayed_streams, &identity)?,
         peer_paths,
         uplink,

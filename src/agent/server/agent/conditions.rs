@@ -32,6 +32,8 @@ pub(super) struct ConditionTask {
     views: watch::Receiver<Arc<GroupView>>,
     uplink: watch::Receiver<UplinkStatus>,
     outage: watch::Receiver<Option<GatewayOutage>>,
+    /// The number of agents that the group should have, as a gateway last reported it. 0 if it is not set.
+    expected_agents: watch::Receiver<u32>,
     /// The conditions that this task has raised. It clears no others.
     raised: ConditionSet,
     /// When the current lack of quorum is due to be reported.
@@ -49,10 +51,23 @@ impl ConditionTask {
         outage: watch::Receiver<Option<GatewayOutage>>,
     ) -> Self {
         let (raised, catch_up_deadline) = (ConditionSet::default(), Some(Instant::now() + CATCH_UP_TIMEOUT));
-        let mut task =
-            Self { conditions, views, uplink, outage, raised, no_quorum_at: None, catch_up_deadline };
+        let expected_agents = watch::channel(0).1;
+        let mut task = Self {
+            conditions,
+            views,
+            uplink,
+            outage,
+            expected_agents,
+            raised,
+            no_quorum_at: None,
+            catch_up_deadline,
+        };
         task.update();
         task
+    }
+
+    pub(super) fn with_expected_agents(self, expected_agents: watch::Receiver<u32>) -> Self {
+        Self { expected_agents, ..self }
     }
 
     /// Updates the conditions until `stop` is canceled.
@@ -67,6 +82,7 @@ impl ConditionTask {
                 // Once the uplink has ended, its last status remains valid.
                 Ok(()) = self.uplink.changed() => {}
                 Ok(()) = self.outage.changed() => {}
+                Ok(()) = self.expected_agents.changed() => {}
             }
             self.update();
         }
@@ -86,6 +102,12 @@ impl ConditionTask {
         self.catch_up_deadline = self.catch_up_deadline.filter(|deadline| now < *deadline && !has_caught_up);
         if self.catch_up_deadline.is_some() && can_catch_up(&view) {
             current.raise(ConditionKind::CatchingUp, "");
+        }
+        let online =
+            view.state.members.keys().filter(|id| **id == view.me || view.reachable_peers.contains(*id));
+        let (online, expected) = (online.count(), *self.expected_agents.borrow_and_update());
+        if (1..expected as usize).contains(&online) {
+            current.raise(ConditionKind::FewerAgentsThanExpected, &format!("{online} of {expected}"));
         }
         // Raise first, so that the agent does not look ready between two critical conditions.
         for condition in current.iter() {

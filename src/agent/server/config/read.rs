@@ -23,8 +23,8 @@ use warren_secrets::{SecretSource, SecretsConfig, load_site_key};
 
 use super::{
     AgentConfig, ConfigOverrides, ConfigSource, DEFAULT_DATA_DIR, DEFAULT_PEER_PORT, GatewayUrl, MAX_TUNNELS,
-    QuickStartResource, RegistrationToken, ReloadableConfig, ca_file, commands, folders, kubernetes_section,
-    protected_paths, proxy, vault,
+    QuickStartResource, RegistrationToken, ReloadableConfig, SiteKeyArgument, ca_file, commands, folders,
+    kubernetes_section, protected_paths, proxy, vault,
 };
 
 /// Reads and validates the config. On a reload, `running` is the config that the agent started with.
@@ -58,8 +58,15 @@ fn read_config(
     let log_format =
         log.parse_with_override("format", source.overrides.log_format.as_deref()).unwrap_or_default();
     log.finish();
-    let site_key_file = root.string("site_key").map(PathBuf::from);
-    let site_key = site_key_file.as_deref().and_then(|path| read_site_key(&mut root, path));
+    let inline_site_key = source.overrides.site_key.as_ref().and_then(SiteKeyArgument::inline);
+    let site_key_file = root.string("site_key").map(PathBuf::from).filter(|_| inline_site_key.is_none());
+    let site_key = match inline_site_key {
+        Some(text) => {
+            root.mark_overridden("site_key");
+            SiteKey::from_text(text).map(Arc::new).map_err(|error| root.report("site_key", error)).ok()
+        }
+        None => site_key_file.as_deref().and_then(|path| read_site_key(&mut root, path)),
+    };
     let proxy = proxy::read(&mut root, &source.overrides);
     // A new proxy takes effect only after a restart. Giving it to Vault now would drop the cache and leases.
     let vault_proxy = running.map_or(&proxy, |running| &running.proxy).via_proxy();
@@ -354,7 +361,7 @@ fn apply_overrides(root: &mut Map<String, Value>, overrides: &ConfigOverrides, p
         ("ca", path(&overrides.ca)),
         ("ca_fingerprint", overrides.ca_fingerprint.clone()),
         ("ca_config_map", overrides.ca_config_map.clone()),
-        ("site_key", path(&overrides.site_key)),
+        ("site_key", overrides.site_key.as_ref().and_then(|key| Some(key.file()?.display().to_string()))),
         ("token", overrides.token.as_ref().map(|token| token.0.clone())),
         ("name", overrides.name.clone()),
         ("peer_listen", overrides.peer_listen.clone()),

@@ -1,6 +1,6 @@
 //! Encodes and decodes conditions.
 
-use warren_core::status::{Condition, ConditionKind, ConditionScope, ConditionSet};
+use warren_core::status::{Condition, ConditionKind, ConditionScope, ConditionSet, Severity};
 
 use crate::v1;
 
@@ -8,7 +8,12 @@ use crate::v1;
 pub fn conditions_to_proto(conditions: &ConditionSet) -> Vec<v1::Condition> {
     let encode = |condition: &Condition| v1::Condition {
         code: condition.kind.code().to_owned(),
-        severity: condition.kind.severity().as_str().to_owned(),
+        severity: match condition.kind.severity() {
+            Severity::Info => v1::Severity::Info,
+            Severity::Warning => v1::Severity::Warning,
+            Severity::Critical => v1::Severity::Critical,
+        }
+        .into(),
         message: condition.to_string(),
         advice: condition.kind.advice().to_owned(),
     };

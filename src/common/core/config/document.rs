@@ -75,8 +75,16 @@ impl GroupDocument {
     /// Reads the remaining keys of `section`, which is part of a larger document. Invalid resources are
     /// reported to its collector and left out.
     pub fn read(section: SectionReader<'_>) -> Self {
+        Self::read_with(section, &mut |_, _| {})
+    }
+
+    /// Like [`Self::read`], and calls `read_extra_keys` with the name and the keys of each resource.
+    pub fn read_with(
+        section: SectionReader<'_>,
+        read_extra_keys: &mut dyn FnMut(&str, &mut SectionReader<'_>),
+    ) -> Self {
         let mut listen = BTreeMap::new();
-        let config = super::read_section(section, Some(&mut listen));
+        let config = super::read_section(section, Some(&mut listen), read_extra_keys);
         Self { config, listen }
     }
 

@@ -211,6 +211,9 @@ condition_kinds! {
             "start the missing agents; a group of two recovers by itself within 20 seconds; if most agents of \
              a larger group are gone for good, recover the group",
             "warren groups recover {group}";
+        FewerAgentsThanExpected: Warning "fewer_agents_than_expected", "fewer agents are online than expected",
+            "start or install the missing agents, or lower the group's expected number of agents",
+            "warren agents list --group {group}";
         ConfigPending: Info "config_pending", "declared changes have not reached the group yet",
             "start the group's agents; the changes take effect as soon as the group has quorum";
     }

@@ -5,6 +5,9 @@ use std::fmt;
 use super::{ConditionKind, ConditionSet, MemberObservations, MemberStatus, pluralize};
 use crate::state::MemberAdminState;
 
+/// The largest number of agents that a group can be expected to have.
+pub const MAX_EXPECTED_AGENTS: u32 = 1_000;
+
 /// The health of a group, from good to bad.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum GroupHealth {
@@ -89,6 +92,7 @@ health_reasons! {
     OneAgentServing { members }: AtRisk "one_agent_serving",
     /// Losing one more voter would lose quorum.
     QuorumAtRisk { reachable, voters }: AtRisk "quorum_at_risk",
+    FewerAgentsThanExpected { online, expected }: AtRisk "fewer_agents_than_expected",
     /// Only one serving member reaches these resources.
     ResourcesAtRisk { resources }: AtRisk "resources_at_risk",
     SomeAgentsServing { serving, members }: Healthy "some_agents_serving",
@@ -117,6 +121,9 @@ impl fmt::Display for GroupHealthReason {
                     f,
                     "quorum will be lost if one more agent fails ({reachable} of {voters} voters reachable)"
                 )
+            }
+            Self::FewerAgentsThanExpected { online, expected } => {
+                write!(f, "only {online} of {expected} expected agents online")
             }
             Self::ResourcesAtRisk { resources } => {
                 write!(f, "{} reachable from only one agent", are(*resources))
@@ -153,11 +160,30 @@ pub struct GroupObservations {
     pub unavailable_ports: u32,
     /// The conditions of the group that the gateway's tasks have raised.
     pub raised: ConditionSet,
+    /// The number of agents that the group should have, or 0 if that is not set. With 1, the group needs no
+    /// failover and is never at risk.
+    pub expected_agents: u32,
+}
+
+impl GroupObservations {
+    /// Counts the members that are running. Those that are drained, or connected only to another gateway,
+    /// are included.
+    fn online_agents(&self) -> u32 {
+        let is_online =
+            |member: &MemberObservations| member.tunnels > 0 || member.reachability.reachable_from > 0;
+        let members = self.members.iter().map(|(member, _)| member);
+        count(members.filter(|member| member.admin_state.is_some() && !member.revoked && is_online(member)))
+    }
 }
 
 /// Returns the conditions of a group as a whole. `assessment` is the result of [`assess_group`].
 pub fn group_conditions(observed: &GroupObservations, assessment: GroupAssessment) -> ConditionSet {
     let mut conditions = observed.raised.clone();
+    let (online, expected) = (observed.online_agents(), observed.expected_agents);
+    // A group that serves nothing has a worse condition.
+    if online < expected && !matches!(assessment.status, GroupHealth::AwaitingSetup | GroupHealth::Down) {
+        conditions.raise(ConditionKind::FewerAgentsThanExpected, &format!("{online} of {expected}"));
+    }
     let is_enabled =
         |(member, _): &(MemberObservations, _)| member.admin_state == Some(MemberAdminState::Enabled);
     let kind = match assessment.reason {
@@ -198,6 +224,8 @@ fn worst_reason(observed: &GroupObservations) -> GroupHealthReason {
     let serving = count(joined().filter(|(_, status)| status.is_serving()));
     let voters = count(joined().filter(|(member, _)| member.voter));
     let reachable = count(joined().filter(|(member, _)| member.voter && member.counts_toward_quorum()));
+    let (online, expected) = (observed.online_agents(), observed.expected_agents);
+    let needs_failover = expected != 1;
     match serving {
         0 => GroupHealthReason::NoAgentsServing { members },
         _ if !observed.quorum => GroupHealthReason::NoQuorum,
@@ -208,13 +236,18 @@ fn worst_reason(observed: &GroupObservations) -> GroupHealthReason {
         _ if observed.unreachable_resources > 0 => {
             GroupHealthReason::ResourcesUnreachable { resources: observed.unreachable_resources }
         }
-        1 if members == 1 => GroupHealthReason::SingleAgent,
-        1 => GroupHealthReason::OneAgentServing { members },
+        1 if members == 1 && expected == 0 => GroupHealthReason::SingleAgent,
+        1 if members > 1 && needs_failover => GroupHealthReason::OneAgentServing { members },
         // The gateway breaks the tie between two voters, so either may fail.
-        _ if voters > 0 && (reachable, voters) != (2, 2) && reachable <= voters / 2 + 1 => {
+        2.. if needs_failover
+            && voters > 0
+            && (reachable, voters) != (2, 2)
+            && reachable <= voters / 2 + 1 =>
+        {
             GroupHealthReason::QuorumAtRisk { reachable, voters }
         }
-        _ if observed.single_agent_resources > 0 => {
+        _ if online < expected => GroupHealthReason::FewerAgentsThanExpected { online, expected },
+        _ if needs_failover && observed.single_agent_resources > 0 => {
             GroupHealthReason::ResourcesAtRisk { resources: observed.single_agent_resources }
         }
         _ if serving == members => GroupHealthReason::AllAgentsServing,
@@ -332,6 +365,34 @@ mod tests {
             assert!(GroupHealthReason::CODES.contains(&assessed.reason.as_str()));
             let is_ready = group_conditions(&observed, assessed).is_ready();
             assert_eq!(is_ready, !matches!(status, AwaitingSetup | Down), "{reason}");
+        }
+    }
+
+    #[test]
+    fn expected_size_decides_whether_a_group_is_at_risk() {
+        let (up, down) = (serving_member, disconnected_member);
+        let elsewhere = || MemberObservations { reachability: reachability(2, 2), ..down() };
+        let drained = || MemberObservations { admin_state: Some(MemberAdminState::Draining), ..up() };
+        for (expected_agents, members, reason, has_too_few) in [
+            (0, vec![up()], "single_agent", false),
+            (1, vec![up()], "all_agents_serving", false),
+            (1, vec![up(), down()], "some_agents_serving", false),
+            (1, vec![down()], "no_agents_serving", false),
+            (2, vec![up()], "fewer_agents_than_expected", true),
+            (2, vec![up(), enrolled()], "fewer_agents_than_expected", true),
+            (2, vec![up(), down()], "one_agent_serving", true),
+            (2, vec![up(), up(), up()], "all_agents_serving", false),
+            (3, vec![up(), up()], "fewer_agents_than_expected", true),
+            (3, vec![up(), up(), down()], "quorum_at_risk", true),
+            (3, vec![up(), up(), elsewhere()], "some_agents_serving", false),
+            (3, vec![up(), up(), drained()], "some_agents_serving", false),
+            (5, vec![up(), up(), up(), up(), down()], "fewer_agents_than_expected", true),
+        ] {
+            let observed = GroupObservations { expected_agents, ..group(&members) };
+            let assessed = assess_group(&observed);
+            let is_raised =
+                group_conditions(&observed, assessed).contains(ConditionKind::FewerAgentsThanExpected);
+            assert_eq!((assessed.reason.as_str(), is_raised), (reason, has_too_few), "{observed:?}");
         }
     }
 

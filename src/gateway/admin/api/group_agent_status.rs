@@ -88,6 +88,7 @@ impl ScopedApi {
     pub(crate) fn build_overview(&self, group: GroupRecord, agents: Vec<AgentRecord>) -> GroupOverview {
         let observed = self.context.registry.observe_group(group.id);
         self.context.registry.set_enrolled_agents(group.id, &agents);
+        self.context.registry.set_expected_agents(&group);
         let health = self.context.registry.evaluate_health(group.id, now_ms());
         GroupOverview { group, agents, observed, health, resource_errors: OnceLock::new() }
     }
@@ -246,6 +247,10 @@ impl GroupOverview {
             resources,
             conditions: convert::conditions_to_proto(&self.health.evaluation.conditions),
             gateway_conditions: Vec::new(),
+            expected_agents: self.group.expected_agents,
+            display_name: self.group.metadata.display_name.clone(),
+            external_id: self.group.metadata.external_id.clone(),
+            labels: self.group.metadata.labels.clone().into_iter().collect(),
         }
     }
 
@@ -281,8 +286,12 @@ impl GroupOverview {
             Some(record) => self.agent_status(record),
             None => agent_health_to_proto(health),
         };
+        let metadata = record.map(|record| record.metadata.clone()).unwrap_or_default();
         GroupMember {
             id: id.to_string(),
+            display_name: metadata.display_name,
+            external_id: metadata.external_id,
+            labels: metadata.labels.into_iter().collect(),
             name: name.or_else(|| replicated.map(|replicated| replicated.name.clone())).unwrap_or_default(),
             status: status.into(),
             role: role.into(),

@@ -23,6 +23,19 @@ impl ScopedApi {
         Ok(found)
     }
 
+    /// Keeps only the groups of `customer`, which is a name or an ID. An empty string keeps all groups.
+    pub(crate) async fn retain_customer_groups(
+        &self,
+        groups: &mut Vec<GroupRecord>,
+        customer: &str,
+    ) -> Result<(), Problem> {
+        if !customer.is_empty() {
+            let id = self.find_customer(customer).await?.id;
+            groups.retain(|group| group.belongs_to(id));
+        }
+        Ok(())
+    }
+
     /// Finds a group by ID, by `CUSTOMER/NAME`, or by a name that only one group has.
     pub(crate) async fn find_group(&self, text: &str) -> Result<GroupRecord, Problem> {
         let group = self.find_group_record(text).await?;

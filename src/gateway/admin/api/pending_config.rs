@@ -229,7 +229,7 @@ impl ScopedApi {
         self.close_ports_of_undeclared_resources(self.store.checked_for_group(group)?, group).await
     }
 
-    /// Frees the ports of pending resources that were removed again. No agent will ever report their deletion.
+    /// Frees the ports and metadata of pending resources that were removed again. No agent will ever report their deletion.
     pub(crate) async fn close_ports_of_undeclared_resources(
         &self,
         store: &Store,
@@ -238,7 +238,11 @@ impl ScopedApi {
         if !self.awaits_first_agent(group).await? {
             return Ok(());
         }
+        // Read these first, because a concurrent request saves its resource before its metadata.
+        let described = store.resource_metadata().list_in_group(group.id).await?.into_keys();
         let view = self.config_snapshot(group).await?;
+        let removed: Vec<_> = described.filter(|name| !view.resources.contains_key(name)).collect();
+        store.resource_metadata().delete(group.id, &removed).await?;
         for listener in store.listeners().list_in_group(group.id).await? {
             if !view.resources.contains_key(&listener.resource) {
                 self.context.ingress.close(group.id, &listener.resource).await;
@@ -253,8 +257,7 @@ fn changed_config(mut config: GroupConfig, change: &Change) -> Result<GroupConfi
         Change::Create(resource) | Change::Put(resource) => {
             let replaced = config.resources.insert(resource.name.parse()?, convert::read_resource(resource)?);
             if replaced.is_some() && matches!(change, Change::Create(_)) {
-                let message = format!("resource `{}` already exists", resource.name);
-                return Err(Problem::new(Code::AlreadyExists, "resource_exists", message));
+                return Err(Problem::resource_exists(&resource.name));
             }
         }
         Change::Delete(name) => {

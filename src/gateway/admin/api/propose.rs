@@ -203,6 +203,10 @@ impl ScopedApi {
         self.audit.record_line(warren_store::audit_writer::revision_line(revision));
         if let (Some(before), Some(after)) = (before, view()) {
             config_diff(&before, &after, revision).into_iter().for_each(|line| self.audit.record_line(line));
+            // The change is committed, and a row without a resource is never shown.
+            if let Err(error) = self.delete_metadata_of_removed_resources(group, &before, &after).await {
+                tracing::warn!(group = %group.id, %error, "failed to delete the metadata of deleted resources");
+            }
         }
         Ok(revision)
     }

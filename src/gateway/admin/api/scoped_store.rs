@@ -16,6 +16,7 @@ use warren_store::{
     Scope, Store, TokenRecord, UserRecord,
 };
 
+use super::resource_metadata::ResourceMetadata;
 use crate::{context::AdminContext, error::Problem};
 
 #[derive(Debug, Clone)]
@@ -64,6 +65,19 @@ impl ScopedStore {
 
     pub(crate) async fn group(&self, id: GroupId) -> Result<Option<GroupRecord>> {
         Ok(self.store.groups().get(id).await?.filter(|group| self.scope.contains_group(group)))
+    }
+
+    /// Returns the metadata of the resources of those `groups` that are in the scope.
+    pub(crate) async fn resource_metadata(&self, groups: &[GroupRecord]) -> Result<ResourceMetadata> {
+        let visible = groups.iter().filter(|group| self.scope.contains_group(group));
+        let (ids, rows) =
+            (visible.map(|group| group.id).collect::<BTreeSet<_>>(), self.store.resource_metadata());
+        let mut all = match ids.first() {
+            Some(&id) if ids.len() == 1 => [(id, rows.list_in_group(id).await?)].into(),
+            _ => rows.list().await?,
+        };
+        all.retain(|id, _| ids.contains(id));
+        Ok(ResourceMetadata::new(all))
     }
 
     /// Lists the agents of all groups in the scope.

@@ -40,6 +40,11 @@ impl AuditRecorder {
         self.0.lock().changes.push(line);
     }
 
+    /// Records each line of a diff.
+    pub(crate) fn record_lines(&self, lines: Vec<String>) {
+        self.0.lock().changes.extend(lines);
+    }
+
     pub(crate) fn has_provisional_entry(&self) -> bool {
         self.0.lock().provisional.is_some()
     }

@@ -33,6 +33,7 @@ export const encodePath = (...names) => names.map(encodeURIComponent).join('/');
 export const get = (url, query = {}) => request('GET', url + queryString(query));
 export const post = (url, body) => request('POST', url, body);
 export const put = (url, body, revision) => request('PUT', url, body, revision);
+export const patch = (url, body) => request('PATCH', url, body);
 export const remove = (url, query = {}) => request('DELETE', url + queryString(query));
 
 export function queryString(query) {

@@ -1,10 +1,11 @@
 // The page for one group, with its agents, resources and recent sessions.
 
-import { encodePath, post, put, remove } from './api.js';
+import { encodePath, get, patch, post, put, remove } from './api.js';
 import { actionButton, relativeTime, el, formatMillis, setTitle, stateBadge, table } from './dom.js';
 import { formDialog, closeButton, copyableText, openDialog } from './dialog.js';
 import { outcomeBadge, healthMatrix } from './tables.js';
 import { sessionTable } from './sessions.js';
+import { groupFields, metadataNote } from './metadata.js';
 import { liveView } from './live.js';
 import { t } from './i18n.js';
 
@@ -21,8 +22,9 @@ export function show(id) {
   const sessions = liveView((read) => read('sessions', { group: id, include_closed: true, page_size: 10, omit_attempts: true }), ({ sessions: latest }) => sessionTable(latest));
   return [
     el('div', { class: 'row' }, title,
-      actionButton(t`Add agent`, () => addAgent(id), { kind: '' }),
+      actionButton(t`Add agent`, async () => addAgent(await get(groupPath)), { kind: '' }),
       actionButton(t`Add resource`, async () => addResource(groupPath, () => state.refresh()), { kind: '' }),
+      actionButton(t`Edit group`, async () => editGroup(groupPath, await get(groupPath), () => state.refresh())),
       actionButton(t`Configuration`, async () => (await import('./config.js')).editor(groupPath)),
       actionButton(t`Secrets`, async () => (await import('./secrets.js')).secrets(id))),
     state,
@@ -37,7 +39,9 @@ function conditionNotes(conditions) {
 
 function statusSection(status) {
   return el('section', {}, el('div', { class: 'row' }, stateBadge(status.state), el('span', {}, status.message), relativeTime(status.since_time),
-    el('span', { class: 'soft' }, t`Revision ${status.revision}`)),
+    el('span', { class: 'soft' }, t`Revision ${status.revision}`),
+    status.expected_agents ? el('span', { class: 'soft' }, t`Expected agents: ${status.expected_agents}`) : ''),
+    metadataNote(status),
     ...conditionNotes([...status.gateway_conditions, ...status.conditions]));
 }
 
@@ -48,7 +52,7 @@ function agentsSection(status, refresh) {
   };
   const isOutOfService = (member) => ['draining', 'disabled'].includes(member.status);
   return el('section', {}, el('h2', {}, t`Agents`), table(t`Agents`, [
-    [t`Name`, (member) => member.name],
+    [t`Name`, (member) => [member.name, metadataNote(member)]],
     [t`Status`, (member) => [stateBadge(member.status), ...conditionNotes(member.conditions)]],
     [t`Raft role`, (member) => member.role],
     [t`Sessions`, (member) => member.sessions, 'number'],
@@ -65,7 +69,7 @@ function agentsSection(status, refresh) {
 
 function resourcesSection(groupPath, status, refresh) {
   return el('section', {}, el('h2', {}, t`Resources`), table(t`Resources`, [
-    [t`Name`, (resource) => [resource.name, el('div', { class: 'soft' }, resource.description)]],
+    [t`Name`, (resource) => [resource.name, metadataNote(resource), el('div', { class: 'soft' }, resource.description)]],
     [t`Type`, (resource) => resource.type],
     [t`Target`, (resource) => el('code', {}, resource.target || (resource.folder ?? resource.commands)?.name || '')],
     [t`Authentication`, authCell],
@@ -99,12 +103,26 @@ function reachabilityBadge({ healthy_agents: up, total_agents: total }) {
   return el('span', { class: `badge ${kind}` }, total === 1 ? t`${up} of 1 agent` : t`${up} of ${total} agents`);
 }
 
-async function addAgent(group) {
-  const { token } = await post('tokens', { group, max_uses: 1 });
-  openDialog(t`Add agent`,
-    el('p', {}, t`Copy the warren binary to a host on your private network, then run this command as root:`),
-    copyableText(`warren agent install --gateway ${location.origin} --token ${token}`),
-    el('p', { class: 'soft' }, t`This token can enroll one agent and expires in one hour. It will not be shown again.`), closeButton(t`Done`));
+async function addAgent({ id, expected_agents: expected, agents }) {
+  const { info, install } = await post('tokens', { group: id, max_uses: Math.max(1, expected - agents) });
+  const details = el('div', { class: 'parts' });
+  const showCommand = (platform) => details.replaceChildren(el('p', {}, install[platform].instructions), copyableText(install[platform].command));
+  const platforms = [['linux', 'Linux'], ['docker', 'Docker'], ['helm', 'Helm'], ['windows', 'Windows']];
+  const select = el('select', { onchange: () => showCommand(select.value) }, platforms.map(([value, name]) => el('option', { value }, name)));
+  showCommand('linux');
+  const expires = new Date(info.expire_time).toLocaleString();
+  openDialog(t`Add agent`, el('label', {}, t`Platform`, select), details,
+    el('p', { class: 'soft' }, info.max_uses === 1
+      ? t`This token can enroll one agent until ${expires}. It will not be shown again.`
+      : t`This token can enroll ${info.max_uses} agents until ${expires}. It will not be shown again.`),
+    closeButton(t`Done`));
+}
+
+function editGroup(groupPath, group, refresh) {
+  formDialog(t`Edit group`, groupFields(group), t`Save`, async (fields) => {
+    await patch(groupPath, { ...fields, expected_agents: Number(fields.expected_agents) });
+    await refresh();
+  });
 }
 
 function addResource(groupPath, refresh) {

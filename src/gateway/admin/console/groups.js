@@ -3,6 +3,7 @@
 import { encodePath, post } from './api.js';
 import { actionButton, el, pager, stateBadge, table } from './dom.js';
 import { formDialog } from './dialog.js';
+import { groupFields, metadataNote } from './metadata.js';
 import { liveView } from './live.js';
 import { t } from './i18n.js';
 
@@ -37,8 +38,9 @@ export function show() {
   const openCreateDialog = () => formDialog(t`Create group`, [
     ['name', t`Name`, t`Lowercase letters, digits, hyphens, underscores and periods. For example, site-1`, { required: true }],
     ['customer', t`Customer`, t`Leave blank if the group belongs to your own organization.`],
+    ...groupFields(),
   ], t`Create`, async (fields) => {
-    const group = await post('groups', fields);
+    const group = await post('groups', { ...fields, expected_agents: Number(fields.expected_agents) });
     location.hash = `#/groups/${encodePath(group.id)}`;
   });
   return [
@@ -51,9 +53,11 @@ export function show() {
 
 function groupTable(caption, groups) {
   return table(caption, [
-    [t`Group`, ({ id, name, customer }) => el('a', { href: `#/groups/${encodePath(id)}` }, customer ? `${customer}/${name}` : name)],
+    [t`Group`, (group) => [
+      el('a', { href: `#/groups/${encodePath(group.id)}` }, group.customer ? `${group.customer}/${group.name}` : group.name), metadataNote(group),
+    ]],
     [t`Status`, (group) => stateBadge(group.state)],
     [t`Details`, (group) => (group.state === 'healthy' ? '' : group.message)],
-    [t`Agents`, (group) => group.agents, 'number'],
+    [t`Agents`, (group) => (group.expected_agents ? t`${group.agents} of ${group.expected_agents}` : group.agents), 'number'],
   ], groups, t`No groups found. A group is a set of agents that serve the same site.`);
 }

@@ -124,8 +124,7 @@ impl EnrollmentService {
         let name = parse_agent_name(name)?;
         let is_group_forgotten = self.store.groups().get(group).await?.is_none();
         if is_group_forgotten {
-            let record =
-                GroupRecord { id: group, name: group_name, customer, created_s: now_s(), generation: 1 };
+            let record = GroupRecord::new(group, group_name, customer, now_s());
             if let Err(problem) = self.adopt_group(&record).await {
                 self.audit_rejection(&format!("agent {id}"), "renew", &record.label(), &problem).await;
                 return Err(problem);
@@ -151,7 +150,7 @@ impl EnrollmentService {
             if let Some(owner) = &group.customer
                 && self.store.customers().get(owner.id).await?.is_none()
             {
-                let customer = CustomerRecord { id: owner.id, name: owner.name.clone(), created_s: now_s() };
+                let customer = CustomerRecord::new(owner.id, owner.name.clone(), now_s());
                 self.store.customers().create(&customer).await?;
             }
             self.store.groups().create(group).await

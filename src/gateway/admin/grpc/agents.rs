@@ -12,11 +12,14 @@ use warren_api::{
         ClearAgentCloneResponse, DrillAgentRequest, DrillAgentResponse, GetAgentLogRequest, GetAgentRequest,
         ListAgentsRequest, ListAgentsResponse, RemoveMember, RevokeAgentRequest, RevokeAgentResponse,
         SetAgentAdminStateRequest, SetAgentTierRequest, SetAgentWeightRequest, SetIntent, SetTier, SetWeight,
-        agents_server::Agents, change_request::Command,
+        UpdateAgentRequest, agents_server::Agents, change_request::Command,
     },
 };
-use warren_core::state::{MAX_TIER, MAX_WEIGHT, MemberAdminState};
-use warren_store::{AgentRecord, GroupRecord, Scope, clock::now_s};
+use warren_core::{
+    metadata::MetadataUpdate,
+    state::{MAX_TIER, MAX_WEIGHT, MemberAdminState},
+};
+use warren_store::{AgentRecord, GroupRecord, Scope, Updated, clock::now_s};
 use warren_tunnel::CloseReason;
 
 use super::{AdminServices, RpcResult};
@@ -45,6 +48,23 @@ impl Agents for AdminServices {
         let agent = api.find_agent(&request.into_inner().agent).await?;
         let overview = api.load_overview(api.load_agent_group(&agent).await?).await?;
         Ok(Response::new(agent_to_proto(&overview, &agent)))
+    }
+
+    async fn update(&self, request: Request<UpdateAgentRequest>) -> RpcResult<Agent> {
+        let apply = |api: ScopedApi, _, params: UpdateAgentRequest| async move {
+            let agent = api.find_agent(&params.agent).await?;
+            let overview = api.load_overview(api.load_agent_group(&agent).await?).await?;
+            let update = MetadataUpdate::new(
+                params.display_name.as_deref(),
+                params.external_id.as_deref(),
+                &params.labels,
+            );
+            let store = api.store.checked_for_group(&overview.group)?;
+            let Updated { old, new } = store.agents().update_metadata(agent.id, &update).await?;
+            api.audit.record_lines(old.diff(&new));
+            Ok(agent_to_proto(&overview, &AgentRecord { metadata: new, ..agent }))
+        };
+        self.run_audited_change(request, "agents.update", apply, |params| params.agent.clone()).await
     }
 
     async fn set_admin_state(
@@ -275,7 +295,10 @@ fn agent_to_proto(overview: &GroupOverview, agent: &AgentRecord) -> Agent {
     let member = overview.snapshot().and_then(|view| view.members.get(&agent.id));
     let labels = member.into_iter().flat_map(|member| &member.attributes.labels);
     Agent {
-        labels: labels.map(ToString::to_string).collect(),
+        routing_labels: labels.map(ToString::to_string).collect(),
+        display_name: agent.metadata.display_name.clone(),
+        external_id: agent.metadata.external_id.clone(),
+        labels: agent.metadata.labels.clone().into_iter().collect(),
         ephemeral: agent.ephemeral,
         last_seen_time: match overview.tunnel_count(agent.id) {
             0 => agent.history.last_seen_s.and_then(time::from_seconds),

@@ -14,7 +14,10 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 use tonic::Code;
-use warren_api::v1::{ApplyRequest, ApplyResponse, DeleteGroupRequest, DocumentError};
+use warren_api::{
+    enum_names::ApiEnum,
+    v1::{AppliedChange, ApplyRequest, ApplyResponse, DeleteGroupRequest, DocumentError},
+};
 use warren_core::{
     config_reader::{ConfigError, ConfigProblem, ProblemCollector, ProblemLocation, parse_yaml},
     id::{GroupId, Name},
@@ -56,10 +59,7 @@ pub(super) async fn dry_run(
     let api = ScopedApi::new(&state.context, actor);
     let current = api.load_current_state().await?;
     Ok(match api.plan_document(actor, &current, "document", request) {
-        Ok(plan) => {
-            let changes = plan.steps.into_iter().flat_map(|step| step.changes).collect();
-            ApplyResponse { changes, errors: Vec::new() }
-        }
+        Ok(plan) => ApplyResponse { changes: merge_changes(plan.steps), errors: Vec::new() },
         Err(error) => ApplyResponse {
             changes: Vec::new(),
             errors: error.problems.into_iter().map(error_to_proto).collect(),
@@ -88,7 +88,7 @@ pub(crate) async fn run(
         let action =
             method_table::find_spec(step.operation.method()).map(method_table::MethodSpec::audit_action);
         let subject = match &step.operation {
-            Operation::SetConfig { group, .. } => group.label(),
+            Operation::SetConfig { group, .. } | Operation::UpdateResourceMetadata(group, _) => group.label(),
             _ => step.changes.first().map(|change| change.name.clone()).unwrap_or_default(),
         };
         let outcome = result.as_ref().copied().map_err(|problem| problem.message.as_str());
@@ -104,10 +104,23 @@ pub(crate) async fn run(
     let online =
         current.groups.iter().filter(|group| !group.is_offline).map(|group| group.record.id).collect();
     wait_for_pending_changes(&state.context.store, &mut steps, online).await?;
-    Ok(ApplyResponse {
-        changes: steps.into_iter().flat_map(|step| step.changes).collect(),
-        errors: Vec::new(),
-    })
+    Ok(ApplyResponse { changes: merge_changes(steps), errors: Vec::new() })
+}
+
+/// Lists the changes of `steps`. A resource's config and metadata are separate steps, but one change to users.
+fn merge_changes(steps: Vec<Step>) -> Vec<AppliedChange> {
+    let (mut merged, mut positions) = (Vec::<AppliedChange>::new(), BTreeMap::new());
+    for Step { operation, changes } in steps {
+        let is_metadata = matches!(operation, Operation::UpdateResourceMetadata(..));
+        for change in changes {
+            let position = *positions.entry((change.kind, change.name.clone())).or_insert(merged.len());
+            match merged.get_mut(position) {
+                Some(earlier) if is_metadata => earlier.diff.extend(change.diff),
+                _ => merged.push(change),
+            }
+        }
+    }
+    merged
 }
 
 /// Waits briefly for the `online` groups to commit their changes, and marks the rest as pending.
@@ -151,8 +164,9 @@ impl ScopedApi {
             connected = store.agents().connected_to_any_gateway().await?;
         }
         let (rules, agents) = (store.groups().list_service_accounts().await?, self.store.agents().await?);
-        let mut groups = Vec::new();
-        for record in self.store.groups().await? {
+        let (records, mut groups) = (self.store.groups().await?, Vec::new());
+        let resource_metadata = self.store.resource_metadata(&records).await?;
+        for record in records {
             // Parsing every group's config takes long enough to stall the sessions on this thread.
             tokio::task::yield_now().await;
             // The stored view counts too. Otherwise, a plan would not show what `prune` deletes later.
@@ -181,7 +195,7 @@ impl ScopedApi {
             });
         }
         let (customers, callers) = (self.store.customers().await?, self.store.callers().await?);
-        Ok(CurrentState { customers, groups, callers, users: self.store.users().await? })
+        Ok(CurrentState { customers, groups, callers, users: self.store.users().await?, resource_metadata })
     }
 
     fn plan_document(
@@ -222,8 +236,12 @@ impl ScopedApi {
 
     async fn carry_out(&self, actor: &Actor, Step { operation, changes }: &mut Step) -> Result<(), Problem> {
         let scope = match &*operation {
-            Operation::CreateCustomer(_) | Operation::DeleteCustomer(_) => Scope::All,
+            Operation::CreateCustomer(_) | Operation::UpdateCustomer(..) | Operation::DeleteCustomer(_) => {
+                Scope::All
+            }
             Operation::CreateGroup(group)
+            | Operation::UpdateGroup(group, _)
+            | Operation::UpdateResourceMetadata(group, _)
             | Operation::SetServiceAccounts(group, _)
             | Operation::SetConfig { group, .. }
             | Operation::DeleteGroup(group) => Scope::from(group),
@@ -238,6 +256,19 @@ impl ScopedApi {
             Operation::CreateGroup(group) => {
                 store.groups().create(group).await?;
                 self.context.registry.set_group_record(group);
+            }
+            Operation::UpdateCustomer(customer, update) => {
+                drop(store.customers().update(customer.id, update).await?)
+            }
+            Operation::UpdateGroup(group, update) => {
+                store.groups().update(group.id, update, Some(group.expected_agents)).await?;
+                self.context.registry.set_group_record(group);
+            }
+            Operation::UpdateResourceMetadata(group, updates) => {
+                for (name, update) in updates {
+                    // The plan has checked that whoever has the external ID now is giving it up.
+                    store.resource_metadata().update(group.id, name, update, |_| false).await?;
+                }
             }
             Operation::SetServiceAccounts(group, rules) => {
                 store
@@ -273,7 +304,11 @@ impl ScopedApi {
         }
         for change in &*changes {
             for (sign, value) in change.diff.iter().filter_map(|line| line.split_once(' ')) {
-                self.audit.record_line(format!("{sign} {} {} {value}", change.kind, change.name));
+                self.audit.record_line(format!(
+                    "{sign} {} {} {value}",
+                    change.kind().json_name(),
+                    change.name
+                ));
             }
         }
         Ok(())

@@ -6,11 +6,14 @@ use warren_api::{
     time,
     v1::{
         CreateCustomerRequest, Customer, DeleteCustomerRequest, DeleteCustomerResponse, GetCustomerRequest,
-        ListCustomersRequest, ListCustomersResponse, customers_server::Customers,
+        ListCustomersRequest, ListCustomersResponse, UpdateCustomerRequest, customers_server::Customers,
     },
 };
-use warren_core::id::CustomerId;
-use warren_store::{CustomerRecord, GroupRecord, Scope, clock::now_s};
+use warren_core::{
+    id::CustomerId,
+    metadata::{Metadata, MetadataFilter, MetadataUpdate},
+};
+use warren_store::{CustomerRecord, GroupRecord, Scope, Updated, clock::now_s};
 
 use super::{AdminServices, RpcResult};
 use crate::{
@@ -24,10 +27,14 @@ impl Customers for AdminServices {
     async fn create(&self, request: Request<CreateCustomerRequest>) -> RpcResult<Customer> {
         let apply = |api: ScopedApi, _, params: CreateCustomerRequest| async move {
             let id = CustomerId::from_random(rand::rng().random());
-            let customer =
-                CustomerRecord { id, name: validate::parse_field("name", &params.name)?, created_s: now_s() };
+            let name = validate::parse_field("name", &params.name)?;
+            let metadata =
+                MetadataUpdate::new(Some(&params.display_name), Some(&params.external_id), &params.labels)
+                    .to_metadata()?;
+            let customer = CustomerRecord { metadata, ..CustomerRecord::new(id, name, now_s()) };
             api.store.checked_for_scope(&Scope::All)?.customers().create(&customer).await?;
             api.audit.record_new_value(format_args!("customer {}", customer.id));
+            api.audit.record_lines(Metadata::default().diff(&customer.metadata));
             Ok(customer_to_proto(customer, &[]))
         };
         self.run_audited_change(request, "customers.create", apply, |params| params.name.clone()).await
@@ -37,7 +44,11 @@ impl Customers for AdminServices {
         let api = self.scoped_api(&request)?;
         let groups = api.store.groups().await.map_err(Problem::from)?;
         let mut customers = api.store.customers().await.map_err(Problem::from)?;
-        let (params, total) = (request.get_ref(), pagination::count_u32(&customers));
+        let params = request.get_ref();
+        let filter = MetadataFilter::parse(&params.search, &params.external_id, &params.labels)
+            .map_err(Problem::from)?;
+        customers.retain(|customer| filter.matches(customer.name.as_str(), &customer.metadata));
+        let total = pagination::count_u32(&customers);
         let next = pagination::paginate(&mut customers, params.page_size, &params.page_token, |customer| {
             customer.name.to_string()
         })?;
@@ -50,6 +61,22 @@ impl Customers for AdminServices {
         let customer = api.find_customer(&request.into_inner().customer).await?;
         let groups = api.store.groups().await.map_err(Problem::from)?;
         Ok(Response::new(customer_to_proto(customer, &groups)))
+    }
+
+    async fn update(&self, request: Request<UpdateCustomerRequest>) -> RpcResult<Customer> {
+        let apply = |api: ScopedApi, _, params: UpdateCustomerRequest| async move {
+            let (id, groups) = (api.find_customer(&params.customer).await?.id, api.store.groups().await?);
+            let update = MetadataUpdate::new(
+                params.display_name.as_deref(),
+                params.external_id.as_deref(),
+                &params.labels,
+            );
+            let Updated { old, new } =
+                api.store.checked_for_scope(&Scope::All)?.customers().update(id, &update).await?;
+            api.audit.record_lines(old.metadata.diff(&new.metadata));
+            Ok(customer_to_proto(new, &groups))
+        };
+        self.run_audited_change(request, "customers.update", apply, |params| params.customer.clone()).await
     }
 
     async fn delete(&self, request: Request<DeleteCustomerRequest>) -> RpcResult<DeleteCustomerResponse> {
@@ -70,5 +97,8 @@ fn customer_to_proto(customer: CustomerRecord, groups: &[GroupRecord]) -> Custom
         name: customer.name.to_string(),
         create_time: time::from_seconds(customer.created_s),
         groups: owned.map(|group| group.name.to_string()).collect(),
+        display_name: customer.metadata.display_name,
+        external_id: customer.metadata.external_id,
+        labels: customer.metadata.labels.into_iter().collect(),
     }
 }

@@ -5,10 +5,14 @@ use tonic::{Code, Request, Response};
 use warren_api::v1::{
     CreateGroupRequest, DeleteGroupRequest, DeleteGroupResponse, GetGroupRequest, GetGroupStatusRequest,
     Group, GroupStatus, ListGroupsRequest, ListGroupsResponse, RecoverGroupRequest, RecoverGroupResponse,
-    groups_server::Groups,
+    UpdateGroupRequest, groups_server::Groups,
 };
-use warren_core::id::GroupId;
-use warren_store::{GroupRecord, Scope, clock::now_s};
+use warren_core::{
+    id::GroupId,
+    metadata::{Metadata, MetadataUpdate},
+    status::MAX_EXPECTED_AGENTS,
+};
+use warren_store::{GroupRecord, Scope, Updated, clock::now_s};
 use warren_tunnel::CloseReason;
 
 use super::{AdminServices, RpcResult, resources};
@@ -24,10 +28,6 @@ mod recover;
 
 use list::GroupSummary;
 
-/// The initial value of a group's token generation, a counter that is incremented to invalidate all of its
-/// registration tokens.
-pub(super) const FIRST_GENERATION: u32 = 1;
-
 #[tonic::async_trait]
 impl Groups for AdminServices {
     async fn create(&self, request: Request<CreateGroupRequest>) -> RpcResult<Group> {
@@ -38,16 +38,18 @@ impl Groups for AdminServices {
                 ("", _) => None,
                 (text, _) => Some(api.find_customer(text).await?.into()),
             };
-            let group = GroupRecord {
-                id: GroupId::from_random(rand::rng().random()),
-                name: validate::parse_field("name", &params.name)?,
-                customer,
-                created_s: now_s(),
-                generation: FIRST_GENERATION,
-            };
+            let (id, name) =
+                (GroupId::from_random(rand::rng().random()), validate::parse_field("name", &params.name)?);
+            let metadata =
+                MetadataUpdate::new(Some(&params.display_name), Some(&params.external_id), &params.labels)
+                    .to_metadata()?;
+            let expected_agents = check_expected_agents(params.expected_agents)?;
+            let group =
+                GroupRecord { metadata, expected_agents, ..GroupRecord::new(id, name, customer, now_s()) };
             api.store.checked_for_group(&group)?.groups().create(&group).await?;
             api.audit.set_scope(Scope::from(&group));
             api.audit.record_new_value(format_args!("group {}", group.id));
+            api.audit.record_lines(diff_settings(None, &group));
             api.context.registry.set_group_record(&group);
             Ok(group_to_proto(&api.build_overview(group, Vec::new())))
         };
@@ -65,6 +67,24 @@ impl Groups for AdminServices {
         Ok(Response::new(group_to_proto(&api.load_overview(group).await?)))
     }
 
+    async fn update(&self, request: Request<UpdateGroupRequest>) -> RpcResult<Group> {
+        let apply = |api: ScopedApi, _, params: UpdateGroupRequest| async move {
+            let expected_agents = params.expected_agents.map(check_expected_agents).transpose()?;
+            let group = api.find_group(&params.group).await?;
+            let update = MetadataUpdate::new(
+                params.display_name.as_deref(),
+                params.external_id.as_deref(),
+                &params.labels,
+            );
+            let store = api.store.checked_for_group(&group)?;
+            let agents = store.agents().list_in_group(group.id).await?;
+            let Updated { old, new } = store.groups().update(group.id, &update, expected_agents).await?;
+            api.audit.record_lines(diff_settings(Some(&old), &new));
+            Ok(group_to_proto(&api.build_overview(new, agents)))
+        };
+        self.run_audited_change(request, "groups.update", apply, |params| params.group.clone()).await
+    }
+
     async fn delete(&self, request: Request<DeleteGroupRequest>) -> RpcResult<DeleteGroupResponse> {
         let apply = |api: ScopedApi, _, params| async move { api.delete_group(params).await };
         self.run_audited_change(request, "groups.delete", apply, |params| params.group.clone()).await
@@ -76,8 +96,20 @@ impl Groups for AdminServices {
         let views = api.config_snapshots(std::slice::from_ref(&group)).await?;
         let overview = api.load_overview(group).await?;
         let resources = views.values().flat_map(|view| view.resources.iter());
-        let resources =
-            resources.map(|(name, resource)| resources::resource_to_proto(&api, &overview, name, resource));
+        let metadata = api
+            .store
+            .resource_metadata(std::slice::from_ref(&overview.group))
+            .await
+            .map_err(Problem::from)?;
+        let resources = resources.map(|(name, resource)| {
+            resources::resource_to_proto(
+                &api,
+                &overview,
+                name,
+                resource,
+                metadata.get(overview.group.id, name),
+            )
+        });
         let mut status = overview.to_group_status(resources.collect());
         for (agent, stats) in api.context.registry.tcp_stats(overview.group.id) {
             let id = agent.to_string();
@@ -128,6 +160,25 @@ impl ScopedApi {
         self.context.ingress.close_group(group.id).await;
         Ok(DeleteGroupResponse {})
     }
+}
+
+fn check_expected_agents(count: u32) -> Result<u32, Problem> {
+    if count > MAX_EXPECTED_AGENTS {
+        return Err(Problem::invalid_field(
+            "expected_agents",
+            format!("must be at most {MAX_EXPECTED_AGENTS}"),
+        ));
+    }
+    Ok(count)
+}
+
+/// Describes the changes to a group's metadata and expected size. `old` is `None` for a new group.
+pub(super) fn diff_settings(old: Option<&GroupRecord>, new: &GroupRecord) -> Vec<String> {
+    let mut lines = old.map_or(&Metadata::default(), |old| &old.metadata).diff(&new.metadata);
+    let (old, new) = (old.map_or(0, |old| old.expected_agents), new.expected_agents);
+    let counts = [('-', old), ('+', new)].into_iter().filter(|(_, count)| old != new && *count > 0);
+    lines.extend(counts.map(|(sign, count)| format!("{sign} expected_agents {count}")));
+    lines
 }
 
 fn group_to_proto(overview: &GroupOverview) -> Group {

@@ -19,6 +19,7 @@ use warren_core::{
     config::{Resource, spec::ResourceSpec},
     id::{AgentId, Name},
     message_formatting::redact_address,
+    metadata::{Metadata, MetadataFilter, MetadataUpdate},
     state::HealthState,
 };
 use warren_store::GroupRecord;
@@ -63,7 +64,9 @@ impl Resources for AdminServices {
     async fn list(&self, request: Request<ListResourcesRequest>) -> RpcResult<ListResourcesResponse> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
-        let groups = match params.group.as_str() {
+        let filter = MetadataFilter::parse(&params.search, &params.external_id, &params.labels)
+            .map_err(Problem::from)?;
+        let mut groups = match params.group.as_str() {
             "" => api.store.groups().await.map_err(Problem::from)?,
             text => {
                 let group = api.find_group(text).await?;
@@ -71,12 +74,14 @@ impl Resources for AdminServices {
                 vec![group]
             }
         };
+        api.retain_customer_groups(&mut groups, &params.customer).await?;
         let views = api.config_snapshots(&groups).await?;
+        let metadata = api.store.resource_metadata(&groups).await.map_err(Problem::from)?;
         let matching = groups.iter().flat_map(|group| {
             let view = views.get(&group.id).into_iter();
             let names = view.flat_map(|view| view.resources.keys());
             names
-                .filter(|name| name.as_str().contains(&params.search))
+                .filter(|name| filter.matches(name.as_str(), metadata.get(group.id, name)))
                 .map(move |name| (group.id, group.label(), name))
         });
         let mut matching: Vec<_> = matching.collect();
@@ -91,7 +96,13 @@ impl Resources for AdminServices {
         let overview: BTreeMap<_, _> = overview.map(|overview| (overview.group.id, overview)).collect();
         let resources = matching.iter().filter_map(|(group, _, name)| {
             let overview = overview.get(group)?;
-            Some(resource_to_proto(&api, overview, name, views.get(group)?.resources.get(*name)?))
+            Some(resource_to_proto(
+                &api,
+                overview,
+                name,
+                views.get(group)?.resources.get(*name)?,
+                metadata.get(*group, name),
+            ))
         });
         Ok(Response::new(ListResourcesResponse {
             resources: resources.collect(),
@@ -148,9 +159,22 @@ impl ScopedApi {
         let name: Name = validate::parse_field("name", &request.name)?;
         let settings = validate_spec(request.to_spec()?)?;
         if self.config_snapshot(&group).await.is_ok_and(|view| view.resources.contains_key(&name)) {
-            let message = format!("resource `{name}` already exists");
-            return Err(Problem::new(Code::AlreadyExists, "resource_exists", message));
+            return Err(Problem::resource_exists(name.as_str()));
         }
+        let metadata =
+            MetadataUpdate::new(Some(&request.display_name), Some(&request.external_id), &request.labels)
+                .to_metadata()?;
+        // An earlier resource of this name may have left its metadata behind.
+        let stale =
+            self.store.resource_metadata(std::slice::from_ref(&group)).await?.get(group.id, &name).clone();
+        let update = (stale != metadata).then(|| stale.update_to(&metadata));
+        if let Some(update) = &update {
+            self.check_resource_metadata(&group, &name, update).await?;
+        }
+        let save_metadata = async {
+            let Some(update) = &update else { return Ok(()) };
+            self.update_resource_metadata(&group, &name, update).await.map_err(Problem::after_possible_change)
+        };
         let listen = Some(&*request.listen)
             .filter(|listen| !listen.is_empty())
             .map(|listen| self.expand_listen_address(listen));
@@ -164,6 +188,7 @@ impl ScopedApi {
                     if problem.maybe_applied {
                         // If the change is never applied, the port is released like that of a deleted resource.
                         reservation.commit().await?;
+                        save_metadata.await?;
                     } else {
                         reservation.release().await;
                     }
@@ -172,8 +197,9 @@ impl ScopedApi {
             };
         let address = reservation.commit().await?;
         self.audit.record_new_value(format_args!("listen {address}"));
+        save_metadata.await?;
         let resource = SnapshotResource { resource: settings, revision };
-        let described = self.describe_after_first_probe(group, &name, &resource).await?;
+        let described = self.describe_after_first_probe(group, &name, &resource, &metadata).await?;
         Ok(ResourceView { listen: address.to_string(), ..described })
     }
 
@@ -183,11 +209,12 @@ impl ScopedApi {
         group: GroupRecord,
         name: &Name,
         resource: &SnapshotResource,
+        metadata: &Metadata,
     ) -> Result<ResourceView, Problem> {
         let deadline = Instant::now() + FIRST_PROBE_TIMEOUT;
         let mut overview = self.load_overview(group).await?;
         loop {
-            let described = resource_to_proto(self, &overview, name, resource);
+            let described = resource_to_proto(self, &overview, name, resource, metadata);
             if described.pending_agents == 0 || Instant::now() >= deadline {
                 return Ok(described);
             }
@@ -206,6 +233,15 @@ impl ScopedApi {
         let name: Name = validate::parse_field("name", &request.name)?;
         let group = self.find_group(&request.group).await?;
         let unknown = || Problem::not_found("resource", name.as_str());
+        let metadata = Some(MetadataUpdate::new(
+            request.display_name.as_deref(),
+            request.external_id.as_deref(),
+            &request.labels,
+        ))
+        .filter(|update| *update != MetadataUpdate::default());
+        if let Some(update) = &metadata {
+            self.check_resource_metadata(&group, &name, update).await?;
+        }
         let port = match request.listen.as_deref().filter(|listen| !listen.is_empty()) {
             Some(listen) if self.config_snapshot(&group).await?.resources.contains_key(&name) => {
                 self.prebind_port(&group, actor, &name, &self.expand_listen_address(listen))?
@@ -233,7 +269,7 @@ impl ScopedApi {
             }
             let expected = request.expected_revision.unwrap_or(view.revision);
             if resource == *current && expected == view.revision {
-                // Only the port changes.
+                // Only the port or the metadata changes.
                 break;
             }
             let change = Change::Put(convert::resource(&name, &resource, 0));
@@ -252,6 +288,9 @@ impl ScopedApi {
         if let Some(port) = port {
             self.commit_prepared_port(&group, actor, port).await?;
         }
+        if let Some(update) = &metadata {
+            self.update_resource_metadata(&group, &name, update).await?;
+        }
         self.describe_resource(group, name.as_str()).await
     }
 
@@ -260,8 +299,9 @@ impl ScopedApi {
         let view = self.config_snapshot(&group).await?;
         let resource =
             view.resources.get(&name).ok_or_else(|| Problem::not_found("resource", name.as_str()))?;
+        let metadata = self.store.resource_metadata(std::slice::from_ref(&group)).await?;
         let overview = self.load_overview(group).await?;
-        Ok(resource_to_proto(self, &overview, &name, resource))
+        Ok(resource_to_proto(self, &overview, &name, resource, metadata.get(overview.group.id, &name)))
     }
 }
 
@@ -282,6 +322,7 @@ pub(crate) fn resource_to_proto(
     overview: &GroupOverview,
     name: &Name,
     resource: &SnapshotResource,
+    metadata: &Metadata,
 ) -> ResourceView {
     let members = overview.snapshot().map(|view| view.selected_agents(name, &resource.resource));
     let members = members.unwrap_or_default();
@@ -299,6 +340,9 @@ pub(crate) fn resource_to_proto(
     let view = ResourceView {
         name: name.to_string(),
         group: overview.group.label(),
+        display_name: metadata.display_name.clone(),
+        external_id: metadata.external_id.clone(),
+        labels: metadata.labels.clone().into_iter().collect(),
         listen: listen.map(|listen| listen.to_string()).unwrap_or_default(),
         auth: convert::auth(&resource.resource).into(),
         revision: resource.revision,

@@ -13,7 +13,7 @@ use warren_api::{
         tokens_server::Tokens,
     },
 };
-use warren_core::{id::TokenId, message_formatting::error_chain};
+use warren_core::{id::TokenId, message_formatting::error_chain, metadata::MetadataUpdate};
 use warren_identity::TokenClaims;
 use warren_proxy::replacement::are_members_offline;
 use warren_store::{
@@ -26,6 +26,7 @@ use crate::{
     api::{ScopedApi, pagination, revoke_issued_credentials::creator_name},
     auth::Actor,
     error::Problem,
+    install_commands::{InstallRequest, build_install_commands},
     validate,
 };
 
@@ -94,6 +95,13 @@ impl ScopedApi {
             None | Some(0) => self.context.config.token_lifetime,
             Some(seconds) => Duration::from_secs(seconds),
         };
+        let agent_metadata = MetadataUpdate::new(
+            Some(&request.agent_display_name),
+            Some(&request.agent_external_id),
+            &request.agent_labels,
+        )
+        .to_metadata()
+        .map_err(|error| Problem::invalid_field(&format!("agent_{}", error.field), error.message))?;
         let store = self.store.checked_for_group(&group)?;
         let members_offline = are_members_offline(&self.context.registry, store, group.id).await?;
         let now_s = now_s();
@@ -112,6 +120,7 @@ impl ScopedApi {
             allow_relay: request.allow_relay,
             members_offline,
             creator: Some(Creator::from(&actor.0)),
+            agent_metadata,
         };
         let claims = TokenClaims {
             id: record.id,
@@ -138,7 +147,10 @@ impl ScopedApi {
             if record.ephemeral { ", ephemeral" } else { "" },
             if record.allow_relay { ", relay allowed" } else { "" },
         ));
-        Ok(CreateTokenResponse { info: Some(token_to_proto(&record, &group, now_s)), token })
+        let (expected_agents, has_site_key) = (group.expected_agents, request.site_key_placeholder);
+        let install = InstallRequest { token: &token, record: &record, expected_agents, has_site_key };
+        let install = Some(build_install_commands(&self.context.config, &install));
+        Ok(CreateTokenResponse { info: Some(token_to_proto(&record, &group, now_s)), token, install })
     }
 }
 

@@ -3,7 +3,9 @@
 use serde_json::{Value, json};
 use warren_core::{
     config::MAX_TARGETS,
+    metadata::{LABEL_KEY_PATTERN, MAX_DISPLAY_NAME_CHARS, MAX_LABELS, MAX_VALUE_CHARS},
     state::{MAX_TIER, MAX_WEIGHT},
+    status::MAX_EXPECTED_AGENTS,
 };
 
 use crate::grpc::{callers, resources};
@@ -21,6 +23,18 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
     match (service, field) {
         ("Resources" | "Secrets", "name") => json!({ "pattern": NAME_PATTERN }),
         (_, "name") if method.ends_with("/Create") => json!({ "pattern": NAME_PATTERN }),
+        (_, "labels") if method.ends_with("/List") => json!({
+            "maxItems": MAX_LABELS,
+            "items": { "type": "string", "pattern": LABEL_KEY_PATTERN.replace('$', "(=.*)?$") },
+        }),
+        (_, "labels" | "agent_labels") => json!({
+            "propertyNames": { "pattern": LABEL_KEY_PATTERN },
+            "additionalProperties": text_schema(MAX_VALUE_CHARS),
+        }),
+        (_, "external_id") if method.ends_with("/List") => json!({}),
+        (_, "external_id" | "agent_external_id") => text_schema(MAX_VALUE_CHARS),
+        (_, "display_name" | "agent_display_name") => text_schema(MAX_DISPLAY_NAME_CHARS),
+        ("Groups", "expected_agents") => json!({ "maximum": MAX_EXPECTED_AGENTS }),
         ("Resources", "target") => json!({ "format": "target" }),
         ("Resources", "description") => json!({ "maxLength": resources::MAX_DESCRIPTION_BYTES }),
         ("Resources", "fallback_targets") => json!({
@@ -46,4 +60,10 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
         ("Secrets", "sealed_value") => json!({ "format": "sealed" }),
         _ => json!({}),
     }
+}
+
+/// The schema of a string without control characters.
+fn text_schema(max_chars: usize) -> Value {
+    let pattern = r"^[^\u0000-\u001f\u007f-\u009f\u2028-\u202e\u2066-\u2069]*$";
+    json!({ "type": "string", "maxLength": max_chars, "pattern": pattern })
 }

@@ -60,6 +60,10 @@ fn check_field(field: &FieldDescriptor, value: &mut Value, path: &str) -> Result
     match value {
         // In a JSON merge patch, null deletes a value. Here it would silently change nothing.
         Value::Null => Err(Problem::invalid_field(path, "must not be null; omit the field instead")),
+        // Every map in the API has string values, which a test checks.
+        Value::Object(entries) if field.is_map() => entries
+            .iter_mut()
+            .try_for_each(|(key, value)| check_value(&Kind::String, value, &format!("{path}.{key}"))),
         Value::Array(items) if field.is_list() => {
             let mut items = items.iter_mut().enumerate();
             items.try_for_each(|(index, item)| check_value(&field.kind(), item, &format!("{path}[{index}]")))
@@ -174,8 +178,8 @@ pub(crate) fn encode_response(message: &DynamicMessage) -> Result<Vec<u8>, serde
         .use_proto_field_name(true)
         .stringify_64_bit_integers(false)
         .skip_default_fields(false);
-    // Without enums to shorten, serialize directly. This saves building a tree for long lists.
-    if !has_enum(&message.descriptor()) {
+    // Without enums to shorten or maps to sort, serialize directly. This saves building a tree for long lists.
+    if !has_enum_or_map(&message.descriptor()) {
         let mut text = serde_json::Serializer::new(Vec::new());
         message.serialize_with_options(&mut text, &options)?;
         return Ok(text.into_inner());
@@ -185,11 +189,13 @@ pub(crate) fn encode_response(message: &DynamicMessage) -> Result<Vec<u8>, serde
     serde_json::to_vec(&value)
 }
 
-/// Whether a message contains an enum at any depth. No API message is recursive.
-fn has_enum(kind: &MessageDescriptor) -> bool {
+/// Whether a message contains an enum or a map at any depth. No API message is recursive.
+///
+/// A map's entries are in random order, which would make an event stream report changes that did not happen.
+fn has_enum_or_map(kind: &MessageDescriptor) -> bool {
     kind.fields().any(|field| match field.kind() {
         Kind::Enum(_) => true,
-        Kind::Message(inner) => has_enum(&inner),
+        Kind::Message(inner) => field.is_map() || has_enum_or_map(&inner),
         _ => false,
     })
 }
@@ -201,7 +207,7 @@ fn shorten_enums(value: &mut Value, kind: &Kind) {
         (Kind::Enum(kind), Value::String(name)) => *name = json_name(kind.name(), name),
         (Kind::Message(kind), Value::Object(fields)) => {
             for (name, value) in fields {
-                if let Some(field) = kind.get_field_by_name(name) {
+                if let Some(field) = kind.get_field_by_name(name).filter(|field| !field.is_map()) {
                     shorten_enums(value, &field.kind());
                 }
             }

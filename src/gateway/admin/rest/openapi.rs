@@ -17,6 +17,17 @@ const DESCRIPTION: &str = "The Warren admin API. Authenticate with the header `A
     Timestamps are RFC 3339 strings, and are omitted when they are not set. Durations are strings that give a number of \
     seconds, such as `900s`. Errors are returned as problem details (RFC 9457).";
 
+/// The nested objects that a response always has, which proto3 cannot express. Generated clients would
+/// otherwise make their users check each for absence.
+const ALWAYS_SET: [(&str, &[&str]); 6] = [
+    ("CallerToken", &["caller"]),
+    ("CreateTokenResponse", &["info", "install"]),
+    ("CreateUserResponse", &["user"]),
+    ("InstallCommands", &["linux", "docker", "helm", "windows"]),
+    ("RenewUserResponse", &["user"]),
+    ("WhoamiResponse", &["user"]),
+];
+
 type Schemas = BTreeMap<String, Value>;
 
 pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
@@ -177,7 +188,7 @@ fn constrained_schema(op: &RestOperation, field: &FieldDescriptor) -> Value {
 fn define_schemas(kind: &Kind, is_request: bool, schemas: &mut Schemas) {
     match kind {
         Kind::Enum(kind) => drop(schemas.insert(kind.name().to_owned(), enum_schema(kind))),
-        Kind::Message(kind) if ![TIMESTAMP, DURATION].contains(&kind.full_name()) => {
+        Kind::Message(kind) if !kind.is_map_entry() && ![TIMESTAMP, DURATION].contains(&kind.full_name()) => {
             schemas.entry(schema_name(kind).to_owned()).or_insert_with(|| message_schema(kind, is_request));
             kind.fields().for_each(|field| define_schemas(&field.kind(), is_request, schemas));
         }
@@ -205,7 +216,11 @@ fn message_schema(kind: &MessageDescriptor, is_request: bool) -> Value {
         schema["additionalProperties"] = false.into();
     } else {
         // Responses always include the fields that cannot be unset.
-        let required = kind.fields().filter(|field| !field.supports_presence());
+        let always_set =
+            ALWAYS_SET.iter().find(|(message, _)| *message == kind.name()).map(|(_, fields)| *fields);
+        let required = kind.fields().filter(|field| {
+            !field.supports_presence() || always_set.unwrap_or_default().contains(&field.name())
+        });
         schema["required"] = required.map(|field| field.name().to_owned()).collect();
     }
     with_description(schema, leading_comment(&kind.parent_file(), kind.path()))
@@ -242,6 +257,9 @@ fn field_schema(field: &FieldDescriptor) -> Value {
         Kind::Double | Kind::Float => json!({ "type": "number" }),
         Kind::Uint32 => json!({ "type": "integer", "minimum": 0, "maximum": u32::MAX }),
         Kind::Enum(kind) => schema_ref(kind.name()),
+        Kind::Message(_) if field.is_map() => {
+            json!({ "type": "object", "additionalProperties": { "type": "string" } })
+        }
         Kind::Message(kind) => match kind.full_name() {
             TIMESTAMP => json!({ "type": "string", "format": "date-time" }),
             // The format `duration` would mean ISO 8601.
@@ -350,6 +368,21 @@ mod tests {
             watch["summary"].is_string()
                 && watch["responses"]["200"]["content"]["text/event-stream"]["example"].is_string()
         );
+    }
+
+    #[test]
+    fn schemas_have_plain_maps_and_require_the_objects_that_are_always_set() {
+        let document = build_document(&operations::list_all());
+        let schemas = &document["components"]["schemas"];
+        assert_eq!(
+            schemas["Group"]["properties"]["labels"]["additionalProperties"],
+            json!({ "type": "string" })
+        );
+        assert!(schemas["LabelsEntry"].is_null());
+        for (message, fields) in ALWAYS_SET {
+            let required = schemas[message.trim_end_matches("Response")]["required"].as_array().unwrap();
+            assert!(fields.iter().all(|field| required.contains(&json!(field))), "{message}");
+        }
     }
 
     #[test]

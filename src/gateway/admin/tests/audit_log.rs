@@ -135,7 +135,11 @@ async fn customer_sees_own_entries_without_addresses_of_outside_users() {
     let gateway = TestGateway::new().await;
     let admin = gateway.admin();
     for name in ["acme", "zulu"] {
-        admin.customers().create(CreateCustomerRequest { name: name.into() }).await.unwrap();
+        admin
+            .customers()
+            .create(CreateCustomerRequest { name: name.into(), ..Default::default() })
+            .await
+            .unwrap();
         add_group(&admin, "site", name).await;
     }
     let request = CreateUserRequest {

@@ -181,7 +181,8 @@ impl TestGateway {
 
     /// Like [`Self::start_site`], with an existing customer and a given agent name.
     pub(crate) async fn start_customer_site(&self, customer: &str, group: &str, agent: &str) -> FakeSite {
-        let request = CreateGroupRequest { name: group.into(), customer: customer.into() };
+        let request =
+            CreateGroupRequest { name: group.into(), customer: customer.into(), ..Default::default() };
         let id = self.admin().groups().create(request).await.unwrap().into_inner().id;
         let token = self.create_registration_token(&id, 1).await;
         let key = PrivateKey::generate().unwrap();

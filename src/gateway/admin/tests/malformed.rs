@@ -61,7 +61,11 @@ fn value_cases(kind: &Kind, path: &str) -> Vec<InvalidInput> {
 }
 
 fn field_cases(field: &FieldDescriptor, path: &str) -> Vec<InvalidInput> {
-    assert!(!field.is_map(), "{path}: the request reader does not support maps");
+    if let (true, Kind::Message(entry)) = (field.is_map(), field.kind()) {
+        assert_eq!(entry.map_entry_value_field().kind(), Kind::String, "{path}: unsupported map");
+        let entry = case(json!({ "a": 1 }), &format!("{path}.a"), "expected a string");
+        return vec![entry, case(json!(["a=b"]), path, "expected an object")];
+    }
     if !field.is_list() {
         return value_cases(&field.kind(), path);
     }
@@ -149,7 +153,9 @@ async fn error_names_each_invalid_parameter() {
                     assert_rejected(&gateway, &format!("{request}?{query}"), Value::Null, field, text).await;
                 };
                 rejects(format!("{name}x=1"), &format!("{name}x"), &format!("did you mean `{name}`?")).await;
-                rejects(format!("{name}=1&{name}=1"), name, "must not be repeated").await;
+                if !field.is_list() {
+                    rejects(format!("{name}=1&{name}=1"), name, "must not be repeated").await;
+                }
                 // Every query value is a valid string.
                 for InvalidInput { value, text, .. } in
                     field_cases(&field, name).into_iter().filter(|_| field.kind() != Kind::String)
@@ -170,6 +176,16 @@ async fn error_names_field_that_service_rejects() {
     for (request, body, field, text) in [
         ("POST /v1/customers", json!({ "name": "Acme Inc" }), "name", ""),
         ("POST /v1/groups", json!({ "name": "" }), "name", ""),
+        ("POST /v1/customers", json!({ "name": "a", "display_name": "a\nb" }), "display_name", "control"),
+        ("PATCH /v1/groups/site", json!({ "labels": { "a b": "c" } }), "labels", "a key must be"),
+        ("PATCH /v1/groups/site", json!({ "expected_agents": 1001 }), "expected_agents", "at most 1000"),
+        (
+            "POST /v1/tokens",
+            json!({ "group": "site", "agent_labels": { "a": "\0" } }),
+            "agent_labels.a",
+            "control",
+        ),
+        ("GET /v1/agents?labels=a&labels=%3Db", Value::Null, "labels[1]", "a key must be"),
         ("POST /v1/tokens", json!({ "group": "" }), "group", "required"),
         ("POST /v1/tokens", json!({ "group": "site", "ttl": "31536001s" }), "ttl", "365 days"),
         ("POST /v1/users", json!({ "name": "a", "role": "unspecified" }), "role", "viewer, operator, admin"),

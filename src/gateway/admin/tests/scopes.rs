@@ -146,16 +146,26 @@ fn nonexistent_names(names: &TenantNames) -> TenantNames {
 /// Builds a request for `method` that refers to the records in `names`.
 fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
     let TenantNames { customer, group, agent, resource, token, user, caller, session } = names.clone();
+    let display_name = Some("Changed".to_owned());
     match method {
         // A name that is not in use.
-        "Customers/Create" => CreateCustomerRequest { name: format!("{customer}-2") }.encode_to_vec(),
+        "Customers/Create" => {
+            CreateCustomerRequest { name: format!("{customer}-2"), ..Default::default() }.encode_to_vec()
+        }
         "Customers/List" => ListCustomersRequest::default().encode_to_vec(),
         "Customers/Get" => GetCustomerRequest { customer }.encode_to_vec(),
-        "Customers/Delete" => DeleteCustomerRequest { customer }.encode_to_vec(),
-        "Groups/Create" => {
-            CreateGroupRequest { name: "second".into(), customer: non_empty_or(customer, "-") }
-                .encode_to_vec()
+        "Customers/Update" => {
+            UpdateCustomerRequest { customer, display_name, ..Default::default() }.encode_to_vec()
         }
+        "Groups/Update" => UpdateGroupRequest { group, display_name, ..Default::default() }.encode_to_vec(),
+        "Agents/Update" => UpdateAgentRequest { agent, display_name, ..Default::default() }.encode_to_vec(),
+        "Customers/Delete" => DeleteCustomerRequest { customer }.encode_to_vec(),
+        "Groups/Create" => CreateGroupRequest {
+            name: "second".into(),
+            customer: non_empty_or(customer, "-"),
+            ..Default::default()
+        }
+        .encode_to_vec(),
         "Groups/List" => ListGroupsRequest { customer, ..Default::default() }.encode_to_vec(),
         "Groups/Get" => GetGroupRequest { group }.encode_to_vec(),
         "Groups/Delete" => DeleteGroupRequest { group, force: true }.encode_to_vec(),
@@ -287,7 +297,12 @@ async fn assert_other_tenants_are_invisible(transport: Transport) {
     // A second gateway, which has no tunnels and forwards requests.
     let local = remote.start_peer().await;
     for customer in ["acme", "zulu"] {
-        remote.admin().customers().create(CreateCustomerRequest { name: customer.into() }).await.unwrap();
+        remote
+            .admin()
+            .customers()
+            .create(CreateCustomerRequest { name: customer.into(), ..Default::default() })
+            .await
+            .unwrap();
     }
     let _own = Tenant::new(&remote, "acme", "site").await;
     let (sibling, other_customer) =

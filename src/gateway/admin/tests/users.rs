@@ -37,7 +37,11 @@ async fn admin_manages_only_users_in_own_scope() {
     let gateway = TestGateway::new().await;
     let global_admin = gateway.admin();
     for customer in ["acme", "zulu"] {
-        global_admin.customers().create(CreateCustomerRequest { name: customer.into() }).await.unwrap();
+        global_admin
+            .customers()
+            .create(CreateCustomerRequest { name: customer.into(), ..Default::default() })
+            .await
+            .unwrap();
     }
     add_group(&global_admin, "site", "acme").await;
     create_user(&global_admin, admin_user_request("zoe", "zulu", "")).await.unwrap();

@@ -15,7 +15,7 @@ use warren_store::StoreLocation;
 
 use super::{
     AccessLogTarget, Alias, CertificateFiles, GatewayConfig, GatewayOverrides, OperatorKeySource, PublicUrl,
-    notify, oidc, values::ConfigValueError,
+    install, notify, oidc, values::ConfigValueError,
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -114,6 +114,7 @@ pub(super) fn parse_config(
     config.otlp =
         OtlpConfig::read(root.section("otlp"), &overrides.otlp, |path| text_file::read(path), check_roots);
     config.oidc = root.optional_section("oidc", oidc::parse_section);
+    config.install = install::parse_section(root.section("install"));
     parse_apply_section(root.section("apply"), &mut config, overrides);
     parse_kubernetes_section(root.section("kubernetes"), &mut config, overrides);
     root.finish();

@@ -20,6 +20,8 @@ pub enum ConfigValueError {
     Ports(String),
     #[error("invalid URL `{0}`: expected https://HOST or https://HOST:PORT")]
     Url(String),
+    #[error("invalid URL `{0}`: expected https://HOST[:PORT] or wss://HOST[:PORT]")]
+    AgentUrl(String),
     #[error("`{0}` is not a valid hostname or IP address")]
     Alias(String),
     #[error("expected `off`, `log` or a file path")]

@@ -283,8 +283,7 @@ async fn groups_of_one_customer_share_port_quota() {
     let groups = [test_group_id(), GroupId::from_random(2), GroupId::from_random(3)];
     for (number, id) in (1..).zip(groups) {
         let customer = Some(owner.clone()).filter(|_| number < 3);
-        let record =
-            GroupRecord { id, name: name(&format!("g{number}")), customer, created_s: 1, generation: 1 };
+        let record = GroupRecord::new(id, name(&format!("g{number}")), customer, 1);
         fixture.registry.set_group_record(&record);
     }
     let reserve = |group: usize, resource: usize| {

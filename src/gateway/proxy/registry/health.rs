@@ -61,6 +61,8 @@ pub struct GroupFacts {
     pub awaiting_approval: BTreeMap<AgentId, Name>,
     /// The agents that have been revoked.
     pub revoked: BTreeSet<AgentId>,
+    /// The number of agents that the group should have, or 0 if that is not set.
+    pub expected_agents: u32,
     /// The conditions that the gateway's tasks have raised.
     pub raised: ConditionsBySubject,
     /// Why each resource's port is not listening, on this gateway or a peer.
@@ -149,6 +151,8 @@ impl GroupFacts {
 #[derive(Debug, Clone)]
 pub struct HealthEvaluation {
     pub group: GroupAssessment,
+    /// The number of agents that the group should have, or 0 if that is not set.
+    pub expected_agents: u32,
     /// The conditions of the group as a whole.
     pub conditions: ConditionSet,
     /// The status of every agent that is a Raft member, connected or enrolled.
@@ -197,10 +201,12 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -
         single_agent_resources: resources.single_agent,
         unavailable_ports: resources.unavailable_ports,
         raised: facts.raised_for_group(view, seen),
+        expected_agents: facts.expected_agents,
     };
     let group = assess_group(&inputs);
     HealthEvaluation {
         group,
+        expected_agents: facts.expected_agents,
         conditions: group_conditions(&inputs, group),
         reachability: health.iter().map(|(id, (member, _))| (*id, member.reachability)).collect(),
         members: health.into_iter().map(|(id, (_, health))| (id, health)).collect(),

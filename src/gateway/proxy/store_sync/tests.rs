@@ -63,7 +63,7 @@ async fn unchanged_store_is_not_reloaded() {
     let (mut sync, registry, _ingress) = sync_fixture(open_test_store(&dir).await);
     sync.sync_once().await.unwrap();
     let unknown = GroupId::from_random(9);
-    let made = GroupRecord { id: unknown, name: name("new"), customer: None, created_s: 1, generation: 1 };
+    let made = GroupRecord::new(unknown, name("new"), None, 1);
     registry.set_group_record(&made);
     sync.sync_once().await.unwrap();
     assert!(registry.stored_group_ids().contains(&unknown));

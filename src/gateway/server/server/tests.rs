@@ -87,7 +87,8 @@ impl TestGateway {
             Ok(request)
         };
         let service = InterceptedService::new(channel.clone(), admin);
-        let create = v1::CreateGroupRequest { name: group.to_owned(), customer: String::new() };
+        let create =
+            v1::CreateGroupRequest { name: group.to_owned(), customer: String::new(), ..Default::default() };
         v1::groups_client::GroupsClient::new(service.clone()).create(create).await.unwrap();
         let request = v1::CreateTokenRequest { group: group.to_owned(), ..Default::default() };
         let token =

@@ -2,10 +2,14 @@
 
 use std::sync::Arc;
 
-use warren_core::id::{AgentId, GroupId, Name, TokenId};
+use warren_core::{
+    id::{AgentId, GroupId, Name, TokenId},
+    metadata::{Metadata, MetadataUpdate},
+};
 
+use super::metadata::{SET_METADATA, metadata_from_row};
 use crate::{
-    AgentHistory, AgentRecord, Result, Revocation,
+    AgentHistory, AgentRecord, Result, Revocation, Updated,
     db::{Database, DbRow, ListCache, Transaction, not_found, sql},
 };
 
@@ -112,7 +116,26 @@ impl AgentRepository<'_> {
         Ok(approved > 0)
     }
 
-    /// Sets an agent's display name.
+    /// Updates an agent's metadata.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent does not exist, the result is invalid, or the database operation fails.
+    pub async fn update_metadata(self, id: AgentId, update: &MetadataUpdate) -> Result<Updated<Metadata>> {
+        let op = "update an agent";
+        let mut tx = self.db.begin(op).await?;
+        let query = sql(op, "SELECT * FROM agents WHERE id = $1").bind(id);
+        let old =
+            query.fetch_optional(&mut tx, metadata_from_row).await?.ok_or_else(|| not_found("agent", id));
+        let checked = old.and_then(|old| Ok(Updated { new: old.updated(update)?, old }));
+        let (mut tx, Updated { old, new }) = tx.continue_if_ok(checked).await?;
+        let query = sql(op, format!("UPDATE agents SET {SET_METADATA} WHERE id = $4"));
+        query.bind_metadata(&new).bind(id).execute(&mut tx).await?;
+        tx.commit().await?;
+        Ok(Updated { old, new })
+    }
+
+    /// Sets the name that an agent reports.
     ///
     /// # Errors
     ///
@@ -238,6 +261,7 @@ fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
         ca_generation: row.number("confirmed_generation")?,
         ephemeral: row.number::<u32>("ephemeral")? > 0,
         allow_relay: row.number::<u32>("allow_relay")? > 0,
+        metadata: metadata_from_row(row)?,
         history: AgentHistory {
             key_hash: row.hash("key_hash")?.to_vec(),
             boot_id: row.number("boot_id")?,

@@ -1,10 +1,11 @@
 //! Customers, which own groups.
 
-use warren_core::id::CustomerId;
+use warren_core::{id::CustomerId, metadata::MetadataUpdate};
 
+use super::metadata::{SET_METADATA, ensure_external_id_is_free, metadata_from_row};
 use crate::{
-    CustomerRecord, Result, StoreError,
-    db::{Database, DbRow, SqlExecutor, map_unique_violation, not_found, sql},
+    CustomerRecord, Result, StoreError, Updated,
+    db::{Database, DbRow, SqlExecutor, Transaction, map_unique_violation, not_found, sql},
 };
 
 /// Repository returned by [`Store::customers`](crate::Store::customers).
@@ -18,16 +19,43 @@ impl CustomerRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError::AlreadyExists`] if the name is in use, or a database error.
+    /// Fails if the name or the external ID is in use, or the database operation fails.
     pub async fn create(self, customer: &CustomerRecord) -> Result<()> {
-        sql("create a customer", "INSERT INTO customers (id, name, created_s) VALUES ($1, $2, $3)")
+        let op = "create a customer";
+        let mut tx = self.db.begin(op).await?;
+        let checked = check_external_id(&mut tx, customer).await;
+        let (mut tx, ()) = tx.continue_if_ok(checked).await?;
+        let created = sql(op, "INSERT INTO customers (display_name, external_id, labels, id, name, created_s) VALUES ($1, $2, $3, $4, $5, $6)")
+            .bind_metadata(&customer.metadata)
             .bind(customer.id)
             .bind(&customer.name)
             .bind(customer.created_s)
-            .execute(self.db)
+            .execute(&mut tx)
             .await
-            .map(drop)
-            .map_err(|error| map_unique_violation(error, "customer", &customer.name))
+            .map_err(|error| map_unique_violation(error, "customer", &customer.name));
+        tx.continue_if_ok(created).await?.0.commit().await
+    }
+
+    /// Updates a customer's metadata.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the customer does not exist, the result is invalid, the external ID is in use, or the database
+    /// operation fails.
+    pub async fn update(self, id: CustomerId, update: &MetadataUpdate) -> Result<Updated<CustomerRecord>> {
+        let op = "update a customer";
+        let mut tx = self.db.begin(op).await?;
+        let checked = async {
+            let old = fetch(&mut tx, id).await?.ok_or_else(|| not_found("customer", id))?;
+            let new = CustomerRecord { metadata: old.metadata.updated(update)?, ..old.clone() };
+            check_external_id(&mut tx, &new).await.map(|()| Updated { old, new })
+        }
+        .await;
+        let (mut tx, Updated { old, new }) = tx.continue_if_ok(checked).await?;
+        let query = sql(op, format!("UPDATE customers SET {SET_METADATA} WHERE id = $4"));
+        query.bind_metadata(&new.metadata).bind(id).execute(&mut tx).await?;
+        tx.commit().await?;
+        Ok(Updated { old, new })
     }
 
     /// Returns a customer, unless it has been deleted.
@@ -45,12 +73,9 @@ impl CustomerRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<CustomerRecord>> {
-        sql(
-            "list customers",
-            "SELECT id, name, created_s FROM customers WHERE deleted_s IS NULL ORDER BY name",
-        )
-        .fetch_all(self.db, customer_from_row)
-        .await
+        sql("list customers", "SELECT * FROM customers WHERE deleted_s IS NULL ORDER BY name")
+            .fetch_all(self.db, customer_from_row)
+            .await
     }
 
     /// Deletes a customer with its users and callers.
@@ -85,13 +110,28 @@ impl CustomerRepository<'_> {
     }
 }
 
+/// Ignores a customer of the same name, so that a repeated creation fails for its name.
+async fn check_external_id(tx: &mut Transaction, customer: &CustomerRecord) -> Result<()> {
+    let holders = sql(
+        "check an external ID",
+        "SELECT name FROM customers WHERE external_id = $1 AND external_id <> '' AND name <> $2 AND deleted_s IS NULL",
+    );
+    let holders = holders.bind(customer.metadata.external_id.as_str()).bind(&customer.name);
+    ensure_external_id_is_free(tx, "customer", holders).await
+}
+
 async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: CustomerId) -> Result<Option<CustomerRecord>> {
-    sql("read a customer", "SELECT id, name, created_s FROM customers WHERE id = $1 AND deleted_s IS NULL")
+    sql("read a customer", "SELECT * FROM customers WHERE id = $1 AND deleted_s IS NULL")
         .bind(id)
         .fetch_optional(executor, customer_from_row)
         .await
 }
 
 fn customer_from_row(row: &DbRow) -> Result<CustomerRecord> {
-    Ok(CustomerRecord { id: row.parse("id")?, name: row.parse("name")?, created_s: row.number("created_s")? })
+    Ok(CustomerRecord {
+        id: row.parse("id")?,
+        name: row.parse("name")?,
+        created_s: row.number("created_s")?,
+        metadata: metadata_from_row(row)?,
+    })
 }

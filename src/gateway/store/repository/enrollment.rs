@@ -134,8 +134,8 @@ async fn enroll_in_transaction(
     sql(
         OPERATION,
         "INSERT INTO agents (id, group_id, name, token, key_hash, version, enrolled_s, last_credential, \
-         last_credential_s, approved_s, ephemeral, allow_relay, replacement_token_s) \
-         VALUES ($1, $2, $3, $4, $5, $6, $7, $4, $7, $8, $9, $10, $11)",
+         last_credential_s, approved_s, ephemeral, allow_relay, replacement_token_s, display_name, external_id, \
+         labels) VALUES ($1, $2, $3, $4, $5, $6, $7, $4, $7, $8, $9, $10, $11, $12, $13, $14)",
     )
     .bind(agent.id)
     .bind(agent.group)
@@ -148,6 +148,7 @@ async fn enroll_in_transaction(
     .bind(u32::from(record.ephemeral))
     .bind(u32::from(record.allow_relay))
     .bind(record.members_offline.then_some(record.created_s))
+    .bind_metadata(&record.agent_metadata)
     .execute(&mut *tx)
     .await?;
     Ok(Ok(EnrollmentResult {

@@ -2,16 +2,23 @@
 
 use std::collections::BTreeMap;
 
-use warren_core::id::{AgentId, GroupId};
+use warren_core::{
+    id::{AgentId, GroupId},
+    metadata::MetadataUpdate,
+};
 
-use super::agents;
+use super::{
+    agents,
+    metadata::{SET_METADATA, ensure_external_id_is_free, metadata_from_row},
+};
 use crate::{
-    CustomerRef, GroupRecord, Result,
-    db::{Database, DbRow, ListCache, SqlExecutor, map_unique_violation, not_found, sql},
+    CustomerRef, GroupRecord, Result, Updated,
+    db::{Database, DbRow, ListCache, SqlExecutor, Transaction, map_unique_violation, not_found, sql},
 };
 
 /// Selects the groups that have not been deleted, with their customers.
-const SELECT: &str = "SELECT g.id, g.name, g.created_s, g.generation, c.id AS customer, c.name AS customer_name \
+const SELECT: &str = "SELECT g.id, g.name, g.created_s, g.generation, g.expected_agents, \
+    g.display_name, g.external_id, g.labels, c.id AS customer, c.name AS customer_name \
     FROM groups g LEFT JOIN customers c ON c.id = g.customer WHERE g.deleted_s IS NULL";
 
 /// Repository returned by [`Store::groups`](crate::Store::groups).
@@ -22,18 +29,21 @@ pub struct GroupRepository<'a> {
 }
 
 impl GroupRepository<'_> {
-    /// Creates a group. Names are unique per customer, and among the groups without a customer.
+    /// Creates a group. Names and external IDs are unique per customer, and among the groups without one.
     ///
     /// # Errors
     ///
-    /// Fails if the name is in use, the customer does not exist or the database operation fails.
+    /// Fails if the name or external ID is in use, the customer does not exist or the database operation fails.
     pub async fn create(self, group: &GroupRecord) -> Result<()> {
         let op = "create a group";
         let mut tx = self.db.begin(op).await?;
+        let checked = check_external_id(&mut tx, group).await;
+        let (mut tx, ()) = tx.continue_if_ok(checked).await?;
         // The customer may just have been soft-deleted, which the foreign key would not catch.
         let created = sql(
             op,
-            "INSERT INTO groups (id, name, customer, created_s, generation) SELECT $1, $2, $3, $4, $5 \
+            "INSERT INTO groups (id, name, customer, created_s, generation, expected_agents, display_name, \
+             external_id, labels) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9 \
              WHERE $3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)",
         )
         .bind(group.id)
@@ -41,6 +51,8 @@ impl GroupRepository<'_> {
         .bind(group.customer.as_ref().map(|customer| customer.id.to_string()))
         .bind(group.created_s)
         .bind(group.generation)
+        .bind(group.expected_agents)
+        .bind_metadata(&group.metadata)
         .execute(&mut tx)
         .await
         .map_err(|error| map_unique_violation(error, "group", group.label()))?;
@@ -51,6 +63,39 @@ impl GroupRepository<'_> {
             }
             _ => tx.commit_and_notify().await,
         }
+    }
+
+    /// Updates a group's metadata and, if it is given, its expected number of agents.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the group does not exist, the result is invalid, the external ID is in use, or the database
+    /// operation fails.
+    pub async fn update(
+        self,
+        id: GroupId,
+        update: &MetadataUpdate,
+        expected_agents: Option<u32>,
+    ) -> Result<Updated<GroupRecord>> {
+        let op = "update a group";
+        let mut tx = self.db.begin(op).await?;
+        let checked = async {
+            let old = fetch(&mut tx, id).await?.ok_or_else(|| not_found("group", id))?;
+            let expected_agents = expected_agents.unwrap_or(old.expected_agents);
+            let new = GroupRecord { metadata: old.metadata.updated(update)?, expected_agents, ..old.clone() };
+            check_external_id(&mut tx, &new).await.map(|()| Updated { old, new })
+        }
+        .await;
+        let (mut tx, Updated { old, new }) = tx.continue_if_ok(checked).await?;
+        let query = sql(op, format!("UPDATE groups SET {SET_METADATA}, expected_agents = $4 WHERE id = $5"));
+        query.bind_metadata(&new.metadata).bind(new.expected_agents).bind(id).execute(&mut tx).await?;
+        // Gateways cache only the expected number of agents.
+        if new.expected_agents == old.expected_agents {
+            tx.commit().await?;
+        } else {
+            tx.commit_and_notify().await?;
+        }
+        Ok(Updated { old, new })
     }
 
     /// Returns a group, unless it has been deleted.
@@ -172,6 +217,7 @@ impl GroupRepository<'_> {
             .execute(&mut tx)
             .await?;
         sql(op, "DELETE FROM listeners WHERE group_id = $1").bind(id).execute(&mut tx).await?;
+        sql(op, "DELETE FROM resource_metadata WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         sql(op, "DELETE FROM group_checkpoints WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         sql(op, "DELETE FROM group_snapshots WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         sql(op, "DELETE FROM epoch_grants WHERE group_id = $1").bind(id).execute(&mut tx).await?;
@@ -180,6 +226,19 @@ impl GroupRepository<'_> {
         tx.commit_and_notify().await?;
         Ok(agents)
     }
+}
+
+/// Ignores a group of the same name, so that a repeated creation fails for its name.
+async fn check_external_id(tx: &mut Transaction, group: &GroupRecord) -> Result<()> {
+    let holders = sql(
+        "check an external ID",
+        "SELECT name FROM groups WHERE coalesce(customer, '') = $1 AND external_id = $2 AND external_id <> '' \
+         AND name <> $3 AND deleted_s IS NULL",
+    )
+    .bind(group.customer.as_ref().map(|customer| customer.id.to_string()).unwrap_or_default())
+    .bind(group.metadata.external_id.as_str())
+    .bind(&group.name);
+    ensure_external_id_is_free(tx, "group", holders).await
 }
 
 pub(super) async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: GroupId) -> Result<Option<GroupRecord>> {
@@ -200,5 +259,7 @@ fn group_from_row(row: &DbRow) -> Result<GroupRecord> {
         customer,
         created_s: row.number("created_s")?,
         generation: row.number("generation")?,
+        expected_agents: row.number("expected_agents")?,
+        metadata: metadata_from_row(row)?,
     })
 }

@@ -2,7 +2,7 @@
 
 use warren_core::id::{GroupId, TokenId};
 
-use super::users;
+use super::{metadata::metadata_from_row, users};
 use crate::{
     Result, TokenRecord,
     db::{Database, DbRow, SqlExecutor, not_found, sql},
@@ -28,8 +28,8 @@ impl TokenRepository<'_> {
         let created = sql(
             op,
             "INSERT INTO tokens (id, group_id, customer, created_s, expires_s, max_uses, generation, require_approval, \
-             creator_id, creator_name, ephemeral, allow_relay, members_offline) \
-             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13 \
+             creator_id, creator_name, ephemeral, allow_relay, members_offline, display_name, external_id, labels) \
+             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16 \
              WHERE EXISTS (SELECT 1 FROM groups WHERE id = $2 AND deleted_s IS NULL AND generation = $7)",
         )
         .bind(token.id)
@@ -44,6 +44,7 @@ impl TokenRepository<'_> {
         .bind(u32::from(token.ephemeral))
         .bind(u32::from(token.allow_relay))
         .bind(u32::from(token.members_offline))
+        .bind_metadata(&token.agent_metadata)
         .execute(&mut tx)
         .await?;
         tx.commit().await?;
@@ -148,5 +149,6 @@ fn token_from_row(row: &DbRow) -> Result<TokenRecord> {
         allow_relay: row.number::<u32>("allow_relay")? > 0,
         members_offline: row.number::<u32>("members_offline")? > 0,
         creator: users::creator_from_row(row)?,
+        agent_metadata: metadata_from_row(row)?,
     })
 }

@@ -20,6 +20,11 @@ async fn populate(store: &Store) {
     store.agents().record_issued_certificate(one, "ab", NOW + 9, 1).await.unwrap();
     store.agents().revoke(two, NOW).await.unwrap();
     store.groups().delete(gone.id, NOW).await.unwrap();
+    let update = metadata::identified("x");
+    store.customers().update(acme.id, &update).await.unwrap();
+    store.groups().update(site.id, &update, Some(3)).await.unwrap();
+    store.agents().update_metadata(one, &update).await.unwrap();
+    store.resource_metadata().update(site.id, &name("db"), &update, |_| true).await.unwrap();
     let address = ListenerAddress { host: None, port: 5000 };
     store
         .listeners()
@@ -55,7 +60,11 @@ async fn populate(store: &Store) {
 /// Reads everything that the repositories expose, for comparison.
 async fn read_everything(store: &Store) -> impl PartialEq + Debug {
     let settled = store.settings().get("authority").await.unwrap();
-    let owners = (store.customers().list().await.unwrap(), store.groups().list().await.unwrap());
+    let owners = (
+        store.customers().list().await.unwrap(),
+        store.groups().list().await.unwrap(),
+        store.resource_metadata().list().await.unwrap(),
+    );
     let enrolled = (store.agents().list().await.unwrap(), store.agents().revocations_after(0).await.unwrap());
     let rest = (store.tokens().list().await.unwrap(), store.listeners().list().await.unwrap());
     (

@@ -53,6 +53,25 @@ const MINOR: &[&str] = &[
 const FREE_TEXT: &[&str] =
     &["ALLOWED RESOURCES", "CHANGE", "DETAIL", "GROUPS", "LAST ERROR", "OUTCOME", "PROBLEM", "REASON"];
 
+/// Columns that are omitted if no row has a value for them.
+const OPTIONAL: &[&str] = &["DISPLAY NAME", "EXTERNAL ID", "LABELS", "ROUTING LABELS"];
+
+/// Removes the optional columns that are empty in every row.
+pub(super) fn without_unused<'a>(
+    headings: &[&'a str],
+    mut rows: Vec<Vec<String>>,
+) -> (Vec<&'a str>, Vec<Vec<String>>) {
+    let mut headings = headings.to_vec();
+    for index in (0..headings.len()).rev() {
+        let is_empty = |row: &Vec<String>| row.get(index).is_some_and(String::is_empty);
+        if OPTIONAL.contains(&headings[index]) && rows.iter().all(is_empty) {
+            headings.remove(index);
+            rows.iter_mut().for_each(|row| drop(row.remove(index)));
+        }
+    }
+    (headings, rows)
+}
+
 /// A column to print.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct FittedColumn {

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use warren_agent::SiteKeyArgument;
 
 /// The agent's identity and network settings.
 #[derive(Debug, Args)]
@@ -35,9 +36,15 @@ pub(crate) struct SiteArgs {
         help_heading = "Gateway connection"
     )]
     pub(crate) ca_config_map: Option<String>,
-    /// File containing the site key, which decrypts the group's secrets; use the same key on every agent at the site
-    #[arg(long, env = "WARREN_SITE_KEY", value_name = "FILE", help_heading = "Group")]
-    pub(crate) site_key: Option<PathBuf>,
+    /// File containing the site key, or the key itself (wsk_...), which decrypts the group's secrets; use the same key on every agent at the site
+    #[arg(
+        long,
+        env = "WARREN_SITE_KEY",
+        value_name = "FILE",
+        hide_env_values = true,
+        help_heading = "Group"
+    )]
+    pub(crate) site_key: Option<SiteKeyArgument>,
     /// Registration token or Kubernetes ServiceAccount token, or @FILE to read it from a file
     #[arg(
         long,

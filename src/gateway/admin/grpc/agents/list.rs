@@ -1,10 +1,13 @@
 //! Lists agents. Status is computed only for the groups on the requested page.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use warren_api::v1::{AgentStatus, ListAgentsRequest, ListAgentsResponse};
-use warren_core::id::GroupId;
-use warren_store::GroupRecord;
+use warren_api::v1::{ListAgentsRequest, ListAgentsResponse};
+use warren_core::{
+    id::{AgentId, GroupId},
+    metadata::MetadataFilter,
+};
+use warren_store::{AgentRecord, GroupRecord};
 
 use super::agent_to_proto;
 use crate::{
@@ -22,7 +25,8 @@ impl ScopedApi {
         fanout: Option<FanoutContext>,
         request: ListAgentsRequest,
     ) -> Result<ListAgentsResponse, Problem> {
-        let (groups, all_agents) = match request.group.as_str() {
+        let filter = MetadataFilter::parse(&request.search, &request.external_id, &request.labels)?;
+        let (mut groups, all_agents) = match request.group.as_str() {
             "" => (self.store.groups().await?, self.store.agents().await?),
             text => {
                 let group = self.find_group(text).await?;
@@ -30,15 +34,19 @@ impl ScopedApi {
                 (vec![group], agents.into())
             }
         };
-        let matches_filter = |name: &str, is_revoked| {
-            name.contains(&request.search) && !(request.exclude_revoked && is_revoked)
+        self.retain_customer_groups(&mut groups, &request.customer).await?;
+        let listed: BTreeSet<_> = groups.iter().map(|group| group.id).collect();
+        let is_match = |agent: &&AgentRecord| {
+            listed.contains(&agent.group)
+                && !(request.exclude_revoked && agent.revoked_s.is_some())
+                && filter.matches(agent.name.as_str(), &agent.metadata)
         };
-        let mut counts = BTreeMap::new();
-        for agent in
-            all_agents.iter().filter(|agent| matches_filter(agent.name.as_str(), agent.revoked_s.is_some()))
-        {
+        let (matching, mut counts) =
+            (all_agents.iter().filter(is_match).collect::<Vec<_>>(), BTreeMap::new());
+        for agent in &matching {
             *counts.entry(agent.group).or_default() += 1;
         }
+        let matching: BTreeSet<_> = matching.into_iter().map(|agent| agent.id).collect();
         let after = pagination::decode_page_token(&request.page_token)?;
         let groups = select_page_groups(groups, &counts, &after, request.page_size);
         let remote_groups =
@@ -49,7 +57,7 @@ impl ScopedApi {
         }
         let unpaged = ListAgentsRequest { group: request.group.clone(), ..Default::default() };
         self.merge_peer_lists(fanout, &unpaged, remote_groups, &mut list).await;
-        list.agents.retain(|agent| matches_filter(&agent.name, agent.status() == AgentStatus::Revoked));
+        list.agents.retain(|agent| agent.id.parse().is_ok_and(|id: AgentId| matching.contains(&id)));
         list.next_page_token =
             pagination::paginate(&mut list.agents, request.page_size, &request.page_token, |agent| {
                 format!("{}/{}/{}", group_label_sort_key(&agent.group), agent.name, agent.id)

@@ -9,6 +9,8 @@ use warren_core::{
     config::{GroupDocument, ListenAddress},
     config_reader::{ProblemCollector, SectionReader},
     id::{Name, NameError},
+    metadata::{Metadata, MetadataUpdate},
+    status::MAX_EXPECTED_AGENTS,
 };
 use warren_identity::{bearer_secret, service_account_token::parse_cluster_keys};
 use warren_net::kubernetes::is_object_name;
@@ -37,9 +39,23 @@ pub(super) struct ScopedName {
 /// The valid parts of a document. Each has the `path` at which further errors are reported.
 #[derive(Default)]
 pub(super) struct SetupDocument {
-    pub(super) customers: Vec<Name>,
+    pub(super) customers: Vec<DeclaredCustomer>,
     pub(super) groups: Vec<DeclaredGroup>,
     pub(super) callers: Vec<DeclaredCaller>,
+}
+
+/// The metadata keys of one object. A key that is absent is `None`.
+#[derive(Default)]
+pub(super) struct DeclaredMetadata {
+    display_name: Option<String>,
+    external_id: Option<String>,
+    labels: Option<BTreeMap<String, String>>,
+}
+
+pub(super) struct DeclaredCustomer {
+    pub(super) path: String,
+    pub(super) name: Name,
+    pub(super) metadata: DeclaredMetadata,
 }
 
 pub(super) struct DeclaredGroup {
@@ -47,6 +63,10 @@ pub(super) struct DeclaredGroup {
     pub(super) name: ScopedName,
     pub(super) config: ConfigTree,
     pub(super) listen: BTreeMap<Name, ListenAddress>,
+    pub(super) metadata: DeclaredMetadata,
+    pub(super) expected_agents: Option<u32>,
+    /// Has an entry for each declared resource.
+    pub(super) resource_metadata: BTreeMap<Name, DeclaredMetadata>,
     /// The rules with their paths, or `None` if the key is absent.
     pub(super) service_accounts: Option<Vec<(String, ServiceAccountRule)>>,
 }
@@ -63,7 +83,7 @@ impl SetupDocument {
     /// Reads `tree`, and reports every error that does not depend on the gateway's state to `problems`.
     pub(super) fn read(tree: Value, values: &[ExternalValue], problems: &ProblemCollector) -> Self {
         let mut root = SectionReader::root(tree, problems);
-        let customers = root.list("customers").unwrap_or_default();
+        let customers = read_customers(&mut root);
         let groups = root.section("groups").entries().into_iter();
         let groups = groups.filter_map(|(name, value)| read_group(&name, value, values, problems)).collect();
         let callers = root.section("callers").entries().into_iter();
@@ -74,6 +94,65 @@ impl SetupDocument {
     }
 }
 
+impl DeclaredMetadata {
+    const KEYS: [&'static str; 3] = ["display_name", "external_id", "labels"];
+
+    fn read(fields: &mut SectionReader<'_>) -> Self {
+        let (display_name, external_id) = (fields.string("display_name"), fields.string("external_id"));
+        let labels = fields.take("labels").map(|value| {
+            let entries =
+                SectionReader::at_path(fields.path_of("labels"), value, fields.problems()).entries();
+            let read = |(key, value): (String, Value)| {
+                let text = fields.expect_string(&fields.path_of(&format!("labels.{key}")), value)?;
+                Some((key, text))
+            };
+            entries.into_iter().filter_map(read).collect::<BTreeMap<_, _>>()
+        });
+        let update =
+            MetadataUpdate::new(display_name.as_deref(), external_id.as_deref(), labels.iter().flatten());
+        match update.to_metadata() {
+            Ok(valid) => Self { display_name, external_id, labels: labels.map(|_| valid.labels) },
+            Err(error) => {
+                fields.report(&error.field, error.message);
+                Self::default()
+            }
+        }
+    }
+
+    /// Returns `current` with the declared values. With `prune`, the others are removed.
+    pub(super) fn apply_to(&self, current: &Metadata, prune: bool) -> Metadata {
+        let kept = if prune { Metadata::default() } else { current.clone() };
+        Metadata {
+            display_name: self.display_name.clone().unwrap_or(kept.display_name),
+            external_id: self.external_id.clone().unwrap_or(kept.external_id),
+            labels: self.labels.clone().unwrap_or(kept.labels),
+        }
+    }
+}
+
+/// Reads `customers`, which is a list of names or a mapping from names to metadata.
+fn read_customers(root: &mut SectionReader<'_>) -> Vec<DeclaredCustomer> {
+    if !root.has_mapping("customers") {
+        let names = root.list::<Name>("customers").into_iter().flatten().enumerate();
+        let declare = |(index, name)| DeclaredCustomer {
+            path: format!("customers[{index}]"),
+            name,
+            metadata: DeclaredMetadata::default(),
+        };
+        return names.map(declare).collect();
+    }
+    let problems = root.problems();
+    let read = |(name, value): (String, Value)| {
+        let path = format!("customers.{name}");
+        let mut fields = SectionReader::at_path(path.clone(), value, problems);
+        let metadata = DeclaredMetadata::read(&mut fields);
+        fields.finish();
+        let name = name.parse::<Name>().map_err(|error| problems.report(&path, error)).ok()?;
+        Some(DeclaredCustomer { path, name, metadata })
+    };
+    root.section("customers").entries().into_iter().filter_map(read).collect()
+}
+
 fn read_group(
     name: &str,
     value: Value,
@@ -82,7 +161,13 @@ fn read_group(
 ) -> Option<DeclaredGroup> {
     let path = format!("groups.{name}");
     let mut config = value.as_object().cloned().unwrap_or_default();
-    config.remove("service_accounts");
+    // The gateway keeps these keys, so they are not part of the group's config.
+    let is_metadata = |key: &str| DeclaredMetadata::KEYS.contains(&key);
+    config.retain(|key, _| !is_metadata(key) && key != "service_accounts" && key != "expected_agents");
+    let resources = config.get_mut("resources").and_then(Value::as_object_mut).into_iter().flatten();
+    for resource in resources.filter_map(|(_, resource)| resource.as_object_mut()) {
+        resource.retain(|key, _| !is_metadata(key));
+    }
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
     let service_accounts = match fields.take("service_accounts") {
         None => None,
@@ -104,9 +189,26 @@ fn read_group(
             None
         }
     };
-    let listen = GroupDocument::read(fields).listen;
+    let metadata = DeclaredMetadata::read(&mut fields);
+    let expected_agents = fields.integer("expected_agents", 0..=MAX_EXPECTED_AGENTS.into());
+    let expected_agents = expected_agents.and_then(|count| count.try_into().ok());
+    let mut resource_metadata = BTreeMap::new();
+    let mut read_metadata = |name: &str, fields: &mut SectionReader<'_>| {
+        let declared = DeclaredMetadata::read(fields);
+        resource_metadata.extend(name.parse::<Name>().ok().map(|name| (name, declared)));
+    };
+    let listen = GroupDocument::read_with(fields, &mut read_metadata).listen;
     let name = name.parse::<ScopedName>().map_err(|error| problems.report(&path, error)).ok()?;
-    Some(DeclaredGroup { path, name, config, listen, service_accounts })
+    Some(DeclaredGroup {
+        path,
+        name,
+        config,
+        listen,
+        metadata,
+        expected_agents,
+        resource_metadata,
+        service_accounts,
+    })
 }
 
 fn read_service_account(

@@ -5,11 +5,12 @@ use std::{
     net::SocketAddr,
 };
 
-use warren_api::v1::AppliedChange;
+use warren_api::v1::{AppliedChange, ChangeAction, ObjectKind};
 use warren_core::{
     config::{GroupConfig, MAX_RESOURCES},
     config_reader::{ProblemCollector, format_duration},
     id::{CallerId, CustomerId, GroupId, Name},
+    metadata::{Metadata, MetadataUpdate},
 };
 use warren_gateway_config::config::GatewayConfig;
 use warren_identity::bearer_secret::hash_secret;
@@ -18,13 +19,14 @@ use warren_store::{
     UserRole,
 };
 
-use super::document::{DeclaredCaller, DeclaredGroup, ScopedName, SetupDocument};
+use super::document::{DeclaredCaller, DeclaredCustomer, DeclaredGroup, ScopedName, SetupDocument};
 use crate::{
     api::{
         pending_config::{ConfigPatch, ConfigTree, read_tree, resources_of},
+        resource_metadata::ResourceMetadata,
         revoke_issued_credentials::describe_expiry,
     },
-    grpc::{callers::cap_expiry, groups::FIRST_GENERATION},
+    grpc::{callers::cap_expiry, groups::diff_settings},
     method_table,
     service_account_rule::ServiceAccountRule,
 };
@@ -35,6 +37,7 @@ pub(super) struct CurrentState {
     pub(super) groups: Vec<GroupSetup>,
     pub(super) callers: Vec<CallerRecord>,
     pub(super) users: Vec<UserRecord>,
+    pub(super) resource_metadata: ResourceMetadata,
 }
 
 #[derive(Clone)]
@@ -51,7 +54,11 @@ pub(super) struct GroupSetup {
 
 pub(super) enum Operation {
     CreateCustomer(CustomerRecord),
+    UpdateCustomer(CustomerRecord, MetadataUpdate),
     CreateGroup(GroupRecord),
+    /// Saves a group's metadata and expected number of agents.
+    UpdateGroup(GroupRecord, MetadataUpdate),
+    UpdateResourceMetadata(GroupRecord, BTreeMap<Name, MetadataUpdate>),
     SetServiceAccounts(GroupRecord, Vec<ServiceAccountRule>),
     /// `patch` is `None` if only ports change.
     SetConfig {
@@ -116,7 +123,10 @@ impl Operation {
     pub(super) const fn method(&self) -> &'static str {
         match self {
             Self::CreateCustomer(_) => "Customers/Create",
+            Self::UpdateCustomer(..) => "Customers/Update",
             Self::CreateGroup(_) => "Groups/Create",
+            Self::UpdateGroup(..) => "Groups/Update",
+            Self::UpdateResourceMetadata(..) => "Resources/Update",
             Self::SetServiceAccounts(..) => "Config/Apply",
             Self::SetConfig { .. } => "Config/Set",
             Self::CreateCaller(..) => "Callers/Create",
@@ -131,11 +141,11 @@ impl Operation {
     /// their group is set up.
     const fn phase(&self) -> u8 {
         match self {
-            Self::CreateCustomer(_) => 0,
-            Self::CreateGroup(_) => 1,
+            Self::CreateCustomer(_) | Self::UpdateCustomer(..) => 0,
+            Self::CreateGroup(_) | Self::UpdateGroup(..) => 1,
             Self::DeleteCaller(_) => 2,
             Self::SetConfig { .. } => 3,
-            Self::CreateCaller(..) | Self::UpdateCaller(..) => 4,
+            Self::UpdateResourceMetadata(..) | Self::CreateCaller(..) | Self::UpdateCaller(..) => 4,
             Self::DeleteGroup(_) => 5,
             Self::SetServiceAccounts(..) => 6,
             Self::DeleteCustomer(_) => 7,
@@ -147,8 +157,8 @@ impl Planner<'_> {
     /// Returns the steps in order. They may be carried out only if no problem was reported.
     pub(super) fn plan(&self, document: &SetupDocument) -> SetupPlan {
         let mut draft = Draft { customers: self.current.customers.clone(), ..Draft::default() };
-        for (index, name) in document.customers.iter().enumerate() {
-            self.plan_customer(&mut draft, &format!("customers[{index}]"), name);
+        for customer in &document.customers {
+            self.plan_customer(&mut draft, customer);
         }
         let declared: Vec<_> =
             document.groups.iter().filter(|group| self.plan_group(&mut draft, group)).collect();
@@ -178,24 +188,54 @@ impl Planner<'_> {
         draft.plan.steps.push(Step { operation, changes });
     }
 
-    fn plan_customer(&self, draft: &mut Draft, path: &str, name: &Name) {
-        if let Some(existing) = draft.customers.iter().find(|customer| customer.name == *name) {
-            draft.used_customers.insert(existing.id);
-            return;
-        }
-        let id = CustomerId::from_random(rand::random());
-        let record = CustomerRecord { id, name: name.clone(), created_s: self.now_s };
-        draft.used_customers.insert(id);
+    fn plan_customer(&self, draft: &mut Draft, DeclaredCustomer { path, name, metadata }: &DeclaredCustomer) {
+        let existing = draft.customers.iter().find(|customer| customer.name == *name).cloned();
+        let old = existing.clone().unwrap_or_else(|| {
+            CustomerRecord::new(CustomerId::from_random(rand::random()), name.clone(), self.now_s)
+        });
+        // A customer's own users cannot change its metadata, so it is not theirs to prune.
+        let metadata = metadata.apply_to(&old.metadata, self.prune && self.user.scope == Scope::All);
+        let (diff, update) = (old.metadata.diff(&metadata), old.metadata.update_to(&metadata));
+        let others = self.current.customers.iter().chain(&draft.customers).filter(|other| other.id != old.id);
+        self.check_external_id(
+            path,
+            &metadata,
+            "customer",
+            others.map(|other| (&other.name, &other.metadata)),
+        );
+        let record = CustomerRecord { metadata, ..old };
+        draft.used_customers.insert(record.id);
+        draft.customers.retain(|customer| customer.id != record.id);
         draft.customers.push(record.clone());
-        let changes = vec![change("create", "customer", name, Vec::new())];
-        self.add_step(draft, path, Operation::CreateCustomer(record), changes);
+        let (action, operation) = match existing {
+            Some(_) if diff.is_empty() => return,
+            Some(_) => (ChangeAction::Update, Operation::UpdateCustomer(record, update)),
+            None => (ChangeAction::Create, Operation::CreateCustomer(record)),
+        };
+        self.add_step(draft, path, operation, vec![change(action, ObjectKind::Customer, name, diff)]);
+    }
+
+    /// Reports an error if one of `others` has the external ID in `metadata`.
+    fn check_external_id<'m>(
+        &self,
+        path: &str,
+        metadata: &Metadata,
+        kind: &str,
+        mut others: impl Iterator<Item = (&'m Name, &'m Metadata)>,
+    ) {
+        if !metadata.external_id.is_empty()
+            && let Some((name, _)) = others.find(|(_, other)| other.external_id == metadata.external_id)
+        {
+            self.problems.report(format!("{path}.external_id"), format!("already used by {kind} `{name}`"));
+        }
     }
 
     fn plan_undeclared_customers(&self, draft: &mut Draft) {
         let is_pruning = self.prune && self.user.scope == Scope::All;
         for customer in self.current.customers.iter().filter(|_| is_pruning) {
             if !draft.used_customers.contains(&customer.id) {
-                let changes = vec![change("delete", "customer", &customer.name, Vec::new())];
+                let changes =
+                    vec![change(ChangeAction::Delete, ObjectKind::Customer, &customer.name, Vec::new())];
                 self.add_step(draft, "customers", Operation::DeleteCustomer(customer.clone()), changes);
             }
         }
@@ -233,23 +273,88 @@ impl Planner<'_> {
             return false;
         }
         let existing = self.current.groups.iter().find(is_same).cloned();
+        let is_new = existing.is_none();
         let mut group = existing.unwrap_or_else(|| {
-            let record = GroupRecord {
-                id: GroupId::from_random(rand::random()),
-                name: declared.name.name.clone(),
-                customer,
-                created_s: self.now_s,
-                generation: FIRST_GENERATION,
-            };
-            let changes = vec![change("create", "group", record.label(), Vec::new())];
-            self.add_step(draft, path, Operation::CreateGroup(record.clone()), changes);
+            let id = GroupId::from_random(rand::random());
+            let record = GroupRecord::new(id, declared.name.name.clone(), customer, self.now_s);
             let (config, listen, service_accounts) = Default::default();
             GroupSetup { record, config, listen, service_accounts, agent_count: 0, is_offline: true }
         });
+        self.plan_group_record(draft, declared, &mut group.record, is_new);
         self.plan_config(draft, declared, &mut group);
+        self.plan_resource_metadata(draft, declared, &group);
         self.plan_service_accounts(draft, declared, &mut group);
         draft.groups.push(group);
         true
+    }
+
+    fn plan_group_record(
+        &self,
+        draft: &mut Draft,
+        declared: &DeclaredGroup,
+        record: &mut GroupRecord,
+        is_new: bool,
+    ) {
+        let old = record.clone();
+        record.metadata = declared.metadata.apply_to(&old.metadata, self.prune);
+        record.expected_agents =
+            declared.expected_agents.unwrap_or(if self.prune { 0 } else { old.expected_agents });
+        let others = self.current.groups.iter().chain(&draft.groups).map(|group| &group.record);
+        let others = others.filter(|other| other.id != old.id && other.customer == old.customer);
+        self.check_external_id(
+            &declared.path,
+            &record.metadata,
+            "group",
+            others.map(|other| (&other.name, &other.metadata)),
+        );
+        let diff = diff_settings(Some(&old), record);
+        let (action, operation) = match is_new {
+            true => (ChangeAction::Create, Operation::CreateGroup(record.clone())),
+            false if diff.is_empty() => return,
+            false => (
+                ChangeAction::Update,
+                Operation::UpdateGroup(record.clone(), old.metadata.update_to(&record.metadata)),
+            ),
+        };
+        self.add_step(
+            draft,
+            &declared.path,
+            operation,
+            vec![change(action, ObjectKind::Group, record.label(), diff)],
+        );
+    }
+
+    /// `group` has the planned config.
+    fn plan_resource_metadata(&self, draft: &mut Draft, declared: &DeclaredGroup, group: &GroupSetup) {
+        let current = |name: &Name| self.current.resource_metadata.get(group.record.id, name);
+        let names = resources_of(&group.config)
+            .into_iter()
+            .flatten()
+            .filter_map(|(name, _)| name.parse::<Name>().ok());
+        let plan = |name: Name| {
+            let metadata = match declared.resource_metadata.get(&name) {
+                Some(metadata) => metadata.apply_to(current(&name), self.prune),
+                None => current(&name).clone(),
+            };
+            (name, metadata)
+        };
+        let planned: BTreeMap<_, _> = names.map(plan).collect();
+        let (mut updates, mut changes) = (BTreeMap::new(), Vec::new());
+        for (name, new) in planned.iter().filter(|(name, new)| current(name) != *new) {
+            let others = planned.iter().filter(|(other, _)| *other != name);
+            self.check_external_id(&format!("{}.resources.{name}", declared.path), new, "resource", others);
+            let label = format!("{}/{name}", group.record.label());
+            changes.push(change(ChangeAction::Update, ObjectKind::Resource, label, current(name).diff(new)));
+            updates.insert(name.clone(), current(name).update_to(new));
+        }
+        if !changes.is_empty() {
+            self.add_step(
+                draft,
+                &declared.path,
+                Operation::UpdateResourceMetadata(group.record.clone(), updates),
+                changes,
+            );
+        }
     }
 
     fn plan_config(&self, draft: &mut Draft, declared: &DeclaredGroup, group: &mut GroupSetup) {
@@ -282,21 +387,21 @@ impl Planner<'_> {
                 group.listen.insert(name.clone(), wanted);
             }
             let action = match (old, new) {
-                (None, _) => "create",
-                (_, None) => "delete",
-                _ => "update",
+                (None, _) => ChangeAction::Create,
+                (_, None) => ChangeAction::Delete,
+                _ => ChangeAction::Update,
             };
             if new.is_none() {
                 group.listen.remove(name);
             }
             if !diff.is_empty() {
-                changes.push(change(action, "resource", format!("{label}/{name}"), diff));
+                changes.push(change(action, ObjectKind::Resource, format!("{label}/{name}"), diff));
             }
         }
         let [old, new] =
             [&before, &after].map(|config| GroupConfig { resources: BTreeMap::new(), ..config.clone() });
         if old != new {
-            changes.push(change("update", "group", label, old.diff(&new)));
+            changes.push(change(ChangeAction::Update, ObjectKind::Group, label, old.diff(&new)));
         }
         if !changes.is_empty() {
             let patch = (before != after).then_some(patch);
@@ -326,7 +431,7 @@ impl Planner<'_> {
             );
         }
         group.service_accounts.clone_from(&rules);
-        let changes = vec![change("update", "group", group.record.label(), diff)];
+        let changes = vec![change(ChangeAction::Update, ObjectKind::Group, group.record.label(), diff)];
         self.add_step(draft, &path, Operation::SetServiceAccounts(group.record.clone(), rules), changes);
     }
 
@@ -345,7 +450,7 @@ impl Planner<'_> {
                 );
                 self.problems.report("groups", message);
             }
-            let changes = vec![change("delete", "group", label, Vec::new())];
+            let changes = vec![change(ChangeAction::Delete, ObjectKind::Group, label, Vec::new())];
             self.add_step(draft, "groups", Operation::DeleteGroup(group.record.clone()), changes);
         }
     }
@@ -410,7 +515,8 @@ impl Planner<'_> {
                 declared.iter().any(|(it, scope)| it.name.name == caller.name && *scope == caller.scope);
             // A document cannot declare a caller that belongs to a single group.
             if self.prune && !is_declared && !matches!(caller.scope, Scope::Group(_)) {
-                let changes = vec![change("delete", "caller", caller.label(), Vec::new())];
+                let changes =
+                    vec![change(ChangeAction::Delete, ObjectKind::Caller, caller.label(), Vec::new())];
                 self.add_step(draft, "callers", Operation::DeleteCaller(caller.clone()), changes);
             } else {
                 draft.callers.push(caller.clone());
@@ -484,10 +590,10 @@ impl Planner<'_> {
         draft.callers.push(record.clone());
         let (label, token) = (record.label(), declared.token.clone().filter(|_| new_hash.is_some()));
         let (action, operation) = match existing {
-            Some(_) => ("update", Operation::UpdateCaller(record, token)),
-            None => ("create", Operation::CreateCaller(record, token)),
+            Some(_) => (ChangeAction::Update, Operation::UpdateCaller(record, token)),
+            None => (ChangeAction::Create, Operation::CreateCaller(record, token)),
         };
-        self.add_step(draft, path, operation, vec![change(action, "caller", label, diff)]);
+        self.add_step(draft, path, operation, vec![change(action, ObjectKind::Caller, label, diff)]);
     }
 
     /// Resolves `GROUP/RESOURCE`. A group's name without a customer means one of the caller's own customer.
@@ -527,8 +633,8 @@ fn owners_by_port(groups: &[GroupSetup]) -> BTreeMap<SocketAddr, Vec<(&GroupReco
     owners
 }
 
-fn change(action: &str, kind: &str, name: impl ToString, diff: Vec<String>) -> AppliedChange {
-    let (action, kind, name) = (action.to_owned(), kind.to_owned(), name.to_string());
+fn change(action: ChangeAction, kind: ObjectKind, name: impl ToString, diff: Vec<String>) -> AppliedChange {
+    let (action, kind, name) = (action.into(), kind.into(), name.to_string());
     AppliedChange { action, kind, name, diff, ..AppliedChange::default() }
 }
 

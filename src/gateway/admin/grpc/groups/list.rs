@@ -7,7 +7,10 @@ use warren_api::{
     time,
     v1::{Group, GroupState, ListGroupsRequest, ListGroupsResponse},
 };
-use warren_core::status::{GroupAssessment, GroupHealth};
+use warren_core::{
+    metadata::MetadataFilter,
+    status::{GroupAssessment, GroupHealth},
+};
 use warren_store::{GroupRecord, clock::now_ms};
 
 use crate::{
@@ -37,15 +40,10 @@ impl ScopedApi {
         fanout: Option<FanoutContext>,
         request: ListGroupsRequest,
     ) -> Result<ListGroupsResponse, Problem> {
-        let customer = match request.customer.as_str() {
-            "" => None,
-            text => Some(self.find_customer(text).await?.id),
-        };
+        let filter = MetadataFilter::parse(&request.search, &request.external_id, &request.labels)?;
         let mut groups = self.store.groups().await?;
-        groups.retain(|group| {
-            customer.is_none_or(|id| group.belongs_to(id))
-                && (request.search.is_empty() || group.label().contains(&request.search))
-        });
+        self.retain_customer_groups(&mut groups, &request.customer).await?;
+        groups.retain(|group| filter.matches(&group.label(), &group.metadata));
         let summaries = self.summarize_groups(groups).await?;
         if fanout.is_none() || self.context.peers.is_standalone() {
             let is_unhealthy = |summary: &GroupSummary| summary.health.status != GroupHealth::Healthy;
@@ -113,6 +111,10 @@ impl GroupSummary {
             create_time: time::from_seconds(group.created_s),
             state: group_health_to_proto(health.status).into(),
             agents: *agents,
+            expected_agents: group.expected_agents,
+            display_name: group.metadata.display_name.clone(),
+            external_id: group.metadata.external_id.clone(),
+            labels: group.metadata.labels.clone().into_iter().collect(),
             reason: health.reason.as_str().to_owned(),
             message: health.reason.to_string(),
         }

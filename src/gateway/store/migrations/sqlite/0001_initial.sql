@@ -1,4 +1,4 @@
--- Columns that end in _s or _ms hold seconds or milliseconds since the Unix epoch.
+-- Columns that end in _s or _ms hold seconds or milliseconds since the Unix epoch. `labels` is a JSON object.
 -- Keep in sync with ../postgres/0001_initial.sql.
 
 CREATE TABLE settings (
@@ -10,15 +10,24 @@ CREATE TABLE settings (
 CREATE TABLE customers (
     id TEXT NOT NULL PRIMARY KEY,
     name TEXT NOT NULL,
+    display_name TEXT NOT NULL DEFAULT '',
+    external_id TEXT NOT NULL DEFAULT '',
+    labels TEXT NOT NULL DEFAULT '{}',
     created_s INTEGER NOT NULL,
     deleted_s INTEGER
 ) STRICT;
 CREATE UNIQUE INDEX customers_by_name ON customers (name) WHERE deleted_s IS NULL;
+CREATE UNIQUE INDEX customers_by_external_id ON customers (external_id) WHERE deleted_s IS NULL AND external_id <> '';
 
 CREATE TABLE groups (
     id TEXT NOT NULL PRIMARY KEY,
     name TEXT NOT NULL,
     customer TEXT REFERENCES customers (id),
+    display_name TEXT NOT NULL DEFAULT '',
+    external_id TEXT NOT NULL DEFAULT '',
+    labels TEXT NOT NULL DEFAULT '{}',
+    -- 0 if it is not set.
+    expected_agents INTEGER NOT NULL DEFAULT 0,
     created_s INTEGER NOT NULL,
     deleted_s INTEGER,
     -- Incremented to invalidate all of the group's registration tokens.
@@ -32,6 +41,8 @@ CREATE TABLE groups (
     service_accounts TEXT NOT NULL DEFAULT ''
 ) STRICT;
 CREATE UNIQUE INDEX groups_by_name ON groups (coalesce(customer, ''), name) WHERE deleted_s IS NULL;
+CREATE UNIQUE INDEX groups_by_external_id ON groups (coalesce(customer, ''), external_id)
+    WHERE deleted_s IS NULL AND external_id <> '';
 
 -- Registration tokens.
 CREATE TABLE tokens (
@@ -53,6 +64,10 @@ CREATE TABLE tokens (
     allow_relay INTEGER NOT NULL DEFAULT 0,
     -- 1 if all of the group's members were offline when it was created.
     members_offline INTEGER NOT NULL DEFAULT 0,
+    -- Copied to each agent that enrolls with this token.
+    display_name TEXT NOT NULL DEFAULT '',
+    external_id TEXT NOT NULL DEFAULT '',
+    labels TEXT NOT NULL DEFAULT '{}',
     -- The user who issued the current token. Not a foreign key, because it outlives that user.
     creator_id TEXT,
     creator_name TEXT
@@ -86,6 +101,9 @@ CREATE TABLE agents (
     -- Copied from the token at enrollment.
     ephemeral INTEGER NOT NULL DEFAULT 0,
     allow_relay INTEGER NOT NULL DEFAULT 0,
+    display_name TEXT NOT NULL DEFAULT '',
+    external_id TEXT NOT NULL DEFAULT '',
+    labels TEXT NOT NULL DEFAULT '{}',
     -- The process that holds the identity, since when, and the process before it. 0 if unknown.
     boot_id INTEGER NOT NULL DEFAULT 0,
     boot_s INTEGER NOT NULL DEFAULT 0,
@@ -112,6 +130,17 @@ CREATE TABLE revocations (
     agent TEXT NOT NULL UNIQUE REFERENCES agents (id),
     at_s INTEGER NOT NULL
 ) STRICT;
+
+-- The metadata of the resources that have any. The resources themselves are in their group's config.
+CREATE TABLE resource_metadata (
+    group_id TEXT NOT NULL REFERENCES groups (id),
+    resource TEXT NOT NULL,
+    display_name TEXT NOT NULL DEFAULT '',
+    external_id TEXT NOT NULL DEFAULT '',
+    labels TEXT NOT NULL DEFAULT '{}',
+    PRIMARY KEY (group_id, resource)
+) STRICT;
+CREATE UNIQUE INDEX resource_metadata_by_external_id ON resource_metadata (group_id, external_id) WHERE external_id <> '';
 
 -- The address on which gateways listen for each resource.
 CREATE TABLE listeners (

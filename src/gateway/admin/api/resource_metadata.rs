@@ -1,0 +1,79 @@
+//! Resource metadata, which is in the store while the resources are in their group's config.
+//!
+//! Changing it therefore needs no quorum, creates no config revision and restarts no health check.
+
+use std::collections::BTreeMap;
+
+use warren_api::convert::Snapshot;
+use warren_core::{
+    id::{GroupId, Name},
+    metadata::{Metadata, MetadataUpdate},
+};
+use warren_store::{GroupRecord, StoreError, Updated};
+
+use super::ScopedApi;
+use crate::error::Problem;
+
+/// The metadata of the resources of some groups.
+#[derive(Debug, Default)]
+pub(crate) struct ResourceMetadata {
+    by_group: BTreeMap<GroupId, BTreeMap<Name, Metadata>>,
+    empty: Metadata,
+}
+
+impl ResourceMetadata {
+    pub(super) fn new(by_group: BTreeMap<GroupId, BTreeMap<Name, Metadata>>) -> Self {
+        Self { by_group, empty: Metadata::default() }
+    }
+
+    pub(crate) fn get(&self, group: GroupId, resource: &Name) -> &Metadata {
+        self.by_group.get(&group).and_then(|all| all.get(resource)).unwrap_or(&self.empty)
+    }
+}
+
+impl ScopedApi {
+    /// Fails if [`Self::update_resource_metadata`] would. Call it before the group commits the rest of a change.
+    pub(crate) async fn check_resource_metadata(
+        &self,
+        group: &GroupRecord,
+        name: &Name,
+        update: &MetadataUpdate,
+    ) -> Result<(), Problem> {
+        let mut all =
+            self.store.checked_for_group(group)?.resource_metadata().list_in_group(group.id).await?;
+        let id = all.remove(name).unwrap_or_default().updated(update)?.external_id;
+        if let Some((holder, _)) = all.iter().find(|(_, other)| !id.is_empty() && other.external_id == id)
+            && self.config_snapshot(group).await?.resources.contains_key(holder)
+        {
+            return Err(StoreError::ExternalIdInUse { what: "resource", name: holder.to_string() }.into());
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn update_resource_metadata(
+        &self,
+        group: &GroupRecord,
+        name: &Name,
+        update: &MetadataUpdate,
+    ) -> Result<(), Problem> {
+        let view = self.config_snapshot(group).await.ok();
+        let exists = |other: &Name| view.as_ref().is_none_or(|view| view.resources.contains_key(other));
+        let rows = self.store.checked_for_group(group)?.resource_metadata();
+        let Updated { old, new } = rows.update(group.id, name, update, exists).await?;
+        self.audit.record_lines(old.diff(&new));
+        Ok(())
+    }
+
+    /// Deletes the metadata of the resources that are in `before` but not in `after`, so that a later resource
+    /// of the same name does not inherit it.
+    pub(super) async fn delete_metadata_of_removed_resources(
+        &self,
+        group: &GroupRecord,
+        before: &Snapshot,
+        after: &Snapshot,
+    ) -> Result<(), Problem> {
+        let removed = before.resources.keys().filter(|name| !after.resources.contains_key(*name));
+        let removed: Vec<_> = removed.cloned().collect();
+        Ok(self.store.checked_for_group(group)?.resource_metadata().delete(group.id, &removed).await?)
+    }
+}

@@ -1,0 +1,294 @@
+//! Builds the commands that install an agent. The API returns them, and the CLI and the console only show them.
+
+use std::net::IpAddr;
+
+use warren_api::v1::{InstallCommand, InstallCommands};
+use warren_gateway_config::config::{AgentUrl, GatewayConfig, InstallConfig, PublicUrl};
+use warren_store::TokenRecord;
+
+/// Stands for the site key, which the client fills in because the gateway must never see it.
+const SITE_KEY_PLACEHOLDER: &str = "<SITE_KEY>";
+/// The name of the image in a release's archives, and the charts' default.
+const LOCAL_IMAGE: &str = "warren";
+const LOCAL_CHART: &str = "./helm/warren-agent";
+/// The default and the maximum of the agent chart's `replicas`.
+const DEFAULT_REPLICAS: u32 = 3;
+const MAX_REPLICAS: u32 = 100;
+
+/// A new registration token, and how its agents are to be installed.
+pub(crate) struct InstallRequest<'a> {
+    pub(crate) token: &'a str,
+    pub(crate) record: &'a TokenRecord,
+    /// The group's expected number of agents, or 0.
+    pub(crate) expected_agents: u32,
+    pub(crate) has_site_key: bool,
+}
+
+/// Returns the install command for each platform. No command contains text that a customer can choose.
+pub(crate) fn build_install_commands(
+    config: &GatewayConfig,
+    request: &InstallRequest<'_>,
+) -> InstallCommands {
+    let url = config.install.gateway_url.clone().unwrap_or_else(|| AgentUrl {
+        url: config.public_url.clone().unwrap_or_else(|| PublicUrl::from_listen_address(config.listen)),
+        is_websocket: config.websocket_transport,
+    });
+    let host = url.url.host();
+    let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    let finish = |(command, mut instructions): (String, String)| {
+        if is_loopback {
+            instructions +=
+                " The gateway's URL is a loopback address, which other hosts and containers cannot reach.";
+        }
+        Some(InstallCommand { command, instructions })
+    };
+    let builder = CommandBuilder {
+        config: &config.install,
+        request,
+        url: url.to_string(),
+        version: config.install.version.as_deref().unwrap_or(env!("CARGO_PKG_VERSION")),
+    };
+    InstallCommands {
+        linux: finish(builder.linux()),
+        docker: finish(builder.docker()),
+        helm: finish(builder.helm()),
+        windows: finish(builder.windows()),
+        gateway_url: builder.url,
+    }
+}
+
+/// Each platform's method returns its command and its instructions.
+struct CommandBuilder<'a> {
+    config: &'a InstallConfig,
+    request: &'a InstallRequest<'a>,
+    url: String,
+    version: &'a str,
+}
+
+impl CommandBuilder<'_> {
+    /// Uses neither sudo, which would log the token, nor a pipe, which would skip the prompt for an egress policy.
+    fn linux(&self) -> (String, String) {
+        let arguments = self.installer_arguments(quote_posix);
+        let Some(directory) = &self.config.download_url else {
+            let instructions = "Copy the warren binary to /usr/local/bin on a host with systemd, then run this in a root shell.";
+            return (format!("warren {arguments}"), instructions.to_owned());
+        };
+        let prefix = quote_posix(&format!("{directory}/warren-{}-", self.version));
+        let steps = [
+            "dir=$(mktemp -d)",
+            r#"trap 'rm -rf "$dir"' EXIT"#,
+            &format!(
+                r#"curl -fsSL --proto '=https' -o "$dir/warren.tar.gz" {prefix}"$(uname -m)"-unknown-linux-musl.tar.gz"#
+            ),
+            r#"tar -xzf "$dir/warren.tar.gz" -C "$dir" --strip-components 1"#,
+            &format!(r#""$dir/warren" {arguments}"#),
+        ];
+        (
+            format!("({})", steps.join(" && ")),
+            "Run this in a root shell on a host with systemd and curl.".to_owned(),
+        )
+    }
+
+    fn docker(&self) -> (String, String) {
+        let (name, version) = (self.deployment_name(), self.version);
+        let mut command = format!(
+            "docker run --detach --name {name} --restart unless-stopped --stop-timeout 45 --read-only --cap-drop ALL \
+             --volume {name}:/var/lib/warren --env \"NAME=$(uname -n)\""
+        );
+        let site_key = self.site_key().map(|key| ("WARREN_SITE_KEY", key));
+        for (variable, value) in
+            [("WARREN_URL", &*self.url), ("REGISTRATION_JWT", self.request.token)].into_iter().chain(site_key)
+        {
+            command += &format!(" --env {}", quote_posix(&format!("{variable}={value}")));
+        }
+        let (image, mut instructions) = match &self.config.image {
+            Some(image) => {
+                (quote_posix(&format!("{image}:{version}")), "Run this on a Docker host.".to_owned())
+            }
+            // Docker would otherwise look for this name on Docker Hub.
+            None => (
+                format!("--pull never {LOCAL_IMAGE}:{version}"),
+                format!("Load or build the image {LOCAL_IMAGE}:{version} on a Docker host, then run this."),
+            ),
+        };
+        if !self.request.record.allow_relay {
+            instructions += " The container publishes no port, so a second agent needs approval to join through the gateway's relay.";
+        }
+        (format!("{command} {image} agent"), instructions)
+    }
+
+    fn helm(&self) -> (String, String) {
+        let InstallRequest { token, record, expected_agents, .. } = *self.request;
+        let wanted = if expected_agents == 0 { DEFAULT_REPLICAS } else { expected_agents };
+        let replicas = wanted.min(record.max_uses.unwrap_or(u32::MAX)).min(MAX_REPLICAS);
+        let chart = match &self.config.helm_chart {
+            Some(chart) => format!("{} --version {}", quote_posix(chart), self.version),
+            None => LOCAL_CHART.to_owned(),
+        };
+        // Unlike --set, --set-json does not interpret the brackets of an IPv6 address.
+        let mut command = format!(
+            "helm upgrade --install {} {chart} --namespace warren --create-namespace --set replicas={replicas} --set-json {}",
+            self.deployment_name(),
+            quote_posix(&format!("gateways={}", serde_json::json!([self.url]))),
+        );
+        let values = [
+            ("image.repository", self.config.image.as_deref()),
+            ("image.tag", Some(self.version)),
+            ("token.value", Some(token)),
+            ("siteKey.value", self.site_key()),
+        ];
+        for (key, value) in values.into_iter().filter_map(|(key, value)| Some((key, value?))) {
+            command += &format!(" --set-string {}", quote_posix(&format!("{key}={value}")));
+        }
+        let mut instructions = match self.config.helm_chart {
+            Some(_) => "Run this with access to a Kubernetes cluster.".to_owned(),
+            None => "Run this in a clone of the Warren repository, with access to a Kubernetes cluster."
+                .to_owned(),
+        };
+        if self.config.image.is_none() {
+            instructions += &format!(" Its nodes must have the image {LOCAL_IMAGE}:{}.", self.version);
+        }
+        (command, instructions)
+    }
+
+    fn windows(&self) -> (String, String) {
+        let arguments = self.installer_arguments(quote_powershell);
+        let Some(directory) = &self.config.download_url else {
+            let instructions = "Copy warren.exe to the host, then run this in its folder, in PowerShell as an administrator.";
+            return (format!(r".\warren.exe {arguments}"), instructions.to_owned());
+        };
+        let name = format!("warren-{}-x86_64-pc-windows-gnu", self.version);
+        let url = quote_powershell(&format!("{directory}/{name}.zip"));
+        // The progress bar slows Windows PowerShell's downloads severely.
+        let command = format!(
+            "& {{ $ErrorActionPreference = 'Stop'; $ProgressPreference = 'SilentlyContinue'; \
+             $dir = (New-Item -ItemType Directory (Join-Path $env:TEMP (New-Guid))).FullName; \
+             try {{ Invoke-WebRequest -UseBasicParsing {url} -OutFile \"$dir\\warren.zip\"; \
+             Expand-Archive \"$dir\\warren.zip\" $dir; & \"$dir\\{name}\\warren.exe\" {arguments} }} \
+             finally {{ Remove-Item -Recurse $dir }} }}"
+        );
+        (command, "Run this in PowerShell as an administrator.".to_owned())
+    }
+
+    fn installer_arguments(&self, quote: fn(&str) -> String) -> String {
+        let site_key = self.site_key().map(|key| format!(" --site-key {}", quote(key))).unwrap_or_default();
+        format!(
+            "agent install --gateway {} --token {}{site_key}",
+            quote(&self.url),
+            quote(self.request.token)
+        )
+    }
+
+    fn site_key(&self) -> Option<&'static str> {
+        self.request.has_site_key.then_some(SITE_KEY_PLACEHOLDER)
+    }
+
+    /// The name of the container, volume or Helm release. A group's name may be invalid there, and a new
+    /// group of the same name must not inherit a volume with the old one's identity.
+    fn deployment_name(&self) -> String {
+        format!("warren-{}", self.request.record.group)
+    }
+}
+
+/// Quotes one word for a POSIX shell, unless it needs no quotes.
+fn quote_posix(word: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:=".contains(&byte);
+    if word.starts_with(|first| first != '=') && word.bytes().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+/// Quotes one ASCII word for PowerShell.
+fn quote_powershell(word: &str) -> String {
+    format!("'{}'", word.replace('\'', "''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use warren_core::id::{GroupId, TokenId};
+
+    use super::*;
+
+    fn commands(config: &str, expected_agents: u32, max_uses: Option<u32>) -> InstallCommands {
+        let record = TokenRecord {
+            id: TokenId::from_random(1),
+            group: GroupId::from_random(1),
+            customer: None,
+            created_s: 0,
+            expires_s: 1,
+            max_uses,
+            uses: 0,
+            generation: 1,
+            revoked_s: None,
+            require_approval: false,
+            ephemeral: false,
+            allow_relay: false,
+            members_offline: false,
+            creator: None,
+            agent_metadata: Default::default(),
+        };
+        let request = InstallRequest { token: "a.b.c", record: &record, expected_agents, has_site_key: true };
+        build_install_commands(&GatewayConfig::parse("test", config, &Default::default()).unwrap(), &request)
+    }
+
+    fn all(commands: InstallCommands) -> [InstallCommand; 4] {
+        [commands.linux, commands.docker, commands.helm, commands.windows].map(Option::unwrap)
+    }
+
+    #[test]
+    fn commands_use_the_url_that_agents_can_connect_to() {
+        for (config, url) in [
+            ("{public_url: 'https://gw.example'}", "https://gw.example"),
+            ("{public_url: 'https://gw.example:8443', websocket_transport: true}", "wss://gw.example:8443"),
+            (
+                "{websocket_transport: true, install: {gateway_url: 'https://direct.example'}}",
+                "https://direct.example",
+            ),
+            ("{listen: '[::]:8443'}", "https://localhost:8443"),
+        ] {
+            let commands = commands(config, 0, None);
+            assert_eq!(commands.gateway_url, url);
+            for InstallCommand { command, instructions } in all(commands) {
+                // Without an `install` section, the gateway is the only host that a command names.
+                assert!(command.contains(url) && command.matches("://").count() == 1, "{command}");
+                assert_eq!(instructions.contains("loopback"), url.contains("localhost"), "{instructions}");
+                assert_eq!(command.matches("<SITE_KEY>'").count(), 1, "{command}");
+            }
+        }
+    }
+
+    #[test]
+    fn helm_starts_no_more_agents_than_are_expected_or_can_enroll() {
+        for (expected, max_uses, replicas) in
+            [(0, None, 3), (1, None, 1), (5, Some(2), 2), (0, Some(1), 1), (500, None, 100)]
+        {
+            let command = commands("", expected, max_uses).helm.unwrap().command;
+            assert!(command.contains(&format!(" replicas={replicas} ")), "{command}");
+        }
+    }
+
+    #[test]
+    fn shell_passes_each_value_to_docker_unchanged() {
+        let config = "{public_url: 'https://[2001:db8::1]', install: {image: 'registry.example:5000/warren', version: '2.0'}}";
+        let command = commands(config, 0, None).docker.unwrap().command;
+        let script = format!(r#"docker() {{ printf '%s\n' "$@"; }}; {command}"#);
+        let output =
+            String::from_utf8(Command::new("sh").args(["-c", &script]).output().unwrap().stdout).unwrap();
+        let end = "WARREN_URL=https://[2001:db8::1]\n--env\nREGISTRATION_JWT=a.b.c\n--env\nWARREN_SITE_KEY=<SITE_KEY>\n\
+                   registry.example:5000/warren:2.0\nagent\n";
+        assert!(output.ends_with(end), "{output}");
+    }
+
+    #[test]
+    fn quoted_words_are_not_interpreted() {
+        for word in ["", "plain", "it's", "$(echo x)`echo y`", "a;b&c", "~", "*", "\\"] {
+            let output =
+                Command::new("sh").args(["-c", &format!("printf '<%s>' {}", quote_posix(word))]).output();
+            assert_eq!(String::from_utf8(output.unwrap().stdout).unwrap(), format!("<{word}>"));
+        }
+        assert_eq!(quote_powershell("it's $x"), "'it''s $x'");
+    }
+}

@@ -1,0 +1,115 @@
+//! The display name, external ID and labels of each resource.
+//!
+//! Resources are deleted in their group's Raft log, not in this store, so a row can outlive its resource.
+
+use std::collections::BTreeMap;
+
+use warren_core::{
+    id::{GroupId, Name},
+    metadata::{Metadata, MetadataUpdate},
+};
+
+use super::metadata::metadata_from_row;
+use crate::{
+    Result, StoreError, Updated,
+    db::{Database, DbRow, sql},
+};
+
+const DELETE: &str = "DELETE FROM resource_metadata WHERE group_id = $1 AND resource = $2";
+
+/// Repository returned by [`Store::resource_metadata`](crate::Store::resource_metadata).
+#[derive(Debug, Clone, Copy)]
+pub struct ResourceMetadataRepository<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl ResourceMetadataRepository<'_> {
+    /// Returns the metadata of every resource that has any, by group and resource.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list(self) -> Result<BTreeMap<GroupId, BTreeMap<Name, Metadata>>> {
+        let mut all = BTreeMap::<GroupId, BTreeMap<_, _>>::new();
+        for row in
+            sql("list resource metadata", "SELECT * FROM resource_metadata").fetch_rows(self.db).await?
+        {
+            all.entry(row.parse("group_id")?).or_default().extend([entry_from_row(&row)?]);
+        }
+        Ok(all)
+    }
+
+    /// Returns the metadata of each of a group's resources that has any.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list_in_group(self, group: GroupId) -> Result<BTreeMap<Name, Metadata>> {
+        let query = sql("list resource metadata", "SELECT * FROM resource_metadata WHERE group_id = $1");
+        Ok(query.bind(group).fetch_all(self.db, entry_from_row).await?.into_iter().collect())
+    }
+
+    /// Updates a resource's metadata. If another resource of the group has the external ID, `keeps_id` says
+    /// whether that resource still needs it. If not, the ID is taken from it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StoreError::InvalidMetadata`], [`StoreError::ExternalIdInUse`] or a database error.
+    pub async fn update(
+        self,
+        group: GroupId,
+        resource: &Name,
+        update: &MetadataUpdate,
+        keeps_id: impl FnOnce(&Name) -> bool + Send,
+    ) -> Result<Updated<Metadata>> {
+        let op = "save resource metadata";
+        let mut tx = self.db.begin(op).await?;
+        let query = sql(op, "SELECT * FROM resource_metadata WHERE group_id = $1 AND resource = $2");
+        let old = query.bind(group).bind(resource).fetch_optional(&mut tx, metadata_from_row).await?;
+        let old = old.unwrap_or_default();
+        let (mut tx, new) = tx.continue_if_ok(old.updated(update).map_err(StoreError::from)).await?;
+        let holder: Option<Name> = sql(
+            op,
+            "UPDATE resource_metadata SET external_id = '' \
+             WHERE group_id = $1 AND resource <> $2 AND external_id = $3 AND external_id <> '' RETURNING resource",
+        )
+        .bind(group)
+        .bind(resource)
+        .bind(new.external_id.as_str())
+        .fetch_optional(&mut tx, |row| row.parse("resource"))
+        .await?;
+        if let Some(holder) = holder.filter(keeps_id) {
+            tx.rollback().await?;
+            return Err(StoreError::ExternalIdInUse { what: "resource", name: holder.to_string() });
+        }
+        sql(op, DELETE).bind(group).bind(resource).execute(&mut tx).await?;
+        if new != Metadata::default() {
+            let insert = "INSERT INTO resource_metadata (display_name, external_id, labels, group_id, resource) \
+                          VALUES ($1, $2, $3, $4, $5)";
+            sql(op, insert).bind_metadata(&new).bind(group).bind(resource).execute(&mut tx).await?;
+        }
+        tx.commit().await?;
+        Ok(Updated { old, new })
+    }
+
+    /// Deletes the metadata of a group's `resources`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn delete(self, group: GroupId, resources: &[Name]) -> Result<()> {
+        if resources.is_empty() {
+            return Ok(());
+        }
+        let op = "delete resource metadata";
+        let mut tx = self.db.begin(op).await?;
+        for resource in resources {
+            sql(op, DELETE).bind(group).bind(resource).execute(&mut tx).await?;
+        }
+        tx.commit().await
+    }
+}
+
+fn entry_from_row(row: &DbRow) -> Result<(Name, Metadata)> {
+    Ok((row.parse("resource")?, metadata_from_row(row)?))
+}
