@@ -241,10 +241,13 @@ impl AgentMonitor {
         }
         let [current, previous] =
             [&connected, &self.published].map(|agents| agents.keys().copied().collect::<BTreeSet<_>>());
-        let seen: Vec<AgentId> = match take_if_due(&mut self.last_seen_saved_at, LAST_SEEN_INTERVAL) {
+        let mut seen: Vec<AgentId> = match take_if_due(&mut self.last_seen_saved_at, LAST_SEEN_INTERVAL) {
             true => current.union(&previous).copied().collect(),
             false => current.symmetric_difference(&previous).copied().collect(),
         };
+        // An agent may connect and disconnect between two ticks.
+        let arrivals = self.registry.take_arrivals().into_iter();
+        seen.extend(arrivals.filter(|id| !current.contains(id) && !previous.contains(id)));
         self.store.agents().mark_seen(&seen, now_s()).await?;
         self.published = connected;
         Ok(())

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use warren_api::convert::Snapshot;
 use warren_core::{
@@ -73,6 +73,8 @@ pub struct Registry {
 struct RegistryInner {
     groups: RwLock<BTreeMap<GroupId, Arc<GroupEntry>>>,
     revoked: RwLock<BTreeSet<AgentId>>,
+    /// The agents that have opened a tunnel since [`Registry::take_arrivals`] was last called.
+    arrivals: Mutex<BTreeSet<AgentId>>,
     last_tunnel_id: AtomicU64,
     conditions: ProcessConditions,
     /// The resource ports that are not listening on this gateway, and on its peers.
@@ -286,8 +288,14 @@ impl Registry {
             self.remove_tunnel(&tunnel);
             return Err(rejection);
         }
+        self.inner.arrivals.lock().insert(identity.agent);
         self.notify_changed();
         Ok(tunnel)
+    }
+
+    /// Returns the agents that have opened a tunnel since the last call, even if it has closed again.
+    pub(crate) fn take_arrivals(&self) -> BTreeSet<AgentId> {
+        std::mem::take(&mut self.inner.arrivals.lock())
     }
 
     /// Removes a closed tunnel.

@@ -37,6 +37,15 @@ async fn newer_tunnel_replaces_older_in_same_slot() {
 }
 
 #[tokio::test]
+async fn brief_connection_is_reported_once() {
+    let registry = Registry::default();
+    let agent = connect_agent_with_hello(&registry, 1, Hello::new(7, 1, 0), echo_handler).await.unwrap();
+    registry.remove_tunnel(&agent.tunnel);
+    assert_eq!(registry.take_arrivals(), BTreeSet::from([test_agent_id(1)]));
+    assert_eq!(registry.take_arrivals(), BTreeSet::new());
+}
+
+#[tokio::test]
 async fn agent_restart_closes_all_old_tunnels() {
     let registry = Registry::default();
     let old = [
