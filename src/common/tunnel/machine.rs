@@ -35,6 +35,7 @@ mod bulk;
 mod bundle;
 mod config;
 mod event;
+mod in_flight_limit;
 mod liveness;
 mod migration;
 mod operations;
@@ -51,6 +52,7 @@ pub use bundle::{BulkCounts, Bundle, TunnelKey};
 pub(crate) use config::PACKET_PAYLOAD_SIZE;
 pub use config::{Config, Liveness, TunnelRole};
 pub use event::{OpenRejection, ProtocolError, RecvOutcome, SessionSendError, TunnelEvent};
+use in_flight_limit::InFlightLimit;
 use liveness::Keepalive;
 use migration::BundleEvent;
 use session_entry::{Lane, SessionEntry, SessionPhase};
@@ -89,6 +91,7 @@ pub struct Tunnel {
     peer_draining: bool,
     premature_resets: (Instant, u32),
     lanes: SendQueues,
+    in_flight: InFlightLimit,
     frames_in: u64,
     events: VecDeque<TunnelEvent>,
     /// Whether sessions move to another tunnel when this one fails.
@@ -142,6 +145,7 @@ impl Tunnel {
             peer_draining: false,
             premature_resets: (now, 0),
             lanes: SendQueues::new(Frame::Hello(hello)),
+            in_flight: InFlightLimit::default(),
             frames_in: 0,
             events: VecDeque::new(),
             is_resumable: false,

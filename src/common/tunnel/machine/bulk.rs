@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Below this RTT, TCP recovers from a loss so quickly that one connection fills the path.
-const MIN_WAN_RTT: Duration = Duration::from_millis(3);
+pub(super) const MIN_WAN_RTT: Duration = Duration::from_millis(3);
 /// A session with more unacknowledged bytes than this is a bulk sender.
 const BULK_THRESHOLD: u64 = 32 * 1024;
 /// A tunnel needs bulk connections once its bulk senders have this many unacknowledged bytes together.

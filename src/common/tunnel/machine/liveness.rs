@@ -16,7 +16,7 @@ use std::{
 use super::{Config, Liveness};
 
 /// Maximum number of unanswered pings that are tracked. A pong for an older ping is ignored.
-const MAX_OUTSTANDING_PINGS: usize = 8;
+pub(super) const MAX_OUTSTANDING_PINGS: usize = 8;
 
 /// How long a minimum RTT sample stays valid, since network paths change.
 const MIN_RTT_WINDOW: Duration = Duration::from_secs(60);
@@ -127,6 +127,11 @@ impl Keepalive {
     /// Makes a ping due now, unless one is still unanswered.
     pub(super) fn request_ping(&mut self) {
         self.ping_due |= self.outstanding.is_empty();
+    }
+
+    /// Makes a ping due now, even if others are unanswered.
+    pub(super) fn force_ping(&mut self) {
+        self.ping_due = true;
     }
 
     pub(super) fn is_ping_due(&self) -> bool {

@@ -90,6 +90,8 @@ impl Tunnel {
             Frame::Ping { nonce } => self.lanes.push_pong(nonce),
             Frame::Pong { nonce, clock_us } => {
                 if let Some(rtt) = self.keepalive.handle_pong(nonce, now).filter(|_| !self.is_bulk()) {
+                    self.in_flight.handle_pong(nonce, rtt, self.keepalive.min_rtt().unwrap_or(rtt));
+                    self.ping_to_confirm_data();
                     self.bulk_senders.record_rtt(rtt, is_unordered);
                     if let Some(clock_us) = clock_us {
                         self.measure_queue_delay(clock_us, rtt, now);

@@ -7,4 +7,5 @@ mod lifecycle;
 mod liveness;
 mod pair;
 mod sim;
+mod slow_links;
 mod violations;

@@ -4,7 +4,8 @@
 //! queued ahead of urgent frames. A batch contains, in this order:
 //! 1. Control frames: hello, pings, acks, opens, resets and credits.
 //! 2. Sparse sessions, which were idle and have little to send, such as a keystroke. At most half a batch.
-//! 3. Bulk sessions, round robin, with one quantum at a time and at most two frames per session.
+//! 3. Bulk sessions, round robin, with one quantum at a time and at most two frames per session. They
+//!    wait while the [in-flight limit](super::in_flight_limit) is reached.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -100,13 +101,13 @@ impl SendQueues {
         *self = Self { hello: self.hello.take(), control, batch, frames, ..Self::default() };
     }
 
-    fn is_empty(&self) -> bool {
-        self.hello.is_none()
-            && self.pongs.is_empty()
-            && self.control.is_empty()
-            && self.credits.is_empty()
-            && self.sparse.is_empty()
-            && self.bulk.is_empty()
+    /// Whether anything other than bulk sessions is queued.
+    fn has_urgent(&self) -> bool {
+        self.hello.is_some()
+            || !self.pongs.is_empty()
+            || !self.control.is_empty()
+            || !self.credits.is_empty()
+            || !self.sparse.is_empty()
     }
 
     fn encode_frame(&mut self, frame: &Frame) {
@@ -125,9 +126,10 @@ impl SendQueues {
 impl Tunnel {
     /// Whether [`poll_transmit`](Self::poll_transmit) may have something to send.
     pub fn has_transmit(&self) -> bool {
-        let has_bulk = self.is_ready() && self.bulk_link.as_deref().is_some_and(BulkLink::has_transmit);
+        let has_segments = self.is_ready() && self.bulk_link.as_deref().is_some_and(BulkLink::has_transmit);
+        let has_bulk = !self.lanes.bulk.is_empty() && self.in_flight.room() > 0;
         self.phase != TunnelPhase::Closed
-            && (!self.lanes.is_empty() || self.keepalive.is_ping_due() || has_bulk)
+            && (self.lanes.has_urgent() || self.keepalive.is_ping_due() || has_segments || has_bulk)
     }
 
     /// Whether an open or resume frame is waiting to be sent.
@@ -149,7 +151,10 @@ impl Tunnel {
             self.transmit_credits(now, max_bytes);
             let frames = self.transmit_sparse(max_bytes / 2, out);
             let used: usize = out[first..].iter().map(Bytes::len).sum();
-            self.transmit_bulk(max_bytes.saturating_sub(used), MAX_BATCH_FRAMES - frames, out);
+            let room = max_bytes.saturating_sub(used).min(self.in_flight.room());
+            let sent = self.transmit_bulk(room, MAX_BATCH_FRAMES - frames, out);
+            self.in_flight.record_sent(sent);
+            self.ping_to_confirm_data();
         }
         self.lanes.move_encoded_to(out);
         out[first..].iter().map(Bytes::len).sum()
@@ -180,11 +185,18 @@ impl Tunnel {
         }
     }
 
+    pub(super) fn ping_to_confirm_data(&mut self) {
+        if self.in_flight.needs_ping() {
+            self.keepalive.force_ping();
+        }
+    }
+
     fn transmit_hello_and_pings(&mut self, now: Instant) {
         if let Some(hello) = self.lanes.hello.take() {
             self.lanes.encode_frame(&hello);
         }
         if let Some(nonce) = self.keepalive.poll_ping(now) {
+            self.in_flight.record_ping(nonce);
             self.lanes.encode_frame(&Frame::Ping { nonce });
         }
         while let Some(nonce) = self.lanes.pongs.pop_front() {
@@ -253,13 +265,14 @@ impl Tunnel {
         frames
     }
 
-    fn transmit_bulk(&mut self, max_bytes: usize, max_frames: usize, out: &mut Vec<Bytes>) {
+    /// Returns the number of payload bytes.
+    fn transmit_bulk(&mut self, max_bytes: usize, max_frames: usize, out: &mut Vec<Bytes>) -> usize {
         let (mut bytes, mut frames, mut skipped) = (0, 0, 0);
         let shares = self.lanes.bulk.len().max(2);
         let share = max_bytes.div_ceil(shares).max(MIN_QUANTUM).min(max_bytes);
         // Stop early rather than make a session spend its turn on less than half a share.
         while bytes + share / 2 < max_bytes && frames < max_frames && skipped < self.lanes.bulk.len() {
-            let Some(id) = self.lanes.bulk.pop_front() else { return };
+            let Some(id) = self.lanes.bulk.pop_front() else { break };
             let batch = self.lanes.batch;
             let Some(entry) = self.sessions.get_mut(&id) else { continue };
             match entry.batch {
@@ -276,6 +289,7 @@ impl Tunnel {
             frames += 1;
             self.schedule_send(id, Lane::Bulk);
         }
+        bytes
     }
 
     /// Encodes one data frame of a session, followed by its `Fin` if that is due. Marks the session as no

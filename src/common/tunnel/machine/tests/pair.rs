@@ -20,6 +20,8 @@ pub(super) struct MachinePair {
     pub(super) gateway: PairEndpoint,
     pub(super) agent: PairEndpoint,
     pub(super) latency: Duration,
+    /// The link's rate in each direction. Its queue has no limit.
+    pub(super) bytes_per_second: Option<u32>,
     /// Applied to each batch in transit.
     pub(super) rewrite: fn(Vec<Bytes>) -> Vec<Bytes>,
 }
@@ -59,6 +61,7 @@ impl MachinePair {
             gateway: PairEndpoint::new(gateway, TunnelRole::Gateway, now),
             agent: PairEndpoint::new(agent, TunnelRole::Agent, now),
             latency: Duration::ZERO,
+            bytes_per_second: None,
             rewrite: |batch| batch,
         }
     }
@@ -66,13 +69,19 @@ impl MachinePair {
     /// Transfers one batch in each direction. Returns whether anything was sent or delivered.
     pub(super) fn exchange(&mut self) -> bool {
         let (now, at, rewrite) = (self.now, self.now + self.latency, self.rewrite);
+        let time_per_byte = self.bytes_per_second.map(|rate| Duration::from_secs(1) / rate);
         let mut moved = false;
         let mut transmit = |from: &mut PairEndpoint, to: &mut PairEndpoint| {
             let mut batch = Vec::new();
             from.tunnel.poll_transmit(now, BATCH_SIZE, &mut batch);
             moved |= !batch.is_empty();
-            if !from.muted {
-                to.in_flight.extend(rewrite(batch).into_iter().map(|chunk| (at, chunk)));
+            if from.muted {
+                return;
+            }
+            for chunk in rewrite(batch) {
+                let queued_until = to.in_flight.back().map_or(at, |(last, _)| at.max(*last));
+                let arrival = time_per_byte.map_or(at, |time| queued_until + time * chunk.len() as u32);
+                to.in_flight.push_back((arrival, chunk));
             }
         };
         transmit(&mut self.gateway, &mut self.agent);
