@@ -1,6 +1,6 @@
 //! Agents, the CLI and `warren connect` behind forward proxies, block pages and TLS termination.
 
-use std::{fs, net::SocketAddr, time::Duration};
+use std::{fs, net::SocketAddr, process::Command, time::Duration};
 
 use warren_testkit::{
     AgentProcess, CliOutput, LaunchEnv, Process, Site, caller, eventually,
@@ -231,4 +231,18 @@ fn middlebox_is_never_taken_for_the_gateway() {
     eventually("a tunnel reports the termination", TIMEOUT, || (reports() > before).then_some(()));
     let log = site.agents[0].process.log();
     assert!(!log.contains("revoked") && !log.contains("<html"), "{log}");
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn web_page_cannot_open_the_websocket_transport() {
+    let site = Site::builder().gateway_args(&["--websocket-transport"]).start();
+    let status = |headers: &[&str]| {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--http1.1", "--output", "/dev/null", "--write-out", "%{http_code}"]);
+        curl.args(["--cacert", &site.ca_path()]).args(headers).arg(format!("{}/tunnel/mtls", site.url()));
+        String::from_utf8(curl.output().unwrap().stdout).unwrap()
+    };
+    assert_eq!(status(&[]), "400", "only the upgrade headers are missing");
+    assert_eq!(status(&["--header", "Origin: https://page.example"]), "403");
 }

@@ -166,3 +166,58 @@ fn spawn_connection(
         closed
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::{Cell, RefCell};
+
+    use bytes::Bytes;
+    use futures_util::future::join_all;
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt, duplex},
+        time::timeout,
+    };
+    use warren_net::dial::{Connector, ViaProxy};
+
+    use super::*;
+    use crate::{
+        machine::{Config, TunnelRole},
+        memory_budget::Budget,
+    };
+
+    /// Returns the error of a proxy that answers with 407.
+    async fn proxy_rejection() -> DialError {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://user:wrong@{}", listener.local_addr().unwrap());
+        let proxy = ViaProxy::new(url.parse().unwrap(), Vec::new());
+        let reject = async {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            socket.write_all(b"HTTP/1.1 407 No\r\nProxy-Authenticate: Basic\r\n\r\n").await.unwrap();
+            let _ = socket.read_to_end(&mut Vec::new()).await;
+        };
+        tokio::join!(proxy.connect("gateway.example", 443), reject).0.err().unwrap()
+    }
+
+    #[tokio::test]
+    async fn rejecting_proxy_sees_one_login_per_pause() {
+        let (rejection, attempts) = (RefCell::new(Some(proxy_rejection().await)), Cell::new(0));
+        tokio::time::pause();
+        let (hello, budget, role) = (Hello::new(1, 1, 0), Budget::default(), TunnelRole::Agent);
+        let (tunnel, _driver) =
+            crate::connection::run(duplex(1).0, Bytes::new(), role, Config::default(), hello, &budget);
+        let dial = || {
+            attempts.set(attempts.get() + 1);
+            let error = rejection.take().unwrap_or(DialError::Url { url: String::new() });
+            async { Err::<DialedStream, _>(error) }
+        };
+        let bundles = &Bundles::new(role, Config::default(), budget);
+        let paused_until = Mutex::new(Instant::now());
+        let dialer = BulkDialer { bundles, shared: &tunnel.shared, hello, peer: hello, dial, paused_until };
+        let counts = watch::Sender::new(BulkCounts { wanted: 8, open: 0 });
+        let mut slots = join_all((0..8).map(|index| dialer.run_slot(index, counts.subscribe())));
+        let _ = timeout(PROXY_REJECTION_PAUSE - Duration::from_secs(1), &mut slots).await;
+        assert_eq!(attempts.get(), 1);
+        let _ = timeout(Duration::from_secs(2), &mut slots).await;
+        assert!(attempts.get() > 1);
+    }
+}
