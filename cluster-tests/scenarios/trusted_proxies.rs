@@ -88,7 +88,8 @@ fn only_trusted_proxies_name_the_client() {
         let response = read_all(send(source, metrics, &check));
         assert_eq!(response.contains("200 ok"), is_served, "{source} {header:?}: {response}");
     }
-    assert_eq!((rejected(""), site.sessions("banner"), site.sessions("echo")), (0.0, vec![], vec![]));
+    assert_eq!((rejected(""), rejected("proxy_header_untrusted")), (1.0, 1.0));
+    assert_eq!((site.sessions("banner"), site.sessions("echo")), (vec![], vec![]));
 
     // Allow lists and session records, with headers that arrive in two parts.
     for (header, client) in [(V1, "192.0.2.1:1111"), (V2, "192.0.2.2:2222")] {
@@ -133,7 +134,7 @@ fn only_trusted_proxies_name_the_client() {
     // Refusals.
     assert_eq!(read_all(send(BALANCER, banner, b"PROXY TCP4 nonsense\r\n")), "");
     assert_eq!(rejected("proxy_header_invalid"), 1.0);
-    for _ in 0..50 {
+    for _ in 1..50 {
         assert_eq!(read_all(send(OTHER, main, V2)), "");
     }
     assert_eq!(rejected("proxy_header_untrusted"), 50.0);

@@ -46,8 +46,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct MetricsServer {
     listener: TcpListener,
     pub(crate) address: SocketAddr,
-    /// The load balancers whose health checks may start with a PROXY header.
-    pub(crate) trusted_proxies: TrustedProxies,
+    /// The load balancers whose health checks may start with a PROXY header. `None` on an agent.
+    pub(crate) trusted_proxies: Option<TrustedProxies>,
 }
 
 impl MetricsServer {
@@ -56,7 +56,7 @@ impl MetricsServer {
             || CliError::new(Exit::Failed, format!("failed to listen on metrics address {address}"));
         let listener = warren_net::listen::bind(address).map_err(|error| bind_error().with_source(error))?;
         let address = listener.local_addr().map_err(|error| bind_error().with_source(error))?;
-        Ok(Self { listener, address, trusted_proxies: TrustedProxies::default() })
+        Ok(Self { listener, address, trusted_proxies: None })
     }
 
     /// Serves requests until the returned guard is dropped. With `site`, also serves the agent's status page.
@@ -68,7 +68,8 @@ impl MetricsServer {
     ) -> MetricsServerGuard {
         let pages = site.map(status_page::router).unwrap_or_default();
         let router = router(telemetry.clone(), conditions).merge(pages);
-        let accept_task = tokio::spawn(accept_loop(self.listener, router, Arc::new(self.trusted_proxies)));
+        let accept_task =
+            tokio::spawn(accept_loop(self.listener, router, self.trusted_proxies.map(Arc::new)));
         let upkeep_task = tokio::spawn(async move {
             loop {
                 sleep(UPKEEP_INTERVAL).await;
@@ -109,7 +110,7 @@ async fn metrics(
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], telemetry.render_metrics())
 }
 
-async fn accept_loop(listener: TcpListener, router: Router, trusted_proxies: Arc<TrustedProxies>) {
+async fn accept_loop(listener: TcpListener, router: Router, trusted_proxies: Option<Arc<TrustedProxies>>) {
     let connections = Pool::for_sockets(MAX_CONNECTIONS);
     loop {
         let (mut stream, peer) = match warren_net::listen::accept(&listener).await {
@@ -125,9 +126,12 @@ async fn accept_loop(listener: TcpListener, router: Router, trusted_proxies: Arc
         let mut ticket = connections.admit(peer.ip());
         let trusted_proxies = trusted_proxies.clone();
         let serving = async move {
-            if skip_proxy_header(&mut stream, peer, &trusted_proxies).await {
-                serve_connection(stream, router).await;
+            if let Some(trusted) = trusted_proxies
+                && !skip_proxy_header(&mut stream, peer, &trusted).await
+            {
+                return;
             }
+            serve_connection(stream, router).await;
         };
         tokio::spawn(async move {
             tokio::select! {

@@ -50,7 +50,7 @@ fn start_metrics_server(
     telemetry: &Telemetry,
     conditions: watch::Receiver<ConditionSet>,
     site: Option<StatusSource>,
-    trusted_proxies: TrustedProxies,
+    trusted_proxies: Option<TrustedProxies>,
 ) -> Result<(Option<SocketAddr>, Option<MetricsServerGuard>), CliError> {
     let Some(address) = address else { return Ok((None, None)) };
     let mut server = MetricsServer::bind(address)?;

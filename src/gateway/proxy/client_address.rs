@@ -51,11 +51,11 @@ impl ProxyHeaderError {
     }
 }
 
-/// Discards the PROXY header of a trusted proxy, on a port that has no use for the client's address. Returns
-/// whether the connection is to be served.
+/// Discards the PROXY header of a trusted proxy and refuses any other, on a port that has no use for the
+/// client's address. Returns whether the connection is to be served.
 pub async fn skip_proxy_header(socket: &mut TcpStream, sender: SocketAddr, trusted: &TrustedProxies) -> bool {
     if !trusted.contains(sender.ip()) {
-        return true;
+        return matches!(timeout(HEADER_TIMEOUT, peek_first_byte(socket, sender)).await, Ok(Ok(_)));
     }
     let client = read_trusted_header(socket, sender, HEADER_TIMEOUT).await;
     matches!(client.inspect_err(|error| error.report(sender)), Ok(Some(_)))

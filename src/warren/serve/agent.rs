@@ -87,13 +87,8 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig, swept: CancellationTok
     let conditions = ProcessConditions::default();
     conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
     let site = StatusSource::default();
-    let (metrics, _metrics_guard) = start_metrics_server(
-        config.metrics,
-        &telemetry,
-        conditions.subscribe(),
-        Some(site.clone()),
-        Default::default(),
-    )?;
+    let (metrics, _metrics_guard) =
+        start_metrics_server(config.metrics, &telemetry, conditions.subscribe(), Some(site.clone()), None)?;
     config.metrics_bound = metrics;
     let report = |detail: &str| conditions.raise(ConditionKind::NoTunnel, detail);
     let locking = DataDirLock::acquire(&config.data_dir, config.reloadable.drain_timeout, report);

@@ -85,7 +85,7 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
         &telemetry,
         conditions_rx,
         None,
-        config.trusted_proxies.clone(),
+        Some(config.trusted_proxies.clone()),
     )?;
     // Lock first, so that no migration changes the store under a gateway that is still draining.
     let report = |detail: &str| drop(conditions.send_replace(not_accepting(detail)));
