@@ -95,15 +95,11 @@ impl BackgroundWriter {
     }
 }
 
-/// Returns when writes resumed: the end of the longest gap between successful writes after `since`.
-pub(super) fn writes_resumed_at(attempts: &[WriteAttempt], since: Instant) -> Instant {
-    let successes: Vec<_> = attempts
-        .iter()
-        .filter(|edit| edit.outcome.is_ok() && edit.finished_at > since)
-        .map(|edit| edit.finished_at)
-        .collect();
-    let gaps = [since].into_iter().chain(successes.iter().copied()).zip(&successes);
-    gaps.max_by_key(|(from, until)| **until - *from).map_or(since, |(_, until)| *until)
+/// Returns when the first write that started after `since` succeeded.
+pub(super) fn writes_resumed_at(attempts: &[WriteAttempt], since: Instant) -> Option<Instant> {
+    // Writes are sequential, so only the first one to finish was already in flight.
+    let mut later = attempts.iter().filter(|edit| edit.finished_at > since).skip(1);
+    later.find(|edit| edit.outcome.is_ok()).map(|edit| edit.finished_at)
 }
 
 #[cfg(test)]
@@ -116,8 +112,8 @@ mod tests {
         let at = |millis| since + Duration::from_millis(millis);
         let edit = |millis, outcome| WriteAttempt { finished_at: at(millis), outcome };
         let no_response = || Err(RpcError::NoResponse("gone".to_owned()));
-        let attempts = [edit(1, Ok(())), edit(5, no_response()), edit(350, Ok(())), edit(360, Ok(()))];
-        assert_eq!(writes_resumed_at(&attempts, since), at(350));
-        assert_eq!(writes_resumed_at(&attempts[..2], since), at(1));
+        let attempts = [edit(1, Ok(())), edit(5, no_response()), edit(350, Ok(())), edit(900, Ok(()))];
+        assert_eq!(writes_resumed_at(&attempts, since), Some(at(350)));
+        assert_eq!(writes_resumed_at(&attempts[..2], since), None);
     }
 }

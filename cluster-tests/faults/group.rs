@@ -40,7 +40,7 @@ pub(super) fn leader_killed(recorder: &mut Recorder) {
         (background_writer.successes_since(Some(dead)) > 20).then_some(())
     });
     let attempts = background_writer.finish();
-    let write_outage = writes_resumed_at(&attempts, killed.instant) - killed.instant;
+    let write_outage = writes_resumed_at(&attempts, dead).expect("writes have resumed") - killed.instant;
     recorder.check_duration("writes resume", write_outage, WRITE_RECOVERY_LIMIT, WAIT_TIMEOUT);
     // Break the outage down into phases, using the survivors' logs.
     let logs = site.agents.iter().map(|agent| agent.process.log()).collect::<String>();
