@@ -27,6 +27,8 @@ FORMATS = {
     "network": networks,
     "sealed": st.binary(min_size=49, max_size=80).map(sealed),
     "right": st.builds("{}/{}".format, st.one_of(st.just("site-1"), names), st.one_of(st.just("*"), names)),
+    "webhook-url": st.builds("https://localhost/{}".format, names),
+    "event-type": st.sampled_from(["warren.agent.connected", "warren.resource.down"]),
     "seconds": st.builds("{}s".format, st.integers(0, 300)),
     "date-time": st.builds("{}-01-31T08:00:00Z".format, st.integers(1970, 9999)),
     "cursor": st.one_of(st.just(""), st.builds("gwy-0k3v9m2xqd.{}.{}".format, ports, ports)),

@@ -111,6 +111,7 @@ mod two_agents;
 mod unaltered_input;
 mod upgrade_baseline;
 mod vault;
+mod webhooks;
 
 /// `.ci/run` skips these tests by the module's name. The scheduled workflow runs them.
 mod manual {

@@ -5,8 +5,8 @@ use clap::{Args, Parser, Subcommand};
 use crate::{
     commands::{
         ApiCommand, agents, apply, audit, ca, callers, completion, config, connect, contexts, customers,
-        doctor, drill, groups, import, login, man, notifications, readiness_probe, recover, resources,
-        secrets, sessions, site_key, status, tokens, top, users, version, whoami,
+        doctor, drill, events, groups, import, login, man, notifications, readiness_probe, recover,
+        resources, secrets, sessions, site_key, status, tokens, top, users, version, webhooks, whoami,
     },
     demo::DemoArgs,
     install::AgentServiceCommand,
@@ -133,6 +133,10 @@ pub(crate) enum CliCommand {
     SiteKey(site_key::SiteKeyArgs),
     /// List and test webhook and email alert receivers
     Notifications(ApiCommand<notifications::NotificationsCommand>),
+    /// Manage the webhooks that receive lifecycle events
+    Webhooks(ApiCommand<webhooks::WebhooksCommand>),
+    /// View the lifecycle events of agents, groups and resources
+    Events(ApiCommand<events::EventsCommand>),
     /// View the audit log
     Audit(ApiCommand<audit::AuditCommand>),
     /// Show live session activity and recent failures
@@ -270,6 +274,10 @@ mod tests {
             "agent --site-key site.key",
             "connect site-1/ssh --stdio",
             "connect site-1/orders --exec -- psql -c 1",
+            "webhooks create https://example.com/hooks --customer acme --event warren.agent.connected -o json",
+            "webhooks update whk-1 --pause",
+            "webhooks deliveries whk-1 --state failed",
+            "events list --group site-1 --type warren.resource.down",
             "notifications list",
             "notifications test ops -o json",
             "audit list --since 7d --before 99 --actor ann --action resources --group g --failed -o json",

@@ -66,6 +66,8 @@ service_clients! {
     callers: callers_client::CallersClient;
     secrets: secrets_client::SecretsClient;
     notifications: notifications_client::NotificationsClient;
+    webhooks: webhooks_client::WebhooksClient;
+    lifecycle_events: lifecycle_events_client::LifecycleEventsClient;
     audit: audit_client::AuditClient;
 }
 

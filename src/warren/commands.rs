@@ -16,6 +16,7 @@ pub(crate) mod contexts;
 pub(crate) mod customers;
 pub(crate) mod doctor;
 pub(crate) mod drill;
+pub(crate) mod events;
 pub(crate) mod groups;
 pub(crate) mod import;
 pub(crate) mod login;
@@ -33,6 +34,7 @@ pub(crate) mod tokens;
 pub(crate) mod top;
 pub(crate) mod users;
 pub(crate) mod version;
+pub(crate) mod webhooks;
 pub(crate) mod whoami;
 
 /// The subcommands of one admin API service, together with the connection options.

@@ -25,6 +25,7 @@ mod tests;
 mod timestamp;
 mod token;
 mod tunnel;
+mod webhook;
 
 pub(crate) use agent::AgentView;
 pub(crate) use caller::{CallerView, NewCallerView};
@@ -41,6 +42,7 @@ pub(crate) use secret::SecretView;
 pub(crate) use session::{SessionView, format_bytes};
 pub(crate) use timestamp::{DisplayTime, ceil_millis};
 pub(crate) use token::{InstallCommandsView, InstallPlatform, NewTokenView, RegistrationTokenView};
+pub(crate) use webhook::{DeliveryView, EventView, WebhookSecretView, WebhookView};
 
 /// The result of a change: the ID of the changed object, and the resulting config revision.
 #[derive(Debug, Serialize)]

@@ -44,6 +44,7 @@ api_enums!(
     AgentStatus,
     Auth,
     ChangeAction,
+    DeliveryState,
     GroupState,
     HealthStatus,
     MemberRole,

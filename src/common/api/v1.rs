@@ -5893,8 +5893,8 @@ pub struct DeleteUserRequest {
     /// User name or ID. For a user in a narrower scope than yours, use the full name, such as `acme/ann`.
     #[prost(string, tag = "1")]
     pub user: ::prost::alloc::string::String,
-    /// Also delete the callers and revoke the registration tokens that the user created. With this option, `user` can
-    /// name a user that no longer exists, such as one whose SSO session has ended.
+    /// Also delete the callers and webhooks and revoke the registration tokens that the user created. With this option,
+    /// `user` can name a user that no longer exists, such as one whose SSO session has ended.
     #[prost(bool, tag = "2")]
     pub revoke_tokens: bool,
 }
@@ -5914,6 +5914,10 @@ pub struct DeleteUserResponse {
     /// belong to other people.
     #[prost(string, repeated, tag = "4")]
     pub users: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// IDs of the webhooks that the user created or whose URL the user last set. If `revoke_tokens` was set, they have been
+    /// deleted.
+    #[prost(string, repeated, tag = "5")]
+    pub webhooks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WhoamiRequest {}
@@ -6191,6 +6195,307 @@ pub struct TestReceiverResponse {
     /// Describes a partial failure, such as one rejected email address. Empty if delivery fully succeeded.
     #[prost(string, tag = "1")]
     pub warning: ::prost::alloc::string::String,
+}
+/// A webhook, without its signing secret.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Webhook {
+    /// Unique ID, prefixed with `whk-`.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Name of the customer whose events the webhook receives. Empty if it receives the events of all groups.
+    #[prost(string, tag = "2")]
+    pub customer: ::prost::alloc::string::String,
+    /// The URL that events are sent to.
+    #[prost(string, tag = "3")]
+    pub url: ::prost::alloc::string::String,
+    /// The event types that the webhook receives. `*` stands for all current and future types.
+    #[prost(string, repeated, tag = "4")]
+    pub event_types: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Free-form description.
+    #[prost(string, tag = "5")]
+    pub description: ::prost::alloc::string::String,
+    /// Whether deliveries are held back. Events are still queued, and are sent when the webhook is resumed.
+    #[prost(bool, tag = "6")]
+    pub paused: bool,
+    /// When the webhook was created.
+    #[prost(message, optional, tag = "7")]
+    pub create_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Name of the user who created the webhook or last set its URL.
+    #[prost(string, tag = "8")]
+    pub created_by: ::prost::alloc::string::String,
+    /// Until when requests are also signed with the previous secret. Absent if they are not.
+    #[prost(message, optional, tag = "9")]
+    pub previous_secret_expire_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Number of events that are waiting to be delivered.
+    #[prost(uint32, tag = "10")]
+    pub pending_deliveries: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WebhookSecret {
+    /// The webhook that the secret belongs to.
+    #[prost(message, optional, tag = "1")]
+    pub webhook: ::core::option::Option<Webhook>,
+    /// The Standard Webhooks signing secret, prefixed with `whsec_`. It cannot be retrieved later.
+    #[prost(string, tag = "2")]
+    pub secret: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateWebhookRequest {
+    /// An `https` URL on a public address. Private addresses and `http` work only in networks that the gateway's
+    /// configuration allows.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// Name or ID of the customer whose events the webhook receives. Defaults to your own scope, so with global scope the
+    /// webhook receives the events of all groups.
+    #[prost(string, tag = "2")]
+    pub customer: ::prost::alloc::string::String,
+    /// The event types to receive, such as `warren.agent.connected`. Defaults to `*`, which stands for all types.
+    #[prost(string, repeated, tag = "3")]
+    pub event_types: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Free-form description of up to 256 bytes.
+    #[prost(string, tag = "4")]
+    pub description: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListWebhooksRequest {
+    /// Return only the webhooks of this customer (name or ID).
+    #[prost(string, tag = "1")]
+    pub customer: ::prost::alloc::string::String,
+    /// Maximum number of results to return. By default, all results are returned.
+    #[prost(uint32, tag = "2")]
+    pub page_size: u32,
+    /// The `next_page_token` of the previous response. Omit it to get the first page.
+    #[prost(string, tag = "3")]
+    pub page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListWebhooksResponse {
+    /// Sorted by customer, then by ID.
+    #[prost(message, repeated, tag = "1")]
+    pub webhooks: ::prost::alloc::vec::Vec<Webhook>,
+    /// Pass this as `page_token` to get the next page. Empty on the last page.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
+    /// Number of matching results across all pages.
+    #[prost(uint32, tag = "3")]
+    pub total_size: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetWebhookRequest {
+    /// Webhook ID.
+    #[prost(string, tag = "1")]
+    pub webhook: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateWebhookRequest {
+    /// Webhook ID.
+    #[prost(string, tag = "1")]
+    pub webhook: ::prost::alloc::string::String,
+    /// The new URL.
+    #[prost(string, optional, tag = "2")]
+    pub url: ::core::option::Option<::prost::alloc::string::String>,
+    /// The complete new list of event types, or `*` for all types. If empty, the list does not change.
+    #[prost(string, repeated, tag = "3")]
+    pub event_types: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The new description.
+    #[prost(string, optional, tag = "4")]
+    pub description: ::core::option::Option<::prost::alloc::string::String>,
+    /// Hold back deliveries, or resume them.
+    #[prost(bool, optional, tag = "5")]
+    pub paused: ::core::option::Option<bool>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteWebhookRequest {
+    /// Webhook ID.
+    #[prost(string, tag = "1")]
+    pub webhook: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteWebhookResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RotateWebhookRequest {
+    /// Webhook ID.
+    #[prost(string, tag = "1")]
+    pub webhook: ::prost::alloc::string::String,
+    /// How long requests are also signed with the previous secret, up to 30 days. The default is 24 hours.
+    #[prost(message, optional, tag = "2")]
+    pub overlap: ::core::option::Option<::prost_types::Duration>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TestWebhookRequest {
+    /// Webhook ID.
+    #[prost(string, tag = "1")]
+    pub webhook: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TestWebhookResponse {}
+/// The delivery of one event to one webhook.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Delivery {
+    /// The event, as it is sent.
+    #[prost(message, optional, tag = "1")]
+    pub event: ::core::option::Option<LifecycleEvent>,
+    /// How far the delivery has progressed.
+    #[prost(enumeration = "DeliveryState", tag = "2")]
+    pub state: i32,
+    /// Number of completed attempts.
+    #[prost(uint32, tag = "3")]
+    pub attempts: u32,
+    /// When the last attempt ended. Absent if there has been none.
+    #[prost(message, optional, tag = "4")]
+    pub last_attempt_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// HTTP status of the last attempt. 0 if there was no response.
+    #[prost(uint32, tag = "5")]
+    pub last_status: u32,
+    /// Why the last attempt failed. Empty if it succeeded.
+    #[prost(string, tag = "6")]
+    pub last_error: ::prost::alloc::string::String,
+    /// When the next attempt is due. Absent if the delivery is not pending, or waits for an earlier event of its group.
+    #[prost(message, optional, tag = "7")]
+    pub next_attempt_time: ::core::option::Option<::prost_types::Timestamp>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListDeliveriesRequest {
+    /// Webhook ID.
+    #[prost(string, tag = "1")]
+    pub webhook: ::prost::alloc::string::String,
+    /// Return only deliveries in this state.
+    #[prost(enumeration = "DeliveryState", tag = "2")]
+    pub state: i32,
+    /// Maximum number of results to return. The default is 100 and the maximum is 1000.
+    #[prost(uint32, tag = "3")]
+    pub page_size: u32,
+    /// The `next_page_token` of the previous response. Omit it to get the first page.
+    #[prost(string, tag = "4")]
+    pub page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListDeliveriesResponse {
+    /// Newest first.
+    #[prost(message, repeated, tag = "1")]
+    pub deliveries: ::prost::alloc::vec::Vec<Delivery>,
+    /// Pass this as `page_token` to get the next page. Empty on the last page.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryDeliveryRequest {
+    /// Webhook ID.
+    #[prost(string, tag = "1")]
+    pub webhook: ::prost::alloc::string::String,
+    /// Event ID.
+    #[prost(string, tag = "2")]
+    pub event: ::prost::alloc::string::String,
+}
+/// A lifecycle event in the CloudEvents 1.0 JSON format. This is also the body of a webhook request.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecycleEvent {
+    /// Always `1.0`.
+    #[prost(string, tag = "1")]
+    pub specversion: ::prost::alloc::string::String,
+    /// Unique ID, prefixed with `evt_`. It is the same in every delivery. Later events have IDs that sort higher as strings.
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    /// Public URL of the gateway that recorded the event.
+    #[prost(string, tag = "3")]
+    pub source: ::prost::alloc::string::String,
+    /// `warren.agent.connected`, `warren.agent.disconnected`, `warren.group.state_changed`, `warren.group.deleted`,
+    /// `warren.resource.up`, `warren.resource.down`, `warren.resource.deleted` or `warren.test`. Ignore unknown types.
+    #[prost(string, tag = "4")]
+    pub r#type: ::prost::alloc::string::String,
+    /// When the event was recorded.
+    #[prost(message, optional, tag = "5")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// What the event is about: an agent ID, a group ID, `GROUP_ID/RESOURCE`, or the webhook ID for a test event.
+    #[prost(string, tag = "6")]
+    pub subject: ::prost::alloc::string::String,
+    /// The details of the event.
+    #[prost(message, optional, tag = "7")]
+    pub data: ::core::option::Option<LifecycleEventData>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecycleEventData {
+    /// The customer that owns the group. Absent if the group has none.
+    #[prost(message, optional, tag = "1")]
+    pub customer: ::core::option::Option<EventObject>,
+    /// The group. Absent only in a test event.
+    #[prost(message, optional, tag = "2")]
+    pub group: ::core::option::Option<EventObject>,
+    /// The agent. Present only in agent events.
+    #[prost(message, optional, tag = "3")]
+    pub agent: ::core::option::Option<EventObject>,
+    /// The resource. Present only in resource events.
+    #[prost(message, optional, tag = "4")]
+    pub resource: ::core::option::Option<EventObject>,
+    /// The new state: `connected` or `disconnected` for an agent, `up`, `down` or `deleted` for a resource, and a group
+    /// state such as `healthy`, or `deleted`, for a group.
+    #[prost(string, tag = "5")]
+    pub state: ::prost::alloc::string::String,
+    /// The state in the previous event with this subject. If there was none, it is `awaiting_setup` for a group, and
+    /// otherwise empty.
+    #[prost(string, tag = "6")]
+    pub previous_state: ::prost::alloc::string::String,
+    /// Stable code that explains the state. May be empty.
+    #[prost(string, tag = "7")]
+    pub reason: ::prost::alloc::string::String,
+    /// Human-readable explanation of the state. May be empty.
+    #[prost(string, tag = "8")]
+    pub message: ::prost::alloc::string::String,
+}
+/// A customer, group, agent or resource, as it was when an event was recorded.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct EventObject {
+    /// Unique ID, which is never reused. For a resource, `GROUP_ID/RESOURCE`.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Display name. Empty if none is set.
+    #[prost(string, tag = "3")]
+    pub display_name: ::prost::alloc::string::String,
+    /// The object's ID in your own system. Empty if none is set.
+    #[prost(string, tag = "4")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Labels.
+    #[prost(map = "string, string", tag = "5")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLifecycleEventsRequest {
+    /// Return only the events of this customer (name or ID).
+    #[prost(string, tag = "1")]
+    pub customer: ::prost::alloc::string::String,
+    /// Return only the events of this group (name or ID). A deleted group must be given by its ID.
+    #[prost(string, tag = "2")]
+    pub group: ::prost::alloc::string::String,
+    /// Return only events of this type.
+    #[prost(string, tag = "3")]
+    pub r#type: ::prost::alloc::string::String,
+    /// Return only events that are later than the event with this ID.
+    #[prost(string, tag = "4")]
+    pub after: ::prost::alloc::string::String,
+    /// Return the newest events first.
+    #[prost(bool, tag = "5")]
+    pub newest_first: bool,
+    /// Maximum number of results to return. The default is 100 and the maximum is 1000. A page of large events has fewer.
+    #[prost(uint32, tag = "6")]
+    pub page_size: u32,
+    /// The `next_page_token` of the previous response. Omit it to get the first page.
+    #[prost(string, tag = "7")]
+    pub page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLifecycleEventsResponse {
+    /// Oldest first, unless `newest_first` is set.
+    #[prost(message, repeated, tag = "1")]
+    pub events: ::prost::alloc::vec::Vec<LifecycleEvent>,
+    /// Pass this as `page_token` to get the next page. Empty on the last page.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuditEntry {
@@ -6612,6 +6917,42 @@ impl ReceiverType {
             "RECEIVER_TYPE_UNSPECIFIED" => Some(Self::Unspecified),
             "RECEIVER_TYPE_WEBHOOK" => Some(Self::Webhook),
             "RECEIVER_TYPE_EMAIL" => Some(Self::Email),
+            _ => None,
+        }
+    }
+}
+/// How far the delivery of an event to a webhook has progressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DeliveryState {
+    Unspecified = 0,
+    /// The event has not been accepted yet, and will be sent.
+    Pending = 1,
+    /// The endpoint responded with a 2xx status.
+    Delivered = 2,
+    /// The gateway has stopped retrying.
+    Failed = 3,
+}
+impl DeliveryState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DELIVERY_STATE_UNSPECIFIED",
+            Self::Pending => "DELIVERY_STATE_PENDING",
+            Self::Delivered => "DELIVERY_STATE_DELIVERED",
+            Self::Failed => "DELIVERY_STATE_FAILED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DELIVERY_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "DELIVERY_STATE_PENDING" => Some(Self::Pending),
+            "DELIVERY_STATE_DELIVERED" => Some(Self::Delivered),
+            "DELIVERY_STATE_FAILED" => Some(Self::Failed),
             _ => None,
         }
     }
@@ -11531,7 +11872,7 @@ pub mod users_client {
         /// Delete a user
         ///
         /// Deletes a user and immediately invalidates the user's API token. The response lists the callers, registration
-        /// tokens and users that the user created and that are still valid. They keep working unless you set `revoke_tokens`.
+        /// tokens, webhooks and users that the user created and that are still valid. They keep working unless you set `revoke_tokens`.
         pub async fn delete(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteUserRequest>,
@@ -11655,7 +11996,7 @@ pub mod users_server {
         /// Delete a user
         ///
         /// Deletes a user and immediately invalidates the user's API token. The response lists the callers, registration
-        /// tokens and users that the user created and that are still valid. They keep working unless you set `revoke_tokens`.
+        /// tokens, webhooks and users that the user created and that are still valid. They keep working unless you set `revoke_tokens`.
         async fn delete(
             &self,
             request: tonic::Request<super::DeleteUserRequest>,
@@ -13622,6 +13963,1237 @@ pub mod notifications_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "warren.v1.Notifications";
     impl<T> tonic::server::NamedService for NotificationsServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod webhooks_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// A webhook receives lifecycle events by HTTP POST: those of one customer, or those of all groups.
+    #[derive(Debug, Clone)]
+    pub struct WebhooksClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl WebhooksClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> WebhooksClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> WebhooksClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            WebhooksClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Create a webhook
+        ///
+        /// Creates a webhook that receives the events that occur from now on. The signing secret appears only in this response
+        /// and cannot be retrieved later.
+        pub async fn create(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateWebhookRequest>,
+        ) -> std::result::Result<tonic::Response<super::WebhookSecret>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Webhooks/Create",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Webhooks", "Create"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// List webhooks
+        ///
+        /// Returns the webhooks in your scope. Signing secrets are never included.
+        pub async fn list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListWebhooksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListWebhooksResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.v1.Webhooks/List");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Webhooks", "List"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Get a webhook
+        ///
+        /// Returns a webhook's settings and the number of its pending deliveries.
+        pub async fn get(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetWebhookRequest>,
+        ) -> std::result::Result<tonic::Response<super::Webhook>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.v1.Webhooks/Get");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Webhooks", "Get"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Update a webhook
+        ///
+        /// Changes the fields that are present in the request. Pending deliveries are retried immediately with the new settings.
+        pub async fn update(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdateWebhookRequest>,
+        ) -> std::result::Result<tonic::Response<super::Webhook>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Webhooks/Update",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Webhooks", "Update"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Delete a webhook
+        ///
+        /// Deletes a webhook and its deliveries, including those that are pending.
+        pub async fn delete(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteWebhookRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteWebhookResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Webhooks/Delete",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Webhooks", "Delete"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Rotate a webhook's signing secret
+        ///
+        /// Issues a new signing secret. During the overlap, each request is signed with both the new and the previous secret.
+        pub async fn rotate(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RotateWebhookRequest>,
+        ) -> std::result::Result<tonic::Response<super::WebhookSecret>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Webhooks/Rotate",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Webhooks", "Rotate"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Send a test event
+        ///
+        /// Sends one signed event of type `warren.test`, without retries. The request fails if the event cannot be delivered.
+        pub async fn test(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TestWebhookRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TestWebhookResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.v1.Webhooks/Test");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Webhooks", "Test"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// List a webhook's deliveries
+        ///
+        /// Returns one delivery for each retained event that the webhook was subscribed to, newest first.
+        pub async fn list_deliveries(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListDeliveriesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListDeliveriesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Webhooks/ListDeliveries",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Webhooks", "ListDeliveries"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Retry a delivery
+        ///
+        /// Sends an event again with the same ID and body, whether its delivery is pending, has failed or has succeeded.
+        pub async fn retry_delivery(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RetryDeliveryRequest>,
+        ) -> std::result::Result<tonic::Response<super::Delivery>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Webhooks/RetryDelivery",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Webhooks", "RetryDelivery"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod webhooks_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with WebhooksServer.
+    #[async_trait]
+    pub trait Webhooks: std::marker::Send + std::marker::Sync + 'static {
+        /// Create a webhook
+        ///
+        /// Creates a webhook that receives the events that occur from now on. The signing secret appears only in this response
+        /// and cannot be retrieved later.
+        async fn create(
+            &self,
+            request: tonic::Request<super::CreateWebhookRequest>,
+        ) -> std::result::Result<tonic::Response<super::WebhookSecret>, tonic::Status>;
+        /// List webhooks
+        ///
+        /// Returns the webhooks in your scope. Signing secrets are never included.
+        async fn list(
+            &self,
+            request: tonic::Request<super::ListWebhooksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListWebhooksResponse>,
+            tonic::Status,
+        >;
+        /// Get a webhook
+        ///
+        /// Returns a webhook's settings and the number of its pending deliveries.
+        async fn get(
+            &self,
+            request: tonic::Request<super::GetWebhookRequest>,
+        ) -> std::result::Result<tonic::Response<super::Webhook>, tonic::Status>;
+        /// Update a webhook
+        ///
+        /// Changes the fields that are present in the request. Pending deliveries are retried immediately with the new settings.
+        async fn update(
+            &self,
+            request: tonic::Request<super::UpdateWebhookRequest>,
+        ) -> std::result::Result<tonic::Response<super::Webhook>, tonic::Status>;
+        /// Delete a webhook
+        ///
+        /// Deletes a webhook and its deliveries, including those that are pending.
+        async fn delete(
+            &self,
+            request: tonic::Request<super::DeleteWebhookRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteWebhookResponse>,
+            tonic::Status,
+        >;
+        /// Rotate a webhook's signing secret
+        ///
+        /// Issues a new signing secret. During the overlap, each request is signed with both the new and the previous secret.
+        async fn rotate(
+            &self,
+            request: tonic::Request<super::RotateWebhookRequest>,
+        ) -> std::result::Result<tonic::Response<super::WebhookSecret>, tonic::Status>;
+        /// Send a test event
+        ///
+        /// Sends one signed event of type `warren.test`, without retries. The request fails if the event cannot be delivered.
+        async fn test(
+            &self,
+            request: tonic::Request<super::TestWebhookRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TestWebhookResponse>,
+            tonic::Status,
+        >;
+        /// List a webhook's deliveries
+        ///
+        /// Returns one delivery for each retained event that the webhook was subscribed to, newest first.
+        async fn list_deliveries(
+            &self,
+            request: tonic::Request<super::ListDeliveriesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListDeliveriesResponse>,
+            tonic::Status,
+        >;
+        /// Retry a delivery
+        ///
+        /// Sends an event again with the same ID and body, whether its delivery is pending, has failed or has succeeded.
+        async fn retry_delivery(
+            &self,
+            request: tonic::Request<super::RetryDeliveryRequest>,
+        ) -> std::result::Result<tonic::Response<super::Delivery>, tonic::Status>;
+    }
+    /// A webhook receives lifecycle events by HTTP POST: those of one customer, or those of all groups.
+    #[derive(Debug)]
+    pub struct WebhooksServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> WebhooksServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for WebhooksServer<T>
+    where
+        T: Webhooks,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/warren.v1.Webhooks/Create" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreateSvc<T: Webhooks>(pub Arc<T>);
+                    impl<
+                        T: Webhooks,
+                    > tonic::server::UnaryService<super::CreateWebhookRequest>
+                    for CreateSvc<T> {
+                        type Response = super::WebhookSecret;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CreateWebhookRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Webhooks>::create(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreateSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Webhooks/List" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSvc<T: Webhooks>(pub Arc<T>);
+                    impl<
+                        T: Webhooks,
+                    > tonic::server::UnaryService<super::ListWebhooksRequest>
+                    for ListSvc<T> {
+                        type Response = super::ListWebhooksResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListWebhooksRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Webhooks>::list(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Webhooks/Get" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetSvc<T: Webhooks>(pub Arc<T>);
+                    impl<
+                        T: Webhooks,
+                    > tonic::server::UnaryService<super::GetWebhookRequest>
+                    for GetSvc<T> {
+                        type Response = super::Webhook;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetWebhookRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Webhooks>::get(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Webhooks/Update" => {
+                    #[allow(non_camel_case_types)]
+                    struct UpdateSvc<T: Webhooks>(pub Arc<T>);
+                    impl<
+                        T: Webhooks,
+                    > tonic::server::UnaryService<super::UpdateWebhookRequest>
+                    for UpdateSvc<T> {
+                        type Response = super::Webhook;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UpdateWebhookRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Webhooks>::update(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UpdateSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Webhooks/Delete" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteSvc<T: Webhooks>(pub Arc<T>);
+                    impl<
+                        T: Webhooks,
+                    > tonic::server::UnaryService<super::DeleteWebhookRequest>
+                    for DeleteSvc<T> {
+                        type Response = super::DeleteWebhookResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteWebhookRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Webhooks>::delete(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Webhooks/Rotate" => {
+                    #[allow(non_camel_case_types)]
+                    struct RotateSvc<T: Webhooks>(pub Arc<T>);
+                    impl<
+                        T: Webhooks,
+                    > tonic::server::UnaryService<super::RotateWebhookRequest>
+                    for RotateSvc<T> {
+                        type Response = super::WebhookSecret;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RotateWebhookRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Webhooks>::rotate(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RotateSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Webhooks/Test" => {
+                    #[allow(non_camel_case_types)]
+                    struct TestSvc<T: Webhooks>(pub Arc<T>);
+                    impl<
+                        T: Webhooks,
+                    > tonic::server::UnaryService<super::TestWebhookRequest>
+                    for TestSvc<T> {
+                        type Response = super::TestWebhookResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TestWebhookRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Webhooks>::test(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TestSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Webhooks/ListDeliveries" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListDeliveriesSvc<T: Webhooks>(pub Arc<T>);
+                    impl<
+                        T: Webhooks,
+                    > tonic::server::UnaryService<super::ListDeliveriesRequest>
+                    for ListDeliveriesSvc<T> {
+                        type Response = super::ListDeliveriesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListDeliveriesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Webhooks>::list_deliveries(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListDeliveriesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Webhooks/RetryDelivery" => {
+                    #[allow(non_camel_case_types)]
+                    struct RetryDeliverySvc<T: Webhooks>(pub Arc<T>);
+                    impl<
+                        T: Webhooks,
+                    > tonic::server::UnaryService<super::RetryDeliveryRequest>
+                    for RetryDeliverySvc<T> {
+                        type Response = super::Delivery;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RetryDeliveryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Webhooks>::retry_delivery(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RetryDeliverySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for WebhooksServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "warren.v1.Webhooks";
+    impl<T> tonic::server::NamedService for WebhooksServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod lifecycle_events_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Lifecycle events record when agents connect and disconnect, and when groups and resources change state.
+    #[derive(Debug, Clone)]
+    pub struct LifecycleEventsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl LifecycleEventsClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> LifecycleEventsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> LifecycleEventsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            LifecycleEventsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// List lifecycle events
+        ///
+        /// Returns the retained events in your scope, oldest first. To receive each new event as it occurs, create a webhook or
+        /// open `/v1/events?watch=lifecycle-events`.
+        pub async fn list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListLifecycleEventsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLifecycleEventsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.LifecycleEvents/List",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.LifecycleEvents", "List"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod lifecycle_events_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with LifecycleEventsServer.
+    #[async_trait]
+    pub trait LifecycleEvents: std::marker::Send + std::marker::Sync + 'static {
+        /// List lifecycle events
+        ///
+        /// Returns the retained events in your scope, oldest first. To receive each new event as it occurs, create a webhook or
+        /// open `/v1/events?watch=lifecycle-events`.
+        async fn list(
+            &self,
+            request: tonic::Request<super::ListLifecycleEventsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLifecycleEventsResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Lifecycle events record when agents connect and disconnect, and when groups and resources change state.
+    #[derive(Debug)]
+    pub struct LifecycleEventsServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> LifecycleEventsServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for LifecycleEventsServer<T>
+    where
+        T: LifecycleEvents,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/warren.v1.LifecycleEvents/List" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSvc<T: LifecycleEvents>(pub Arc<T>);
+                    impl<
+                        T: LifecycleEvents,
+                    > tonic::server::UnaryService<super::ListLifecycleEventsRequest>
+                    for ListSvc<T> {
+                        type Response = super::ListLifecycleEventsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListLifecycleEventsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LifecycleEvents>::list(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for LifecycleEventsServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "warren.v1.LifecycleEvents";
+    impl<T> tonic::server::NamedService for LifecycleEventsServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -107,6 +107,11 @@ id!(
     CallerId, "clr", "a caller"
 );
 
+id!(
+    /// An endpoint that receives lifecycle events.
+    WebhookId, "whk", "a webhook"
+);
+
 fn write_base32(number: u64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     for digit in (0..DIGITS).rev() {
         let value = (number >> (digit * 5)) & 31;

@@ -10,7 +10,7 @@ use std::{fmt, path::Path};
 use aws_lc_rs::{
     aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
     error::Unspecified,
-    hkdf,
+    hkdf, hmac,
 };
 use base64::{
     Engine,
@@ -158,6 +158,12 @@ impl OperatorKey {
         let key = self.cipher(purpose).map_err(|_| auth_failed())?;
         let plaintext = key.open_in_place(nonce, aad, rest).map_err(|_| auth_failed())?;
         Ok(Zeroizing::new(plaintext.to_vec()))
+    }
+
+    /// Derives a key from another uniformly random secret.
+    pub(crate) fn derive(secret: &[u8], label: &str) -> Self {
+        let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), label.as_bytes());
+        Self { text: Zeroizing::new(STANDARD_NO_PAD.encode(derived)) }
     }
 
     fn from_bytes(bytes: &[u8]) -> Result<Self, SealError> {

@@ -157,6 +157,12 @@ impl TokenKey {
         crate::CookieKey::new(&self.pkcs8)
     }
 
+    /// Derives the key that encrypts secrets in the store's rows. It is the same on all gateways that share a
+    /// store, and a rotation of the operator key does not change it.
+    pub fn row_key(&self) -> OperatorKey {
+        OperatorKey::derive(&self.pkcs8, "warren store rows 1")
+    }
+
     pub(crate) const fn pair(&self) -> &Ed25519KeyPair {
         &self.pair
     }

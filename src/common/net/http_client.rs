@@ -8,14 +8,15 @@
 
 use std::{
     error::Error,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
     time::Instant,
 };
 
 use hyper::{HeaderMap, Request, StatusCode, http::request};
-use reqwest::{Client, ClientBuilder, Url, redirect};
+pub use reqwest::Url;
+use reqwest::{Client, ClientBuilder, redirect};
 use rustls::ClientConfig;
 use warren_core::message_formatting::error_chain;
 
@@ -104,7 +105,23 @@ pub async fn send(
     proxy: ProxySelection<'_>,
 ) -> Result<HttpResponse, HttpError> {
     // Boxed to keep the futures of all callers small.
-    Box::pin(send_with_backoff(head, body, trust, proxy)).await
+    Box::pin(send_with_backoff(head, body, trust, proxy, None)).await
+}
+
+/// Like [`send`], but connects only to `addresses` and does not resolve the URL's host, so that DNS cannot
+/// change its answer after the caller has checked it. A proxy still resolves the host by itself.
+///
+/// # Errors
+///
+/// Fails like [`send`], and also if the URL's host is an IP address that is not in `addresses`.
+pub async fn send_to(
+    addresses: &[IpAddr],
+    head: request::Builder,
+    body: Vec<u8>,
+    trust: ServerTrust<'_>,
+    proxy: ProxySelection<'_>,
+) -> Result<HttpResponse, HttpError> {
+    Box::pin(send_with_backoff(head, body, trust, proxy, Some(addresses))).await
 }
 
 async fn send_with_backoff(
@@ -112,6 +129,7 @@ async fn send_with_backoff(
     body: Vec<u8>,
     trust: ServerTrust<'_>,
     proxy: ProxySelection<'_>,
+    pinned: Option<&[IpAddr]>,
 ) -> Result<HttpResponse, HttpError> {
     let request: Request<Vec<u8>> = head.body(body).map_err(|_| HttpError::InvalidRequest)?;
     let request = reqwest::Request::try_from(request).map_err(|_| HttpError::InvalidRequest)?;
@@ -122,12 +140,19 @@ async fn send_with_backoff(
         return Err(HttpError::InvalidRequest);
     };
     let server = format!("{host}:{port}");
-    let client = Client::builder()
+    let mut client = Client::builder()
         .tls_backend_preconfigured(trust.client_config(url).await?)
         .redirect(redirect::Policy::none())
         .pool_max_idle_per_host(0)
         .user_agent(concat!("warren/", env!("CARGO_PKG_VERSION")))
         .no_proxy();
+    if let Some(pinned) = pinned {
+        if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|literal| !pinned.contains(&literal)) {
+            return Err(HttpError::InvalidRequest);
+        }
+        let addresses: Vec<_> = pinned.iter().map(|ip| SocketAddr::new(*ip, port)).collect();
+        client = client.resolve_to_addrs(host, &addresses);
+    }
     let Some(proxy) = proxy.for_url(url)? else { return execute(client, request, server, None).await };
     let host = host.trim_matches(['[', ']']).to_owned();
     let proxy_url = proxy.url_with_credentials().await;

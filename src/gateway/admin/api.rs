@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use warren_alerting::Receivers;
+use warren_alerting::{Receivers, lifecycle::WebhookSender};
 use warren_core::id::GatewayId;
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::TokenKey;
@@ -43,14 +43,35 @@ pub(crate) struct GatewayHandles {
     pub(crate) token_key: Arc<TokenKey>,
     pub(crate) config: Arc<GatewayConfig>,
     pub(crate) receivers: Receivers,
+    pub(crate) webhooks: WebhookSender,
 }
 
 impl ScopedApi {
     pub(crate) fn new(context: &AdminContext, Actor(user): &Actor) -> Self {
-        let AdminContext { registry, ingress, peers, gateway, ca, token_key, config, receivers, .. } =
-            context.clone();
+        let AdminContext {
+            registry,
+            ingress,
+            peers,
+            gateway,
+            ca,
+            token_key,
+            config,
+            receivers,
+            webhooks,
+            ..
+        } = context.clone();
         Self {
-            context: GatewayHandles { registry, ingress, peers, gateway, ca, token_key, config, receivers },
+            context: GatewayHandles {
+                registry,
+                ingress,
+                peers,
+                gateway,
+                ca,
+                token_key,
+                config,
+                receivers,
+                webhooks,
+            },
             store: ScopedStore::new(context, user.scope.clone()),
             audit: AuditRecorder::default(),
         }

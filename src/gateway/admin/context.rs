@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
-use warren_alerting::Receivers;
+use warren_alerting::{Receivers, lifecycle::WebhookSender};
 use warren_core::id::GatewayId;
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::TokenKey;
@@ -26,6 +26,7 @@ pub struct AdminContext {
     pub config: Arc<GatewayConfig>,
     /// The receivers of alert notifications.
     pub receivers: Receivers,
+    pub webhooks: WebhookSender,
     /// Canceled when the gateway starts to drain.
     pub drain: CancellationToken,
 }

@@ -152,6 +152,9 @@ impl From<StoreError> for Problem {
             StoreError::CustomerInUse { .. } => {
                 Self::new(Code::FailedPrecondition, "customer_in_use", message)
             }
+            StoreError::TooManyWebhooks { .. } => {
+                Self::new(Code::FailedPrecondition, "too_many_webhooks", message)
+            }
             StoreError::LastAdmin { .. } => Self::new(Code::FailedPrecondition, "last_admin", message),
             failed if failed.is_read_only() => {
                 sampled!(error, error = error_chain(&failed), "store is read-only");

@@ -19,12 +19,14 @@ mod config;
 mod customers;
 mod groups;
 pub(crate) mod health_reflection;
+mod lifecycle_events;
 mod notifications;
 pub(crate) mod resources;
 mod secrets;
 mod sessions;
 mod tokens;
 mod users;
+pub(crate) mod webhooks;
 
 /// The result of a unary gRPC method.
 pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
@@ -52,6 +54,8 @@ pub(crate) fn mount(routes: Routes, state: &ApiState) -> Routes {
         callers_server::CallersServer,
         secrets_server::SecretsServer,
         notifications_server::NotificationsServer,
+        webhooks_server::WebhooksServer,
+        lifecycle_events_server::LifecycleEventsServer,
         audit_server::AuditServer,
     )
 }

@@ -32,7 +32,7 @@ pub(super) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(super) static METHODS: [MethodSpec; 60] = [
+pub(super) static METHODS: [MethodSpec; 70] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
@@ -94,6 +94,17 @@ pub(super) static METHODS: [MethodSpec; 60] = [
     operator_method("Secrets/Delete").routed_by(RoutingTarget::Group),
     viewer_method("Notifications/List").with_min_scope(ScopeLevel::All),
     admin_method("Notifications/Test").with_min_scope(ScopeLevel::All),
+    admin_method("Webhooks/Create").with_min_scope(ScopeLevel::Customer),
+    // A URL may contain a secret, so even reading takes an admin.
+    admin_method("Webhooks/List").with_min_scope(ScopeLevel::Customer).read_only(),
+    admin_method("Webhooks/Get").with_min_scope(ScopeLevel::Customer).read_only(),
+    admin_method("Webhooks/Update").with_min_scope(ScopeLevel::Customer),
+    admin_method("Webhooks/Delete").with_min_scope(ScopeLevel::Customer),
+    admin_method("Webhooks/Rotate").with_min_scope(ScopeLevel::Customer),
+    admin_method("Webhooks/Test").with_min_scope(ScopeLevel::Customer),
+    admin_method("Webhooks/ListDeliveries").with_min_scope(ScopeLevel::Customer).read_only(),
+    admin_method("Webhooks/RetryDelivery").with_min_scope(ScopeLevel::Customer),
+    viewer_method("LifecycleEvents/List"),
     viewer_method("Audit/List"),
 ];
 

@@ -35,6 +35,7 @@ mod scopes;
 mod sessions;
 mod transport;
 mod users;
+mod webhooks;
 
 fn code_and_reason(status: &Status) -> (Code, &str) {
     (status.code(), status.metadata().get(REASON_HEADER).map_or("", |reason| reason.to_str().unwrap()))

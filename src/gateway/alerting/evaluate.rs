@@ -209,7 +209,7 @@ pub(crate) fn determine_resolution(
 }
 
 /// Truncates `text` and replaces control characters. It comes from agents and may end up in email headers.
-fn sanitize_line(text: &str) -> String {
+pub(crate) fn sanitize_line(text: &str) -> String {
     truncate(text, MAX_REASON_BYTES).replace(char::is_control, " ")
 }
 

@@ -1,4 +1,5 @@
-//! Alerting: sends webhook and email notifications when an alert fires or resolves.
+//! Alerting: sends webhook and email notifications when an alert fires or resolves, and [`lifecycle`] events
+//! when an agent, group or resource changes state.
 //!
 //! ```text
 //! registry ─▶ evaluate ──┐                                     ┌─▶ outbox ─▶ webhook
@@ -9,10 +10,13 @@
 //! holder of the notifier lease sends. A notification is repeated, with the same ID, only if a delivery fails
 //! or the gateway crashes during it.
 
+use std::time::Duration;
+
 mod alert;
 mod alert_tracker;
 mod email;
 mod evaluate;
+pub mod lifecycle;
 pub mod metrics;
 mod notifier;
 mod outbox;
@@ -25,6 +29,11 @@ mod webhook;
 pub use alert::{Alert, AlertKind};
 pub use notifier::Notifier;
 pub use receivers::{ReceiverStatus, Receivers, TestNotificationError};
+pub use webhook::StatusError;
 
 /// The group label used for alerts about the gateways themselves.
 const GATEWAYS_LABEL: &str = "gateways";
+/// Lifetime of a task's lease, in seconds. Another gateway takes over if it is not renewed in time.
+const LEASE_TTL_S: u64 = 12;
+const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(3);
+const LEASE_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Prometheus metrics for notification delivery.
+//! Prometheus metrics for notifications and lifecycle events.
 
 use metrics::{counter, gauge};
 use warren_core::metric_description::{MetricInfo, MetricKind};
@@ -9,6 +9,14 @@ use crate::outbox::DeliveryStatus;
 pub const NOTIFICATIONS_TOTAL: &str = "warren_gateway_notifications_total";
 /// Gauge of groups with undelivered alert changes, by receiver.
 pub const NOTIFICATIONS_PENDING: &str = "warren_gateway_notifications_pending";
+/// Counter of recorded lifecycle events, by type.
+pub const LIFECYCLE_EVENTS_TOTAL: &str = "warren_gateway_lifecycle_events_total";
+/// Counter of attempts to deliver a lifecycle event, by result.
+pub const WEBHOOK_ATTEMPTS_TOTAL: &str = "warren_gateway_webhook_attempts_total";
+/// Counter of deliveries that were given up, by reason.
+pub const WEBHOOK_ABANDONED_TOTAL: &str = "warren_gateway_webhook_deliveries_abandoned_total";
+/// Gauge of pending deliveries.
+pub const WEBHOOK_PENDING: &str = "warren_gateway_webhook_deliveries_pending";
 
 /// All metrics of this crate.
 pub const CATALOG: &[MetricInfo] = &[
@@ -24,7 +32,47 @@ pub const CATALOG: &[MetricInfo] = &[
         labels: &["receiver"],
         help: "Number of groups that have undelivered alerts for this receiver. Only the gateway that sends notifications reports this metric.",
     },
+    MetricInfo {
+        name: LIFECYCLE_EVENTS_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["type"],
+        help: "Number of lifecycle events that this gateway has recorded, by event type.",
+    },
+    MetricInfo {
+        name: WEBHOOK_ATTEMPTS_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["result"],
+        help: "Number of attempts to deliver a lifecycle event to a webhook, by result: delivered, status (not 2xx), timeout, connection, dns, forbidden (address), overloaded or internal.",
+    },
+    MetricInfo {
+        name: WEBHOOK_ABANDONED_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["reason"],
+        help: "Number of webhook deliveries that were given up, by reason: failed (retried for 24 hours) or evicted (the event is no longer retained).",
+    },
+    MetricInfo {
+        name: WEBHOOK_PENDING,
+        kind: MetricKind::Gauge,
+        labels: &[],
+        help: "Number of lifecycle events that wait for delivery, summed over all webhooks. Only the gateway that delivers them reports a value above 0.",
+    },
 ];
+
+pub(crate) fn count_lifecycle_event(kind: &'static str, count: u64) {
+    counter!(LIFECYCLE_EVENTS_TOTAL, "type" => kind).increment(count);
+}
+
+pub(crate) fn count_webhook_attempts(result: &'static str, count: u64) {
+    counter!(WEBHOOK_ATTEMPTS_TOTAL, "result" => result).increment(count);
+}
+
+pub(crate) fn count_abandoned_deliveries(reason: &'static str, count: u64) {
+    counter!(WEBHOOK_ABANDONED_TOTAL, "reason" => reason).increment(count);
+}
+
+pub(crate) fn set_pending_deliveries(count: u32) {
+    gauge!(WEBHOOK_PENDING).set(f64::from(count));
+}
 
 pub(crate) fn record_attempt(receiver: &str, status: DeliveryStatus) {
     let result = match status {

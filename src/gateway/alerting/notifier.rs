@@ -8,8 +8,10 @@ use std::{
 };
 
 use rand::Rng;
+use serde::{Deserialize, Serialize};
 use tokio::{
-    task::JoinSet,
+    sync::watch,
+    task::{JoinSet, yield_now},
     time::{Instant, MissedTickBehavior, interval, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -17,23 +19,22 @@ use tracing::{debug, info, warn};
 use warren_api::convert::Snapshot;
 use warren_core::id::{GatewayId, GroupId, Name};
 use warren_proxy::registry::{PortErrors, Registry};
-use warren_store::{Store, StoreError, clock::now_ms};
+use warren_store::{LeasedTask, Store, StoreError, clock::now_ms};
 
 use crate::{
-    Alert, GATEWAYS_LABEL, Receivers,
+    Alert, GATEWAYS_LABEL, LEASE_RELEASE_TIMEOUT, LEASE_RENEW_INTERVAL, LEASE_TTL_S, Receivers,
     alert_tracker::AlertTracker,
     evaluate::{AlertEvaluator, GroupEvaluation, ObservedAlerts, determine_resolution, intersect_alerts},
+    lifecycle::observation::{ClusterObservation, GatewayReport, GroupReport},
     metrics,
     outbox::{DeliveryOutcome, DeliveryStatus, GroupChanges, Outbox},
     receivers::{DELIVERY_TIMEOUT, new_notification_id, outbox_key, parse_outboxes},
 };
 
 const EVALUATION_INTERVAL: Duration = Duration::from_secs(1);
-/// Lifetime of the notifier lease, in seconds. Another gateway takes over if it is not renewed in time.
-const LEASE_TTL_S: u64 = 12;
-const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(3);
-const LEASE_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const GROUP_KEY_PREFIX: &str = "group/";
+/// Number of groups to evaluate before yielding to other tasks.
+const GROUPS_PER_YIELD: usize = 16;
 
 /// Returns the alerts about this gateway itself, such as an expiring certificate.
 pub(crate) type GatewayAlertSource = Box<dyn Fn() -> Vec<Alert> + Send + Sync>;
@@ -47,8 +48,11 @@ pub struct Notifier {
     receivers: Receivers,
     gateway_alerts: GatewayAlertSource,
     evaluator: AlertEvaluator,
-    /// The alerts last read from each peer gateway, with their publication time in Unix milliseconds.
-    peer_alerts: BTreeMap<GatewayId, (u64, ObservedAlerts)>,
+    /// The report last read from each peer gateway, with its publication time in Unix milliseconds.
+    peer_reports: BTreeMap<GatewayId, (u64, PublishedReport)>,
+    /// When this notifier was created, in Unix milliseconds.
+    started_ms: u64,
+    observations: watch::Sender<Arc<ClusterObservation>>,
     /// The JSON that this gateway last published for its peers.
     published: String,
     lease: Option<LeaseState>,
@@ -69,10 +73,21 @@ struct LeaseState {
     unsaved: BTreeMap<String, Option<String>>,
 }
 
+/// What one gateway observes. Published in the store for its peers.
+#[derive(Default, Serialize, Deserialize)]
+struct PublishedReport {
+    #[serde(flatten)]
+    alerts: ObservedAlerts,
+    #[serde(default)]
+    lifecycle: GatewayReport,
+}
+
 /// The result of one evaluation on this gateway. Only `observed` is shared with peer gateways.
 #[derive(Default)]
 struct LocalEvaluation {
-    observed: ObservedAlerts,
+    observed: PublishedReport,
+    /// The lifecycle reports of the groups that have no tunnel to this gateway.
+    offline: BTreeMap<GroupId, GroupReport>,
     disconnected: BTreeMap<GroupId, Vec<Alert>>,
     labels: BTreeMap<GroupId, String>,
     snapshots: BTreeMap<GroupId, Arc<Snapshot>>,
@@ -94,12 +109,19 @@ impl Notifier {
             receivers,
             gateway_alerts,
             evaluator: AlertEvaluator::new(now_ms()),
-            peer_alerts: BTreeMap::new(),
+            peer_reports: BTreeMap::new(),
+            started_ms: now_ms(),
+            observations: watch::Sender::default(),
             published: String::new(),
             lease: None,
             deliveries: JoinSet::new(),
             uses_store: true,
         }
+    }
+
+    /// Returns the input of the [`LifecycleTask`](crate::lifecycle::LifecycleTask).
+    pub fn observations(&self) -> watch::Receiver<Arc<ClusterObservation>> {
+        self.observations.subscribe()
     }
 
     /// Makes the notifier send only its gateway's alerts, without the lease and with its state in memory.
@@ -111,7 +133,7 @@ impl Notifier {
 
     /// Runs until `stop` is canceled, then releases the lease so that another gateway can take over.
     pub async fn run(mut self, stop: CancellationToken) {
-        if self.receivers.is_empty() && !self.store.is_shared() {
+        if self.receivers.is_empty() && !self.uses_store {
             return;
         }
         let mut ticks = interval(EVALUATION_INTERVAL);
@@ -134,25 +156,31 @@ impl Notifier {
             failed = result.is_err();
         }
         if self.uses_store && self.lease.is_some() && self.store.is_shared() {
-            drop(timeout(LEASE_RELEASE_TIMEOUT, self.store.notifier().release_lease(self.gateway)).await);
+            drop(
+                timeout(LEASE_RELEASE_TIMEOUT, self.store.lease(LeasedTask::Alerts).release(self.gateway))
+                    .await,
+            );
         }
     }
 
     async fn tick(&mut self, now_ms: u64) -> Result<(), StoreError> {
         if !self.uses_store {
             let mut evaluation = LocalEvaluation::default();
-            evaluation.observed.gateway = (self.gateway_alerts)();
+            evaluation.observed.alerts.gateway = (self.gateway_alerts)();
             self.enqueue_alert_changes(evaluation, now_ms);
             self.batch_queued_alerts(now_ms);
             self.start_deliveries(now_ms);
             return Ok(());
         }
-        let evaluation = self.evaluate_groups(now_ms);
+        let evaluation = self.evaluate_groups(now_ms).await;
         let is_shared = self.store.is_shared();
         if is_shared {
-            self.publish_alerts(&evaluation.observed, now_ms).await?;
+            self.publish_report(&evaluation.observed, now_ms).await?;
         }
-        let is_complete = !is_shared || self.load_peer_alerts().await?;
+        let is_complete = !is_shared || self.load_peer_reports().await?;
+        if is_complete {
+            self.share_observation(&evaluation);
+        }
         if self.receivers.is_empty() || !self.ensure_lease().await? {
             return Ok(());
         }
@@ -170,16 +198,25 @@ impl Notifier {
         Ok(())
     }
 
-    fn evaluate_groups(&mut self, now_ms: u64) -> LocalEvaluation {
+    async fn evaluate_groups(&mut self, now_ms: u64) -> LocalEvaluation {
         let mut evaluation = LocalEvaluation::default();
-        for group in self.registry.stored_groups() {
+        evaluation.observed.lifecycle.started_ms = self.started_ms;
+        for (number, group) in (1..).zip(self.registry.stored_groups()) {
+            if number % GROUPS_PER_YIELD == 0 {
+                yield_now().await;
+            }
             let status = self.registry.evaluate_health(group.group, now_ms);
+            let report = GroupReport::new(&group, &status.evaluation);
+            match report.has_tunnels() {
+                true => evaluation.observed.lifecycle.groups.insert(group.group, report),
+                false => evaluation.offline.insert(group.group, report),
+            };
             let names = self.registry.agent_names(group.group);
             let is_revoked = |id| self.registry.is_revoked(id);
             match self.evaluator.evaluate(&group, &status, &names, is_revoked, now_ms) {
                 GroupEvaluation::Unknown => {}
                 GroupEvaluation::Connected(alerts) => {
-                    drop(evaluation.observed.groups.insert(group.group, alerts))
+                    drop(evaluation.observed.alerts.groups.insert(group.group, alerts))
                 }
                 GroupEvaluation::Disconnected(alerts) => {
                     drop(evaluation.disconnected.insert(group.group, alerts))
@@ -188,13 +225,23 @@ impl Notifier {
             evaluation.labels.insert(group.group, group.label.to_string());
             evaluation.snapshots.extend(group.view.clone().map(|snapshot| (group.group, snapshot)));
         }
-        evaluation.observed.port_errors = self.registry.port_errors();
-        evaluation.observed.gateway = (self.gateway_alerts)();
+        evaluation.observed.alerts.port_errors = self.registry.port_errors();
+        evaluation.observed.alerts.gateway = (self.gateway_alerts)();
         evaluation
     }
 
-    /// Publishes this gateway's alerts for its peers if they have changed.
-    async fn publish_alerts(&mut self, observed: &ObservedAlerts, now_ms: u64) -> Result<(), StoreError> {
+    /// Passes what all gateways observe to the lifecycle task.
+    fn share_observation(&self, evaluation: &LocalEvaluation) {
+        let peers = self.peer_reports.iter().map(|(id, (_, report))| (*id, &report.lifecycle));
+        let reports = peers.chain([(self.gateway, &evaluation.observed.lifecycle)]).collect();
+        let agreed =
+            self.registry.agreed_views().into_iter().map(|(group, agreed)| (group, agreed.view)).collect();
+        let merged = ClusterObservation::merge(&reports, &evaluation.offline, &agreed, &evaluation.snapshots);
+        self.observations.send_replace(Arc::new(merged));
+    }
+
+    /// Publishes this gateway's report for its peers if it has changed.
+    async fn publish_report(&mut self, observed: &PublishedReport, now_ms: u64) -> Result<(), StoreError> {
         let text = serde_json::to_string(observed).unwrap_or_default();
         if text != self.published {
             self.store.observations().save(self.gateway, now_ms, &text).await?;
@@ -218,7 +265,7 @@ impl Notifier {
             self.discard_lost_lease();
         }
         let before = Instant::now();
-        if !self.store.notifier().acquire_lease(self.gateway, LEASE_TTL_S).await? {
+        if !self.store.lease(LeasedTask::Alerts).acquire(self.gateway, LEASE_TTL_S).await? {
             self.discard_lost_lease();
             return Ok(false);
         }
@@ -244,11 +291,11 @@ impl Notifier {
         }
     }
 
-    /// Reads the alerts of peer gateways. Returns `false` if a peer's report is missing or unreadable,
+    /// Reads the reports of peer gateways. Returns `false` if a peer's report is missing or unreadable,
     /// because an agent that appears to be down may be connected to that peer.
-    async fn load_peer_alerts(&mut self) -> Result<bool, StoreError> {
+    async fn load_peer_reports(&mut self) -> Result<bool, StoreError> {
         let reports = self.store.observations().list().await?;
-        self.peer_alerts.retain(|id, _| reports.iter().any(|report| report.gateway == *id));
+        self.peer_reports.retain(|id, _| reports.iter().any(|report| report.gateway == *id));
         let mut is_complete = true;
         for report in reports.into_iter().filter(|report| report.gateway != self.gateway) {
             let Some(created_ms) = report.created_ms else {
@@ -256,19 +303,19 @@ impl Notifier {
                 is_complete = false;
                 continue;
             };
-            if self.peer_alerts.get(&report.gateway).is_some_and(|(known, _)| *known == created_ms) {
+            if self.peer_reports.get(&report.gateway).is_some_and(|(known, _)| *known == created_ms) {
                 continue;
             }
             let text = self.store.observations().get(report.gateway).await?.unwrap_or_default();
             match serde_json::from_str(&text) {
-                Ok(observed) => drop(self.peer_alerts.insert(report.gateway, (created_ms, observed))),
+                Ok(observed) => drop(self.peer_reports.insert(report.gateway, (created_ms, observed))),
                 // A newer version may report alert types that this one cannot parse.
                 Err(_) => is_complete = false,
             }
         }
         let mut port_errors = PortErrors::new();
-        for (gateway, (_, observed)) in &self.peer_alerts {
-            for (group, errors) in &observed.port_errors {
+        for (gateway, (_, observed)) in &self.peer_reports {
+            for (group, errors) in &observed.alerts.port_errors {
                 let errors = errors
                     .iter()
                     .map(|(name, error)| (name.clone(), format!("{error} on gateway {gateway}")));
@@ -281,9 +328,9 @@ impl Notifier {
 
     /// Updates the state of every alert and adds the changes to the outboxes of the matching receivers.
     fn enqueue_alert_changes(&mut self, evaluation: LocalEvaluation, now_ms: u64) {
-        let LocalEvaluation { observed, mut disconnected, labels, snapshots } = evaluation;
+        let LocalEvaluation { observed, mut disconnected, labels, snapshots, .. } = evaluation;
         let Some(lease) = &mut self.lease else { return };
-        let reports = || self.peer_alerts.values().map(|(_, other)| other).chain([&observed]);
+        let reports = || self.peer_reports.values().map(|(_, other)| &other.alerts).chain([&observed.alerts]);
         let mut changes = Vec::new();
         for (group, label) in &labels {
             let agreed_alerts = intersect_alerts(reports().filter_map(|report| report.groups.get(group)));

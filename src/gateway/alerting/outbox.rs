@@ -184,17 +184,21 @@ impl Outbox {
                     return DeliveryStatus::Dropped;
                 }
                 in_flight.remaining = remaining;
-                // Equal jitter: wait at least half of the backoff, so that retries are never immediate.
-                let ceiling = (INITIAL_BACKOFF_MS << in_flight.attempts.min(12)).min(MAX_BACKOFF_MS);
-                let wait_ms = ceiling / 2 + random % (ceiling / 2 + 1);
-                let retry_after_ms =
-                    retry_after.map_or(0, |delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
+                in_flight.next_attempt_ms = now_ms + retry_delay_ms(in_flight.attempts, retry_after, random);
                 in_flight.attempts += 1;
-                in_flight.next_attempt_ms = now_ms + wait_ms.max(retry_after_ms.min(MAX_BACKOFF_MS));
                 DeliveryStatus::Retrying
             }
         }
     }
+}
+
+/// Returns the delay after a failed attempt that followed `earlier_attempts` others.
+pub(crate) fn retry_delay_ms(earlier_attempts: u32, retry_after: Option<Duration>, random: u64) -> u64 {
+    // Equal jitter: wait at least half of the backoff, so that retries are never immediate.
+    let ceiling = (INITIAL_BACKOFF_MS << earlier_attempts.min(12)).min(MAX_BACKOFF_MS);
+    let wait_ms = ceiling / 2 + random % (ceiling / 2 + 1);
+    let retry_after_ms = retry_after.map_or(0, |delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
+    wait_ms.max(retry_after_ms.min(MAX_BACKOFF_MS))
 }
 
 impl AlertChanges {

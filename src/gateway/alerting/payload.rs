@@ -82,7 +82,7 @@ fn alert_to_json(fired: &FiredAlert, group: &str) -> Value {
     value
 }
 
-fn format_rfc3339(ms: u64) -> String {
+pub(crate) fn format_rfc3339(ms: u64) -> String {
     let timestamp = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     timestamp.unwrap_or_default().to_string()
 }

@@ -2,6 +2,7 @@
 
 use aws_lc_rs::hmac;
 use base64::{Engine, engine::general_purpose::STANDARD};
+use rand::Rng;
 use thiserror::Error;
 
 const SECRET_PREFIX: &str = "whsec_";
@@ -12,6 +13,11 @@ const SECRET_LENGTHS: std::ops::RangeInclusive<usize> = 24..=64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("expected `whsec_` followed by 24 to 64 base64-encoded bytes")]
 pub(crate) struct InvalidWebhookSecret;
+
+/// Returns a new secret with 256 random bits.
+pub(crate) fn generate_secret() -> String {
+    format!("{SECRET_PREFIX}{}", STANDARD.encode(rand::rng().random::<[u8; 32]>()))
+}
 
 pub(crate) struct WebhookSigner(hmac::Key);
 

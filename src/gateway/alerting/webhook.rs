@@ -5,11 +5,12 @@ use std::{io, path::Path, time::Duration};
 use hyper::{
     Request,
     header::{CONTENT_TYPE, RETRY_AFTER},
+    http::request,
 };
 use thiserror::Error;
 use warren_gateway_config::config::notify::{WebhookConfig, WebhookFormat, WebhookUrl, WebhookUrlSource};
 use warren_net::{
-    http_client::{self, HttpError, ProxySelection, ServerTrust},
+    http_client::{self, HttpError, HttpResponse, ProxySelection, ServerTrust},
     text_file,
 };
 
@@ -30,8 +31,17 @@ pub(crate) enum WebhookError {
     Url { path: String },
     #[error("{}{}", .0, .0.ca_advice("ca"))]
     Http(#[from] HttpError),
-    #[error("{origin} returned HTTP {status}{}", if *.is_redirect { " (redirects are not followed)" } else { "" })]
-    Status { origin: String, status: u16, is_redirect: bool, retry_after: Option<Duration> },
+    #[error(transparent)]
+    Status(#[from] StatusError),
+}
+
+/// A response whose status is not 2xx.
+#[derive(Debug, Error)]
+#[error("{origin} returned HTTP {status}{}", if (300..400).contains(.status) { " (redirects are not followed)" } else { "" })]
+pub struct StatusError {
+    origin: String,
+    pub(crate) status: u16,
+    pub(crate) retry_after: Option<Duration>,
 }
 
 pub(crate) async fn send(
@@ -45,7 +55,7 @@ pub(crate) async fn send(
         Ok(()) => DeliveryOutcome::Delivered { rejected: None },
         Err(error) => {
             let retry_after = match error {
-                WebhookError::Status { retry_after, .. } => retry_after,
+                WebhookError::Status(StatusError { retry_after, .. }) => retry_after,
                 _ => None,
             };
             DeliveryOutcome::Failed { reason: error.to_string(), remaining: Vec::new(), retry_after }
@@ -68,29 +78,45 @@ async fn post(
         WebhookFormat::Slack => ("application/json", payload::build_slack_message(notification, source)),
     };
     let body = body.to_string();
-    let mut request = Request::post(url.uri())
-        .header(CONTENT_TYPE, content_type)
-        .header("webhook-id", &notification.id)
-        .header("webhook-timestamp", now_s);
+    let mut signers = Vec::new();
     if let Some(file) = &webhook.secret_file {
         // Read for every notification, so that a rotated secret takes effect without a restart.
         let signer = WebhookSigner::new(&read_file(file)?)
             .map_err(|source| WebhookError::Secret { path: file.display().to_string(), source })?;
-        request = request.header("webhook-signature", signer.sign(&notification.id, now_s, body.as_bytes()));
+        signers.push(signer);
     }
+    let request =
+        signed_post(&url, &notification.id, now_s, &body, &signers).header(CONTENT_TYPE, content_type);
     let response =
         http_client::send(request, body.into_bytes(), ServerTrust::CaFile(ca), ProxySelection::Environment)
             .await?;
+    check_status(&url, &response)?;
+    Ok(())
+}
+
+/// Builds the head of a request with the Standard Webhooks headers and one signature for each signer.
+pub(crate) fn signed_post(
+    url: &WebhookUrl,
+    id: &str,
+    now_s: u64,
+    body: &str,
+    signers: &[WebhookSigner],
+) -> request::Builder {
+    let request = Request::post(url.uri()).header("webhook-id", id).header("webhook-timestamp", now_s);
+    let signatures: Vec<_> = signers.iter().map(|signer| signer.sign(id, now_s, body.as_bytes())).collect();
+    if signatures.is_empty() { request } else { request.header("webhook-signature", signatures.join(" ")) }
+}
+
+/// Returns the response's status if it is 2xx.
+pub(crate) fn check_status(url: &WebhookUrl, response: &HttpResponse) -> Result<u16, StatusError> {
     let status = response.status();
     if status.is_success() {
-        return Ok(());
+        return Ok(status.as_u16());
     }
     let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-    let (status, is_redirect) = (status.as_u16(), status.is_redirection());
-    Err(WebhookError::Status {
+    Err(StatusError {
         origin: url.origin(),
-        status,
-        is_redirect,
+        status: status.as_u16(),
         retry_after: retry_after.map(Duration::from_secs),
     })
 }

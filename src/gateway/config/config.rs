@@ -16,7 +16,7 @@ use thiserror::Error;
 use warren_core::{
     config_dump,
     config_reader::{ConfigError, ProblemCollector, format_duration},
-    destination::Target,
+    destination::{PublicEgress, Target},
     log_format::LogFormat,
     resource_hostname::Domain,
     serialize_as,
@@ -101,6 +101,7 @@ pub struct GatewayConfig {
     pub max_bulk_connections: u16,
     pub limits: GatewayLimits,
     pub notify: Vec<notify::ReceiverConfig>,
+    pub webhooks: WebhooksConfig,
     #[serde(serialize_with = "config_dump::display")]
     pub access_log: AccessLogTarget,
     pub log: LogConfig,
@@ -109,6 +110,18 @@ pub struct GatewayConfig {
     pub install: InstallConfig,
     pub apply: ApplyConfig,
     pub kubernetes: GatewayKubernetesConfig,
+}
+
+/// How the gateway connects to the webhooks that are managed with the API.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct WebhooksConfig {
+    #[serde(flatten)]
+    pub egress: PublicEgress,
+    /// PEM file with CA certificates to trust instead of the system's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ca: Option<PathBuf>,
+    /// Whether `HTTPS_PROXY` applies. A proxy resolves host names again, so it must enforce its own policy.
+    pub use_proxy: bool,
 }
 
 /// The declarative setup that the gateway applies by itself.
@@ -384,6 +397,7 @@ impl Default for GatewayConfig {
                 enrollments_per_second: 20,
             },
             notify: Vec::new(),
+            webhooks: WebhooksConfig::default(),
             access_log: AccessLogTarget::Off,
             log: LogConfig { filter: "info".to_owned(), format: LogFormat::Text },
             otlp: OtlpConfig::default(),

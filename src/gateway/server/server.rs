@@ -32,7 +32,7 @@ use warren_admin::{
         unaudited_changes,
     },
 };
-use warren_alerting::Receivers;
+use warren_alerting::{Receivers, lifecycle::WebhookSender};
 use warren_core::{
     id::GatewayId,
     status::{ConditionKind, ConditionSet},
@@ -153,6 +153,7 @@ struct GatewayComponents {
     /// Buffer budget for sessions on agent and peer gateway tunnels.
     budget: Budget,
     receivers: Receivers,
+    webhooks: WebhookSender,
     shutdown: ShutdownTokens,
 }
 
@@ -441,6 +442,7 @@ impl GatewayComponents {
         };
         let relay = PeerRelay::new(registry.clone(), store.clone(), peers.clone());
         let tunnels = AgentTunnels::new(registry.clone(), store.clone(), relay, limits, drain.clone());
+        let webhooks = WebhookSender::new(config.webhooks.clone(), &state.token_key, &info.url.to_string());
         Self {
             record,
             state,
@@ -456,6 +458,7 @@ impl GatewayComponents {
             callers,
             budget,
             receivers: Receivers::new(config.notify.clone(), &info.url.to_string()),
+            webhooks,
             shutdown,
         }
     }
@@ -510,6 +513,7 @@ impl GatewayComponents {
             token_key: self.state.token_key.clone(),
             config: config.clone(),
             receivers: self.receivers.clone(),
+            webhooks: self.webhooks.clone(),
             drain: self.shutdown.drain.clone(),
         }
     }

@@ -80,7 +80,7 @@ const fn auto_increment_table(
     TableSchema { name, order: "number", columns, has_sequence: true }
 }
 
-static TABLES: [TableSchema; 15] = [
+static TABLES: [TableSchema; 19] = [
     table("settings", "key", &[("key", Text), ("value", Text)]),
     table(
         "customers",
@@ -265,6 +265,55 @@ static TABLES: [TableSchema; 15] = [
         ],
     ),
     table("notifier_state", "key", &[("key", Text), ("value", Text)]),
+    table(
+        "webhooks",
+        "id",
+        &[
+            ("id", Text),
+            ("customer", Text),
+            ("url", Text),
+            ("event_types", Text),
+            ("description", Text),
+            ("paused", Number),
+            ("created_s", Number),
+            ("secret", Text),
+            ("previous_secret", Text),
+            ("previous_expires_s", Number),
+            ("creator_id", Text),
+            ("creator_name", Text),
+        ],
+    ),
+    table("lifecycle_states", "group_id", &[("group_id", Text), ("version", Number), ("state", Text)]),
+    table(
+        "lifecycle_events",
+        "id",
+        &[
+            ("id", Text),
+            ("customer", Text),
+            ("group_id", Text),
+            ("type", Text),
+            ("subject", Text),
+            ("source", Text),
+            ("created_ms", Number),
+            ("data", Text),
+        ],
+    ),
+    table(
+        "webhook_deliveries",
+        "webhook, event",
+        &[
+            ("webhook", Text),
+            ("event", Text),
+            ("group_id", Text),
+            ("state", Text),
+            ("attempts", Number),
+            ("next_attempt_ms", Number),
+            ("retry_until_ms", Number),
+            ("last_attempt_ms", Number),
+            ("last_status", Number),
+            ("last_error", Text),
+        ],
+    ),
     auto_increment_table(
         "audit",
         &[
@@ -294,7 +343,9 @@ static CACHED_GATEWAYS: TableSchema = table(
 
 /// The tables in a gateway's local copy of the store.
 fn cached_tables() -> Vec<&'static TableSchema> {
-    let needed = TABLES.iter().filter(|table| !matches!(table.name, "audit" | "notifier_state"));
+    const OMITTED: [&str; 6] =
+        ["audit", "notifier_state", "webhooks", "lifecycle_states", "lifecycle_events", "webhook_deliveries"];
+    let needed = TABLES.iter().filter(|table| !OMITTED.contains(&table.name));
     needed.chain([&CACHED_GATEWAYS]).collect()
 }
 
@@ -306,7 +357,7 @@ const EPHEMERAL_TABLES: [&str; 7] = [
     "change_counter",
     "gateways",
     "gateway_contacts",
-    "notifier_lease",
+    "leases",
     "gateway_observations",
 ];
 

@@ -33,6 +33,7 @@ pub use import_export::{ExportFormatError, RowCounts, StoreExport};
 pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
 pub use model::*;
 pub use monitor::{StoreHealth, StoreMonitor};
+pub use repository::leases::LeasedTask;
 
 /// A handle to the store. Clones share one connection pool.
 #[derive(Debug, Clone)]

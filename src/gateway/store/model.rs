@@ -15,14 +15,21 @@ use warren_core::{
 mod audit_entry;
 mod caller;
 mod idempotency;
+mod lifecycle_event;
 mod scope;
 mod user;
+mod webhook;
 
 pub use audit_entry::{AuditFilter, AuditRecord};
 pub use caller::{CallerRecord, ResourceGrant};
 pub use idempotency::{IdempotencyState, IdempotentRequest};
+pub use lifecycle_event::{
+    EventFilter, EventId, EventIdError, EventRecord, EventSubject, GroupSubjects, LifecycleChange,
+    LifecycleState, NewEvent,
+};
 pub use scope::{GroupRef, Scope, ScopeLevel};
 pub use user::{Creator, PreviousToken, UserRecord, UserRole, UserRoleError, UserToken};
+pub use webhook::{AttemptRecord, DeliveryRecord, DeliveryState, DueDelivery, WebhookChange, WebhookRecord};
 
 /// A tenant, which owns groups.
 #[derive(Debug, Clone, PartialEq, Eq)]

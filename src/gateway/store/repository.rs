@@ -19,6 +19,8 @@ pub mod epoch_grants;
 pub mod gateways;
 pub mod groups;
 pub mod idempotency_keys;
+pub mod leases;
+pub mod lifecycle_events;
 pub mod listeners;
 pub mod majority_snapshots;
 mod metadata;
@@ -27,6 +29,8 @@ pub mod registration_tokens;
 pub mod resource_metadata;
 pub mod settings;
 pub mod users;
+pub mod webhook_deliveries;
+pub mod webhooks;
 
 impl Store {
     /// Key-value settings that all gateways share, such as the sealed CA and signing keys.
@@ -105,7 +109,27 @@ impl Store {
         gateways::GatewayRepository { db: &self.database }
     }
 
-    /// State of the alert notifier, and the lease that lets one gateway at a time send notifications.
+    /// The lease that lets one gateway at a time run `task`.
+    pub fn lease(&self, task: leases::LeasedTask) -> leases::LeaseRepository<'_> {
+        leases::LeaseRepository { db: &self.database, task }
+    }
+
+    /// Lifecycle events, and the state from which the next ones are derived.
+    pub fn lifecycle_events(&self) -> lifecycle_events::LifecycleEventRepository<'_> {
+        lifecycle_events::LifecycleEventRepository { db: &self.database }
+    }
+
+    /// The endpoints that receive lifecycle events.
+    pub fn webhooks(&self) -> webhooks::WebhookRepository<'_> {
+        webhooks::WebhookRepository { db: &self.database }
+    }
+
+    /// The outbox and delivery history of each webhook.
+    pub fn deliveries(&self) -> webhook_deliveries::DeliveryRepository<'_> {
+        webhook_deliveries::DeliveryRepository { db: &self.database }
+    }
+
+    /// State of the alert notifier.
     pub fn notifier(&self) -> notifier::NotifierRepository<'_> {
         notifier::NotifierRepository { db: &self.database }
     }

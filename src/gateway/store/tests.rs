@@ -20,11 +20,16 @@ mod export_import;
 mod metadata;
 mod outage;
 mod tls;
+mod webhooks;
 
 use epoch_grants::{contacts_are_listed_for_each_live_peer, one_of_rival_grants_wins_and_fences_changes};
 use metadata::{
     agents_start_with_the_metadata_of_their_token, external_ids_are_unique_per_owner,
     resource_metadata_is_per_group,
+};
+use webhooks::{
+    deliveries_are_ordered_per_group_and_pruned, event_is_recorded_once_and_only_by_the_lease_holder,
+    events_reach_only_their_customers_webhooks,
 };
 
 const NOW: u64 = 1_800_000_000;
@@ -123,6 +128,9 @@ on_each_store![
     one_of_rival_grants_wins_and_fences_changes,
     contacts_are_listed_for_each_live_peer,
     notifier_lease_is_exclusive,
+    events_reach_only_their_customers_webhooks,
+    event_is_recorded_once_and_only_by_the_lease_holder,
+    deliveries_are_ordered_per_group_and_pruned,
     idempotency_key_is_claimed_once_per_day,
     cached_lists_reflect_changes_by_other_process,
     observations_are_deleted_with_their_gateway,
@@ -829,8 +837,11 @@ async fn notifier_lease_is_exclusive(fixture: TestStore) {
     let store = &fixture.store;
     let [one, two] = [1, 2].map(GatewayId::from_random);
     let statement = |key: &str, value: &str| (key.to_owned(), Some(value.to_owned()));
-    assert!(store.notifier().acquire_lease(one, 60).await.unwrap());
-    assert!(store.notifier().acquire_lease(one, 60).await.unwrap(), "the holder can renew the lease");
+    assert!(store.lease(LeasedTask::Alerts).acquire(one, 60).await.unwrap());
+    assert!(
+        store.lease(LeasedTask::Alerts).acquire(one, 60).await.unwrap(),
+        "the holder can renew the lease"
+    );
     assert!(store.notifier().save_state(one, &[statement("a", "1"), statement("b", "1")]).await.unwrap());
     assert!(store.notifier().save_state(one, &[statement("a", "2"), ("b".to_owned(), None)]).await.unwrap());
     assert_eq!(
@@ -840,14 +851,19 @@ async fn notifier_lease_is_exclusive(fixture: TestStore) {
     if !store.is_shared() {
         return;
     }
-    assert!(!store.notifier().acquire_lease(two, 60).await.unwrap());
+    assert!(!store.lease(LeasedTask::Alerts).acquire(two, 60).await.unwrap());
     assert!(!store.notifier().save_state(two, &[statement("a", "3")]).await.unwrap());
     // The first gateway releases its lease.
-    store.notifier().release_lease(two).await.unwrap();
-    assert!(!store.notifier().acquire_lease(two, 60).await.unwrap(), "only the holder can release the lease");
-    store.notifier().release_lease(one).await.unwrap();
-    let taken =
-        tokio::join!(store.notifier().acquire_lease(one, 60), store.notifier().acquire_lease(two, 60));
+    store.lease(LeasedTask::Alerts).release(two).await.unwrap();
+    assert!(
+        !store.lease(LeasedTask::Alerts).acquire(two, 60).await.unwrap(),
+        "only the holder can release the lease"
+    );
+    store.lease(LeasedTask::Alerts).release(one).await.unwrap();
+    let taken = tokio::join!(
+        store.lease(LeasedTask::Alerts).acquire(one, 60),
+        store.lease(LeasedTask::Alerts).acquire(two, 60)
+    );
     let taken = (taken.0.unwrap(), taken.1.unwrap());
     assert!(taken.0 != taken.1, "{taken:?}");
     let (holder, other) = if taken.0 { (one, two) } else { (two, one) };

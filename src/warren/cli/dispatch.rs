@@ -10,8 +10,8 @@ use crate::serve::agent as run_agent;
 use crate::{
     commands::{
         agents, apply, audit, ca, callers, completion, config, connect, contexts, customers, doctor, drill,
-        groups, import, login, man, notifications, readiness_probe, recover, resources, secrets, sessions,
-        site_key, status, tokens, top, users, version, whoami,
+        events, groups, import, login, man, notifications, readiness_probe, recover, resources, secrets,
+        sessions, site_key, status, tokens, top, users, version, webhooks, whoami,
     },
     demo, install,
     output::{OutputFormat, print_stderr},
@@ -98,6 +98,8 @@ async fn run_client_command(command: CliCommand, format: OutputFormat) -> anyhow
         CliCommand::Secrets(args) => secrets::run(args, format).await,
         CliCommand::SiteKey(args) => site_key::run(&args, format),
         CliCommand::Notifications(args) => notifications::run(args, format).await,
+        CliCommand::Webhooks(args) => webhooks::run(args, format).await,
+        CliCommand::Events(args) => events::run(args, format).await,
         CliCommand::Audit(args) => audit::run(args, format).await,
         CliCommand::Drill(args) => Box::pin(drill::run(args, format)).await,
         CliCommand::Top(args) => top::run(args, format).await,

@@ -11,7 +11,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Manage sites", &["groups", "agents", "tokens", "resources", "secrets", "config", "apply", "import"]),
     ("Manage access", &["customers", "users", "callers"]),
     ("Connect", &["connect", "s3-keys"]),
-    ("Monitor", &["top", "sessions", "audit", "notifications"]),
+    ("Monitor", &["top", "sessions", "events", "audit", "notifications", "webhooks"]),
     ("Troubleshoot", &["doctor", "probe", "drill", "recover"]),
     ("Other", &["whoami", "logout", "context", "version", "completion", "man"]),
 ];

@@ -50,7 +50,7 @@ pub(crate) enum UsersCommand {
     Delete {
         /// User name or ID; use CUSTOMER/USER for a customer's user
         user: String,
-        /// Also delete the callers and revoke the registration tokens that the user created; works even if the user no longer exists
+        /// Also delete the callers and webhooks and revoke the registration tokens that the user created; works even if the user no longer exists
         #[arg(long)]
         revoke_tokens: bool,
     },
@@ -105,10 +105,11 @@ pub(crate) async fn run(command: ApiCommand<UsersCommand>, format: OutputFormat)
         }
         UsersCommand::Delete { user, revoke_tokens } => {
             let request = v1::DeleteUserRequest { user: user.clone(), revoke_tokens };
-            let v1::DeleteUserResponse { id, callers, registration_tokens, users } =
+            let v1::DeleteUserResponse { id, callers, registration_tokens, users, webhooks } =
                 with_deadline(users.delete(request)).await?;
             let revoked = revoke_tokens;
-            let deleted = DeletedUser { deleted: user, id, callers, registration_tokens, users, revoked };
+            let deleted =
+                DeletedUser { deleted: user, id, callers, registration_tokens, users, webhooks, revoked };
             format.show_result(&deleted, deleted.summary())
         }
     }
@@ -122,7 +123,8 @@ struct DeletedUser {
     callers: Vec<String>,
     registration_tokens: Vec<String>,
     users: Vec<String>,
-    /// Whether `callers` and `registration_tokens` were revoked.
+    webhooks: Vec<String>,
+    /// Whether `callers`, `registration_tokens` and `webhooks` were revoked.
     revoked: bool,
 }
 
@@ -130,8 +132,11 @@ impl DeletedUser {
     fn summary(&self) -> String {
         let mut lines = vec![format!("Deleted user {}.", self.deleted)];
         let state = if self.revoked { "Revoked" } else { "Still valid" };
-        for (kind, names) in [("callers", &self.callers), ("registration tokens", &self.registration_tokens)]
-        {
+        for (kind, names) in [
+            ("callers", &self.callers),
+            ("registration tokens", &self.registration_tokens),
+            ("webhooks", &self.webhooks),
+        ] {
             if !names.is_empty() {
                 lines.push(format!("{state}: {kind} created by this user: {}", names.join(", ")));
             }

@@ -3,7 +3,7 @@
 use warren_core::id::{AgentId, GroupId, Name, TokenId};
 use warren_store::{
     AgentRecord, CallerRecord, CustomerRecord, CustomerRef, GroupRecord, Scope, TokenRecord, UserRecord,
-    clock::format_timestamp,
+    WebhookRecord, clock::format_timestamp,
 };
 
 use warren_proxy::view_store;
@@ -135,6 +135,13 @@ impl ScopedApi {
             resolve_in_scope::find_by_scoped_name(self.store.callers().await?, text, self.store.scope())?;
         self.audit.set_scope(caller.scope.clone());
         Ok(caller)
+    }
+
+    pub(crate) async fn find_webhook(&self, text: &str) -> Result<WebhookRecord, Problem> {
+        let unknown = || Problem::not_found("webhook", text);
+        let webhook = self.store.webhook(text.parse().map_err(|_| unknown())?).await?.ok_or_else(unknown)?;
+        self.audit.set_scope(webhook.scope());
+        Ok(webhook)
     }
 
     /// Finds a user by ID or scoped name. See [`resolve_in_scope::find_by_scoped_name`].

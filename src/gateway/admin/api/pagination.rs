@@ -33,7 +33,12 @@ pub(crate) fn paginate<T>(
         return Ok(String::new());
     }
     all.truncate(limit);
-    Ok(URL_SAFE_NO_PAD.encode(format!("{TOKEN_PREFIX}{}", key(&all[limit - 1]))))
+    Ok(encode_page_token(&key(&all[limit - 1])))
+}
+
+/// Returns the token of the page that follows the entry with this key.
+pub(crate) fn encode_page_token(key: &str) -> String {
+    URL_SAFE_NO_PAD.encode(format!("{TOKEN_PREFIX}{key}"))
 }
 
 /// Returns the key of the previous page's last entry, or an empty string for the first page.

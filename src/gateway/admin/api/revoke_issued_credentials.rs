@@ -23,21 +23,22 @@ pub(crate) fn describe_expiry(expires_s: Option<u64>) -> String {
 }
 
 impl ScopedApi {
-    /// Looks up a former user in the requester's scope, by ID or name, among the creators of callers and
-    /// registration tokens.
+    /// Looks up a former user in the requester's scope, by ID or name, among the creators of callers,
+    /// registration tokens and webhooks.
     ///
     /// # Errors
     /// Fails if several former users had that name, or if the store fails.
     pub(crate) async fn find_deleted_creator(&self, text: &str) -> Result<Option<UserId>, Problem> {
         let callers = self.store.callers().await?.into_iter().filter_map(|caller| caller.creator);
         let tokens = self.store.tokens().await?.into_iter().filter_map(|token| token.creator);
+        let webhooks = self.store.webhooks().await?.into_iter().filter_map(|webhook| webhook.creator);
         let prefix = self.store.scope().label().map(|scope| format!("{scope}/")).unwrap_or_default();
         let is_match = |creator: &Creator| {
             let name = creator.name.strip_prefix(&prefix);
             name.is_some_and(|name| name == text || creator.name == text || creator.id.to_string() == text)
         };
         let ids: BTreeSet<UserId> =
-            callers.chain(tokens).filter(is_match).map(|creator| creator.id).collect();
+            callers.chain(tokens).chain(webhooks).filter(is_match).map(|creator| creator.id).collect();
         if ids.len() > 1 {
             let ids: Vec<_> = ids.iter().map(ToString::to_string).collect();
             return Err(Problem::ambiguous("user", text, &ids));
@@ -46,7 +47,7 @@ impl ScopedApi {
     }
 
     /// Lists the valid credentials that `user` issued, within the requester's scope. If `revoke` is set, also
-    /// deletes the listed callers and revokes the listed registration tokens.
+    /// deletes the listed callers and webhooks, and revokes the listed registration tokens.
     ///
     /// # Errors
     /// Fails if the store fails. Repeating the request revokes the remainder.
@@ -78,6 +79,15 @@ impl ScopedApi {
                     self.audit.record_old_value(format_args!("token {}", token.id));
                 }
                 response.registration_tokens.push(token.id.to_string());
+            }
+        }
+        for webhook in self.store.webhooks().await? {
+            if is_issued(webhook.creator.as_ref()) {
+                if revoke {
+                    self.store.checked_for_scope(&webhook.scope())?.webhooks().delete(webhook.id).await?;
+                    self.audit.record_old_value(format_args!("webhook {}", webhook.id));
+                }
+                response.webhooks.push(webhook.id.to_string());
             }
         }
         for other in self.store.users().await? {

@@ -7,13 +7,13 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use tokio::task::yield_now;
 use warren_core::{
-    id::{AgentId, GroupId, TokenId},
+    id::{AgentId, GroupId, TokenId, WebhookId},
     trace::TraceId,
 };
 use warren_proxy::sessions::{SessionFilter, SessionLog, SessionRecord};
 use warren_store::{
-    AgentRecord, AuditFilter, AuditRecord, CallerRecord, CustomerRecord, GatewayRecord, GroupRecord, Result,
-    Scope, Store, TokenRecord, UserRecord,
+    AgentRecord, AuditFilter, AuditRecord, CallerRecord, CustomerRecord, EventFilter, EventRecord,
+    GatewayRecord, GroupRecord, Result, Scope, Store, TokenRecord, UserRecord, WebhookRecord,
 };
 
 use super::resource_metadata::ResourceMetadata;
@@ -116,6 +116,20 @@ impl ScopedStore {
         let mut callers = self.store.callers().list().await?;
         callers.retain(|caller| self.scope.contains(&caller.scope));
         Ok(callers)
+    }
+
+    pub(crate) async fn webhooks(&self) -> Result<Vec<WebhookRecord>> {
+        let mut webhooks = self.store.webhooks().list().await?;
+        webhooks.retain(|webhook| self.scope.contains(&webhook.scope()));
+        Ok(webhooks)
+    }
+
+    pub(crate) async fn webhook(&self, id: WebhookId) -> Result<Option<WebhookRecord>> {
+        Ok(self.store.webhooks().get(id).await?.filter(|webhook| self.scope.contains(&webhook.scope())))
+    }
+
+    pub(crate) async fn lifecycle_events(&self, filter: EventFilter) -> Result<Vec<EventRecord>> {
+        self.store.lifecycle_events().list(&EventFilter { scope: self.scope.clone(), ..filter }).await
     }
 
     /// Queries the audit log within the scope. Actions by users outside the scope are included, but without

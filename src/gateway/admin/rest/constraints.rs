@@ -8,7 +8,7 @@ use warren_core::{
     status::MAX_EXPECTED_AGENTS,
 };
 
-use crate::grpc::{callers, resources};
+use crate::grpc::{callers, resources, webhooks};
 
 /// The regular expression for names that `warren_core::id::Name` accepts.
 const NAME_PATTERN: &str = "^[a-z0-9][a-z0-9._-]{0,62}$";
@@ -51,6 +51,11 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
             "maxItems": callers::MAX_GRANTS,
             "items": { "type": "string", "format": "right" },
         }),
+        ("Webhooks", "url") => json!({ "format": "webhook-url" }),
+        ("Webhooks", "description") => json!({ "maxLength": webhooks::MAX_DESCRIPTION_BYTES }),
+        ("Webhooks", "event_types") => json!({ "items": { "type": "string", "format": "event-type" } }),
+        ("LifecycleEvents", "type") => json!({ "format": "event-type" }),
+        ("LifecycleEvents", "after") => json!({ "pattern": "^(evt_[0-9a-f]{32})?$" }),
         ("Sessions", "resource") => json!({ "pattern": OPTIONAL_NAME_PATTERN }),
         ("Audit", "page_token") => json!({ "pattern": "^[0-9]{0,18}$" }),
         (_, "ttl" | "overlap" | "duration") => json!({ "format": "seconds" }),

@@ -1,5 +1,5 @@
 //! `GET /v1/events`: streams the responses of GET operations as server-sent events, first immediately and
-//! then whenever they change.
+//! then whenever they change. For `lifecycle-events`, it streams each new event instead.
 //!
 //! The gateway polls each watched operation with the user's token. A stream therefore has the same
 //! permissions and scope as those operations, includes data from peer gateways, and adds no work to the data
@@ -35,8 +35,10 @@ use warren_proxy::client_info::ClientInfo;
 
 use crate::{auth, error::Problem, preauth_limits::ApiState};
 
+mod lifecycle_cursor;
 mod stream_throttle;
 
+use lifecycle_cursor::{LifecycleCursor, NameFilter};
 use stream_throttle::{StreamLimiter, StreamPermit};
 
 pub(super) const PATH: &str = "/v1/events";
@@ -67,14 +69,26 @@ async fn open_stream(
     let (mut head, _) = request.into_parts();
     let (user, _) = auth::authorize_request(state, &head, AUTH_METHOD).await?;
     let watches = parse_watches(head.uri.query().unwrap_or_default())?;
+    let mut cursor = LifecycleCursor::from_request(&watches, &head.headers)?;
     let (permit, drain) = (Arc::new(limiter.try_acquire(user.id, &user.scope)?), state.context.drain.clone());
     let (events, mut receiver) = mpsc::channel(1);
     let (token, client) = (head.headers.remove(AUTHORIZATION), head.extensions.remove());
     let poller = StreamPoller { operations, token, client, permit: permit.clone(), events };
+    if let Some(cursor) = &mut cursor {
+        poller.start_lifecycle_watch(cursor).await?;
+    }
     // Poll in a separate task, so that a stalled client cannot hold up the polls of other streams.
     tokio::spawn(async move {
-        let all: FuturesUnordered<_> =
-            watches.iter().map(|(name, uri)| poller.stream_watch_changes(name, uri)).collect();
+        let all: FuturesUnordered<_> = watches
+            .iter()
+            .map(|(name, uri)| {
+                poller.stream_watch_changes(
+                    name,
+                    uri,
+                    cursor.clone().filter(|_| lifecycle_cursor::is_lifecycle_watch(uri)),
+                )
+            })
+            .collect();
         tokio::select! {
             _ = all.any(|ended| async move { ended == WatchEnd::Stream }) => {}
             () = poller.events.closed() => {}
@@ -125,15 +139,70 @@ enum WatchEnd {
 }
 
 impl StreamPoller {
-    async fn stream_watch_changes(&self, name: &str, uri: &Uri) -> WatchEnd {
+    /// Fixes the start of a lifecycle watch before the response begins, so that the client misses no event that
+    /// it causes afterward. The client also gets that position, in case it must resume before the first event.
+    async fn start_lifecycle_watch(&self, cursor: &mut LifecycleCursor) -> Result<(), Problem> {
+        let unavailable = || {
+            Problem::new(
+                Code::Unavailable,
+                "store_unavailable",
+                "failed to read lifecycle events; try again later",
+            )
+        };
+        // A name stops working when its object is deleted, and may then pass to another customer.
+        for NameFilter { kind, name, uri } in cursor.name_filters() {
+            let (status, body) = self.fetch_watched_path(&uri).await;
+            let found = serde_json::from_slice::<Value>(&body).unwrap_or_default();
+            match (status, found["id"].as_str(), found["detail"].as_str()) {
+                (StatusCode::OK, Some(id), _) => cursor.replace_filter(kind, id),
+                (StatusCode::NOT_FOUND | StatusCode::FORBIDDEN, ..) => {
+                    return Err(Problem::not_found(kind, &name));
+                }
+                (StatusCode::BAD_REQUEST, _, Some(detail)) => {
+                    return Err(Problem::invalid_field(WATCH_PARAM, detail));
+                }
+                _ => return Err(unavailable()),
+            }
+        }
+        if let Some(uri) = cursor.start_uri() {
+            let (status, body) = self.fetch_watched_path(&uri).await;
+            if status != StatusCode::OK {
+                return Err(unavailable());
+            }
+            cursor.advance(&body);
+        }
+        // The channel is still empty.
+        drop(self.events.try_send(Event::default().id(cursor.position())));
+        Ok(())
+    }
+
+    async fn stream_watch_changes(
+        &self,
+        name: &str,
+        uri: &Uri,
+        mut cursor: Option<LifecycleCursor>,
+    ) -> WatchEnd {
         let (name, hasher, mut last) = (Value::from(name), RandomState::new(), None);
         loop {
-            let (status, body) = self.permit.run_throttled(self.fetch_watched_path(uri)).await;
+            let uri = cursor.as_ref().and_then(LifecycleCursor::next_uri).unwrap_or_else(|| uri.clone());
+            let (status, body) = self.permit.run_throttled(self.fetch_watched_path(&uri)).await;
+            let with_body = |event: Event, text: &str| {
+                event.data(format!(r#"{{"watch":{name},"status":{},"body":{text}}}"#, status.as_u16()))
+            };
             let hash = hasher.hash_one(&body);
-            if last.replace(hash) != Some(hash) {
-                let text = String::from_utf8_lossy(&body);
-                let event = Event::default()
-                    .data(format!(r#"{{"watch":{name},"status":{},"body":{text}}}"#, status.as_u16()));
+            let has_changed = last.replace(hash) != Some(hash);
+            let (mut events, mut has_more) = (Vec::new(), false);
+            if let Some(cursor) = cursor.as_mut().filter(|_| status == StatusCode::OK) {
+                let page = cursor.advance(&body);
+                has_more = !page.next_page_token.is_empty();
+                events.extend(page.events.iter().map(|event| {
+                    let id = event["id"].as_str().unwrap_or_default();
+                    with_body(Event::default(), &event.to_string()).id(id)
+                }));
+            } else if has_changed {
+                events.push(with_body(Event::default(), &String::from_utf8_lossy(&body)));
+            }
+            for event in events {
                 if self.events.send_timeout(event, SEND_TIMEOUT).await.is_err() {
                     return WatchEnd::Stream;
                 }
@@ -150,6 +219,7 @@ impl StreamPoller {
                     return WatchEnd::Watch;
                 }
                 _ if is_unknown_path => return WatchEnd::Watch,
+                _ if has_more => {}
                 _ => sleep(POLL_INTERVAL).await,
             }
         }

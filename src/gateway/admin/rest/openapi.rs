@@ -147,7 +147,7 @@ fn events_operation() -> Value {
         "operationId": "eventsWatch",
         "tags": ["Events"],
         "summary": "Watch for changes",
-        "description": "Streams the responses of one or more GET operations as server-sent events. Each response is sent when the stream opens, and again whenever the response changes.",
+        "description": "Streams the responses of one or more GET operations as server-sent events. Each response is sent when the stream opens, and again whenever the response changes. For `lifecycle-events`, each new lifecycle event is sent once, with its ID as the ID of the message. To resume after that event, send the ID in the `Last-Event-ID` header.",
         "parameters": [{
             "name": events::WATCH_PARAM,
             "in": "query",

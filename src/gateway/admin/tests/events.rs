@@ -28,7 +28,8 @@ impl EventStream {
         let next = async {
             while let Some(event) = self.0.next().await {
                 if let Some(data) = event.unwrap().strip_prefix(b"data: ") {
-                    return serde_json::from_slice(data).unwrap();
+                    let line = data.split(|byte| *byte == b'\n').next().unwrap();
+                    return serde_json::from_slice(line).unwrap();
                 }
             }
             Value::Null

@@ -10,13 +10,13 @@ use tonic::{
     service::{Interceptor, Routes, interceptor::InterceptedService},
 };
 use tower::ServiceExt;
-use warren_alerting::Receivers;
+use warren_alerting::{Receivers, lifecycle::WebhookSender};
 use warren_api::v1::{
     CreateGroupRequest, CreateTokenRequest, EnrollRequest, EnrollResponse, RenewRequest, RenewResponse,
     agents_client::AgentsClient, audit_client::AuditClient, callers_client::CallersClient,
     config_client::ConfigClient, customers_client::CustomersClient, enrollment_client::EnrollmentClient,
     groups_client::GroupsClient, resources_client::ResourcesClient, sessions_client::SessionsClient,
-    tokens_client::TokensClient, users_client::UsersClient,
+    tokens_client::TokensClient, users_client::UsersClient, webhooks_client::WebhooksClient,
 };
 use warren_core::id::{AgentId, GatewayId};
 use warren_gateway_config::{
@@ -103,6 +103,7 @@ impl TestGateway {
             peers: Default::default(),
             gateway,
             ca: foundation.ca,
+            webhooks: WebhookSender::new(config.webhooks.clone(), &foundation.token_key, "https://gateway"),
             token_key: foundation.token_key,
             config,
             receivers: Receivers::new(Vec::new(), "https://gateway"),
@@ -266,6 +267,7 @@ services! {
     tokens: TokensClient,
     users: UsersClient,
     callers: CallersClient,
+    webhooks: WebhooksClient,
 }
 
 /// Adds the bearer token and the client's address and identity to each request.

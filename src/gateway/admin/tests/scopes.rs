@@ -4,7 +4,7 @@
 use prost::Message;
 use warren_api::v1::{self, *};
 use warren_core::{
-    id::{AgentId, CallerId, CustomerId, GroupId, TokenId, UserId},
+    id::{AgentId, CallerId, CustomerId, GroupId, TokenId, UserId, WebhookId},
     secret_policy::SecretPolicy,
 };
 use warren_proxy::sessions::{ResourceKey, SessionMeters, SessionRecorder};
@@ -14,6 +14,7 @@ use super::{
     fake_site::{FakeSite, site_public_key},
     gateway::{RawResponse, TestGateway},
     transport::Transport,
+    webhooks::record_event,
 };
 use crate::method_table::METHODS;
 
@@ -28,6 +29,7 @@ struct TenantNames {
     user: String,
     caller: String,
     session: String,
+    webhook: String,
 }
 
 /// A group with one record of each kind.
@@ -72,6 +74,10 @@ impl Tenant {
         let token = admin.tokens().create(request).await.unwrap().into_inner().info.unwrap().id;
         let request = GetCustomerRequest { customer: customer.into() };
         let owner = admin.customers().get(request).await.unwrap().into_inner();
+        let url = format!("https://localhost:9/{group}");
+        let request = CreateWebhookRequest { url, customer: customer.into(), ..Default::default() };
+        let webhook = admin.webhooks().create(request).await.unwrap().into_inner().webhook.unwrap().id;
+        record_event(gateway, site.group, 0).await;
 
         let key = ResourceKey { group: site.group, resource: resource.parse().unwrap() };
         let meters = SessionMeters::for_group(group.into());
@@ -89,6 +95,7 @@ impl Tenant {
                 user: created.id,
                 caller: caller.id,
                 session: number.clone(),
+                webhook: webhook.clone(),
             },
             names: TenantNames {
                 customer: customer.into(),
@@ -99,6 +106,7 @@ impl Tenant {
                 resource,
                 token,
                 session: number,
+                webhook,
             },
             site,
             _session: session,
@@ -107,9 +115,9 @@ impl Tenant {
 
     /// Returns strings that must never appear in a response to another tenant.
     fn private_strings(&self) -> Vec<&str> {
-        let TenantNames { group, agent, resource, token, user, caller, .. } = &self.ids;
+        let TenantNames { group, agent, resource, token, user, caller, webhook, .. } = &self.ids;
         let (_, name) = self.names.group.split_once('/').unwrap();
-        vec![group, agent, resource, token, user, caller, name]
+        vec![group, agent, resource, token, user, caller, webhook, name]
     }
 
     /// Dumps everything that the store and the group hold about this tenant.
@@ -121,6 +129,14 @@ impl Tenant {
             store.customers().list().await.unwrap(),
             store.groups().list().await.unwrap(),
             store.listeners().list().await.unwrap(),
+            store
+                .webhooks()
+                .list()
+                .await
+                .unwrap()
+                .into_iter()
+                .find(|known| known.id.to_string() == self.ids.webhook)
+                .map(|known| (known.url, known.secret, known.paused)),
         );
         let people = (store.users().list().await.unwrap(), store.callers().list().await.unwrap());
         format!("{own:?}{all:?}{people:?}{:?}", self.site.authors())
@@ -139,13 +155,15 @@ fn nonexistent_names(names: &TenantNames) -> TenantNames {
         token: TokenId::from_random(99).to_string(),
         user: pick(UserId::from_random(99).to_string(), "nowhere/nothing/nobody"),
         caller: pick(CallerId::from_random(99).to_string(), "nowhere/nobody"),
+        webhook: WebhookId::from_random(99).to_string(),
         session: format!("99{}", names.session.trim_start_matches(|c| c != '@')),
     }
 }
 
 /// Builds a request for `method` that refers to the records in `names`.
 fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
-    let TenantNames { customer, group, agent, resource, token, user, caller, session } = names.clone();
+    let TenantNames { customer, group, agent, resource, token, user, caller, session, webhook } =
+        names.clone();
     let display_name = Some("Changed".to_owned());
     match method {
         // A name that is not in use.
@@ -254,6 +272,21 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         "Secrets/Delete" => DeleteSecretRequest { group, name: "password".into() }.encode_to_vec(),
         "Notifications/List" => ListReceiversRequest {}.encode_to_vec(),
         "Notifications/Test" => TestReceiverRequest { receiver: "ops".into() }.encode_to_vec(),
+        "Webhooks/Create" => {
+            let (url, customer) = ("https://localhost:9/".into(), non_empty_or(customer, "-"));
+            CreateWebhookRequest { url, customer, ..Default::default() }.encode_to_vec()
+        }
+        "Webhooks/List" => ListWebhooksRequest { customer, ..Default::default() }.encode_to_vec(),
+        "Webhooks/Get" => GetWebhookRequest { webhook }.encode_to_vec(),
+        "Webhooks/Update" => {
+            UpdateWebhookRequest { webhook, paused: Some(true), ..Default::default() }.encode_to_vec()
+        }
+        "Webhooks/Delete" => DeleteWebhookRequest { webhook }.encode_to_vec(),
+        "Webhooks/Rotate" => RotateWebhookRequest { webhook, overlap: None }.encode_to_vec(),
+        "Webhooks/Test" => TestWebhookRequest { webhook }.encode_to_vec(),
+        "Webhooks/ListDeliveries" => ListDeliveriesRequest { webhook, ..Default::default() }.encode_to_vec(),
+        "Webhooks/RetryDelivery" => RetryDeliveryRequest { webhook, event: "none".into() }.encode_to_vec(),
+        "LifecycleEvents/List" => ListLifecycleEventsRequest { group, ..Default::default() }.encode_to_vec(),
         "Audit/List" => ListAuditRequest { group, ..Default::default() }.encode_to_vec(),
         _ => panic!("add a request for {method} that refers to another tenant's records"),
     }
@@ -368,10 +401,18 @@ async fn assert_other_tenants_are_invisible(transport: Transport) {
             .call(&remote, remote.admin_token(), method, build_request(method, &other_customer.names))
             .await;
         // Expected errors: the customer still has a group, the group has quorum, no agent carries the session,
-        // and no receiver is configured.
+        // no receiver is configured, the webhook is on loopback, and it has no such delivery.
         assert!(
-            ["", "customer_in_use", "has_quorum", "unknown_session", "unknown_receiver"]
-                .contains(&&*result.reason),
+            [
+                "",
+                "customer_in_use",
+                "has_quorum",
+                "unknown_session",
+                "unknown_receiver",
+                "delivery_failed",
+                "unknown_delivery"
+            ]
+            .contains(&&*result.reason),
             "{method}: {result:?}"
         );
     }
@@ -387,6 +428,7 @@ fn substitute_names(response: RawResponse, typed: &TenantNames, other: &TenantNa
         (&typed.agent, &other.agent),
         (&typed.token, &other.token),
         (&typed.session, &other.session),
+        (&typed.webhook, &other.webhook),
     ];
     let text = pairs.iter().fold(response.text, |text, (typed, other)| text.replace(*typed, other));
     RawResponse { text, ..response }

@@ -35,7 +35,9 @@ impl Transport {
         }
         let operation = OPERATIONS.iter().find(|operation| operation.name == method).unwrap();
         let (path, body) = to_rest_request(operation, &message);
-        let json = if self == Self::Console && operation.http_method.is_safe() {
+        // A stream of lifecycle events begins with the next event, not with the list.
+        let is_watchable = operation.http_method.is_safe() && method != "LifecycleEvents/List";
+        let json = if self == Self::Console && is_watchable {
             EventStream::open(gateway, token, &[path.trim_start_matches("/v1/")]).await.next().await["body"]
                 .take()
         } else {

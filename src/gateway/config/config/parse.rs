@@ -15,7 +15,8 @@ use warren_store::StoreLocation;
 
 use super::{
     AccessLogTarget, Alias, CertificateFiles, GatewayConfig, GatewayOverrides, OperatorKeySource, PublicUrl,
-    install, notify, oidc, values::ConfigValueError,
+    install, notify, oidc,
+    values::{ConfigValueError, parse_ca_file},
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -104,6 +105,7 @@ pub(super) fn parse_config(
     parse_limits_section(root.section("limits"), &mut config);
 
     config.notify = notify::parse_receivers(&mut root);
+    parse_webhooks_section(root.section("webhooks"), &mut config);
     config.access_log = parse_access_log(&mut root);
     let mut log = root.section("log");
     set_if_some(&mut config.log.filter, log.parse_with_override("filter", overrides.log_filter.as_deref()));
@@ -237,6 +239,15 @@ fn parse_tunnel_section(mut section: SectionReader<'_>, config: &mut GatewayConf
             "ping_interval must be less than suspect_timeout, which must be less than dead_timeout",
         );
     }
+    section.finish();
+}
+
+fn parse_webhooks_section(mut section: SectionReader<'_>, config: &mut GatewayConfig) {
+    let webhooks = &mut config.webhooks;
+    set_if_some(&mut webhooks.egress.allowed_networks, section.list("allowed_networks"));
+    set_if_some(&mut webhooks.egress.denied_networks, section.list("denied_networks"));
+    webhooks.ca = parse_ca_file(&mut section);
+    set_if_some(&mut webhooks.use_proxy, section.boolean("use_proxy"));
     section.finish();
 }
 

@@ -1,8 +1,8 @@
-//! Starts the notifier and provides the alerts about the gateway's own certificates and conditions.
+//! Starts the notifier and the lifecycle task, and provides the alerts about the gateway's own certificates and conditions.
 
 use std::time::{Duration, SystemTime};
 
-use warren_alerting::{Alert, Notifier};
+use warren_alerting::{Alert, Notifier, lifecycle::LifecycleTask};
 use warren_core::status::ConditionKind;
 
 use super::GatewayComponents;
@@ -11,7 +11,7 @@ use super::GatewayComponents;
 const CA_EXPIRY_THRESHOLD: Duration = Duration::from_secs(90 * 86_400);
 const CERTIFICATE_EXPIRY_THRESHOLD: Duration = Duration::from_secs(14 * 86_400);
 
-/// Runs the notifier until the gateway starts draining.
+/// Runs the notifier and the lifecycle task until the gateway starts draining.
 pub(super) async fn run_notifier(components: GatewayComponents) {
     let notifier = |select: fn(&Alert) -> bool| {
         let (registry, store) = (components.registry.clone(), components.state.store.clone());
@@ -21,8 +21,19 @@ pub(super) async fn run_notifier(components: GatewayComponents) {
     };
     let shared = notifier(|alert| !is_store_outage(alert));
     let local = notifier(is_store_outage).without_store();
+    let lifecycle = LifecycleTask {
+        registry: components.registry.clone(),
+        store: components.state.store.clone(),
+        gateway: components.record.id,
+        sender: components.webhooks.clone(),
+        observations: shared.observations(),
+    };
     let stop = &components.shutdown.drain;
-    tokio::join!(Box::pin(shared.run(stop.clone())), Box::pin(local.run(stop.clone())));
+    tokio::join!(
+        Box::pin(shared.run(stop.clone())),
+        Box::pin(local.run(stop.clone())),
+        Box::pin(lifecycle.run(stop.clone()))
+    );
 }
 
 fn is_store_outage(alert: &Alert) -> bool {

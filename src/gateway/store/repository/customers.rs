@@ -78,7 +78,7 @@ impl CustomerRepository<'_> {
             .await
     }
 
-    /// Deletes a customer with its users and callers.
+    /// Deletes a customer with its users, callers and webhooks.
     ///
     /// # Errors
     ///
@@ -99,6 +99,9 @@ impl CustomerRepository<'_> {
         if deleted > 0 {
             sql(op, "DELETE FROM users WHERE customer = $1").bind(id).execute(&mut tx).await?;
             sql(op, "DELETE FROM callers WHERE customer = $1").bind(id).execute(&mut tx).await?;
+            let deliveries = "DELETE FROM webhook_deliveries WHERE webhook IN (SELECT id FROM webhooks WHERE customer = $1)";
+            sql(op, deliveries).bind(id).execute(&mut tx).await?;
+            sql(op, "DELETE FROM webhooks WHERE customer = $1").bind(id).execute(&mut tx).await?;
             return tx.commit().await;
         }
         let existing = fetch(&mut tx, id).await?;

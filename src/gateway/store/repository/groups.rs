@@ -8,7 +8,7 @@ use warren_core::{
 };
 
 use super::{
-    agents,
+    agents, lifecycle_events,
     metadata::{SET_METADATA, ensure_external_id_is_free, metadata_from_row},
 };
 use crate::{
@@ -223,6 +223,7 @@ impl GroupRepository<'_> {
         sql(op, "DELETE FROM epoch_grants WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         sql(op, "DELETE FROM users WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         sql(op, "DELETE FROM callers WHERE group_id = $1").bind(id).execute(&mut tx).await?;
+        lifecycle_events::ensure_state(&mut tx, id).await?;
         tx.commit_and_notify().await?;
         Ok(agents)
     }

@@ -52,8 +52,10 @@ async fn populate(store: &Store) {
     };
     store.callers().create(&caller).await.unwrap();
     store.audit_log().append(&audit_entry(7)).await.unwrap();
+    webhooks::create_webhook(store, 1, Some(&acme), &[]).await;
+    assert!(webhooks::record(store, site.id, 0, &["a"]).await);
     let state = [("group".to_owned(), Some("told".to_owned()))];
-    assert!(store.notifier().acquire_lease(GatewayId::from_random(1), 60).await.unwrap());
+    assert!(store.lease(LeasedTask::Alerts).acquire(GatewayId::from_random(1), 60).await.unwrap());
     assert!(store.notifier().save_state(GatewayId::from_random(1), &state).await.unwrap());
 }
 
@@ -77,6 +79,7 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
         store.users().list().await.unwrap(),
         store.callers().list().await.unwrap(),
         store.notifier().load_state().await.unwrap(),
+        (store.webhooks().list().await.unwrap(), store.deliveries().list_due(u64::MAX, 9, 9).await.unwrap()),
         store.audit_log().query(&AuditFilter::newest(9)).await.unwrap(),
     )
 }

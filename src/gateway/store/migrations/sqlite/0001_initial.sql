@@ -292,9 +292,70 @@ CREATE TABLE notifier_state (
     value TEXT NOT NULL
 ) STRICT;
 
--- The one gateway that sends notifications. `expires_s` uses the database's clock.
-CREATE TABLE notifier_lease (
-    singleton INTEGER NOT NULL PRIMARY KEY CHECK (singleton = 1),
+-- Endpoints that receive lifecycle events.
+CREATE TABLE webhooks (
+    id TEXT NOT NULL PRIMARY KEY,
+    -- NULL if it receives the events of all groups.
+    customer TEXT REFERENCES customers (id),
+    url TEXT NOT NULL,
+    -- Separated by spaces. Empty for all types.
+    event_types TEXT NOT NULL,
+    description TEXT NOT NULL,
+    paused INTEGER NOT NULL,
+    created_s INTEGER NOT NULL,
+    -- The signing secrets are encrypted. The previous one is empty if there is none.
+    secret TEXT NOT NULL,
+    previous_secret TEXT NOT NULL,
+    previous_expires_s INTEGER NOT NULL,
+    -- The user who set the URL. Not a foreign key, because it outlives that user.
+    creator_id TEXT,
+    creator_name TEXT
+) STRICT;
+CREATE INDEX webhooks_by_customer ON webhooks (customer);
+
+-- What the events so far have said about each group and its agents and resources, as JSON.
+CREATE TABLE lifecycle_states (
+    group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),
+    version INTEGER NOT NULL,
+    state TEXT NOT NULL
+) STRICT;
+
+-- IDs increase in commit order, and begin with the time.
+CREATE TABLE lifecycle_events (
+    id TEXT NOT NULL PRIMARY KEY,
+    -- Empty if the group has no customer.
+    customer TEXT NOT NULL,
+    group_id TEXT NOT NULL,
+    type TEXT NOT NULL,
+    subject TEXT NOT NULL,
+    source TEXT NOT NULL,
+    created_ms INTEGER NOT NULL,
+    data TEXT NOT NULL
+) STRICT;
+CREATE INDEX lifecycle_events_by_customer ON lifecycle_events (customer, id);
+CREATE INDEX lifecycle_events_by_group ON lifecycle_events (group_id, id);
+
+CREATE TABLE webhook_deliveries (
+    webhook TEXT NOT NULL REFERENCES webhooks (id),
+    event TEXT NOT NULL REFERENCES lifecycle_events (id),
+    group_id TEXT NOT NULL,
+    state TEXT NOT NULL CHECK (state IN ('pending', 'delivered', 'failed')),
+    attempts INTEGER NOT NULL DEFAULT 0,
+    -- NULL unless it is pending, and also while it waits for an earlier event of its group.
+    next_attempt_ms INTEGER,
+    retry_until_ms INTEGER NOT NULL,
+    last_attempt_ms INTEGER,
+    last_status INTEGER NOT NULL DEFAULT 0,
+    last_error TEXT NOT NULL DEFAULT '',
+    PRIMARY KEY (webhook, event)
+) STRICT;
+CREATE INDEX webhook_deliveries_by_event ON webhook_deliveries (event);
+CREATE INDEX webhook_deliveries_pending ON webhook_deliveries (webhook, group_id, event) WHERE state = 'pending';
+CREATE INDEX webhook_deliveries_due ON webhook_deliveries (next_attempt_ms) WHERE next_attempt_ms IS NOT NULL;
+
+-- The one gateway that runs each cluster-wide task. `expires_s` uses the database's clock.
+CREATE TABLE leases (
+    task TEXT NOT NULL PRIMARY KEY,
     gateway TEXT NOT NULL,
     expires_s INTEGER NOT NULL
 ) STRICT;

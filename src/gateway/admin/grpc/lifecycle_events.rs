@@ -1,0 +1,143 @@
+//! The `LifecycleEvents` service: lists the recorded changes of agents, groups and resources.
+
+use tonic::{Request, Response};
+use warren_alerting::lifecycle::{EVENT_TYPES, EventData, EventObject, SPEC_VERSION};
+use warren_api::{
+    time,
+    v1::{
+        self, LifecycleEvent, LifecycleEventData, ListLifecycleEventsRequest, ListLifecycleEventsResponse,
+        lifecycle_events_server::LifecycleEvents,
+    },
+};
+use warren_store::{EventFilter, EventId, EventRecord};
+
+use super::{AdminServices, RpcResult};
+use crate::{api::pagination, error::Problem, validate};
+
+const DEFAULT_PAGE_SIZE: u32 = 100;
+const MAX_PAGE_SIZE: u32 = 1_000;
+/// Maximum size of the data of one page's events. The default page then fits in a poll of an event stream.
+const MAX_PAGE_DATA_BYTES: usize = 512 << 10;
+
+#[tonic::async_trait]
+impl LifecycleEvents for AdminServices {
+    async fn list(
+        &self,
+        request: Request<ListLifecycleEventsRequest>,
+    ) -> RpcResult<ListLifecycleEventsResponse> {
+        let (api, params) = (self.scoped_api(&request)?, request.into_inner());
+        let page = EventPage::parse(params.page_size, &params.page_token)?;
+        let mut filter =
+            EventFilter { newest_first: params.newest_first, ..EventFilter::oldest(page.fetch_limit()) };
+        if !params.after.is_empty() {
+            filter.after = Some(validate::parse_field("after", &params.after)?);
+        }
+        if params.newest_first {
+            filter.before = page.previous;
+        } else {
+            filter.after = filter.after.max(page.previous);
+        }
+        if !params.r#type.is_empty() {
+            check_event_type("type", &params.r#type)?;
+            filter.kind = Some(params.r#type);
+        }
+        // IDs are not looked up, because events outlive their customer and group.
+        filter.customer = match params.customer.parse().ok() {
+            None if !params.customer.is_empty() => Some(api.find_customer(&params.customer).await?.id),
+            id => id,
+        };
+        filter.group = match params.group.parse().ok() {
+            None if !params.group.is_empty() => Some(api.find_group(&params.group).await?.id),
+            id => id,
+        };
+        let mut events = api.store.lifecycle_events(filter).await.map_err(Problem::from)?;
+        let next_page_token = page.truncate(&mut events, |event| event);
+        let events = events.into_iter().map(event_to_proto).collect();
+        Ok(Response::new(ListLifecycleEventsResponse { events, next_page_token }))
+    }
+}
+
+/// One page of a list that is sorted by event ID.
+pub(super) struct EventPage {
+    size: u32,
+    /// The last event of the previous page.
+    pub(super) previous: Option<EventId>,
+}
+
+impl EventPage {
+    pub(super) fn parse(page_size: u32, page_token: &str) -> Result<Self, Problem> {
+        let previous = match pagination::decode_page_token(page_token)?.as_str() {
+            "" => None,
+            key => Some(key.parse().map_err(|_| validate::invalid_page_token())?),
+        };
+        Ok(Self {
+            size: if page_size == 0 { DEFAULT_PAGE_SIZE } else { page_size.min(MAX_PAGE_SIZE) },
+            previous,
+        })
+    }
+
+    /// One more than the page's size, which shows whether there is another page.
+    pub(super) const fn fetch_limit(&self) -> u32 {
+        self.size + 1
+    }
+
+    /// Keeps the entries that fit on the page, and returns the token of the next page.
+    pub(super) fn truncate<T>(&self, entries: &mut Vec<T>, event: fn(&T) -> &EventRecord) -> String {
+        let mut bytes = 0;
+        let fitting = entries.iter().take(self.size as usize).take_while(|entry| {
+            bytes += event(entry).data.len();
+            bytes <= MAX_PAGE_DATA_BYTES
+        });
+        let count = fitting.count().max(1);
+        if count >= entries.len() {
+            return String::new();
+        }
+        entries.truncate(count);
+        pagination::encode_page_token(&event(&entries[count - 1]).id.to_string())
+    }
+}
+
+pub(super) fn check_event_type(field: &str, text: &str) -> Result<(), Problem> {
+    if EVENT_TYPES.contains(&text) {
+        return Ok(());
+    }
+    Err(Problem::invalid_field(
+        field,
+        format!("unknown event type; expected one of: {}", EVENT_TYPES.join(", ")),
+    ))
+}
+
+pub(super) fn event_to_proto(event: EventRecord) -> LifecycleEvent {
+    let EventData { customer, group, agent, resource, state, previous_state, reason, message } =
+        serde_json::from_str(&event.data).unwrap_or_default();
+    let [customer, group, agent, resource] =
+        [customer, group, agent, resource].map(|object| object.map(object_to_proto));
+    LifecycleEvent {
+        specversion: SPEC_VERSION.to_owned(),
+        id: event.id.to_string(),
+        source: event.source,
+        r#type: event.kind,
+        time: time::from_millis(event.created_ms),
+        subject: event.subject,
+        data: Some(LifecycleEventData {
+            customer,
+            group,
+            agent,
+            resource,
+            state,
+            previous_state,
+            reason,
+            message,
+        }),
+    }
+}
+
+fn object_to_proto(EventObject { id, name, metadata }: EventObject) -> v1::EventObject {
+    v1::EventObject {
+        id,
+        name,
+        display_name: metadata.display_name,
+        external_id: metadata.external_id,
+        labels: metadata.labels.into_iter().collect(),
+    }
+}

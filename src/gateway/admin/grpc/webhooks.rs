@@ -1,0 +1,288 @@
+//! The `Webhooks` service: manages the endpoints that receive lifecycle events, and their deliveries.
+
+use std::{error::Error, time::Duration};
+
+use rand::Rng;
+use tonic::{Code, Request, Response};
+use tracing::error;
+use warren_alerting::lifecycle::{DeliveryError, SigningSecret};
+use warren_api::{
+    time,
+    v1::{
+        self, CreateWebhookRequest, DeleteWebhookRequest, DeleteWebhookResponse, Delivery, GetWebhookRequest,
+        ListDeliveriesRequest, ListDeliveriesResponse, ListWebhooksRequest, ListWebhooksResponse,
+        RetryDeliveryRequest, RotateWebhookRequest, TestWebhookRequest, TestWebhookResponse,
+        UpdateWebhookRequest, Webhook, WebhookSecret, webhooks_server::Webhooks,
+    },
+};
+use warren_core::id::WebhookId;
+use warren_gateway_config::config::notify::WebhookUrl;
+use warren_net::sampled;
+use warren_store::{
+    Creator, CustomerRef, DeliveryRecord, DeliveryState, EventId, Scope, WebhookChange, WebhookRecord,
+    clock::{now_ms, now_s},
+};
+
+use super::{
+    AdminServices, RpcResult,
+    lifecycle_events::{EventPage, check_event_type, event_to_proto},
+};
+use crate::{
+    api::{ScopedApi, pagination, revoke_issued_credentials::creator_name},
+    auth::Actor,
+    error::Problem,
+    validate,
+};
+
+pub(crate) const MAX_DESCRIPTION_BYTES: usize = 256;
+const ALL_TYPES: &str = "*";
+const DEFAULT_OVERLAP_S: u64 = 86_400;
+const MAX_OVERLAP: Duration = Duration::from_secs(30 * 86_400);
+
+#[tonic::async_trait]
+impl Webhooks for AdminServices {
+    async fn create(&self, request: Request<CreateWebhookRequest>) -> RpcResult<WebhookSecret> {
+        let apply = |api: ScopedApi, actor: Actor, params: CreateWebhookRequest| async move {
+            let customer: Option<CustomerRef> = match (params.customer.as_str(), api.store.scope()) {
+                ("", Scope::Customer(own)) => Some(own.clone()),
+                ("", _) => None,
+                (text, _) => Some(api.find_customer(text).await?.into()),
+            };
+            let id = WebhookId::from_random(rand::rng().random());
+            let secret = generate_secret(&api, id)?;
+            let webhook = WebhookRecord {
+                id,
+                customer,
+                url: parse_url(&api, &params.url)?,
+                event_types: parse_event_types(params.event_types)?,
+                description: parse_description(params.description)?,
+                paused: false,
+                created_s: now_s(),
+                secret: secret.encrypted,
+                previous_secret: String::new(),
+                previous_expires_s: 0,
+                creator: Some(Creator::from(&actor.0)),
+            };
+            api.store.checked_for_scope(&webhook.scope())?.webhooks().create(&webhook).await?;
+            api.audit.record_new_value(audit_summary(&webhook));
+            Ok(WebhookSecret { webhook: Some(webhook_to_proto(webhook, 0)), secret: secret.plaintext })
+        };
+        self.run_audited_change(request, "webhooks.create", apply, |params| origin(&params.url)).await
+    }
+
+    async fn list(&self, request: Request<ListWebhooksRequest>) -> RpcResult<ListWebhooksResponse> {
+        let (api, params) = (self.scoped_api(&request)?, request.into_inner());
+        let mut webhooks = api.store.webhooks().await.map_err(Problem::from)?;
+        if !params.customer.is_empty() {
+            let scope = Scope::Customer(api.find_customer(&params.customer).await?.into());
+            webhooks.retain(|webhook| scope.contains(&webhook.scope()));
+        }
+        let total_size = pagination::count_u32(&webhooks);
+        let next_page_token =
+            pagination::paginate(&mut webhooks, params.page_size, &params.page_token, |webhook| {
+                format!("{},{}", webhook.scope().label().unwrap_or_default(), webhook.id)
+            })?;
+        let webhooks = describe_all(&api, webhooks).await?;
+        Ok(Response::new(ListWebhooksResponse { webhooks, next_page_token, total_size }))
+    }
+
+    async fn get(&self, request: Request<GetWebhookRequest>) -> RpcResult<Webhook> {
+        let api = self.scoped_api(&request)?;
+        let webhook = api.find_webhook(&request.get_ref().webhook).await?;
+        Ok(Response::new(describe(&api, webhook).await?))
+    }
+
+    async fn update(&self, request: Request<UpdateWebhookRequest>) -> RpcResult<Webhook> {
+        let apply = |api: ScopedApi, actor: Actor, params: UpdateWebhookRequest| async move {
+            let event_types = Some(params.event_types).filter(|types| !types.is_empty());
+            let change = WebhookChange {
+                creator: params.url.is_some().then(|| Creator::from(&actor.0)),
+                url: params.url.map(|url| parse_url(&api, &url)).transpose()?,
+                event_types: event_types.map(parse_event_types).transpose()?,
+                description: params.description.map(parse_description).transpose()?,
+                paused: params.paused,
+            };
+            let old = api.find_webhook(&params.webhook).await?;
+            api.store.checked_for_scope(&old.scope())?.webhooks().update(old.id, &change, now_ms()).await?;
+            let new = api.find_webhook(&params.webhook).await?;
+            api.audit.record_old_value(audit_summary(&old));
+            api.audit.record_new_value(audit_summary(&new));
+            describe(&api, new).await
+        };
+        self.run_audited_change(request, "webhooks.update", apply, |params| params.webhook.clone()).await
+    }
+
+    async fn delete(&self, request: Request<DeleteWebhookRequest>) -> RpcResult<DeleteWebhookResponse> {
+        let apply = |api: ScopedApi, _, params: DeleteWebhookRequest| async move {
+            let webhook = api.find_webhook(&params.webhook).await?;
+            api.store.checked_for_scope(&webhook.scope())?.webhooks().delete(webhook.id).await?;
+            api.audit.record_old_value(audit_summary(&webhook));
+            Ok(DeleteWebhookResponse {})
+        };
+        self.run_audited_change(request, "webhooks.delete", apply, |params| params.webhook.clone()).await
+    }
+
+    async fn rotate(&self, request: Request<RotateWebhookRequest>) -> RpcResult<WebhookSecret> {
+        let apply = |api: ScopedApi, _, params: RotateWebhookRequest| async move {
+            let overlap_s = validate::duration_seconds("overlap", params.overlap, MAX_OVERLAP)?;
+            let mut webhook = api.find_webhook(&params.webhook).await?;
+            let (store, secret) =
+                (api.store.checked_for_scope(&webhook.scope())?, generate_secret(&api, webhook.id)?);
+            webhook.previous_expires_s = match overlap_s.unwrap_or(DEFAULT_OVERLAP_S) {
+                // Another gateway's clock may be behind.
+                0 => 0,
+                overlap_s => now_s() + overlap_s,
+            };
+            let (id, expires_s) = (webhook.id, webhook.previous_expires_s);
+            // Read first, so that no failure can hide the new secret from the user.
+            let described = describe(&api, webhook).await?;
+            store.webhooks().rotate_secret(id, &secret.encrypted, expires_s).await?;
+            Ok(WebhookSecret { webhook: Some(described), secret: secret.plaintext })
+        };
+        self.run_audited_change(request, "webhooks.rotate", apply, |params| params.webhook.clone()).await
+    }
+
+    async fn test(&self, request: Request<TestWebhookRequest>) -> RpcResult<TestWebhookResponse> {
+        let apply = |api: ScopedApi, _, params: TestWebhookRequest| async move {
+            let webhook = api.find_webhook(&params.webhook).await?;
+            api.context.webhooks.send_test(&webhook).await.map_err(|error| {
+                sampled!(info, webhook = %webhook.id, error = &error as &dyn Error, "webhook test failed");
+                let (code, reason) = match error {
+                    DeliveryError::Overloaded => (Code::ResourceExhausted, "rate_limited"),
+                    _ => (Code::FailedPrecondition, "delivery_failed"),
+                };
+                Problem::new(code, reason, format!("failed to deliver the test event: {error}"))
+            })?;
+            Ok(TestWebhookResponse {})
+        };
+        self.run_audited_change(request, "webhooks.test", apply, |params| params.webhook.clone()).await
+    }
+
+    async fn list_deliveries(
+        &self,
+        request: Request<ListDeliveriesRequest>,
+    ) -> RpcResult<ListDeliveriesResponse> {
+        let (api, params) = (self.scoped_api(&request)?, request.into_inner());
+        let page = EventPage::parse(params.page_size, &params.page_token)?;
+        let state = match params.state() {
+            v1::DeliveryState::Unspecified => None,
+            v1::DeliveryState::Pending => Some(DeliveryState::Pending),
+            v1::DeliveryState::Delivered => Some(DeliveryState::Delivered),
+            v1::DeliveryState::Failed => Some(DeliveryState::Failed),
+        };
+        let webhook = api.find_webhook(&params.webhook).await?;
+        let store = api.store.checked_for_scope(&webhook.scope())?;
+        let listed = store.deliveries().list(webhook.id, state, page.previous, page.fetch_limit()).await;
+        let mut deliveries = listed.map_err(Problem::from)?;
+        let next_page_token = page.truncate(&mut deliveries, |delivery| &delivery.event);
+        let deliveries = deliveries.into_iter().map(delivery_to_proto).collect();
+        Ok(Response::new(ListDeliveriesResponse { deliveries, next_page_token }))
+    }
+
+    async fn retry_delivery(&self, request: Request<RetryDeliveryRequest>) -> RpcResult<Delivery> {
+        let apply = |api: ScopedApi, _, params: RetryDeliveryRequest| async move {
+            let webhook = api.find_webhook(&params.webhook).await?;
+            let unknown = || Problem::not_found("delivery", &params.event);
+            let event: EventId = params.event.parse().map_err(|_| unknown())?;
+            let deliveries = api.store.checked_for_scope(&webhook.scope())?.deliveries();
+            deliveries.retry(webhook.id, event, now_ms()).await?;
+            deliveries.get(webhook.id, event).await?.map(delivery_to_proto).ok_or_else(unknown)
+        };
+        let subject = |params: &RetryDeliveryRequest| format!("{} {}", params.webhook, params.event);
+        self.run_audited_change(request, "webhooks.retry-delivery", apply, subject).await
+    }
+}
+
+fn parse_url(api: &ScopedApi, text: &str) -> Result<String, Problem> {
+    api.context.webhooks.normalize_url(text).map_err(|error| Problem::invalid_field("url", error))
+}
+
+/// Returns an empty list for all types.
+fn parse_event_types(mut types: Vec<String>) -> Result<Vec<String>, Problem> {
+    for (index, text) in types.iter().enumerate().filter(|(_, text)| *text != ALL_TYPES) {
+        check_event_type(&format!("event_types[{index}]"), text)?;
+    }
+    if types.iter().any(|text| text == ALL_TYPES) {
+        return Ok(Vec::new());
+    }
+    types.sort();
+    types.dedup();
+    Ok(types)
+}
+
+fn parse_description(text: String) -> Result<String, Problem> {
+    if text.len() > MAX_DESCRIPTION_BYTES || text.contains(char::is_control) {
+        let message = format!("must be at most {MAX_DESCRIPTION_BYTES} bytes, without control characters");
+        return Err(Problem::invalid_field("description", message));
+    }
+    Ok(text)
+}
+
+fn generate_secret(api: &ScopedApi, id: WebhookId) -> Result<SigningSecret, Problem> {
+    api.context.webhooks.generate_secret(id).map_err(|error| {
+        error!(error = &error as &dyn Error, "failed to encrypt a webhook secret");
+        Problem::new(Code::Internal, "internal", "internal error; see the gateway log for details")
+    })
+}
+
+/// Returns a URL without its path and query, which may be secret.
+fn origin(url: &str) -> String {
+    url.parse::<WebhookUrl>().map(|url| url.origin()).unwrap_or_default()
+}
+
+fn audit_summary(webhook: &WebhookRecord) -> String {
+    let types =
+        if webhook.event_types.is_empty() { "all events".to_owned() } else { webhook.event_types.join(" ") };
+    let paused = if webhook.paused { ", paused" } else { "" };
+    format!("webhook {} to {}, {types}{paused}", webhook.id, origin(&webhook.url))
+}
+
+async fn describe(api: &ScopedApi, webhook: WebhookRecord) -> Result<Webhook, Problem> {
+    Ok(describe_all(api, vec![webhook]).await?.pop().unwrap_or_default())
+}
+
+async fn describe_all(api: &ScopedApi, webhooks: Vec<WebhookRecord>) -> Result<Vec<Webhook>, Problem> {
+    let pending = api.store.checked_for_scope(api.store.scope())?.deliveries().count_pending().await?;
+    let to_proto = |webhook: WebhookRecord| {
+        let count = pending.get(&webhook.id).copied().unwrap_or_default();
+        webhook_to_proto(webhook, count)
+    };
+    Ok(webhooks.into_iter().map(to_proto).collect())
+}
+
+fn webhook_to_proto(webhook: WebhookRecord, pending_deliveries: u32) -> Webhook {
+    let previous_expires_s = Some(webhook.previous_expires_s).filter(|expires_s| *expires_s > now_s());
+    Webhook {
+        id: webhook.id.to_string(),
+        customer: webhook.scope().label().unwrap_or_default(),
+        url: webhook.url,
+        event_types: if webhook.event_types.is_empty() {
+            vec![ALL_TYPES.to_owned()]
+        } else {
+            webhook.event_types
+        },
+        description: webhook.description,
+        paused: webhook.paused,
+        create_time: time::from_seconds(webhook.created_s),
+        created_by: creator_name(webhook.creator.as_ref()),
+        previous_secret_expire_time: previous_expires_s.and_then(time::from_seconds),
+        pending_deliveries,
+    }
+}
+
+fn delivery_to_proto(delivery: DeliveryRecord) -> Delivery {
+    let state = match delivery.state {
+        DeliveryState::Pending => v1::DeliveryState::Pending,
+        DeliveryState::Delivered => v1::DeliveryState::Delivered,
+        DeliveryState::Failed => v1::DeliveryState::Failed,
+    };
+    Delivery {
+        event: Some(event_to_proto(delivery.event)),
+        state: state.into(),
+        attempts: delivery.attempts,
+        last_attempt_time: delivery.last_attempt_ms.and_then(time::from_millis),
+        last_status: delivery.last_status,
+        last_error: delivery.last_error,
+        next_attempt_time: delivery.next_attempt_ms.and_then(time::from_millis),
+    }
+}

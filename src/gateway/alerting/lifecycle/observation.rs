@@ -1,0 +1,237 @@
+//! Combines what each gateway observes into one picture of each group.
+//!
+//! Agents may be connected to any gateway, so the most favorable report counts: an agent is connected and a
+//! resource is up if that is so at any gateway.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+use warren_api::convert::Snapshot;
+use warren_core::{
+    id::{AgentId, GatewayId, GroupId, Name},
+    state::HealthState,
+    status::GroupHealth,
+};
+use warren_proxy::registry::{GroupObservation, HealthEvaluation};
+
+use crate::evaluate::sanitize_line;
+
+/// What one gateway observes of the groups that have a tunnel to it.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct GatewayReport {
+    /// Changes when the gateway restarts.
+    pub started_ms: u64,
+    pub groups: BTreeMap<GroupId, GroupReport>,
+}
+
+/// What one gateway observes of one group.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct GroupReport {
+    /// The agents that have a tunnel, and whether each has joined the group.
+    agents: BTreeMap<AgentId, bool>,
+    state: String,
+    cause: Cause,
+    /// The config revision that `not_up` refers to. `None` if no agent accepts sessions.
+    revision: Option<u64>,
+    /// The resources that are not known to be up, with the cause if they are down.
+    not_up: BTreeMap<Name, Option<Cause>>,
+}
+
+/// Why something is in its state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Cause {
+    pub reason: String,
+    pub message: String,
+}
+
+/// What all live gateways observe.
+#[derive(Debug, Default)]
+pub struct ClusterObservation {
+    /// The start time of each gateway.
+    pub(super) gateways: BTreeMap<GatewayId, u64>,
+    pub(super) groups: BTreeMap<GroupId, ObservedGroup>,
+}
+
+/// What all live gateways observe of one group.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct ObservedGroup {
+    /// The agents that have a tunnel, and whether each has joined the group.
+    pub agents: BTreeMap<AgentId, bool>,
+    pub state: String,
+    pub cause: Cause,
+    /// `None` until a majority has reported the group's config.
+    pub resources: Option<BTreeMap<Name, ResourceHealth>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ResourceHealth {
+    Up,
+    Down(Cause),
+    /// Health checks have not decided yet.
+    Unknown,
+}
+
+impl Cause {
+    pub(super) fn new(reason: &str, message: &str) -> Self {
+        Self { reason: reason.to_owned(), message: sanitize_line(message) }
+    }
+}
+
+impl GroupReport {
+    pub(crate) fn new(group: &GroupObservation, health: &HealthEvaluation) -> Self {
+        let view = group.view.as_deref();
+        let connected = || group.members.iter().filter(|(_, agent)| !agent.tunnels.is_empty());
+        let is_member = |id: &AgentId| view.is_some_and(|view| view.members.contains_key(id));
+        let is_serving = |id: &AgentId| health.members.get(id).is_some_and(|agent| agent.status.is_serving());
+        let serving: Vec<_> = connected().filter(|(id, _)| is_serving(id)).collect();
+        let view = view.filter(|_| !serving.is_empty());
+        let mut not_up = BTreeMap::new();
+        if let Some(view) = view {
+            for (name, resource) in view.resources.iter() {
+                // A resource without a health record counts as up, so also require a completed check.
+                let is_reached = || {
+                    serving.iter().any(|(id, agent)| {
+                        let probed = agent.snapshot.as_ref().map(|own| own.self_report.probed_revision);
+                        probed.is_some_and(|probed| probed.is_none_or(|probed| probed >= resource.revision))
+                            && view.resource_status(**id, name) == HealthState::Up
+                            && view.selects(**id, name)
+                    })
+                };
+                let conditions = health.resources.get(name).filter(|conditions| !conditions.is_ready());
+                let cause = conditions.and_then(|conditions| conditions.worst());
+                if cause.is_some() || !is_reached() {
+                    not_up.insert(
+                        name.clone(),
+                        cause.map(|cause| Cause::new(cause.kind.code(), &cause.to_string())),
+                    );
+                }
+            }
+        }
+        Self {
+            agents: connected().map(|(id, agent)| (*id, is_member(id) && agent.snapshot.is_some())).collect(),
+            state: health.group.status.metric_label().to_owned(),
+            cause: Cause::new(health.group.reason.as_str(), &health.group.reason.to_string()),
+            revision: view.map(|view| view.revision),
+            not_up,
+        }
+    }
+
+    pub(crate) fn has_tunnels(&self) -> bool {
+        !self.agents.is_empty()
+    }
+
+    /// Higher is healthier.
+    fn rank(&self) -> Option<usize> {
+        let ranked = [GroupHealth::Down, GroupHealth::Degraded, GroupHealth::AtRisk, GroupHealth::Healthy];
+        ranked.iter().position(|state| state.metric_label() == self.state)
+    }
+
+    fn resource_health(&self, name: &Name, revision: u64) -> ResourceHealth {
+        match (self.revision, self.not_up.get(name)) {
+            (None, _) => ResourceHealth::Down(self.cause.clone()),
+            // In another revision, the resource may not exist, or may have another target.
+            (Some(other), _) if other != revision => ResourceHealth::Unknown,
+            (_, None) => ResourceHealth::Up,
+            (_, Some(cause)) => cause.clone().map_or(ResourceHealth::Unknown, ResourceHealth::Down),
+        }
+    }
+}
+
+impl ClusterObservation {
+    /// `offline` has the local reports of the groups that have no tunnel here. `agreed` has the views that a
+    /// majority has reported, and `current` those that this gateway acts on.
+    pub(crate) fn merge(
+        gateways: &BTreeMap<GatewayId, &GatewayReport>,
+        offline: &BTreeMap<GroupId, GroupReport>,
+        agreed: &BTreeMap<GroupId, Arc<Snapshot>>,
+        current: &BTreeMap<GroupId, Arc<Snapshot>>,
+    ) -> Self {
+        let mut reports = BTreeMap::<GroupId, Vec<&GroupReport>>::new();
+        for (group, report) in gateways.values().flat_map(|gateway| &gateway.groups) {
+            reports.entry(*group).or_default().push(report);
+        }
+        for (group, report) in offline {
+            reports.entry(*group).or_insert_with(|| vec![report]);
+        }
+        let groups = reports.into_iter().map(|(group, reports)| {
+            let views = agreed.get(&group).zip(current.get(&group));
+            let resources = views.map(|(agreed, current)| merge_resources(&reports, agreed, current));
+            (group, ObservedGroup { resources, ..merge_agents_and_state(&reports) })
+        });
+        Self {
+            gateways: gateways.iter().map(|(id, report)| (*id, report.started_ms)).collect(),
+            groups: groups.collect(),
+        }
+    }
+}
+
+fn merge_agents_and_state(reports: &[&GroupReport]) -> ObservedGroup {
+    let mut group = ObservedGroup::default();
+    for (id, has_joined) in reports.iter().flat_map(|report| &report.agents) {
+        *group.agents.entry(*id).or_default() |= *has_joined;
+    }
+    if let Some(best) = reports.iter().max_by_key(|report| report.rank()) {
+        (group.state, group.cause) = (best.state.clone(), best.cause.clone());
+    }
+    group
+}
+
+/// A resource is deleted only if both views lack it. `current` may be what a minority claims, and `agreed`
+/// may be a config that went back in time and is about to be restored.
+fn merge_resources(
+    reports: &[&GroupReport],
+    agreed: &Snapshot,
+    current: &Snapshot,
+) -> BTreeMap<Name, ResourceHealth> {
+    let health = |name: &Name| {
+        let each = reports.iter().map(|report| report.resource_health(name, agreed.revision));
+        let best = each.max_by_key(|health| match health {
+            ResourceHealth::Down(_) => 0,
+            ResourceHealth::Unknown => 1,
+            ResourceHealth::Up => 2,
+        });
+        best.unwrap_or(ResourceHealth::Unknown)
+    };
+    let unconfirmed = current.resources.keys().map(|name| (name.clone(), ResourceHealth::Unknown));
+    let mut resources: BTreeMap<_, _> = unconfirmed.collect();
+    resources.extend(agreed.resources.keys().map(|name| (name.clone(), health(name))));
+    resources
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_proxy::testing::snapshot;
+    use warren_store::testing::{name, test_agent_id};
+
+    use super::*;
+
+    fn report(agent: u64, state: &str, revision: u64, down: &[&str]) -> GroupReport {
+        GroupReport {
+            agents: [(test_agent_id(agent), true)].into(),
+            state: state.to_owned(),
+            cause: Cause::default(),
+            revision: Some(revision),
+            not_up: down.iter().map(|text| (name(text), Some(Cause::default()))).collect(),
+        }
+    }
+
+    #[test]
+    fn most_favorable_report_counts() {
+        let view = snapshot(1, &[1, 2], &["db", "web"]);
+        let one = report(1, "at_risk", view.revision, &["db"]);
+        let two = report(2, "degraded", view.revision, &["db", "web"]);
+        let merged = merge_agents_and_state(&[&one, &two]);
+        assert_eq!((merged.agents.len(), merged.state.as_str()), (2, "at_risk"));
+        let expected =
+            [(name("db"), ResourceHealth::Down(Cause::default())), (name("web"), ResourceHealth::Up)];
+        assert_eq!(merge_resources(&[&one, &two], &view, &view), expected.into());
+    }
+
+    #[test]
+    fn report_of_another_revision_decides_nothing_and_one_view_deletes_nothing() {
+        let (agreed, current) = (snapshot(1, &[1], &["db"]), snapshot(1, &[1], &["web"]));
+        let newer = report(1, "healthy", agreed.revision + 1, &[]);
+        let expected = ["db", "web"].map(|text| (name(text), ResourceHealth::Unknown));
+        assert_eq!(merge_resources(&[&newer], &agreed, &current), expected.into());
+    }
+}

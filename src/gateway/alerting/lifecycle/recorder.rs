@@ -1,0 +1,236 @@
+//! Feeds observations to each group's tracker, and records the resulting events in the store.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    time::Duration,
+};
+
+use tokio::{sync::Notify, time::Instant};
+use tracing::{debug, warn};
+use warren_core::{
+    id::{GatewayId, GroupId, Name},
+    metadata::Metadata,
+};
+use warren_store::{GroupSubjects, LifecycleChange, NewEvent, Result, clock::now_ms};
+
+use super::{
+    LifecycleTask,
+    event::{EventData, EventObject, ObjectMetadata, RESOURCE_DELETED},
+    observation::ClusterObservation,
+    tracker::{GroupTracker, ReportedState, Subject, TrackerClock, Transition},
+};
+use crate::metrics;
+
+/// After a longer gap between two observations, the gateway or its store was stalled and may have lost tunnels.
+const MAX_OBSERVATION_GAP_MS: u64 = 5_000;
+const METADATA_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of groups in one transaction, which blocks all other writers.
+const GROUPS_PER_TRANSACTION: usize = 16;
+
+/// The trackers of all groups. They run ahead of the store, so they are reloaded after any failure.
+struct Recorder<'a> {
+    task: &'a LifecycleTask,
+    groups: BTreeMap<GroupId, TrackedGroup>,
+    /// The deleted groups whose last event was recorded, while they are still observed.
+    finished: BTreeSet<GroupId>,
+    gateways: BTreeMap<GatewayId, u64>,
+    started: Instant,
+    clock: TrackerClock,
+    /// The store's change counter when deleted groups were last listed.
+    change_counter: Option<u64>,
+    metadata_refreshed: Instant,
+}
+
+#[derive(Default)]
+struct TrackedGroup {
+    tracker: GroupTracker,
+    version: u64,
+}
+
+/// Records events until the observations end. Notifies `recorded` after each transaction.
+pub(super) async fn run(task: &LifecycleTask, recorded: &Notify) {
+    let mut observations = task.observations.clone();
+    observations.mark_unchanged();
+    let (mut recorder, mut has_failed) = (None, false);
+    while observations.changed().await.is_ok() {
+        let observation = observations.borrow_and_update().clone();
+        let result = async {
+            let mut current = match recorder.take() {
+                Some(current) => current,
+                None => Recorder::load(task).await?,
+            };
+            recorder = current.record(&observation, recorded).await?.then_some(current);
+            Result::<()>::Ok(())
+        };
+        let error = result.await.err();
+        if let Some(error) = error.as_ref().filter(|_| !has_failed) {
+            warn!(error = error as &dyn Error, "failed to record lifecycle events, retrying");
+        }
+        has_failed = error.is_some();
+    }
+}
+
+impl<'a> Recorder<'a> {
+    async fn load(task: &'a LifecycleTask) -> Result<Self> {
+        let states = task.store.lifecycle_events().load_states().await?;
+        let groups = states.into_iter().map(|(id, saved)| {
+            let tracker = GroupTracker::new(serde_json::from_str(&saved.state).unwrap_or_default());
+            (id, TrackedGroup { tracker, version: saved.version })
+        });
+        Ok(Self {
+            task,
+            groups: groups.collect(),
+            finished: BTreeSet::new(),
+            gateways: BTreeMap::new(),
+            started: Instant::now(),
+            clock: TrackerClock { now_ms: 0, disrupted_ms: 0 },
+            change_counter: None,
+            metadata_refreshed: Instant::now(),
+        })
+    }
+
+    /// Returns `false` if the store has a different state, or the lease was lost.
+    async fn record(&mut self, observation: &ClusterObservation, recorded: &Notify) -> Result<bool> {
+        let task = self.task;
+        self.advance_clock(observation);
+        let mut changed = self.refresh_resource_metadata().await?;
+        self.finished.retain(|id| observation.groups.contains_key(id));
+        for id in self.list_deleted_groups().await? {
+            changed.insert(id, self.groups.entry(id).or_default().tracker.finish());
+            self.finished.insert(id);
+        }
+        for (id, observed) in observation.groups.iter().filter(|(id, _)| !self.finished.contains(*id)) {
+            let tracker = &mut self.groups.entry(*id).or_default().tracker;
+            let transitions = tracker.update(observed, |agent| task.registry.is_revoked(agent), self.clock);
+            if !transitions.is_empty() {
+                changed.insert(*id, transitions);
+            }
+        }
+        let changed: Vec<_> = changed.into_iter().collect();
+        for chunk in changed.chunks(GROUPS_PER_TRANSACTION) {
+            let mut changes = Vec::new();
+            for (id, transitions) in chunk {
+                changes.push(self.build_change(*id, transitions).await?);
+            }
+            if !task
+                .store
+                .lifecycle_events()
+                .record(task.gateway, task.sender.source(), &changes, now_ms())
+                .await?
+            {
+                debug!("lifecycle state changed in the store, reloading");
+                return Ok(false);
+            }
+            for event in changes.iter().flat_map(|change| &change.events) {
+                debug!(kind = event.kind, subject = event.subject, "lifecycle event recorded");
+                metrics::count_lifecycle_event(event.kind, 1);
+            }
+            recorded.notify_one();
+        }
+        Ok(true)
+    }
+
+    fn advance_clock(&mut self, observation: &ClusterObservation) {
+        let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        if now_ms - self.clock.now_ms > MAX_OBSERVATION_GAP_MS || observation.gateways != self.gateways {
+            self.clock.disrupted_ms = now_ms;
+            self.gateways.clone_from(&observation.gateways);
+        }
+        self.clock.now_ms = now_ms;
+    }
+
+    async fn list_deleted_groups(&mut self) -> Result<Vec<GroupId>> {
+        let counter = self.task.store.changes().counter_without_snapshots().await?;
+        if self.change_counter.replace(counter) == Some(counter) {
+            return Ok(Vec::new());
+        }
+        self.task.store.lifecycle_events().list_deleted_groups().await
+    }
+
+    /// Returns the groups whose state must be saved, each with no transitions.
+    async fn refresh_resource_metadata(&mut self) -> Result<BTreeMap<GroupId, Vec<Transition>>> {
+        let mut changed = BTreeMap::new();
+        if self.metadata_refreshed.elapsed() >= METADATA_REFRESH_INTERVAL {
+            self.metadata_refreshed = Instant::now();
+            for (id, current) in self.task.store.resource_metadata().list().await? {
+                let group = self.groups.get_mut(&id);
+                if group.is_some_and(|group| remember_metadata(&mut group.tracker.reported, &current)) {
+                    changed.insert(id, Vec::new());
+                }
+            }
+        }
+        Ok(changed)
+    }
+
+    async fn build_change(&mut self, id: GroupId, transitions: &[Transition]) -> Result<LifecycleChange> {
+        let agents = transitions.iter().filter_map(|change| match change.subject {
+            Subject::Agent(agent) => Some(agent),
+            Subject::Resource(_) | Subject::Group => None,
+        });
+        let agents: Vec<_> = agents.collect();
+        let subjects = self.task.store.lifecycle_events().read_subjects(id, &agents).await?;
+        let resources = self.task.store.resource_metadata().list_in_group(id).await?;
+        let TrackedGroup { mut tracker, version } = self.groups.remove(&id).unwrap_or_default();
+        let reported = &mut tracker.reported;
+        let events =
+            transitions.iter().map(|change| build_event(change, &subjects, &resources, reported)).collect();
+        if self.finished.contains(&id) {
+            return Ok(LifecycleChange { group: id, version, state: None, events });
+        }
+        remember_metadata(reported, &resources);
+        reported.resource_metadata.retain(|name, _| reported.resources.contains_key(name));
+        let state = Some(serde_json::to_string(reported).unwrap_or_default());
+        self.groups.insert(id, TrackedGroup { tracker, version: version + 1 });
+        Ok(LifecycleChange { group: id, version, state, events })
+    }
+}
+
+/// Copies the metadata of the reported resources. Returns whether any has changed.
+fn remember_metadata(reported: &mut ReportedState, current: &BTreeMap<Name, Metadata>) -> bool {
+    let mut has_changed = false;
+    for (name, metadata) in current.iter().filter(|(name, _)| reported.resources.contains_key(*name)) {
+        let metadata = ObjectMetadata::from(metadata.clone());
+        has_changed |= reported.resource_metadata.insert(name.clone(), metadata.clone()) != Some(metadata);
+    }
+    has_changed
+}
+
+fn build_event(
+    change: &Transition,
+    subjects: &GroupSubjects,
+    resources: &BTreeMap<Name, Metadata>,
+    reported: &ReportedState,
+) -> NewEvent {
+    let mut data = EventData {
+        customer: subjects.customer.clone().map(EventObject::from),
+        group: Some(subjects.group.clone().into()),
+        state: change.state.clone(),
+        previous_state: change.previous_state.clone(),
+        reason: change.cause.reason.clone(),
+        message: change.cause.message.clone(),
+        ..EventData::default()
+    };
+    let subject = match &change.subject {
+        Subject::Group => subjects.group.id.clone(),
+        Subject::Agent(agent) => {
+            let id = agent.to_string();
+            let agent = subjects.agents.iter().find(|agent| agent.id == id).cloned().unwrap_or_default();
+            data.agent = Some(EventObject { id: id.clone(), ..agent.into() });
+            id
+        }
+        Subject::Resource(name) => {
+            let id = format!("{}/{name}", subjects.group.id);
+            let remembered =
+                || reported.resource_metadata.get(name).filter(|_| change.kind == RESOURCE_DELETED).cloned();
+            let metadata = resources.get(name).cloned().map(ObjectMetadata::from).or_else(remembered);
+            data.resource = Some(EventObject {
+                id: id.clone(),
+                name: name.to_string(),
+                metadata: metadata.unwrap_or_default(),
+            });
+            id
+        }
+    };
+    NewEvent { kind: change.kind, subject, data: serde_json::to_string(&data).unwrap_or_default() }
+}

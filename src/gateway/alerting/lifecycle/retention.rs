@@ -1,0 +1,56 @@
+//! Deletes old lifecycle events with their deliveries, and reports how many deliveries are pending.
+
+use std::{error::Error, time::Duration};
+
+use tokio::time::sleep;
+use tracing::{debug, warn};
+use warren_store::{Result, Store, clock::now_ms};
+
+use crate::metrics;
+
+const RETENTION_MS: u64 = 7 * 86_400_000;
+/// Maximum number of events of one customer. The groups without a customer count as one.
+const MAX_EVENTS_PER_CUSTOMER: u32 = 50_000;
+const PRUNE_INTERVAL: Duration = Duration::from_secs(300);
+/// Pause between two batches, which lets other writers proceed.
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
+const GAUGE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Runs until it is dropped.
+pub(super) async fn run(store: &Store) {
+    tokio::join!(prune_periodically(store), report_pending_periodically(store));
+}
+
+async fn prune_periodically(store: &Store) {
+    loop {
+        if let Err(error) = prune(store).await {
+            warn!(error = &error as &dyn Error, "failed to delete old lifecycle events");
+        }
+        sleep(PRUNE_INTERVAL).await;
+    }
+}
+
+async fn prune(store: &Store) -> Result<()> {
+    let before_ms = now_ms().saturating_sub(RETENTION_MS);
+    loop {
+        let deleted = store.lifecycle_events().prune(before_ms, MAX_EVENTS_PER_CUSTOMER, now_ms()).await?;
+        if deleted.events == 0 {
+            return Ok(());
+        }
+        if deleted.pending_deliveries > 0 {
+            metrics::count_abandoned_deliveries("evicted", deleted.pending_deliveries);
+            warn!(deliveries = deleted.pending_deliveries, "undelivered lifecycle events evicted");
+        }
+        sleep(BATCH_PAUSE).await;
+    }
+}
+
+async fn report_pending_periodically(store: &Store) {
+    loop {
+        match store.deliveries().count_pending().await {
+            Ok(counts) => metrics::set_pending_deliveries(counts.into_values().fold(0, u32::saturating_add)),
+            Err(error) => debug!(error = &error as &dyn Error, "failed to count pending webhook deliveries"),
+        }
+        sleep(GAUGE_INTERVAL).await;
+    }
+}

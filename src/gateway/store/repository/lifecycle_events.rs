@@ -1,0 +1,246 @@
+//! Lifecycle events, and the state from which the next ones are derived.
+//!
+//! An event, its deliveries and the group's new state are written in one transaction (a transactional
+//! outbox). A crash therefore neither loses an event nor records it twice.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand::Rng;
+use warren_core::id::{AgentId, GatewayId, GroupId, WebhookId};
+
+use super::{
+    leases::{LeaseRepository, LeasedTask},
+    metadata::metadata_from_row,
+    webhook_deliveries::{enqueue, event_from_row, schedule_oldest},
+};
+use crate::{
+    EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, LifecycleChange, LifecycleState, Result,
+    Scope,
+    db::{Database, DbRow, SqlValue, Transaction, sql},
+};
+
+/// Maximum number of events that one transaction deletes.
+const PRUNE_BATCH: u32 = 500;
+
+/// Repository returned by [`Store::lifecycle_events`](crate::Store::lifecycle_events).
+#[derive(Debug, Clone, Copy)]
+pub struct LifecycleEventRepository<'a> {
+    pub(crate) db: &'a Database,
+}
+
+/// What one call of [`LifecycleEventRepository::prune`] deleted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PruneCounts {
+    pub events: u64,
+    pub pending_deliveries: u64,
+}
+
+impl LifecycleEventRepository<'_> {
+    /// Returns the state of each group that has one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn load_states(self) -> Result<BTreeMap<GroupId, LifecycleState>> {
+        let read = |row: &DbRow| {
+            Ok((
+                row.parse("group_id")?,
+                LifecycleState { version: row.number("version")?, state: row.text("state")? },
+            ))
+        };
+        let query = sql("read lifecycle states", "SELECT group_id, version, state FROM lifecycle_states");
+        let states: Vec<(GroupId, LifecycleState)> = query.fetch_all(self.db, read).await?;
+        Ok(states.into_iter().collect())
+    }
+
+    /// Lists the deleted groups whose last event has not been recorded yet.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list_deleted_groups(self) -> Result<Vec<GroupId>> {
+        let text = "SELECT g.id FROM lifecycle_states s JOIN groups g ON g.id = s.group_id WHERE g.deleted_s IS NOT NULL";
+        sql("list deleted groups", text).fetch_all(self.db, |row| row.parse("id")).await
+    }
+
+    /// Returns a group, its customer and those of `agents` that belong to it, even if they were deleted.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn read_subjects(self, group: GroupId, agents: &[AgentId]) -> Result<GroupSubjects> {
+        let query = |from: &str| {
+            let text = format!("SELECT id, name, display_name, external_id, labels FROM {from}");
+            sql("read the subjects of an event", text).bind(group)
+        };
+        let read = |row: &DbRow| {
+            Ok(EventSubject {
+                id: row.text("id")?,
+                name: row.text("name")?,
+                metadata: metadata_from_row(row)?,
+            })
+        };
+        let customer = query("customers WHERE id = (SELECT customer FROM groups WHERE id = $1)");
+        let mut subjects = GroupSubjects {
+            customer: customer.fetch_optional(self.db, read).await?,
+            group: query("groups WHERE id = $1").fetch_optional(self.db, read).await?.unwrap_or_default(),
+            agents: Vec::new(),
+        };
+        for agent in agents {
+            let agent = query("agents WHERE group_id = $1 AND id = $2").bind(*agent);
+            subjects.agents.extend(agent.fetch_optional(self.db, read).await?);
+        }
+        Ok(subjects)
+    }
+
+    /// Records events with the states that they lead to, and queues them for the subscribed webhooks.
+    /// Returns `false` and writes nothing if `gateway` does not hold the lifecycle lease, or if a state has
+    /// changed since it was read.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn record(
+        self,
+        gateway: GatewayId,
+        source: &str,
+        changes: &[LifecycleChange],
+        now_ms: u64,
+    ) -> Result<bool> {
+        let op = "record lifecycle events";
+        let lease = LeaseRepository { db: self.db, task: LeasedTask::Lifecycle };
+        let Some(mut tx) = lease.begin(op, gateway).await? else { return Ok(false) };
+        let newest = sql(op, "SELECT id FROM lifecycle_events ORDER BY id DESC LIMIT 1");
+        let mut id: EventId =
+            newest.fetch_optional(&mut tx, |row| row.parse("id")).await?.unwrap_or_default();
+        for change in changes {
+            if !swap_state(&mut tx, change).await? {
+                return tx.rollback().await.map(|()| false);
+            }
+            for event in &change.events {
+                id = id.next(now_ms, rand::rng().random());
+                let insert = "INSERT INTO lifecycle_events (id, customer, group_id, type, subject, source, created_ms, data) \
+                    SELECT $1, coalesce(customer, ''), id, $3, $4, $5, $6, $7 FROM groups WHERE id = $2";
+                sql(op, insert)
+                    .bind(id)
+                    .bind(change.group)
+                    .bind(event.kind)
+                    .bind(event.subject.as_str())
+                    .bind(source)
+                    .bind(now_ms)
+                    .bind(event.data.as_str())
+                    .execute(&mut tx)
+                    .await?;
+                enqueue(&mut tx, id).await?;
+            }
+        }
+        tx.commit().await.map(|()| true)
+    }
+
+    /// Lists the events that match `filter`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list(self, filter: &EventFilter) -> Result<Vec<EventRecord>> {
+        let conditions: [Option<(&str, SqlValue)>; 6] = [
+            match &filter.scope {
+                Scope::All => None,
+                Scope::Customer(customer) => Some(("customer =", customer.id.into())),
+                Scope::Group(group) => Some(("group_id =", group.id.into())),
+            },
+            filter.customer.map(|id| ("customer =", id.into())),
+            filter.group.map(|id| ("group_id =", id.into())),
+            filter.kind.clone().map(|kind| ("type =", kind.into())),
+            filter.after.map(|id| ("id >", id.into())),
+            filter.before.map(|id| ("id <", id.into())),
+        ];
+        let (conditions, values): (Vec<&str>, Vec<SqlValue>) = conditions.into_iter().flatten().unzip();
+        let conditions: Vec<_> =
+            conditions.iter().zip(2..).map(|(text, index)| format!("AND {text} ${index}")).collect();
+        let text = format!(
+            "SELECT id, type, subject, source, created_ms, data FROM lifecycle_events WHERE 1 = 1 {} ORDER BY id {} LIMIT $1",
+            conditions.join(" "),
+            if filter.newest_first { "DESC" } else { "ASC" }
+        );
+        let query = sql("list lifecycle events", text).bind(filter.limit);
+        values
+            .into_iter()
+            .fold(query, |query, value| query.bind(value))
+            .fetch_all(self.db, event_from_row)
+            .await
+    }
+
+    /// Deletes one batch of events with their deliveries: events from before `before_ms`, or else the oldest
+    /// events of a customer that has more than `max_per_customer`. Repeat it until it deletes nothing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn prune(self, before_ms: u64, max_per_customer: u32, now_ms: u64) -> Result<PruneCounts> {
+        let op = "delete old lifecycle events";
+        let Some((customer, last)) = self.find_prunable(before_ms, max_per_customer).await? else {
+            return Ok(PruneCounts::default());
+        };
+        let events = "FROM lifecycle_events WHERE id <= $1 AND ($2 IS NULL OR customer = $2)";
+        let mut tx = self.db.begin(op).await?;
+        let delete = format!(
+            "DELETE FROM webhook_deliveries WHERE event IN (SELECT id {events}) RETURNING webhook, group_id, state"
+        );
+        let read = |row: &DbRow| Ok((row.parse("webhook")?, row.text("group_id")?, row.text("state")?));
+        let mut pending: Vec<(WebhookId, String, String)> =
+            sql(op, delete).bind(last).bind(customer.clone()).fetch_all(&mut tx, read).await?;
+        pending.retain(|(.., state)| state == "pending");
+        let pending_deliveries = pending.len() as u64;
+        for (webhook, group, _) in BTreeSet::from_iter(pending) {
+            schedule_oldest(&mut tx, webhook, &group, now_ms).await?;
+        }
+        let events = sql(op, format!("DELETE {events}")).bind(last).bind(customer).execute(&mut tx).await?;
+        tx.commit().await.map(|()| PruneCounts { events, pending_deliveries })
+    }
+
+    /// Returns the last event of the next batch to delete, and the customer if the batch is limited to one.
+    async fn find_prunable(self, before_ms: u64, max: u32) -> Result<Option<(Option<String>, EventId)>> {
+        let op = "find old lifecycle events";
+        let expired = sql(op, "SELECT id FROM lifecycle_events WHERE id < $1 ORDER BY id LIMIT $2");
+        let expired = expired.bind(EventId::first_at(before_ms)).bind(PRUNE_BATCH);
+        if let Some(last) = expired.fetch_all(self.db, |row| row.parse("id")).await?.pop() {
+            return Ok(Some((None, last)));
+        }
+        let text = "SELECT customer, count(*) - $1 AS excess FROM lifecycle_events GROUP BY customer \
+            HAVING count(*) > $1 LIMIT 1";
+        let read = |row: &DbRow| Ok((row.text("customer")?, row.number::<u32>("excess")?));
+        let Some((customer, excess)) = sql(op, text).bind(max).fetch_optional(self.db, read).await? else {
+            return Ok(None);
+        };
+        let oldest = sql(op, "SELECT id FROM lifecycle_events WHERE customer = $1 ORDER BY id LIMIT $2");
+        let oldest = oldest.bind(customer.as_str()).bind(excess.min(PRUNE_BATCH));
+        Ok(oldest.fetch_all(self.db, |row| row.parse("id")).await?.pop().map(|last| (Some(customer), last)))
+    }
+}
+
+/// Gives a group that is being deleted a state if it has none, so that its deletion is noticed.
+pub(super) async fn ensure_state(tx: &mut Transaction, group: GroupId) -> Result<()> {
+    let text = "INSERT INTO lifecycle_states (group_id, version, state) VALUES ($1, 0, '') ON CONFLICT (group_id) DO NOTHING";
+    sql("delete a group", text).bind(group).execute(tx).await.map(drop)
+}
+
+/// Replaces a group's state by compare-and-swap.
+async fn swap_state(tx: &mut Transaction, change: &LifecycleChange) -> Result<bool> {
+    let op = "save a lifecycle state";
+    if change.version == 0 {
+        // After its last event, a deleted group has no state either, and must not get one again.
+        let text = "INSERT INTO lifecycle_states (group_id, version, state) SELECT id, 0, '' FROM groups \
+            WHERE id = $1 AND deleted_s IS NULL ON CONFLICT (group_id) DO NOTHING";
+        sql(op, text).bind(change.group).execute(&mut *tx).await?;
+    }
+    let statement = |text: &'static str| sql(op, text).bind(change.group).bind(change.version);
+    let swap = match &change.state {
+        Some(state) => statement(
+            "UPDATE lifecycle_states SET version = $2 + 1, state = $3 WHERE group_id = $1 AND version = $2",
+        )
+        .bind(state.as_str()),
+        None => statement("DELETE FROM lifecycle_states WHERE group_id = $1 AND version = $2"),
+    };
+    Ok(swap.execute(tx).await? > 0)
+}

@@ -1,0 +1,203 @@
+//! The outbox and delivery history of each webhook.
+//!
+//! Of the pending deliveries of one group to one webhook, only the oldest is scheduled. That keeps a group's
+//! events in order, without one group holding up another.
+
+use std::collections::BTreeMap;
+
+use warren_core::id::{GatewayId, WebhookId};
+
+use super::leases::{LeaseRepository, LeasedTask};
+use crate::{
+    AttemptRecord, DeliveryRecord, DeliveryState, DueDelivery, EventId, EventRecord, Result,
+    db::{Database, DbRow, Transaction, sql},
+};
+
+/// How long failed attempts are repeated, from the event or from a manual retry.
+pub const RETRY_PERIOD_MS: u64 = 24 * 3_600_000;
+
+const SELECT: &str = "SELECT e.id, e.type, e.subject, e.source, e.created_ms, e.data, d.state, d.attempts, \
+    d.next_attempt_ms, d.retry_until_ms, d.last_attempt_ms, d.last_status, d.last_error \
+    FROM webhook_deliveries d JOIN lifecycle_events e ON e.id = d.event WHERE d.webhook = $1";
+
+/// Repository returned by [`Store::deliveries`](crate::Store::deliveries).
+#[derive(Debug, Clone, Copy)]
+pub struct DeliveryRepository<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl DeliveryRepository<'_> {
+    /// Returns a delivery with its event.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn get(self, webhook: WebhookId, event: EventId) -> Result<Option<DeliveryRecord>> {
+        let query = sql("read a delivery", format!("{SELECT} AND d.event = $2")).bind(webhook).bind(event);
+        query.fetch_optional(self.db, delivery_from_row).await
+    }
+
+    /// Lists up to `limit` of a webhook's deliveries, newest first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list(
+        self,
+        webhook: WebhookId,
+        state: Option<DeliveryState>,
+        before: Option<EventId>,
+        limit: u32,
+    ) -> Result<Vec<DeliveryRecord>> {
+        let text = format!(
+            "{SELECT} AND ($2 IS NULL OR d.state = $2) AND ($3 IS NULL OR d.event < $3) ORDER BY d.event DESC LIMIT $4"
+        );
+        sql("list deliveries", text)
+            .bind(webhook)
+            .bind(state.map(|state| state.as_str().to_owned()))
+            .bind(before.map(|id| id.to_string()))
+            .bind(limit)
+            .fetch_all(self.db, delivery_from_row)
+            .await
+    }
+
+    /// Counts the pending deliveries of each webhook that has any.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn count_pending(self) -> Result<BTreeMap<WebhookId, u32>> {
+        let text = "SELECT webhook, count(*) AS count FROM webhook_deliveries WHERE state = 'pending' GROUP BY webhook";
+        let read = |row: &DbRow| Ok((row.parse("webhook")?, row.number("count")?));
+        let counts: Vec<(WebhookId, u32)> =
+            sql("count pending deliveries", text).fetch_all(self.db, read).await?;
+        Ok(counts.into_iter().collect())
+    }
+
+    /// Lists up to `limit` due deliveries, with at most `per_customer` for each webhook and customer. First
+    /// attempts come before retries, and customers take turns.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list_due(self, now_ms: u64, per_customer: u32, limit: u32) -> Result<Vec<DueDelivery>> {
+        let text = "SELECT webhook, event, attempts, nullif(customer, '') AS customer, owner FROM (\
+                SELECT d.webhook, d.event, d.attempts, d.next_attempt_ms, e.customer, w.customer AS owner, \
+                row_number() OVER (PARTITION BY d.webhook, e.customer ORDER BY d.next_attempt_ms, d.event) AS turn \
+                FROM webhook_deliveries d JOIN webhooks w ON w.id = d.webhook \
+                JOIN lifecycle_events e ON e.id = d.event WHERE d.next_attempt_ms <= $1 AND w.paused = 0\
+            ) due WHERE turn <= $2 ORDER BY attempts > 0, turn, next_attempt_ms, event LIMIT $3";
+        let query = sql("list due deliveries", text).bind(now_ms).bind(per_customer).bind(limit);
+        query
+            .fetch_all(self.db, |row| {
+                Ok(DueDelivery {
+                    webhook: row.parse("webhook")?,
+                    event: row.parse("event")?,
+                    customer: row.parse_optional("customer")?,
+                    is_global: row.get::<Option<String>>("owner")?.is_none(),
+                    attempts: row.number("attempts")?,
+                })
+            })
+            .await
+    }
+
+    /// Saves the results of attempts, and schedules the deliveries that waited for them. Returns `false` and
+    /// writes nothing if `gateway` does not hold the lifecycle lease.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn record_attempts(self, gateway: GatewayId, attempts: &[AttemptRecord]) -> Result<bool> {
+        let op = "record delivery attempts";
+        let lease = LeaseRepository { db: self.db, task: LeasedTask::Lifecycle };
+        let Some(mut tx) = lease.begin(op, gateway).await? else { return Ok(false) };
+        for attempt in attempts {
+            let update = "UPDATE webhook_deliveries SET state = $3, attempts = attempts + 1, next_attempt_ms = $4, \
+                last_attempt_ms = $5, last_status = $6, last_error = $7 WHERE webhook = $1 AND event = $2 \
+                RETURNING group_id";
+            let group = sql(op, update)
+                .bind(attempt.webhook)
+                .bind(attempt.event)
+                .bind(attempt.state.as_str())
+                .bind(attempt.next_attempt_ms)
+                .bind(attempt.ended_ms)
+                .bind(attempt.status)
+                .bind(attempt.error.as_str())
+                .fetch_optional(&mut tx, |row| row.text("group_id"))
+                .await?;
+            if let Some(group) = group {
+                schedule_oldest(&mut tx, attempt.webhook, &group, attempt.ended_ms).await?;
+            }
+        }
+        tx.commit().await.map(|()| true)
+    }
+
+    /// Makes a delivery pending and due, whatever its state.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn retry(self, webhook: WebhookId, event: EventId, now_ms: u64) -> Result<()> {
+        let op = "retry a delivery";
+        let text = "UPDATE webhook_deliveries SET state = 'pending', next_attempt_ms = $3, retry_until_ms = $4 \
+            WHERE webhook = $1 AND event = $2";
+        let mut tx = self.db.begin(op).await?;
+        sql(op, text)
+            .bind(webhook)
+            .bind(event)
+            .bind(now_ms)
+            .bind(now_ms + RETRY_PERIOD_MS)
+            .execute(&mut tx)
+            .await?;
+        tx.commit().await
+    }
+}
+
+/// Adds a delivery of a new event for each webhook that is subscribed to it.
+///
+/// This is the only place that matches events to webhooks. It compares customer IDs, which are never reused.
+pub(super) async fn enqueue(tx: &mut Transaction, event: EventId) -> Result<()> {
+    let text = "INSERT INTO webhook_deliveries (webhook, event, group_id, state, next_attempt_ms, retry_until_ms) \
+        SELECT w.id, e.id, e.group_id, 'pending', CASE WHEN NOT EXISTS (SELECT 1 FROM webhook_deliveries d \
+            WHERE d.webhook = w.id AND d.group_id = e.group_id AND d.state = 'pending') THEN e.created_ms END, \
+            e.created_ms + $2 \
+        FROM lifecycle_events e JOIN webhooks w ON w.customer = e.customer OR w.customer IS NULL \
+        WHERE e.id = $1 AND (w.event_types = '' OR ' ' || w.event_types || ' ' LIKE '% ' || e.type || ' %')";
+    sql("queue an event for delivery", text).bind(event).bind(RETRY_PERIOD_MS).execute(tx).await.map(drop)
+}
+
+/// Schedules the oldest pending delivery of a group to a webhook, unless it is scheduled already.
+pub(super) async fn schedule_oldest(
+    tx: &mut Transaction,
+    webhook: WebhookId,
+    group: &str,
+    now_ms: u64,
+) -> Result<()> {
+    let text = "UPDATE webhook_deliveries SET next_attempt_ms = $3 WHERE webhook = $1 AND next_attempt_ms IS NULL \
+        AND event = (SELECT min(event) FROM webhook_deliveries WHERE webhook = $1 AND group_id = $2 AND state = 'pending')";
+    sql("schedule a delivery", text).bind(webhook).bind(group).bind(now_ms).execute(tx).await.map(drop)
+}
+
+pub(super) fn event_from_row(row: &DbRow) -> Result<EventRecord> {
+    Ok(EventRecord {
+        id: row.parse("id")?,
+        kind: row.text("type")?,
+        subject: row.text("subject")?,
+        source: row.text("source")?,
+        created_ms: row.number("created_ms")?,
+        data: row.text("data")?,
+    })
+}
+
+fn delivery_from_row(row: &DbRow) -> Result<DeliveryRecord> {
+    Ok(DeliveryRecord {
+        event: event_from_row(row)?,
+        state: row.parse("state")?,
+        attempts: row.number("attempts")?,
+        next_attempt_ms: row.number_optional("next_attempt_ms")?,
+        retry_until_ms: row.number("retry_until_ms")?,
+        last_attempt_ms: row.number_optional("last_attempt_ms")?,
+        last_status: row.number("last_status")?,
+        last_error: row.text("last_error")?,
+    })
+}

@@ -1,0 +1,157 @@
+//! The endpoints that receive lifecycle events.
+
+use warren_core::id::WebhookId;
+
+use super::users::creator_from_row;
+use crate::{
+    CustomerRef, Result, StoreError, WebhookChange, WebhookRecord,
+    db::{Database, DbRow, not_found, sql},
+};
+
+/// Maximum number of webhooks per customer, and of webhooks for all groups.
+pub const MAX_WEBHOOKS: u32 = 16;
+
+const SELECT: &str = "SELECT w.id, w.customer, c.name AS customer_name, w.url, w.event_types, w.description, \
+    w.paused, w.created_s, w.secret, w.previous_secret, w.previous_expires_s, w.creator_id, w.creator_name \
+    FROM webhooks w LEFT JOIN customers c ON c.id = w.customer";
+
+/// Repository returned by [`Store::webhooks`](crate::Store::webhooks).
+#[derive(Debug, Clone, Copy)]
+pub struct WebhookRepository<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl WebhookRepository<'_> {
+    /// Creates a webhook.
+    ///
+    /// # Errors
+    ///
+    /// Fails if its customer was deleted or already has [`MAX_WEBHOOKS`], or if the database operation fails.
+    pub async fn create(self, webhook: &WebhookRecord) -> Result<()> {
+        let op = "create a webhook";
+        let customer = webhook.customer.as_ref().map(|customer| customer.id.to_string());
+        let mut tx = self.db.begin(op).await?;
+        let count = sql(
+            op,
+            "SELECT count(*) AS count FROM webhooks WHERE customer = $1 OR $1 IS NULL AND customer IS NULL",
+        );
+        let count =
+            count.bind(customer.clone()).fetch_optional(&mut tx, |row| row.number::<u32>("count")).await?;
+        if count >= Some(MAX_WEBHOOKS) {
+            tx.rollback().await?;
+            return Err(StoreError::TooManyWebhooks { limit: MAX_WEBHOOKS });
+        }
+        let insert = "INSERT INTO webhooks (id, customer, url, event_types, description, paused, created_s, secret, \
+            previous_secret, previous_expires_s, creator_id, creator_name) \
+            SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12 \
+            WHERE $2 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $2 AND deleted_s IS NULL)";
+        let created = sql(op, insert)
+            .bind(webhook.id)
+            .bind(customer)
+            .bind(webhook.url.as_str())
+            .bind(webhook.event_types.join(" "))
+            .bind(webhook.description.as_str())
+            .bind(u32::from(webhook.paused))
+            .bind(webhook.created_s)
+            .bind(webhook.secret.as_str())
+            .bind(webhook.previous_secret.as_str())
+            .bind(webhook.previous_expires_s)
+            .bind_creator(webhook.creator.as_ref())
+            .execute(&mut tx)
+            .await?;
+        tx.commit().await?;
+        match (created, &webhook.customer) {
+            (0, Some(customer)) => Err(not_found("customer", &customer.name)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns a webhook.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn get(self, id: WebhookId) -> Result<Option<WebhookRecord>> {
+        let query = sql("read a webhook", format!("{SELECT} WHERE w.id = $1"));
+        query.bind(id).fetch_optional(self.db, webhook_from_row).await
+    }
+
+    /// Lists webhooks by ID.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list(self) -> Result<Vec<WebhookRecord>> {
+        sql("list webhooks", format!("{SELECT} ORDER BY w.id")).fetch_all(self.db, webhook_from_row).await
+    }
+
+    /// Changes a webhook's settings, and makes its scheduled deliveries due at `now_ms`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn update(self, id: WebhookId, change: &WebhookChange, now_ms: u64) -> Result<()> {
+        let op = "update a webhook";
+        let mut tx = self.db.begin(op).await?;
+        let update = "UPDATE webhooks SET url = coalesce($2, url), event_types = coalesce($3, event_types), \
+            description = coalesce($4, description), paused = coalesce($5, paused), \
+            creator_id = coalesce($6, creator_id), creator_name = coalesce($7, creator_name) WHERE id = $1";
+        sql(op, update)
+            .bind(id)
+            .bind(change.url.clone())
+            .bind(change.event_types.as_ref().map(|types| types.join(" ")))
+            .bind(change.description.clone())
+            .bind(change.paused.map(u32::from))
+            .bind_creator(change.creator.as_ref())
+            .execute(&mut tx)
+            .await?;
+        let expedite =
+            "UPDATE webhook_deliveries SET next_attempt_ms = $2 WHERE webhook = $1 AND next_attempt_ms > $2";
+        sql(op, expedite).bind(id).bind(now_ms).execute(&mut tx).await?;
+        tx.commit().await
+    }
+
+    /// Replaces the encrypted signing secret, and keeps the current one until `previous_expires_s`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn rotate_secret(self, id: WebhookId, secret: &str, previous_expires_s: u64) -> Result<()> {
+        let text = "UPDATE webhooks SET previous_secret = secret, secret = $2, previous_expires_s = $3 WHERE id = $1";
+        let rotate = sql("rotate a webhook's secret", text).bind(id).bind(secret).bind(previous_expires_s);
+        rotate.execute(self.db).await.map(drop)
+    }
+
+    /// Deletes a webhook with its deliveries.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn delete(self, id: WebhookId) -> Result<()> {
+        let op = "delete a webhook";
+        let mut tx = self.db.begin(op).await?;
+        sql(op, "DELETE FROM webhook_deliveries WHERE webhook = $1").bind(id).execute(&mut tx).await?;
+        sql(op, "DELETE FROM webhooks WHERE id = $1").bind(id).execute(&mut tx).await?;
+        tx.commit().await
+    }
+}
+
+fn webhook_from_row(row: &DbRow) -> Result<WebhookRecord> {
+    let customer = match row.parse_optional("customer")? {
+        Some(id) => Some(CustomerRef { id, name: row.parse("customer_name")? }),
+        None => None,
+    };
+    Ok(WebhookRecord {
+        id: row.parse("id")?,
+        customer,
+        url: row.text("url")?,
+        event_types: row.text("event_types")?.split_whitespace().map(str::to_owned).collect(),
+        description: row.text("description")?,
+        paused: row.number::<u32>("paused")? != 0,
+        created_s: row.number("created_s")?,
+        secret: row.text("secret")?,
+        previous_secret: row.text("previous_secret")?,
+        previous_expires_s: row.number("previous_expires_s")?,
+        creator: creator_from_row(row)?,
+    })
+}

@@ -1,0 +1,171 @@
+//! Tests of lifecycle events, webhooks and their outbox.
+
+use warren_core::id::WebhookId;
+
+use super::*;
+
+const GATEWAY: GatewayId = GatewayId::from_random(1);
+const NOW_MS: u64 = NOW * 1_000;
+
+pub(super) async fn create_webhook(
+    store: &Store,
+    number: u64,
+    customer: Option<&CustomerRecord>,
+    types: &[&str],
+) -> WebhookId {
+    let webhook = WebhookRecord {
+        id: WebhookId::from_random(number),
+        customer: customer.cloned().map(CustomerRef::from),
+        url: "https://example.com/".to_owned(),
+        event_types: types.iter().map(|text| (*text).to_owned()).collect(),
+        description: String::new(),
+        paused: false,
+        created_s: NOW,
+        secret: "sealed".to_owned(),
+        previous_secret: String::new(),
+        previous_expires_s: 0,
+        creator: None,
+    };
+    store.webhooks().create(&webhook).await.unwrap();
+    webhook.id
+}
+
+fn change(group: GroupId, version: u64, kinds: &[&'static str]) -> [LifecycleChange; 1] {
+    let event = |kind: &&'static str| NewEvent { kind, subject: String::new(), data: "{}".to_owned() };
+    [LifecycleChange {
+        group,
+        version,
+        state: Some("{}".to_owned()),
+        events: kinds.iter().map(event).collect(),
+    }]
+}
+
+pub(super) async fn record(store: &Store, group: GroupId, version: u64, kinds: &[&'static str]) -> bool {
+    assert!(store.lease(LeasedTask::Lifecycle).acquire(GATEWAY, 600).await.unwrap());
+    store
+        .lifecycle_events()
+        .record(GATEWAY, "https://gateway", &change(group, version, kinds), NOW_MS)
+        .await
+        .unwrap()
+}
+
+async fn create_site(store: &Store, number: u64, customer: Option<&CustomerRecord>) -> GroupId {
+    let group = group_record(number, "site", customer);
+    store.groups().create(&group).await.unwrap();
+    group.id
+}
+
+/// Returns the types of a webhook's deliveries, oldest first.
+async fn queued(store: &Store, webhook: WebhookId) -> Vec<String> {
+    let deliveries = store.deliveries().list(webhook, None, None, 99).await.unwrap();
+    deliveries.into_iter().rev().map(|delivery| delivery.event.kind).collect()
+}
+
+async fn due(store: &Store, now_ms: u64) -> Vec<String> {
+    let mut kinds = Vec::new();
+    for due in store.deliveries().list_due(now_ms, 9, 9).await.unwrap() {
+        kinds.push(store.deliveries().get(due.webhook, due.event).await.unwrap().unwrap().event.kind);
+    }
+    kinds.sort();
+    kinds
+}
+
+pub(super) async fn events_reach_only_their_customers_webhooks(fixture: TestStore) {
+    let store = &fixture.store;
+    let (acme, zulu) = (create_customer(store, 1, "acme").await, create_customer(store, 2, "zulu").await);
+    let (of_acme, of_zulu) =
+        (create_site(store, 1, Some(&acme)).await, create_site(store, 2, Some(&zulu)).await);
+    let unowned = create_site(store, 3, None).await;
+    let (global, filtered) =
+        (create_webhook(store, 1, None, &[]).await, create_webhook(store, 2, None, &["a", "zz"]).await);
+    let (to_acme, to_zulu) =
+        (create_webhook(store, 3, Some(&acme), &[]).await, create_webhook(store, 4, Some(&zulu), &[]).await);
+    for (group, kind) in [(of_acme, "a"), (of_zulu, "z"), (unowned, "u")] {
+        assert!(record(store, group, 0, &[kind]).await);
+    }
+    assert_eq!(
+        [queued(store, to_acme).await, queued(store, to_zulu).await, queued(store, filtered).await],
+        [["a"], ["z"], ["a"]]
+    );
+
+    // The old group's last event is recorded after another customer has taken both names.
+    store.groups().delete(of_acme, NOW).await.unwrap();
+    store.customers().delete(acme.id, NOW).await.unwrap();
+    let namesake = create_customer(store, 3, "acme").await;
+    let of_namesake = create_site(store, 4, Some(&namesake)).await;
+    let to_namesake = create_webhook(store, 5, Some(&namesake), &[]).await;
+    assert_eq!(store.lifecycle_events().list_deleted_groups().await.unwrap(), [of_acme]);
+    assert!(record(store, of_acme, 1, &["old"]).await && record(store, of_namesake, 0, &["new"]).await);
+    assert_eq!(queued(store, to_namesake).await, ["new"]);
+    assert_eq!(queued(store, global).await, ["a", "z", "u", "old", "new"]);
+    assert_eq!(store.webhooks().get(to_acme).await.unwrap(), None);
+    let filter = EventFilter { scope: Scope::Customer(namesake.into()), ..EventFilter::oldest(9) };
+    assert_eq!(store.lifecycle_events().list(&filter).await.unwrap().len(), 1);
+    let subjects = store.lifecycle_events().read_subjects(of_acme, &[]).await.unwrap();
+    assert_eq!(subjects.customer.unwrap().id, acme.id.to_string());
+}
+
+pub(super) async fn event_is_recorded_once_and_only_by_the_lease_holder(fixture: TestStore) {
+    let store = &fixture.store;
+    let (group, events) = (create_site(store, 1, None).await, store.lifecycle_events());
+    assert!(record(store, group, 0, &["a"]).await);
+    assert!(!record(store, group, 0, &["a"]).await, "the state has changed");
+    if store.is_shared() {
+        assert!(
+            !events.record(GatewayId::from_random(2), "", &change(group, 1, &["b"]), NOW_MS).await.unwrap()
+        );
+    }
+    store.groups().delete(group, NOW).await.unwrap();
+    let last = change(group, 1, &["deleted"]).map(|change| LifecycleChange { state: None, ..change });
+    assert!(events.record(GATEWAY, "", &last, NOW_MS).await.unwrap());
+    assert!(!record(store, group, 0, &["late"]).await, "a deleted group has no further events");
+    assert!(events.list_deleted_groups().await.unwrap().is_empty());
+    assert_eq!(events.list(&EventFilter::oldest(9)).await.unwrap().len(), 2);
+}
+
+pub(super) async fn deliveries_are_ordered_per_group_and_pruned(fixture: TestStore) {
+    let store = &fixture.store;
+    let acme = create_customer(store, 1, "acme").await;
+    let (one, two) = (create_site(store, 1, Some(&acme)).await, create_site(store, 2, None).await);
+    let webhook = create_webhook(store, 1, None, &[]).await;
+    assert!(record(store, one, 0, &["a1", "a2", "a3", "a4"]).await && record(store, two, 0, &["b1"]).await);
+    let ids: Vec<_> = store
+        .lifecycle_events()
+        .list(&EventFilter::oldest(9))
+        .await
+        .unwrap()
+        .iter()
+        .map(|event| event.id)
+        .collect();
+    let finish = async |event, state, next_attempt_ms| {
+        let attempt = AttemptRecord {
+            webhook,
+            event,
+            state,
+            ended_ms: NOW_MS,
+            next_attempt_ms,
+            status: 0,
+            error: String::new(),
+        };
+        assert!(store.deliveries().record_attempts(GATEWAY, &[attempt]).await.unwrap());
+    };
+    assert_eq!(due(store, NOW_MS).await, ["a1", "b1"]);
+    finish(ids[0], DeliveryState::Pending, Some(NOW_MS + 9)).await;
+    assert_eq!(due(store, NOW_MS).await, ["b1"]);
+    for (paused, expected) in [(true, 0), (false, 2)] {
+        let change = WebhookChange { paused: Some(paused), ..WebhookChange::default() };
+        store.webhooks().update(webhook, &change, NOW_MS).await.unwrap();
+        assert_eq!(due(store, NOW_MS).await.len(), expected);
+    }
+    finish(ids[0], DeliveryState::Failed, None).await;
+    assert_eq!(due(store, NOW_MS).await, ["a2", "b1"]);
+    store.deliveries().retry(webhook, ids[0], NOW_MS).await.unwrap();
+    assert_eq!(due(store, NOW_MS).await, ["a1", "a2", "b1"]);
+
+    // A customer with too many events loses only its own.
+    let prune = async |before_ms| store.lifecycle_events().prune(before_ms, 2, NOW_MS).await.unwrap();
+    assert_eq!((prune(0).await.pending_deliveries, prune(0).await.events), (2, 0));
+    assert_eq!(due(store, NOW_MS).await, ["a3", "b1"]);
+    assert_eq!(prune(NOW_MS + 1_000).await.events, 3);
+    assert!(store.deliveries().count_pending().await.unwrap().is_empty());
+}
