@@ -27,6 +27,9 @@ const BULK_THRESHOLD: u64 = 32 * 1024;
 const LOAD_THRESHOLD: u64 = 128 * 1024;
 /// Maximum number of bulk senders that a tunnel tracks. More would not change the number of connections.
 const MAX_TRACKED_SENDERS: usize = 64;
+/// A bulk connection sends at most this many acknowledgments per round trip. One for every read would cost both
+/// sides thousands of system calls per second on a fast path.
+const MAX_ACKS_PER_RTT: u32 = 16;
 
 /// Which bulk senders leave their tunnel.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -162,6 +165,8 @@ pub(super) struct BulkLink {
     queued_len: usize,
     received: u64,
     acknowledged: u64,
+    /// Set while the next acknowledgment has to wait.
+    ack_delayed_until: Option<Instant>,
 }
 
 impl BulkLink {
@@ -182,7 +187,19 @@ impl BulkLink {
     }
 
     pub(super) fn has_transmit(&self) -> bool {
-        self.received > self.acknowledged || !self.segments.is_empty()
+        self.is_ack_due() || !self.segments.is_empty()
+    }
+
+    fn is_ack_due(&self) -> bool {
+        self.received > self.acknowledged && self.ack_delayed_until.is_none()
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.ack_delayed_until
+    }
+
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        self.ack_delayed_until.take_if(|until| *until <= now);
     }
 
     /// The number of bytes that wait for the connection to become writable.
@@ -201,9 +218,14 @@ impl BulkLink {
         Some(segment)
     }
 
-    /// Returns the total to acknowledge, if it has changed.
-    pub(super) fn poll_ack(&mut self) -> Option<u64> {
-        (std::mem::replace(&mut self.acknowledged, self.received) < self.received).then_some(self.received)
+    /// Returns the total to acknowledge, if an acknowledgment is due.
+    pub(super) fn poll_ack(&mut self, min_rtt: Option<Duration>, now: Instant) -> Option<u64> {
+        if !self.is_ack_due() {
+            return None;
+        }
+        self.acknowledged = self.received;
+        self.ack_delayed_until = min_rtt.map(|rtt| now + rtt / MAX_ACKS_PER_RTT);
+        Some(self.received)
     }
 }
 
@@ -319,5 +341,25 @@ impl Tunnel {
         if entry.is_some_and(|entry| entry.session.reassemble()) {
             self.wake_reader(id);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn acknowledgments_are_spaced_and_the_last_one_is_not_lost() {
+        let (start, rtt, mut link) = (Instant::now(), Duration::from_millis(160), BulkLink::default());
+        let data = Frame::Data { session: 1, offset: 0, bytes: Bytes::from_static(b"data") };
+        for expected in [Some(4), None, None] {
+            link.handle_frame(&data).unwrap();
+            link.handle_timeout(start);
+            assert_eq!(link.poll_ack(Some(rtt), start), expected);
+        }
+        let deadline = link.poll_timeout().unwrap();
+        assert_eq!((deadline - start, link.has_transmit()), (Duration::from_millis(10), false));
+        link.handle_timeout(deadline);
+        assert_eq!(link.poll_ack(Some(rtt), deadline), Some(12));
     }
 }

@@ -1,4 +1,4 @@
-//! The tunnel's timers: handshake, liveness, opens, delayed credits and drains.
+//! The tunnel's timers: handshake, liveness, opens, delayed credits and acknowledgments, and drains.
 
 use std::time::Instant;
 
@@ -14,15 +14,16 @@ impl Tunnel {
     /// When [`handle_timeout`](Self::handle_timeout) must be called next.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let times = match self.phase {
-            TunnelPhase::Handshaking => [Some(self.hello_deadline), None, None, None, None],
+            TunnelPhase::Handshaking => [Some(self.hello_deadline), None, None, None, None, None],
             TunnelPhase::Ready => [
                 self.keepalive.poll_timeout(),
                 self.open_deadlines.first().map(|(at, _)| *at),
                 self.credit_deadline,
                 self.drain.as_ref().filter(|drain| !drain.done).map(|drain| drain.deadline),
                 self.bulk_senders.next_update,
+                self.bulk_link.as_ref().and_then(|link| link.poll_timeout()),
             ],
-            TunnelPhase::Closing | TunnelPhase::Closed => [None; 5],
+            TunnelPhase::Closing | TunnelPhase::Closed => [None; 6],
         };
         times.into_iter().flatten().min()
     }
@@ -40,6 +41,9 @@ impl Tunnel {
                 self.expire_opens(now);
                 self.flush_delayed_credits(now);
                 self.expire_drain(now);
+                if let Some(link) = &mut self.bulk_link {
+                    link.handle_timeout(now);
+                }
             }
             TunnelPhase::Handshaking | TunnelPhase::Closing | TunnelPhase::Closed => {}
         }

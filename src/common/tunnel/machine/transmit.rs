@@ -147,7 +147,7 @@ impl Tunnel {
         self.lanes.batch += 1;
         self.transmit_hello_and_pings(now);
         if self.lanes.scratch.len() < max_bytes && self.transmit_control_queue(max_bytes) {
-            self.transmit_segments(max_bytes, out);
+            self.transmit_segments(now, max_bytes, out);
             self.transmit_credits(now, max_bytes);
             let frames = self.transmit_sparse(max_bytes / 2, out);
             let used: usize = out[first..].iter().map(Bytes::len).sum();
@@ -219,10 +219,10 @@ impl Tunnel {
     }
 
     /// On a bulk connection, encodes the acknowledgment and the segments that the bundle has assigned to it.
-    fn transmit_segments(&mut self, max_bytes: usize, out: &mut Vec<Bytes>) {
+    fn transmit_segments(&mut self, now: Instant, max_bytes: usize, out: &mut Vec<Bytes>) {
         let is_ready = self.is_ready();
         let Some(link) = self.bulk_link.as_mut().filter(|_| is_ready) else { return };
-        if let Some(received) = link.poll_ack() {
+        if let Some(received) = link.poll_ack(self.keepalive.min_rtt(), now) {
             self.lanes.encode_frame(&Frame::BulkAck { received });
         }
         let mut bytes = 0;
