@@ -74,7 +74,7 @@ def reconcile(body):
         body["resume_timeout"] = "0s"
     if isinstance(body.get("health_check"), dict):
         body["health_check"] = {"interval": "30s"}
-    if body.get("callers") in ("open", "token") and isinstance(body.get("allowed_networks"), list):
+    if body.get("callers") in ("auto", "open", "token") and isinstance(body.get("allowed_networks"), list):
         del body["allowed_networks"]
     if "callers" not in body and body.get("allowed_networks") == []:
         del body["allowed_networks"]
@@ -99,6 +99,12 @@ def before_call(context, case, kwargs):
     is_resource = case.operation.path.endswith(("/resources", "/resources/{name}"))
     if is_resource and isinstance(case.body, dict) and case.meta and case.meta.generation.mode.is_positive:
         reconcile(case.body)
+    if case.operation.path.endswith("/callers") and isinstance(case.body, dict) and case.meta and case.meta.generation.mode.is_positive:
+        # Source networks apply only to dedicated ports, which cannot be granted with a wildcard.
+        if not case.body.get("dedicated_port"):
+            case.body.pop("allowed_networks", None)
+        elif isinstance(case.body.get("allow"), list):
+            case.body["allow"] = [str(grant).replace("/*", "/db") for grant in case.body["allow"]]
     if case.method.upper() != "GET" and str((case.path_parameters or {}).get("user")) in SPARED:
         case.path_parameters["user"] = "nobody"
     # A key is for one change. With the few that are drawn again and again, most changes would not be tried.

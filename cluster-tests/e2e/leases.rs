@@ -1,75 +1,93 @@
-//! Measures how fast short-lived caller tokens (leases) can be created and deleted, and the effect on session
-//! latency.
+//! Compares leasing a dedicated port with creating a plain caller, and watches the gateway's memory meanwhile.
+//!
+//! Both kinds run in alternating rounds, so that a change in the machine's load affects both. Set
+//! `WARREN_LEASES` for another number of leases than 100,000.
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    net::SocketAddr,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
     thread,
     time::{Duration, Instant},
 };
 
 use warren_testkit::{
-    Site, caller,
-    rpc::admin::{CreateCallerRequest, CreateCallerResponse, DeleteCallerRequest, EmptyResponse},
+    Site, caller, http,
+    rpc::{
+        RpcClient,
+        admin::{CreateCallerRequest, CreateCallerResponse, DeleteCallerRequest, EmptyResponse},
+    },
     target,
 };
 
-const LEASES: usize = 10_000;
+const DEFAULT_LEASES: usize = 100_000;
+const ROUNDS: usize = 10;
+/// Plain callers only provide the baseline, so there is one for this many leases.
+const LEASES_PER_PLAIN_CALLER: usize = 5;
 const CLIENTS: usize = 16;
-const RPC_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of deleted tokens that are checked to be rejected.
-const RECHECKED_TOKENS: usize = 5;
+const RPC_TIMEOUT: Duration = Duration::from_secs(30);
+const MIN_RATIO: f64 = 0.6;
 
 pub(crate) fn run_benchmark() {
-    let site = Site::with_agents(1);
-    let port = site.create_resource("echo", target::echo());
-    let (next, done) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let started = Instant::now();
-    let (deleted, slowest) = thread::scope(|scope| {
-        let session = scope.spawn(|| {
-            let (mut session, _) = caller::open_echo(port).expect("a session");
-            let mut slowest = Duration::ZERO;
-            while !done.load(Relaxed) {
-                let sent_at = Instant::now();
-                caller::round_trip(&mut session, b"still here").expect("the session stays open");
-                slowest = slowest.max(sent_at.elapsed());
-            }
-            slowest
-        });
-        let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(|| churn_leases(&site, &next))).collect();
-        let deleted: Vec<String> =
-            clients.into_iter().flat_map(|one| one.join().expect("a program")).collect();
-        done.store(true, Relaxed);
-        (deleted, session.join().expect("a session"))
-    });
-    let elapsed = started.elapsed();
-    println!(
-        "{LEASES} leases made and given back by {CLIENTS} programs in {elapsed:.1?}; slowest round trip of a session \
-         meanwhile: {slowest:.1?}"
-    );
-    for token in deleted.iter().rev().take(RECHECKED_TOKENS) {
-        let output = site.run_with_env(&["connect", "site/echo", "--stdio"], &[("WARREN_TOKEN", token)]);
-        assert_eq!(output.code, 3, "{output:?}");
+    let leases =
+        std::env::var("WARREN_LEASES").map_or(DEFAULT_LEASES, |text| text.parse().expect("a number"));
+    let mut site = Site::builder().gateway_args(&["--dedicated-ports", "10000-14999"]).start();
+    site.add_agent("agent", &[]);
+    site.wait_for_members(1);
+    site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
+    let clients: Vec<_> = (0..CLIENTS).map(|_| site.admin_client()).collect();
+    let counts = [leases / ROUNDS / LEASES_PER_PLAIN_CALLER, leases / ROUNDS];
+    let rates = |times: [Duration; 2], rounds: usize| {
+        [0, 1].map(|kind| (counts[kind] * rounds) as f64 / times[kind].as_secs_f64())
+    };
+    let mut totals = [Duration::ZERO; 2];
+    println!("leases  plain/s  leases/s  ratio  gateway MiB  metric series");
+    for round in 1..=ROUNDS {
+        let times = [run_round(&clients, counts[0], false), run_round(&clients, counts[1], true)];
+        totals = [totals[0] + times[0], totals[1] + times[1]];
+        let ([plain, leased], done) = (rates(times, 1), round * counts[1]);
+        let mebibytes = site.gateway.anonymous_rss_bytes() as f64 / f64::from(1 << 20);
+        let series = http::metrics(site.gateway.address("metrics"))
+            .lines()
+            .filter(|line| line.starts_with("warren"))
+            .count();
+        println!(
+            "{done:>6}  {plain:>7.0}  {leased:>8.0}  {:>5.2}  {mebibytes:>11.1}  {series:>13}",
+            leased / plain
+        );
     }
-    println!("{RECHECKED_TOKENS} of those that ended last were tried again: all refused");
+    let [plain, leased] = rates(totals, ROUNDS);
+    let ratio = leased / plain;
+    println!(
+        "create, delete: {plain:.0}/s; lease, connect, round trip, release: {leased:.0}/s; ratio {ratio:.2}"
+    );
+    assert!(ratio >= MIN_RATIO, "the ratio is below {MIN_RATIO}");
 }
 
-/// Creates and deletes leases until `LEASES` have been used. Returns the deleted tokens.
-fn churn_leases(site: &Site, next: &AtomicUsize) -> Vec<String> {
-    let (api, mut tokens) = (site.admin_client(), Vec::new());
-    loop {
-        let number = next.fetch_add(1, Relaxed);
-        if number >= LEASES {
-            return tokens;
+/// Creates and deletes `count` callers, and returns how long that took.
+fn run_round(clients: &[RpcClient], count: usize, dedicated_port: bool) -> Duration {
+    static NEXT_NAME: AtomicUsize = AtomicUsize::new(0);
+    let (started, begun) = (Instant::now(), AtomicUsize::new(0));
+    thread::scope(|scope| {
+        for api in clients {
+            scope.spawn(|| {
+                while begun.fetch_add(1, Relaxed) < count {
+                    run_execution(api, format!("run-{}", NEXT_NAME.fetch_add(1, Relaxed)), dedicated_port);
+                }
+            });
         }
-        let (name, allow) = (format!("run-{number}"), vec!["site/echo".to_owned()]);
-        let create = CreateCallerRequest {
-            name: name.clone(),
-            allow,
-            ttl: Some(prost_types::Duration { seconds: 900, nanos: 0 }),
-        };
-        let created: CreateCallerResponse = api.call("Callers/Create", create, RPC_TIMEOUT).expect("a lease");
-        tokens.push(created.token);
-        let delete = DeleteCallerRequest { caller: name };
-        let EmptyResponse {} = api.call("Callers/Delete", delete, RPC_TIMEOUT).expect("the lease is deleted");
+    });
+    started.elapsed()
+}
+
+fn run_execution(api: &RpcClient, name: String, dedicated_port: bool) {
+    let (allow, ttl) = (vec!["site/echo".to_owned()], Some(prost_types::Duration { seconds: 900, nanos: 0 }));
+    let create = CreateCallerRequest { name: name.clone(), allow, ttl, dedicated_port };
+    let created: CreateCallerResponse = api.call("Callers/Create", create, RPC_TIMEOUT).expect("a caller");
+    if dedicated_port {
+        let endpoint = &created.endpoints[0];
+        let address: SocketAddr = format!("{}:{}", endpoint.host, endpoint.port).parse().expect("an address");
+        caller::open_echo(address).expect("the port serves the first connection");
     }
+    let delete = DeleteCallerRequest { caller: name };
+    let EmptyResponse {} = api.call("Callers/Delete", delete, RPC_TIMEOUT).expect("the caller is deleted");
 }

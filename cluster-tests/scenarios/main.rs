@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod access_choice;
 mod address_change;
 mod address_families;
 mod admin_state;
@@ -23,6 +24,7 @@ mod connect;
 mod console;
 mod crash_resets;
 mod declarative_setup;
+mod dedicated_ports;
 mod degraded;
 mod demo;
 mod differential;

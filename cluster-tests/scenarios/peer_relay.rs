@@ -88,8 +88,19 @@ fn agents_that_reach_only_the_gateway_form_a_group_and_survive_the_leader() {
         site.agents[leader].process.kill();
         let listen = format!("{}:15000", site.listen_addr().ip());
         let target = target::echo().to_string();
-        let create =
-            ["resources", "create", "echo", "--group", GROUP, "--target", &target, "--listen", &listen];
+        let create = [
+            "resources",
+            "create",
+            "echo",
+            "--group",
+            GROUP,
+            "--target",
+            &target,
+            "--listen",
+            &listen,
+            "--callers",
+            "open",
+        ];
         eventually("a resource is created", TIMEOUT, || site.run(&create).resource_exists().then_some(()));
         let echo = listen.parse().unwrap();
         eventually("a session is served", TIMEOUT, || caller::open_echo(echo).ok());

@@ -269,7 +269,9 @@ impl Site {
         let (target, listen) = (target.to_string(), any_port(&self.gateway_env));
         let create =
             ["resources", "create", name, "--group", GROUP, "--target", &target, "--listen", &listen];
-        let output = self.run_json(&[&create, extra_args].concat());
+        let needs_choice = !self.gateway_env.address.is_loopback() && !extra_args.contains(&"--callers");
+        let access: &[&str] = if needs_choice { &["--callers", "open"] } else { &[] };
+        let output = self.run_json(&[&create, extra_args, access].concat());
         string_field(&output, "listen").parse().expect("a listener has an address")
     }
 

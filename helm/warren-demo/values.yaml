@@ -15,7 +15,7 @@ warren-gateway:
       groups:
         demo:
           resources:
-            hello: {target: "warren-sample:8080", listen: 8080}
+            hello: {target: "warren-sample:8080", listen: 8080, callers: open}
           service_accounts:
             - {cluster: local, name: warren-agent}
 

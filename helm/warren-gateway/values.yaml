@@ -19,7 +19,7 @@ apply:
   # Each resource with a `listen` port gets a Service. For example:
   #   groups:
   #     site-1:
-  #       resources: {db: {target: "db.internal:5432", listen: 5432}}
+  #       resources: {db: {target: "db.internal:5432", listen: 5432, callers: open}}
   #       service_accounts: [{cluster: local, namespace: site, name: site-1-warren-agent}]
   document: {}
   # Delete everything that the document does not declare. An empty document is not applied.

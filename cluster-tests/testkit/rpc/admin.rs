@@ -253,12 +253,24 @@ pub struct CreateCallerRequest {
     pub allow: Vec<String>,
     #[prost(message, optional, tag = "3")]
     pub ttl: Option<Duration>,
+    #[prost(bool, tag = "5")]
+    pub dedicated_port: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct CreateCallerResponse {
     #[prost(string, tag = "2")]
     pub token: String,
+    #[prost(message, repeated, tag = "3")]
+    pub endpoints: Vec<CallerEndpoint>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct CallerEndpoint {
+    #[prost(string, tag = "2")]
+    pub host: String,
+    #[prost(uint32, tag = "3")]
+    pub port: u32,
 }
 
 /// `Callers/Delete`.

@@ -34,14 +34,14 @@ apply:
       empty: {}
       site-1:
         resources:
-          db: {target: "db:5432", listen: 5432}
-          files: {target: "files:22", listen: "0.0.0.0:2222"}
+          db: {target: "db:5432", listen: 5432, callers: open}
+          files: {target: "files:22", listen: "0.0.0.0:2222", callers: open}
           private: {target: "db:5432", listen: "127.0.0.1:7000"}
-          portless: {target: "db:5432"}
+          portless: {target: "db:5432", callers: open}
         service_accounts: [{cluster: local, name: agent}]
       acme/plant:
         resources:
-          erp_v2: {target: "erp:443", listen: 8080}
+          erp_v2: {target: "erp:443", listen: 8080, callers: open}
 callers: {services: [{name: sftp, port: 22, targetPort: 2222}]}
 adminToken: {secret: admin}
 tlsRoute: {enabled: true, parentRefs: [{name: edge}]}

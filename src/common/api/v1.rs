@@ -313,6 +313,11 @@ pub enum Auth {
     None = 1,
     /// A caller token is required.
     Token = 2,
+    /// The port belongs to one caller and exists only while that caller is valid. Clients present a token too if the
+    /// resource uses the site's credentials, files or commands.
+    DedicatedPort = 3,
+    /// Clients present no token, but must connect from one of the resource's allowed networks.
+    SourceNetwork = 4,
 }
 impl Auth {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -324,6 +329,8 @@ impl Auth {
             Self::Unspecified => "AUTH_UNSPECIFIED",
             Self::None => "AUTH_NONE",
             Self::Token => "AUTH_TOKEN",
+            Self::DedicatedPort => "AUTH_DEDICATED_PORT",
+            Self::SourceNetwork => "AUTH_SOURCE_NETWORK",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -332,6 +339,8 @@ impl Auth {
             "AUTH_UNSPECIFIED" => Some(Self::Unspecified),
             "AUTH_NONE" => Some(Self::None),
             "AUTH_TOKEN" => Some(Self::Token),
+            "AUTH_DEDICATED_PORT" => Some(Self::DedicatedPort),
+            "AUTH_SOURCE_NETWORK" => Some(Self::SourceNetwork),
             _ => None,
         }
     }
@@ -593,12 +602,13 @@ pub struct ResourceView {
     /// The public HOST:PORT of the resource. Empty if the gateway has no domain or cannot route this resource by host name.
     #[prost(string, tag = "7")]
     pub host: ::prost::alloc::string::String,
-    /// Whether the gateway requires a caller token. Databases, folders, commands, and HTTP applications with stored credentials
-    /// always require one. Other resources require one only if `callers` is `token`.
+    /// How the resource's port is protected. `token` means that a caller token is required. Databases, folders, commands,
+    /// and HTTP applications with stored credentials always require one. Other resources require one only if `callers` is
+    /// `token`. Without a token, this is `source_network` if `allowed_networks` is set, and `none` otherwise.
     #[prost(enumeration = "Auth", tag = "8")]
     pub auth: i32,
     /// Who can connect to the resource's port: any address (`open`), callers with a token (`token`), or addresses in
-    /// `allowed_networks` (`networks`).
+    /// `allowed_networks` (`networks`). With `auto`, a port that needs no token is open only on a loopback address.
     #[prost(enumeration = "CallerAccess", tag = "9")]
     pub callers: i32,
     /// The CIDR ranges that can connect to the resource's port. Empty if there is no restriction.
@@ -736,7 +746,8 @@ pub struct CreateResourceRequest {
     /// Send the client address to the target in a PROXY protocol v2 header. The target must be configured to expect it.
     #[prost(bool, tag = "11")]
     pub proxy_protocol: bool,
-    /// Who can connect to the resource's port. Defaults to `networks` if `allowed_networks` is set, and to `open` otherwise.
+    /// Who can connect to the resource's port. Defaults to `networks` if `allowed_networks` is set, and to `auto` otherwise.
+    /// A port that needs no token and is not on a loopback address requires another value than `auto`.
     /// For a TCP resource, `token` closes the port, and callers connect through the gateway's main port instead.
     #[prost(enumeration = "CallerAccess", tag = "12")]
     pub callers: i32,
@@ -842,7 +853,7 @@ pub struct UpdateResourceRequest {
     /// Send the client address to the target in a PROXY protocol v2 header.
     #[prost(bool, optional, tag = "11")]
     pub proxy_protocol: ::core::option::Option<bool>,
-    /// Who can connect to the resource's port. Setting `open` or `token` clears `allowed_networks`.
+    /// Who can connect to the resource's port. Setting `auto`, `open` or `token` clears `allowed_networks`.
     #[prost(enumeration = "CallerAccess", tag = "12")]
     pub callers: i32,
     /// Replaces the allowed networks and sets `callers` to `networks`. Over REST, an empty list is an error unless
@@ -1052,6 +1063,9 @@ pub enum CallerAccess {
     Token = 2,
     /// Only addresses in `allowed_networks`.
     Networks = 3,
+    /// Like `open` if the resource's type requires a token or its port is on a loopback address. Otherwise the port is
+    /// closed.
+    Auto = 4,
 }
 impl CallerAccess {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1064,6 +1078,7 @@ impl CallerAccess {
             Self::Open => "CALLER_ACCESS_OPEN",
             Self::Token => "CALLER_ACCESS_TOKEN",
             Self::Networks => "CALLER_ACCESS_NETWORKS",
+            Self::Auto => "CALLER_ACCESS_AUTO",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1073,6 +1088,7 @@ impl CallerAccess {
             "CALLER_ACCESS_OPEN" => Some(Self::Open),
             "CALLER_ACCESS_TOKEN" => Some(Self::Token),
             "CALLER_ACCESS_NETWORKS" => Some(Self::Networks),
+            "CALLER_ACCESS_AUTO" => Some(Self::Auto),
             _ => None,
         }
     }
@@ -5627,7 +5643,7 @@ pub struct Session {
     /// The caller's source address (`IP:PORT`).
     #[prost(string, tag = "4")]
     pub caller_address: ::prost::alloc::string::String,
-    /// Name of the caller whose token was used. Empty if the session was opened without a token.
+    /// Name of the caller whose token or dedicated port was used. Empty if the session was opened without either.
     #[prost(string, tag = "5")]
     pub caller_name: ::prost::alloc::string::String,
     /// ID of the agent that handled the session, or the last agent tried. Empty if no agent was available.
@@ -5943,7 +5959,7 @@ pub struct WhoamiResponse {
 pub struct SignOutRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SignOutResponse {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Caller {
     /// Unique ID.
     #[prost(string, tag = "1")]
@@ -5964,6 +5980,28 @@ pub struct Caller {
     /// Name of the user who created the caller or last rotated its token.
     #[prost(string, tag = "6")]
     pub created_by: ::prost::alloc::string::String,
+    /// Whether the caller has its own port for each resource.
+    #[prost(bool, tag = "7")]
+    pub dedicated_port: bool,
+    /// The CIDR ranges that can connect to the caller's dedicated ports. Empty if there is no restriction.
+    #[prost(string, repeated, tag = "8")]
+    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The caller's dedicated ports. They grant access, so only users with the operator or admin role see them.
+    #[prost(message, repeated, tag = "9")]
+    pub dedicated_ports: ::prost::alloc::vec::Vec<DedicatedPort>,
+}
+/// A port that leads to one resource and belongs to one caller.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DedicatedPort {
+    /// The resource, as `GROUP/RESOURCE`.
+    #[prost(string, tag = "1")]
+    pub resource: ::prost::alloc::string::String,
+    /// Host name or IP address to connect to.
+    #[prost(string, tag = "2")]
+    pub host: ::prost::alloc::string::String,
+    /// Port to connect to. It is the same on every gateway.
+    #[prost(uint32, tag = "3")]
+    pub port: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CallerToken {
@@ -5993,8 +6031,9 @@ pub struct Endpoint {
     /// The protocol that the gateway speaks on this port. It is `http` for folder and command resources.
     #[prost(enumeration = "ResourceType", tag = "4")]
     pub protocol: i32,
-    /// `token` if connections must present a caller token. `none` if the port also accepts connections without one, in
-    /// which case deleting the caller does not block access.
+    /// How the endpoint is protected. With `token`, connections must present the caller's token. With `dedicated_port`,
+    /// the port exists only for this caller. With `source_network` and `none`, the port is shared and needs no token, so
+    /// deleting the caller does not block access.
     #[prost(enumeration = "Auth", tag = "5")]
     pub auth: i32,
     /// User name to log in with. The password is the caller's token. Empty for plain TCP.
@@ -6023,6 +6062,14 @@ pub struct CreateCallerRequest {
     /// Name or ID of the customer that owns the caller. Defaults to your own scope.
     #[prost(string, tag = "4")]
     pub customer: ::prost::alloc::string::String,
+    /// Give the caller its own port for each resource. The ports close when the caller expires or is deleted. Each entry
+    /// of `allow` must name one resource.
+    #[prost(bool, tag = "5")]
+    pub dedicated_port: bool,
+    /// Up to 64 IP addresses or CIDR ranges that can connect to the dedicated ports. Requires `dedicated_port`. By default,
+    /// any address that the resource allows can connect.
+    #[prost(string, repeated, tag = "6")]
+    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpdateCallerRequest {
@@ -12534,6 +12581,9 @@ pub mod callers_client {
         ///
         /// Creates a caller and returns its token, along with an endpoint for each resource it can access. The token appears
         /// only in this response and cannot be retrieved later.
+        ///
+        /// With `dedicated_port`, the caller also gets its own port for each resource, on every gateway. If too few ports are
+        /// free, the request fails with the reason `no_port_available` and nothing is created.
         pub async fn create(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateCallerRequest>,
@@ -12555,7 +12605,8 @@ pub mod callers_client {
         /// Update a caller
         ///
         /// Replaces the list of resources that a caller can access. The token does not change. If the caller loses access to
-        /// any resource, its open sessions are terminated.
+        /// any resource, its open sessions are terminated. A caller with dedicated ports keeps the ports of the resources that
+        /// remain, and gets a port for each new one.
         pub async fn update(
             &mut self,
             request: impl tonic::IntoRequest<super::UpdateCallerRequest>,
@@ -12576,7 +12627,8 @@ pub mod callers_client {
         }
         /// Rotate a caller's token
         ///
-        /// Issues a new token. The previous token is invalidated immediately, and its open sessions are terminated.
+        /// Issues a new token. The previous token is invalidated immediately, and its open sessions are terminated. Dedicated
+        /// ports are replaced too.
         pub async fn rotate(
             &mut self,
             request: impl tonic::IntoRequest<super::RotateCallerRequest>,
@@ -12597,7 +12649,8 @@ pub mod callers_client {
         }
         /// List callers
         ///
-        /// Returns the callers in your scope, including those that expired in the last 24 hours. Tokens are never included.
+        /// Returns the callers in your scope, including those that expired in the last 24 hours. A caller with dedicated ports
+        /// is removed about a minute after it expires. Tokens are never included.
         pub async fn list(
             &mut self,
             request: impl tonic::IntoRequest<super::ListCallersRequest>,
@@ -12642,7 +12695,7 @@ pub mod callers_client {
         }
         /// Delete a caller
         ///
-        /// Deletes a caller, invalidates its token and terminates its open sessions.
+        /// Deletes a caller, invalidates its token, closes its dedicated ports and terminates its open sessions.
         pub async fn delete(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteCallerRequest>,
@@ -12683,6 +12736,9 @@ pub mod callers_server {
         ///
         /// Creates a caller and returns its token, along with an endpoint for each resource it can access. The token appears
         /// only in this response and cannot be retrieved later.
+        ///
+        /// With `dedicated_port`, the caller also gets its own port for each resource, on every gateway. If too few ports are
+        /// free, the request fails with the reason `no_port_available` and nothing is created.
         async fn create(
             &self,
             request: tonic::Request<super::CreateCallerRequest>,
@@ -12690,21 +12746,24 @@ pub mod callers_server {
         /// Update a caller
         ///
         /// Replaces the list of resources that a caller can access. The token does not change. If the caller loses access to
-        /// any resource, its open sessions are terminated.
+        /// any resource, its open sessions are terminated. A caller with dedicated ports keeps the ports of the resources that
+        /// remain, and gets a port for each new one.
         async fn update(
             &self,
             request: tonic::Request<super::UpdateCallerRequest>,
         ) -> std::result::Result<tonic::Response<super::Caller>, tonic::Status>;
         /// Rotate a caller's token
         ///
-        /// Issues a new token. The previous token is invalidated immediately, and its open sessions are terminated.
+        /// Issues a new token. The previous token is invalidated immediately, and its open sessions are terminated. Dedicated
+        /// ports are replaced too.
         async fn rotate(
             &self,
             request: tonic::Request<super::RotateCallerRequest>,
         ) -> std::result::Result<tonic::Response<super::CallerToken>, tonic::Status>;
         /// List callers
         ///
-        /// Returns the callers in your scope, including those that expired in the last 24 hours. Tokens are never included.
+        /// Returns the callers in your scope, including those that expired in the last 24 hours. A caller with dedicated ports
+        /// is removed about a minute after it expires. Tokens are never included.
         async fn list(
             &self,
             request: tonic::Request<super::ListCallersRequest>,
@@ -12721,7 +12780,7 @@ pub mod callers_server {
         ) -> std::result::Result<tonic::Response<super::Caller>, tonic::Status>;
         /// Delete a caller
         ///
-        /// Deletes a caller, invalidates its token and terminates its open sessions.
+        /// Deletes a caller, invalidates its token, closes its dedicated ports and terminates its open sessions.
         async fn delete(
             &self,
             request: tonic::Request<super::DeleteCallerRequest>,

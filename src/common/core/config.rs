@@ -41,8 +41,7 @@ pub use login::{LoginConfig, SecretRef, TargetTls};
 pub use login_protocol::{DatabaseUse, LoginProtocol, Protocol, ProtocolInfo};
 pub use oauth::{OAuthConfig, TokenUrl, TokenUrlError};
 pub use resource_kind::{LocalService, LoginTarget, ResourceKind, ResourceType};
-pub(crate) use source_acl::parse_network;
-pub use source_acl::{SourceAcl, SourceAclError};
+pub use source_acl::{SourceAcl, SourceAclError, parse_network};
 use spec::{ResourceSpec, SpecError};
 
 /// Maximum number of resources in a group. The whole state must fit in one snapshot.
@@ -250,7 +249,13 @@ impl Resource {
         matches!(self.callers, SourceAcl::Networks(_)) && self.callers.allows(from) && !self.requires_token()
     }
 
-    /// Whether the resource's port refuses all connections.
+    /// Whether a port on `listen` would expose the resource to the network without protection, although nobody
+    /// has chosen that. Such a port stays closed.
+    pub fn needs_access_choice(&self, listen: IpAddr) -> bool {
+        self.callers.is_auto() && !self.requires_token() && !listen.to_canonical().is_loopback()
+    }
+
+    /// Whether the resource's port refuses all connections, whatever its address.
     pub fn is_port_closed(&self) -> bool {
         self.callers == SourceAcl::Token && self.protocol().is_none()
     }

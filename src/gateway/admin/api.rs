@@ -10,6 +10,7 @@ use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry};
 
 use crate::{audit::AuditRecorder, auth::Actor, context::AdminContext};
 
+pub(crate) mod access_choice;
 pub(crate) mod group_agent_status;
 pub(crate) mod listen_ports;
 mod lookup;

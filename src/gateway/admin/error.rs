@@ -12,7 +12,10 @@ use warren_core::{
     metadata::MetadataError,
 };
 use warren_net::sampled;
-use warren_proxy::{client_info::REASON_HEADER, ingress::IngressError};
+use warren_proxy::{
+    client_info::REASON_HEADER,
+    ingress::{IngressError, LeaseError},
+};
 use warren_store::StoreError;
 
 /// Maximum length of an error message, in bytes. It is sent in a header, where percent-encoding can triple
@@ -192,6 +195,7 @@ impl From<IngressError> for Problem {
             IngressError::InvalidAddress { .. } => Code::InvalidArgument,
             IngressError::InUse { .. }
             | IngressError::UsedByResource { .. }
+            | IngressError::InDedicatedRange { .. }
             | IngressError::AlreadyListening { .. } => Code::AlreadyExists,
             IngressError::NoFreePort { .. } | IngressError::QuotaExceeded { .. } => Code::ResourceExhausted,
             IngressError::Bind { .. } | IngressError::NotLocal { .. } | IngressError::Quarantined { .. } => {
@@ -203,6 +207,20 @@ impl From<IngressError> for Problem {
             return Self::invalid_field("listen", &error).with_reason(error.reason());
         }
         Self::new(code, error.reason(), error_chain(&error))
+    }
+}
+
+impl From<LeaseError> for Problem {
+    fn from(error: LeaseError) -> Self {
+        let (code, reason) = match error {
+            LeaseError::Store(error) => return error.into(),
+            LeaseError::Exhausted { .. } | LeaseError::QuotaExceeded { .. } => {
+                (Code::ResourceExhausted, "no_port_available")
+            }
+            LeaseError::Contended | LeaseError::CallerChanged => (Code::Aborted, "revision_conflict"),
+            LeaseError::Bind(_) => (Code::Unavailable, "listen_failed"),
+        };
+        Self::new(code, reason, error_chain(&error))
     }
 }
 

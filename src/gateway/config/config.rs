@@ -165,6 +165,14 @@ pub struct IngressConfig {
     pub allowed_ports: Vec<PortRange>,
     #[serde(serialize_with = "config_dump::duration")]
     pub dead_peer_timeout: Duration,
+    /// The ports that callers get for themselves. Resources cannot listen on them.
+    pub dedicated_ports: PortRange,
+    /// The host that endpoints with a dedicated port name, if not the usual one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dedicated_host: Option<Alias>,
+    /// How long a released dedicated port is withheld from other resources.
+    #[serde(serialize_with = "config_dump::duration")]
+    pub dedicated_port_quarantine: Duration,
 }
 
 impl IngressConfig {
@@ -182,7 +190,7 @@ impl IngressConfig {
     /// because it selects a free port from `ports`.
     pub fn permits_listen_port(&self, port: u16) -> bool {
         let mut ranges = self.allowed_ports.iter().chain([&self.ports]);
-        port == 0 || ranges.any(|range| (range.low..=range.high).contains(&port))
+        port == 0 || ranges.any(|range| range.contains(port))
     }
 }
 
@@ -273,6 +281,8 @@ pub struct GatewayOverrides {
     pub store_password: Option<String>,
     pub ingress_host: Option<String>,
     pub ingress_ports: Option<String>,
+    pub dedicated_ports: Option<String>,
+    pub dedicated_host: Option<String>,
     pub operator_key_file: Option<PathBuf>,
     /// The operator key. It has no flag, and can only be set with an environment variable.
     pub operator_key: Option<String>,
@@ -368,6 +378,10 @@ impl Default for GatewayConfig {
                 allowed_addresses: Vec::new(),
                 allowed_ports: Vec::new(),
                 dead_peer_timeout: warren_net::keepalive::DEFAULT_DEAD_PEER_TIMEOUT,
+                // Ends below Linux's ephemeral ports.
+                dedicated_ports: PortRange { low: 30_000, high: 32_767 },
+                dedicated_host: None,
+                dedicated_port_quarantine: Duration::from_secs(600),
             },
             certificate_lifetime: Duration::from_secs(7 * 86_400),
             certificate_grace_period: Duration::from_secs(90 * 86_400),

@@ -36,6 +36,7 @@ use crate::{
     client_info::ClientInfo,
     dispatch::Dispatcher,
     error_response::rejection_response,
+    port_access::PortAccess,
     registry::Registry,
     sessions::{ResourceKey, SessionMeters},
     tcp_check::{TCP_CHECK_WINDOW, is_tcp_check},
@@ -58,7 +59,7 @@ mod token_auth;
 use cli_tunnels::CallerTunnels;
 use error::CallerError;
 use http::HttpFrontend;
-use logins::LoginServer;
+use logins::{LoginRoute, LoginServer};
 use principal::Principal;
 use rejections::RejectionReporter;
 use resolve::ResourceResolver;
@@ -206,8 +207,7 @@ impl Callers {
             protocol,
             client,
             remote_addr,
-            None,
-            None,
+            LoginRoute::default(),
             ticket,
         ));
     }
@@ -218,16 +218,18 @@ impl Callers {
         socket: TcpStream,
         remote_addr: SocketAddr,
         key: ResourceKey,
+        port: PortAccess,
         ticket: Ticket,
     ) {
         let tasks = &self.services.tasks;
         match self.services.dispatcher.protocol(&key) {
             Some(Protocol::Login(protocol)) => {
                 let (logins, client) = (self.logins.clone(), ClientConnection::Tcp(socket));
-                tasks.spawn(logins.serve(protocol, client, remote_addr, Some(key), None, ticket));
+                let route = LoginRoute { resource: Some(key), server_name: None, port };
+                tasks.spawn(logins.serve(protocol, client, remote_addr, route, ticket));
             }
             Some(Protocol::Http) => {
-                tasks.spawn(self.http.clone().serve_port(socket, remote_addr, key, ticket));
+                tasks.spawn(self.http.clone().serve_port(socket, remote_addr, key, port, ticket));
             }
             // The resource has just been changed or deleted.
             None => {}

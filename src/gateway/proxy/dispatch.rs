@@ -24,7 +24,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::{net::TcpStream, sync::watch};
+use tokio::{net::TcpStream, sync::watch, time::sleep};
 use tokio_util::{
     sync::CancellationToken,
     task::{TaskTracker, task_tracker::TaskTrackerToken},
@@ -49,6 +49,7 @@ use warren_tunnel::{
 use crate::{
     metrics,
     peering::PeerGateways,
+    port_access::PortAccess,
     registry::{AgentLease, ChosenAgent, Registry, RouteRequest},
     sessions::{
         ResourceKey, SessionAttempt, SessionFailure, SessionLog, SessionMeters, SessionOutcome,
@@ -84,6 +85,10 @@ pub(crate) use reuse::ReusableSession;
 use select::SelectedRoute;
 
 pub(crate) const SOURCE_DENIED_DETAIL: &str = "the source address is not in this resource's allowed networks";
+const PORT_CLOSED_DETAIL: &str = "the caller's dedicated port has closed";
+/// How long a session outlives its dedicated port. Clients release the port right after they disconnect, when
+/// their last bytes and their close may still be on the way to the target.
+const PORT_CLOSE_GRACE: Duration = Duration::from_millis(250);
 static NO_PREFACE: Bytes = Bytes::new();
 /// Maximum number of retries after the first attempt.
 const MAX_RETRIES: usize = 2;
@@ -157,6 +162,13 @@ struct DispatchError {
     detail: String,
 }
 
+/// A raw TCP connection to a resource's port or to a dedicated port.
+struct TcpCaller {
+    socket: TcpStream,
+    from: SocketAddr,
+    port: PortAccess,
+}
+
 /// A session that has reached its target.
 struct OpenedSession {
     session: SessionStream,
@@ -200,6 +212,8 @@ struct SessionOpenOptions<'a> {
     /// Data for the agent that precedes the caller's bytes, such as login parameters. May be empty. It never
     /// reaches a target, so it can always be replayed.
     preface: &'a Bytes,
+    /// The port on which a raw TCP caller arrived.
+    port: Option<&'a PortAccess>,
 }
 
 impl DispatchError {
@@ -246,13 +260,17 @@ impl Dispatcher {
         from: SocketAddr,
         key: ResourceKey,
         meters: Arc<SessionMeters>,
+        port: PortAccess,
     ) {
-        if !self.allows_source(&key, from.ip()) {
+        if !self.allows_source(&key, &port, from.ip()) {
             return self.reset_denied_caller(caller, from, &key, &meters);
         }
         let inner = self.inner.clone();
         let opening = inner.opening.token();
         let recorder = inner.sessions.begin(&key, &meters, from, rand::random());
+        if let Some(lease) = port.lease() {
+            recorder.set_caller_name(lease.caller.clone());
+        }
         let permit = match inner.limiter.try_acquire(key.group, from.ip()) {
             Ok(permit) => permit,
             Err(error) => {
@@ -261,7 +279,9 @@ impl Dispatcher {
             }
         };
         self.inner.tasks.spawn(async move {
-            inner.serve_tcp_caller(caller, from, recorder, key, meters, opening).await;
+            inner
+                .serve_tcp_caller(TcpCaller { socket: caller, from, port }, recorder, key, meters, opening)
+                .await;
             drop(permit);
         });
     }
@@ -277,6 +297,10 @@ impl Dispatcher {
         let recorder = self.inner.sessions.begin(key, meters, from, rand::random());
         let error = DispatchError::new(SessionFailure::CallerDenied, SOURCE_DENIED_DETAIL);
         DispatcherInner::reset_caller(caller, recorder, error);
+    }
+
+    pub(crate) fn group_meters(&self, group: GroupId) -> Arc<SessionMeters> {
+        self.inner.group_meters(group)
     }
 
     /// Returns the log of open and past sessions.
@@ -328,9 +352,9 @@ impl Dispatcher {
         Some((group.view()?.resources.get(&key.resource)?.revision, changes))
     }
 
-    /// Returns whether the resource's allowed networks include this source address.
-    pub(crate) fn allows_source(&self, key: &ResourceKey, from: IpAddr) -> bool {
-        self.inner.allows_source(key, from)
+    /// Returns whether this source address may reach the resource through `port`.
+    pub(crate) fn allows_source(&self, key: &ResourceKey, port: &PortAccess, from: IpAddr) -> bool {
+        self.inner.allows_source(key, port, from)
     }
 
     /// Returns how long callers wait for an agent.
@@ -363,12 +387,12 @@ impl DispatcherInner {
         })
     }
 
-    /// Returns whether the resource's allowed networks include this source address. Returns `true` for an
-    /// unknown resource, which is rejected later, during routing.
-    fn allows_source(&self, key: &ResourceKey, from: IpAddr) -> bool {
+    /// Returns whether this source address may reach the resource through `port`. An unknown resource is
+    /// rejected later, during routing.
+    fn allows_source(&self, key: &ResourceKey, port: &PortAccess, from: IpAddr) -> bool {
         let view = self.registry.get_or_create_group(key.group).view();
         let known = view.as_ref().and_then(|view| view.resources.get(&key.resource));
-        known.is_none_or(|known| known.resource.port_allows(from))
+        port.allows(known.map(|known| &known.resource), from)
     }
 
     fn default_options<'a>(&self, preface: &'a Bytes) -> SessionOpenOptions<'a> {
@@ -381,21 +405,21 @@ impl DispatcherInner {
             is_idempotent: false,
             takes_resource_slot: true,
             only_agent: None,
+            port: None,
             preface,
         }
     }
 
     async fn serve_tcp_caller(
         self: Arc<Self>,
-        caller: TcpStream,
-        from: SocketAddr,
+        TcpCaller { socket: caller, from, port }: TcpCaller,
         recorder: SessionRecorder,
         key: ResourceKey,
         meters: Arc<SessionMeters>,
         opening: TaskTrackerToken,
     ) {
         let started = Instant::now();
-        let options = self.default_options(&NO_PREFACE);
+        let options = SessionOpenOptions { port: Some(&port), ..self.default_options(&NO_PREFACE) };
         let mut is_check = false;
         let watch_caller = async {
             match is_tcp_check(&caller).await {
@@ -406,8 +430,9 @@ impl DispatcherInner {
         };
         // Box the large open future, so that an established session does not hold on to its memory.
         let opened = tokio::select! {
-            // The first branch must see the caller's data before the second one consumes it.
+            // `watch_caller` must see the caller's data before the open consumes it.
             biased;
+            () = port.ended() => Err(DispatchError::new(SessionFailure::CallerDenied, PORT_CLOSED_DETAIL)),
             reset = Box::pin(watch_caller) => Err(DispatchError::new(reset.failure(), reset.describe(""))),
             opened = Box::pin(self.open_with_retries(EarlyDataSource::Socket(&caller), &recorder, &key, from, options)) => opened,
             () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
@@ -416,7 +441,7 @@ impl DispatcherInner {
         match opened {
             Ok(opened) => {
                 meters.record_open_duration(started.elapsed());
-                Self::splice_tcp_caller(caller, opened, recorder, &key, &meters).await;
+                Self::splice_tcp_caller(caller, opened, recorder, &key, &meters, &port).await;
             }
             Err(mut error) => {
                 if is_check {
@@ -433,8 +458,20 @@ impl DispatcherInner {
         recorder: SessionRecorder,
         key: &ResourceKey,
         meters: &SessionMeters,
+        port: &PortAccess,
     ) {
-        let report = splice(opened.session, caller, ResetReason::CallerDisconnected).await;
+        let revoked = async {
+            port.ended().await;
+            sleep(PORT_CLOSE_GRACE).await;
+        };
+        let report = tokio::select! {
+            report = splice(opened.session, caller, ResetReason::CallerDisconnected) => report,
+            // Dropping the splice resets both sides.
+            () = revoked => {
+                recorder.end(SessionOutcome::Reset(ResetReason::Revoked), PORT_CLOSED_DETAIL.to_owned());
+                return;
+            }
+        };
         let (outcome, detail) = session_outcome_of_splice(report.end);
         debug!(
             session = recorder.id(),
@@ -489,7 +526,7 @@ impl DispatcherInner {
                 caller: sticky,
                 only: options.only_agent,
             };
-            let forwarder = self.forwarder(recorder, key, from, until, options.preface);
+            let forwarder = self.forwarder(recorder, key, from, until, options);
             let route = match tried.is_empty() {
                 true => self.select_route(&group, routing, options, &forwarder).await?,
                 false => match Self::select_agent(&group, routing) {
@@ -525,7 +562,7 @@ impl DispatcherInner {
                     }
                 };
             // The resource may have been unknown when the caller connected, and appeared while it waited.
-            if matches!(caller, EarlyDataSource::Socket(_)) && !self.allows_source(key, from.ip()) {
+            if options.port.is_some_and(|port| !self.allows_source(key, port, from.ip())) {
                 return Err(DispatchError::new(SessionFailure::CallerDenied, SOURCE_DENIED_DETAIL));
             }
             let agent = lease.tunnel.agent;

@@ -41,6 +41,7 @@ use crate::{
     callers::Callers,
     client_address::{TRUSTED_SILENCE, UNTRUSTED_SILENCE, read_client_address},
     dispatch::Dispatcher,
+    port_access::PortAccess,
     registry::{PortErrors, Registry},
     sessions::{ResourceKey, SessionMeters},
 };
@@ -48,6 +49,8 @@ use crate::{
 pub(crate) mod accept;
 mod availability;
 pub mod bind;
+mod dedicated;
+mod local_changes;
 mod port_allocator;
 mod reconcile;
 mod relocate;
@@ -56,6 +59,7 @@ mod store_sync;
 #[cfg(test)]
 mod tests;
 
+pub use dedicated::LeaseError;
 use port_allocator::{PortAllocator, PortQuota};
 pub use relocate::ListenerMove;
 pub use reservation::Reservation;
@@ -72,6 +76,10 @@ pub enum IngressError {
          port 0 to pick a free port"
     )]
     UsedByResource { address: SocketAddr, resource: Name },
+    #[error(
+        "port {port} is in the range {range}, which is reserved for dedicated ports; choose another port"
+    )]
+    InDedicatedRange { port: u16, range: PortRange },
     #[error("{ip} is not a local address on the gateway host")]
     NotLocal { ip: IpAddr },
     #[error("resource `{resource}` is already listening on {address}")]
@@ -115,7 +123,9 @@ impl IngressError {
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::InvalidAddress { .. } => "bad_address",
-            Self::InUse { .. } | Self::UsedByResource { .. } => "address_in_use",
+            Self::InUse { .. } | Self::UsedByResource { .. } | Self::InDedicatedRange { .. } => {
+                "address_in_use"
+            }
             Self::AlreadyListening { .. } => "listening",
             Self::Quarantined { .. } => "address_quarantined",
             Self::NoFreePort { .. } | Self::QuotaExceeded { .. } => "no_port_available",
@@ -137,12 +147,14 @@ struct IngressInner {
     listeners: Mutex<BTreeMap<ResourceKey, ResourceListener>>,
     /// Listeners that were removed while agents may still report their resource, and when.
     being_removed: Mutex<BTreeMap<ResourceKey, Instant>>,
+    local_changes: local_changes::LocalChanges,
     /// Why each resource's port could not be bound at the last attempt.
     port_errors: Mutex<BTreeMap<ResourceKey, String>>,
     host: IpAddr,
     range: PortRange,
     dead_peer_timeout: Duration,
     ports: Mutex<PortAllocator>,
+    dedicated: dedicated::DedicatedPorts,
     store: Store,
     registry: Registry,
     dispatcher: Dispatcher,
@@ -191,11 +203,13 @@ impl Ingress {
         let inner = IngressInner {
             listeners,
             being_removed,
+            local_changes: local_changes::LocalChanges::default(),
             port_errors: Mutex::default(),
             host,
             range,
             dead_peer_timeout,
             ports: Mutex::new(PortAllocator::new(range)),
+            dedicated: dedicated::DedicatedPorts::new(config),
             store,
             registry,
             dispatcher,
@@ -296,9 +310,10 @@ impl Ingress {
     ///
     /// Fails if the store cannot be read.
     pub async fn sync_from_store(&self) -> Result<bool, StoreError> {
+        let read_started = Instant::now();
         let stored = self.inner.store.listeners().list().await?;
         self.inner.registry.set_all_listeners(&stored);
-        Ok(self.inner.apply_stored_listeners(stored))
+        Ok(self.inner.apply_stored_listeners(stored, read_started))
     }
 
     /// Assigns ports to new resources, closes those of deleted ones, and pauses listeners whose target is
@@ -332,6 +347,7 @@ impl IngressInner {
         let ResourceKey { group, resource } = key.clone();
         let address = listener.local_addr().ok().map(tracing::field::display);
         info!(%group, %resource, address, "resource listener started");
+        let listen = listener.local_addr().map_or(IpAddr::from([0; 4]), |address| address.ip());
         let inner = self.clone();
         self.tasks.spawn(async move {
             let mut meters = SessionMeters::for_group(inner.registry.group_label(group));
@@ -340,7 +356,7 @@ impl IngressInner {
                 if label != meters.label {
                     meters = SessionMeters::for_group(label);
                 }
-                inner.accept_caller(socket, from, key.clone(), meters.clone());
+                inner.accept_caller(socket, from, key.clone(), meters.clone(), PortAccess::SharedOn(listen));
             };
             let pool = inner.logins.get().map(Callers::unauthenticated_pool);
             let on_listen = |error: Option<String>| inner.set_port_error(&key, error);
@@ -356,16 +372,17 @@ impl IngressInner {
         from: SocketAddr,
         key: ResourceKey,
         meters: Arc<SessionMeters>,
+        port: PortAccess,
     ) {
         let Some(callers) = self.logins.get().filter(|callers| !callers.trusted_proxies().is_empty()) else {
-            return self.dispatch_caller(socket, from, key, meters);
+            return self.dispatch_caller(socket, from, key, meters, port);
         };
         let (inner, callers, ticket) = (self.clone(), callers.clone(), callers.admit_unauthenticated(from));
         self.tasks.spawn(async move {
             let trusted = callers.trusted_proxies();
             let silence = if trusted.contains(from.ip()) { TRUSTED_SILENCE } else { UNTRUSTED_SILENCE };
             if let Some(client) = read_client_address(&mut socket, from, trusted, silence, ticket).await {
-                inner.dispatch_caller(socket, client, key, meters);
+                inner.dispatch_caller(socket, client, key, meters, port);
             }
         });
     }
@@ -376,21 +393,22 @@ impl IngressInner {
         from: SocketAddr,
         key: ResourceKey,
         meters: Arc<SessionMeters>,
+        port: PortAccess,
     ) {
         if let Some(callers) = self.logins.get() {
             let protocol = self.dispatcher.protocol(&key);
             // Each request from an HTTP proxy names its own client, and is checked by itself.
             let is_http_proxy =
                 matches!(protocol, Some(Protocol::Http)) && callers.trusted_proxies().contains(from.ip());
-            if !is_http_proxy && !self.dispatcher.allows_source(&key, from.ip()) {
+            if !is_http_proxy && !self.dispatcher.allows_source(&key, &port, from.ip()) {
                 return callers.deny_source(socket, from, key, meters);
             }
             if protocol.is_some() {
                 let ticket = callers.admit_unauthenticated(from);
-                return callers.serve_resource_port(socket, from, key, ticket);
+                return callers.serve_resource_port(socket, from, key, port, ticket);
             }
         }
-        self.dispatcher.spawn_tcp_session(socket, from, key, meters);
+        self.dispatcher.spawn_tcp_session(socket, from, key, meters, port);
     }
 
     /// Records why a resource's port is not listening, or that it is listening again.
@@ -419,12 +437,14 @@ impl IngressInner {
     }
 
     async fn close(&self, key: &ResourceKey) {
+        let _change = self.local_changes.begin(key);
         let entry = self.listeners.lock().remove(key);
         self.stop_and_delete_listener(key, entry).await;
     }
 
     /// Like [`Self::close`], but does nothing while the listener is reserved.
     async fn close_unless_reserved(&self, key: &ResourceKey) {
+        let _change = self.local_changes.begin(key);
         let entry = match self.listeners.lock().entry(key.clone()) {
             btree_map::Entry::Occupied(entry) if !entry.get().reserved => Some(entry.remove()),
             _ => None,

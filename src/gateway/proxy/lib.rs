@@ -29,6 +29,7 @@ pub mod metrics;
 pub mod peer_listener;
 pub mod peer_relay;
 pub mod peering;
+mod port_access;
 pub mod registry;
 pub mod replacement;
 pub mod sessions;

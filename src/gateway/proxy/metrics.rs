@@ -64,6 +64,10 @@ pub const IDENTITY_EVENTS_TOTAL: &str = "warren_gateway_identity_events_total";
 pub const CLONED_AGENTS: &str = "warren_gateway_cloned_agents";
 /// Resource listeners that are refusing connections.
 pub const UNAVAILABLE_LISTENERS: &str = "warren_gateway_unavailable_listeners";
+/// Dedicated ports, by state.
+pub const DEDICATED_PORTS: &str = "warren_gateway_dedicated_ports";
+/// Leases of dedicated ports, and failures to provide them.
+pub const DEDICATED_PORT_EVENTS_TOTAL: &str = "warren_gateway_dedicated_port_events_total";
 /// The group's config revision.
 pub const CONFIG_REVISION: &str = "warren_gateway_config_revision";
 /// Configs that were restored from a checkpoint.
@@ -88,6 +92,18 @@ pub const CATALOG: &[MetricInfo] = &[
         Counter,
         &["operation"],
         "Number of failed attempts to save a config checkpoint in the store, confirm a change with it, send it to an agent or restore from it (save, confirm, send or restore).",
+    ),
+    metric(
+        DEDICATED_PORTS,
+        Gauge,
+        &["state"],
+        "Number of ports in the dedicated range (leased, quarantined or free), and of valid leases whose port this gateway is not listening on (unavailable).",
+    ),
+    metric(
+        DEDICATED_PORT_EVENTS_TOTAL,
+        Counter,
+        &["event"],
+        "Number of dedicated ports that this gateway has assigned (leased), and of failures (exhausted, conflict, bind_failed, peer_unconfirmed or store_failed).",
     ),
     metric(
         UNAVAILABLE_LISTENERS,
@@ -388,6 +404,35 @@ pub(crate) fn count_forwarded_session(result: &'static str) {
 
 pub(crate) fn set_unavailable_listeners(count: u32) {
     gauge!(UNAVAILABLE_LISTENERS).set(f64::from(count));
+}
+
+/// A label of [`DEDICATED_PORT_EVENTS_TOTAL`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum DedicatedPortEvent {
+    Leased,
+    /// A request was rejected because no port was available.
+    Exhausted,
+    /// A peer gateway claimed the chosen port first.
+    Conflict,
+    BindFailed,
+    PeerUnconfirmed,
+    StoreFailed,
+}
+
+pub(crate) fn count_dedicated_port_event(event: DedicatedPortEvent) {
+    let event = match event {
+        DedicatedPortEvent::Leased => "leased",
+        DedicatedPortEvent::Exhausted => "exhausted",
+        DedicatedPortEvent::Conflict => "conflict",
+        DedicatedPortEvent::BindFailed => "bind_failed",
+        DedicatedPortEvent::PeerUnconfirmed => "peer_unconfirmed",
+        DedicatedPortEvent::StoreFailed => "store_failed",
+    };
+    counter!(DEDICATED_PORT_EVENTS_TOTAL, "event" => event).increment(1);
+}
+
+pub(crate) fn set_dedicated_ports(state: &'static str, count: usize) {
+    gauge!(DEDICATED_PORTS, "state" => state).set(count as f64);
 }
 
 pub(crate) fn set_connected_peers(count: usize) {

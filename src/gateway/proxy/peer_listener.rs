@@ -36,7 +36,7 @@ use crate::{
     error_response::text_response,
     metrics::{RejectionReason, count_rejection},
     peer_relay::PeerRelay,
-    peering::{PeerGateways, forwarded_api, parse_forwarded_name},
+    peering::{PeerGateways, forwarded_api, parse_forwarded_name, port_sync::PORT_SYNC},
     registry::Registry,
     sessions::ResourceKey,
     tunnel_handshake_drain,
@@ -274,6 +274,9 @@ impl PeerListenerInner {
             SessionKind::Echo => drop(self.tasks.spawn(async move { serve_echo(incoming.accept()).await })),
             SessionKind::Control if incoming.request().name == CANCEL_LOOKUP => {
                 self.tasks.spawn(self.dispatcher.clone().serve_cancel_lookup(incoming));
+            }
+            SessionKind::Control if incoming.request().name == PORT_SYNC => {
+                self.tasks.spawn(self.dispatcher.peers().clone().serve_port_sync(incoming));
             }
             SessionKind::Control => {
                 drop(self.tasks.spawn(forwarded_api::serve_request(incoming, api.clone())))

@@ -26,12 +26,13 @@ use warren_core::id::{AgentId, GatewayId, GroupId, Name};
 use warren_net::keyed_limiter::KeyedLimiter;
 use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
 
-use crate::metrics;
+use crate::{metrics, port_access::PORT_SEPARATOR};
 
 mod dialer;
 mod forward_throttle;
 pub mod forwarded_api;
 pub(crate) mod forwarded_tunnel;
+pub(crate) mod port_sync;
 
 pub use dialer::PeerConnector;
 use forward_throttle::ForwardThrottle;
@@ -69,6 +70,7 @@ struct PeerGatewaysInner {
     enabled: AtomicBool,
     /// Limits concurrent API requests that fan out to all peers.
     fanout: FanoutLimit,
+    port_sync: port_sync::PortSync,
 }
 
 /// Maximum number of concurrent fan-out requests. Each may fetch a long list from every peer.
@@ -232,8 +234,9 @@ pub(crate) fn format_resource_path(group: GroupId, resource: &Name) -> String {
 /// Follows the resource path in a forwarded request, if the request names the agent that must serve it.
 pub(crate) const AGENT_SEPARATOR: char = '@';
 
-/// Parses the name in a forwarded request: a resource path, optionally followed by an agent.
+/// Parses the name in a forwarded request: a resource path, optionally followed by an agent and a kind of port.
 pub(crate) fn parse_forwarded_name(text: &str) -> Option<(GroupId, Name, Option<AgentId>)> {
+    let text = text.split(PORT_SEPARATOR).next()?;
     let (path, agent) = match text.split_once(AGENT_SEPARATOR) {
         Some((path, agent)) => (path, Some(agent.parse().ok()?)),
         None => (text, None),

@@ -248,6 +248,12 @@ impl Registry {
         customer_groups.map(|other| other.id).chain([group]).collect()
     }
 
+    /// Returns the ID of the group's customer, or of the group if it has none.
+    pub(crate) fn tenant_id(&self, group: GroupId) -> String {
+        let customer = self.get_group(group).and_then(|group| group.customer());
+        customer.map_or_else(|| group.to_string(), |customer| customer.to_string())
+    }
+
     pub(crate) fn group_label(&self, group: GroupId) -> Arc<str> {
         self.get_or_create_group(group).label()
     }

@@ -246,6 +246,7 @@ mod tests {
             token_hash: [number; 32],
             scram_verifier: None,
             creator: None,
+            dedicated_port: None,
             expires_s,
         };
         lookup.0.store.callers().create(&caller).await.unwrap();

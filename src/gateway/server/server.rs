@@ -212,6 +212,7 @@ impl Gateway {
         // Load the current state from the store before accepting any connection.
         let mut store_sync = components.build_store_sync();
         with_cached_reads(Box::pin(store_sync.sync_once())).await?;
+        components.ingress.load_dedicated_ports().await;
         if store.is_shared() {
             match store.gateways().heartbeat(&components.record).await {
                 // The heartbeat task registers the gateway when the store recovers.
@@ -268,6 +269,7 @@ impl Gateway {
             tokio::spawn(background::watch_ca(components.clone())),
             tokio::spawn(background::watch_caller_certificate(components.caller_certificate.clone())),
             tokio::spawn(store_sync.run()),
+            tokio::spawn(components.ingress.clone().run_dedicated_ports()),
             tokio::spawn(
                 AgentMonitor::new(registry.clone(), store.clone(), info.id, config.ephemeral_timeout).run(),
             ),
@@ -330,7 +332,14 @@ fn certificate_aliases(config: &GatewayConfig) -> Vec<Alias> {
     let addresses = config.ingress.allowed_addresses.iter().chain([&config.ingress.host]);
     let addresses = addresses.filter_map(|address| address.to_string().parse().ok());
     let wildcard = config.domain.iter().filter_map(|domain| format!("*.{domain}").parse().ok());
-    config.aliases.iter().cloned().chain(addresses).chain(wildcard).collect()
+    config
+        .aliases
+        .iter()
+        .chain(&config.ingress.dedicated_host)
+        .cloned()
+        .chain(addresses)
+        .chain(wildcard)
+        .collect()
 }
 
 fn is_valid_for_name(certificate: &CallerCertificate, name: &str) -> bool {

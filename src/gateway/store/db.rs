@@ -379,6 +379,11 @@ impl Transaction {
         self.finish("ROLLBACK").await
     }
 
+    /// See [`Database::unix_time_sql`].
+    pub(crate) const fn unix_time_sql(&self) -> &'static str {
+        self.database.unix_time_sql()
+    }
+
     pub(crate) const fn guard(&mut self) -> &mut ConnectionGuard {
         &mut self.guard
     }

@@ -80,7 +80,7 @@ const fn auto_increment_table(
     TableSchema { name, order: "number", columns, has_sequence: true }
 }
 
-static TABLES: [TableSchema; 19] = [
+static TABLES: [TableSchema; 20] = [
     table("settings", "key", &[("key", Text), ("value", Text)]),
     table(
         "customers",
@@ -246,8 +246,22 @@ static TABLES: [TableSchema; 19] = [
             ("token_hash", Bytes),
             ("expires_s", Number),
             ("scram_verifier", Text),
+            ("dedicated_port", Text),
             ("creator_id", Text),
             ("creator_name", Text),
+        ],
+    ),
+    table(
+        "dedicated_ports",
+        "port",
+        &[
+            ("port", Number),
+            ("group_id", Text),
+            ("resource", Text),
+            ("tenant", Text),
+            ("caller", Text),
+            ("released_s", Number),
+            ("version", Number),
         ],
     ),
     table(

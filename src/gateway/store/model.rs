@@ -14,6 +14,7 @@ use warren_core::{
 
 mod audit_entry;
 mod caller;
+mod dedicated_port;
 mod idempotency;
 mod lifecycle_event;
 mod scope;
@@ -22,6 +23,7 @@ mod webhook;
 
 pub use audit_entry::{AuditFilter, AuditRecord};
 pub use caller::{CallerRecord, ResourceGrant};
+pub use dedicated_port::{DedicatedPort, PortChanges, PortHolder, PortRecord, PortSaveOutcome};
 pub use idempotency::{IdempotencyState, IdempotentRequest};
 pub use lifecycle_event::{
     EventFilter, EventId, EventIdError, EventRecord, EventSubject, GroupSubjects, LifecycleChange,

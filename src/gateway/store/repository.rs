@@ -32,6 +32,8 @@ pub mod users;
 pub mod webhook_deliveries;
 pub mod webhooks;
 
+pub use callers::dedicated_ports;
+
 impl Store {
     /// Key-value settings that all gateways share, such as the sealed CA and signing keys.
     pub fn settings(&self) -> settings::SettingRepository<'_> {
@@ -96,6 +98,11 @@ impl Store {
     /// Callers and their access grants.
     pub fn callers(&self) -> callers::CallerRepository<'_> {
         callers::CallerRepository { db: &self.database }
+    }
+
+    /// The ports that belong to individual callers.
+    pub fn dedicated_ports(&self) -> dedicated_ports::DedicatedPortRepository<'_> {
+        dedicated_ports::DedicatedPortRepository { db: &self.database }
     }
 
     /// Detects changes to the data that gateways cache: revocations, groups, snapshots, listeners, settings

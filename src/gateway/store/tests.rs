@@ -15,6 +15,7 @@ use warren_core::id::{AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, T
 
 use super::*;
 
+mod dedicated_ports;
 mod epoch_grants;
 mod export_import;
 mod metadata;
@@ -22,6 +23,9 @@ mod outage;
 mod tls;
 mod webhooks;
 
+use dedicated_ports::{
+    dedicated_port_has_one_caller_and_is_quarantined, dedicated_ports_follow_their_caller,
+};
 use epoch_grants::{contacts_are_listed_for_each_live_peer, one_of_rival_grants_wins_and_fences_changes};
 use metadata::{
     agents_start_with_the_metadata_of_their_token, external_ids_are_unique_per_owner,
@@ -103,6 +107,8 @@ macro_rules! on_each_store {
 }
 
 on_each_store![
+    dedicated_port_has_one_caller_and_is_quarantined,
+    dedicated_ports_follow_their_caller,
     setting_keeps_first_value_until_swapped,
     names_are_unique_per_owner_and_reusable_after_deletion,
     concurrent_enrollments_respect_max_uses,
@@ -596,6 +602,7 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
         scram_verifier: Some(format!("of {number}")),
         expires_s,
         creator: Some(Creator { id: UserId::from_random(7), name: "ann".to_owned() }),
+        dedicated_port: None,
     };
     let (lease, lasting) = (caller(1, "run", Some(NOW + 60)), caller(2, "etl", None));
     for caller in [&lease, &lasting] {

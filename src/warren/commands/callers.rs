@@ -17,7 +17,7 @@ use crate::{
 pub(crate) enum CallersCommand {
     /// Create a caller and print its token (shown only once)
     #[command(
-        after_help = "Example:\n  warren callers create etl --allow site-1/orders --expires 15m > etl.token\n  warren connect site-1/orders --token @etl.token"
+        after_help = "Examples:\n  warren callers create etl --allow site-1/orders --expires 15m > etl.token\n  warren connect site-1/orders --token @etl.token\n\n  warren callers create run-42 --allow site-1/orders --expires 5m --dedicated-port --output json"
     )]
     Create(CreateCallerArgs),
     /// List callers
@@ -66,6 +66,12 @@ pub(crate) struct CreateCallerArgs {
     /// Customer that owns the caller (name or ID)
     #[arg(long, value_name = "CUSTOMER")]
     customer: Option<String>,
+    /// Give the caller its own port for each resource, which closes when the caller expires or is deleted
+    #[arg(long)]
+    dedicated_port: bool,
+    /// Networks that can connect to the dedicated ports (comma-separated IP addresses or CIDR ranges) [default: any]
+    #[arg(long, value_name = "NETWORKS", value_delimiter = ',', requires = "dedicated_port")]
+    allowed_networks: Vec<String>,
 }
 
 pub(crate) async fn run(command: ApiCommand<CallersCommand>, format: OutputFormat) -> anyhow::Result<()> {
@@ -77,6 +83,8 @@ pub(crate) async fn run(command: ApiCommand<CallersCommand>, format: OutputForma
                 allow: args.allow,
                 ttl: args.expires.map(to_api_seconds),
                 customer: args.customer.unwrap_or_default(),
+                dedicated_port: args.dedicated_port,
+                allowed_networks: args.allowed_networks,
             };
             print_new_token(with_deadline(callers.create(request)).await?, format)
         }
@@ -118,7 +126,10 @@ fn print_new_token(new: v1::CallerToken, format: OutputFormat) -> anyhow::Result
         "Created a token for caller {}. The token {expiry}. It will not be shown again.",
         new.caller.name
     ));
-    for endpoint in &new.endpoints {
+    for port in &new.caller.dedicated_ports {
+        print_stderr(format_args!("Dedicated port: {port}"));
+    }
+    for endpoint in new.endpoints.iter().filter(|_| new.caller.dedicated_ports.is_empty()) {
         let command = format!("warren connect {}", endpoint.resource);
         match endpoint.hostname_url() {
             Some(url) => print_stderr(format_args!("Connect to {url}, or run: {command}")),

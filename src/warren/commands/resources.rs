@@ -165,9 +165,9 @@ struct ResourceFlags {
     /// Serve a command set defined in the agents' config files
     #[arg(long, value_name = "NAME")]
     commands: Option<Name>,
-    /// Who can connect to the port: open (the default), token, or comma-separated networks such as 10.1.0.0/16
+    /// Who can connect to the port: open, token, or comma-separated networks such as 10.1.0.0/16 [default: auto]
     ///
-    /// A token is always required for databases, folders and commands. HTTP applications also require one if they use stored credentials. For a TCP resource, choosing `token` closes the port, so callers must use `warren connect` instead.
+    /// With `auto`, a port that needs no token must be on a loopback address. A token is always required for databases, folders and commands. HTTP applications also require one if they use stored credentials. For a TCP resource, choosing `token` closes the port, so callers must use `warren connect` instead.
     #[arg(long, value_name = "ACCESS")]
     callers: Option<SourceAcl>,
     /// Listen address on the gateway; if you omit this option or specify port 0, a new resource is assigned an unused port

@@ -262,6 +262,8 @@ fn settings_from_flags(flags: &GatewayOverrides) -> FlatSettings {
         ("/store_password_file", path(&flags.store_password_file)),
         ("/ingress/host", flags.ingress_host.clone()),
         ("/ingress/ports", flags.ingress_ports.clone()),
+        ("/ingress/dedicated_ports", flags.dedicated_ports.clone()),
+        ("/ingress/dedicated_host", flags.dedicated_host.clone()),
         ("/operator_key_file", path(&flags.operator_key_file)),
         ("/drain_timeout", flags.drain_timeout.clone()),
         ("/threads", flags.threads.clone()),

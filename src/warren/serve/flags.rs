@@ -128,6 +128,12 @@ pub(crate) struct GatewaySettings {
     /// Port range for resources that do not specify a port [default: 20000-29999]
     #[arg(long, env = "WARREN_INGRESS_PORTS", value_name = "RANGE", help_heading = "Network")]
     pub(super) ingress_ports: Option<String>,
+    /// Port range for the dedicated ports of callers [default: 30000-32767]
+    #[arg(long, env = "WARREN_DEDICATED_PORTS", value_name = "RANGE", help_heading = "Network")]
+    pub(super) dedicated_ports: Option<String>,
+    /// Host name that callers use to reach dedicated ports [default: the ingress host, or the host of the public URL]
+    #[arg(long, env = "WARREN_DEDICATED_HOST", value_name = "HOST", help_heading = "Network")]
+    pub(super) dedicated_host: Option<String>,
     /// File containing the key that encrypts secrets at rest; created on first start [default: DATA_DIR/operator.key]
     #[arg(long, env = "WARREN_OPERATOR_KEY_FILE", value_name = "FILE", help_heading = "Storage")]
     pub(super) operator_key_file: Option<PathBuf>,

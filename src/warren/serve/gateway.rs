@@ -191,6 +191,8 @@ pub(crate) fn overrides(args: &GatewaySettings) -> Result<GatewayOverrides, CliE
         store_password: secret_from_env("WARREN_STORE_PASSWORD"),
         ingress_host: args.ingress_host.clone(),
         ingress_ports: args.ingress_ports.clone(),
+        dedicated_ports: args.dedicated_ports.clone(),
+        dedicated_host: args.dedicated_host.clone(),
         operator_key_file: args.operator_key_file.clone(),
         // The key has no flag, because other users can read command lines.
         operator_key: secret_from_env("WARREN_OPERATOR_KEY"),

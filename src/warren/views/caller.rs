@@ -1,6 +1,6 @@
 //! Output of `warren callers`. Only `create` and `rotate` include the token.
 
-use std::net::IpAddr;
+use std::{fmt, net::IpAddr};
 
 use serde::Serialize;
 use warren_api::{enum_names::ApiEnum, v1};
@@ -16,6 +16,24 @@ pub(crate) struct CallerView {
     created: DisplayTime,
     created_by: String,
     pub(crate) expires: DisplayTime,
+    dedicated_port: bool,
+    allowed_networks: Vec<String>,
+    pub(crate) dedicated_ports: Vec<DedicatedPortView>,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct DedicatedPortView {
+    resource: String,
+    host: String,
+    port: u32,
+}
+
+impl fmt::Display for DedicatedPortView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { resource, host, port } = self;
+        let (open, close) = if host.contains(':') { ("[", "]") } else { ("", "") };
+        write!(f, "{open}{host}{close}:{port} -> {resource}")
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -38,7 +56,7 @@ pub(crate) struct EndpointView {
     user: Option<String>,
     password: Option<String>,
     url: Option<String>,
-    /// `token` if the port requires a token, otherwise `none`.
+    /// How the endpoint is protected: `token`, `dedicated_port`, `source_network` or `none`.
     auth: String,
 }
 
@@ -51,6 +69,13 @@ impl From<v1::Caller> for CallerView {
             created: DisplayTime::from(caller.create_time),
             created_by: caller.created_by,
             expires: DisplayTime::from(caller.expire_time),
+            dedicated_port: caller.dedicated_port,
+            allowed_networks: caller.allowed_networks,
+            dedicated_ports: caller
+                .dedicated_ports
+                .into_iter()
+                .map(|v1::DedicatedPort { resource, host, port }| DedicatedPortView { resource, host, port })
+                .collect(),
         }
     }
 }
@@ -109,6 +134,10 @@ impl View for CallerView {
     fn render(&self, page: &mut TextPage) {
         page.field("caller", format!("{} ({})", self.name, self.id));
         page.field("allowed resources", self.allow.join(", "));
+        let ports: Vec<_> = self.dedicated_ports.iter().map(ToString::to_string).collect();
+        let is_hidden = self.dedicated_port && ports.is_empty();
+        page.field("dedicated ports", if is_hidden { "yes".to_owned() } else { ports.join(", ") });
+        page.field("allowed networks", self.allowed_networks.join(", "));
         page.field("created", self.created.absolute_and_relative());
         page.field("created by", &self.created_by);
         page.field("expires", self.expires.absolute_and_relative());

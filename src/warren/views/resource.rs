@@ -35,9 +35,10 @@ pub(crate) struct ResourceDetails {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 enum GatewayAuth {
     None,
+    SourceNetwork,
     Token,
     Unknown,
 }
@@ -50,7 +51,8 @@ impl From<v1::ResourceView> for ResourceDetails {
             auth: match view.auth() {
                 v1::Auth::None => GatewayAuth::None,
                 v1::Auth::Token => GatewayAuth::Token,
-                v1::Auth::Unspecified => GatewayAuth::Unknown,
+                v1::Auth::SourceNetwork => GatewayAuth::SourceNetwork,
+                v1::Auth::Unspecified | v1::Auth::DedicatedPort => GatewayAuth::Unknown,
             },
             conditions: ConditionView::list(&view.conditions, &view.group, &view.name),
             name: view.name,
@@ -82,7 +84,7 @@ impl ResourceDetails {
 
     fn describe_auth(&self) -> String {
         let auth = match self.auth {
-            GatewayAuth::None => "none",
+            GatewayAuth::None | GatewayAuth::SourceNetwork => "none",
             GatewayAuth::Token => "token required",
             GatewayAuth::Unknown => "unknown",
         };

@@ -12,7 +12,7 @@ pub(crate) struct SessionView {
     group: String,
     resource: String,
     caller_address: String,
-    /// The caller's name, if it used a token.
+    /// The caller's name, if it used a token or a dedicated port.
     caller_name: Option<String>,
     agent_id: Option<String>,
     agent_name: Option<String>,

@@ -44,7 +44,11 @@ pub fn resource(name: &Name, resource: &Resource, revision: u64) -> v1::Resource
 
 /// The authentication that the gateway requires for a resource.
 pub fn auth(resource: &Resource) -> v1::Auth {
-    if resource.requires_token() { v1::Auth::Token } else { v1::Auth::None }
+    match resource.callers {
+        _ if resource.requires_token() => v1::Auth::Token,
+        warren_core::config::SourceAcl::Networks(_) => v1::Auth::SourceNetwork,
+        _ => v1::Auth::None,
+    }
 }
 
 /// Defines the functions that convert an enum to and from protobuf. The unspecified value decodes as `None`.
@@ -105,7 +109,7 @@ enumeration!(
     [P2c, RoundRobin, LeastSessions, Sticky, ActiveStandby]
 );
 enumeration!(when_down, read_when_down, WhenDown, WhenDown, "when_down", [Refuse, Accept]);
-enumeration!(callers, read_callers, CallerAccess, CallerAccess, "callers", [Open, Token, Networks]);
+enumeration!(callers, read_callers, CallerAccess, CallerAccess, "callers", [Auto, Open, Token, Networks]);
 enumeration!(tls_mode, read_tls_mode, TlsMode, TlsMode, "tls.mode", [Disable, Prefer, Require, Verify]);
 
 /// A scalar field that is `optional` in an update request, and plain in the other messages.

@@ -1,6 +1,6 @@
 //! The source address ACL of a resource's port (the `callers` setting).
 
-use std::{net::IpAddr, str::FromStr};
+use std::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
 use thiserror::Error;
@@ -9,8 +9,10 @@ use thiserror::Error;
 /// gateway's main port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub enum SourceAcl {
-    /// Every caller that can reach the port.
+    /// Like [`Self::Open`], except that a port that needs no token is closed unless it is on a loopback address.
     #[default]
+    Auto,
+    /// Every caller that can reach the port.
     Open,
     /// Only callers with a token. For a TCP resource, the port refuses all connections.
     Token,
@@ -19,18 +21,24 @@ pub enum SourceAcl {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("expected `open`, `token`, or comma-separated networks such as 10.1.0.0/16,192.168.7.4")]
+#[error("expected `auto`, `open`, `token`, or comma-separated networks such as 10.1.0.0/16,192.168.7.4")]
 pub struct SourceAclError;
 
 impl SourceAcl {
-    pub fn is_open(&self) -> bool {
-        *self == Self::Open
+    pub fn is_auto(&self) -> bool {
+        *self == Self::Auto
+    }
+
+    /// The allowed networks as CIDR ranges. Empty unless this is [`Self::Networks`].
+    pub fn cidr_ranges(&self) -> Vec<String> {
+        let Self::Networks(networks) = self else { return Vec::new() };
+        networks.iter().map(ToString::to_string).collect()
     }
 
     /// Whether a caller with the address `from` may connect to the port.
     pub fn allows(&self, from: IpAddr) -> bool {
         match self {
-            Self::Open => true,
+            Self::Auto | Self::Open => true,
             Self::Token => false,
             Self::Networks(networks) => {
                 let from = from.to_canonical();
@@ -46,6 +54,7 @@ impl FromStr for SourceAcl {
     /// Parses the value of `--callers`.
     fn from_str(text: &str) -> Result<Self, SourceAclError> {
         match text {
+            "auto" => Ok(Self::Auto),
             "open" => Ok(Self::Open),
             "token" => Ok(Self::Token),
             _ => {
@@ -56,8 +65,20 @@ impl FromStr for SourceAcl {
     }
 }
 
-/// A CIDR range or a single address.
-pub(crate) fn parse_network(text: &str) -> Option<IpNet> {
+impl fmt::Display for SourceAcl {
+    /// Writes the form that [`Self::from_str`] reads.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Auto => f.write_str("auto"),
+            Self::Open => f.write_str("open"),
+            Self::Token => f.write_str("token"),
+            Self::Networks(_) => f.write_str(&self.cidr_ranges().join(",")),
+        }
+    }
+}
+
+/// Parses a CIDR range or a single address.
+pub fn parse_network(text: &str) -> Option<IpNet> {
     text.parse().or_else(|_| text.parse().map(|ip: IpAddr| IpNet::from(ip))).ok()
 }
 

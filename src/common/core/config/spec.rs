@@ -22,6 +22,7 @@ pub use validate::{FieldError, SpecError};
 keywords! {
     /// Who may connect to a resource's port.
     CallerAccess {
+        Auto = "auto",
         Open = "open",
         Token = "token",
         /// Only addresses in `allowed_networks`.
@@ -244,6 +245,7 @@ impl ResourceSpec {
     #[must_use]
     pub fn with_callers(self, callers: &SourceAcl) -> Self {
         let (callers, allowed_networks) = match callers {
+            SourceAcl::Auto => (CallerAccess::Auto, Vec::new()),
             SourceAcl::Open => (CallerAccess::Open, Vec::new()),
             SourceAcl::Token => (CallerAccess::Token, Vec::new()),
             SourceAcl::Networks(all) => {
@@ -284,7 +286,7 @@ impl From<&Resource> for ResourceSpec {
             ResourceKind::Folder(name) => spec.folder = Some(name.into()),
             ResourceKind::Commands(name) => spec.commands = Some(name.into()),
         }
-        if resource.callers.is_open() { spec } else { spec.with_callers(&resource.callers) }
+        if resource.callers.is_auto() { spec } else { spec.with_callers(&resource.callers) }
     }
 }
 

@@ -140,7 +140,7 @@ impl ConfigEdit {
                 FeatureLevel::HTTP
             }
             ResourceKind::Login(server) => FeatureLevel(server.protocol.info().feature_level),
-            ResourceKind::Tcp(_) if !resource.callers.is_open() => FeatureLevel::CALLERS,
+            ResourceKind::Tcp(_) if !resource.callers.is_auto() => FeatureLevel::CALLERS,
             ResourceKind::Tcp(_) if resource.uses_level_3_options() => FeatureLevel::OPTIONS,
             ResourceKind::Tcp(_) if resource.policy == Policy::Sticky => FeatureLevel::TIERS,
             ResourceKind::Tcp(_) => FeatureLevel::OLDEST,

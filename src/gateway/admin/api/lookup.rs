@@ -131,8 +131,9 @@ impl ScopedApi {
 
     /// Finds a caller by ID or scoped name. See [`resolve_in_scope::find_by_scoped_name`].
     pub(crate) async fn find_caller(&self, text: &str) -> Result<CallerRecord, Problem> {
-        let caller =
-            resolve_in_scope::find_by_scoped_name(self.store.callers().await?, text, self.store.scope())?;
+        // There can be a caller for every running execution, so do not read them all.
+        let candidates = self.store.callers_by_id_or_name(text.rsplit('/').next().unwrap_or(text)).await?;
+        let caller = resolve_in_scope::find_by_scoped_name(candidates, text, self.store.scope())?;
         self.audit.set_scope(caller.scope.clone());
         Ok(caller)
     }

@@ -132,6 +132,15 @@ impl ScopedStore {
         self.store.lifecycle_events().list(&EventFilter { scope: self.scope.clone(), ..filter }).await
     }
 
+    /// Lists the callers whose ID or unqualified name is `text`.
+    pub(crate) async fn callers_by_id_or_name(&self, text: &str) -> Result<Vec<CallerRecord>> {
+        // Every ID is also a valid name.
+        let Ok(text) = text.parse() else { return Ok(Vec::new()) };
+        let mut callers = self.store.callers().list_by_id_or_name(&text).await?;
+        callers.retain(|caller| self.scope.contains(&caller.scope));
+        Ok(callers)
+    }
+
     /// Queries the audit log within the scope. Actions by users outside the scope are included, but without
     /// their IDs and addresses.
     pub(crate) async fn query_audit_log(&self, filter: AuditFilter) -> Result<Vec<AuditRecord>> {

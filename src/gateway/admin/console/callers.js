@@ -16,6 +16,7 @@ export function show() {
   const list = liveView(load, ({ callers, next_page_token: next }) => [table(t`Callers`, [
     [t`Name`, (caller) => caller.name],
     [t`Allowed resources`, (caller) => caller.allow.join(', ')],
+    [t`Dedicated ports`, (caller) => caller.dedicated_ports.map(({ port }) => port).join(', ') || (caller.dedicated_port ? t`Yes` : t`No`)],
     [t`Created`, (caller) => relativeTime(caller.create_time)],
     [t`Created by`, (caller) => caller.created_by],
     [t`Expires`, (caller) => (caller.expire_time ? new Date(caller.expire_time).toLocaleString() : t`Never`)],

@@ -130,7 +130,11 @@ function addResource(groupPath, refresh) {
     ['name', t`Name`, t`For example, orders`, { required: true }],
     ['target', t`Target`, t`The host and port that agents connect to. For example, db.corp:5432`, { required: true }],
     ['description', t`Description`, ''],
-  ], t`Add`, async (fields) => {
+    ['access', t`Who can connect`, t`Enter token, open (no authentication), or comma-separated CIDR ranges. Required unless the gateway's ports are on a loopback address.`],
+  ], t`Add`, async ({ access, ...fields }) => {
+    const words = access.split(',').map((word) => word.trim()).filter(Boolean);
+    if (words.length === 1 && /^[a-z]+$/.test(words[0])) fields.callers = words[0];
+    else if (words.length) fields.allowed_networks = words;
     await post(`${groupPath}/resources`, fields);
     await refresh();
   });

@@ -1,26 +1,27 @@
 //! The `Callers` service: manages callers, their tokens and their grants.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rand::Rng;
 use tonic::{Code, Request, Response};
 use warren_api::{
-    convert, time,
+    time,
     v1::{
-        Auth, Caller, CallerToken, CreateCallerRequest, DeleteCallerRequest, DeleteCallerResponse, Endpoint,
+        self, Caller, CallerToken, CreateCallerRequest, DeleteCallerRequest, DeleteCallerResponse,
         GetCallerRequest, ListCallersRequest, ListCallersResponse, RotateCallerRequest, UpdateCallerRequest,
         callers_server::Callers,
     },
 };
 use warren_core::{
-    config::{LoginTarget, Protocol, Resource, ResourceType, SourceAcl},
+    config::{SourceAcl, parse_network},
     config_reader::format_duration,
-    id::{CallerId, Name},
+    id::{CallerId, GroupId, Name},
 };
 use warren_identity::bearer_secret;
 use warren_protocols::postgres::{SCRAM_USER_PREFIX, ScramVerifier};
-use warren_store::{CallerRecord, Creator, GroupRecord, ResourceGrant, Scope, clock::now_s};
+use warren_store::{
+    CallerRecord, Creator, DedicatedPort, GroupRecord, ResourceGrant, Scope, UserRole, clock::now_s,
+};
 
 use super::{AdminServices, RpcResult};
 use crate::{
@@ -33,8 +34,11 @@ use crate::{
     validate,
 };
 
+mod endpoints;
+
 pub(crate) const MAX_CALLER_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
 pub(crate) const MAX_GRANTS: usize = 100;
+const MAX_NETWORKS: usize = 64;
 
 #[tonic::async_trait]
 impl Callers for AdminServices {
@@ -61,11 +65,10 @@ impl Callers for AdminServices {
                 scram_verifier: Some(ScramVerifier::from_token(&token).to_base64()),
                 expires_s: api.caller_token_expiry(params.ttl, None, created_s)?,
                 creator: Some(Creator::from(&actor.0)),
+                dedicated_port: parse_port_sources(&params)?,
             };
-            let created = api.store.checked_for_scope(&caller.scope)?.callers().create(&caller).await;
-            created.map_err(|error| {
+            let ports = api.save_caller(None, &caller).await.map_err(|mut problem| {
                 let name = caller.label();
-                let mut problem = Problem::from(error);
                 if problem.code == Code::AlreadyExists {
                     problem.message = format!("caller `{name}` already exists");
                 }
@@ -78,16 +81,20 @@ impl Callers for AdminServices {
                 describe_expiry(caller.expires_s)
             ));
             params.allow.iter().for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
-            api.build_token_response(caller, token).await
+            if let Some(sources) = &caller.dedicated_port {
+                // Viewers can read the audit log, so it omits the port numbers.
+                api.audit.record_new_value(format_args!("dedicated ports, sources {sources}"));
+            }
+            api.build_token_response(caller, &ports, token).await
         };
         self.run_audited_change(request, "callers.create", apply, |params| params.name.clone()).await
     }
 
     async fn update(&self, request: Request<UpdateCallerRequest>) -> RpcResult<Caller> {
         let apply = |api: ScopedApi, _, params: UpdateCallerRequest| async move {
-            let mut caller = api.find_caller(&params.caller).await?;
-            let groups = api.store.groups().await?;
-            caller_to_proto(&caller, &groups)
+            let previous = api.find_caller(&params.caller).await?;
+            let (mut caller, groups) = (previous.clone(), api.store.groups().await?);
+            api.caller_to_proto(&caller, &groups, &[])
                 .allow
                 .iter()
                 .for_each(|grant| api.audit.record_old_value(format_args!("allow {grant}")));
@@ -99,8 +106,8 @@ impl Callers for AdminServices {
                 caller.expires_s = expires_s;
                 api.audit.record_new_value(describe_expiry(caller.expires_s));
             }
-            api.store.checked_for_scope(&caller.scope)?.callers().update(&caller).await?;
-            let caller = caller_to_proto(&caller, &groups);
+            let ports = api.save_caller(Some(&previous), &caller).await?;
+            let caller = api.caller_to_proto(&caller, &groups, &ports);
             caller.allow.iter().for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
             Ok(caller)
         };
@@ -109,7 +116,8 @@ impl Callers for AdminServices {
 
     async fn rotate(&self, request: Request<RotateCallerRequest>) -> RpcResult<CallerToken> {
         let apply = |api: ScopedApi, actor: Actor, params: RotateCallerRequest| async move {
-            let mut caller = api.find_caller(&params.caller).await?;
+            let previous = api.find_caller(&params.caller).await?;
+            let mut caller = previous.clone();
             api.audit.record_old_value(describe_expiry(caller.expires_s));
             let (token, now_s) = (bearer_secret::generate_secret(), now_s());
             let previous_ttl_s = caller.expires_s.map(|expires_s| expires_s.saturating_sub(caller.created_s));
@@ -117,9 +125,9 @@ impl Callers for AdminServices {
             caller.creator = Some(Creator::from(&actor.0));
             (caller.token_hash, caller.created_s) = (bearer_secret::hash_secret(&token), now_s);
             caller.scram_verifier = Some(ScramVerifier::from_token(&token).to_base64());
-            api.store.checked_for_scope(&caller.scope)?.callers().rotate_token(&caller).await?;
+            let ports = api.save_caller(Some(&previous), &caller).await?;
             api.audit.record_new_value(describe_expiry(caller.expires_s));
-            api.build_token_response(caller, token).await
+            api.build_token_response(caller, &ports, token).await
         };
         self.run_audited_change(request, "callers.rotate", apply, |params| params.caller.clone()).await
     }
@@ -133,7 +141,10 @@ impl Callers for AdminServices {
         let next = pagination::paginate(&mut callers, params.page_size, &params.page_token, |caller| {
             pagination::scoped_name_sort_key(&caller.scope, &caller.name)
         })?;
-        let callers = callers.iter().map(|caller| caller_to_proto(caller, &groups)).collect();
+        let ports = api.visible_ports(&Actor::from_request(&request)?, &callers).await?;
+        let ports_of = |caller: &CallerRecord| ports.get(&caller.id).map_or(&[][..], Vec::as_slice);
+        let callers =
+            callers.iter().map(|caller| api.caller_to_proto(caller, &groups, ports_of(caller))).collect();
         Ok(Response::new(ListCallersResponse { callers, next_page_token: next, total_size: total }))
     }
 
@@ -141,13 +152,23 @@ impl Callers for AdminServices {
         let api = self.scoped_api(&request)?;
         let caller = api.find_caller(&request.get_ref().caller).await?;
         let groups = api.store.groups().await.map_err(Problem::from)?;
-        Ok(Response::new(caller_to_proto(&caller, &groups)))
+        let mut ports =
+            api.visible_ports(&Actor::from_request(&request)?, std::slice::from_ref(&caller)).await?;
+        Ok(Response::new(api.caller_to_proto(
+            &caller,
+            &groups,
+            &ports.remove(&caller.id).unwrap_or_default(),
+        )))
     }
 
     async fn delete(&self, request: Request<DeleteCallerRequest>) -> RpcResult<DeleteCallerResponse> {
         let apply = |api: ScopedApi, _, params: DeleteCallerRequest| async move {
             let caller = api.find_caller(&params.caller).await?;
-            api.store.checked_for_scope(&caller.scope)?.callers().delete(caller.id).await?;
+            let store = api.store.checked_for_scope(&caller.scope)?;
+            match caller.dedicated_port {
+                Some(_) => api.context.ingress.release_ports(caller.id).await?,
+                None => store.callers().delete(caller.id).await?,
+            }
             api.audit.record_old_value(format_args!("caller {}", caller.id));
             Ok(DeleteCallerResponse {})
         };
@@ -156,6 +177,50 @@ impl Callers for AdminServices {
 }
 
 impl ScopedApi {
+    /// Creates `caller`, or saves either its new token or its new grants. Returns its dedicated ports.
+    async fn save_caller(
+        &self,
+        previous: Option<&CallerRecord>,
+        caller: &CallerRecord,
+    ) -> Result<Vec<DedicatedPort>, Problem> {
+        let callers = self.store.checked_for_scope(&caller.scope)?.callers();
+        if caller.dedicated_port.is_some() {
+            if let Some(index) = caller.allow.iter().position(|grant| grant.resource.is_none()) {
+                let message = "must name one resource, because the caller has a dedicated port for each";
+                return Err(Problem::invalid_field(&format!("allow[{index}]"), message));
+            }
+            return Ok(self.context.ingress.lease_ports(previous, caller).await?);
+        }
+        match previous {
+            None => callers.create(caller).await?,
+            Some(previous) if previous.token_hash == caller.token_hash => callers.update(caller).await?,
+            Some(_) => callers.rotate_token(caller).await?,
+        }
+        Ok(Vec::new())
+    }
+
+    /// Returns the dedicated ports of `callers`. Viewers get none, because a port grants access.
+    async fn visible_ports(
+        &self,
+        Actor(user): &Actor,
+        callers: &[CallerRecord],
+    ) -> Result<BTreeMap<CallerId, Vec<DedicatedPort>>, Problem> {
+        let dedicated =
+            callers.iter().filter(|caller| caller.dedicated_port.is_some() && !caller.is_expired(now_s()));
+        let mut ports: BTreeMap<_, _> = dedicated.map(|caller| (caller.id, Vec::new())).collect();
+        if user.role < UserRole::Operator || ports.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let only = ports.keys().next().copied().filter(|_| ports.len() == 1);
+        let store = self.store.checked_for_scope(self.store.scope())?;
+        for (caller, port) in store.dedicated_ports().list_held(only).await? {
+            if let Some(own) = ports.get_mut(&caller) {
+                own.push(port);
+            }
+        }
+        Ok(ports)
+    }
+
     /// Returns when a token issued at `now_s` expires. `default_s` is its lifetime if `ttl` is absent.
     ///
     /// # Errors
@@ -216,87 +281,42 @@ impl ScopedApi {
     async fn build_token_response(
         &self,
         caller: CallerRecord,
+        ports: &[DedicatedPort],
         token: String,
     ) -> Result<CallerToken, Problem> {
         let groups = self.store.groups().await?;
-        let endpoints = self.list_endpoints(&caller, &groups, &token).await?;
-        Ok(CallerToken { caller: Some(caller_to_proto(&caller, &groups)), token, endpoints })
+        let endpoints = self.list_endpoints(&caller, &groups, ports, &token).await?;
+        Ok(CallerToken { caller: Some(self.caller_to_proto(&caller, &groups, ports)), token, endpoints })
     }
 
-    /// Returns the host through which callers reach a local listen address.
-    fn public_host(&self, listen: SocketAddr) -> String {
-        if !listen.ip().is_unspecified() {
-            return listen.ip().to_string();
-        }
-        self.context.config.public_url.as_ref().map_or("localhost", |url| url.host()).to_owned()
-    }
-
-    /// Returns the host name and port of a resource under the gateway's domain, if it has one.
-    pub(crate) fn resource_host_name(
-        &self,
-        group: &GroupRecord,
-        name: &Name,
-        resource: &Resource,
-    ) -> Option<(String, u16)> {
-        let config = &self.context.config;
-        let host = config.domain.as_ref()?.resource_host(group.id, &group.label(), name);
-        let has_host_name = resource.protocol().is_some_and(Protocol::routes_by_host_name)
-            || config.trust_source_networks
-                && matches!(resource.callers, SourceAcl::Networks(_))
-                && resource.protocol().is_none();
-        has_host_name
-            .then(|| (host, config.public_url.as_ref().map_or(config.listen.port(), |url| url.port())))
-    }
-
-    async fn list_endpoints(
+    fn caller_to_proto(
         &self,
         caller: &CallerRecord,
         groups: &[GroupRecord],
-        token: &str,
-    ) -> Result<Vec<Endpoint>, Problem> {
-        let (views, mut endpoints) = (self.config_snapshots(groups).await?, Vec::new());
-        for group in groups {
-            let Some(view) = views.get(&group.id) else { continue };
-            let may_use = |name: &Name| caller.allow.iter().any(|grant| grant.covers(group.id, name));
-            for (name, entry) in view.resources.iter().filter(|(name, _)| may_use(name)) {
-                let resource = &entry.resource;
-                // Omit a port that rejects all callers.
-                let listen =
-                    self.context.ingress.address(group.id, name).filter(|_| !resource.is_port_closed());
-                let protocol = resource.protocol();
-                let by_host_name = self.resource_host_name(group, name, resource);
-                let listen = listen.map(|listen| (self.public_host(listen), listen.port()));
-                // Plain TCP clients do not use TLS by default, which a host name requires.
-                let by_host_name = by_host_name.filter(|_| protocol.is_some());
-                // A host name requires a token, unless the gateway trusts the resource's allowed source networks.
-                let is_trusted = self.context.config.trust_source_networks
-                    && matches!(resource.callers, SourceAcl::Networks(_));
-                let is_open = (listen.is_some() || by_host_name.is_some())
-                    && !resource.requires_token()
-                    && (by_host_name.is_none() || is_trusted);
-                let listen = by_host_name.or(listen);
-                let database = resource.login_target().and_then(LoginTarget::default_database);
-                let mut endpoint = Endpoint {
-                    resource: format!("{}/{name}", group.label()),
-                    port: listen.as_ref().map_or(0, |(_, port)| u32::from(*port)),
-                    host: listen.map(|(host, _)| host).unwrap_or_default(),
-                    protocol: convert::resource_type(match protocol {
-                        None => ResourceType::Tcp,
-                        Some(Protocol::Login(protocol)) => ResourceType::Login(protocol),
-                        Some(Protocol::Http) => ResourceType::Http,
-                    })
-                    .into(),
-                    auth: if is_open { Auth::None } else { Auth::Token }.into(),
-                    // Drivers require a user name, although the token alone identifies the caller.
-                    user: protocol.map(|_| caller.name.to_string()).unwrap_or_default(),
-                    url: String::new(),
-                    database: database.unwrap_or_default().to_owned(),
-                };
-                endpoint.url = connection_url(&endpoint, protocol, token);
-                endpoints.push(endpoint);
-            }
+        ports: &[DedicatedPort],
+    ) -> Caller {
+        let path = |id: GroupId, resource: &str| {
+            let group = groups.iter().find(|group| group.id == id);
+            format!("{}/{resource}", group.map_or_else(|| id.to_string(), GroupRecord::label))
+        };
+        let grant =
+            |grant: &ResourceGrant| path(grant.group, grant.resource.as_ref().map_or("*", Name::as_str));
+        let port = |port: &DedicatedPort| v1::DedicatedPort {
+            resource: path(port.group, port.resource.as_str()),
+            host: self.dedicated_host(),
+            port: port.port.into(),
+        };
+        Caller {
+            id: caller.id.to_string(),
+            name: caller.label(),
+            allow: caller.allow.iter().map(grant).collect(),
+            create_time: time::from_seconds(caller.created_s),
+            expire_time: caller.expires_s.and_then(time::from_seconds),
+            created_by: creator_name(caller.creator.as_ref()),
+            dedicated_port: caller.dedicated_port.is_some(),
+            allowed_networks: caller.dedicated_port.as_ref().map(SourceAcl::cidr_ranges).unwrap_or_default(),
+            dedicated_ports: ports.iter().map(port).collect(),
         }
-        Ok(endpoints)
     }
 }
 
@@ -306,37 +326,22 @@ pub(super) fn cap_expiry(expires_s: Option<u64>, max: Option<Duration>, now_s: u
     expires_s.into_iter().chain(max.map(|max| now_s + max.as_secs())).min()
 }
 
-/// Builds the connection URL that a client library needs for an endpoint.
-fn connection_url(endpoint: &Endpoint, protocol: Option<Protocol>, token: &str) -> String {
-    let Endpoint { host, port, user, database, .. } = endpoint;
-    let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-    let template = match protocol {
-        _ if host.is_empty() => "",
-        None => "tcp://{address}",
-        Some(Protocol::Http) => "https://{user}:{token}@{address}/",
-        Some(Protocol::Login(protocol)) => protocol.info().url_template,
-    };
-    // None of the values can contain a brace.
-    template
-        .replace("{user}", user)
-        .replace("{token}", token)
-        .replace("{address}", &address)
-        .replace("{database}", &utf8_percent_encode(database, NON_ALPHANUMERIC).to_string())
-}
-
-fn caller_to_proto(caller: &CallerRecord, groups: &[GroupRecord]) -> Caller {
-    let grant = |grant: &ResourceGrant| {
-        let group = groups.iter().find(|group| group.id == grant.group);
-        let label = group.map_or_else(|| grant.group.to_string(), GroupRecord::label);
-        format!("{label}/{}", grant.resource.as_ref().map_or("*", Name::as_str))
-    };
-    Caller {
-        id: caller.id.to_string(),
-        name: caller.label(),
-        allow: caller.allow.iter().map(grant).collect(),
-        create_time: time::from_seconds(caller.created_s),
-        expire_time: caller.expires_s.and_then(time::from_seconds),
-        created_by: creator_name(caller.creator.as_ref()),
+/// Returns who may connect to a new caller's dedicated ports, or `None` if it is to have none.
+fn parse_port_sources(params: &CreateCallerRequest) -> Result<Option<SourceAcl>, Problem> {
+    const FIELD: &str = "allowed_networks";
+    match (params.dedicated_port, params.allowed_networks.len()) {
+        (false, 0) => Ok(None),
+        (false, _) => Err(Problem::invalid_field(FIELD, "requires `dedicated_port`")),
+        (true, 0) => Ok(Some(SourceAcl::Open)),
+        (true, 1..=MAX_NETWORKS) => {
+            let networks = params.allowed_networks.iter().enumerate().map(|(index, text)| {
+                let message = || format!("invalid network `{text}`, expected an IP address or a CIDR range");
+                parse_network(text)
+                    .ok_or_else(|| Problem::invalid_field(&format!("{FIELD}[{index}]"), message()))
+            });
+            Ok(Some(SourceAcl::Networks(networks.collect::<Result<_, _>>()?)))
+        }
+        (true, _) => Err(Problem::invalid_field(FIELD, format!("must have at most {MAX_NETWORKS} entries"))),
     }
 }
 

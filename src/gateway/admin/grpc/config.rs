@@ -9,7 +9,11 @@ use warren_core::config::GroupDocument;
 
 use super::{AdminServices, RpcResult, apply};
 use crate::{
-    api::{ScopedApi, listen_ports::strip_listen_addresses},
+    api::{
+        ScopedApi,
+        access_choice::{Exposure, check_access_choice},
+        listen_ports::strip_listen_addresses,
+    },
     auth::Actor,
     error::Problem,
 };
@@ -44,6 +48,17 @@ impl Config for AdminServices {
             // Parse it here too, so that all errors are reported at once, even if the group is unreachable.
             let document = GroupDocument::parse("config", &params.document)
                 .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
+            let (view, host) = (api.config_snapshot(&group).await.ok(), api.context.config.ingress.host);
+            for (name, resource) in &document.config.resources {
+                let held = api.context.ingress.address(group.id, name);
+                let current = view.as_ref().and_then(|view| view.resources.get(name));
+                let before = current.map(|entry| Exposure { resource: &entry.resource, listen: held });
+                let listen = document.listen.get(name).map(|listen| listen.with_default_host(host)).or(held);
+                check_access_choice(before, Exposure { resource, listen }, host).map_err(|problem| {
+                    let message = format!("resources.{name}: {}", problem.message);
+                    Problem { field: Some("document".into()), message, ..problem }
+                })?;
+            }
             let ports = api.prebind_config_ports(&group, &actor, &document)?;
             let change = Change::Replace(document.config.to_yaml());
             let revision =

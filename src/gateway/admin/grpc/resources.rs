@@ -10,7 +10,7 @@ use tonic::{Code, Request, Response};
 use warren_api::{
     convert::{self, ResourceMessage, SnapshotResource},
     v1::{
-        ChangeResponse, CreateResourceRequest, DeleteResourceRequest, GetResourceRequest,
+        Auth, ChangeResponse, CreateResourceRequest, DeleteResourceRequest, GetResourceRequest,
         ListResourcesRequest, ListResourcesResponse, ResourceView, TestResourceRequest, TestResourceResponse,
         UpdateResourceRequest, config_change::Change, resources_server::Resources,
     },
@@ -22,12 +22,14 @@ use warren_core::{
     metadata::{Metadata, MetadataFilter, MetadataUpdate},
     state::HealthState,
 };
+use warren_proxy::ingress::bind::parse_listen_address;
 use warren_store::GroupRecord;
 
 use super::{AdminServices, RpcResult};
 use crate::{
     api::{
         ScopedApi,
+        access_choice::{ACCESS_ADVICE, Exposure, check_access_choice},
         group_agent_status::GroupOverview,
         pagination::{self, count_u32, group_label_sort_key},
     },
@@ -179,6 +181,8 @@ impl ScopedApi {
             .filter(|listen| !listen.is_empty())
             .map(|listen| self.expand_listen_address(listen));
         let mut reservation = self.reserve_port(&group, actor, &name, listen.as_deref())?;
+        let after = Exposure { resource: &settings, listen: Some(reservation.address()) };
+        check_access_choice(None, after, self.context.config.ingress.host)?;
         reservation.persist().await?;
         let change = Change::Create(convert::resource(&name, &settings, 0));
         let revision =
@@ -267,6 +271,12 @@ impl ScopedApi {
                 );
                 return Err(Problem::new(Code::FailedPrecondition, "would_remove_auth", message));
             }
+            let held = self.context.ingress.address(group.id, &name);
+            let requested = request.listen.as_deref().map(|listen| self.expand_listen_address(listen));
+            let listen = requested.and_then(|listen| parse_listen_address(&listen).ok()).or(held);
+            let (before, after) =
+                (Exposure { resource: current, listen: held }, Exposure { resource: &resource, listen });
+            check_access_choice(Some(before), after, self.context.config.ingress.host)?;
             let expected = request.expected_revision.unwrap_or(view.revision);
             if resource == *current && expected == view.revision {
                 // Only the port or the metadata changes.
@@ -335,6 +345,7 @@ pub(crate) fn resource_to_proto(
     let healthy = healthy.count();
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let listen = api.context.ingress.address(overview.group.id, name);
+    let needs_choice = listen.is_some_and(|listen| resource.resource.needs_access_choice(listen.ip()));
     // Unlike the config document, the API also shows default values.
     let spec = ResourceSpec { when_down: Some(resource.resource.when_down), ..(&resource.resource).into() };
     let view = ResourceView {
@@ -344,7 +355,7 @@ pub(crate) fn resource_to_proto(
         external_id: metadata.external_id.clone(),
         labels: metadata.labels.clone().into_iter().collect(),
         listen: listen.map(|listen| listen.to_string()).unwrap_or_default(),
-        auth: convert::auth(&resource.resource).into(),
+        auth: if needs_choice { Auth::Token } else { convert::auth(&resource.resource) }.into(),
         revision: resource.revision,
         healthy_agents: count(healthy),
         total_agents: count(members.len()),
@@ -360,6 +371,9 @@ pub(crate) fn resource_to_proto(
             .into_iter()
             .flatten()
             .chain(overview.snapshot().is_none().then(|| PENDING_WARNING.to_owned()))
+            .chain(needs_choice.then(|| {
+                format!("the port is closed, because it would have no authentication; {ACCESS_ADVICE}")
+            }))
             .chain(warren_core::target_usage::device_warning(&resource.resource))
             .collect(),
         problems: overview.errors_for_resource(name),

@@ -43,7 +43,9 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
         }),
         ("Resources", "resume_timeout") => json!({ "pattern": "^(default|[0-9]{1,4}[smh])$" }),
         ("Resources", "listen") => json!({ "format": "listen" }),
-        ("Resources", "allowed_networks") => json!({ "items": { "type": "string", "format": "network" } }),
+        ("Resources" | "Callers", "allowed_networks") => {
+            json!({ "items": { "type": "string", "format": "network" } })
+        }
         ("Agents", "weight") => json!({ "minimum": 1, "maximum": MAX_WEIGHT }),
         ("Agents", "tier") => json!({ "maximum": MAX_TIER }),
         ("Callers", "allow") => json!({

@@ -225,7 +225,10 @@ async fn resource_settings_are_typed_and_can_change_type() {
     let (status, _, problem) = send(update, json!({ "target": "" })).await;
     assert_eq!((status, &problem["field"]), (400, &json!("target")), "{problem}");
     let tcp = send(update, json!({ "type": "tcp", "allowed_networks": ["10.0.0.0/8"] })).await.2;
-    assert_eq!((&tcp["type"], &tcp["auth"], &tcp["postgres"]), (&json!("tcp"), &json!("none"), &Value::Null));
+    assert_eq!(
+        (&tcp["type"], &tcp["auth"], &tcp["postgres"]),
+        (&json!("tcp"), &json!("source_network"), &Value::Null)
+    );
     assert_eq!((&tcp["callers"], &tcp["target"]), (&json!("networks"), &created["target"]));
     let closed = send(update, json!({ "callers": "token" })).await.2;
     assert_eq!((&closed["auth"], &closed["allowed_networks"]), (&json!("token"), &json!([])));

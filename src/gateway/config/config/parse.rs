@@ -95,6 +95,20 @@ pub(super) fn parse_config(
         &mut config.ingress.dead_peer_timeout,
         DEAD_PEER_TIMEOUT_RANGE,
     );
+    let dedicated_ports =
+        ingress.parse_with_override("dedicated_ports", overrides.dedicated_ports.as_deref());
+    set_if_some(&mut config.ingress.dedicated_ports, dedicated_ports);
+    let (shared, dedicated) = (config.ingress.ports, config.ingress.dedicated_ports);
+    if shared.contains(dedicated.low) || dedicated.contains(shared.low) {
+        ingress.report(
+            "dedicated_ports",
+            format!("{dedicated} overlaps `ingress.ports` ({shared}); change either range"),
+        );
+    }
+    config.ingress.dedicated_host =
+        ingress.parse_with_override("dedicated_host", overrides.dedicated_host.as_deref());
+    let quarantine = &mut config.ingress.dedicated_port_quarantine;
+    set_duration(&mut ingress, "dedicated_port_quarantine", quarantine, Duration::from_secs(10)..=DAY);
     ingress.finish();
 
     config.rustls_only = root.boolean("rustls_only").unwrap_or(config.rustls_only);

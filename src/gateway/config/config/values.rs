@@ -80,6 +80,12 @@ pub struct PortRange {
 
 serialize_as!(PortRange, |range| range.to_string());
 
+impl PortRange {
+    pub const fn contains(self, port: u16) -> bool {
+        self.low <= port && port <= self.high
+    }
+}
+
 impl FromStr for PortRange {
     type Err = ConfigValueError;
 

@@ -53,6 +53,7 @@ use crate::{
     dispatch::SOURCE_DENIED_DETAIL,
     error_response::rejection_response,
     metrics::count_rejected_request,
+    port_access::PortAccess,
     sessions::ResourceKey,
 };
 
@@ -115,6 +116,8 @@ struct HttpConnection {
     /// The ports that a request's `Host` header may name. Empty if the caller authenticated earlier, with a
     /// caller tunnel or `CONNECT`.
     ports: Vec<u16>,
+    /// The kind of port, if the caller connected to one other than the main port.
+    port: PortAccess,
     /// Whether other customers' resources share this connection's host name. That is the case on a
     /// resource's own port if the gateway has several customers.
     shares_host_with_customers: bool,
@@ -182,12 +185,13 @@ impl HttpFrontend {
         self.tls.clone()
     }
 
-    /// Serves a connection to the resource's own port, with or without TLS.
+    /// Serves a connection to the resource's own port or to a dedicated port, with or without TLS.
     pub(super) async fn serve_port(
         self: Arc<Self>,
         socket: TcpStream,
         remote_addr: SocketAddr,
         resource_key: ResourceKey,
+        port: PortAccess,
         mut ticket: Ticket,
     ) {
         let Ok(permit) = self.connection_limiter.try_acquire(client_source_address(remote_addr.ip())) else {
@@ -200,6 +204,7 @@ impl HttpFrontend {
         };
         let state = |is_tls| HttpConnection {
             ports: vec![local.port()],
+            port,
             shares_host_with_customers: self.services.resolver.registry.has_multiple_customers(),
             ..HttpConnection::new(&self, resource_key, remote_addr, is_tls, None)
         };
@@ -291,6 +296,7 @@ impl HttpConnection {
             is_tls,
             server_name: None,
             ports: Vec::new(),
+            port: PortAccess::default(),
             shares_host_with_customers: false,
             is_preauthenticated: authenticated.is_some(),
             last_caller: Arc::new(Mutex::new(authenticated)),
@@ -372,8 +378,8 @@ impl HttpConnection {
         }
     }
 
-    /// Resolves when the connection should shut down gracefully, because it is idle or the gateway is
-    /// draining.
+    /// Resolves when the connection should shut down gracefully, because it is idle, its dedicated port has
+    /// closed or the gateway is draining.
     async fn wait_until_idle_or_draining(&self) {
         let idle = async {
             let (mut idle_checks, mut last) = (0, 0);
@@ -387,6 +393,7 @@ impl HttpConnection {
         };
         tokio::select! {
             () = self.services().draining.cancelled() => {}
+            () = self.port.ended() => {}
             () = idle => {}
         }
     }
@@ -443,7 +450,7 @@ impl HttpConnection {
         }
         // The resource may have been changed since the caller connected.
         let is_at_port = !self.is_preauthenticated && self.server_name.is_none();
-        if is_at_port && !dispatcher.allows_source(&self.resource_key, self.remote_addr.ip()) {
+        if is_at_port && !dispatcher.allows_source(&self.resource_key, &self.port, self.remote_addr.ip()) {
             let (reason, text) = ("caller_denied", SOURCE_DENIED_DETAIL);
             dispatcher.sessions().record_rejection(Some(&self.resource_key), self.remote_addr, reason, text);
             return rejection_response(StatusCode::FORBIDDEN, reason, text);
@@ -562,8 +569,11 @@ impl HttpConnection {
         let is_untrusted_source = self.server_name.is_some() && !is_trusted_source;
         let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
         let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
-        let requires_token = resource.requires_token() || is_untrusted_source;
         let is_privileged = resource.uses_site_privileges();
+        let requires_token = match self.port.lease() {
+            Some(_) => is_privileged,
+            None => resource.requires_token() || is_untrusted_source,
+        };
         Some(RequestPolicy {
             rewriter,
             requires_token,
@@ -589,10 +599,21 @@ impl HttpConnection {
             return Ok(Some(AuthenticatedCaller { principal, revocation }));
         }
         let hash = match proof {
-            None => return if requires_token { Err(CallerError::MissingToken) } else { Ok(None) },
+            None if requires_token => return Err(CallerError::MissingToken),
+            None => match self.port.lease() {
+                Some(lease) => lease.token_hash,
+                None => return Ok(None),
+            },
             Some(RequestProof::Token(token)) => bearer_secret::hash_secret(token),
             Some(RequestProof::Signed(hash)) => hash,
         };
+        if let Some(lease) = self.port.lease() {
+            if hash != lease.token_hash || lease.ended.is_cancelled() {
+                return Err(CallerError::UnknownToken);
+            }
+            let revocation = Arc::new(RevocationSignal::from_cancellation(&lease.ended));
+            return Ok(Some(AuthenticatedCaller { principal: Principal::for_lease(lease), revocation }));
+        }
         if let Some(authenticated) = last.filter(|caller| caller.principal.token_hash == hash) {
             return Ok(Some(authenticated));
         }

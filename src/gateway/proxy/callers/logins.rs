@@ -24,7 +24,7 @@ use warren_protocols::{
 use warren_tunnel::{IncomingSession, accept_websocket::PendingUpgrade};
 
 use super::{CallerServices, revocation::ResourceAccess};
-use crate::{metrics::count_rejected_request, sessions::ResourceKey};
+use crate::{metrics::count_rejected_request, port_access::PortAccess, sessions::ResourceKey};
 
 mod authorized_caller;
 mod frontend_context;
@@ -47,6 +47,16 @@ pub(super) struct LoginServer {
     tls12: Arc<ServerConfig>,
     greetings: GreetingCache,
     cancel_limiter: Mutex<RateLimit<IpAddr>>,
+}
+
+/// What is known about a connection's destination before its handshake.
+#[derive(Debug, Default)]
+pub(super) struct LoginRoute {
+    /// The resource that the port or SNI has selected.
+    pub(super) resource: Option<ResourceKey>,
+    /// The SNI in lowercase, if the TLS handshake is complete.
+    pub(super) server_name: Option<String>,
+    pub(super) port: PortAccess,
 }
 
 #[derive(Debug)]
@@ -91,20 +101,18 @@ impl LoginServer {
         self.protocols[&protocol].tls.clone()
     }
 
-    /// Serves a client that has not authenticated yet. `resource` is set if the port or SNI has selected it.
-    /// `server_name` is the SNI in lowercase, if the TLS handshake is complete.
+    /// Serves a client that has not authenticated yet.
     pub(super) async fn serve(
         self: Arc<Self>,
         protocol: LoginProtocol,
         client: ClientConnection,
         remote_addr: SocketAddr,
-        resource: Option<ResourceKey>,
-        server_name: Option<String>,
+        route: LoginRoute,
         mut ticket: Ticket,
     ) {
         // The handshake's state is large. This block frees it before the session starts.
         let established = {
-            let context = ConnectionContext::new(self.clone(), protocol, remote_addr, resource, server_name);
+            let context = ConnectionContext::new(self.clone(), protocol, remote_addr, route);
             let mut handshake = self.protocols[&protocol].frontend.handshake(client, &context);
             let finished = tokio::select! {
                 biased;
@@ -170,13 +178,8 @@ impl LoginServer {
         access: ResourceAccess,
     ) -> Option<Box<dyn AgentSession>> {
         let remote_addr = access.remote_addr;
-        let context = ConnectionContext::new(
-            self.clone(),
-            protocol,
-            remote_addr,
-            Some(access.resource_key.clone()),
-            None,
-        );
+        let route = LoginRoute { resource: Some(access.resource_key.clone()), ..LoginRoute::default() };
+        let context = ConnectionContext::new(self.clone(), protocol, remote_addr, route);
         let caller = LoginCaller { server: self.clone(), protocol, access, is_routed_by_database: false };
         let result = self.protocols[&protocol].frontend.handshake_tunneled(client, &caller, &context).await;
         report_handshake_error(result, remote_addr)

@@ -86,6 +86,11 @@ impl ResourceAccess {
 }
 
 impl RevocationSignal {
+    /// Returns a signal that fires when `cancellation` is canceled, instead of following a token.
+    pub(super) fn from_cancellation(cancellation: &CancellationToken) -> Self {
+        Self { cancellation: cancellation.child_token(), ..Self::default() }
+    }
+
     /// Waits until the token is revoked, expires or loses a permission.
     pub(super) async fn revoked(&self) {
         self.cancellation.cancelled().await;

@@ -24,7 +24,7 @@ use warren_core::config::{LoginProtocol, Protocol, Resource};
 use warren_net::{preauth_pool::Ticket, tls::TlsStream};
 use warren_protocols::{frontend::ClientConnection, stream::ProxyStream};
 
-use super::Callers;
+use super::{Callers, LoginRoute};
 use crate::{
     dispatch::{CallerInfo, SessionPurpose},
     error_response::rejection_response,
@@ -116,7 +116,8 @@ impl Callers {
         match destination {
             SniDestination::Login(protocol, key) => {
                 let (logins, client) = (self.logins.clone(), ClientConnection::Tls(Box::new(stream)));
-                tasks.spawn(logins.serve(protocol, client, remote_addr, key, Some(host), ticket));
+                let route = LoginRoute { resource: key, server_name: Some(host), ..LoginRoute::default() };
+                tasks.spawn(logins.serve(protocol, client, remote_addr, route, ticket));
             }
             SniDestination::Http(key) => {
                 tasks.spawn(self.http.clone().serve_sni(stream, remote_addr, host, key, ticket));

@@ -53,6 +53,7 @@ async fn create_caller(
 ) -> HeaderMap {
     let token = bearer_secret::generate_secret();
     let caller = CallerRecord {
+        dedicated_port: None,
         id: CallerId::from_random(number),
         name: name(&format!("c{number}")),
         scope: Scope::All,

@@ -18,10 +18,14 @@ use warren_core::{
 use warren_net::keyed_limiter::Permit;
 use warren_tunnel::{Liveness, OpenRequest, OpenResult, SessionStream};
 
-use super::{DispatchError, DispatcherInner, attempt::AttemptError, early_data::EarlyData, preface_len};
+use super::{
+    DispatchError, DispatcherInner, SessionOpenOptions, attempt::AttemptError, early_data::EarlyData,
+    preface_len,
+};
 use crate::{
     metrics,
     peering::{self, AGENT_SEPARATOR, PeerGateway},
+    port_access::PortAccess,
     sessions::{ForwardAttempt, ResourceKey, SessionFailure, SessionRecorder},
 };
 
@@ -39,6 +43,8 @@ pub(super) struct SessionForwarder<'a> {
     preface: &'a Bytes,
     /// The only agent that the peer may use.
     only_agent: Option<AgentId>,
+    /// Names the kind of port on which the caller arrived.
+    port_suffix: &'static str,
 }
 
 /// The result of trying the peer gateways.
@@ -68,9 +74,19 @@ impl DispatcherInner {
         key: &'a ResourceKey,
         from: SocketAddr,
         until: Instant,
-        preface: &'a Bytes,
+        options: SessionOpenOptions<'a>,
     ) -> SessionForwarder<'a> {
-        SessionForwarder { dispatcher: self, recorder, key, from, until, preface, only_agent: None }
+        let (preface, port_suffix) = (options.preface, options.port.map_or("", PortAccess::forwarded_suffix));
+        SessionForwarder {
+            dispatcher: self,
+            recorder,
+            key,
+            from,
+            until,
+            preface,
+            only_agent: None,
+            port_suffix,
+        }
     }
 }
 
@@ -167,6 +183,7 @@ impl SessionForwarder<'_> {
         };
         let mut path = peering::format_resource_path(group, &self.key.resource);
         path.extend(self.only_agent.map(|agent| format!("{AGENT_SEPARATOR}{agent}")));
+        path.push_str(self.port_suffix);
         let view = self.dispatcher.registry.get_or_create_group(group).view();
         let resume_timeout =
             view.and_then(|view| view.resources.get(&self.key.resource)?.resource.resume_timeout);

@@ -23,7 +23,10 @@ use super::{
     DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, OpenedSession, SOURCE_DENIED_DETAIL,
     SessionOpenOptions,
 };
-use crate::sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder};
+use crate::{
+    port_access::{PortAccess, allows_forwarded},
+    sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder},
+};
 
 impl Dispatcher {
     /// Spawns a task that opens and relays a forwarded session. `from` is the peer gateway's numeric ID,
@@ -39,10 +42,14 @@ impl Dispatcher {
         let inner = self.inner.clone();
         let opening = inner.opening.token();
         // The peer may not know the resource's allowed networks yet. They do not apply to a named caller,
-        // which has a token.
+        // which has a token or a dedicated port.
         if incoming.request().caller_name.is_empty()
-            && !inner.allows_source(&key, caller_address(&incoming).ip())
+            && !inner.allows_source(&key, &PortAccess::Shared, caller_address(&incoming).ip())
         {
+            return incoming.reject(OpenResult::Denied, SOURCE_DENIED_DETAIL);
+        }
+        let (name, source) = (&incoming.request().name, caller_address(&incoming).ip());
+        if self.with_resource(&key, |resource| allows_forwarded(name, resource, source)) == Some(false) {
             return incoming.reject(OpenResult::Denied, SOURCE_DENIED_DETAIL);
         }
         let permit = match inner.limiter.try_acquire(key.group, caller_address(&incoming).ip()) {

@@ -55,7 +55,7 @@ impl DispatchFixture {
             SessionMeters::for_group("site".into()),
         );
         let from = accepted.peer_addr().unwrap();
-        self.dispatcher.spawn_tcp_session(accepted, from, resource_key, meters);
+        self.dispatcher.spawn_tcp_session(accepted, from, resource_key, meters, Default::default());
         client
     }
 
@@ -93,7 +93,7 @@ async fn session_is_proxied_and_recorded() {
 /// Rejects the session after the early data has had time to arrive.
 fn reject_as_busy(incoming: IncomingSession) {
     tokio::spawn(async move {
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        sleep(Duration::from_millis(50)).await;
         incoming.reject(OpenResult::Busy, "full");
     });
 }
@@ -192,7 +192,7 @@ async fn tunnel_loss_with_data_in_flight_is_not_retried() {
     let mut caller = fixture.connect_caller().await;
     caller.write_all(b"pay 100").await.unwrap();
     wait_until("the open request arrives", || members[0].agent_end.stats().sessions == 1).await;
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    sleep(Duration::from_millis(50)).await;
     let second = connect_agent(&fixture.registry, 2, echo_handler).await;
     fixture.registry.apply_snapshot(&second.tunnel, snapshot(2, &[1, 2], &["db"]));
     members[0].agent_end.close(CloseReason::Shutdown, "killed");
@@ -232,7 +232,7 @@ async fn closed_tunnel_resets_caller() {
 async fn caller_waits_for_agent_to_connect() {
     let fixture = DispatchFixture::new();
     let caller = fixture.connect_caller().await;
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    sleep(Duration::from_millis(100)).await;
     let member = connect_agent(&fixture.registry, 1, echo_handler).await;
     fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &["db"]));
     assert_eq!(round_trip(caller, "hello").await.unwrap(), "hello");

@@ -79,6 +79,7 @@ impl ListenerMove {
     /// Fails if the store cannot be written, or has assigned the address to another resource.
     pub async fn commit(self) -> Result<(), IngressError> {
         let Self { ingress, key, reservation, listener, address, .. } = self;
+        let _change = ingress.local_changes.begin(&key);
         let ResourceKey { group, resource } = key.clone();
         let record =
             ListenerRecord { group, resource, address: ListenerAddress::from_local(address, ingress.host) };
@@ -94,7 +95,7 @@ impl ListenerMove {
             old.stop.cancel();
             ingress.quarantine_port(&key, &old);
         }
-        ingress.spawn_accept_loop(key, listener, stop);
+        ingress.clone().spawn_accept_loop(key, listener, stop);
         drop(reservation);
         Ok(())
     }

@@ -178,6 +178,9 @@ impl IngressInner {
         address: SocketAddr,
         quota: &PortQuota,
     ) -> Result<TcpListener, IngressError> {
+        if self.dedicated.range.contains(address.port()) {
+            return Err(IngressError::InDedicatedRange { port: address.port(), range: self.dedicated.range });
+        }
         let used = self.used_addresses();
         let permitted =
             self.ports.lock().check_quota_and_quarantine(key, address, &used, quota, Instant::now());

@@ -1,7 +1,7 @@
 //! Syncs the local listeners with the addresses in the shared store.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     error::Error,
     net::SocketAddr,
     sync::Arc,
@@ -18,7 +18,23 @@ use super::{IngressError, IngressInner, ResourceKey, ResourceListener, bind};
 const REMOVAL_GRACE: Duration = Duration::from_secs(10);
 
 impl IngressInner {
-    pub(super) fn apply_stored_listeners(self: &Arc<Self>, stored: Vec<ListenerRecord>) -> bool {
+    /// Applies a list whose read began at `read_started`. Returns false if any listener had to be skipped.
+    pub(super) fn apply_stored_listeners(
+        self: &Arc<Self>,
+        stored: Vec<ListenerRecord>,
+        read_started: Instant,
+    ) -> bool {
+        self.local_changes.with_changed_since(read_started, |changed| {
+            self.apply_unchanged_listeners(stored, changed) && changed.is_empty()
+        })
+    }
+
+    /// Applies `stored`, except to the `changed` listeners, for which it may be out of date.
+    fn apply_unchanged_listeners(
+        self: &Arc<Self>,
+        stored: Vec<ListenerRecord>,
+        changed: &BTreeSet<ResourceKey>,
+    ) -> bool {
         let to_entry = |record: ListenerRecord| {
             (
                 ResourceKey { group: record.group, resource: record.resource },
@@ -29,6 +45,7 @@ impl IngressInner {
         let (obsolete, skipped) = {
             let mut entries = self.listeners.lock();
             let stale = entries.iter().filter(|(key, entry)| match stored.get(key) {
+                _ if changed.contains(*key) => false,
                 // A listener that was saved after the store was read is missing from the list, but must stay
                 // open.
                 None => entry.seen_in_store,
@@ -37,7 +54,9 @@ impl IngressInner {
             let (held, free): (Vec<_>, Vec<_>) = stale.partition(|(_, entry)| entry.reserved);
             let (obsolete, skipped): (Vec<ResourceKey>, _) =
                 (free.into_iter().map(|(key, _)| key.clone()).collect(), !held.is_empty());
-            for (key, entry) in entries.iter_mut().filter(|(_, entry)| !entry.reserved) {
+            for (key, entry) in
+                entries.iter_mut().filter(|(key, entry)| !entry.reserved && !changed.contains(*key))
+            {
                 entry.seen_in_store = stored.contains_key(key);
             }
             (obsolete, skipped)
@@ -45,7 +64,7 @@ impl IngressInner {
         for key in &obsolete {
             self.close_removed_by_peer(key);
         }
-        for (key, address) in stored {
+        for (key, address) in stored.into_iter().filter(|(key, _)| !changed.contains(key)) {
             if !self.listeners.lock().contains_key(&key) && !self.stop.is_cancelled() {
                 self.clone().restore_listener(key, address);
             }

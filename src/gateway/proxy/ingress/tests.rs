@@ -374,3 +374,22 @@ async fn stale_view_without_tunnels_closes_no_listener() {
     reconciler.reconcile(&fixture.ingress.inner, true, start + Duration::from_secs(60)).await;
     assert_eq!(fixture.ingress.address(test_group_id(), &name("db")), Some(address));
 }
+
+#[tokio::test]
+async fn stale_read_of_the_store_undoes_neither_a_close_nor_a_move() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = IngressFixture::on_loopback(&dir, WIDE_RANGE).await;
+    let (ingress, group) = (&fixture.ingress, test_group_id());
+    fixture.add_listener("closed", None).await;
+    fixture.add_listener("moved", None).await;
+    let (read_started, stale) = (Instant::now(), fixture.store.listeners().list().await.unwrap());
+    ingress.close(group, &name("closed")).await;
+    let moved = ingress.prepare_move(group, &name("moved"), "127.0.0.2:0").unwrap();
+    let address = moved.address;
+    moved.commit().await.unwrap();
+    assert!(!ingress.inner.apply_stored_listeners(stale, read_started), "another read is needed");
+    assert_eq!(
+        ["closed", "moved"].map(|resource| ingress.address(group, &name(resource))),
+        [None, Some(address)]
+    );
+}

@@ -84,7 +84,7 @@ impl TestGateway {
         let meters = SessionMeters::for_group("site".into());
         let resource_key = ResourceKey { group: test_group_id(), resource: name("db") };
         let from = accepted.peer_addr().unwrap();
-        self.dispatcher.spawn_tcp_session(accepted, from, resource_key, meters);
+        self.dispatcher.spawn_tcp_session(accepted, from, resource_key, meters, Default::default());
         (near, from)
     }
 

@@ -2,7 +2,10 @@
 
 use std::{fmt, str::FromStr};
 
-use warren_core::id::{CallerId, GroupId, Name};
+use warren_core::{
+    config::SourceAcl,
+    id::{CallerId, GroupId, Name},
+};
 
 use super::{Creator, Scope};
 
@@ -26,6 +29,8 @@ pub struct CallerRecord {
     pub expires_s: Option<u64>,
     /// Who created the caller or last rotated its token.
     pub creator: Option<Creator>,
+    /// Who may connect to the caller's dedicated ports. `None` if it does not use dedicated ports.
+    pub dedicated_port: Option<SourceAcl>,
 }
 
 /// Permission to use one resource, or all present and future resources of a group. Written as

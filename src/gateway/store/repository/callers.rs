@@ -7,8 +7,12 @@ use warren_core::id::{CallerId, Name};
 use super::users;
 use crate::{
     CallerRecord, ResourceGrant, Result, StoreError,
-    db::{Database, DbRow, map_unique_violation, not_found, sql},
+    db::{Database, DbRow, Transaction, map_unique_violation, not_found, sql},
 };
+
+pub mod dedicated_ports;
+
+use dedicated_ports::DedicatedPortRepository;
 
 /// Selects callers together with the names of their customer and group.
 const SELECT: &str = "SELECT u.*, c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name \
@@ -30,40 +34,8 @@ impl CallerRepository<'_> {
     ///
     /// Fails if the name is in use, the scope does not exist or the database operation fails.
     pub async fn create(self, caller: &CallerRecord) -> Result<()> {
-        let op = "create a caller";
-        let mut tx = self.db.begin(op).await?;
-        let (customer, group) = users::scope_columns(&caller.scope);
-        let owner_id = group.clone().or_else(|| customer.clone()).unwrap_or_default();
-        // An expired caller gives up its name.
-        sql(
-            op,
-            "DELETE FROM callers WHERE name = $1 AND coalesce(group_id, customer, '') = $2 AND expires_s <= $3",
-        )
-        .bind(&caller.name)
-        .bind(owner_id)
-        .bind(caller.created_s)
-        .execute(&mut tx)
-        .await?;
-        let insert = "INSERT INTO callers (id, name, customer, group_id, allowed_resources, created_s, token_hash, expires_s, scram_verifier, \
-                      creator_id, creator_name) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11 \
-                      WHERE ($3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)) \
-                      AND ($4 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $4 AND deleted_s IS NULL))";
-        let created = sql(op, insert)
-            .bind(caller.id)
-            .bind(&caller.name)
-            .bind(customer)
-            .bind(group)
-            .bind(encode_grants(&caller.allow))
-            .bind(caller.created_s)
-            .bind(&caller.token_hash)
-            .bind(caller.expires_s)
-            .bind(caller.scram_verifier.clone())
-            .bind_creator(caller.creator.as_ref())
-            .execute(&mut tx)
-            .await;
-        if created.map_err(|error| map_unique_violation(error, "caller", &caller.name))? == 0 {
-            return Err(not_found("customer or group", caller.scope.label().unwrap_or_default()));
-        }
+        let mut tx = self.db.begin("create a caller").await?;
+        insert(&mut tx, caller).await?;
         tx.commit().await
     }
 
@@ -85,6 +57,16 @@ impl CallerRepository<'_> {
     pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<CallerRecord>> {
         let query = format!("{SELECT} WHERE u.token_hash = $1");
         sql("find a caller", query).bind(token_hash).fetch_optional(self.db, caller_from_row).await
+    }
+
+    /// Lists the callers, in all scopes, whose ID or unqualified name is `text`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list_by_id_or_name(self, text: &Name) -> Result<Vec<CallerRecord>> {
+        let query = format!("{SELECT} WHERE u.id = $1 OR u.name = $1 ORDER BY u.id");
+        sql("find callers", query).bind(text).fetch_all(self.db, caller_from_row).await
     }
 
     /// Lists the callers with this name in all scopes.
@@ -136,24 +118,26 @@ impl CallerRepository<'_> {
         if rotated == 0 { Err(not_found("caller", caller.id)) } else { Ok(()) }
     }
 
-    /// Deletes a caller.
+    /// Deletes a caller, and releases its dedicated ports.
     ///
     /// # Errors
     ///
     /// Returns [`StoreError::NotFound`] if the caller does not exist, or a database error.
     pub async fn delete(self, id: CallerId) -> Result<()> {
-        let deleted =
-            sql("delete a caller", "DELETE FROM callers WHERE id = $1").bind(id).execute(self.db).await?;
-        if deleted == 0 { Err(not_found("caller", id)) } else { Ok(()) }
+        let query = "DELETE FROM callers WHERE id = $1 AND dedicated_port IS NULL";
+        if sql("delete a caller", query).bind(id).execute(self.db).await? > 0 {
+            return Ok(());
+        }
+        DedicatedPortRepository { db: self.db }.delete_caller(id).await.map(drop)
     }
 
-    /// Deletes the callers that expired before `before_s`, and returns how many.
+    /// Deletes the callers without dedicated ports that expired before `before_s`, and returns how many.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
     pub async fn delete_expired(self, before_s: u64) -> Result<u64> {
-        sql("delete expired callers", "DELETE FROM callers WHERE expires_s < $1")
+        sql("delete expired callers", "DELETE FROM callers WHERE expires_s < $1 AND dedicated_port IS NULL")
             .bind(before_s)
             .execute(self.db)
             .await
@@ -191,6 +175,47 @@ impl CallerRepository<'_> {
     }
 }
 
+async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
+    let op = "create a caller";
+    let (customer, group) = users::scope_columns(&caller.scope);
+    let owner_id = group.clone().or_else(|| customer.clone()).unwrap_or_default();
+    // An expired caller gives up its name.
+    let replaced = sql(
+        op,
+        "DELETE FROM callers WHERE name = $1 AND coalesce(group_id, customer, '') = $2 AND expires_s <= $3",
+    )
+    .bind(&caller.name)
+    .bind(owner_id)
+    .bind(caller.created_s)
+    .execute(&mut *tx)
+    .await?;
+    if replaced > 0 {
+        dedicated_ports::release_invalid(tx).await?;
+    }
+    let insert = "INSERT INTO callers (id, name, customer, group_id, allowed_resources, created_s, token_hash, expires_s, scram_verifier, \
+                  creator_id, creator_name, dedicated_port) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12 \
+                  WHERE ($3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)) \
+                  AND ($4 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $4 AND deleted_s IS NULL))";
+    let created = sql(op, insert)
+        .bind(caller.id)
+        .bind(&caller.name)
+        .bind(customer)
+        .bind(group)
+        .bind(encode_grants(&caller.allow))
+        .bind(caller.created_s)
+        .bind(&caller.token_hash)
+        .bind(caller.expires_s)
+        .bind(caller.scram_verifier.clone())
+        .bind_creator(caller.creator.as_ref())
+        .bind(caller.dedicated_port.as_ref().map(ToString::to_string))
+        .execute(&mut *tx)
+        .await;
+    if created.map_err(|error| map_unique_violation(error, "caller", &caller.name))? == 0 {
+        return Err(not_found("customer or group", caller.scope.label().unwrap_or_default()));
+    }
+    Ok(())
+}
+
 fn encode_grants(grants: &[ResourceGrant]) -> String {
     grants.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }
@@ -212,5 +237,6 @@ fn caller_from_row(row: &DbRow) -> Result<CallerRecord> {
         scram_verifier: row.get("scram_verifier")?,
         expires_s: row.number_optional("expires_s")?,
         creator: users::creator_from_row(row)?,
+        dedicated_port: row.parse_optional("dedicated_port")?,
     })
 }

@@ -102,6 +102,7 @@ impl CustomerRepository<'_> {
             let deliveries = "DELETE FROM webhook_deliveries WHERE webhook IN (SELECT id FROM webhooks WHERE customer = $1)";
             sql(op, deliveries).bind(id).execute(&mut tx).await?;
             sql(op, "DELETE FROM webhooks WHERE customer = $1").bind(id).execute(&mut tx).await?;
+            super::dedicated_ports::release_invalid(&mut tx).await?;
             return tx.commit().await;
         }
         let existing = fetch(&mut tx, id).await?;

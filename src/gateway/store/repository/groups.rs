@@ -224,6 +224,7 @@ impl GroupRepository<'_> {
         sql(op, "DELETE FROM users WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         sql(op, "DELETE FROM callers WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         lifecycle_events::ensure_state(&mut tx, id).await?;
+        super::dedicated_ports::release_invalid(&mut tx).await?;
         tx.commit_and_notify().await?;
         Ok(agents)
     }

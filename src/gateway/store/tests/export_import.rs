@@ -49,8 +49,10 @@ async fn populate(store: &Store) {
         scram_verifier: Some("of 7".to_owned()),
         expires_s: None,
         creator: None,
+        dedicated_port: Some("10.0.0.0/8,::1".parse().unwrap()),
     };
-    store.callers().create(&caller).await.unwrap();
+    let port = DedicatedPort { port: 30_000, group: site.id, resource: name("db") };
+    store.dedicated_ports().save_caller(None, &caller, &[port], 0).await.unwrap();
     store.audit_log().append(&audit_entry(7)).await.unwrap();
     webhooks::create_webhook(store, 1, Some(&acme), &[]).await;
     assert!(webhooks::record(store, site.id, 0, &["a"]).await);
@@ -78,6 +80,7 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
         store.epoch_grants().ledgers().await.unwrap(),
         store.users().list().await.unwrap(),
         store.callers().list().await.unwrap(),
+        store.dedicated_ports().changes_since(0).await.unwrap().records,
         store.notifier().load_state().await.unwrap(),
         (store.webhooks().list().await.unwrap(), store.deliveries().list_due(u64::MAX, 9, 9).await.unwrap()),
         store.audit_log().query(&AuditFilter::newest(9)).await.unwrap(),

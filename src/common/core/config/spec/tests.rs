@@ -137,7 +137,7 @@ fn update_changes_only_the_given_fields() {
         ("{folder: f}", "{type: tcp, target: 'a:1'}", "{target: 'a:1'}"),
         ("{target: 'a:1', http: {host: b}}", "{http: {}}", "{type: http, target: 'a:1'}"),
         (restricted, "{policy: p2c}", restricted),
-        (restricted, "{callers: open, health_check: {}}", "{target: 'a:1'}"),
+        (restricted, "{callers: auto, health_check: {}}", "{target: 'a:1'}"),
         (
             "{folder: f, callers: token}",
             "{allowed_networks: ['::1']}",

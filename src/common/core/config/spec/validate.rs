@@ -276,10 +276,11 @@ impl SpecValidator {
     fn validate_callers(&mut self, callers: Option<CallerAccess>, networks: &[String]) -> Option<SourceAcl> {
         const KEY: &str = "allowed_networks";
         match (callers, networks.is_empty()) {
-            (None | Some(CallerAccess::Open), true) => Some(SourceAcl::Open),
+            (None | Some(CallerAccess::Auto), true) => Some(SourceAcl::Auto),
+            (Some(CallerAccess::Open), true) => Some(SourceAcl::Open),
             (Some(CallerAccess::Token), true) => Some(SourceAcl::Token),
             (Some(CallerAccess::Networks), true) => self.reject(KEY, "required when `callers` is `networks`"),
-            (Some(other @ (CallerAccess::Open | CallerAccess::Token)), false) => {
+            (Some(other @ (CallerAccess::Auto | CallerAccess::Open | CallerAccess::Token)), false) => {
                 self.reject(KEY, format_args!("not allowed when `callers` is `{other}`"))
             }
             (None | Some(CallerAccess::Networks), false) => {

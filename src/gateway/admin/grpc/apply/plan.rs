@@ -22,6 +22,7 @@ use warren_store::{
 use super::document::{DeclaredCaller, DeclaredCustomer, DeclaredGroup, ScopedName, SetupDocument};
 use crate::{
     api::{
+        access_choice::{Exposure, check_access_choice},
         pending_config::{ConfigPatch, ConfigTree, read_tree, resources_of},
         resource_metadata::ResourceMetadata,
         revoke_issued_credentials::describe_expiry,
@@ -377,6 +378,15 @@ impl Planner<'_> {
             let held = group.listen.get(name).copied();
             let wanted =
                 declared.listen.get(name).map(|listen| listen.with_default_host(self.config.ingress.host));
+            if let Some(resource) = new
+                && let Err(problem) = check_access_choice(
+                    old.map(|resource| Exposure { resource, listen: held }),
+                    Exposure { resource, listen: wanted.or(held) },
+                    self.config.ingress.host,
+                )
+            {
+                self.problems.report(format!("{}.resources.{name}", declared.path), problem.message);
+            }
             let is_held = |wanted: &SocketAddr| {
                 held.is_some_and(|held| held.ip() == wanted.ip() && [0, held.port()].contains(&wanted.port()))
             };
@@ -513,8 +523,9 @@ impl Planner<'_> {
         for caller in &self.current.callers {
             let is_declared =
                 declared.iter().any(|(it, scope)| it.name.name == caller.name && *scope == caller.scope);
-            // A document cannot declare a caller that belongs to a single group.
-            if self.prune && !is_declared && !matches!(caller.scope, Scope::Group(_)) {
+            // A document cannot declare a caller that belongs to a single group or has dedicated ports.
+            let is_declarable = !matches!(caller.scope, Scope::Group(_)) && caller.dedicated_port.is_none();
+            if self.prune && !is_declared && is_declarable {
                 let changes =
                     vec![change(ChangeAction::Delete, ObjectKind::Caller, caller.label(), Vec::new())];
                 self.add_step(draft, "callers", Operation::DeleteCaller(caller.clone()), changes);
@@ -528,6 +539,11 @@ impl Planner<'_> {
         let (path, max) = (&declared.path, self.config.max_caller_lifetime);
         let is_same = |caller: &&CallerRecord| caller.name == declared.name.name && caller.scope == scope;
         let existing = draft.callers.iter().find(is_same).cloned();
+        if existing.as_ref().is_some_and(|caller| caller.dedicated_port.is_some()) {
+            return self
+                .problems
+                .report(path, "a caller with dedicated ports has this name; choose another name");
+        }
         let hash = declared.token.as_deref().map(hash_secret);
         let new_hash = hash.filter(|hash| existing.as_ref().is_none_or(|caller| caller.token_hash != *hash));
         if let Some(hash) = new_hash
@@ -560,6 +576,7 @@ impl Planner<'_> {
             scram_verifier: None,
             expires_s,
             creator: Some(Creator::from(self.user)),
+            dedicated_port: None,
         });
         let describe = |grant: &ResourceGrant| {
             let mut groups = draft.groups.iter().chain(&self.current.groups);

@@ -23,11 +23,12 @@ use warren_protocols::{
     rejection::Rejection,
 };
 
-use super::{LoginServer, authorized_caller::LoginCaller, scoped_cancel_key};
+use super::{LoginRoute, LoginServer, authorized_caller::LoginCaller, scoped_cancel_key};
 use crate::{
     callers::{CallerError, Principal},
     dispatch::{CallerInfo, SessionPurpose},
     metrics::count_rejected_request,
+    port_access::PortAccess,
     sessions::ResourceKey,
 };
 
@@ -39,6 +40,7 @@ pub(super) struct ConnectionContext {
     resource: Option<ResourceKey>,
     /// The client's SNI in lowercase, once the TLS handshake has started.
     server_name: OnceLock<String>,
+    port: PortAccess,
     authenticated: CancellationToken,
 }
 
@@ -47,12 +49,11 @@ impl ConnectionContext {
         server: Arc<LoginServer>,
         protocol: LoginProtocol,
         remote_addr: SocketAddr,
-        resource: Option<ResourceKey>,
-        server_name: Option<String>,
+        LoginRoute { resource, server_name, port }: LoginRoute,
     ) -> Self {
         let server_name = server_name.map_or_else(OnceLock::new, OnceLock::from);
         let authenticated = CancellationToken::new();
-        Self { server, protocol, remote_addr, resource, server_name, authenticated }
+        Self { server, protocol, remote_addr, resource, server_name, port, authenticated }
     }
 
     /// Resolves when the client has been authenticated and authorized.
@@ -74,6 +75,9 @@ impl ConnectionContext {
         addressed: Option<ResourceKey>,
         database: &str,
     ) -> Result<LoginCaller, CallerError> {
+        if !principal.may_use_port(&self.port) {
+            return Err(CallerError::UnknownToken);
+        }
         let services = &self.server.services;
         let (resolver, protocol) = (&services.resolver, Protocol::Login(self.protocol));
         let (resource_key, is_routed_by_database) = if let Some(resource_key) = addressed {

@@ -224,6 +224,8 @@ CREATE TABLE callers (
     expires_s INTEGER,
     -- SCRAM verifier of the token (RFC 5802, section 3).
     scram_verifier TEXT,
+    -- Who may connect to the caller's dedicated ports: `open`, or CIDR ranges. NULL if it has none.
+    dedicated_port TEXT,
     -- The user who issued the current token. Not a foreign key, because it outlives that user.
     creator_id TEXT,
     creator_name TEXT
@@ -231,6 +233,23 @@ CREATE TABLE callers (
 CREATE UNIQUE INDEX callers_by_scoped_name ON callers (coalesce(group_id, customer, ''), name);
 CREATE INDEX callers_by_name ON callers (name);
 CREATE INDEX callers_by_expiry ON callers (expires_s);
+
+-- The current or last use of each dedicated port. Rows are never deleted, and there is at most one per port.
+CREATE TABLE dedicated_ports (
+    port INTEGER NOT NULL PRIMARY KEY,
+    group_id TEXT NOT NULL,
+    resource TEXT NOT NULL,
+    -- Whose quota the port counts against: the group's customer, or else the group.
+    tenant TEXT NOT NULL,
+    -- NULL once the port has been released.
+    caller TEXT,
+    -- When the port was released, by the database's clock. NULL while a caller has it.
+    released_s INTEGER,
+    -- Increases with every change to the table, in commit order.
+    version INTEGER NOT NULL
+) STRICT;
+CREATE UNIQUE INDEX dedicated_ports_by_caller ON dedicated_ports (caller, group_id, resource) WHERE caller IS NOT NULL;
+CREATE INDEX dedicated_ports_by_version ON dedicated_ports (version);
 
 CREATE TABLE audit (
     number INTEGER PRIMARY KEY AUTOINCREMENT,

@@ -1,0 +1,264 @@
+//! Dedicated ports, which belong to one caller and close with it.
+//!
+//! Each test has its own port range, so that no other gateway listens on a port that must refuse connections.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+    time::{Duration, Instant},
+};
+
+use serde_json::Value;
+use warren_testkit::{
+    ExtraGateway, GROUP, Postgres, Relay, Site, caller, eventually, http, http_app,
+    relay::Direction,
+    rpc::{
+        RpcError,
+        admin::{CreateCallerRequest, CreateCallerResponse, DeleteCallerRequest, EmptyResponse},
+    },
+    target,
+    wait::sleep_until,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn lease(site: &Site, name: &str, resource: &str, flags: &[&str]) -> SocketAddr {
+    let create = ["callers", "create", name, "--allow", resource, "--dedicated-port"];
+    endpoint_address(&site.run_json(&[&create, flags].concat()))
+}
+
+fn endpoint_address(caller: &Value) -> SocketAddr {
+    let endpoint = &caller["endpoints"][0];
+    assert_eq!(endpoint["auth"], "dedicated_port", "{caller}");
+    format!("{}:{}", endpoint["host"].as_str().unwrap(), endpoint["port"]).parse().unwrap()
+}
+
+fn at_second_gateway(address: SocketAddr) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 2], address.port()))
+}
+
+fn wait_until_refused(address: SocketAddr) {
+    eventually("the port refuses connections", TIMEOUT, || caller::connect(address).err());
+}
+
+/// Asserts that no session opens a second from now. A slow machine only checks later.
+fn assert_unserved_after_one_second(addresses: &[SocketAddr]) {
+    sleep_until(Instant::now() + Duration::from_secs(1));
+    for address in addresses {
+        assert!(caller::open_echo(*address).is_err(), "{address} is still served");
+    }
+}
+
+#[test]
+fn dedicated_port_follows_its_caller() {
+    let mut site = Site::builder().gateway_args(&["--dedicated-ports", "16000-16007"]).start();
+    site.add_agent("agent", &[]);
+    site.wait_for_members(1);
+    site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
+    site.create_resource_with("web", http_app::mirror(), &["--http", "on", "--callers", "token"]);
+
+    let first = lease(&site, "run", "site/echo", &[]);
+    let (mut session, _) = caller::open_echo(first).unwrap();
+    assert_eq!(site.sessions("echo")[0]["caller_name"], "run");
+    let updated = site.run_json(&["callers", "update", "run", "--allow", "site/echo", "--allow", "site/web"]);
+    caller::round_trip(&mut session, b"an update keeps the port").unwrap();
+    let web = SocketAddr::new(first.ip(), updated["dedicated_ports"][1]["port"].as_u64().unwrap() as u16);
+    assert_eq!(http::get(web, "/").unwrap().0, 200);
+    site.run_json(&["callers", "update", "run", "--allow", "site/echo"]);
+    wait_until_refused(web);
+
+    let second = endpoint_address(&site.run_json(&["callers", "rotate", "run"]));
+    caller::wait_for_close(&mut session, TIMEOUT).unwrap();
+    wait_until_refused(first);
+    let viewer = site.run_json(&["users", "create", "viewer", "--role", "viewer"]);
+    let shown = site
+        .run_with_env(&["callers", "show", "run"], &[("WARREN_TOKEN", viewer["token"].as_str().unwrap())]);
+    assert_eq!(shown.try_json().unwrap()["dedicated_ports"], Value::Array(Vec::new()));
+
+    let elsewhere = lease(&site, "far", "site/echo", &["--allowed-networks", "192.0.2.0/24"]);
+    assert!(caller::open_echo(elsewhere).is_err());
+
+    // Four ports remain, and the two that were released may be reused.
+    let exhausted = (0..7).find_map(|number| {
+        let name = format!("filler-{number}");
+        let output = site.run(&["callers", "create", &name, "--allow", "site/echo", "--dedicated-port"]);
+        (output.code != 0).then_some((name, output.stderr))
+    });
+    let (name, error) = exhausted.expect("the range is exhausted");
+    assert!(error.contains("port range 16000-16007 is exhausted"), "{error}");
+    assert_ne!(site.run(&["callers", "show", &name]).code, 0);
+    caller::open_echo(second).unwrap();
+
+    site.kill_gateway();
+    site.restart_gateway();
+    let ((mut session, _), _) = eventually("the port is back", TIMEOUT, || caller::open_echo(second).ok());
+    site.run_json(&["callers", "delete", "run"]);
+    caller::wait_for_close(&mut session, TIMEOUT).unwrap();
+    wait_until_refused(second);
+}
+
+/// Two gateways with agents of the groups `site` and `acme/plant`. The second reaches the store through a relay.
+struct TwoGateways {
+    site: Site,
+    second: ExtraGateway,
+    store_relay: Relay,
+    _postgres: Postgres,
+}
+
+impl TwoGateways {
+    fn start(ports: &str) -> Self {
+        let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
+        let store = postgres.create_database("warren");
+        let [key, config] =
+            ["operator.key", "gateway.yaml"].map(|name| postgres.data_dir().with_file_name(name));
+        std::fs::write(
+            &config,
+            format!("ingress: {{dedicated_ports: {ports}, dedicated_port_quarantine: 10s}}"),
+        )
+        .unwrap();
+        let shared =
+            ["--operator-key-file", key.to_str().unwrap(), "--config", config.to_str().unwrap(), "--store"];
+        let mut site = Site::builder().gateway_args(&shared).gateway_args(&[&store]).start();
+        let store_relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
+        let relayed = format!("postgres://warren@{}/warren?sslmode=disable", store_relay.address());
+        let second = ExtraGateway::start(&site, 2, &[&shared[..], &[&relayed]].concat());
+        site.add_agent("agent", &["--gateway", &second.url]);
+        site.wait_for_members(1);
+        Self { site, second, store_relay, _postgres: postgres }
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn dedicated_port_closes_at_every_gateway() {
+    let TwoGateways { site, store_relay, .. } = &TwoGateways::start("16100-16199");
+    site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
+    let open_at_both = |address| {
+        [address, at_second_gateway(address)].map(|address| {
+            (address, eventually("the port is served", TIMEOUT, || caller::open_echo(address).ok()).0.0)
+        })
+    };
+    let wait_until_closed = |sessions: [(SocketAddr, _); 2]| {
+        for (address, mut session) in sessions {
+            caller::wait_for_close(&mut session, TIMEOUT).unwrap();
+            wait_until_refused(address);
+        }
+    };
+    let deleted = open_at_both(lease(site, "deleted", "site/echo", &[]));
+    site.run_json(&["callers", "delete", "deleted"]);
+    assert_unserved_after_one_second(&[deleted[1].0, deleted[0].0]);
+    wait_until_closed(deleted);
+
+    // A slow machine may need several leases to open both sessions in time.
+    let expiring = (1..).find_map(|attempt| {
+        let address = lease(
+            site,
+            &format!("expiring-{attempt}"),
+            "site/echo",
+            &["--expires", &format!("{}s", 2 * attempt)],
+        );
+        let [first, second] = [address, at_second_gateway(address)]
+            .map(|address| Some((address, caller::open_echo(address).ok()?.0)));
+        assert!(attempt < 8, "no lease was served");
+        Some([first?, second?])
+    });
+    wait_until_closed(expiring.unwrap());
+
+    // A gateway that cannot read the store cannot know whose port it is.
+    let address = lease(site, "lasting", "site/echo", &[]);
+    let [_, (cut_off, mut session)] = open_at_both(address);
+    store_relay.black_hole(&Direction::BOTH);
+    assert_unserved_after_one_second(&[cut_off]);
+    wait_until_refused(cut_off);
+    caller::round_trip(&mut session, b"open sessions continue").unwrap();
+    store_relay.heal();
+    open_at_both(address);
+}
+
+mod manual {
+    use super::*;
+
+    /// Two customers compete for few ports through both gateways, until ports have changed hands.
+    #[test]
+    #[ignore = "needs PostgreSQL, and waits for the quarantine"]
+    fn reused_port_never_leads_to_another_customer() {
+        let TwoGateways { site, second, .. } = &TwoGateways::start("16200-16211");
+        site.run_json(&["customers", "create", "acme"]);
+        site.run_json(&["groups", "create", "plant", "--customer", "acme"]);
+        let token = site.run_json(&["tokens", "create", "--group", "acme/plant"]);
+        let mut agent =
+            site.start_agent("plant", token["token"].as_str().unwrap(), &["--gateway", &second.url]);
+        agent.process.wait_ready();
+        for group in [GROUP, "acme/plant"] {
+            let greeter = target::greeter(group).to_string();
+            let create =
+                ["resources", "create", "db", "--group", group, "--target", &greeter, "--callers", "token"];
+            eventually("the resource exists", TIMEOUT, || site.run(&create).resource_exists().then_some(()));
+        }
+        let (owners, is_done) = (std::sync::Mutex::new(BTreeMap::new()), AtomicBool::new(false));
+        let second_address = second.url.trim_start_matches("https://").parse().unwrap();
+        let churn = |group: &'static str, worker: usize| {
+            let api = match worker % 2 {
+                0 => site.admin_client(),
+                _ => warren_testkit::rpc::RpcClient::to_gateway(
+                    second_address,
+                    "127.0.0.1",
+                    site.ca_path().as_ref(),
+                    &site.admin_token(),
+                ),
+            };
+            eventually("the first customer has a head start", TIMEOUT, || {
+                (group == GROUP || owners.lock().unwrap().len() >= 6).then_some(())
+            });
+            let (name, mut moved) = (format!("run-{worker}"), 0);
+            eventually("ports change hands", TIMEOUT * 3, || {
+                let allow = vec![format!("{group}/db")];
+                let request =
+                    CreateCallerRequest { name: name.clone(), allow, ttl: None, dedicated_port: true };
+                let created: CreateCallerResponse = match api.call("Callers/Create", request, TIMEOUT) {
+                    Ok(created) => created,
+                    Err(RpcError::Status { reason, .. })
+                        if reason == "no_port_available" || reason == "revision_conflict" =>
+                    {
+                        return is_done.load(Relaxed).then_some(());
+                    }
+                    Err(error) => panic!("{error:?}"),
+                };
+                let address = SocketAddr::from(([127, 0, 0, 1], created.endpoints[0].port as u16));
+                moved += usize::from(
+                    owners.lock().unwrap().insert(address, group).is_some_and(|previous| previous != group),
+                );
+                for address in [address, at_second_gateway(address)] {
+                    assert_eq!(
+                        eventually("the port is served", TIMEOUT, || caller::read_text(address).ok()).0,
+                        group
+                    );
+                }
+                let released = Instant::now();
+                let EmptyResponse {} = api
+                    .call("Callers/Delete", DeleteCallerRequest { caller: name.clone() }, TIMEOUT)
+                    .unwrap();
+                for address in [address, at_second_gateway(address)] {
+                    let reached = caller::read_text(address).unwrap_or_default();
+                    let is_quarantined = released.elapsed() < Duration::from_secs(9);
+                    assert!(
+                        reached.is_empty() || reached == group || !is_quarantined,
+                        "{group} reached {reached}"
+                    );
+                }
+                // The first customer stops for a while, so that its ports leave the quarantine.
+                let is_finished = if group == GROUP { owners.lock().unwrap().len() >= 10 } else { moved > 0 };
+                is_done.fetch_or(moved > 0, Relaxed);
+                (is_finished || is_done.load(Relaxed)).then_some(())
+            });
+        };
+        thread::scope(|scope| {
+            for (worker, group) in [GROUP, GROUP, "acme/plant", "acme/plant"].into_iter().enumerate() {
+                scope.spawn(move || churn(group, worker));
+            }
+        });
+        assert!(is_done.load(Relaxed));
+    }
+}

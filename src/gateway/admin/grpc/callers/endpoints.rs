@@ -1,0 +1,157 @@
+//! Where and how a caller connects to each of its resources.
+
+use std::net::SocketAddr;
+
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use warren_api::{
+    convert,
+    v1::{Auth, Endpoint},
+};
+use warren_core::{
+    config::{LoginTarget, Protocol, Resource, ResourceType, SourceAcl},
+    id::Name,
+};
+use warren_store::{CallerRecord, DedicatedPort, GroupRecord};
+
+use crate::{api::ScopedApi, error::Problem};
+
+impl ScopedApi {
+    /// Returns the host through which callers reach a local listen address.
+    fn public_host(&self, listen: SocketAddr) -> String {
+        if !listen.ip().is_unspecified() {
+            return listen.ip().to_string();
+        }
+        self.context.config.public_url.as_ref().map_or("localhost", |url| url.host()).to_owned()
+    }
+
+    /// Returns the host name and port of a resource under the gateway's domain, if it has one.
+    pub(crate) fn resource_host_name(
+        &self,
+        group: &GroupRecord,
+        name: &Name,
+        resource: &Resource,
+    ) -> Option<(String, u16)> {
+        let config = &self.context.config;
+        let host = config.domain.as_ref()?.resource_host(group.id, &group.label(), name);
+        let has_host_name = resource.protocol().is_some_and(Protocol::routes_by_host_name)
+            || config.trust_source_networks
+                && matches!(resource.callers, SourceAcl::Networks(_))
+                && resource.protocol().is_none();
+        has_host_name
+            .then(|| (host, config.public_url.as_ref().map_or(config.listen.port(), |url| url.port())))
+    }
+
+    /// Returns the host through which callers reach their dedicated ports.
+    pub(super) fn dedicated_host(&self) -> String {
+        let config = &self.context.config.ingress;
+        let configured = config.dedicated_host.as_ref().map(|host| host.as_str().to_owned());
+        configured.unwrap_or_else(|| self.public_host(SocketAddr::new(config.host, 0)))
+    }
+
+    /// Returns an endpoint for each of the caller's dedicated `ports` or, if it does not use any, for each
+    /// resource that it may use.
+    pub(super) async fn list_endpoints(
+        &self,
+        caller: &CallerRecord,
+        groups: &[GroupRecord],
+        ports: &[DedicatedPort],
+        token: &str,
+    ) -> Result<Vec<Endpoint>, Problem> {
+        let is_granted = |group: &&GroupRecord| caller.allow.iter().any(|grant| grant.group == group.id);
+        let groups: Vec<_> = groups.iter().filter(is_granted).cloned().collect();
+        let (views, mut endpoints) = (self.config_snapshots(&groups).await?, Vec::new());
+        for group in &groups {
+            let view = views.get(&group.id);
+            let mut add = |name: &Name, resource, address, auth: Auth| {
+                let endpoint = Endpoint {
+                    resource: format!("{}/{name}", group.label()),
+                    auth: auth.into(),
+                    ..Endpoint::default()
+                };
+                endpoints.push(complete_endpoint(endpoint, resource, address, &caller.name, token));
+            };
+            for port in ports.iter().filter(|port| port.group == group.id) {
+                let resource =
+                    view.and_then(|view| view.resources.get(&port.resource)).map(|entry| &entry.resource);
+                add(&port.resource, resource, Some((self.dedicated_host(), port.port)), Auth::DedicatedPort);
+            }
+            let Some(view) = view.filter(|_| caller.dedicated_port.is_none()) else { continue };
+            let may_use = |name: &Name| caller.allow.iter().any(|grant| grant.covers(group.id, name));
+            for (name, entry) in view.resources.iter().filter(|(name, _)| may_use(name)) {
+                let (address, auth) = self.shared_endpoint(group, name, &entry.resource);
+                add(name, Some(&entry.resource), address, auth);
+            }
+        }
+        Ok(endpoints)
+    }
+
+    /// Returns the host and port that all of a resource's callers share, if any, and how they are protected.
+    fn shared_endpoint(
+        &self,
+        group: &GroupRecord,
+        name: &Name,
+        resource: &Resource,
+    ) -> (Option<(String, u16)>, Auth) {
+        // Plain TCP clients do not use TLS by default, which a host name requires.
+        if let Some(host) =
+            self.resource_host_name(group, name, resource).filter(|_| resource.protocol().is_some())
+        {
+            // A host name requires a token, unless the gateway trusts the resource's allowed source networks.
+            let is_trusted = self.context.config.trust_source_networks
+                && matches!(resource.callers, SourceAcl::Networks(_));
+            return (Some(host), if is_trusted { convert::auth(resource) } else { Auth::Token });
+        }
+        // Omit a port that rejects all callers.
+        let is_open =
+            |listen: &SocketAddr| !resource.is_port_closed() && !resource.needs_access_choice(listen.ip());
+        match self.context.ingress.address(group.id, name).filter(is_open) {
+            Some(listen) => (Some((self.public_host(listen), listen.port())), convert::auth(resource)),
+            None => (None, Auth::Token),
+        }
+    }
+}
+
+/// Adds the address and what a client needs to log in. `resource` is `None` if this gateway does not know it.
+fn complete_endpoint(
+    endpoint: Endpoint,
+    resource: Option<&Resource>,
+    address: Option<(String, u16)>,
+    caller: &Name,
+    token: &str,
+) -> Endpoint {
+    let (protocol, (host, port)) = (resource.and_then(Resource::protocol), address.unwrap_or_default());
+    let database = resource.and_then(Resource::login_target).and_then(LoginTarget::default_database);
+    let endpoint = Endpoint {
+        host,
+        port: port.into(),
+        protocol: convert::resource_type(match protocol {
+            None => ResourceType::Tcp,
+            Some(Protocol::Login(protocol)) => ResourceType::Login(protocol),
+            Some(Protocol::Http) => ResourceType::Http,
+        })
+        .into(),
+        // Drivers require a user name, although the token alone identifies the caller.
+        user: protocol.map(|_| caller.to_string()).unwrap_or_default(),
+        database: database.unwrap_or_default().to_owned(),
+        ..endpoint
+    };
+    Endpoint { url: connection_url(&endpoint, protocol, token), ..endpoint }
+}
+
+/// Builds the connection URL that a client library needs for an endpoint.
+fn connection_url(endpoint: &Endpoint, protocol: Option<Protocol>, token: &str) -> String {
+    let Endpoint { host, port, user, database, .. } = endpoint;
+    let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    let template = match protocol {
+        _ if host.is_empty() => "",
+        None => "tcp://{address}",
+        Some(Protocol::Http) => "https://{user}:{token}@{address}/",
+        Some(Protocol::Login(protocol)) => protocol.info().url_template,
+    };
+    // None of the values can contain a brace.
+    template
+        .replace("{user}", user)
+        .replace("{token}", token)
+        .replace("{address}", &address)
+        .replace("{database}", &utf8_percent_encode(database, NON_ALPHANUMERIC).to_string())
+}

@@ -1,0 +1,244 @@
+//! Dedicated ports: a listener for one caller and one resource, which exists only while the caller is valid.
+//!
+//! ```text
+//! choose ─▶ bind ─▶ claim in the store ─▶ listening on every gateway ─▶ released ─▶ quarantined ─▶ free
+//! ```
+//!
+//! The store decides who has each port. Every gateway keeps a copy of that table ([`pool`]), from which it
+//! chooses ports ([`lease`]), and follows the store's changes ([`sync`]).
+//!
+//! A port has no credential of its own, so serving it from an outdated copy could connect one customer's
+//! client to another customer's resource. A gateway with a shared store therefore opens a session only if it
+//! read the table less than [`MAX_STALENESS`] before the connection arrived, which is shorter than the time
+//! before a port is reused.
+
+use std::{collections::BTreeMap, error::Error, net::SocketAddr, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::DropGuard;
+use warren_gateway_config::config::{IngressConfig, PortRange};
+use warren_net::sampled;
+use warren_store::{PortHolder, PortRecord, clock::now_s};
+
+use super::{IngressInner, accept::accept_loop, bind};
+use crate::{
+    callers::Callers,
+    metrics::{DedicatedPortEvent, count_dedicated_port_event, count_rejected_request},
+    port_access::{PortAccess, PortLease},
+    sessions::ResourceKey,
+};
+
+mod lease;
+mod pool;
+mod sync;
+
+pub use lease::LeaseError;
+use pool::PortPool;
+
+/// How old a gateway's copy of the table may be when a connection arrives.
+const MAX_STALENESS: Duration = Duration::from_millis(900);
+
+#[derive(Debug)]
+pub(super) struct DedicatedPorts {
+    pub(super) range: PortRange,
+    quarantine: Duration,
+    state: Mutex<DedicatedState>,
+}
+
+#[derive(Debug)]
+struct DedicatedState {
+    pool: PortPool,
+    /// The ports that the store has assigned to a caller, who may have expired.
+    leased: BTreeMap<u16, LeasedPort>,
+}
+
+/// A leased port. Dropping it closes the port and ends its sessions.
+#[derive(Debug)]
+struct LeasedPort {
+    lease: Arc<PortLease>,
+    /// Stops the accept loop when it is dropped. `None` if the port is not bound.
+    listening: Option<DropGuard>,
+}
+
+impl DedicatedPorts {
+    pub(super) fn new(config: &IngressConfig) -> Self {
+        let (range, quarantine) = (config.dedicated_ports, config.dedicated_port_quarantine);
+        let state =
+            DedicatedState { pool: PortPool::new(range, quarantine.as_secs()), leased: BTreeMap::new() };
+        Self { range, quarantine, state: Mutex::new(state) }
+    }
+}
+
+impl Drop for LeasedPort {
+    fn drop(&mut self) {
+        self.lease.ended.cancel();
+    }
+}
+
+impl DedicatedState {
+    /// Applies a record from the store, unless a later change of its port is already known.
+    fn apply(&mut self, record: &PortRecord) {
+        let port = record.port.port;
+        if self.pool.version(port) >= Some(record.version) {
+            return;
+        }
+        let key = ResourceKey { group: record.port.group, resource: record.port.resource.clone() };
+        let caller = match &record.holder {
+            PortHolder::Caller(caller) => caller,
+            PortHolder::Released { at_s } => {
+                self.leased.remove(&port);
+                return self.pool.set(port, key, &record.tenant, Some(*at_s), record.version);
+            }
+        };
+        self.pool.set(port, key.clone(), &record.tenant, None, record.version);
+        let current = self.leased.get(&port).map(|leased| &leased.lease);
+        match current.filter(|lease| lease.token_hash == caller.token_hash && lease.key == key) {
+            Some(lease) => lease.set_expiry(caller.expires_s),
+            None => {
+                let lease = Arc::new(PortLease::new(key, caller));
+                self.leased.insert(port, LeasedPort { lease, listening: None });
+            }
+        }
+    }
+}
+
+impl IngressInner {
+    /// Binds the ports of valid leases that are not listening.
+    fn bind_leased_ports(self: &Arc<Self>, state: &mut DedicatedState) {
+        let now_s = now_s();
+        for (port, leased) in &mut state.leased {
+            // The request that has reserved a port brings its own listener.
+            let is_settled = leased.listening.is_some() || state.pool.is_reserved(*port);
+            if is_settled || !leased.lease.is_valid(now_s) || self.stop.is_cancelled() {
+                continue;
+            }
+            match bind::bind_resource_port(SocketAddr::new(self.host, *port), self.dead_peer_timeout) {
+                Ok(listener) => self.listen_for_lease(leased, listener),
+                Err(error) => {
+                    count_dedicated_port_event(DedicatedPortEvent::BindFailed);
+                    sampled!(warn, error = &error as &dyn Error, "failed to bind dedicated port, retrying");
+                }
+            }
+        }
+    }
+
+    fn listen_for_lease(self: &Arc<Self>, leased: &mut LeasedPort, listener: TcpListener) {
+        let (inner, lease, stop) = (self.clone(), leased.lease.clone(), self.stop.child_token());
+        leased.listening = Some(stop.clone().drop_guard());
+        self.tasks.spawn(async move {
+            let pool = inner.logins.get().map(Callers::unauthenticated_pool);
+            accept_loop(&listener, |socket, from| inner.accept_if_current(socket, from, &lease), pool, &stop)
+                .await;
+        });
+    }
+
+    /// Serves a connection once it is certain that the port still belongs to this lease.
+    fn accept_if_current(self: &Arc<Self>, socket: TcpStream, from: SocketAddr, lease: &Arc<PortLease>) {
+        if self.is_port_table_fresh(MAX_STALENESS) {
+            return self.accept_for_lease(socket, from, lease.clone());
+        }
+        let Some(callers) = self.logins.get() else { return };
+        let (inner, lease, mut ticket) = (self.clone(), lease.clone(), callers.admit_unauthenticated(from));
+        self.tasks.spawn(async move {
+            let is_fresh = tokio::select! {
+                is_fresh = inner.dispatcher.peers().port_sync().wait_until_fresh(MAX_STALENESS) => is_fresh,
+                () = ticket.evicted() => false,
+            };
+            if is_fresh {
+                return inner.accept_for_lease(socket, from, lease);
+            }
+            let reason = "dedicated_port_unverified";
+            count_rejected_request(reason);
+            let detail =
+                "the gateway could not verify the dedicated port, because its store is not responding";
+            inner.dispatcher.sessions().record_rejection(Some(&lease.key), from, reason, detail);
+        });
+    }
+
+    fn accept_for_lease(self: &Arc<Self>, socket: TcpStream, from: SocketAddr, lease: Arc<PortLease>) {
+        if lease.is_valid(now_s()) {
+            let (key, meters) = (lease.key.clone(), self.dispatcher.group_meters(lease.key.group));
+            self.accept_caller(socket, from, key, meters, PortAccess::Dedicated(lease));
+        }
+    }
+
+    /// Returns whether the copy of the table is at most `max_age` old. A store that no other gateway uses
+    /// cannot reassign a port behind this one's back.
+    fn is_port_table_fresh(&self, max_age: Duration) -> bool {
+        !self.store.is_shared() || self.dispatcher.peers().port_sync().is_fresh(max_age)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_core::{config::SourceAcl, id::CallerId};
+    use warren_gateway_config::config::GatewayConfig;
+    use warren_store::{CallerRecord, DedicatedPort, Scope};
+
+    use super::*;
+    use crate::testing::{name, test_group_id};
+
+    const PORT: u16 = 30_000;
+
+    fn record(version: u64, token: Option<u8>) -> PortRecord {
+        let caller = |token| CallerRecord {
+            id: CallerId::from_random(1),
+            name: name("run"),
+            scope: Scope::All,
+            allow: Vec::new(),
+            created_s: 1,
+            token_hash: [token; 32],
+            scram_verifier: None,
+            expires_s: None,
+            creator: None,
+            dedicated_port: Some(SourceAcl::Open),
+        };
+        let holder = token
+            .map_or(PortHolder::Released { at_s: 1 }, |token| PortHolder::Caller(Box::new(caller(token))));
+        PortRecord {
+            port: DedicatedPort { port: PORT, group: test_group_id(), resource: name("db") },
+            holder,
+            tenant: String::new(),
+            version,
+        }
+    }
+
+    fn empty_state() -> DedicatedState {
+        DedicatedPorts::new(&GatewayConfig::default().ingress).state.into_inner()
+    }
+
+    #[test]
+    fn stale_record_does_not_reopen_a_released_port() {
+        let mut state = empty_state();
+        state.apply(&record(1, Some(1)));
+        let lease = state.leased[&PORT].lease.clone();
+        state.apply(&record(2, None));
+        state.apply(&record(1, Some(1)));
+        assert!(state.leased.is_empty() && lease.ended.is_cancelled());
+    }
+
+    #[test]
+    fn sessions_survive_an_update_but_not_a_missed_release() {
+        let mut state = empty_state();
+        state.apply(&record(1, Some(1)));
+        let lease = state.leased[&PORT].lease.clone();
+        state.apply(&record(2, Some(1)));
+        assert!(lease.is_valid(0));
+        state.apply(&record(4, Some(2)));
+        assert!(!lease.is_valid(0) && state.leased[&PORT].lease.token_hash == [2; 32]);
+    }
+
+    #[test]
+    fn lease_that_the_store_has_lost_is_closed_and_quarantined() {
+        for restored in [vec![record(3, Some(1))], vec![record(4, None)], Vec::new()] {
+            let mut state = empty_state();
+            state.apply(&record(5, Some(2)));
+            state.replace_all(&restored, 4);
+            assert!(state.leased.contains_key(&PORT), "the port was leased during the read");
+            state.replace_all(&restored, 5);
+            assert!(state.leased.is_empty(), "the previous caller does not get the port back either");
+            assert_eq!(state.pool.counts()[1], ("quarantined", 1));
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Follows the store's table of dedicated ports, and closes the ports of callers that expire.
+
+use std::{
+    collections::BTreeSet,
+    error::Error,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tokio::time::{sleep, timeout};
+use warren_net::sampled;
+use warren_store::{PortHolder, PortRecord, StoreError, clock::now_s, with_cached_reads};
+
+use super::DedicatedState;
+use crate::{
+    ingress::{Ingress, IngressInner},
+    metrics::{self, DedicatedPortEvent, count_dedicated_port_event},
+};
+
+/// Interval between reads of the store, and between checks for expired callers, while any port is leased.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between releases of the ports that have closed because their callers expired.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between reads of the whole table, which find changes that a database failover has undone.
+const FULL_READ_INTERVAL: Duration = Duration::from_secs(60);
+/// The listeners close when the store has not been read for this long, so that clients try another gateway.
+const STORE_OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an expired caller stays in the store, in seconds. There can be one for every execution.
+const EXPIRED_RETENTION_S: u64 = 60;
+const PURGE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The latest change that was read. The default stands for the start of the table.
+#[derive(Debug, Clone, Copy, Default)]
+struct PortCursor {
+    version: u64,
+    port: u16,
+}
+
+impl Ingress {
+    /// Opens the dedicated ports that are in the store. If that fails, [`Self::run_dedicated_ports`] does it
+    /// later.
+    pub async fn load_dedicated_ports(&self) {
+        self.inner.read_ports(PortCursor::default()).await;
+    }
+
+    /// Opens and closes dedicated ports as their callers change. Never returns, because sessions must also end
+    /// while the gateway drains.
+    pub async fn run_dedicated_ports(self) {
+        let inner = &self.inner;
+        tokio::join!(inner.follow_port_changes(), inner.close_invalid_ports(), inner.release_expired_ports());
+    }
+}
+
+impl IngressInner {
+    async fn follow_port_changes(self: &Arc<Self>) {
+        let (mut cursor, mut read_fully_at) = (PortCursor::default(), Instant::now());
+        loop {
+            if read_fully_at.elapsed() >= FULL_READ_INTERVAL {
+                (cursor, read_fully_at) = (PortCursor::default(), Instant::now());
+            }
+            match self.read_ports(cursor).await {
+                Some(latest) => {
+                    cursor = latest;
+                    let _ =
+                        timeout(self.port_poll_interval(), self.dispatcher.peers().port_sync().requested())
+                            .await;
+                }
+                None => {
+                    // The database that comes back may be a restored one.
+                    cursor = PortCursor::default();
+                    sleep(POLL_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// Applies the changes since `cursor`. Returns the new cursor, or `None` if the whole table has to be read.
+    async fn read_ports(self: &Arc<Self>, cursor: PortCursor) -> Option<PortCursor> {
+        let (started, known) = (Instant::now(), self.dedicated.state.lock().pool.latest_version());
+        let read = self.store.dedicated_ports().changes_since(cursor.version);
+        // Only a store that no other gateway changes is as good as its local copy.
+        let changes = if self.store.is_shared() { read.await } else { with_cached_reads(read).await };
+        let changes = changes.inspect_err(report_store_error).ok()?;
+        // The cursor's own port is listed again, unless the database has gone back in time.
+        if cursor.version > 0 && changes.records.iter().all(|record| record.port.port != cursor.port) {
+            return None;
+        }
+        let latest =
+            changes.records.last().map(|last| PortCursor { version: last.version, port: last.port.port });
+        let mut state = self.dedicated.state.lock();
+        state.pool.advance_to(changes.now_s.unwrap_or_else(now_s));
+        match cursor.version {
+            0 => state.replace_all(&changes.records, known),
+            _ => changes.records.iter().for_each(|record| state.apply(record)),
+        }
+        // Some of the records may be of ports whose quarantine is already over.
+        state.pool.advance_to(changes.now_s.unwrap_or_else(now_s));
+        self.bind_leased_ports(&mut state);
+        self.dispatcher.peers().port_sync().record_read(started);
+        Some(latest.unwrap_or_default())
+    }
+
+    /// Closes ports without waiting for the store. During an outage, sessions continue until their caller
+    /// expires.
+    async fn close_invalid_ports(&self) {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let (now_s, mut unavailable, mut state) = (now_s(), 0, self.dedicated.state.lock());
+            let is_fresh = self.is_port_table_fresh(STORE_OUTAGE_TIMEOUT);
+            for leased in state.leased.values_mut() {
+                let is_valid = leased.lease.is_valid(now_s);
+                if !is_valid {
+                    leased.lease.ended.cancel();
+                }
+                if !is_valid || !is_fresh {
+                    leased.listening = None;
+                }
+                unavailable += usize::from(is_valid && leased.listening.is_none());
+            }
+            for (label, count) in state.pool.counts().into_iter().chain([("unavailable", unavailable)]) {
+                metrics::set_dedicated_ports(label, count);
+            }
+        }
+    }
+
+    async fn release_expired_ports(&self) {
+        let mut purged_at = Instant::now();
+        loop {
+            sleep(RELEASE_INTERVAL).await;
+            let is_due = {
+                let state = self.dedicated.state.lock();
+                state.leased.values().any(|leased| leased.lease.ended.is_cancelled())
+                    || state.pool.latest_version() > 0 && purged_at.elapsed() >= PURGE_INTERVAL
+            };
+            if is_due {
+                purged_at = Instant::now();
+                if let Err(error) = self.store.dedicated_ports().release_expired(EXPIRED_RETENTION_S).await {
+                    report_store_error(&error);
+                }
+            }
+        }
+    }
+
+    fn port_poll_interval(&self) -> Duration {
+        if self.dedicated.state.lock().leased.is_empty() { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }
+    }
+}
+
+impl DedicatedState {
+    /// Applies the whole table. `known` is the latest version that was known before the read began.
+    ///
+    /// An earlier lease that the table lacks was lost in a restore or failover of the database. Its client may
+    /// still connect, so the port is quarantined, and never goes back to the caller that had it before.
+    pub(super) fn replace_all(&mut self, records: &[PortRecord], known: u64) {
+        records.iter().for_each(|record| self.apply(record));
+        let held = records.iter().filter_map(|record| match &record.holder {
+            PortHolder::Caller(caller) => Some((record.port.port, caller.token_hash)),
+            PortHolder::Released { .. } => None,
+        });
+        let (held, pool) = (held.collect::<BTreeSet<_>>(), &mut self.pool);
+        self.leased.retain(|port, leased| {
+            let is_lost =
+                pool.version(*port) <= Some(known) && !held.contains(&(*port, leased.lease.token_hash));
+            if is_lost {
+                pool.quarantine(*port);
+                sampled!(
+                    warn,
+                    caller = &*leased.lease.caller,
+                    "closing a dedicated port that the store has lost"
+                );
+            }
+            !is_lost
+        });
+    }
+}
+
+fn report_store_error(error: &StoreError) {
+    count_dedicated_port_event(DedicatedPortEvent::StoreFailed);
+    sampled!(warn, error = error as &dyn Error, "failed to sync dedicated ports with the store");
+}

@@ -1,0 +1,52 @@
+//! Dedicated ports, each of which leads to one resource and belongs to one caller.
+
+use warren_core::id::{GroupId, Name};
+
+use super::CallerRecord;
+
+/// A port, and the resource that it leads to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DedicatedPort {
+    pub port: u16,
+    pub group: GroupId,
+    pub resource: Name,
+}
+
+/// The current or last use of a port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PortRecord {
+    pub port: DedicatedPort,
+    pub holder: PortHolder,
+    /// The ID of the group's customer, or of the group if it has none. It outlives the group.
+    pub tenant: String,
+    /// Increases with every change to any port, in commit order.
+    pub version: u64,
+}
+
+/// Whether a caller has a port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PortHolder {
+    /// This caller has it. The caller may have expired.
+    Caller(Box<CallerRecord>),
+    /// The port was released at this time, by the database's clock.
+    Released { at_s: u64 },
+}
+
+/// The ports that have changed since some version.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PortChanges {
+    pub records: Vec<PortRecord>,
+    /// The database's clock. `None` if there are no records.
+    pub now_s: Option<u64>,
+}
+
+/// The result of saving a caller together with its ports. Unless it is `Saved`, nothing was changed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PortSaveOutcome {
+    /// Holds the ports that changed, which include all that the caller now has.
+    Saved(Vec<PortRecord>),
+    /// This port belongs to another caller or is quarantined.
+    PortTaken(u16),
+    /// Another request has changed or deleted the caller.
+    CallerChanged,
+}

@@ -1,0 +1,263 @@
+//! The ports that belong to individual callers.
+//!
+//! Gateways choose ports from their own copy of this table, and the store has the last word: a port is
+//! claimed by compare-and-swap, in the transaction that saves its caller. Gateways follow the table by
+//! version. These changes do not move the change counter, which would make every gateway reload its caches
+//! for each execution.
+
+use warren_core::id::CallerId;
+
+use super::{caller_from_row, encode_grants, insert};
+use crate::{
+    CallerRecord, DedicatedPort, PortChanges, PortHolder, PortRecord, PortSaveOutcome, Result,
+    db::{Database, DbRow, Statement, Transaction, not_found, sql},
+};
+
+/// A released port is not used again for this many ticks of the database's clock, so for more than a second.
+/// By then, no gateway serves it for its previous caller.
+pub const MIN_REUSE_DELAY_S: u64 = 2;
+const PORT_COLUMNS: &str = "port, group_id AS port_group, resource, tenant, version, released_s";
+
+/// Repository returned by [`Store::dedicated_ports`](crate::Store::dedicated_ports).
+#[derive(Debug, Clone, Copy)]
+pub struct DedicatedPortRepository<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl DedicatedPortRepository<'_> {
+    /// Creates `caller`, or replaces `previous` with it, and claims `ports` for it.
+    ///
+    /// The caller loses the ports of resources that it may no longer use, or all of them if its token has
+    /// changed. A port that last led to another resource can be claimed `quarantine_s` after its release.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is in use, the scope does not exist or the database operation fails.
+    pub async fn save_caller(
+        self,
+        previous: Option<&CallerRecord>,
+        caller: &CallerRecord,
+        ports: &[DedicatedPort],
+        quarantine_s: u64,
+    ) -> Result<PortSaveOutcome> {
+        let mut tx = self.db.begin("save a caller's dedicated ports").await?;
+        let outcome = save_in_transaction(&mut tx, previous, caller, ports, quarantine_s).await?;
+        match outcome {
+            PortSaveOutcome::Saved(_) => tx.commit().await?,
+            PortSaveOutcome::PortTaken(_) | PortSaveOutcome::CallerChanged => tx.rollback().await?,
+        }
+        Ok(outcome)
+    }
+
+    /// Deletes a caller, and returns the ports that this released.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`NotFound`](crate::StoreError::NotFound) if the caller does not exist, or a database error.
+    pub async fn delete_caller(self, id: CallerId) -> Result<Vec<PortRecord>> {
+        let op = "delete a caller";
+        let mut tx = self.db.begin(op).await?;
+        if sql(op, "DELETE FROM callers WHERE id = $1").bind(id).execute(&mut tx).await? == 0 {
+            tx.rollback().await?;
+            return Err(not_found("caller", id));
+        }
+        let released = release(&tx, "caller = $1").bind(id).fetch_all(&mut tx, released_from_row).await?;
+        tx.commit().await?;
+        Ok(released)
+    }
+
+    /// Releases the ports of expired callers, and deletes the callers that expired `retention_s` ago.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn release_expired(self, retention_s: u64) -> Result<()> {
+        let op = "release expired dedicated ports";
+        let mut tx = self.db.begin(op).await?;
+        let now = tx.unix_time_sql();
+        let query =
+            format!("DELETE FROM callers WHERE dedicated_port IS NOT NULL AND expires_s <= {now} - $1");
+        let deleted = sql(op, query).bind(retention_s).execute(&mut tx).await?;
+        if deleted + release_invalid(&mut tx).await? > 0 { tx.commit().await } else { tx.rollback().await }
+    }
+
+    /// Lists the ports that one caller has, or that any caller has.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list_held(self, caller: Option<CallerId>) -> Result<Vec<(CallerId, DedicatedPort)>> {
+        let select = |condition| {
+            let order = "ORDER BY caller, group_id, resource";
+            sql(
+                "list dedicated ports",
+                format!("SELECT {PORT_COLUMNS}, caller FROM dedicated_ports WHERE {condition} {order}"),
+            )
+        };
+        let query = caller.map_or_else(|| select("caller IS NOT NULL"), |id| select("caller = $1").bind(id));
+        query.fetch_all(self.db, |row| Ok((row.parse("caller")?, port_from_row(row)?))).await
+    }
+
+    /// Lists the ports whose version is at least `version`, oldest change first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn changes_since(self, version: u64) -> Result<PortChanges> {
+        let query = format!(
+            "SELECT p.port, p.group_id AS port_group, p.resource, p.tenant, p.version, p.released_s, {} AS now_s, u.*, \
+             c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name \
+             FROM dedicated_ports p LEFT JOIN callers u ON u.id = p.caller LEFT JOIN customers c ON c.id = u.customer \
+             LEFT JOIN groups g ON g.id = u.group_id LEFT JOIN customers o ON o.id = g.customer \
+             WHERE p.version >= $1 ORDER BY p.version",
+            self.db.unix_time_sql(),
+        );
+        let rows = sql("read dedicated ports", query).bind(version).fetch_rows(self.db).await?;
+        let read = |row: &DbRow| match row.get::<Option<String>>("id")? {
+            Some(_) => held_from_row(row, caller_from_row(row)?),
+            None => released_from_row(row),
+        };
+        let now_s = rows.first().map(|row| row.number("now_s")).transpose()?;
+        Ok(PortChanges { records: rows.iter().map(read).collect::<Result<_>>()?, now_s })
+    }
+}
+
+/// Releases the ports whose caller has expired or is gone, or whose group is gone. Returns how many.
+pub(crate) async fn release_invalid(tx: &mut Transaction) -> Result<u64> {
+    let condition = format!(
+        "caller IS NOT NULL AND NOT EXISTS (SELECT 1 FROM callers u, groups g WHERE u.id = dedicated_ports.caller \
+         AND (u.expires_s IS NULL OR u.expires_s > {}) AND g.id = dedicated_ports.group_id AND g.deleted_s IS NULL)",
+        tx.unix_time_sql()
+    );
+    Ok(release(tx, &condition).fetch_rows(tx).await?.len() as u64)
+}
+
+async fn save_in_transaction(
+    tx: &mut Transaction,
+    previous: Option<&CallerRecord>,
+    caller: &CallerRecord,
+    ports: &[DedicatedPort],
+    quarantine_s: u64,
+) -> Result<PortSaveOutcome> {
+    let mut changed = Vec::new();
+    match previous {
+        None => insert(tx, caller).await?,
+        Some(previous) => match replace_caller(tx, previous, caller).await? {
+            Some(records) => changed = records,
+            None => return Ok(PortSaveOutcome::CallerChanged),
+        },
+    }
+    let (now, version) = (tx.unix_time_sql(), next_version(tx));
+    let claim = format!(
+        "INSERT INTO dedicated_ports (port, group_id, resource, caller, tenant, version) \
+         VALUES ($1, $2, $3, $4, coalesce((SELECT customer FROM groups WHERE id = $2), $2), {version}) \
+         ON CONFLICT (port) DO UPDATE SET group_id = $2, resource = $3, caller = $4, released_s = NULL, \
+         tenant = excluded.tenant, version = excluded.version \
+         WHERE dedicated_ports.released_s <= {now} - CASE \
+         WHEN dedicated_ports.group_id = $2 AND dedicated_ports.resource = $3 THEN $5 ELSE $6 END \
+         RETURNING {PORT_COLUMNS}"
+    );
+    for DedicatedPort { port, group, resource } in ports {
+        let claimed = sql("claim a dedicated port", claim.clone())
+            .bind(u32::from(*port))
+            .bind(*group)
+            .bind(resource)
+            .bind(caller.id)
+            .bind(MIN_REUSE_DELAY_S)
+            .bind(quarantine_s)
+            .fetch_optional(&mut *tx, |row| held_from_row(row, caller.clone()))
+            .await?;
+        let Some(claimed) = claimed else { return Ok(PortSaveOutcome::PortTaken(*port)) };
+        changed.push(claimed);
+    }
+    Ok(PortSaveOutcome::Saved(changed))
+}
+
+/// Returns the ports that the caller keeps or has lost, or `None` if the stored caller is not `previous`.
+async fn replace_caller(
+    tx: &mut Transaction,
+    previous: &CallerRecord,
+    caller: &CallerRecord,
+) -> Result<Option<Vec<PortRecord>>> {
+    let op = "update a caller";
+    let update = "UPDATE callers SET allowed_resources = $4, token_hash = $5, expires_s = $6, created_s = $7, \
+                  scram_verifier = $8, creator_id = $9, creator_name = $10 \
+                  WHERE id = $1 AND token_hash = $2 AND allowed_resources = $3";
+    let updated = sql(op, update)
+        .bind(caller.id)
+        .bind(&previous.token_hash)
+        .bind(encode_grants(&previous.allow))
+        .bind(encode_grants(&caller.allow))
+        .bind(&caller.token_hash)
+        .bind(caller.expires_s)
+        .bind(caller.created_s)
+        .bind(caller.scram_verifier.clone())
+        .bind_creator(caller.creator.as_ref())
+        .execute(&mut *tx)
+        .await?;
+    if updated == 0 {
+        return Ok(None);
+    }
+    // A new version makes gateways read the caller again.
+    let version = next_version(tx);
+    let touch =
+        format!("UPDATE dedicated_ports SET version = {version} WHERE caller = $1 RETURNING {PORT_COLUMNS}");
+    let mut records =
+        sql(op, touch).bind(caller.id).fetch_all(&mut *tx, |row| held_from_row(row, caller.clone())).await?;
+    for record in &mut records {
+        let DedicatedPort { port, group, resource } = &record.port;
+        let is_allowed = caller.allow.iter().any(|grant| grant.covers(*group, resource));
+        if !is_allowed || caller.token_hash != previous.token_hash {
+            let statement = release(tx, "port = $1").bind(u32::from(*port));
+            if let Some(released) = statement.fetch_optional(&mut *tx, released_from_row).await? {
+                *record = released;
+            }
+        }
+    }
+    Ok(Some(records))
+}
+
+fn release(tx: &Transaction, condition: &str) -> Statement {
+    let (now, version) = (tx.unix_time_sql(), next_version(tx));
+    let text = format!(
+        "UPDATE dedicated_ports SET caller = NULL, released_s = {now}, version = {version} WHERE {condition} \
+         RETURNING {PORT_COLUMNS}"
+    );
+    sql("release dedicated ports", text)
+}
+
+/// Returns an SQL expression for the next version. Versions keep up with the clock, so that a database that
+/// was restored from a backup does not repeat those that gateways have already seen.
+fn next_version(tx: &Transaction) -> String {
+    let floor = format!("{} * 1000000", tx.unix_time_sql());
+    format!(
+        "coalesce((SELECT max(p.version) + 1 FROM dedicated_ports p WHERE p.version >= {floor}), {floor})"
+    )
+}
+
+fn port_from_row(row: &DbRow) -> Result<DedicatedPort> {
+    Ok(DedicatedPort {
+        port: row.number("port")?,
+        group: row.parse("port_group")?,
+        resource: row.parse("resource")?,
+    })
+}
+
+fn held_from_row(row: &DbRow, caller: CallerRecord) -> Result<PortRecord> {
+    Ok(PortRecord {
+        port: port_from_row(row)?,
+        holder: PortHolder::Caller(Box::new(caller)),
+        tenant: row.text("tenant")?,
+        version: row.number("version")?,
+    })
+}
+
+fn released_from_row(row: &DbRow) -> Result<PortRecord> {
+    let at_s = row.number_optional("released_s")?.unwrap_or_default();
+    Ok(PortRecord {
+        port: port_from_row(row)?,
+        holder: PortHolder::Released { at_s },
+        tenant: row.text("tenant")?,
+        version: row.number("version")?,
+    })
+}

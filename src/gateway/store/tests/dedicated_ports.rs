@@ -1,0 +1,90 @@
+//! Tests of dedicated ports.
+
+use warren_core::config::SourceAcl;
+
+use super::*;
+
+const QUARANTINE_S: u64 = 3_600;
+
+fn caller(number: u8, group: &GroupRecord, resources: &[&str]) -> CallerRecord {
+    let grant = |resource: &&str| ResourceGrant { group: group.id, resource: Some(name(resource)) };
+    CallerRecord {
+        id: CallerId::from_random(number.into()),
+        name: name(&format!("run-{number}")),
+        scope: Scope::All,
+        allow: resources.iter().map(grant).collect(),
+        created_s: 1,
+        token_hash: [number; 32],
+        scram_verifier: None,
+        expires_s: None,
+        creator: None,
+        dedicated_port: Some(SourceAcl::Open),
+    }
+}
+
+fn port(port: u16, group: &GroupRecord, resource: &str) -> DedicatedPort {
+    DedicatedPort { port, group: group.id, resource: name(resource) }
+}
+
+async fn held_ports(store: &Store) -> Vec<u16> {
+    let held = store.dedicated_ports().list_held(None).await.unwrap();
+    held.into_iter().map(|(_, held)| held.port).collect()
+}
+
+pub(super) async fn dedicated_port_has_one_caller_and_is_quarantined(fixture: TestStore) {
+    let (store, ports) = (&fixture.store, fixture.store.dedicated_ports());
+    let (acme, other) = (group_record(1, "acme", None), group_record(2, "other", None));
+    let claim = async |number, group: &GroupRecord, quarantine_s| {
+        let claims = [port(1, group, "db")];
+        ports.save_caller(None, &caller(number, group, &["db"]), &claims, quarantine_s).await.unwrap()
+    };
+    let PortSaveOutcome::Saved(saved) = claim(1, &acme, QUARANTINE_S).await else {
+        panic!("the port is free")
+    };
+    assert_eq!(ports.changes_since(0).await.unwrap().records, saved);
+    assert_eq!(claim(2, &acme, 0).await, PortSaveOutcome::PortTaken(1));
+    assert_eq!(store.callers().list().await.unwrap().len(), 1, "a failed claim leaves no caller behind");
+
+    store.callers().delete(CallerId::from_random(1)).await.unwrap();
+    let released = ports.changes_since(saved[0].version + 1).await.unwrap().records;
+    assert!(matches!(released[..], [PortRecord { holder: PortHolder::Released { .. }, .. }]), "{released:?}");
+    let backdate = db::sql("backdate", "UPDATE dedicated_ports SET released_s = released_s - 10");
+    backdate.execute(&store.database).await.unwrap();
+    assert_eq!(claim(3, &other, QUARANTINE_S).await, PortSaveOutcome::PortTaken(1));
+    assert!(
+        matches!(claim(4, &acme, QUARANTINE_S).await, PortSaveOutcome::Saved(_)),
+        "the resource is the same"
+    );
+    ports.delete_caller(CallerId::from_random(4)).await.unwrap();
+    assert!(matches!(claim(5, &other, 0).await, PortSaveOutcome::Saved(_)), "the quarantine is over");
+}
+
+pub(super) async fn dedicated_ports_follow_their_caller(fixture: TestStore) {
+    let (store, ports) = (&fixture.store, fixture.store.dedicated_ports());
+    let site = group_record(1, "site", None);
+    store.groups().create(&site).await.unwrap();
+    let save = async |previous: Option<&CallerRecord>, caller: &CallerRecord, claims: &[(u16, &str)]| {
+        let claims: Vec<_> = claims.iter().map(|(number, resource)| port(*number, &site, resource)).collect();
+        ports.save_caller(previous, caller, &claims, QUARANTINE_S).await.unwrap()
+    };
+    let created = caller(1, &site, &["a", "b"]);
+    save(None, &created, &[(1, "a"), (2, "b")]).await;
+    let updated = caller(1, &site, &["b", "c"]);
+    save(Some(&created), &updated, &[(3, "c")]).await;
+    assert_eq!(held_ports(store).await, [2, 3]);
+
+    let outdated = CallerRecord { token_hash: [9; 32], ..created.clone() };
+    assert_eq!(save(Some(&created), &outdated, &[(4, "a"), (5, "b")]).await, PortSaveOutcome::CallerChanged);
+    let rotated = CallerRecord { token_hash: [9; 32], ..updated.clone() };
+    save(Some(&updated), &rotated, &[(4, "b"), (5, "c")]).await;
+    assert_eq!(held_ports(store).await, [4, 5]);
+
+    save(None, &CallerRecord { expires_s: Some(2), ..caller(2, &site, &["a"]) }, &[(6, "a")]).await;
+    ports.release_expired(NOW * 10).await.unwrap();
+    assert_eq!((held_ports(store).await, store.callers().list().await.unwrap().len()), (vec![4, 5], 2));
+    ports.release_expired(0).await.unwrap();
+    assert_eq!(store.callers().list().await.unwrap(), [rotated]);
+
+    store.groups().delete(site.id, NOW).await.unwrap();
+    assert!(held_ports(store).await.is_empty());
+}
