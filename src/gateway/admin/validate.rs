@@ -3,6 +3,7 @@
 use std::{fmt::Display, str::FromStr, time::Duration};
 
 use warren_api::time;
+use warren_core::id::Name;
 
 use crate::error::Problem;
 
@@ -11,6 +12,18 @@ const SECONDS_PER_DAY: u64 = 86_400;
 /// Parses a string field.
 pub(crate) fn parse_field<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Problem> {
     text.parse().map_err(|error| Problem::invalid_field(field, error))
+}
+
+/// Why an object cannot have a name that is also a valid ID of its kind. Requests accept either, so such a name
+/// would refer to another object.
+pub(crate) const NAME_IS_ID: &str = "must not have the form of an ID";
+
+/// Parses the `name` of a new object whose IDs have the type `Id`.
+pub(crate) fn parse_new_name<Id: FromStr>(text: &str) -> Result<Name, Problem> {
+    if text.parse::<Id>().is_ok() {
+        return Err(Problem::invalid_field("name", NAME_IS_ID));
+    }
+    parse_field("name", text)
 }
 
 /// Returns a duration in seconds, or `None` if the field is unset.

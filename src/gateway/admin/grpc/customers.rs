@@ -27,7 +27,7 @@ impl Customers for AdminServices {
     async fn create(&self, request: Request<CreateCustomerRequest>) -> RpcResult<Customer> {
         let apply = |api: ScopedApi, _, params: CreateCustomerRequest| async move {
             let id = CustomerId::from_random(rand::rng().random());
-            let name = validate::parse_field("name", &params.name)?;
+            let name = validate::parse_new_name::<CustomerId>(&params.name)?;
             let metadata =
                 MetadataUpdate::new(Some(&params.display_name), Some(&params.external_id), &params.labels)
                     .to_metadata()?;

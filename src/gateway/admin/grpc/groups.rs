@@ -38,8 +38,10 @@ impl Groups for AdminServices {
                 ("", _) => None,
                 (text, _) => Some(api.find_customer(text).await?.into()),
             };
-            let (id, name) =
-                (GroupId::from_random(rand::rng().random()), validate::parse_field("name", &params.name)?);
+            let (id, name) = (
+                GroupId::from_random(rand::rng().random()),
+                validate::parse_new_name::<GroupId>(&params.name)?,
+            );
             let metadata =
                 MetadataUpdate::new(Some(&params.display_name), Some(&params.external_id), &params.labels)
                     .to_metadata()?;

@@ -176,6 +176,8 @@ async fn error_names_field_that_service_rejects() {
     for (request, body, field, text) in [
         ("POST /v1/customers", json!({ "name": "Acme Inc" }), "name", ""),
         ("POST /v1/groups", json!({ "name": "" }), "name", ""),
+        ("POST /v1/customers", json!({ "name": "cus-4tb6y0p2gs" }), "name", "form of an ID"),
+        ("POST /v1/groups", json!({ "name": "grp-n5wqaahkx0" }), "name", "form of an ID"),
         ("POST /v1/customers", json!({ "name": "a", "display_name": "a\nb" }), "display_name", "control"),
         ("PATCH /v1/groups/site", json!({ "labels": { "a b": "c" } }), "labels", "a key must be"),
         ("PATCH /v1/groups/site", json!({ "expected_agents": 1001 }), "expected_agents", "at most 1000"),
@@ -217,6 +219,15 @@ async fn error_names_field_that_service_rejects() {
     ] {
         assert_rejected(&gateway, request, body, field, text).await;
     }
+}
+
+#[tokio::test]
+async fn declared_name_must_not_have_the_form_of_an_id() {
+    let gateway = TestGateway::new().await;
+    let request =
+        json!({ "document": "{customers: [cus-4tb6y0p2gs], groups: {grp-n5wqaahkx0: {}}}", "dry_run": true });
+    let (_, _, plan) = send_rest(&gateway, gateway.admin_token(), "POST /v1/apply", request).await;
+    assert_eq!(plan["errors"].to_string().matches("form of an ID").count(), 2, "{plan}");
 }
 
 #[tokio::test]

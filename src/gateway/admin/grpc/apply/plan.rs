@@ -30,6 +30,7 @@ use crate::{
     grpc::{callers::cap_expiry, groups::diff_settings},
     method_table,
     service_account_rule::ServiceAccountRule,
+    validate::NAME_IS_ID,
 };
 
 /// What exists in the user's scope.
@@ -194,6 +195,9 @@ impl Planner<'_> {
         let old = existing.clone().unwrap_or_else(|| {
             CustomerRecord::new(CustomerId::from_random(rand::random()), name.clone(), self.now_s)
         });
+        if existing.is_none() && name.as_str().parse::<CustomerId>().is_ok() {
+            self.problems.report(path, NAME_IS_ID);
+        }
         // A customer's own users cannot change its metadata, so it is not theirs to prune.
         let metadata = metadata.apply_to(&old.metadata, self.prune && self.user.scope == Scope::All);
         let (diff, update) = (old.metadata.diff(&metadata), old.metadata.update_to(&metadata));
@@ -275,6 +279,9 @@ impl Planner<'_> {
         }
         let existing = self.current.groups.iter().find(is_same).cloned();
         let is_new = existing.is_none();
+        if is_new && declared.name.name.as_str().parse::<GroupId>().is_ok() {
+            self.problems.report(path, NAME_IS_ID);
+        }
         let mut group = existing.unwrap_or_else(|| {
             let id = GroupId::from_random(rand::random());
             let record = GroupRecord::new(id, declared.name.name.clone(), customer, self.now_s);
