@@ -199,6 +199,16 @@ def apply():
 
 
 @scenario()
+def dedicated_port():
+    """A caller's dedicated port is reachable under the host name in its endpoint."""
+    endpoints = warren.cli_json("callers", "create", "job", "--allow", "site-1/db", "--dedicated-port")["endpoints"]
+    endpoint = next(endpoint for endpoint in endpoints if endpoint["port"] >= 30000)
+    # Only a pod uses the cluster's DNS.
+    address = f"{endpoint['host']}:{endpoint['port']}"
+    CLOUD.kubectl("exec", gateway_pod(), "--", "warren", "probe", "--connect", address, "--wait", "60s")
+
+
+@scenario()
 def scale():
     """The agents scale from 3 to 5 to 1 to 3. Removed ones leave the group."""
     for replicas in (5, 1, 3):

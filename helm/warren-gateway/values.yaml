@@ -130,6 +130,11 @@ callers:
   # Port range for resources that do not specify a port.
   firstPort: 20000
   lastPort: 20999
+  # Port range for the dedicated ports of callers, and the host name that their endpoints have. The default is the
+  # headless Service FULLNAME-ports, because a cluster IP cannot forward a range.
+  firstDedicatedPort: 30000
+  lastDedicatedPort: 32767
+  dedicatedHost: ""
   # Additional Services. An entry whose targetPort is a declared resource's `listen` port replaces that resource's Service.
   # Each entry can also set `type` and `annotations`. For example:
   # - {name: db, port: 5432, targetPort: 15432}

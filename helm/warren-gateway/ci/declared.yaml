@@ -23,6 +23,8 @@
 # with: {key: setup-prune.yaml, path: setup.yaml}
 # with: key: checksum/user
 # with: topologyKey: rack
+# with: {port: 30000, endPort: 32767}
+# with: value: "release-warren-gateway-ports.site.svc"
 publicUrl: https://gateway.example.com
 config: {domain: apps.example.com, aliases: [10.0.3.7], trusted_proxies: [10.0.0.0/8]}
 apply:

@@ -118,6 +118,10 @@ in use, so the new user could not open all files.
 {{ include "warren-gateway.fullname" . | trunc 55 | trimSuffix "-" }}-metrics
 {{- end }}
 
+{{- define "warren-gateway.ports" -}}
+{{ include "warren-gateway.fullname" . | trunc 57 | trimSuffix "-" }}-ports
+{{- end }}
+
 {{- define "warren-gateway.caConfigMap" -}}
 {{ include "warren-gateway.fullname" . }}-ca
 {{- end }}
@@ -257,6 +261,17 @@ in use, so the new user could not open all files.
 {{- end }}
 {{- $callers := .Values.callers }}
 {{- $services := include "warren-gateway.callerServices" . | fromJsonArray }}
+{{- $firstDedicated := int $callers.firstDedicatedPort }}{{ $lastDedicated := int $callers.lastDedicatedPort }}
+{{- if gt $firstDedicated $lastDedicated }}
+{{- fail "callers.firstDedicatedPort must not exceed callers.lastDedicatedPort" }}
+{{- end }}
+{{- $taken := list (list $callers.firstPort $callers.lastPort) (list 8443) (list 9100) }}
+{{- range $services }}{{ $taken = append $taken (list .targetPort) }}{{ end }}
+{{- range $taken }}
+{{- if and (le (int (first .)) $lastDedicated) (ge (int (last .)) $firstDedicated) }}
+{{- fail (printf "the range from callers.firstDedicatedPort to callers.lastDedicatedPort overlaps %s, which is in use" (join "-" .)) }}
+{{- end }}
+{{- end }}
 {{- range $port, $use := dict "8443" "agents" "9100" "metrics" }}
 {{- if and (le (int $callers.firstPort) (int $port)) (ge (int $callers.lastPort) (int $port)) }}
 {{- fail (printf "the range from callers.firstPort to callers.lastPort includes port %s, which is reserved for %s" $port $use) }}
@@ -267,7 +282,7 @@ in use, so the new user could not open all files.
 {{- end }}
 {{- end }}
 {{- end }}
-{{- $names := list (include "warren-gateway.fullname" .) (include "warren-gateway.metrics" .) }}
+{{- $names := list (include "warren-gateway.fullname" .) (include "warren-gateway.metrics" .) (include "warren-gateway.ports" .) }}
 {{- range $services }}
 {{- if has .name $names }}
 {{- fail (printf "a Service named %s already exists; choose another name for port %d in callers.services" .name (int .targetPort)) }}

@@ -16,6 +16,7 @@ spec:
     {{- if .Values.networkPolicy.callers }}
     - ports:
         - {port: {{ $.Values.callers.firstPort }}, endPort: {{ $.Values.callers.lastPort }}}
+        - {port: {{ $.Values.callers.firstDedicatedPort }}, endPort: {{ $.Values.callers.lastDedicatedPort }}}
         {{- range include "warren-gateway.callerServices" . | fromJsonArray }}
         - {port: {{ .targetPort }}}
         {{- end }}

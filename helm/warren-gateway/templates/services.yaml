@@ -40,6 +40,19 @@ spec:
     - {name: metrics, port: 9100, targetPort: metrics}
   selector:
     {{- include "warren-gateway.selector" . | nindent 4 }}
+---
+# Resolves to the ready pods, so that callers can reach ports that no Service lists.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "warren-gateway.ports" . }}
+  labels:
+    {{- include "warren-gateway.labels" . | nindent 4 }}
+    app.kubernetes.io/component: callers
+spec:
+  clusterIP: None
+  selector:
+    {{- include "warren-gateway.selector" . | nindent 4 }}
 {{- range include "warren-gateway.callerServices" . | fromJsonArray }}
 ---
 apiVersion: v1
