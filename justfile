@@ -21,11 +21,12 @@ demo:
 generate-proto:
     proto/generate/write
 
-# Regenerate the tables in the documentation that tests compare with the code
+# Regenerate the documentation's tables and the SDKs' OpenAPI document, which tests compare with the code
 [group("build")]
 generate-docs:
     UPDATE=1 cargo test -p warren
     UPDATE=1 cargo test -p warren-cluster-tests --lib faults
+    UPDATE=1 cargo test -p warren-admin sdk_document
 
 # Build the release artifacts in target/dist
 [group("build")]
@@ -87,6 +88,12 @@ test *filter:
 [group("test")]
 test-all *filter:
     cargo test --workspace -- --include-ignored --skip manual:: "$@"
+
+# Test the Python and TypeScript SDKs and their examples (needs PostgreSQL)
+[group("test")]
+test-sdks:
+    sdk/tests/install-tools
+    cargo test -p warren-cluster-tests --test scenarios -- --ignored sdks::
 
 # Run the slow simulation that CI skips
 [group("test")]

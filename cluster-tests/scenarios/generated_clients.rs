@@ -1,4 +1,5 @@
-//! API clients that third-party generators produce from the API's schema.
+//! A Go client that a third-party generator produces from the OpenAPI document. For Python and TypeScript, see
+//! `sdks.rs`.
 
 use std::{path::Path, process::Command};
 
@@ -8,14 +9,10 @@ use warren_testkit::{
 };
 
 #[test]
-#[ignore = "needs Python, Node.js, Go and curl"]
-fn generated_clients_compile_and_work() {
+#[ignore = "needs Go and curl"]
+fn generated_go_client_compiles_and_works() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");
-    require(&["python3", "node", "go", "curl"].map(Requirement::Program));
-    assert!(
-        folder.join("node_modules").exists(),
-        "cluster-tests/clients/install-generators has not been run"
-    );
+    require(&["go", "curl"].map(Requirement::Program));
     let site = Site::with_agents(1);
     let run = Command::new(folder.join("test-generated-clients"))
         .args([site.url(), site.ca_path(), site.admin_token()])
@@ -23,7 +20,5 @@ fn generated_clients_compile_and_work() {
         .unwrap();
     let output = String::from_utf8_lossy(&run.stdout);
     assert!(run.status.success(), "{output}{}", String::from_utf8_lossy(&run.stderr));
-    for language in ["python", "typescript", "go"] {
-        assert!(output.contains(&format!("{language} works")), "{output}");
-    }
+    assert!(output.contains("go works"), "{output}");
 }

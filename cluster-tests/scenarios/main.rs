@@ -95,6 +95,7 @@ mod routine_events;
 mod s3;
 mod scale_down;
 mod scale_up;
+mod sdks;
 mod sealing;
 mod secret_policy;
 mod service_accounts;

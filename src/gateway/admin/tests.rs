@@ -32,6 +32,7 @@ mod metadata;
 mod pagination;
 mod rest;
 mod scopes;
+mod sdk_document;
 mod sessions;
 mod transport;
 mod users;

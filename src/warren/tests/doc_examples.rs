@@ -89,7 +89,8 @@ fn extract_commands(text: &str) -> Vec<String> {
         let rest = rest.split(" #").next().unwrap_or_default();
         rest.split(" > ").next().unwrap_or_default().to_owned()
     });
-    bare.filter(|line| line.starts_with("warren ")).collect()
+    // The Python examples assign to a variable with the same name.
+    bare.filter(|line| line.starts_with("warren ") && !line.starts_with("warren = ")).collect()
 }
 
 /// Splits a command line into words. This only approximates shell quoting.

@@ -19,12 +19,15 @@ const DESCRIPTION: &str = "The Warren admin API. Authenticate with the header `A
 
 /// The nested objects that a response always has, which proto3 cannot express. Generated clients would
 /// otherwise make their users check each for absence.
-const ALWAYS_SET: [(&str, &[&str]); 6] = [
+const ALWAYS_SET: [(&str, &[&str]); 9] = [
     ("CallerToken", &["caller"]),
     ("CreateTokenResponse", &["info", "install"]),
     ("CreateUserResponse", &["user"]),
+    ("Delivery", &["event"]),
     ("InstallCommands", &["linux", "docker", "helm", "windows"]),
+    ("LifecycleEvent", &["time", "data"]),
     ("RenewUserResponse", &["user"]),
+    ("WebhookSecret", &["webhook"]),
     ("WhoamiResponse", &["user"]),
 ];
 

@@ -1,0 +1,44 @@
+//! The Python and TypeScript SDKs and their examples. The checks are in `sdk/tests`.
+
+use std::{fs, path::Path, process::Command, thread};
+
+use warren_testkit::{
+    Postgres, Site,
+    requirements::{Requirement, require},
+    target, warren_binary,
+};
+
+const PASSWORD: &str = "only-the-site-knows-this";
+
+#[test]
+#[ignore = "needs Python, Node.js and PostgreSQL"]
+fn sdks_take_a_customer_from_sign_up_to_a_query() {
+    require(&["python3", "node"].map(Requirement::Program));
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/tests");
+    let database = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
+    database.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
+    database.sql("CREATE DATABASE shop OWNER app");
+    database.enable_tls("host all all 127.0.0.0/8 scram-sha-256");
+    let config = fs::read_to_string(tests.join("gateway.yaml")).unwrap();
+    let site = Site::builder().gateway_config(&config).start();
+    let env = [
+        ("WARREN_API", site.url()),
+        ("WARREN_CA", site.ca_path()),
+        ("WARREN_TOKEN", site.admin_token()),
+        ("TEST_BINARY", warren_binary().display().to_string()),
+        ("TEST_DATABASE", format!("127.0.0.1:{}", database.port())),
+        ("TEST_PASSWORD", PASSWORD.to_owned()),
+        ("TEST_ECHO", target::echo().to_string()),
+    ];
+    thread::scope(|scope| {
+        for language in ["python", "typescript"] {
+            let mut command = Command::new(tests.join("run"));
+            command.arg(language).envs(env.clone());
+            scope.spawn(move || {
+                let run = command.output().unwrap();
+                println!("{}{}", String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
+                assert!(run.status.success(), "the {language} SDK failed");
+            });
+        }
+    });
+}
