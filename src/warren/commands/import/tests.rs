@@ -206,6 +206,14 @@ fn ca_path_that_a_shell_would_expand_is_replaced() {
     }
 }
 
+#[test]
+fn password_with_a_space_reaches_no_output() {
+    for text in PLACEMENTS.iter().chain([&EVERY_PROFILE]) {
+        let output = all_output(&text.replace("$PW", "quartz1 zircon2"));
+        assert!(!output.contains("quartz1") && !output.contains("zircon2"), "{text}\n{output}");
+    }
+}
+
 /// Places for a password besides those in [`EVERY_PROFILE`], including mistaken ones.
 const PLACEMENTS: [&str; 14] = [
     "database:\n  a:\n    url: jdbc:mysql://h/d\n    username: u\n    password: $PW\n",

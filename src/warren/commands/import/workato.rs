@@ -166,7 +166,8 @@ fn check_name<'a>(node: &SourceNode, text: &'a str) -> Result<&'a str, ImportErr
 fn folder(translator: &mut Translator, profile: &SourceNode) -> Result<(), ImportError> {
     let base = profile.require("base")?;
     let path = base.text()?;
-    if embeds_credential(path) {
+    // A space ends a word on a command line, but not a password in a path.
+    if embeds_credential(&path.replace(char::is_whitespace, "_")) {
         return Err(base.unsupported("the path may contain a credential"));
     }
     if !translator.os.is_absolute_path(path) {
