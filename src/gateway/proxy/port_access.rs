@@ -111,7 +111,7 @@ pub(crate) fn allows_forwarded(name: &str, resource: &Resource, from: IpAddr) ->
     !(name.ends_with(EXPOSED_SUFFIX) && resource.needs_access_choice(IpAddr::from([0, 0, 0, 0])))
 }
 
-/// A dedicated port stands in for a token, but does not lift the resource's own restriction to networks.
+/// A dedicated port replaces a token, but does not lift the resource's own restriction to networks.
 fn allows_dedicated(resource: &Resource, from: IpAddr) -> bool {
     resource.callers == SourceAcl::Token || resource.callers.allows(from)
 }

@@ -266,7 +266,7 @@ impl ScopedApi {
             }
             Operation::UpdateResourceMetadata(group, updates) => {
                 for (name, update) in updates {
-                    // The plan has checked that whoever has the external ID now is giving it up.
+                    // The plan has checked that the current owner of the external ID is releasing it.
                     store.resource_metadata().update(group.id, name, update, |_| false).await?;
                 }
             }
