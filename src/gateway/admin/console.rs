@@ -27,29 +27,29 @@ macro_rules! files {
 const INDEX: &str = "index.html";
 
 /// The name and content of each file. The index page comes first.
-const FILES: [(&str, &str); 22] = files![
+const FILES: &[(&str, &str)] = &files![
     "index.html",
-    "style.css",
-    "icon.svg",
-    "main.js",
     "api.js",
-    "dom.js",
-    "dialog.js",
-    "groups.js",
-    "group.js",
-    "metadata.js",
-    "config.js",
-    "sessions.js",
-    "callers.js",
-    "notifications.js",
     "audit.js",
-    "live.js",
-    "i18n.js",
-    "languages.js",
+    "callers.js",
+    "config.js",
     "connect.js",
-    "tables.js",
+    "dialog.js",
+    "dom.js",
+    "group.js",
+    "groups.js",
+    "i18n.js",
+    "icon.svg",
+    "languages.js",
+    "live.js",
     "log.js",
+    "main.js",
+    "metadata.js",
+    "notifications.js",
     "secrets.js",
+    "sessions.js",
+    "style.css",
+    "tables.js",
 ];
 
 pub(super) fn router(sign_in_url: Option<&str>) -> Router {
@@ -58,7 +58,7 @@ pub(super) fn router(sign_in_url: Option<&str>) -> Router {
         .route("/", get(async || Redirect::temporary("/console/")))
         .route("/console/", get(async move || static_response("index.html", index.to_string(), "no-cache")))
         .route("/console/{*path}", any(async || (StatusCode::NOT_FOUND, "not found\n")));
-    for (name, content) in FILES.into_iter().filter(|(name, _)| *name != INDEX) {
+    for (name, content) in FILES.iter().copied().filter(|(name, _)| *name != INDEX) {
         // Browsers must revalidate, because the files change when the gateway is upgraded.
         let handler = get(async move || static_response(name, content, "no-cache"));
         router = router.route(&format!("/console/{name}"), handler);
@@ -83,7 +83,7 @@ fn render_index(meta: &[(&str, &str)]) -> String {
 /// Serves one of the console's files by name, for other pages that reuse it. An unknown name has no content.
 pub fn serve_asset(name: &str) -> Response {
     let content =
-        FILES.into_iter().find(|(file_name, _)| *file_name == name).map_or("", |(_, content)| content);
+        FILES.iter().copied().find(|(file_name, _)| *file_name == name).map_or("", |(_, content)| content);
     static_response(name, content, "no-cache")
 }
 
