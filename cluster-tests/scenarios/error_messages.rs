@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpStream},
     process::{Command, Stdio},
     time::Duration,
 };
@@ -334,7 +334,7 @@ fn openssl_certificates_work_as_ca_and_faults_are_named() {
             .assert_success();
     }
     let serve = |options: &str| {
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let address = warren_testkit::ports::reserve();
         let server = OpensslServer(
             openssl(&format!("s_server -www -accept {address} -key key {options}")).spawn().unwrap(),
         );

@@ -4,7 +4,7 @@ use std::{
     env,
     fs::{self, File},
     io::{Read, Write},
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpStream},
     process::{Child, Command, Output, Stdio},
     thread,
     time::Duration,
@@ -67,8 +67,7 @@ impl Slapd {
         ] {
             fs::write(dir.path().join(name), contents).unwrap();
         }
-        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [start_tls, ldaps] = listeners.map(|listener| listener.local_addr().unwrap());
+        let [start_tls, ldaps] = [(); 2].map(|()| warren_testkit::ports::reserve());
         let script = format!(
             "slapadd -f slapd.conf -l entries.ldif || exit
              slapd -f slapd.conf -h 'ldap://{start_tls} ldaps://{ldaps}' -d stats,packets &

@@ -7,8 +7,8 @@ use std::{
 
 use warren_testkit::{
     ExtraGateway, LaunchEnv, Postgres, Process, Site, caller, eventually,
-    load_balancer::{LoadBalancer, Program, free_address},
-    target,
+    load_balancer::{LoadBalancer, Program},
+    ports, target,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -38,7 +38,7 @@ impl Replicas {
         let shared = [&["--store", &store, "--operator-key-file", key.to_str().unwrap()], flags].concat();
         let site = Site::builder().gateway_args(&shared).start();
         let others = (2..=3).map(|number| ExtraGateway::start(&site, number, &shared)).collect();
-        Self { site, others, front: free_address(), _postgres: postgres }
+        Self { site, others, front: ports::reserve(), _postgres: postgres }
     }
 
     /// An address from each gateway's ready file.
@@ -199,7 +199,7 @@ mod manual {
         {
             let mut replicas = Replicas::start(&["--trusted-proxy", "127.0.0.1"]);
             let (listen, metrics) = (replicas.addresses("listen"), replicas.addresses("metrics"));
-            let (front, orders, port) = (replicas.front, free_address(), free_address().port());
+            let (front, orders, port) = (replicas.front, ports::reserve(), ports::reserve().port());
             let mut config = documented_config(heading).replace("10.0.2.5:443", &front.to_string());
             config = config.replace("10.0.2.5:20001", &orders.to_string());
             for (number, (listen, metrics)) in (1..).zip(listen.iter().zip(&metrics)) {
@@ -240,7 +240,7 @@ mod manual {
             ("Caddy", Program::Caddy),
         ] {
             let mut replicas = Replicas::start(GATEWAY_FLAGS);
-            let (gateways, front, nat) = (replicas.addresses("listen"), replicas.front, free_address());
+            let (gateways, front, nat) = (replicas.addresses("listen"), replicas.front, ports::reserve());
             let ca = write_certificates(&replicas.site);
             let config = terminating_config(&replicas.site, name, front, &gateways);
             let mut balancer = LoadBalancer::start(program, &replicas.site.path("balancer"), &config, front);

@@ -4,8 +4,8 @@ use std::{fs, net::SocketAddr, process::Command, time::Duration};
 
 use warren_testkit::{
     AgentProcess, CliOutput, LaunchEnv, Process, Site, caller, eventually,
-    load_balancer::{LoadBalancer, Program, free_address},
-    poll_until,
+    load_balancer::{LoadBalancer, Program},
+    poll_until, ports,
     proxy::{HOST_BEHIND_SQUID, PASSWORD_IN_URL, Proxy, ProxyKind, USER},
     target, warren,
 };
@@ -104,7 +104,7 @@ fn wait_for_log(agent: &AgentProcess, text: &str) {
 fn clients_work_through_proxies_and_a_balancer_that_terminates_tls() {
     let site = Site::builder().gateway_args(GATEWAY_FLAGS).start();
     let (ca, squid) = (write_certificates(&site), Proxy::start(ProxyKind::Squid));
-    let (front, nat, tls_proxy) = (free_address(), free_address(), free_address());
+    let (front, nat, tls_proxy) = (ports::reserve(), ports::reserve(), ports::reserve());
     let config = format!(
         "{}listen nat\n bind {nat}\n server front {front} source {CLIENT_ADDRESS}\n\
          listen proxy\n bind {tls_proxy} ssl crt {}\n server squid {}\n",
@@ -188,7 +188,7 @@ fn middlebox_is_never_taken_for_the_gateway() {
     const TERMINATED: &str = "TLS is terminated by a proxy or load balancer";
     const BLOCKED: &str = "responded instead of the gateway: HTTP 403 \"Your access was revoked\"";
     let mut site = Site::builder().gateway_args(&["--alias", "gateway.example.com"]).start();
-    let (ca, front) = (write_certificates(&site), free_address());
+    let (ca, front) = (write_certificates(&site), ports::reserve());
     let (url, dir) = (format!("https://{front}"), site.path("haproxy"));
     let passthrough = format!("listen warren\n bind {front}\n server gw {}\n", site.listen_addr());
     let terminating = terminating_config(&site, "HAProxy", front, &[site.listen_addr()]);

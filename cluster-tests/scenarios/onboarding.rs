@@ -5,7 +5,8 @@ use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command, time::
 use serde_json::{Value, json};
 use warren_testkit::{
     CliOutput, GROUP, Site, eventually,
-    load_balancer::{LoadBalancer, Program, free_address},
+    load_balancer::{LoadBalancer, Program},
+    ports,
     requirements::{Requirement, require},
     target, warren_binary,
 };
@@ -54,7 +55,7 @@ fn wait_for_reason(site: &Site, reason: &str) -> Value {
 #[ignore = "needs curl and HAProxy"]
 fn linux_command_installs_an_agent_behind_a_balancer_that_terminates_tls() {
     require(&[Requirement::Program("curl")]);
-    let (front, metrics) = (free_address(), free_address());
+    let (front, metrics) = (ports::reserve(), ports::reserve());
     let install =
         json!({ "gateway_url": format!("wss://{front}"), "download_url": DOWNLOAD_URL, "version": "1.2.3" });
     let site = Site::builder()

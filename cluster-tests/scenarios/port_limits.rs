@@ -5,7 +5,7 @@ use std::{fs, net::TcpListener};
 use warren_testkit::{GROUP, Site, target};
 
 fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    warren_testkit::ports::reserve().port()
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpStream},
     time::Duration,
 };
 
@@ -20,7 +20,7 @@ fn refuses_connections(port: SocketAddr) -> bool {
 #[test]
 fn port_refuses_connections_while_target_is_unreachable() {
     let mut site = Site::with_agents(2);
-    let target_address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let target_address = warren_testkit::ports::reserve();
     let port = site.create_resource("db", target_address);
     let open = site.create_resource_with("other", target_address, &["--when-down", "accept"]);
     eventually("the port refuses", TIMEOUT, || refuses_connections(port).then_some(()));
@@ -40,7 +40,7 @@ fn port_refuses_connections_while_target_is_unreachable() {
 #[test]
 fn new_resource_is_probed_before_it_is_reported_healthy() {
     let site = Site::with_agents(2);
-    let target_address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let target_address = warren_testkit::ports::reserve().to_string();
     let create = |name, target: &str| {
         site.run_json(&["resources", "create", name, "--group", GROUP, "--target", target])["healthy_agents"]
             .clone()
@@ -54,8 +54,7 @@ fn changing_resource_port_keeps_open_sessions() {
     let site = Site::with_agents(1);
     let before = site.create_resource("echo", target::echo());
     let (mut session, _) = caller::open_echo(before).unwrap();
-    let free = || TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let after = free();
+    let after = warren_testkit::ports::reserve();
     site.run(&["resources", "update", "echo", "--group", GROUP, "--listen", &after.to_string()])
         .assert_success();
     caller::open_echo(after).unwrap();
@@ -65,7 +64,7 @@ fn changing_resource_port_keeps_open_sessions() {
     // Make the same change with a config document.
     let document = site.run_json(&["config", "get", "--group", GROUP])["config"].to_string();
     assert!(document.contains(&after.port().to_string()), "{document}");
-    let last = free();
+    let last = warren_testkit::ports::reserve();
     let file = site.path("new.yaml");
     std::fs::write(&file, document.replace(&after.port().to_string(), &last.port().to_string())).unwrap();
     site.run(&["config", "set", "--group", GROUP, "-f", file.to_str().unwrap()]).assert_success();

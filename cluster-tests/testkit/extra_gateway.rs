@@ -19,17 +19,15 @@ impl ExtraGateway {
         let name = format!("gateway-{number}");
         let dir = site.path(&name);
         let (data, host) = (dir.join("data").display().to_string(), format!("127.0.0.{number}"));
-        let own = ["gateway", "--listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0", "--ingress-host", &host];
+        // After a restart, agents must find the gateway at the same address.
+        let listen = crate::ports::reserve().to_string();
+        let own = ["gateway", "--listen", &listen, "--metrics", "127.0.0.1:0", "--ingress-host", &host];
         let data_args = ["--data-dir", &data];
         let own = own.iter().chain(shared_args).chain(&data_args);
-        let mut args: Vec<String> = own.map(ToString::to_string).collect();
+        let args: Vec<String> = own.map(ToString::to_string).collect();
         let mut process = Process::start(&name, &dir, &args, &LaunchEnv::default());
         let ready = process.wait_ready();
-        let field =
-            |name: &str| ready[name].as_str().expect("ready file has the gateway's address").to_owned();
-        // After a restart, agents must find the gateway at the same address.
-        args[2] = field("listen");
-        let url = field("url");
+        let url = ready["url"].as_str().expect("ready file has the gateway's URL").to_owned();
         Self { process, url, name, args }
     }
 

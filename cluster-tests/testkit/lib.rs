@@ -29,6 +29,7 @@ mod mariadb;
 pub mod netns;
 mod openbao;
 mod pgbouncer;
+pub mod ports;
 mod postgres;
 mod process;
 pub mod proxy;

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpStream},
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -45,11 +45,6 @@ pub struct LoadBalancer {
     listen: SocketAddr,
     args: Vec<String>,
     child: Child,
-}
-
-/// Returns a loopback address whose port was free a moment ago, for a config file.
-pub fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a free port")
 }
 
 impl LoadBalancer {

@@ -4,7 +4,6 @@
 use std::{
     env,
     fs::{self, File},
-    net::TcpListener,
     path::PathBuf,
     process::{Child, Command, Output, Stdio},
     sync::{Mutex, PoisonError},
@@ -39,9 +38,9 @@ impl MariaDb {
     pub fn start_with(options: &[&str]) -> Self {
         assert!(server_binary().exists(), "MariaDB is not installed");
         let dir = tempfile::Builder::new().prefix("warren-my-").tempdir().expect("a temporary directory");
-        let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
+        let port = crate::ports::reserve().port();
         let options = options.iter().map(ToString::to_string).collect();
-        let server = Self { dir, port: port.expect("a free port").port(), options, child: Mutex::default() };
+        let server = Self { dir, port, options, child: Mutex::default() };
         let mut init = if is_mysql() {
             let mut init = Command::new(server_binary());
             init.args(["--no-defaults", "--initialize-insecure"]);

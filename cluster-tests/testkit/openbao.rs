@@ -2,7 +2,6 @@
 
 use std::{
     fs::{self, File},
-    net::TcpListener,
     path::PathBuf,
     process::{Child, Command, Output, Stdio},
     time::Duration,
@@ -33,8 +32,7 @@ impl OpenBao {
     pub fn start() -> Self {
         requirements::require(&[Requirement::Program("bao")]);
         let dir = tempfile::Builder::new().prefix("warren-bao-").tempdir().expect("a temporary directory");
-        let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
-        let port = port.expect("a free port").port();
+        let port = crate::ports::reserve().port();
         let mut serve = Command::new("sh");
         serve.args(["-c", r#""$@" & echo $! >pid; cat >/dev/null; kill -KILL $!; wait"#, "sh", "bao"]);
         serve.args(["server", "-dev", "-dev-tls", "-dev-no-store-token", "-dev-root-token-id", ROOT_TOKEN]);

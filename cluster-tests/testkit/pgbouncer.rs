@@ -3,7 +3,7 @@
 use std::{
     env,
     fs::{self, File},
-    net::{SocketAddr, TcpListener},
+    net::SocketAddr,
     path::PathBuf,
     process::{Child, Stdio},
     time::Duration,
@@ -29,8 +29,7 @@ impl PgBouncer {
     /// clients. `user` logs in to the pooler with SCRAM.
     pub fn start(server: &Postgres, user: &str, password: &str) -> Self {
         require(&[Requirement::Program("pgbouncer")]);
-        let address =
-            TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a free port");
+        let address = crate::ports::reserve();
         let [config, users, log] = ["ini", "users", "log"]
             .map(|suffix| server.data_dir().with_file_name(format!("pgbouncer.{suffix}")));
         let settings = format!(

@@ -4,7 +4,6 @@
 use std::{
     env,
     fs::{self, File, Permissions},
-    net::TcpListener,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -37,8 +36,7 @@ impl Postgres {
     /// Starts a server with `settings` such as `listen_addresses=127.0.0.1`. Panics if PostgreSQL is not
     /// installed.
     pub fn start(settings: &[&str]) -> Self {
-        let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
-        Self::start_at(port.expect("a free port").port(), settings)
+        Self::start_at(crate::ports::reserve().port(), settings)
     }
 
     /// Like [`Self::start`], on the given port.

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File, Permissions},
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpStream},
     os::unix::{fs::PermissionsExt, process::CommandExt},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -32,8 +32,6 @@ const PASSWORD_APR1: &str = "$apr1$warren00$j8qJdRYVNFkJrfeyANRYO/";
 const PASSWORD_SHA512: &str =
     "$6$warren00$XKt7nvRrQCI6UMpgvizc04kDXvjcO.7hlXKXwiq9x93AZw/utMc7uKOMsZxhRz3kIER7VD1QTVC8SHPoJ35eA/";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Number of ports to try, because another process can take a free port first.
-const MAX_START_ATTEMPTS: usize = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProxyKind {
@@ -72,13 +70,10 @@ impl Proxy {
         let dir = tempfile::Builder::new().prefix("warren-proxy-").tempdir().expect("a temporary directory");
         // Squid and dante switch to users of their own.
         fs::set_permissions(dir.path(), Permissions::from_mode(0o777)).expect("set up temporary directory");
-        for _ in 0..MAX_START_ATTEMPTS {
-            let address = free_address();
-            if let Some(child) = launch(kind, address, dir.path()) {
-                return Self { kind, address, child, dir };
-            }
-        }
-        panic!("{kind:?} does not start:\n{}", read_logs(dir.path()));
+        let address = crate::ports::reserve();
+        let child = launch(kind, address, dir.path())
+            .unwrap_or_else(|| panic!("{kind:?} does not start:\n{}", read_logs(dir.path())));
+        Self { kind, address, child, dir }
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -261,9 +256,4 @@ fn read_logs(dir: &Path) -> String {
 fn unique_suffix() -> u128 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     now.expect("it is after 1970").as_nanos()
-}
-
-fn free_address() -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener.local_addr().expect("a bound listener has an address")
 }

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr},
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::{Command, Output},
@@ -102,9 +102,16 @@ impl SiteBuilder {
         let dir = tempfile::Builder::new().prefix("warren-test-").tempdir().expect("a temporary directory");
         let home = dir.path().join("gateway");
         let launch_env = self.gateway_env.unwrap_or_else(local_env);
-        let listen = any_port(&launch_env);
+        let metrics = any_port(&launch_env);
+        // The port must stay reserved while the gateway restarts. Other addresses are in a network namespace
+        // that no other test uses.
+        let listen = if launch_env.address == Ipv4Addr::LOCALHOST {
+            crate::ports::reserve().to_string()
+        } else {
+            metrics.clone()
+        };
         let mut args: Vec<String> =
-            ["gateway", "--listen", &listen, "--metrics", &listen, "--data-dir"].map(String::from).to_vec();
+            ["gateway", "--listen", &listen, "--metrics", &metrics, "--data-dir"].map(String::from).to_vec();
         args.push(path_string(&home.join("data")));
         args.extend(self.gateway_args);
         if let Some(yaml) = self.gateway_config {

@@ -307,7 +307,7 @@ mod tests {
         refusing.reject_tokens();
         // This gateway accepts connections and never answers.
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let dead = closed_port().await;
+        let dead = closed_port();
         let silent_url = format!("https://{}", silent.local_addr().unwrap());
         let roots = || TrustStore::from_pem(&site.authority.bundle_pem()).unwrap();
         let call_any_gateway = async |urls: &[&str]| {

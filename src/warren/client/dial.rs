@@ -176,9 +176,10 @@ mod tests {
     #[tokio::test]
     async fn refused_connection_error_has_hint() {
         let dir = tempfile::tempdir().unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = listener.local_addr().unwrap().port();
-        drop(listener);
+        // A socket that is bound but not listening refuses connections, and keeps the port from other tests.
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let port = closed.local_addr().unwrap().port();
         let (exit, message) = connect_failure(port, dir.path()).await;
         assert_eq!(exit, Exit::Unreachable);
         assert!(

@@ -227,11 +227,13 @@ mod tests {
             assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
             stream.write_all(b"SSH-2.0-x\r\n").await.unwrap();
         };
-        let (message, ()) = tokio::join!(probe(address.clone(), false), ssh_server);
+        let (message, ()) = tokio::join!(probe(address, false), ssh_server);
         let (exit, message) = message.unwrap_err();
         assert!(exit == Exit::Failed && message.contains("invalid HTTP response"), "{message}");
-        drop(listener);
-        let (exit, message) = probe(address, false).await.unwrap_err();
+        // A socket that is bound but not listening refuses connections, and keeps the port from other tests.
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let (exit, message) = probe(closed.local_addr().unwrap().to_string(), false).await.unwrap_err();
         assert!(exit == Exit::Unreachable && message.contains("no response from 127.0.0.1"), "{message}");
     }
 }

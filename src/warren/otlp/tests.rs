@@ -141,8 +141,14 @@ fn emit_spans(tracer: &Tracer, count: usize) {
 }
 
 /// Returns an address that nothing listens on.
-async fn unused_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
+fn unused_address() -> SocketAddr {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = socket.local_addr().unwrap();
+    // The socket stays bound, so that the kernel does not assign the port to another test.
+    std::mem::forget(socket);
+    address
 }
 
 fn start_exporter(address: SocketAddr) -> (Tracer, ExporterHandle) {
@@ -225,7 +231,7 @@ async fn spans_are_batched_and_flushed_at_shutdown() {
 
 #[tokio::test]
 async fn queued_spans_reach_late_collector() {
-    let (collector, address) = (FakeCollector::default(), unused_address().await);
+    let (collector, address) = (FakeCollector::default(), unused_address());
     let (tracer, handle) = start_exporter(address);
     emit_spans(&tracer, 3);
     // Wait until the first attempt has failed.
@@ -237,7 +243,7 @@ async fn queued_spans_reach_late_collector() {
 
 #[tokio::test]
 async fn full_queue_never_blocks() {
-    let (tracer, handle) = start_exporter(unused_address().await);
+    let (tracer, handle) = start_exporter(unused_address());
     let start = Instant::now();
     emit_spans(&tracer, MAX_QUEUED_SPANS * 3);
     assert!(start.elapsed() < Duration::from_secs(1), "recording a span must not block");

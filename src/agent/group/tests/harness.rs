@@ -11,7 +11,11 @@ use std::{
 
 use parking_lot::Mutex;
 use tempfile::TempDir;
-use tokio::{net::TcpListener, task::JoinHandle, time};
+use tokio::{
+    net::{TcpListener, TcpSocket},
+    task::JoinHandle,
+    time,
+};
 use tonic::{
     Request, Status,
     service::interceptor::InterceptedService,
@@ -45,6 +49,8 @@ pub(super) struct TestCluster {
     isolated: Arc<Mutex<BTreeSet<AgentId>>>,
     /// One-way partitions, as (from, to).
     blocked_links: Arc<Mutex<BTreeSet<(AgentId, AgentId)>>>,
+    /// Bound sockets that keep the kernel from assigning a stopped member's port to another test.
+    reserved_ports: Vec<TcpSocket>,
     dirs: TempDir,
 }
 
@@ -72,6 +78,7 @@ impl TestCluster {
             tuning: Tuning::default(),
             isolated: Arc::default(),
             blocked_links: Arc::default(),
+            reserved_ports: Vec::new(),
             dirs: tempfile::tempdir().unwrap(),
         }
     }
@@ -94,13 +101,17 @@ impl TestCluster {
     }
 
     pub(super) async fn start(&mut self, number: u64) -> Group {
-        self.start_at(number, "127.0.0.1:0".parse().unwrap()).await
+        let reservation = TcpSocket::new_v4().unwrap();
+        reservation.set_reuseaddr(true).unwrap();
+        reservation.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = reservation.local_addr().unwrap();
+        self.reserved_ports.push(reservation);
+        self.start_at(number, address).await
     }
 
     /// Starts a member on `address`. The member must not be running.
     pub(super) async fn start_at(&mut self, number: u64, address: SocketAddr) -> Group {
         let listener = TcpListener::bind(address).await.unwrap();
-        let address = listener.local_addr().unwrap();
         let options = self.options(number, address);
         let dialer = Arc::new(PlaintextDialer(agent(number).to_string()));
         let group = Group::open_at(LogLocation::Directory(self.dir(number)), options, dialer, self.tuning)
@@ -176,6 +187,8 @@ impl TestCluster {
         self.isolate(number);
         let running = self.running.remove(&number).unwrap();
         running.server.abort();
+        // The listener stays open until the aborted task has been dropped.
+        running.server.await.ok();
         running.group.shutdown().await;
         running.address
     }

@@ -179,7 +179,7 @@ async fn enrollment_retries_while_gateway_is_unreachable() {
     let site = Arc::new(TestSite::new());
     let gateway = FakeGateway::start(site.clone(), 1).await;
     let mut settings = overrides(&gateway, &site, "a", Some(VALID_TOKEN));
-    settings.gateways = vec![format!("https://{}", closed_port().await)];
+    settings.gateways = vec![format!("https://{}", closed_port())];
     let build = Agent::build(AgentConfig::load(None, settings.clone()).unwrap(), Tracer::default());
     assert!(timeout(Duration::from_secs(2), build).await.is_err(), "enrollment should still be retrying");
     // With a second, reachable gateway, enrollment succeeds.

@@ -109,7 +109,7 @@ async fn first_failing_hop_is_reported() {
     let run_against =
         async |url: String| run_and_validate(&test_config(&site, &data, &url, &gateway.ca, "")).await;
 
-    let report = run_against(format!("https://{}", closed_port().await)).await;
+    let report = run_against(format!("https://{}", closed_port())).await;
     assert!(expect_first_failure(&report, CheckKind::Tcp).message.contains("refused the connection"));
     assert_eq!(report.outcome(), DoctorOutcome::GatewayUnreachable);
 
@@ -223,7 +223,7 @@ async fn proxy_rejection_and_outage_are_distinguished_without_leaking_password()
     );
     assert!(!serde_json::to_string(&report).unwrap().contains("hush"), "{report:?}");
 
-    let extra_yaml = proxy_yaml(closed_port().await);
+    let extra_yaml = proxy_yaml(closed_port());
     let report = run_and_validate(&test_config(&site, &data, &gateway.url, &gateway.ca, &extra_yaml)).await;
     assert!(
         expect_first_failure(&report, CheckKind::Tcp).hint.as_ref().unwrap().contains("the proxy is running")
@@ -249,7 +249,7 @@ async fn quick_start_target_check_applies_egress_policy() {
         denied.status == CheckStatus::Failed && denied.message.contains("the agent's egress policy"),
         "{denied:?}"
     );
-    let refused = target(closed_port().await, "").await;
+    let refused = target(closed_port(), "").await;
     assert!(refused.message.contains("refused the connection"), "{refused:?}");
 }
 

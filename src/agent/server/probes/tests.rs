@@ -40,7 +40,7 @@ async fn health_changes_are_replicated_to_group() {
         HealthChecker::new(member.group.clone(), targets, logins, applications, live);
     let running = tokio::spawn(checker.run(stop.clone()));
 
-    let address = closed_port().await;
+    let address = closed_port();
     member.put_tcp_resource("db", &address.to_string()).await;
     let mut views = member.group.watch_view();
     let revision = views.borrow().state.revision;

@@ -11,7 +11,7 @@ use warren_core::{
 use warren_tunnel::OpenResult;
 
 use super::{resolve::canonical_destination, *};
-use crate::config::ReloadableConfig;
+use crate::{config::ReloadableConfig, testing::gateway::closed_port};
 
 const CALLER: &str = "10.1.2.3:258";
 
@@ -52,7 +52,7 @@ async fn connect(fixture: &TargetFixture) -> Result<TcpStream, DialFailure> {
 }
 
 async fn listener() -> (TcpListener, SocketAddr) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(closed_port()).await.unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
 }
@@ -83,8 +83,7 @@ async fn own_listeners_are_denied_even_if_the_egress_policy_allows_them() {
 
 #[tokio::test]
 async fn dial_failures_have_specific_result_codes() {
-    let (listener, address) = listener().await;
-    drop(listener);
+    let address = closed_port();
     let refused = connect(&fixture(&address.to_string(), EgressRules::default(), EgressRules::default()))
         .await
         .unwrap_err();

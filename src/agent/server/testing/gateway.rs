@@ -299,6 +299,12 @@ impl v1::enrollment_server::Enrollment for Enrollment {
 }
 
 /// Returns a loopback address on which nothing listens.
-pub(crate) async fn closed_port() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
+pub(crate) fn closed_port() -> SocketAddr {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = socket.local_addr().unwrap();
+    // The socket stays bound, so that the kernel does not assign the port to another test.
+    std::mem::forget(socket);
+    address
 }

@@ -215,9 +215,10 @@ async fn rejection_includes_status_and_body() {
 async fn refused_unresolvable_and_invalid_urls_are_distinguished() {
     let authority = TestCa::new();
     let tls = || authority.client(authority.issue("agent", default_params));
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    drop(listener);
+    // A socket that is bound but not listening refuses connections, and keeps the port from other tests.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let port = closed.local_addr().unwrap().port();
     let refused = dial(&format!("https://127.0.0.1:{port}"), tls(), &Direct).await.unwrap_err();
     assert!(matches!(refused, DialError::Refused { .. }), "{refused:?}");
     let unknown = dial("https://gateway.invalid", tls(), &Direct).await.unwrap_err();

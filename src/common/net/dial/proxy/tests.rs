@@ -173,9 +173,10 @@ async fn unresponsive_proxy_times_out() {
 
 #[tokio::test]
 async fn unreachable_proxy_error_names_proxy_and_cause() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    drop(listener);
+    // A socket that is bound but not listening refuses connections, and keeps the port from other tests.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = closed.local_addr().unwrap();
     let error = connect(&format!("socks5://user:secret@{address}"), "gw.example").await.unwrap_err();
     assert_eq!(error.to_string(), format!("proxy socks5://{address} is unreachable"));
     let cause = std::error::Error::source(&error).unwrap();
