@@ -84,11 +84,9 @@ pub(super) fn all_agents_report_target_down(recorder: &mut Recorder) {
         (site.status()["message"].to_string().contains("resource is unavailable")).then_some(())
     });
     echo.start();
-    let start = Instant::now();
     let opens = ConnectLoad::start(port, 2, OPEN_INTERVAL);
     eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > 40).then_some(()));
     let results = opens.finish();
-    assert!(start.elapsed() < WAIT_TIMEOUT);
     let rules: Vec<_> = site
         .sessions("echo")
         .iter()

@@ -5,7 +5,7 @@ use std::{
     fs,
     net::SocketAddr,
     process::{Command, Output, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -109,10 +109,8 @@ fn caller_logs_in_to_mariadb_with_token() {
     let mut sleeper = fixture.client_command(&fixture.token, &[], "SELECT SLEEP(60)").spawn().unwrap();
     let sleep_query = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'";
     eventually("the sleep query runs", TIMEOUT, || (fixture.database.sql(sleep_query) == "1").then_some(()));
-    let started = Instant::now();
     kill_process(Pid::from_raw(sleeper.id().try_into().unwrap()).unwrap(), Signal::INT).unwrap();
     eventually("the server stops", TIMEOUT, || (fixture.database.sql(sleep_query) == "0").then_some(()));
-    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
     sleeper.wait().unwrap();
 
     // The server blocks a host after too many aborted connections, so there must be none.

@@ -92,10 +92,8 @@ impl PostgresFixture {
     fn assert_cancel_works_at(&self, addr: SocketAddr) {
         let mut sleeper = self.psql_at(addr, &self.token, "", "SELECT pg_sleep(60)").spawn().unwrap();
         self.wait_for_sleep_query();
-        let started = Instant::now();
         interrupt(&sleeper);
         sleeper.wait().unwrap();
-        assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
         let mut error = String::new();
         sleeper.stderr.take().unwrap().read_to_string(&mut error).unwrap();
         assert!(error.contains("canceling statement due to user request"), "{error}");

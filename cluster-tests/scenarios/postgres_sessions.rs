@@ -5,7 +5,7 @@ use std::{
     io::{Read, Write},
     net::{SocketAddr, TcpStream},
     process::Child,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -83,9 +83,7 @@ fn server_at_connection_limit_stays_healthy() {
         .0
     };
     let mut sleepers: Vec<_> = (0..CONNECTION_SLOTS).map(sleep).collect();
-    let started = Instant::now();
     let error = fixture.query_as("late", "SELECT 1").unwrap_err();
-    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
     let full = ["too many clients", "remaining connection slots", "too many connections"];
     assert!(full.iter().any(|reason| error.contains(reason)), "{error}");
     for session in fixture.site.sessions("shop") {

@@ -442,12 +442,14 @@ async fn blocked_store_does_not_delay_group_snapshots() {
     let enrolled =
         gateway.enroll_with_token(&token, "first", &PrivateKey::generate().unwrap()).await.unwrap();
     let _locked = gateway.lock_store().await;
-    let started = std::time::Instant::now();
-    let site = FakeSite::start(&gateway, &enrolled).await;
-    site.lose_quorum();
-    let seen = || gateway.context.registry.group(site.group).and_then(|group| group.view.clone());
-    wait_until("the next snapshot arrives", || seen().is_some_and(|view| !view.quorum)).await;
-    assert!(started.elapsed() < std::time::Duration::from_secs(2), "{:?}", started.elapsed());
+    let snapshot_arrives = async {
+        let site = FakeSite::start(&gateway, &enrolled).await;
+        site.lose_quorum();
+        let seen = || gateway.context.registry.group(site.group).and_then(|group| group.view.clone());
+        wait_until("the next snapshot arrives", || seen().is_some_and(|view| !view.quorum)).await;
+    };
+    // A write to the locked store would block for longer, until SQLite's busy timeout of 5 s.
+    tokio::time::timeout(std::time::Duration::from_millis(4_500), snapshot_arrives).await.unwrap();
 }
 
 #[tokio::test]

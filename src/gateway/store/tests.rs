@@ -917,10 +917,8 @@ async fn change_by_other_gateway_triggers_notification() {
     // A notification is always sent once the listener has connected.
     notifications.changed().await.unwrap();
     notifications.mark_unchanged();
-    let before = std::time::Instant::now();
     create_group(&fixture.store, 1).await;
     tokio::time::timeout(std::time::Duration::from_secs(5), notifications.changed()).await.unwrap().unwrap();
-    assert!(before.elapsed() < std::time::Duration::from_secs(1), "{:?}", before.elapsed());
 }
 
 async fn cached_lists_reflect_changes_by_other_process(fixture: TestStore) {

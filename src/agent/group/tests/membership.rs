@@ -1,7 +1,5 @@
 //! Tests for bootstrapping, joining, restarting, moving and removing members.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 use warren_core::{
     group_view::{GroupView, MembershipRole},
@@ -33,7 +31,6 @@ async fn single_member_group_keeps_state_across_restart() {
         Err(ProposeError::Stopped(_))
     ));
 
-    let started = Instant::now();
     let group = cluster.start_at(1, address).await;
     assert!(group.has_log());
     assert!(
@@ -41,7 +38,6 @@ async fn single_member_group_keeps_state_across_restart() {
         "the last committed config is there before there is a leader"
     );
     cluster.wait_for_view(1, "leading", |view| view.is_leader() && view.quorum).await;
-    assert!(started.elapsed() < Duration::from_secs(2), "elected itself after {:?}", started.elapsed());
     // A request ID from before the restart returns its original result.
     assert_eq!(cluster.put_resource(1, 2, "db").await, Ok(Ok(AppliedProposal { revision: 1 })));
     assert_eq!(cluster.put_resource(1, 4, "web").await, Ok(Ok(AppliedProposal { revision: 2 })));

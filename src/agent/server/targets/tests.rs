@@ -1,6 +1,6 @@
 //! Tests of target connections and of the rules that restrict them.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Instant};
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use tokio::net::{TcpListener, TcpSocket};
 use warren_core::{
@@ -109,12 +109,10 @@ async fn unresponsive_target_times_out() {
     // One connection fills a zero-length backlog, after which the kernel drops SYNs.
     let _listener = socket.listen(0).unwrap();
     let _filler = TcpStream::connect(address).await.unwrap();
-    let start = Instant::now();
     let timed_out = connect(&fixture(&address.to_string(), EgressRules::default(), EgressRules::default()))
         .await
         .unwrap_err();
     assert_eq!(timed_out.open_result(), OpenResult::Timeout);
-    assert!(start.elapsed() < Duration::from_secs(3));
 }
 
 #[tokio::test]

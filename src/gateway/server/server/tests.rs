@@ -244,12 +244,12 @@ async fn silent_connections_do_not_block_agents() {
     for _ in 0..300 {
         silent.push(TcpStream::connect(gateway.ready.listen).await.unwrap());
     }
-    let started = Instant::now();
     gateway.dial(enrolled.tls.clone()).await.unwrap();
     gateway.wait_for_tunnel(enrolled.group).await;
-    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
     // The gateway closes them: the oldest at once, the rest at the deadline.
     let mut byte = [0];
+    let newest = silent[299].try_read(&mut byte).map_err(|error| error.kind());
+    assert_eq!(newest, Err(io::ErrorKind::WouldBlock), "the agent had to wait for the deadline");
     let oldest = timeout(Duration::from_secs(1), silent[0].read(&mut byte)).await.unwrap();
     assert!(!matches!(oldest, Ok(1..)));
     let last = timeout(Duration::from_secs(8), silent[299].read(&mut byte)).await.unwrap();
