@@ -5469,6 +5469,9 @@ pub struct ListTokensRequest {
     /// The `next_page_token` of the previous response. Omit it to get the first page.
     #[prost(string, tag = "3")]
     pub page_token: ::prost::alloc::string::String,
+    /// Return only tokens in this state.
+    #[prost(enumeration = "TokenState", tag = "4")]
+    pub state: i32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListTokensResponse {
@@ -5885,6 +5888,9 @@ pub struct ListUsersRequest {
     /// The `next_page_token` of the previous response. Omit it to get the first page.
     #[prost(string, tag = "2")]
     pub page_token: ::prost::alloc::string::String,
+    /// Return only users whose full name, such as `acme/ann`, contains this string.
+    #[prost(string, tag = "3")]
+    pub search: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListUsersResponse {
@@ -6544,7 +6550,7 @@ pub struct ListLifecycleEventsResponse {
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AuditEntry {
     /// Sequence number. Later entries have higher numbers.
     #[prost(uint64, tag = "1")]
@@ -6573,6 +6579,19 @@ pub struct AuditEntry {
     /// Old and new values, such as `- weight 100` and `+ weight 50`. Secrets are never included.
     #[prost(string, repeated, tag = "9")]
     pub changes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Name of the customer that the entry is about, even if it has been deleted. Empty if there is none.
+    #[prost(string, tag = "10")]
+    pub customer: ::prost::alloc::string::String,
+    /// Name of the group that the entry is about, even if it has been deleted. Empty if there is none.
+    #[prost(string, tag = "11")]
+    pub group: ::prost::alloc::string::String,
+    /// The names of the entry's customer, its group, and the agents in `actor` and `subject`, by ID. A group's name is
+    /// `GROUP` or `CUSTOMER/GROUP`.
+    #[prost(map = "string, string", tag = "12")]
+    pub names: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListAuditRequest {
@@ -6597,6 +6616,13 @@ pub struct ListAuditRequest {
     /// Return only failed or denied requests.
     #[prost(bool, tag = "7")]
     pub failed: bool,
+    /// Return only entries recorded before this time.
+    #[prost(message, optional, tag = "8")]
+    pub until_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Return only entries that contain this text in their actor, action, subject, outcome or changes, or in the name of
+    /// their customer, group or agent. Up to 255 characters. The case of ASCII letters is ignored.
+    #[prost(string, tag = "9")]
+    pub search: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListAuditResponse {

@@ -13,7 +13,7 @@ use crate::{
 
 mod agents;
 pub(crate) mod apply;
-mod audit_query;
+pub(crate) mod audit_query;
 pub(crate) mod callers;
 mod config;
 mod customers;

@@ -16,7 +16,7 @@ use crate::{
 pub(crate) enum AuditCommand {
     /// List changes and denied requests, newest first
     #[command(
-        after_help = "Examples:\n  warren audit list --since 7d --failed\n  warren audit list --group site-1 --action resources --output json"
+        after_help = "Examples:\n  warren audit list --since 7d --failed\n  warren audit list --search orders-db --since 30d --until 7d\n  warren audit list --group site-1 --action resources --output json"
     )]
     List(AuditListArgs),
 }
@@ -32,6 +32,12 @@ pub(crate) struct AuditListArgs {
     /// Show only entries since this time, such as 7d (7 days ago) or 2027-01-31T08:00:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<Timestamp>,
+    /// Show only entries before this time, such as 1d (1 day ago) or 2027-02-01T00:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
+    until: Option<Timestamp>,
+    /// Show only entries that contain this text, or whose customer, group or agent has it in its name
+    #[arg(long, value_name = "TEXT")]
+    search: Option<String>,
     /// Show only actions by this actor: a username, or the ID of a user, agent or token
     #[arg(long = "actor", value_name = "ACTOR")]
     actor: Option<String>,
@@ -52,6 +58,8 @@ pub(crate) async fn run(command: ApiCommand<AuditCommand>, format: OutputFormat)
         page_size: args.limit,
         page_token: args.before.map(|id| id.to_string()).unwrap_or_default(),
         since_time: args.since.and_then(to_api_timestamp),
+        until_time: args.until.map(|until| to_api_timestamp(until).unwrap_or_default()),
+        search: args.search.unwrap_or_default(),
         actor: args.actor.unwrap_or_default(),
         action: args.action.unwrap_or_default(),
         group: args.group.unwrap_or_default(),

@@ -53,6 +53,8 @@ pub(crate) struct AuditEntryView {
     subject: String,
     outcome: String,
     changes: Vec<String>,
+    customer: Option<String>,
+    group: Option<String>,
 }
 
 impl From<v1::Customer> for CustomerView {
@@ -91,6 +93,8 @@ impl From<v1::AuditEntry> for AuditEntryView {
             subject: entry.subject,
             outcome: entry.outcome,
             changes: entry.changes,
+            customer: non_empty(entry.customer),
+            group: non_empty(entry.group),
         }
     }
 }

@@ -1,38 +1,47 @@
 //! The `Audit` service: queries the audit log.
 
+use std::collections::BTreeMap;
+
 use tonic::{Request, Response};
 use warren_api::{
     time,
     v1::{AuditEntry, ListAuditRequest, ListAuditResponse, audit_server::Audit},
 };
-use warren_store::AuditFilter;
+use warren_core::id::AgentId;
+use warren_store::{AgentRecord, AuditFilter, AuditRecord};
 
 use super::{AdminServices, RpcResult};
 use crate::{error::Problem, validate};
 
 const DEFAULT_PAGE_SIZE: u32 = 100;
 const MAX_PAGE_SIZE: u32 = 10_000;
+pub(crate) const MAX_FILTER_CHARS: usize = 255;
 
 #[tonic::async_trait]
 impl Audit for AdminServices {
     async fn list(&self, request: Request<ListAuditRequest>) -> RpcResult<ListAuditResponse> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
-        let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
         let filter = AuditFilter {
-            before: non_empty(params.page_token)
+            before: Some(params.page_token)
+                .filter(|token| !token.is_empty())
                 .map(|token| token.parse())
                 .transpose()
                 .map_err(|_| validate::invalid_page_token())?,
             since_ms: validate::timestamp_millis("since_time", params.since_time)?,
+            until_ms: match params.until_time {
+                Some(until) => Some(validate::timestamp_millis("until_time", Some(until))?),
+                None => None,
+            },
+            search: parse_text_filter("search", params.search)?,
             group: match params.group.parse() {
                 // An ID is not looked up, because the group may have been deleted.
                 Ok(id) => Some(id),
                 Err(_) if params.group.is_empty() => None,
                 Err(_) => Some(api.find_group(&params.group).await?.id),
             },
-            actor: non_empty(params.actor),
-            action: non_empty(params.action),
+            actor: parse_text_filter("actor", params.actor)?,
+            action: parse_text_filter("action", params.action)?,
             failed: params.failed,
             ..AuditFilter::newest(match params.page_size {
                 0 => DEFAULT_PAGE_SIZE,
@@ -43,7 +52,10 @@ impl Audit for AdminServices {
         let entries = api.store.query_audit_log(filter).await.map_err(Problem::from)?;
         let last = entries.last().filter(|_| entries.len() == page_size);
         let next_page_token = last.map(|last| last.number.to_string()).unwrap_or_default();
+        let agents = api.store.agents().await.map_err(Problem::from)?;
+        let agents: BTreeMap<_, _> = agents.iter().map(|agent| (agent.id, agent)).collect();
         let entries = entries.into_iter().map(|entry| AuditEntry {
+            names: names_by_id(&entry, &agents).into_iter().collect(),
             id: entry.number,
             create_time: time::from_millis(entry.at_ms),
             actor: entry.actor,
@@ -53,7 +65,35 @@ impl Audit for AdminServices {
             subject: entry.subject,
             outcome: entry.outcome,
             changes: entry.changes,
+            customer: entry.customer_name,
+            group: entry.group_name,
         });
         Ok(Response::new(ListAuditResponse { entries: entries.collect(), next_page_token }))
     }
+}
+
+/// Returns `None` for an empty filter. Control characters are rejected, because PostgreSQL fails on a NUL.
+fn parse_text_filter(field: &str, text: String) -> Result<Option<String>, Problem> {
+    if text.chars().count() > MAX_FILTER_CHARS || text.contains(char::is_control) {
+        let message = format!("must have at most {MAX_FILTER_CHARS} characters, and no control characters");
+        return Err(Problem::invalid_field(field, message));
+    }
+    Ok(Some(text).filter(|text| !text.is_empty()))
+}
+
+/// Returns the ID and name of the entry's customer, its group, and those of `agents` that it mentions.
+fn names_by_id(entry: &AuditRecord, agents: &BTreeMap<AgentId, &AgentRecord>) -> Vec<(String, String)> {
+    let group_label = match entry.customer_name.as_str() {
+        "" => entry.group_name.clone(),
+        customer => format!("{customer}/{}", entry.group_name),
+    };
+    let customer = entry.customer.filter(|_| !entry.customer_name.is_empty());
+    let group = entry.group.filter(|_| !entry.group_name.is_empty());
+    let words = entry.actor.split(' ').chain(entry.subject.split(' '));
+    words
+        .filter_map(|word| agents.get(&word.parse::<AgentId>().ok()?))
+        .map(|agent| (agent.id.to_string(), agent.name.to_string()))
+        .chain(customer.map(|id| (id.to_string(), entry.customer_name.clone())))
+        .chain(group.map(|id| (id.to_string(), group_label)))
+        .collect()
 }

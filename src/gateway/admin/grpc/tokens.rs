@@ -51,7 +51,9 @@ impl Tokens for AdminServices {
             let group = groups.iter().find(|group| group.id == token.group)?;
             Some(token_to_proto(token, group, now_s))
         });
-        let mut tokens: Vec<_> = tokens.collect();
+        let state = request.get_ref().state();
+        let mut tokens: Vec<_> =
+            tokens.filter(|token| state == TokenState::Unspecified || token.state() == state).collect();
         let (params, total) = (request.get_ref(), pagination::count_u32(&tokens));
         // Sort the newest first.
         let key =

@@ -8,7 +8,7 @@ use warren_core::{
     status::MAX_EXPECTED_AGENTS,
 };
 
-use crate::grpc::{callers, resources, webhooks};
+use crate::grpc::{audit_query, callers, resources, webhooks};
 
 /// The regular expression for names that `warren_core::id::Name` accepts.
 const NAME_PATTERN: &str = "^[a-z0-9][a-z0-9._-]{0,62}$";
@@ -59,6 +59,7 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
         ("LifecycleEvents", "type") => json!({ "format": "event-type" }),
         ("LifecycleEvents", "after") => json!({ "pattern": "^(evt_[0-9a-f]{32})?$" }),
         ("Sessions", "resource") => json!({ "pattern": OPTIONAL_NAME_PATTERN }),
+        ("Audit", "search" | "actor" | "action") => text_schema(audit_query::MAX_FILTER_CHARS),
         ("Audit", "page_token") => json!({ "pattern": "^[0-9]{0,18}$" }),
         (_, "ttl" | "overlap" | "duration") => json!({ "format": "seconds" }),
         ("Sessions", "page_token") => json!({ "format": "cursor" }),

@@ -74,6 +74,31 @@ async fn entry_records_address_actor_and_old_values() {
 }
 
 #[tokio::test]
+async fn entries_that_use_ids_are_named_and_found_by_name() {
+    let gateway = TestGateway::new().await;
+    let admin = gateway.admin();
+    let site = gateway.start_site("plant").await;
+    let weight = SetAgentWeightRequest { agent: site.agent.to_string(), weight: 7 };
+    admin.agents().set_weight(weight).await.unwrap();
+    let searching = |text: &str| ListAuditRequest {
+        search: text.into(),
+        action: "agents.set-weight".into(),
+        ..newest_audit_entries(9)
+    };
+    for (text, count) in [("FIRST", 1), ("plan", 1), ("second", 0)] {
+        assert_eq!(list_entries(&admin, searching(text)).await.len(), count, "{text}");
+    }
+    let entry = list_entries(&admin, searching("")).await.remove(0);
+    assert_eq!(entry.names[&site.agent.to_string()], "first");
+    assert_eq!((entry.group.as_str(), entry.names[&site.group.to_string()].as_str()), ("plant", "plant"));
+
+    let earlier = ListAuditRequest { until_time: entry.create_time, ..searching("") };
+    assert!(list_entries(&admin, earlier).await.is_empty());
+    let rejected = admin.audit().list(searching("a\0")).await.unwrap_err();
+    assert_eq!(rejected.code(), tonic::Code::InvalidArgument);
+}
+
+#[tokio::test]
 async fn entry_records_changed_destination_rules() {
     let gateway = TestGateway::new().await;
     let admin = gateway.admin();

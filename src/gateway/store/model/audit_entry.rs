@@ -29,6 +29,10 @@ pub struct AuditRecord {
     /// The origin of the entry: a user's ID or, for an agent or token, its group's ID. When the log is full,
     /// entries are evicted from the source that has the most.
     pub source: String,
+    /// The name of `customer`, even if it has been deleted. Queries look it up, and it is never written.
+    pub customer_name: String,
+    /// Like `customer_name`, for `group`.
+    pub group_name: String,
 }
 
 /// Selects audit entries. All conditions must match.
@@ -39,6 +43,11 @@ pub struct AuditFilter {
     /// Only entries with a lower sequence number.
     pub before: Option<u64>,
     pub since_ms: u64,
+    /// Only entries that are older than this.
+    pub until_ms: Option<u64>,
+    /// Text in the actor, action, subject, outcome or changes, or in the name of the entry's customer, its
+    /// group, or an agent of that group that it mentions. The case of ASCII letters is ignored.
+    pub search: Option<String>,
     /// The actor's name or ID.
     pub actor: Option<String>,
     /// An action such as `agents.revoke`, or a prefix such as `agents`.
@@ -57,6 +66,8 @@ impl AuditFilter {
             scope: Scope::All,
             before: None,
             since_ms: 0,
+            until_ms: None,
+            search: None,
             actor: None,
             action: None,
             group: None,

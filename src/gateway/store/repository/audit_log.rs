@@ -8,6 +8,18 @@ use crate::{
 const APPEND: &str = "write an audit log entry";
 /// Number of entries deleted per statement, which keeps other writers waiting only for milliseconds.
 const DELETE_BATCH_SIZE: u64 = 1_000;
+const SELECT: &str = "SELECT audit.*, \
+    coalesce((SELECT c.name FROM customers c WHERE c.id = audit.customer), '') AS customer_name, \
+    coalesce((SELECT g.name FROM groups g WHERE g.id = audit.group_id), '') AS group_name FROM audit";
+/// The condition for [`AuditFilter::search`]. It leaves out the actor's ID and address, which are hidden from
+/// some users, and the agents of other groups, whose IDs anyone can put into a failed request.
+const SEARCH: &str = "(lower(actor || ' ' || action || ' ' || subject || ' ' || outcome || ' ' || changes) \
+    LIKE lower(?) ESCAPE '!' \
+    OR audit.customer IN (SELECT c.id FROM customers c WHERE c.name LIKE lower(?) ESCAPE '!') \
+    OR audit.group_id IN (SELECT g.id FROM groups g LEFT JOIN customers c ON c.id = g.customer \
+        WHERE coalesce(c.name || '/', '') || g.name LIKE lower(?) ESCAPE '!') \
+    OR (actor || subject LIKE '%agt-%' AND EXISTS (SELECT 1 FROM agents a WHERE a.group_id = audit.group_id \
+        AND a.name LIKE lower(?) ESCAPE '!' AND audit.actor || ' ' || audit.subject LIKE '%' || a.id || '%')))";
 
 /// Repository returned by [`Store::audit_log`](crate::Store::audit_log).
 #[derive(Debug, Clone, Copy)]
@@ -59,6 +71,12 @@ impl AuditLogRepository<'_> {
         if filter.since_ms > 0 {
             add_condition("at_ms >= ?", filter.since_ms.into());
         }
+        if let Some(until_ms) = filter.until_ms {
+            add_condition("at_ms < ?", until_ms.into());
+        }
+        if let Some(search) = &filter.search {
+            add_condition(SEARCH, format!("%{}%", escape_like(search)).into());
+        }
         if let Some(group) = filter.group {
             add_condition("group_id = ?", group.to_string().into());
         }
@@ -69,17 +87,14 @@ impl AuditLogRepository<'_> {
             add_condition("(actor = ? OR actor_id = ?)", actor.as_str().into());
         }
         if let Some(action) = &filter.action {
-            add_condition("action || '.' LIKE ?", format!("{action}.%").into());
+            add_condition("action || '.' LIKE ? ESCAPE '!'", format!("{}.%", escape_like(action)).into());
         }
         if filter.failed {
             add_condition("outcome <> ?", "ok".into());
         }
         add_condition("?", filter.limit.into());
         let limit = conditions.pop().unwrap_or_default();
-        let text = format!(
-            "SELECT * FROM audit WHERE {} ORDER BY number DESC LIMIT {limit}",
-            conditions.join(" AND ")
-        );
+        let text = format!("{SELECT} WHERE {} ORDER BY number DESC LIMIT {limit}", conditions.join(" AND "));
         let statement = values
             .into_iter()
             .fold(sql("list audit log entries", text), |statement, value| statement.bind(value));
@@ -130,6 +145,11 @@ impl AuditLogRepository<'_> {
     }
 }
 
+/// Escapes `text` for a `LIKE` pattern whose escape character is `!`.
+fn escape_like(text: &str) -> String {
+    text.replace('!', "!!").replace('%', "!%").replace('_', "!_")
+}
+
 /// Inserts an entry and returns its number.
 async fn insert(executor: impl Into<SqlExecutor<'_>>, entry: &AuditRecord) -> Result<u64> {
     let number = sql(
@@ -167,5 +187,7 @@ fn entry_from_row(row: &DbRow) -> Result<AuditRecord> {
         customer: row.parse_optional("customer")?,
         group: row.parse_optional("group_id")?,
         source: row.text("source")?,
+        customer_name: row.text("customer_name")?,
+        group_name: row.text("group_name")?,
     })
 }
