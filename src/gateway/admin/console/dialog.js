@@ -1,47 +1,61 @@
-// Modal dialogs.
+// Modal dialogs, and the field that shows text to copy.
 
-import { el } from './dom.js';
+import { el, flatten } from './dom.js';
+import { FieldError, form } from './forms.js';
+import { icon } from './icons.js';
 import { t } from './i18n.js';
 
-// Shows a form and passes its values to `onSubmit`. Each of `fields` is [name, label, hint, attributes].
-// After an error, the dialog shows it and stays open. `onSubmit` may return nodes that replace the form.
-export function formDialog(title, fields, label, onSubmit) {
-  const error = el('p', { role: 'alert', class: 'badge bad', hidden: true });
-  const inputs = fields.map(([name, text, hint, attributes = {}]) =>
-    el('label', {}, text, hint ? el('small', {}, hint) : '', el('input', { name, autocomplete: 'off', ...attributes })));
-  const button = el('button', { type: 'submit' }, label);
-  const form = el('form', {}, inputs, error, el('div', { class: 'row' }, button, closeButton(t`Cancel`)));
-  const dialog = openDialog(title, form);
-  form.addEventListener('submit', async (event) => {
-    event.preventDefault();
-    button.disabled = true;
-    error.hidden = true;
-    try {
-      const result = await onSubmit(Object.fromEntries(new FormData(form)));
-      if (result) form.replaceWith(...[result].flat(), closeButton(t`Done`));
-      else dialog.close();
-    } catch (failure) {
-      error.textContent = failure.message;
-      error.hidden = false;
-    }
-    button.disabled = false;
-  });
-}
+const COPIED_MS = 2000;
 
+// Opens a dialog and returns it. Add the class `wide` to it for tables or long commands.
 export function openDialog(title, ...content) {
-  const dialog = el('dialog', { 'aria-label': title }, el('h2', {}, title), ...content);
+  const dialog = el('dialog', { 'aria-label': title }, el('h2', {}, title), content);
   dialog.addEventListener('close', () => dialog.remove());
   document.body.append(dialog);
   dialog.showModal();
   return dialog;
 }
 
+// A button that closes the dialog that it is in.
 export function closeButton(label) {
-  return el('button', { type: 'button', class: 'quiet', onclick: (event) => event.target.closest('dialog').close() }, label);
+  const onclick = ({ target }) => target.closest('dialog').close();
+  return el('button', { type: 'button', class: 'quiet close', onclick }, label);
 }
 
-// Preformatted text with a copy button.
-export function copyableText(text) {
-  const copy = el('button', { type: 'button', class: 'quiet', onclick: () => navigator.clipboard.writeText(text) }, t`Copy`);
-  return el('div', {}, el('pre', {}, text), copy);
+// Opens a dialog with a `form`, and returns the dialog. It stays open after an error.
+// `onSubmit` may return elements that replace the form, such as a new token.
+export function formDialog(title, fields, label, onSubmit, { danger } = {}) {
+  const element = form(fields, label, async (values) => {
+    const result = flatten(await onSubmit(values)).filter((node) => node instanceof Node);
+    if (!result.length) return dialog.close();
+    const done = closeButton(t`Done`);
+    element.replaceWith(...result, done);
+    return done.focus();
+  }, { danger, buttons: closeButton(t`Cancel`) });
+  const dialog = openDialog(title, element);
+  return dialog;
+}
+
+// Asks before a destructive action. `consequence` says what will happen. With `typeToConfirm`, the user must type that
+// name. `fields` are extra form fields, whose values `onConfirm` receives.
+export function confirmDialog(title, consequence, label, onConfirm, { typeToConfirm: name, fields = [] } = {}) {
+  const check = name && ['confirmation', t`Type ${name} to confirm`, '', { required: true }];
+  return formDialog(title, [el('div', { class: 'parts' }, consequence), ...fields, check], label, (values) => {
+    if (name && values.confirmation.trim() !== name) throw new FieldError('confirmation', t`The name does not match.`);
+    return onConfirm(values);
+  }, { danger: true });
+}
+
+// Preformatted text with a copy button. `subject` names the text for screen readers.
+export function copyableText(text, subject) {
+  const onclick = async ({ currentTarget: button }) => {
+    getSelection().selectAllChildren(button.previousSibling);
+    // If the browser denies access to the clipboard, the text stays selected for the user to copy.
+    if (!await navigator.clipboard?.writeText(text).then(() => true, () => false)) return;
+    button.replaceChildren(icon('good'));
+    setTimeout(() => button.replaceChildren(icon('copy')), COPIED_MS);
+  };
+  const label = subject ? t`Copy ${subject}` : t`Copy`;
+  return el('div', { class: 'copy' }, el('pre', {}, text),
+    el('button', { type: 'button', class: 'ghost', 'aria-label': label, title: label, onclick }, icon('copy')));
 }

@@ -2,51 +2,81 @@
 
 import { t, translate } from './i18n.js';
 
-// Creates an element, as in el('a', { href: '#' }, 'text'). Properties that start with `on` are event handlers.
-export function el(tag, properties = {}, ...children) {
-  const node = document.createElement(tag);
+const TIME_UNITS = [[86400, 'd'], [3600, 'h'], [60, 'm'], [1, 's']];
+const CLOCK_SKEW_MS = 30_000;
+// Attributes that the user's interaction sets, and that an update must keep.
+const INTERACTION_STATE = ['aria-disabled', 'aria-expanded', 'open', 'title'];
+
+// Sets attributes and appends children. Properties that start with `on` are event handlers.
+function build(node, properties, children) {
   for (const [name, value] of Object.entries(properties)) {
-    if (name.startsWith('on')) node.addEventListener(name.slice(2), value);
+    if (name.startsWith('on')) (node.handlers ??= {})[name] = value;
     else if (value === true) node.setAttribute(name, '');
     else if (value !== false && value !== undefined) node.setAttribute(name, value);
   }
-  node.append(...children.flat().filter((child) => child !== undefined && child !== ''));
+  Object.assign(node, node.handlers);
+  node.append(...flatten(children));
   return node;
 }
 
-// Each of `columns` is [title, function from a row to its cell, class]. Each row needs a unique ID or name.
+// Flattens nested children, and drops empty ones such as the `false` from `condition && child`.
+export const flatten = (...children) => children.flat(Infinity).filter((child) => child || child === 0);
+
+// Creates an element, as in el('a', { href: '#' }, 'text').
+export const el = (tag, properties = {}, ...children) => build(document.createElement(tag), properties, children);
+
+// Like `el`, for SVG elements.
+export const svg = (tag, properties = {}, ...children) =>
+  build(document.createElementNS('http://www.w3.org/2000/svg', tag), properties, children);
+
+// Each of `columns` is [title, function from a row to its cell, class]. The class is `number`, `actions` or `wide`.
+// Each row needs a unique ID or name. `empty` is the text or element to show if there are no rows.
+// On a phone, each row becomes a card with the first cell as its heading.
 export function table(caption, columns, rows, empty) {
-  if (!rows.length) return el('p', { class: 'soft' }, empty);
-  const head = columns.map(([title, , kind]) => el('th', { scope: 'col', class: kind }, title));
-  const renderRow = (row) => el('tr', { 'data-key': row.trace_id ?? row.id ?? row.agent_id ?? row.name }, columns.map(([, cell, kind]) => el('td', { class: kind }, cell(row))));
+  if (!rows.length) return empty instanceof Node ? empty : el('p', { class: 'empty' }, empty);
+  const shown = columns.filter(Boolean);
+  const head = shown.map(([title, , kind]) => el('th', { scope: 'col', class: kind }, el('span', {}, title)));
+  const renderRow = (row) => el('tr', { 'data-key': row.trace_id ?? row.id ?? row.agent_id ?? row.name },
+    shown.map(([title, cell, kind]) => el('td', { class: kind, 'data-label': title }, el('div', {}, cell(row)))));
   const body = el('tbody', {}, rows.map(renderRow));
   const element = el('table', { 'aria-label': caption }, el('thead', {}, el('tr', {}, head)), body);
-  return el('div', { class: 'table', tabindex: 0, role: 'region', 'aria-label': caption }, element);
+  return el('div', { class: 'table', tabindex: 0, role: 'group', 'aria-label': caption }, element);
 }
 
 const BADGE_KINDS = {
-  good: ['Healthy', 'Active', 'open', 'closed', 'ok'],
-  warn: ['At risk', 'Degraded', 'Draining', 'Disabled', 'Awaiting setup', 'Awaiting approval'],
+  good: ['Healthy', 'Active', 'open', 'ok'],
+  warn: ['At risk', 'Degraded', 'Draining', 'Awaiting approval'],
+  neutral: ['closed', 'Disabled', 'Awaiting setup', 'Revoked'],
 };
 
-export function badge(state, label = state) {
-  const kind = Object.keys(BADGE_KINDS).find((name) => BADGE_KINDS[name].includes(state)) ?? 'bad';
-  return el('span', { class: `badge ${kind}` }, translate(label));
-}
+// Returns the color of a state such as "At risk": `good`, `warn`, `bad` or `neutral`.
+export const stateKind = (state) => Object.keys(BADGE_KINDS).find((name) => BADGE_KINDS[name].includes(state)) ?? 'bad';
 
-// A badge for an enum value of the API: `at_risk` is shown as "At risk".
-export const stateBadge = (state) => badge(state.replaceAll('_', ' ').replace(/^./, (first) => first.toUpperCase()));
+// A badge in the color `kind`: `good`, `warn`, `bad`, `info` or `neutral`.
+export const colorBadge = (kind, text) => el('span', { class: `badge ${kind}` }, text);
+
+// A badge whose color follows from `state`.
+export const badge = (state, label = state) => colorBadge(stateKind(state), translate(label));
+
+// Turns an enum value of the API into text: `at_risk` becomes "At risk".
+export const sentenceCase = (code) => code.replaceAll('_', ' ').replace(/^./, (first) => first.toUpperCase());
+
+// A badge for an enum value of the API.
+export const stateBadge = (state) => badge(sentenceCase(state));
 
 // Formats a duration of the API, such as "0.001500s".
 export const formatMillis = (duration) => (duration ? `${(parseFloat(duration) * 1000).toFixed(1)} ms` : '');
 
-// `time` is an RFC 3339 timestamp, or Unix milliseconds.
+// Shows "5m ago" or "in 3d". `time` is an RFC 3339 timestamp, or Unix milliseconds.
 export function relativeTime(time) {
   if (!time) return '';
   const ms = new Date(time).getTime();
-  const seconds = Math.max(0, Math.round((Date.now() - ms) / 1000));
-  const [size, unit] = [[86400, 'd'], [3600, 'h'], [60, 'm'], [1, 's']].find(([length]) => seconds >= length) ?? [1, 's'];
-  return el('time', { datetime: new Date(ms).toISOString() }, t`${Math.floor(seconds / size)}${translate(unit)} ago`);
+  // The gateway's clock may be slightly ahead of the browser's.
+  const isFuture = ms - Date.now() > CLOCK_SKEW_MS;
+  const seconds = Math.max(0, Math.round((isFuture ? ms - Date.now() : Date.now() - ms) / 1000));
+  const [size, unit] = TIME_UNITS.find(([length]) => seconds >= length) ?? TIME_UNITS.at(-1);
+  const span = `${Math.floor(seconds / size)}${translate(unit)}`;
+  return el('time', { datetime: new Date(ms).toISOString() }, isFuture ? t`in ${span}` : t`${span} ago`);
 }
 
 // Locale formatting is slow, so the tooltip is computed on hover.
@@ -54,34 +84,46 @@ document.addEventListener('pointerover', ({ target }) => {
   if (target.nodeName === 'TIME') target.title = new Date(target.dateTime).toLocaleString();
 });
 
+// Formats a number of bytes in decimal units.
 export function formatBytes(count) {
   const units = ['B', 'kB', 'MB', 'GB', 'TB'];
-  const step = count ? Math.min(Math.floor(Math.log10(count) / 3), units.length - 1) : 0;
+  const step = count >= 1 ? Math.min(Math.floor(Math.log10(count) / 3), units.length - 1) : 0;
   return `${(count / 1000 ** step).toFixed(step ? 1 : 0)} ${units[step]}`;
 }
 
+// Sets the title of the browser tab.
 export function setTitle(text) {
   document.title = `${text} · Warren`;
 }
 
+// Shows an error in the banner above the page. An empty text hides the banner.
 export function showNotice(text) {
   const container = document.getElementById('notice');
   container.textContent = text;
   container.hidden = !text;
 }
 
-// A button that is disabled while `onClick` runs and shows any error. `subject` names its object for screen readers.
+// Runs `action`, which may be async, and shows any error in the banner.
+export async function runAction(action) {
+  showNotice('');
+  try {
+    await action();
+  } catch (error) {
+    showNotice(error.message);
+  }
+}
+
+// A button that is disabled while `onClick` runs and shows any error. `kind` is `quiet`, `primary` or `danger`.
+// `subject` names its object for screen readers.
 export function actionButton(label, onClick, { kind = 'quiet', subject } = {}) {
-  const name = subject && `${label} ${subject}`;
-  const button = el('button', { type: 'button', class: kind, 'aria-label': name }, label);
-  button.onClick = onClick;
-  button.addEventListener('click', async () => {
-    button.disabled = true;
-    showNotice('');
-    await button.onClick().catch((error) => showNotice(error.message));
-    button.disabled = false;
-  });
-  return button;
+  const onclick = async ({ currentTarget: button }) => {
+    // Unlike `disabled`, this keeps the focus, so that a dialog can return it to the button.
+    if (button.ariaDisabled) return;
+    button.ariaDisabled = 'true';
+    await runAction(onClick);
+    button.ariaDisabled = null;
+  };
+  return el('button', { type: 'button', class: kind, 'aria-label': subject && `${label} ${subject}`, onclick }, label);
 }
 
 // Next and Previous buttons for a list whose responses have a `next_page_token`.
@@ -98,16 +140,17 @@ export function pager(refresh) {
     button.dataset.key = label;
     return button;
   };
-  const buttons = (next) => (next || pageTokens.length > 1) && el('div', { class: 'row' },
-    next ? pageButton(t`Next`, [...pageTokens, next]) : undefined,
-    pageTokens.length > 1 ? pageButton(t`Previous`, pageTokens.slice(0, -1)) : undefined);
+  const buttons = (next) => (next || pageTokens.length > 1) && el('div', { class: 'row end' },
+    pageTokens.length > 1 && pageButton(t`Previous`, pageTokens.slice(0, -1)),
+    next && pageButton(t`Next`, [...pageTokens, next]));
   return { token: () => pageTokens.at(-1), first: () => navigate(['']), buttons };
 }
 
-// Updates the children of `container` to match `nodes`. Only differences are applied, which preserves focus and selection.
-// Rows are matched by `data-key`.
-function patchChildren(container, nodes) {
-  const keyed = new Map([...container.childNodes].filter((node) => node.dataset?.key).map((node) => [node.dataset.key, node]));
+// Updates the children of `container` to match `nodes`. Only differences are applied, which preserves focus and
+// selection. Rows are matched by `data-key`.
+export function patchChildren(container, nodes) {
+  const withKey = [...container.childNodes].filter((node) => node.dataset?.key);
+  const keyed = new Map(withKey.map((node) => [node.dataset.key, node]));
   // Remove obsolete rows first, because moving a node would make it lose focus.
   const newKeys = new Set(nodes.map((node) => node.dataset?.key));
   keyed.forEach((node, key) => newKeys.has(key) || node.remove());
@@ -136,15 +179,20 @@ function patchNode(existing, updated) {
     if (existing.data !== updated.data) existing.data = updated.data;
     return;
   }
-  for (const { name, value } of updated.attributes) if (existing.getAttribute(name) !== value) existing.setAttribute(name, value);
-  for (const { name } of [...existing.attributes]) if (!['disabled', 'title'].includes(name) && !updated.hasAttribute(name)) existing.removeAttribute(name);
-  if (updated.onClick) existing.onClick = updated.onClick;
+  for (const { name, value } of updated.attributes) {
+    if (existing.getAttribute(name) !== value) existing.setAttribute(name, value);
+  }
+  for (const { name } of [...existing.attributes]) {
+    if (!INTERACTION_STATE.includes(name) && !updated.hasAttribute(name)) existing.removeAttribute(name);
+  }
+  for (const name of Object.keys({ ...existing.handlers, ...updated.handlers })) existing[name] = updated[name];
+  existing.handlers = updated.handlers;
   patchChildren(existing, [...updated.childNodes]);
 }
 
 // Returns an element whose `refresh` method loads data and renders it.
 export function refreshableView(load, render) {
-  const container = el('div', { 'aria-busy': 'true' });
+  const container = el('div', { class: 'parts', 'aria-busy': 'true' });
   let latestRequest = 0;
   let failed = false;
   container.refresh = async () => {
@@ -156,7 +204,7 @@ export function refreshableView(load, render) {
     if (outcome.error) showNotice(outcome.error.message);
     else {
       if (failed) showNotice('');
-      patchChildren(container, [render(outcome.data)].flat());
+      patchChildren(container, flatten(render(outcome.data)));
     }
     failed = Boolean(outcome.error);
     // Stop polling after a 403, because each denied request adds an audit log entry.

@@ -2,7 +2,8 @@
 
 import { LANGUAGES } from './languages.js';
 
-const language = navigator.languages.flatMap((tag) => [tag, tag.split('-')[0]]).find((tag) => Object.hasOwn(LANGUAGES, tag)) ?? 'en';
+const preferred = navigator.languages.flatMap((tag) => [tag, tag.split('-')[0]]);
+const language = preferred.find((tag) => Object.hasOwn(LANGUAGES, tag)) ?? 'en';
 
 // Translates a string that is known only at run time, such as a status.
 export function translate(english) {
@@ -17,5 +18,4 @@ export function t(parts, ...values) {
 }
 
 document.documentElement.lang = language;
-for (const node of document.querySelectorAll('header :is(nav a, button, span)')) node.textContent = translate(node.textContent);
-document.querySelector('nav')?.setAttribute('aria-label', t`Main`);
+for (const node of document.querySelectorAll('header span')) node.textContent = translate(node.textContent);

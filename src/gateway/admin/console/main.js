@@ -1,104 +1,74 @@
-// The console's entry point: routing and sign-in.
+// The console's entry point: shows the page that the URL names, or the sign-in page.
 
-import { isSignedIn, saveToken, signIn, signOut } from './api.js';
-import { el, showNotice, setTitle } from './dom.js';
+import { isSignedIn, signOut } from './api.js';
+import { actionButton, el, flatten, setTitle, showNotice } from './dom.js';
+import { emptyState, linkButton } from './layout.js';
+import { currentRoute } from './router.js';
+import { sidebarContent } from './sidebar.js';
+import { resumeSession, signInPage } from './sign-in.js';
+import { forgetUser, loadUser } from './user.js';
 import { t } from './i18n.js';
 
-// The modules that each page needs, its own first. Only these are loaded for the first view.
-const PAGES = new Map([
-  ['groups', ['groups']], ['group', ['group', 'sessions']], ['sessions', ['sessions']],
-  ['callers', ['callers']], ['notifications', ['notifications']], ['audit', ['audit']],
-]);
-const DIALOGS = ['config', 'connect', 'secrets'];
-// The other modules are preloaded soon afterward, in case the gateway later becomes unreachable or is upgraded.
-const PRELOAD_DELAY_MS = 1000;
-const TOKEN_LINK = '#token=';
-const LOOPBACK_HOSTS = ['127.0.0.1', '[::1]', 'localhost'];
-
 const page = document.getElementById('page');
-const header = document.getElementById('top');
-
-// Reads and removes a value that the gateway embedded in the page, such as the token or error after an SSO login.
-function takeMeta(name) {
-  const element = document.querySelector(`meta[name="warren-${name}"]`);
-  element?.remove();
-  return element?.content;
-}
-const ssoUrl = takeMeta('login') ?? (location.pathname === '/console/' ? undefined : '/console/login');
-let signInError = takeMeta('problem');
-const session = takeMeta('session');
-if (session) saveToken(session);
-// Remove the SSO callback parameters from the URL.
-if (location.pathname !== '/console/') history.replaceState(null, '', '/console/');
-
-const load = (modules) => Promise.all(modules.map((name) => import(`./${name}.js`)));
+const sidebar = document.getElementById('top');
 let latestNavigation = 0;
 
-// The demo prints a link with a token in the fragment. Only a gateway on this machine accepts such links: anywhere else, an attacker
-// could use one to sign a victim in to the attacker's account.
-async function signInFromLink() {
-  const token = location.hash.slice(TOKEN_LINK.length);
-  history.replaceState(null, '', '/console/');
-  if (!LOOPBACK_HOSTS.includes(location.hostname)) return;
-  await signIn(token).catch((failure) => {
-    signInError = failure.message;
-  });
-}
-
-// Shows the page for the URL fragment, such as `#/groups/site-1`.
-async function route() {
-  if (location.hash.startsWith(TOKEN_LINK)) await signInFromLink();
+async function navigate() {
   latestNavigation += 1;
   const navigation = latestNavigation;
+  const isCurrent = () => navigation === latestNavigation;
+  await resumeSession();
+  if (!isCurrent()) return;
   showNotice('');
-  header.hidden = !isSignedIn();
-  if (!isSignedIn()) {
-    setTitle(t`Sign in`);
-    return page.replaceChildren(signInForm());
-  }
-  const [name, argument] = location.hash.split('/').slice(1).map(decodeURIComponent);
-  for (const link of header.querySelectorAll('nav a')) {
-    if (link.hash.slice(2) === (name || 'groups')) link.setAttribute('aria-current', 'page');
-    else link.removeAttribute('aria-current');
-  }
-  page.replaceChildren();
-  const [module] = await load(PAGES.get(name === 'groups' && argument ? 'group' : name) ?? ['groups']).catch(() => []);
-  // The user has navigated elsewhere in the meantime.
-  if (navigation !== latestNavigation) return;
-  if (!module) return showNotice(t`Failed to load this page. Reload to try again.`);
-  page.replaceChildren(...[module.show(argument)].flat());
-  setTitle(page.querySelector('h1').textContent);
-  page.focus();
+  if (!isSignedIn()) return showSignIn();
+  const busy = el('div', { 'aria-busy': 'true' });
+  page.replaceChildren(busy);
+  const content = await loadPage(isCurrent).catch(errorPage);
+  if (!isCurrent()) return;
+  page.replaceChildren(...flatten(content));
+  setTitle(page.querySelector('h1')?.textContent ?? t`Console`);
+  page.focus({ preventScroll: true });
+  scrollTo(0, 0);
 }
 
-function signInForm() {
-  const error = el('p', { role: 'alert', class: 'problem', hidden: !signInError }, signInError ?? '');
-  signInError = undefined;
-  const ssoButton = ssoUrl && el('a', { href: ssoUrl, class: 'button' }, t`Sign in with SSO`);
-  const token = el('input', { name: 'token', type: 'password', required: true, autofocus: !ssoUrl, autocomplete: 'current-password' });
-  const form = el('form', {},
-    el('label', {}, t`Token`, el('small', {}, t`The initial admin token is in the admin.token file in the gateway’s data directory.`), token),
-    el('button', { type: 'submit', class: ssoUrl ? 'quiet' : '' }, t`Sign in`));
-  form.addEventListener('submit', async (event) => {
-    event.preventDefault();
-    await signIn(token.value).then(route, (failure) => {
-      error.textContent = failure.message;
-      error.hidden = false;
-    });
+function showSignIn() {
+  forgetUser();
+  sidebar.hidden = true;
+  document.querySelectorAll('dialog, .menu').forEach((overlay) => overlay.remove());
+  setTitle(t`Sign in`);
+  page.replaceChildren(signInPage(navigate));
+}
+
+async function loadPage(isCurrent) {
+  const route = currentRoute();
+  const importPage = () => import(`./${route.module}.js`).catch(() => {
+    throw new Error(t`Failed to load this page. Reload to try again.`);
   });
-  return el('section', { class: 'sign-in' }, el('h1', {}, 'Warren'), error, ssoButton, form);
+  const [module] = await Promise.all([route && importPage(), loadUser()]);
+  if (!isCurrent()) return [];
+  sidebar.replaceChildren(...sidebarContent(route?.section, leave));
+  sidebar.hidden = false;
+  if (!route) throw Object.assign(new Error(t`The console has no page at this address.`), { status: 404 });
+  return module.show(...route.parameters);
 }
 
-document.getElementById('leave').addEventListener('click', () => {
-  signOut();
-  route();
-});
-window.addEventListener('hashchange', route);
-window.addEventListener('signedout', () => {
-  document.querySelectorAll('dialog').forEach((dialog) => dialog.remove());
-  route();
+function errorPage({ status, message }) {
+  const isMissing = status === 404;
+  return [
+    el('h1', {}, isMissing ? t`Not found` : t`Cannot show this page`),
+    el('section', { role: 'alert' }, emptyState('', message,
+      isMissing ? linkButton(t`Go to the overview`, '#/') : actionButton(t`Reload`, () => location.reload()))),
+  ];
+}
+
+async function leave() {
+  await signOut();
+  navigate();
+}
+
+window.addEventListener('hashchange', navigate);
+window.addEventListener('signedout', async () => {
+  await navigate();
   showNotice(t`Your session has expired. Sign in again.`);
 });
-route();
-// Ignore errors here. They are reported if the user opens that page.
-setTimeout(() => load([...PAGES.values(), DIALOGS].flat()).catch(() => {}), PRELOAD_DELAY_MS);
+navigate();

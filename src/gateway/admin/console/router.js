@@ -1,0 +1,65 @@
+// Maps the URL fragment, such as `#/sessions?group=site-1`, to a page and its filters.
+
+import { encodePath, queryString } from './api.js';
+
+// Each route is [path, module, sidebar section]. The module's `show` receives the segments that match `*`.
+// The first match wins.
+const ROUTES = [
+  ['', 'overview'],
+  ['groups', 'groups'],
+  ['groups/*/resources/new', 'resource-form'],
+  ['groups/*/resources/*/edit', 'resource-form'],
+  ['groups/*/resources/*', 'resource'],
+  ['groups/*/*', 'group'],
+  ['groups/*', 'group'],
+  ['agents/*', 'agent', 'groups'],
+  ['agents/*/*', 'agent', 'groups'],
+  ['sessions', 'sessions'],
+  ['sessions/*', 'session'],
+  ['callers', 'callers'],
+  ['customers', 'customers'],
+  ['users', 'users'],
+  ['tokens', 'tokens'],
+  ['gateways', 'gateways'],
+  ['webhooks', 'webhooks'],
+  ['webhooks/*', 'webhook'],
+  ['notifications', 'notifications'],
+  ['audit', 'audit'],
+  ['help', 'help'],
+];
+
+function splitFragment() {
+  const [, path, search] = location.hash.match(/^#?\/?([^?]*?)\/?(?:\?(.*))?$/s);
+  return { path, search };
+}
+
+// Returns { module, parameters, section } for the current URL, or undefined if no page matches.
+export function currentRoute() {
+  const segments = splitFragment().path.split('/');
+  for (const [pattern, module, section = segments[0]] of ROUTES) {
+    const parts = pattern.split('/');
+    if (parts.length !== segments.length || parts.some((part, at) => part !== '*' && part !== segments[at])) continue;
+    return { module, section, parameters: segments.filter((_, at) => parts[at] === '*').map(decodeURIComponent) };
+  }
+  return undefined;
+}
+
+// Builds a link to a page, as in href('groups', id, 'agents') or href('sessions', { failed: true }).
+export function href(...parts) {
+  const filters = typeof parts.at(-1) === 'object' ? parts.pop() : {};
+  return `#/${encodePath(...parts)}${queryString(filters)}`;
+}
+
+// Opens a page. Takes the same arguments as `href`.
+export function go(...parts) {
+  location.hash = href(...parts);
+}
+
+// Returns the query parameters of the current page, as strings.
+export const query = () => Object.fromEntries(new URLSearchParams(splitFragment().search));
+
+// Changes query parameters without reloading the page. An empty or false value removes a parameter.
+export function setQuery(changes) {
+  const kept = Object.entries({ ...query(), ...changes }).filter(([, value]) => value !== false);
+  history.replaceState(null, '', `#/${splitFragment().path}${queryString(Object.fromEntries(kept))}`);
+}
