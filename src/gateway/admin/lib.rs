@@ -8,8 +8,8 @@
 //! has one module per service, built on the scope-checked operations in [`api`]. [`audit`] records every
 //! attempted change, and [`error`] gives all errors one form.
 //!
-//! [`console`] serves the web UI, [`oidc`] signs its users in, [`enroll`] issues agent certificates, and
-//! [`reconcilers`] holds the background work.
+//! [`console`] serves the web UI, [`oidc`] and [`token_sign_in`] sign its users in, [`enroll`] issues agent
+//! certificates, and [`reconcilers`] holds the background work.
 
 use axum::middleware::from_fn_with_state;
 use tonic::service::Routes;
@@ -31,6 +31,7 @@ mod preauth_limits;
 pub mod reconcilers;
 mod rest;
 mod service_account_rule;
+mod token_sign_in;
 mod validate;
 
 pub use context::AdminContext;
@@ -49,7 +50,9 @@ pub fn routes(context: AdminContext) -> Routes {
         .layer(from_fn_with_state(state.clone(), auth::auth_middleware));
     let rest = rest::router(&grpc, &state);
     let sign_in_url = oidc::sign_in_url(context.config.oidc.as_ref(), context.config.public_url.as_ref());
-    let pages = console::router(sign_in_url.as_deref()).merge(oidc::router(&state));
+    let pages = console::router(sign_in_url.as_deref())
+        .merge(oidc::router(&state))
+        .merge(token_sign_in::router(&state));
     Routes::from(grpc.merge(rest).merge(pages))
 }
 

@@ -188,7 +188,7 @@ impl SsoService {
         let hash = bearer_secret::hash_secret(&token);
         let scope = self.resolve_scope(rule).await?;
         let user = identity.to_user_record(rule.role, scope, UserToken { hash, created_s, expires_s });
-        self.api_state.context.store.users().start_sso_session(&user, created_s).await?;
+        self.api_state.context.store.console_sessions().start_with_sso(&user).await?;
         self.audit_sign_in(&user, Ok(())).await;
         Ok(token)
     }

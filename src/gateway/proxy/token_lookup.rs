@@ -205,7 +205,9 @@ impl TokenOwner {
 impl TokenSnapshot {
     async fn read(store: &Store) -> Result<Self, StoreError> {
         let mut snapshot = Self::default();
-        for user in store.users().list().await? {
+        let mut users = store.users().list().await?;
+        users.extend(store.console_sessions().list().await?);
+        for user in users {
             if let Some(former) = user.previous_token {
                 snapshot.by_hash.insert(former.hash, TokenOwner::User(user.clone()));
             }

@@ -80,7 +80,7 @@ const fn auto_increment_table(
     TableSchema { name, order: "number", columns, has_sequence: true }
 }
 
-static TABLES: [TableSchema; 20] = [
+static TABLES: [TableSchema; 21] = [
     table("settings", "key", &[("key", Text), ("value", Text)]),
     table(
         "customers",
@@ -231,6 +231,17 @@ static TABLES: [TableSchema; 20] = [
             ("sso_subject", Text),
             ("creator_id", Text),
             ("creator_name", Text),
+        ],
+    ),
+    table(
+        "console_sessions",
+        "token_hash",
+        &[
+            ("token_hash", Bytes),
+            ("user_id", Text),
+            ("parent_hash", Bytes),
+            ("created_s", Number),
+            ("expires_s", Number),
         ],
     ),
     table(

@@ -33,6 +33,7 @@ pub mod webhook_deliveries;
 pub mod webhooks;
 
 pub use callers::dedicated_ports;
+pub use users::console_sessions;
 
 impl Store {
     /// Key-value settings that all gateways share, such as the sealed CA and signing keys.
@@ -93,6 +94,11 @@ impl Store {
     /// Users of the admin API.
     pub fn users(&self) -> users::UserRepository<'_> {
         users::UserRepository { db: &self.database }
+    }
+
+    /// The sessions of users who are signed in to the console.
+    pub fn console_sessions(&self) -> console_sessions::ConsoleSessionRepository<'_> {
+        console_sessions::ConsoleSessionRepository { db: &self.database }
     }
 
     /// Callers and their access grants.

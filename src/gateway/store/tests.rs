@@ -124,7 +124,8 @@ on_each_store![
     resource_metadata_is_per_group,
     last_admin_cannot_be_deleted,
     user_names_are_per_scope_and_deleted_with_scope,
-    sso_user_has_at_most_two_sessions_and_expires_with_them,
+    sso_user_has_bounded_sessions_and_expires_with_them,
+    console_session_ends_with_its_api_token,
     caller_token_is_valid_until_expired_or_rotated,
     previous_token_is_found_after_renewal,
     audit_log_is_paginated_and_filtered,
@@ -687,8 +688,8 @@ async fn previous_token_is_found_after_renewal(fixture: TestStore) {
     assert!(matches!(store.users().delete(admin.id, NOW + 60).await, Ok(())));
 }
 
-async fn sso_user_has_at_most_two_sessions_and_expires_with_them(fixture: TestStore) {
-    let store = &fixture.store;
+async fn sso_user_has_bounded_sessions_and_expires_with_them(fixture: TestStore) {
+    let (store, sessions) = (&fixture.store, fixture.store.console_sessions());
     let admin = user_record(1, UserRole::Admin);
     store.users().create(&admin).await.unwrap();
     let ann = |byte: u8, created_s: u64| UserRecord {
@@ -697,22 +698,57 @@ async fn sso_user_has_at_most_two_sessions_and_expires_with_them(fixture: TestSt
         ..user_record(2, UserRole::Admin)
     };
     let has_session = async |byte: u8| store.users().get_by_token(&[byte; 32]).await.unwrap().is_some();
-    for (byte, now_s) in [(2, NOW), (3, NOW + 10), (4, NOW + 20)] {
-        store.users().start_sso_session(&ann(byte, now_s), now_s).await.unwrap();
+    let names = async || {
+        store.users().list().await.unwrap().iter().map(|user| user.name.to_string()).collect::<Vec<_>>()
+    };
+    for byte in 2..=34 {
+        sessions.start_with_sso(&ann(byte, NOW + u64::from(byte))).await.unwrap();
     }
-    assert_eq!([has_session(2).await, has_session(3).await, has_session(4).await], [false, true, true]);
+    assert_eq!(sessions.list().await.unwrap().len(), 32);
+    assert_eq!([has_session(2).await, has_session(3).await, has_session(34).await], [false, true, true]);
     let last = store.users().delete(admin.id, NOW).await;
     assert!(matches!(last, Err(StoreError::LastAdmin { .. })), "SSO admins do not count");
-    // Signing out ends only that SSO session, and never an API token.
-    for (byte, left) in [(4, [true, false]), (1, [true, false]), (3, [false, false])] {
-        store.users().end_sso_session(&[byte; 32], NOW + 20).await.unwrap();
-        assert_eq!([has_session(3).await, has_session(4).await], left);
+    // Signing out ends only that session, and never an API token.
+    for byte in [1, 3] {
+        sessions.end(&[byte; 32]).await.unwrap();
     }
-    assert!(has_session(1).await);
-    let (bob, later) =
-        (UserRecord { id: UserId::from_random(3), name: name("u3"), ..ann(5, NOW + 80) }, NOW + 80);
-    store.users().start_sso_session(&bob, later).await.unwrap();
-    assert_eq!(store.users().list().await.unwrap(), [admin, bob]);
+    assert_eq!([has_session(1).await, has_session(3).await, has_session(4).await], [true, false, true]);
+    sessions.start_with_sso(&UserRecord { role: UserRole::Viewer, ..ann(40, NOW + 40) }).await.unwrap();
+    assert_eq!(sessions.list().await.unwrap().len(), 1, "a new role ends the earlier sessions");
+    let bob = UserRecord { id: UserId::from_random(3), name: name("u3"), ..ann(41, NOW + 100) };
+    sessions.start_with_sso(&bob).await.unwrap();
+    assert_eq!(names().await, ["u1", "u3"]);
+    sessions.end(&[41; 32]).await.unwrap();
+    assert_eq!(names().await, ["u1"]);
+}
+
+async fn console_session_ends_with_its_api_token(fixture: TestStore) {
+    let (store, sessions) = (&fixture.store, fixture.store.console_sessions());
+    let mut user = user_record(1, UserRole::Viewer);
+    store.users().create(&user).await.unwrap();
+    let token = |byte: u8| UserToken { hash: [byte; 32], created_s: NOW, expires_s: Some(NOW + 60) };
+    let expiry =
+        async || store.users().get_by_token(&[2; 32]).await.unwrap().and_then(|user| user.token.expires_s);
+    let is_valid =
+        async |now_s: u64| !store.callers().filter_valid_tokens(&[[2; 32]], now_s).await.unwrap().is_empty();
+    assert!(sessions.start_with_token(user.id, &[1; 32], &token(2)).await.unwrap());
+    assert!(
+        !sessions.start_with_token(user.id, &[2; 32], &token(3)).await.unwrap(),
+        "sessions cannot be chained"
+    );
+    assert_eq!(
+        (expiry().await, is_valid(NOW + 59).await, is_valid(NOW + 60).await),
+        (Some(NOW + 60), true, false)
+    );
+    user.rotate_token(token(4), 10);
+    store.users().update_token(&user).await.unwrap();
+    assert_eq!(
+        (expiry().await, is_valid(NOW + 9).await, is_valid(NOW + 10).await),
+        (Some(NOW + 10), true, false)
+    );
+    user.rotate_token(token(5), 10);
+    store.users().update_token(&user).await.unwrap();
+    assert_eq!((expiry().await, is_valid(NOW).await), (None, false));
 }
 
 async fn audit_log_is_paginated_and_filtered(fixture: TestStore) {

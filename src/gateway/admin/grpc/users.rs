@@ -153,11 +153,13 @@ impl Users for AdminServices {
         let Actor(user) = Actor::from_request(&request)?;
         // The auth middleware has already verified this token.
         let hash = bearer_secret::hash_secret(bearer_token(&request));
-        if user.sso_name.is_none() {
+        let api = self.scoped_api(&request)?;
+        let sessions = api.store.checked_for_scope(&user.scope)?.console_sessions();
+        if sessions.get(&hash).await.map_err(Problem::from)?.is_none() {
             return Ok(Response::new(SignOutResponse {}));
         }
         let apply = |api: ScopedApi, _, _| async move {
-            api.store.checked_for_scope(&user.scope)?.users().end_sso_session(&hash, now_s()).await?;
+            api.store.checked_for_scope(&user.scope)?.console_sessions().end(&hash).await?;
             Ok(SignOutResponse {})
         };
         self.run_audited_change(request, "users.sign-out", apply, |_| String::new()).await

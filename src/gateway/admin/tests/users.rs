@@ -15,6 +15,7 @@ use super::{
     add_group, code_and_reason,
     gateway::{TestClient, TestGateway},
     newest_audit_entries,
+    rest::send_rest,
 };
 
 async fn create_user(client: &TestClient, request: CreateUserRequest) -> Result<String, (Code, String)> {
@@ -175,7 +176,7 @@ async fn sso_session_expires_and_cannot_be_renewed() {
             previous_token: None,
             creator: None,
         };
-        gateway.context.store.users().start_sso_session(&sso_user, now_s).await.unwrap();
+        gateway.context.store.console_sessions().start_with_sso(&sso_user).await.unwrap();
         gateway.client(&token)
     };
     let (inside, ended) = (sign_in(1, now_s + 3_600).await, sign_in(2, now_s).await);
@@ -189,4 +190,22 @@ async fn sso_session_expires_and_cannot_be_renewed() {
     let renew = RenewUserRequest { user: "login.example:p1".into(), ..Default::default() };
     let renewed = gateway.admin().users().renew(renew).await.unwrap_err();
     assert_eq!(code_and_reason(&renewed), (Code::FailedPrecondition, "sso_user"));
+}
+
+#[tokio::test]
+async fn api_token_is_exchanged_for_a_session_that_signing_out_revokes() {
+    let gateway = TestGateway::new().await;
+    let send =
+        async |token: &str, request: &str| send_rest(&gateway, token, request, serde_json::Value::Null).await;
+    assert_eq!(send("wrn_guess", "POST /console/session").await.0, 401);
+    let (_, _, started) = send(gateway.admin_token(), "POST /console/session").await;
+    let session = started["token"].as_str().unwrap();
+    let (_, _, me) = send(session, "GET /v1/whoami").await;
+    assert!(me["user"]["role"] == "admin" && me["token_expire_time"].is_string(), "{me}");
+    assert_eq!(send(session, "POST /console/session").await.0, 403, "a session cannot extend itself");
+    for token in [session, gateway.admin_token()] {
+        assert_eq!(send(token, "DELETE /v1/auth/session").await.0, 204);
+    }
+    assert_eq!(send(session, "GET /v1/whoami").await.0, 401);
+    assert_eq!(send(gateway.admin_token(), "GET /v1/whoami").await.0, 200);
 }

@@ -163,7 +163,10 @@ impl CallerRepository<'_> {
                  UNION ALL SELECT token_hash, '' AS allowed_resources FROM users WHERE token_hash IN ({placeholders}) \
                  AND (expires_s IS NULL OR expires_s > $1) \
                  UNION ALL SELECT previous_token_hash AS token_hash, '' AS allowed_resources FROM users WHERE previous_token_hash IN ({placeholders}) \
-                 AND previous_expires_s > $1"
+                 AND previous_expires_s > $1 \
+                 UNION ALL SELECT s.token_hash, '' AS allowed_resources FROM console_sessions s JOIN users u ON u.id = s.user_id \
+                 WHERE s.token_hash IN ({placeholders}) AND s.expires_s > $1 AND (u.sso_subject IS NOT NULL \
+                 OR s.parent_hash = u.token_hash OR (s.parent_hash = u.previous_token_hash AND u.previous_expires_s > $1))"
             );
             let query =
                 chunk.iter().fold(sql("check tokens", query).bind(now_s), |query, hash| query.bind(hash));

@@ -7,15 +7,20 @@ use crate::{
     db::{Database, DbRow, SqlExecutor, Statement, Transaction, map_unique_violation, not_found, sql},
 };
 
+pub mod console_sessions;
+
+use console_sessions::ConsoleSessionRepository;
+
 /// SQL condition for global admins whose API token is valid at time `$2`. The last of them cannot be deleted.
 /// SSO users do not count, because the identity provider may be down.
 const IS_GLOBAL_ADMIN: &str = "(role = 'admin' AND customer IS NULL AND group_id IS NULL AND sso_subject IS NULL \
      AND (expires_s IS NULL OR expires_s > $2))";
 
-/// Selects users together with the names of their customer and group.
-const SELECT: &str = "SELECT u.*, c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name \
-     FROM users u LEFT JOIN customers c ON c.id = u.customer LEFT JOIN groups g ON g.id = u.group_id \
-     LEFT JOIN customers o ON o.id = g.customer";
+/// The columns and tables that select users together with the names of their customer and group.
+const USER_COLUMNS: &str =
+    "u.*, c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name";
+const USER_TABLES: &str = "users u LEFT JOIN customers c ON c.id = u.customer \
+     LEFT JOIN groups g ON g.id = u.group_id LEFT JOIN customers o ON o.id = g.customer";
 
 /// Repository returned by [`Store::users`](crate::Store::users).
 #[derive(Debug, Clone, Copy)]
@@ -72,53 +77,6 @@ impl UserRepository<'_> {
         if renewed == 0 { Err(not_found("user", user.id)) } else { Ok(()) }
     }
 
-    /// Starts an SSO session by creating or replacing its user. The user's previous session stays valid
-    /// until it expires. Also deletes SSO users whose sessions have expired.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the scope does not exist or the database operation fails.
-    pub async fn start_sso_session(self, user: &UserRecord, now_s: u64) -> Result<()> {
-        let op = "complete a user's sign-in";
-        let mut tx = self.db.begin(op).await?;
-        let existing = sql(op, format!("{SELECT} WHERE u.id = $1"))
-            .bind(user.id)
-            .fetch_all(&mut tx, user_from_row)
-            .await?
-            .pop()
-            .filter(|existing| existing.token.expires_s.is_some_and(|expires_s| expires_s > now_s));
-        let previous_token = existing.map(|existing| PreviousToken {
-            hash: existing.token.hash,
-            expires_s: existing.token.expires_s.unwrap_or_default(),
-        });
-        sql(op, "DELETE FROM users WHERE sso_subject IS NOT NULL AND (id = $1 OR expires_s <= $2)")
-            .bind(user.id)
-            .bind(now_s)
-            .execute(&mut tx)
-            .await?;
-        insert(&mut tx, op, &UserRecord { previous_token, ..user.clone() }).await?;
-        tx.commit().await
-    }
-
-    /// Ends the SSO session with this token. Has no effect on API tokens.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn end_sso_session(self, token_hash: &[u8; 32], now_s: u64) -> Result<()> {
-        let op = "sign out a user";
-        let mut tx = self.db.begin(op).await?;
-        // If the user has a second session, it becomes the current one.
-        let promote_previous = "UPDATE users SET token_hash = previous_token_hash, expires_s = previous_expires_s, previous_token_hash = $3, previous_expires_s = 0 \
-                     WHERE sso_subject IS NOT NULL AND token_hash = $1 AND previous_expires_s > $2";
-        sql(op, promote_previous).bind(token_hash).bind(now_s).bind(&[][..]).execute(&mut tx).await?;
-        let clear_previous = "UPDATE users SET previous_token_hash = $2, previous_expires_s = 0 WHERE sso_subject IS NOT NULL AND previous_token_hash = $1";
-        sql(op, clear_previous).bind(token_hash).bind(&[][..]).execute(&mut tx).await?;
-        let delete_user = "DELETE FROM users WHERE sso_subject IS NOT NULL AND token_hash = $1";
-        sql(op, delete_user).bind(token_hash).execute(&mut tx).await?;
-        tx.commit().await
-    }
-
     /// Lists users by scope and name.
     ///
     /// # Errors
@@ -128,14 +86,21 @@ impl UserRepository<'_> {
         fetch_all(self.db).await
     }
 
-    /// Returns the user whose current or previous token has this hash, even if it has expired.
+    /// Returns the user whose current token, previous token or console session has this hash, even if it has
+    /// expired.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
     pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
-        let query = format!("{SELECT} WHERE u.token_hash = $1 OR u.previous_token_hash = $1");
-        sql("find a user", query).bind(token_hash).fetch_optional(self.db, user_from_row).await
+        let query = format!(
+            "SELECT {USER_COLUMNS} FROM {USER_TABLES} WHERE u.token_hash = $1 OR u.previous_token_hash = $1"
+        );
+        let find_user = sql("find a user", query).bind(token_hash).fetch_optional(self.db, user_from_row);
+        if let Some(user) = Box::pin(find_user).await? {
+            return Ok(Some(user));
+        }
+        Box::pin(ConsoleSessionRepository { db: self.db }.get(token_hash)).await
     }
 
     /// Deletes a user.
@@ -165,7 +130,9 @@ impl UserRepository<'_> {
 
 async fn fetch_all(executor: impl Into<SqlExecutor<'_>>) -> Result<Vec<UserRecord>> {
     let order = "ORDER BY coalesce(c.name, o.name, ''), coalesce(g.name, ''), u.name";
-    sql("list users", format!("{SELECT} {order}")).fetch_all(executor, user_from_row).await
+    sql("list users", format!("SELECT {USER_COLUMNS} FROM {USER_TABLES} {order}"))
+        .fetch_all(executor, user_from_row)
+        .await
 }
 
 /// Inserts a user, unless its customer or group was just soft-deleted, which the foreign key would not catch.

@@ -39,6 +39,10 @@ async fn populate(store: &Store) {
     let grants = GrantLedger::default().with_active(epoch_grants::grant(site.id, 5));
     assert!(store.epoch_grants().compare_and_swap(site.id, &Default::default(), &grants).await.unwrap());
     store.users().create(&user_record(1, UserRole::Admin)).await.unwrap();
+    let session = UserToken { hash: [8; 32], created_s: NOW, expires_s: Some(NOW + 60) };
+    assert!(
+        store.console_sessions().start_with_token(UserId::from_random(1), &[1; 32], &session).await.unwrap()
+    );
     let caller = CallerRecord {
         id: CallerId::from_random(1),
         name: name("etl"),
@@ -78,7 +82,7 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
         rest,
         store.checkpoints().get(GroupId::from_random(1)).await.unwrap(),
         store.epoch_grants().ledgers().await.unwrap(),
-        store.users().list().await.unwrap(),
+        (store.users().list().await.unwrap(), store.console_sessions().list().await.unwrap()),
         store.callers().list().await.unwrap(),
         store.dedicated_ports().changes_since(0).await.unwrap().records,
         store.notifier().load_state().await.unwrap(),

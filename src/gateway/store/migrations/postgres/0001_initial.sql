@@ -211,6 +211,16 @@ CREATE TABLE users (
 CREATE UNIQUE INDEX users_by_name ON users (coalesce(group_id, customer, ''), name);
 CREATE INDEX users_by_previous_token ON users (previous_token_hash);
 
+CREATE TABLE console_sessions (
+    token_hash BYTEA NOT NULL PRIMARY KEY,
+    user_id TEXT NOT NULL REFERENCES users (id) ON DELETE CASCADE DEFERRABLE,
+    -- The hash of the API token that the user signed in with. Empty for SSO.
+    parent_hash BYTEA NOT NULL,
+    created_s BIGINT NOT NULL,
+    expires_s BIGINT NOT NULL
+);
+CREATE INDEX console_sessions_by_user ON console_sessions (user_id);
+
 CREATE TABLE callers (
     id TEXT NOT NULL PRIMARY KEY,
     name TEXT NOT NULL,
@@ -412,6 +422,8 @@ CREATE TRIGGER tokens_changed AFTER INSERT OR UPDATE OR DELETE ON tokens
 CREATE TRIGGER agents_changed AFTER INSERT OR UPDATE OR DELETE ON agents
     FOR EACH ROW EXECUTE FUNCTION notify_gateways();
 CREATE TRIGGER users_changed AFTER INSERT OR UPDATE OR DELETE ON users
+    FOR EACH ROW EXECUTE FUNCTION notify_gateways();
+CREATE TRIGGER console_sessions_changed AFTER INSERT OR UPDATE OR DELETE ON console_sessions
     FOR EACH ROW EXECUTE FUNCTION notify_gateways();
 CREATE TRIGGER callers_changed AFTER INSERT OR UPDATE OR DELETE ON callers
     FOR EACH ROW EXECUTE FUNCTION notify_gateways();

@@ -210,6 +210,16 @@ CREATE TABLE users (
 CREATE UNIQUE INDEX users_by_name ON users (coalesce(group_id, customer, ''), name);
 CREATE INDEX users_by_previous_token ON users (previous_token_hash);
 
+CREATE TABLE console_sessions (
+    token_hash BLOB NOT NULL PRIMARY KEY,
+    user_id TEXT NOT NULL REFERENCES users (id) ON DELETE CASCADE,
+    -- The hash of the API token that the user signed in with. Empty for SSO.
+    parent_hash BLOB NOT NULL,
+    created_s INTEGER NOT NULL,
+    expires_s INTEGER NOT NULL
+) STRICT;
+CREATE INDEX console_sessions_by_user ON console_sessions (user_id);
+
 CREATE TABLE callers (
     id TEXT NOT NULL PRIMARY KEY,
     name TEXT NOT NULL,

@@ -1,0 +1,168 @@
+//! Console sessions: short-lived tokens that a browser holds for a user who signed in with SSO or with an API
+//! token.
+
+use warren_core::id::UserId;
+
+use super::{USER_COLUMNS, USER_TABLES, scope_columns, user_from_row};
+use crate::{
+    Result, UserRecord, UserToken,
+    db::{Database, DbRow, Statement, Transaction, sql},
+};
+
+/// Maximum number of sessions per user. A further sign-in ends the oldest.
+pub const MAX_SESSIONS_PER_USER: u32 = 32;
+
+/// Repository returned by [`Store::console_sessions`](crate::Store::console_sessions).
+#[derive(Debug, Clone, Copy)]
+pub struct ConsoleSessionRepository<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl ConsoleSessionRepository<'_> {
+    /// Starts the session `user.token` of an SSO user, and creates the user if necessary. The user's other
+    /// sessions end only if its role or scope has changed. Also deletes SSO users whose sessions have expired.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the scope does not exist or the database operation fails.
+    pub async fn start_with_sso(self, user: &UserRecord) -> Result<()> {
+        let op = "complete a user's sign-in";
+        let mut tx = self.db.begin(op).await?;
+        let delete = "DELETE FROM users WHERE sso_subject IS NOT NULL AND (expires_s <= $1 \
+                      OR (id = $2 AND (role <> $3 OR coalesce(group_id, customer, '') <> $4)))";
+        let (customer, group) = scope_columns(&user.scope);
+        sql(op, delete)
+            .bind(user.token.created_s)
+            .bind(user.id)
+            .bind(user.role.as_str())
+            .bind(group.or(customer).unwrap_or_default())
+            .execute(&mut tx)
+            .await?;
+        let extend =
+            "UPDATE users SET sso_subject = $2, expires_s = $3 WHERE id = $1 AND sso_subject IS NOT NULL";
+        let extend = sql(op, extend).bind(user.id).bind(user.sso_name.clone()).bind(user.token.expires_s);
+        if extend.execute(&mut tx).await? == 0 {
+            // An SSO user has no API token, so its row gets a unique hash that belongs to no known token.
+            let token = UserToken { hash: user.token.hash.map(|byte| !byte), ..user.token };
+            super::insert(&mut tx, op, &UserRecord { token, ..user.clone() }).await?;
+        }
+        insert(&mut tx, op, user.id, &user.token, &[]).await?;
+        tx.commit().await
+    }
+
+    /// Starts a session that is valid only as long as the user's API token with the hash `parent_hash` is.
+    /// Returns false if the user has no such API token, so a session cannot be used to start another.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn start_with_token(
+        self,
+        user: UserId,
+        parent_hash: &[u8; 32],
+        session: &UserToken,
+    ) -> Result<bool> {
+        let op = "complete a user's sign-in";
+        let mut tx = self.db.begin(op).await?;
+        let owner = "SELECT id FROM users WHERE id = $1 AND (token_hash = $2 OR previous_token_hash = $2)";
+        if sql(op, owner).bind(user).bind(parent_hash).fetch_optional_row(&mut tx).await?.is_none() {
+            tx.rollback().await?;
+            return Ok(false);
+        }
+        insert(&mut tx, op, user, session, parent_hash).await?;
+        tx.commit().await?;
+        Ok(true)
+    }
+
+    /// Returns the user of the session with this hash, with the session as its only token. The session may
+    /// have expired.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn get(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
+        let query = select("find a console session", "WHERE s.token_hash = $1").bind(token_hash);
+        Ok(query.fetch_optional(self.db, session_from_row).await?.flatten())
+    }
+
+    /// Like [`Self::get`], for all sessions.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list(self) -> Result<Vec<UserRecord>> {
+        let query = select("list console sessions", "ORDER BY s.token_hash");
+        Ok(query.fetch_all(self.db, session_from_row).await?.into_iter().flatten().collect())
+    }
+
+    /// Ends the session with this hash. An SSO user is deleted with its last session.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn end(self, token_hash: &[u8; 32]) -> Result<()> {
+        let op = "sign out a user";
+        let mut tx = self.db.begin(op).await?;
+        sql(op, "DELETE FROM console_sessions WHERE token_hash = $1")
+            .bind(token_hash)
+            .execute(&mut tx)
+            .await?;
+        let delete_users = "DELETE FROM users WHERE sso_subject IS NOT NULL AND id NOT IN (SELECT user_id FROM console_sessions)";
+        sql(op, delete_users).execute(&mut tx).await?;
+        tx.commit().await
+    }
+}
+
+/// Inserts a session, after deleting all expired ones and making room among the user's own.
+async fn insert(
+    tx: &mut Transaction,
+    op: &'static str,
+    user: UserId,
+    session: &UserToken,
+    parent_hash: &[u8],
+) -> Result<()> {
+    let delete = "DELETE FROM console_sessions WHERE expires_s <= $1 OR (user_id = $2 AND token_hash NOT IN \
+                  (SELECT token_hash FROM console_sessions WHERE user_id = $2 ORDER BY created_s DESC LIMIT $3))";
+    sql(op, delete)
+        .bind(session.created_s)
+        .bind(user)
+        .bind(MAX_SESSIONS_PER_USER - 1)
+        .execute(&mut *tx)
+        .await?;
+    let insert = "INSERT INTO console_sessions (token_hash, user_id, parent_hash, created_s, expires_s) \
+                  VALUES ($1, $2, $3, $4, $5)";
+    sql(op, insert)
+        .bind(&session.hash)
+        .bind(user)
+        .bind(parent_hash)
+        .bind(session.created_s)
+        .bind(session.expires_s)
+        .execute(tx)
+        .await
+        .map(drop)
+}
+
+fn select(op: &'static str, clause: &str) -> Statement {
+    let text = format!(
+        "SELECT {USER_COLUMNS}, s.token_hash AS session_hash, s.parent_hash, s.created_s AS session_created_s, \
+         s.expires_s AS session_expires_s FROM {USER_TABLES} JOIN console_sessions s ON s.user_id = u.id {clause}"
+    );
+    sql(op, text)
+}
+
+/// Returns `None` if the API token that started the session has been replaced.
+fn session_from_row(row: &DbRow) -> Result<Option<UserRecord>> {
+    let user = user_from_row(row)?;
+    let mut expires_s: u64 = row.number("session_expires_s")?;
+    if user.sso_name.is_none() {
+        let parent_hash = row.hash("parent_hash")?;
+        let Some(limit_s) = user.matching_token_expiry(|hash| *hash == parent_hash) else { return Ok(None) };
+        expires_s = expires_s.min(limit_s);
+    }
+    let token = UserToken {
+        hash: row.hash("session_hash")?,
+        created_s: row.number("session_created_s")?,
+        expires_s: Some(expires_s),
+    };
+    Ok(Some(UserRecord { token, previous_token: None, ..user }))
+}
