@@ -79,8 +79,8 @@ pub(super) fn router(sign_in_url: Option<&str>) -> Router {
 }
 
 /// Renders the index page with a `<meta name="warren-NAME">` element for each name and value in `meta`.
-pub(super) fn index_page_response(meta: &[(&str, &str)], cache_control: &'static str) -> impl IntoResponse {
-    static_response(INDEX, render_index(meta), cache_control)
+pub(super) fn index_page_response(meta: &[(&str, &str)]) -> Response {
+    static_response(INDEX, render_index(meta), "no-store")
 }
 
 fn render_index(meta: &[(&str, &str)]) -> String {

@@ -18,7 +18,7 @@ use axum::{
         HeaderMap, StatusCode,
         header::{CACHE_CONTROL, LOCATION, REFERRER_POLICY, SET_COOKIE},
     },
-    response::{IntoResponse, Response},
+    response::{AppendHeaders, IntoResponse, Response},
     routing::get,
 };
 use serde::Deserialize;
@@ -56,6 +56,13 @@ struct SsoService {
     exchanges: Arc<ExchangeQueue>,
     /// The redirect URI, as registered with the identity provider.
     redirect_uri: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct SignInQuery {
+    /// The console page to return to.
+    page: String,
 }
 
 /// The query of an authorization response (RFC 6749, section 4.1.2).
@@ -100,19 +107,25 @@ async fn check_sso_config(sso: SsoService) {
     }
 }
 
-async fn start_sign_in(State(sso): State<SsoService>, Extension(client): Extension<ClientInfo>) -> Response {
-    let attempt = SignInAttempt::new();
+async fn start_sign_in(
+    State(sso): State<SsoService>,
+    Extension(client): Extension<ClientInfo>,
+    headers: HeaderMap,
+    Query(query): Query<SignInQuery>,
+) -> Response {
+    let attempt = SignInAttempt::new().returning_to(&query.page);
     match sso.provider.authorization_url(&attempt, &sso.redirect_uri).await {
         Ok(url) => {
+            let cookies =
+                attempt.start_cookie_values(&headers).into_iter().map(|cookie| (SET_COOKIE, cookie));
             let headers = [
                 (LOCATION, url),
-                (SET_COOKIE, attempt.set_cookie_value()),
                 (CACHE_CONTROL, "no-store".to_owned()),
                 (REFERRER_POLICY, "no-referrer".to_owned()),
             ];
-            (StatusCode::SEE_OTHER, headers).into_response()
+            (StatusCode::SEE_OTHER, headers, AppendHeaders(cookies)).into_response()
         }
-        Err(error) => sign_in_error_page(&client, &error),
+        Err(error) => sign_in_error_page(&client, &error, attempt.page()),
     }
 }
 
@@ -123,40 +136,42 @@ async fn handle_callback(
     Query(query): Query<CallbackQuery>,
 ) -> Response {
     // Check `state` before trusting or displaying anything else in the query.
-    let attempt = SignInAttempt::from_cookie(&headers).filter(|attempt| attempt.matches_state(&query.state));
+    let attempt =
+        SignInAttempt::from_cookies(&headers).into_iter().find(|attempt| attempt.matches_state(&query.state));
     // Any site can send the browser here, so only the attempt's own callback may end it.
-    let clear_cookie = attempt.is_some().then(|| [(SET_COOKIE, SignInAttempt::clear_cookie_value())]);
+    let clear_cookie = attempt.as_ref().map(|attempt| [(SET_COOKIE, attempt.clear_cookie_value())]);
+    let page = attempt.as_ref().map_or("", SignInAttempt::page).to_owned();
     let sign_in = Box::pin(sso.sign_in(&client, attempt, query));
     let signed_in = with_client_address(client.address, sign_in).await;
-    let page = match signed_in {
+    let response = match signed_in {
         Ok(token) => {
             client.auth_state.mark_authenticated();
-            render_sign_in_result(StatusCode::OK, "session", &token)
+            render_sign_in_result(StatusCode::OK, "session", &token, &page)
         }
         // Already audited under the user's name.
-        Err(error @ SignInError::NoRole(_)) => sign_in_error_page(&client, &error),
+        Err(error @ SignInError::NoRole(_)) => sign_in_error_page(&client, &error, &page),
         Err(error) => {
             let reason = error.to_string();
             with_client_address(client.address, sso.api_state.audit_failed_sign_in("sso", &reason)).await;
-            sign_in_error_page(&client, &error)
+            sign_in_error_page(&client, &error, &page)
         }
     };
-    (clear_cookie, page).into_response()
+    (clear_cookie, response).into_response()
 }
 
-fn sign_in_error_page(client: &ClientInfo, error: &SignInError) -> Response {
+fn sign_in_error_page(client: &ClientInfo, error: &SignInError, page: &str) -> Response {
     let (from, status) = (client.address, error.http_status());
     // Unauthenticated clients must not be able to flood the log.
     match status.is_server_error() {
         true => sampled!(warn, remote_addr = %from, %error, "SSO sign-in failed"),
         false => debug!(remote_addr = %from, %error, "SSO sign-in rejected"),
     }
-    render_sign_in_result(status, "problem", &error.public_message())
+    render_sign_in_result(status, "problem", &error.public_message(), page)
 }
 
-/// Renders the console with the sign-in's result in a `meta` element.
-fn render_sign_in_result(status: StatusCode, name: &str, content: &str) -> Response {
-    (status, console::index_page_response(&[(name, content)], "no-store")).into_response()
+/// Renders the console with the sign-in's result and the page to return to in `meta` elements.
+fn render_sign_in_result(status: StatusCode, name: &str, content: &str, page: &str) -> Response {
+    (status, console::index_page_response(&[(name, content), ("page", page)])).into_response()
 }
 
 impl SsoService {

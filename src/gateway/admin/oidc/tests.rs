@@ -56,7 +56,7 @@ async fn only_callback_with_matching_state_clears_cookie() {
     assert_eq!(forged.status(), StatusCode::BAD_REQUEST);
     assert!(!forged.headers().contains_key(SET_COOKIE));
     let genuine = router.oneshot(callback_request(&attempt, &attempt.state(), 1)).await.unwrap();
-    assert_eq!(genuine.headers()[SET_COOKIE], SignInAttempt::clear_cookie_value());
+    assert_eq!(genuine.headers()[SET_COOKIE], attempt.clear_cookie_value());
 }
 
 #[tokio::test]
