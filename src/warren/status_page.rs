@@ -16,7 +16,7 @@ use axum::{
     routing::get,
 };
 use warren_agent::{StatusPageAccess, StatusReader};
-use warren_gateway::console::{serve_asset, static_response};
+use warren_gateway::console::{asset_route, file_route};
 
 const PAGE: &str = include_str!("status_page/index.html");
 const SCRIPT: &str = include_str!("status_page/site.js");
@@ -30,14 +30,15 @@ pub(crate) struct ClientAddr(pub(crate) SocketAddr);
 
 pub(crate) fn router(site: StatusSource) -> Router {
     Router::new()
-        .route("/", get(async || static_response("index.html", PAGE, "no-cache")))
-        .route("/site.js", get(async || static_response("site.js", SCRIPT, "no-cache")))
-        .route("/dom.js", get(async || serve_asset("dom.js")))
-        .route("/tables.js", get(async || serve_asset("tables.js")))
-        .route("/i18n.js", get(async || serve_asset("i18n.js")))
-        .route("/languages.js", get(async || serve_asset("languages.js")))
-        .route("/style.css", get(async || serve_asset("style.css")))
-        .route("/icon.svg", get(async || serve_asset("icon.svg")))
+        .route("/", file_route("index.html", PAGE))
+        .route("/index.html", file_route("index.html", PAGE))
+        .route("/site.js", file_route("site.js", SCRIPT))
+        .route("/dom.js", asset_route("dom.js"))
+        .route("/tables.js", asset_route("tables.js"))
+        .route("/i18n.js", asset_route("i18n.js"))
+        .route("/languages.js", asset_route("languages.js"))
+        .route("/style.css", asset_route("style.css"))
+        .route("/icon.svg", asset_route("icon.svg"))
         .route("/group", get(async |Extension(agent): Extension<StatusReader>| Json(agent.group_status())))
         .route("/config", get(async |Extension(agent): Extension<StatusReader>| Json(agent.config_status())))
         .layer(from_fn_with_state(site, check_access))

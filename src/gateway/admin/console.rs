@@ -1,18 +1,20 @@
 //! Serves the web console, a set of static files that call the REST API with the user's token.
 
-use std::sync::Arc;
-
 use axum::{
     Router,
+    body::Bytes,
     http::{
-        HeaderName, HeaderValue, StatusCode,
+        HeaderMap, HeaderName, HeaderValue, StatusCode,
         header::{
-            CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+            CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, IF_NONE_MATCH, REFERRER_POLICY,
+            X_CONTENT_TYPE_OPTIONS,
         },
     },
     response::{IntoResponse, Redirect, Response},
-    routing::{any, get},
+    routing::{MethodRouter, any, get},
 };
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use warren_identity::bearer_secret;
 
 /// The `Content-Security-Policy` header, which allows no third-party content and no framing.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
@@ -65,15 +67,15 @@ const FILES: &[(&str, &str)] = &files![
 ];
 
 pub(super) fn router(sign_in_url: Option<&str>) -> Router {
-    let index: Arc<str> = render_index(sign_in_url.map(|url| ("login", url)).as_slice()).into();
+    let index = render_index(sign_in_url.map(|url| ("login", url)).as_slice());
     let mut router = Router::new()
-        .route("/", get(async || Redirect::temporary("/console/")))
-        .route("/console/", get(async move || static_response("index.html", index.to_string(), "no-cache")))
+        .route("/console/", file_route(INDEX, index))
         .route("/console/{*path}", any(async || (StatusCode::NOT_FOUND, "not found\n")));
-    for (name, content) in FILES.iter().copied().filter(|(name, _)| *name != INDEX) {
-        // Browsers must revalidate, because the files change when the gateway is upgraded.
-        let handler = get(async move || static_response(name, content, "no-cache"));
-        router = router.route(&format!("/console/{name}"), handler);
+    for path in ["/", "/console", "/console/index.html"] {
+        router = router.route(path, get(async || Redirect::temporary("/console/")));
+    }
+    for &(name, content) in FILES.iter().filter(|(name, _)| *name != INDEX) {
+        router = router.route(&format!("/console/{name}"), file_route(name, content));
     }
     router
 }
@@ -93,17 +95,32 @@ fn render_index(meta: &[(&str, &str)]) -> String {
 }
 
 /// Serves one of the console's files by name, for other pages that reuse it. An unknown name has no content.
-pub fn serve_asset(name: &str) -> Response {
-    let content =
-        FILES.iter().copied().find(|(file_name, _)| *file_name == name).map_or("", |(_, content)| content);
-    static_response(name, content, "no-cache")
+pub fn asset_route(name: &'static str) -> MethodRouter {
+    let file = FILES.iter().find(|(file_name, _)| *file_name == name);
+    file_route(name, file.map_or("", |&(_, content)| content))
+}
+
+/// Serves a static file with an entity tag. Browsers must revalidate it, because an upgrade changes it.
+pub fn file_route(name: &'static str, content: impl AsRef<str> + Into<Bytes>) -> MethodRouter {
+    let tag = format!("\"{:.22}\"", URL_SAFE_NO_PAD.encode(bearer_secret::hash_secret(content.as_ref())));
+    let content: Bytes = content.into();
+    get(move |headers: HeaderMap| async move {
+        // A proxy that compresses the file makes the tag weak, which still matches (RFC 9110, section 13.1.2).
+        let mut lists = headers.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
+        let (status, body) = match lists.any(|list| list.contains(tag.as_str())) {
+            true => (StatusCode::NOT_MODIFIED, Bytes::new()),
+            false => (StatusCode::OK, content),
+        };
+        (status, [(ETAG, tag)], static_response(name, body, "no-cache"))
+    })
 }
 
 /// Builds the response for a static file, with its content type and security headers.
-pub fn static_response(name: &str, content: impl IntoResponse, cache_control: &'static str) -> Response {
+fn static_response(name: &str, content: impl IntoResponse, cache_control: &'static str) -> Response {
     let content_type = match name.rsplit_once('.') {
         Some((_, "html")) => "text/html; charset=utf-8",
         Some((_, "css")) => "text/css; charset=utf-8",
+        Some((_, "json")) => "application/json",
         Some((_, "svg")) => "image/svg+xml",
         _ => "text/javascript; charset=utf-8",
     };
@@ -122,7 +139,34 @@ pub fn static_response(name: &str, content: impl IntoResponse, cache_control: &'
 mod tests {
     use std::{fs, path::Path};
 
+    use axum::{
+        body::{Body, to_bytes},
+        http::{Request, header::LOCATION},
+    };
+    use tower::ServiceExt;
+
     use super::*;
+
+    async fn fetch(path: &str, tag: &str) -> Response {
+        let request = Request::get(path).header(IF_NONE_MATCH, tag).body(Body::empty()).unwrap();
+        router(None).oneshot(request).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn unchanged_file_is_not_sent_again() {
+        let tag = fetch("/console/api.js", "").await.headers()[ETAG].to_str().unwrap().to_owned();
+        let unchanged = fetch("/console/api.js", &format!("\"other\", W/{tag}")).await;
+        assert_eq!(unchanged.status(), StatusCode::NOT_MODIFIED);
+        assert!(to_bytes(unchanged.into_body(), usize::MAX).await.unwrap().is_empty());
+        assert_eq!(fetch("/console/main.js", &tag).await.status(), StatusCode::OK);
+    }
+
+    #[tokio::test]
+    async fn other_spellings_of_the_address_redirect() {
+        for path in ["/", "/console", "/console/index.html"] {
+            assert_eq!(fetch(path, "").await.headers()[LOCATION], "/console/");
+        }
+    }
 
     #[test]
     fn every_file_is_served() {

@@ -24,7 +24,7 @@ use axum::{
     },
     middleware::from_fn_with_state,
     response::{IntoResponse, Response},
-    routing::{MethodFilter, any, get, on},
+    routing::{MethodFilter, any, on},
 };
 use futures_util::stream;
 use http_body_util::{BodyExt, Limited};
@@ -37,6 +37,7 @@ use tower::ServiceExt;
 use warren_core::duplicate_keys;
 
 use crate::{
+    console,
     error::Problem,
     framing::{
         FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode_frame, unreadable_body_error,
@@ -67,9 +68,11 @@ const EXPECTED_REVISION: &str = "expected_revision";
 pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
     // The OpenAPI document needs no authentication, so render it only once.
     let operations = operations::list_all();
-    let openapi_json = Bytes::from(openapi::build_document(&operations).to_string());
-    let openapi_json = async move || ([(CONTENT_TYPE, "application/json")], openapi_json.clone());
-    let mut router = Router::new().route("/v1/", any(unknown_path)).route("/v1/{*path}", any(unknown_path));
+    let openapi_json = console::file_route("openapi.json", openapi::build_document(&operations).to_string());
+    let mut router = Router::new()
+        .route("/v1", any(unknown_path))
+        .route("/v1/", any(unknown_path))
+        .route("/v1/{*path}", any(unknown_path));
     for operation in operations {
         // A test checks that this conversion succeeds for every operation.
         let Ok(filter) = MethodFilter::try_from(operation.http_method.clone()) else { continue };
@@ -90,7 +93,7 @@ pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
     let events = events::route(state.clone(), router.clone().method_not_allowed_fallback(method_not_allowed));
     router
         .route(events::PATH, events)
-        .route("/v1/openapi.json", get(openapi_json))
+        .route("/v1/openapi.json", openapi_json)
         .method_not_allowed_fallback(method_not_allowed)
 }
 

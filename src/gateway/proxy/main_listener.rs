@@ -81,8 +81,8 @@ const MAX_REQUEST_BYTES: usize = 8 << 20;
 const MAX_HEADER_BYTES: usize = 16 << 10;
 /// Path prefixes of the gRPC services: Warren's APIs, health checking and reflection.
 const GRPC_PATH_PREFIXES: [&str; 3] = ["/warren.v1.", "/grpc.health.v1.", "/grpc.reflection."];
-/// Path prefixes of the REST API and the console.
-const WEB_PATH_PREFIXES: [&str; 2] = ["/v1/", "/console/"];
+/// The REST API and the console, each with all paths below it.
+const WEB_PATH_ROOTS: [&str; 2] = ["/v1", "/console"];
 
 /// Limits for the main port.
 #[derive(Debug, Clone)]
@@ -391,7 +391,9 @@ impl MainListener {
 
 /// Returns whether the path belongs to enrollment, the admin API or the console.
 fn is_gateway_path(path: &str) -> bool {
-    path == "/" || is_grpc_path(path) || WEB_PATH_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
+    let is_within =
+        |root: &&str| path.strip_prefix(*root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    path == "/" || is_grpc_path(path) || WEB_PATH_ROOTS.iter().any(is_within)
 }
 
 fn is_grpc_path(path: &str) -> bool {
