@@ -72,6 +72,8 @@ pub struct AgentMonitor {
     change_counter: u64,
     /// The agents that were connected to this gateway when that was last saved, with their boot IDs.
     published: BTreeMap<AgentId, u64>,
+    /// The agents whose last-seen time has yet to be saved.
+    seen: BTreeSet<AgentId>,
     /// The agents of the groups that have ephemeral agents.
     presence: BTreeMap<AgentId, AgentPresence>,
     reloaded_at: Option<Instant>,
@@ -120,6 +122,7 @@ impl AgentMonitor {
             groups: BTreeMap::new(),
             change_counter: 0,
             published: BTreeMap::new(),
+            seen: BTreeSet::new(),
             presence: BTreeMap::new(),
             reloaded_at: None,
             electorates_checked_at: None,
@@ -241,14 +244,16 @@ impl AgentMonitor {
         }
         let [current, previous] =
             [&connected, &self.published].map(|agents| agents.keys().copied().collect::<BTreeSet<_>>());
-        let mut seen: Vec<AgentId> = match take_if_due(&mut self.last_seen_saved_at, LAST_SEEN_INTERVAL) {
-            true => current.union(&previous).copied().collect(),
-            false => current.symmetric_difference(&previous).copied().collect(),
-        };
+        match take_if_due(&mut self.last_seen_saved_at, LAST_SEEN_INTERVAL) {
+            true => self.seen.extend(current.union(&previous)),
+            false => self.seen.extend(current.symmetric_difference(&previous)),
+        }
         // An agent may connect and disconnect between two ticks.
         let arrivals = self.registry.take_arrivals().into_iter();
-        seen.extend(arrivals.filter(|id| !current.contains(id) && !previous.contains(id)));
+        self.seen.extend(arrivals.filter(|id| !current.contains(id) && !previous.contains(id)));
+        let seen: Vec<AgentId> = self.seen.iter().copied().collect();
         self.store.agents().mark_seen(&seen, now_s()).await?;
+        self.seen.clear();
         self.published = connected;
         Ok(())
     }
@@ -398,6 +403,23 @@ mod tests {
     use warren_store::testing::{test_agent_id, test_agent_record};
 
     use super::*;
+    use crate::testing::{connect_agent, echo_handler, open_test_store};
+
+    #[tokio::test]
+    async fn short_connection_is_remembered_until_it_is_saved() {
+        let (dir, registry) = (tempfile::tempdir().unwrap(), Registry::default());
+        let (store, gateway) = (open_test_store(&dir).await, GatewayId::from_random(1));
+        let mut monitor = AgentMonitor::new(registry.clone(), store.clone(), gateway, TICK);
+        let _agent = connect_agent(&registry, 1, echo_handler).await;
+        store.close().await;
+        assert!(monitor.publish_presence(&LocalAgents::new(), false).await.is_err());
+        assert_eq!(monitor.seen, BTreeSet::from([test_agent_id(1)]));
+
+        let recovered = tempfile::tempdir().unwrap();
+        monitor.store = open_test_store(&recovered).await;
+        monitor.publish_presence(&LocalAgents::new(), false).await.unwrap();
+        assert!(monitor.seen.is_empty());
+    }
 
     #[test]
     fn swept_agent_is_kept_until_a_day_after_its_certificate_expires() {
