@@ -218,6 +218,14 @@ impl Registry {
         self.set_expected_agents(group);
     }
 
+    /// Like [`Self::set_group_record`], but does not bring back a group that has been removed.
+    pub(crate) fn refresh_group_record(&self, group: &GroupRecord) {
+        if let Some(entry) = self.get_group(group.id).filter(|entry| entry.exists_in_store()) {
+            entry.set_label_and_customer(&group.label(), group.customer.as_ref().map(|customer| customer.id));
+            entry.with_health_tracker(|tracker| tracker.facts.expected_agents = group.expected_agents);
+        }
+    }
+
     /// Records only a group's expected number of agents.
     pub fn set_expected_agents(&self, group: &GroupRecord) {
         let entry = self.get_or_create_group(group.id);

@@ -4,11 +4,12 @@
 //! addresses are cached, and are reloaded when the store's change counter moves. PostgreSQL sends a
 //! notification for each change, and the counter is also polled twice a second.
 
-use std::{error::Error, time::Duration};
+use std::{collections::BTreeSet, error::Error, time::Duration};
 
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
-use warren_store::{Revocation, Store, StoreError};
+use warren_core::id::GroupId;
+use warren_store::{GroupRecord, Revocation, Store, StoreError};
 use warren_tunnel::CloseReason;
 
 use crate::{checkpoint_store, ingress::Ingress, registry::Registry, view_store};
@@ -116,16 +117,25 @@ impl StoreSync {
 
     async fn sync_groups(&mut self) -> Result<(), StoreError> {
         // List the known groups first, so that one created during the read is not mistaken for a deleted one.
-        let before = self.registry.stored_group_ids();
+        let known = self.registry.stored_group_ids().into_iter().collect();
         let groups = self.store.groups().list().await?;
-        for group in &groups {
-            self.registry.set_group_record(group);
+        self.apply_groups(known, &groups);
+        Ok(())
+    }
+
+    /// Applies a list of groups. `known` has the groups that this gateway knew before it read the list.
+    fn apply_groups(&self, mut known: BTreeSet<GroupId>, groups: &[GroupRecord]) {
+        for group in groups {
+            match known.remove(&group.id) {
+                // This gateway may have deleted the group during the read.
+                true => self.registry.refresh_group_record(group),
+                false => self.registry.set_group_record(group),
+            }
         }
-        for deleted in before.into_iter().filter(|id| groups.iter().all(|group| group.id != *id)) {
+        for deleted in known {
             info!(group = %deleted, "closing the tunnels of a deleted group");
             self.registry.remove_group(deleted, CloseReason::Revoked);
         }
-        Ok(())
     }
 }
 

@@ -3,9 +3,8 @@
 use std::net::IpAddr;
 
 use tokio_util::sync::CancellationToken;
-use warren_core::id::GroupId;
 use warren_gateway_config::config::{GatewayConfig, IngressConfig};
-use warren_store::{GroupRecord, ListenerAddress, ListenerRecord};
+use warren_store::{ListenerAddress, ListenerRecord};
 
 use super::*;
 use crate::{
@@ -67,4 +66,16 @@ async fn unchanged_store_is_not_reloaded() {
     registry.set_group_record(&made);
     sync.sync_once().await.unwrap();
     assert!(registry.stored_group_ids().contains(&unknown));
+}
+
+#[tokio::test]
+async fn stale_read_does_not_bring_back_a_deleted_group() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_test_store(&dir).await;
+    let (mut sync, registry, _ingress) = sync_fixture(store.clone());
+    sync.sync_once().await.unwrap();
+    let stale = store.groups().list().await.unwrap();
+    registry.remove_group(test_group_id(), CloseReason::Revoked);
+    sync.apply_groups(BTreeSet::from([test_group_id()]), &stale);
+    assert!(!registry.stored_group_ids().contains(&test_group_id()));
 }
