@@ -23,10 +23,10 @@ use warren_core::{
     id::{GroupId, Name},
 };
 use warren_identity::bearer_secret;
-use warren_protocols::postgres::ScramVerifier;
 use warren_proxy::view_store;
 use warren_store::{CallerRecord, GroupRecord, Scope, Store, audit_writer::MAYBE_APPLIED_LINE, clock::now_s};
 
+use super::callers::derive_scram_verifier;
 use crate::{
     api::{
         ScopedApi,
@@ -284,7 +284,7 @@ impl ScopedApi {
             }
             Operation::CreateCaller(caller, declared) => {
                 let token = declared.clone().unwrap_or_else(bearer_secret::generate_secret);
-                store.callers().create(&with_token(caller, &token)).await?;
+                store.callers().create(&with_token(caller, &token).await?).await?;
                 if let (None, Some(change)) = (declared, changes.first_mut()) {
                     change.token = token;
                 }
@@ -293,7 +293,7 @@ impl ScopedApi {
                 // Narrow the grants before a new token can use them.
                 store.callers().update(caller).await?;
                 if let Some(token) = token {
-                    store.callers().rotate_token(&with_token(caller, token)).await?;
+                    store.callers().rotate_token(&with_token(caller, token).await?).await?;
                 }
             }
             Operation::DeleteCaller(caller) => store.callers().delete(caller.id).await?,
@@ -362,7 +362,7 @@ impl ScopedApi {
     }
 }
 
-fn with_token(caller: &CallerRecord, token: &str) -> CallerRecord {
-    let scram_verifier = Some(ScramVerifier::from_token(token).to_base64());
-    CallerRecord { token_hash: bearer_secret::hash_secret(token), scram_verifier, ..caller.clone() }
+async fn with_token(caller: &CallerRecord, token: &str) -> Result<CallerRecord, Problem> {
+    let scram_verifier = Some(derive_scram_verifier(token).await?);
+    Ok(CallerRecord { token_hash: bearer_secret::hash_secret(token), scram_verifier, ..caller.clone() })
 }

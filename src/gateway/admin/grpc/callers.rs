@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use rand::Rng;
+use tokio::task::spawn_blocking;
 use tonic::{Code, Request, Response};
 use warren_api::{
     time,
@@ -55,6 +56,7 @@ impl Callers for AdminServices {
             };
             let allow = api.parse_grants(&params.allow, &scope).await?;
             let (token, created_s) = (bearer_secret::generate_secret(), now_s());
+            let scram_verifier = Some(derive_scram_verifier(&token).await?);
             let caller = CallerRecord {
                 id: CallerId::from_random(rand::rng().random()),
                 name: validate::parse_field("name", &params.name)?,
@@ -62,7 +64,7 @@ impl Callers for AdminServices {
                 allow,
                 created_s,
                 token_hash: bearer_secret::hash_secret(&token),
-                scram_verifier: Some(ScramVerifier::from_token(&token).to_base64()),
+                scram_verifier,
                 expires_s: api.caller_token_expiry(params.ttl, None, created_s)?,
                 creator: Some(Creator::from(&actor.0)),
                 dedicated_port: parse_port_sources(&params)?,
@@ -124,7 +126,7 @@ impl Callers for AdminServices {
             caller.expires_s = api.caller_token_expiry(params.ttl, previous_ttl_s, now_s)?;
             caller.creator = Some(Creator::from(&actor.0));
             (caller.token_hash, caller.created_s) = (bearer_secret::hash_secret(&token), now_s);
-            caller.scram_verifier = Some(ScramVerifier::from_token(&token).to_base64());
+            caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
             let ports = api.save_caller(Some(&previous), &caller).await?;
             api.audit.record_new_value(describe_expiry(caller.expires_s));
             api.build_token_response(caller, &ports, token).await
@@ -318,6 +320,16 @@ impl ScopedApi {
             dedicated_ports: ports.iter().map(port).collect(),
         }
     }
+}
+
+/// Runs PBKDF2 on a blocking thread, so that a burst of new callers does not delay sessions.
+///
+/// # Errors
+/// Fails if the gateway stops first.
+pub(super) async fn derive_scram_verifier(token: &str) -> Result<String, Problem> {
+    let token = token.to_owned();
+    let derived = spawn_blocking(move || ScramVerifier::from_token(&token).to_base64()).await;
+    derived.map_err(|_| Problem::new(Code::Unavailable, "stopping", "gateway is shutting down"))
 }
 
 /// Caps the expiration time `expires_s` at `max` after `now_s`. An expiration time of `None` means never, and
