@@ -201,6 +201,9 @@ impl Notifier {
     async fn evaluate_groups(&mut self, now_ms: u64) -> LocalEvaluation {
         let mut evaluation = LocalEvaluation::default();
         evaluation.observed.lifecycle.started_ms = self.started_ms;
+        // Lifecycle events are recorded even without a webhook, because they can be listed later. Alerts are only
+        // for receivers, which a peer gateway may have.
+        let needs_alerts = !self.receivers.is_empty() || self.store.is_shared();
         for (number, group) in (1..).zip(self.registry.stored_groups()) {
             if number % GROUPS_PER_YIELD == 0 {
                 yield_now().await;
@@ -211,6 +214,10 @@ impl Notifier {
                 true => evaluation.observed.lifecycle.groups.insert(group.group, report),
                 false => evaluation.offline.insert(group.group, report),
             };
+            evaluation.snapshots.extend(group.view.clone().map(|snapshot| (group.group, snapshot)));
+            if !needs_alerts {
+                continue;
+            }
             let names = self.registry.agent_names(group.group);
             let is_revoked = |id| self.registry.is_revoked(id);
             match self.evaluator.evaluate(&group, &status, &names, is_revoked, now_ms) {
@@ -223,7 +230,6 @@ impl Notifier {
                 }
             }
             evaluation.labels.insert(group.group, group.label.to_string());
-            evaluation.snapshots.extend(group.view.clone().map(|snapshot| (group.group, snapshot)));
         }
         evaluation.observed.alerts.port_errors = self.registry.port_errors();
         evaluation.observed.alerts.gateway = (self.gateway_alerts)();

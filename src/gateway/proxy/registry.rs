@@ -162,6 +162,14 @@ impl Registry {
         })
     }
 
+    /// Evaluates the group's health, unless that was done less than `max_age_ms` ago.
+    pub fn refresh_health(&self, group: GroupId, max_age_ms: u64, now_ms: u64) {
+        let Some(entry) = self.get_group(group) else { return };
+        if !entry.with_health_tracker(|tracker| tracker.is_evaluated_within(max_age_ms, now_ms)) {
+            self.evaluate_health(group, now_ms);
+        }
+    }
+
     /// Returns every group with an agent that has, or recently had, a tunnel.
     pub fn groups(&self) -> Vec<Arc<GroupObservation>> {
         let ids: Vec<_> = self.inner.groups.read().keys().copied().collect();

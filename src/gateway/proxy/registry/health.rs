@@ -403,6 +403,10 @@ impl HealthTracker {
         (counted == enrolled && now_ms.abs_diff(at_ms) <= MAX_EVALUATION_AGE_MS).then_some(health)
     }
 
+    pub(super) fn is_evaluated_within(&self, max_age_ms: u64, now_ms: u64) -> bool {
+        self.latest.is_some_and(|(_, at_ms, _)| now_ms.abs_diff(at_ms) < max_age_ms)
+    }
+
     pub(super) fn record(&mut self, evaluation: HealthEvaluation, now_ms: u64) -> GroupHealthReport {
         self.latest = Some((evaluation.group, now_ms, self.facts.enrolled.len()));
         self.members.retain(|id, _| evaluation.members.contains_key(id));

@@ -170,13 +170,14 @@ async fn load_enrolled_agents(components: &GatewayComponents) -> Result<Vec<(Arc
     Ok(cloned.collect())
 }
 
-/// Recomputes the status of every group, so that the registry records when it changes.
+/// Recomputes the status of every group, so that the registry records when it changes. The notifier has usually
+/// done that already, unless it is waiting for the store.
 async fn update_group_statuses(components: &GatewayComponents) {
     for (index, group) in components.registry.stored_group_ids().into_iter().enumerate() {
         if index % GROUPS_PER_YIELD == 0 {
             yield_now().await;
         }
-        components.registry.evaluate_health(group, now_ms());
+        components.registry.refresh_health(group, GROUP_STATUS_INTERVAL.as_millis() as u64, now_ms());
     }
 }
 
