@@ -17,6 +17,7 @@ use warren_api::{
 };
 use warren_core::id::WebhookId;
 use warren_gateway_config::config::notify::WebhookUrl;
+use warren_identity::SealError;
 use warren_net::sampled;
 use warren_store::{
     Creator, CustomerRef, DeliveryRecord, DeliveryState, EventId, Scope, WebhookChange, WebhookRecord,
@@ -53,7 +54,7 @@ impl Webhooks for AdminServices {
             let webhook = WebhookRecord {
                 id,
                 customer,
-                url: parse_url(&api, &params.url)?,
+                url: encrypt_url(&api, id, &params.url)?,
                 event_types: parse_event_types(params.event_types)?,
                 description: parse_description(params.description)?,
                 paused: false,
@@ -64,8 +65,8 @@ impl Webhooks for AdminServices {
                 creator: Some(Creator::from(&actor.0)),
             };
             api.store.checked_for_scope(&webhook.scope())?.webhooks().create(&webhook).await?;
-            api.audit.record_new_value(audit_summary(&webhook));
-            Ok(WebhookSecret { webhook: Some(webhook_to_proto(webhook, 0)), secret: secret.plaintext })
+            api.audit.record_new_value(audit_summary(&api, &webhook));
+            Ok(WebhookSecret { webhook: Some(webhook_to_proto(&api, webhook, 0)), secret: secret.plaintext })
         };
         self.run_audited_change(request, "webhooks.create", apply, |params| origin(&params.url)).await
     }
@@ -94,19 +95,19 @@ impl Webhooks for AdminServices {
 
     async fn update(&self, request: Request<UpdateWebhookRequest>) -> RpcResult<Webhook> {
         let apply = |api: ScopedApi, actor: Actor, params: UpdateWebhookRequest| async move {
+            let old = api.find_webhook(&params.webhook).await?;
             let event_types = Some(params.event_types).filter(|types| !types.is_empty());
             let change = WebhookChange {
                 creator: params.url.is_some().then(|| Creator::from(&actor.0)),
-                url: params.url.map(|url| parse_url(&api, &url)).transpose()?,
+                url: params.url.map(|url| encrypt_url(&api, old.id, &url)).transpose()?,
                 event_types: event_types.map(parse_event_types).transpose()?,
                 description: params.description.map(parse_description).transpose()?,
                 paused: params.paused,
             };
-            let old = api.find_webhook(&params.webhook).await?;
             api.store.checked_for_scope(&old.scope())?.webhooks().update(old.id, &change, now_ms()).await?;
             let new = api.find_webhook(&params.webhook).await?;
-            api.audit.record_old_value(audit_summary(&old));
-            api.audit.record_new_value(audit_summary(&new));
+            api.audit.record_old_value(audit_summary(&api, &old));
+            api.audit.record_new_value(audit_summary(&api, &new));
             describe(&api, new).await
         };
         self.run_audited_change(request, "webhooks.update", apply, |params| params.webhook.clone()).await
@@ -116,7 +117,7 @@ impl Webhooks for AdminServices {
         let apply = |api: ScopedApi, _, params: DeleteWebhookRequest| async move {
             let webhook = api.find_webhook(&params.webhook).await?;
             api.store.checked_for_scope(&webhook.scope())?.webhooks().delete(webhook.id).await?;
-            api.audit.record_old_value(audit_summary(&webhook));
+            api.audit.record_old_value(audit_summary(&api, &webhook));
             Ok(DeleteWebhookResponse {})
         };
         self.run_audited_change(request, "webhooks.delete", apply, |params| params.webhook.clone()).await
@@ -193,8 +194,19 @@ impl Webhooks for AdminServices {
     }
 }
 
-fn parse_url(api: &ScopedApi, text: &str) -> Result<String, Problem> {
-    api.context.webhooks.normalize_url(text).map_err(|error| Problem::invalid_field("url", error))
+/// Validates a URL, and returns it as it is stored.
+fn encrypt_url(api: &ScopedApi, id: WebhookId, text: &str) -> Result<String, Problem> {
+    let url =
+        api.context.webhooks.normalize_url(text).map_err(|error| Problem::invalid_field("url", error))?;
+    api.context.webhooks.encrypt_url(id, &url).map_err(encryption_failed)
+}
+
+/// Returns an empty URL if the stored one is corrupt, so that the webhook can still be repaired or deleted.
+fn decrypt_url(api: &ScopedApi, webhook: &WebhookRecord) -> String {
+    api.context.webhooks.decrypt_url(webhook).unwrap_or_else(|error| {
+        sampled!(warn, webhook = %webhook.id, error = &error as &dyn Error, "failed to decrypt a webhook URL");
+        String::new()
+    })
 }
 
 /// Returns an empty list for all types.
@@ -219,10 +231,12 @@ fn parse_description(text: String) -> Result<String, Problem> {
 }
 
 fn generate_secret(api: &ScopedApi, id: WebhookId) -> Result<SigningSecret, Problem> {
-    api.context.webhooks.generate_secret(id).map_err(|error| {
-        error!(error = &error as &dyn Error, "failed to encrypt a webhook secret");
-        Problem::new(Code::Internal, "internal", "internal error; see the gateway log for details")
-    })
+    api.context.webhooks.generate_secret(id).map_err(encryption_failed)
+}
+
+fn encryption_failed(error: SealError) -> Problem {
+    error!(error = &error as &dyn Error, "failed to encrypt a webhook's URL or secret");
+    Problem::new(Code::Internal, "internal", "internal error; see the gateway log for details")
 }
 
 /// Returns a URL without its path and query, which may be secret.
@@ -230,11 +244,11 @@ fn origin(url: &str) -> String {
     url.parse::<WebhookUrl>().map(|url| url.origin()).unwrap_or_default()
 }
 
-fn audit_summary(webhook: &WebhookRecord) -> String {
+fn audit_summary(api: &ScopedApi, webhook: &WebhookRecord) -> String {
     let types =
         if webhook.event_types.is_empty() { "all events".to_owned() } else { webhook.event_types.join(" ") };
     let paused = if webhook.paused { ", paused" } else { "" };
-    format!("webhook {} to {}, {types}{paused}", webhook.id, origin(&webhook.url))
+    format!("webhook {} to {}, {types}{paused}", webhook.id, origin(&decrypt_url(api, webhook)))
 }
 
 async fn describe(api: &ScopedApi, webhook: WebhookRecord) -> Result<Webhook, Problem> {
@@ -245,17 +259,17 @@ async fn describe_all(api: &ScopedApi, webhooks: Vec<WebhookRecord>) -> Result<V
     let pending = api.store.checked_for_scope(api.store.scope())?.deliveries().count_pending().await?;
     let to_proto = |webhook: WebhookRecord| {
         let count = pending.get(&webhook.id).copied().unwrap_or_default();
-        webhook_to_proto(webhook, count)
+        webhook_to_proto(api, webhook, count)
     };
     Ok(webhooks.into_iter().map(to_proto).collect())
 }
 
-fn webhook_to_proto(webhook: WebhookRecord, pending_deliveries: u32) -> Webhook {
+fn webhook_to_proto(api: &ScopedApi, webhook: WebhookRecord, pending_deliveries: u32) -> Webhook {
     let previous_expires_s = Some(webhook.previous_expires_s).filter(|expires_s| *expires_s > now_s());
     Webhook {
         id: webhook.id.to_string(),
         customer: webhook.scope().label().unwrap_or_default(),
-        url: webhook.url,
+        url: decrypt_url(api, &webhook),
         event_types: if webhook.event_types.is_empty() {
             vec![ALL_TYPES.to_owned()]
         } else {

@@ -66,7 +66,9 @@ async fn secret_and_url_path_are_not_disclosed_and_webhook_goes_with_its_creator
     assert_eq!(created["webhook"]["customer"], "acme", "{created}");
 
     let secret = created["secret"].as_str().unwrap().strip_prefix("whsec_").unwrap();
-    assert!(!gateway.context.store.export().await.unwrap().to_text(0).contains(secret));
+    let export = gateway.context.store.export().await.unwrap().to_text(0);
+    assert!(!export.contains(secret) && !export.contains("/hush"));
+    assert_eq!(created["webhook"]["url"], "https://example.com/hush");
     let audit = call(&gateway, "GET /v1/audit", Value::Null).await.to_string();
     assert!(audit.contains("https://example.com") && !audit.contains("hush"), "{audit}");
 

@@ -46,7 +46,7 @@ const MAX_LOOKUPS_PER_CUSTOMER: usize = 16;
 #[derive(Debug, Clone)]
 pub struct WebhookSender {
     config: Arc<WebhooksConfig>,
-    /// Encrypts the signing secrets in the store.
+    /// Encrypts the URLs and signing secrets in the store.
     key: Arc<OperatorKey>,
     /// The gateway's public URL.
     source: Arc<str>,
@@ -125,6 +125,25 @@ impl WebhookSender {
         }
     }
 
+    /// Encrypts a URL for the store. The result is valid only for this webhook.
+    ///
+    /// # Errors
+    ///
+    /// Fails if encryption fails.
+    pub fn encrypt_url(&self, webhook: WebhookId, url: &str) -> Result<String, SealError> {
+        self.key.seal(&url_purpose(webhook), url.as_bytes())
+    }
+
+    /// Returns a webhook's URL.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the stored URL is corrupt or belongs to another webhook.
+    pub fn decrypt_url(&self, webhook: &WebhookRecord) -> Result<String, SealError> {
+        let url = self.key.open(&url_purpose(webhook.id), &webhook.url)?;
+        Ok(String::from_utf8_lossy(&url).into_owned())
+    }
+
     /// Generates a signing secret. Its encrypted form is valid only for this webhook.
     ///
     /// # Errors
@@ -170,8 +189,9 @@ impl WebhookSender {
     }
 
     async fn post(&self, webhook: &WebhookRecord, event: &EventRecord) -> Result<u16, DeliveryError> {
-        let addresses = self.resolve(&Url::parse(&webhook.url).map_err(internal)?, owner_of(webhook)).await?;
-        let url: WebhookUrl = webhook.url.parse().map_err(internal)?;
+        let text = self.decrypt_url(webhook).map_err(internal)?;
+        let addresses = self.resolve(&Url::parse(&text).map_err(internal)?, owner_of(webhook)).await?;
+        let url: WebhookUrl = text.parse().map_err(internal)?;
         let (body, now_s) = (render_body(event), now_s());
         let request = signed_post(&url, &event.id.to_string(), now_s, &body, &self.signers(webhook, now_s)?);
         let request = request.header(CONTENT_TYPE, CLOUD_EVENT_CONTENT_TYPE);
@@ -274,6 +294,10 @@ fn host_of(url: &Url) -> &str {
 
 fn owner_of(webhook: &WebhookRecord) -> Option<CustomerId> {
     webhook.customer.as_ref().map(|customer| customer.id)
+}
+
+fn url_purpose(webhook: WebhookId) -> String {
+    format!("URL of webhook {webhook}")
 }
 
 fn secret_purpose(webhook: WebhookId) -> String {

@@ -6,12 +6,13 @@ use warren_core::id::{CustomerId, WebhookId};
 
 use super::{Creator, CustomerRef, EventId, EventRecord, Scope};
 
-/// An endpoint that receives lifecycle events. Its `Debug` output omits the URL, which may be secret.
+/// An endpoint that receives lifecycle events. Its `Debug` output omits the encrypted values.
 #[derive(Clone, PartialEq, Eq)]
 pub struct WebhookRecord {
     pub id: WebhookId,
     /// `None` if it receives the events of all groups.
     pub customer: Option<CustomerRef>,
+    /// The URL, encrypted, because it often contains a token.
     pub url: String,
     /// Empty for all types.
     pub event_types: Vec<String>,
@@ -29,6 +30,7 @@ pub struct WebhookRecord {
 /// Changes the settings that are `Some`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WebhookChange {
+    /// Encrypted.
     pub url: Option<String>,
     pub event_types: Option<Vec<String>>,
     pub description: Option<String>,

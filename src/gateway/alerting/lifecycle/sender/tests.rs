@@ -21,7 +21,7 @@ fn webhook(sender: &WebhookSender, url: String) -> (WebhookRecord, String) {
     let record = WebhookRecord {
         id,
         customer: None,
-        url,
+        url: sender.encrypt_url(id, &url).unwrap(),
         event_types: Vec::new(),
         description: String::new(),
         paused: false,
