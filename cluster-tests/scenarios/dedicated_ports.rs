@@ -69,6 +69,12 @@ fn dedicated_port_follows_its_caller() {
     site.run_json(&["callers", "update", "run", "--allow", "site/echo"]);
     wait_until_refused(web);
 
+    let web = lease(&site, "reader", "site/web", &[]);
+    site.run_json(&["resources", "delete", "web", "--group", GROUP]);
+    wait_until_refused(web);
+    site.create_resource_with("web", http_app::mirror(), &["--http", "on", "--callers", "token"]);
+    assert_eq!(site.run_json(&["callers", "show", "reader"])["dedicated_ports"], Value::Array(Vec::new()));
+
     let second = endpoint_address(&site.run_json(&["callers", "rotate", "run"]));
     caller::wait_for_close(&mut session, TIMEOUT).unwrap();
     wait_until_refused(first);
@@ -80,7 +86,7 @@ fn dedicated_port_follows_its_caller() {
     let elsewhere = lease(&site, "far", "site/echo", &["--allowed-networks", "192.0.2.0/24"]);
     assert!(caller::open_echo(elsewhere).is_err());
 
-    // Four ports remain, and the two that were released may be reused.
+    // Three ports remain, and those that were released may be reused.
     let exhausted = (0..7).find_map(|number| {
         let name = format!("filler-{number}");
         let output = site.run(&["callers", "create", &name, "--allow", "site/echo", "--dedicated-port"]);

@@ -245,6 +245,8 @@ impl ScopedApi {
         store.resource_metadata().delete(group.id, &removed).await?;
         for listener in store.listeners().list_in_group(group.id).await? {
             if !view.resources.contains_key(&listener.resource) {
+                let resource = std::slice::from_ref(&listener.resource);
+                self.context.ingress.release_ports_of_resources(group.id, resource).await;
                 self.context.ingress.close(group.id, &listener.resource).await;
             }
         }

@@ -204,7 +204,7 @@ impl ScopedApi {
         if let (Some(before), Some(after)) = (before, view()) {
             config_diff(&before, &after, revision).into_iter().for_each(|line| self.audit.record_line(line));
             // The change is committed, and a row without a resource is never shown.
-            if let Err(error) = self.delete_metadata_of_removed_resources(group, &before, &after).await {
+            if let Err(error) = self.clean_up_removed_resources(group, &before, &after).await {
                 tracing::warn!(group = %group.id, %error, "failed to delete the metadata of deleted resources");
             }
         }

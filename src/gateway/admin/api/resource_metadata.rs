@@ -64,9 +64,9 @@ impl ScopedApi {
         Ok(())
     }
 
-    /// Deletes the metadata of the resources that are in `before` but not in `after`, so that a later resource
-    /// of the same name does not inherit it.
-    pub(super) async fn delete_metadata_of_removed_resources(
+    /// Deletes the metadata and releases the dedicated ports of the resources that are in `before` but not in
+    /// `after`, so that a later resource of the same name does not inherit them.
+    pub(super) async fn clean_up_removed_resources(
         &self,
         group: &GroupRecord,
         before: &Snapshot,
@@ -74,6 +74,7 @@ impl ScopedApi {
     ) -> Result<(), Problem> {
         let removed = before.resources.keys().filter(|name| !after.resources.contains_key(*name));
         let removed: Vec<_> = removed.cloned().collect();
+        self.context.ingress.release_ports_of_resources(group.id, &removed).await;
         Ok(self.store.checked_for_group(group)?.resource_metadata().delete(group.id, &removed).await?)
     }
 }

@@ -180,6 +180,8 @@ impl ScopedApi {
         let listen = Some(&*request.listen)
             .filter(|listen| !listen.is_empty())
             .map(|listen| self.expand_listen_address(listen));
+        // A leftover address shows that the deletion of an earlier resource of this name was interrupted.
+        let has_predecessor = self.context.ingress.address(group.id, &name).is_some();
         let mut reservation = self.reserve_port(&group, actor, &name, listen.as_deref())?;
         let after = Exposure { resource: &settings, listen: Some(reservation.address()) };
         check_access_choice(None, after, self.context.config.ingress.host)?;
@@ -199,6 +201,9 @@ impl ScopedApi {
                     return Err(problem);
                 }
             };
+        if has_predecessor {
+            self.context.ingress.release_ports_of_resources(group.id, std::slice::from_ref(&name)).await;
+        }
         let address = reservation.commit().await?;
         self.audit.record_new_value(format_args!("listen {address}"));
         save_metadata.await?;

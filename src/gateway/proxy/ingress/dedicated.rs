@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::DropGuard;
 use warren_gateway_config::config::{IngressConfig, PortRange};
 use warren_net::sampled;
-use warren_store::{PortHolder, PortRecord, clock::now_s};
+use warren_store::{PortHolder, PortRecord, StoreError, clock::now_s};
 
 use super::{IngressInner, accept::accept_loop, bind};
 use crate::{
@@ -168,6 +168,11 @@ impl IngressInner {
     fn is_port_table_fresh(&self, max_age: Duration) -> bool {
         !self.store.is_shared() || self.dispatcher.peers().port_sync().is_fresh(max_age)
     }
+}
+
+fn report_store_error(error: &StoreError) {
+    count_dedicated_port_event(DedicatedPortEvent::StoreFailed);
+    sampled!(warn, error = error as &dyn Error, "failed to sync dedicated ports with the store");
 }
 
 #[cfg(test)]

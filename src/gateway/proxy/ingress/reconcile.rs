@@ -89,6 +89,7 @@ impl ListenerReconciler {
         let gone: Vec<_> = gone.map(|(key, _)| key.clone()).filter(|key| !must_keep(key)).collect();
         for key in gone {
             self.missing.remove(&key);
+            ingress.release_ports_of_resources(key.group, std::slice::from_ref(&key.resource)).await;
             ingress.close_unless_reserved(&key).await;
         }
         if all {

@@ -2,19 +2,18 @@
 
 use std::{
     collections::BTreeSet,
-    error::Error,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use tokio::time::{sleep, timeout};
 use warren_net::sampled;
-use warren_store::{PortHolder, PortRecord, StoreError, clock::now_s, with_cached_reads};
+use warren_store::{PortHolder, PortRecord, clock::now_s, with_cached_reads};
 
-use super::DedicatedState;
+use super::{DedicatedState, report_store_error};
 use crate::{
     ingress::{Ingress, IngressInner},
-    metrics::{self, DedicatedPortEvent, count_dedicated_port_event},
+    metrics,
 };
 
 /// Interval between reads of the store, and between checks for expired callers, while any port is leased.
@@ -173,9 +172,4 @@ impl DedicatedState {
             !is_lost
         });
     }
-}
-
-fn report_store_error(error: &StoreError) {
-    count_dedicated_port_event(DedicatedPortEvent::StoreFailed);
-    sampled!(warn, error = error as &dyn Error, "failed to sync dedicated ports with the store");
 }

@@ -5,7 +5,7 @@
 //! version. These changes do not move the change counter, which would make every gateway reload its caches
 //! for each execution.
 
-use warren_core::id::CallerId;
+use warren_core::id::{CallerId, GroupId, Name};
 
 use super::{caller_from_row, encode_grants, insert};
 use crate::{
@@ -62,6 +62,33 @@ impl DedicatedPortRepository<'_> {
             return Err(not_found("caller", id));
         }
         let released = release(&tx, "caller = $1").bind(id).fetch_all(&mut tx, released_from_row).await?;
+        tx.commit().await?;
+        Ok(released)
+    }
+
+    /// Releases the ports that lead to a group's `resources`, and returns them. Their callers remain.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn release_resources(self, group: GroupId, resources: &[Name]) -> Result<Vec<PortRecord>> {
+        let op = "release the dedicated ports of resources";
+        let held = sql(
+            op,
+            "SELECT DISTINCT resource FROM dedicated_ports WHERE caller IS NOT NULL AND group_id = $1",
+        );
+        let mut held: Vec<Name> = held.bind(group).fetch_all(self.db, |row| row.parse("resource")).await?;
+        held.retain(|resource| resources.contains(resource));
+        let mut released = Vec::new();
+        if held.is_empty() {
+            return Ok(released);
+        }
+        let mut tx = self.db.begin(op).await?;
+        for resource in &held {
+            let statement = release(&tx, "caller IS NOT NULL AND group_id = $1 AND resource = $2");
+            released
+                .extend(statement.bind(group).bind(resource).fetch_all(&mut tx, released_from_row).await?);
+        }
         tx.commit().await?;
         Ok(released)
     }
