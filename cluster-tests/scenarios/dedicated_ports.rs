@@ -175,10 +175,14 @@ fn dedicated_port_closes_at_every_gateway() {
     // A gateway that cannot read the store cannot know whose port it is.
     let address = lease(site, "lasting", "site/echo", &[]);
     let [_, (cut_off, mut session)] = open_at_both(address);
+    let deleted = open_at_both(lease(site, "deleted-later", "site/echo", &[]));
     store_relay.black_hole(&Direction::BOTH);
     assert_unserved_after_one_second(&[cut_off]);
     wait_until_refused(cut_off);
-    caller::round_trip(&mut session, b"open sessions continue").unwrap();
+    // The other gateway tells it which sessions must end.
+    site.run_json(&["callers", "delete", "deleted-later"]);
+    wait_until_closed(deleted);
+    caller::round_trip(&mut session, b"the other sessions continue").unwrap();
     store_relay.heal();
     open_at_both(address);
 }

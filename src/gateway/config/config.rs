@@ -173,6 +173,9 @@ pub struct IngressConfig {
     /// How long a released dedicated port is withheld from other resources.
     #[serde(serialize_with = "config_dump::duration")]
     pub dedicated_port_quarantine: Duration,
+    /// How long sessions on dedicated ports continue while neither the store nor a peer gateway confirms them.
+    #[serde(serialize_with = "config_dump::duration")]
+    pub dedicated_port_outage_timeout: Duration,
 }
 
 impl IngressConfig {
@@ -382,6 +385,7 @@ impl Default for GatewayConfig {
                 dedicated_ports: PortRange { low: 30_000, high: 32_767 },
                 dedicated_host: None,
                 dedicated_port_quarantine: Duration::from_secs(600),
+                dedicated_port_outage_timeout: Duration::from_secs(600),
             },
             certificate_lifetime: Duration::from_secs(7 * 86_400),
             certificate_grace_period: Duration::from_secs(90 * 86_400),

@@ -103,7 +103,7 @@ pub const CATALOG: &[MetricInfo] = &[
         DEDICATED_PORT_EVENTS_TOTAL,
         Counter,
         &["event"],
-        "Number of dedicated ports that this gateway has assigned (leased), and of failures (exhausted, conflict, bind_failed, peer_unconfirmed or store_failed).",
+        "Number of dedicated ports that this gateway has assigned (leased), and of failures (exhausted, conflict, bind_failed, peer_unconfirmed, outage_timeout or store_failed).",
     ),
     metric(
         UNAVAILABLE_LISTENERS,
@@ -416,6 +416,8 @@ pub(crate) enum DedicatedPortEvent {
     Conflict,
     BindFailed,
     PeerUnconfirmed,
+    /// A lease's sessions were ended, because nothing had confirmed the lease for too long.
+    OutageTimeout,
     StoreFailed,
 }
 
@@ -426,6 +428,7 @@ pub(crate) fn count_dedicated_port_event(event: DedicatedPortEvent) {
         DedicatedPortEvent::Conflict => "conflict",
         DedicatedPortEvent::BindFailed => "bind_failed",
         DedicatedPortEvent::PeerUnconfirmed => "peer_unconfirmed",
+        DedicatedPortEvent::OutageTimeout => "outage_timeout",
         DedicatedPortEvent::StoreFailed => "store_failed",
     };
     counter!(DEDICATED_PORT_EVENTS_TOTAL, "event" => event).increment(1);

@@ -36,7 +36,10 @@ use crate::{
     error_response::text_response,
     metrics::{RejectionReason, count_rejection},
     peer_relay::PeerRelay,
-    peering::{PeerGateways, forwarded_api, parse_forwarded_name, port_sync::PORT_SYNC},
+    peering::{
+        PeerGateways, forwarded_api, parse_forwarded_name,
+        port_sync::{LEASE_LIST, PORT_SYNC},
+    },
     registry::Registry,
     sessions::ResourceKey,
     tunnel_handshake_drain,
@@ -277,6 +280,9 @@ impl PeerListenerInner {
             }
             SessionKind::Control if incoming.request().name == PORT_SYNC => {
                 self.tasks.spawn(self.dispatcher.peers().clone().serve_port_sync(incoming));
+            }
+            SessionKind::Control if incoming.request().name == LEASE_LIST => {
+                self.tasks.spawn(self.dispatcher.peers().clone().serve_lease_list(incoming));
             }
             SessionKind::Control => {
                 drop(self.tasks.spawn(forwarded_api::serve_request(incoming, api.clone())))

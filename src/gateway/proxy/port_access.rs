@@ -94,6 +94,18 @@ impl PortLease {
         }
     }
 
+    /// Returns the same lease without its sessions, which ending this one does not affect.
+    pub(crate) fn detached_copy(&self) -> Self {
+        Self {
+            key: self.key.clone(),
+            caller: self.caller.clone(),
+            token_hash: self.token_hash,
+            sources: self.sources.clone(),
+            expires_s: AtomicU64::new(self.expires_s.load(Relaxed)),
+            ended: CancellationToken::new(),
+        }
+    }
+
     pub(crate) fn set_expiry(&self, expires_s: Option<u64>) {
         self.expires_s.store(expires_s.unwrap_or(u64::MAX), Relaxed);
     }

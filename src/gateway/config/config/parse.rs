@@ -109,6 +109,8 @@ pub(super) fn parse_config(
         ingress.parse_with_override("dedicated_host", overrides.dedicated_host.as_deref());
     let quarantine = &mut config.ingress.dedicated_port_quarantine;
     set_duration(&mut ingress, "dedicated_port_quarantine", quarantine, Duration::from_secs(10)..=DAY);
+    let outage = &mut config.ingress.dedicated_port_outage_timeout;
+    set_duration(&mut ingress, "dedicated_port_outage_timeout", outage, Duration::from_secs(10)..=DAY);
     ingress.finish();
 
     config.rustls_only = root.boolean("rustls_only").unwrap_or(config.rustls_only);

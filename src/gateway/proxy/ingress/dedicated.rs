@@ -10,7 +10,7 @@
 //! A port has no credential of its own, so serving it from an outdated copy could connect one customer's
 //! client to another customer's resource. A gateway with a shared store therefore opens a session only if it
 //! read the table less than [`MAX_STALENESS`] before the connection arrived, which is shorter than the time
-//! before a port is reused.
+//! before a port is reused. [`outage`] decides how long the open sessions continue without the store.
 
 use std::{collections::BTreeMap, error::Error, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -30,6 +30,7 @@ use crate::{
 };
 
 mod lease;
+mod outage;
 mod pool;
 mod sync;
 
@@ -43,6 +44,7 @@ const MAX_STALENESS: Duration = Duration::from_millis(900);
 pub(super) struct DedicatedPorts {
     pub(super) range: PortRange,
     quarantine: Duration,
+    outage_timeout: Duration,
     state: Mutex<DedicatedState>,
 }
 
@@ -59,6 +61,8 @@ struct LeasedPort {
     lease: Arc<PortLease>,
     /// Stops the accept loop when it is dropped. `None` if the port is not bound.
     listening: Option<DropGuard>,
+    /// Whether the port may have sessions. They outlive the listener during a store outage.
+    may_have_sessions: bool,
 }
 
 impl DedicatedPorts {
@@ -66,7 +70,12 @@ impl DedicatedPorts {
         let (range, quarantine) = (config.dedicated_ports, config.dedicated_port_quarantine);
         let state =
             DedicatedState { pool: PortPool::new(range, quarantine.as_secs()), leased: BTreeMap::new() };
-        Self { range, quarantine, state: Mutex::new(state) }
+        Self {
+            range,
+            quarantine,
+            outage_timeout: config.dedicated_port_outage_timeout,
+            state: Mutex::new(state),
+        }
     }
 }
 
@@ -97,7 +106,7 @@ impl DedicatedState {
             Some(lease) => lease.set_expiry(caller.expires_s),
             None => {
                 let lease = Arc::new(PortLease::new(key, caller));
-                self.leased.insert(port, LeasedPort { lease, listening: None });
+                self.leased.insert(port, LeasedPort { lease, listening: None, may_have_sessions: false });
             }
         }
     }
@@ -126,6 +135,7 @@ impl IngressInner {
     fn listen_for_lease(self: &Arc<Self>, leased: &mut LeasedPort, listener: TcpListener) {
         let (inner, lease, stop) = (self.clone(), leased.lease.clone(), self.stop.child_token());
         leased.listening = Some(stop.clone().drop_guard());
+        leased.may_have_sessions = true;
         self.tasks.spawn(async move {
             let pool = inner.logins.get().map(Callers::unauthenticated_pool);
             accept_loop(&listener, |socket, from| inner.accept_if_current(socket, from, &lease), pool, &stop)

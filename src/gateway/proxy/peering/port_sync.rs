@@ -1,8 +1,13 @@
-//! Brings a gateway's copy of the dedicated ports up to date on demand, here or at its peers.
+//! Brings a gateway's copy of the dedicated ports up to date on demand, here or at its peers, and fetches
+//! the leases from a peer during a store outage.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    sync::{OnceLock, Weak},
+    time::{Duration, Instant},
+};
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use tokio::{
     io::AsyncReadExt,
     sync::{Notify, watch},
@@ -16,10 +21,23 @@ use crate::metrics::{DedicatedPortEvent, count_dedicated_port_event};
 
 /// Name of the control session in which a peer gateway asks this one to read the dedicated ports.
 pub(crate) const PORT_SYNC: &str = "sync-ports";
+/// Name of the control session in which a peer gateway asks for the current leases. The response is one byte,
+/// followed by the port and token hash of each lease. It is empty if this gateway cannot read the store.
+pub(crate) const LEASE_LIST: &str = "list-leases";
+const LEASE_BYTES: usize = 2 + 32;
+const MAX_LEASE_LIST_BYTES: u64 = 1 + 65_536 * LEASE_BYTES as u64;
 /// How long a request or connection waits for the ports to be read.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an API request waits for peer gateways to open its ports.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The token hash of the caller that has each leased port.
+pub(crate) type LeaseHolders = BTreeMap<u16, [u8; 32]>;
+
+/// A gateway's copy of the table of dedicated ports.
+pub(crate) trait LeaseTable: Send + Sync {
+    fn lease_holders(&self) -> LeaseHolders;
+}
 
 /// Connects the task that reads the ports from the store with those that wait for it.
 #[derive(Debug, Default)]
@@ -27,6 +45,7 @@ pub(crate) struct PortSync {
     requested: Notify,
     /// When the last successful read began. Every change that was committed earlier has been applied.
     read_at: watch::Sender<Option<Instant>>,
+    table: OnceLock<Weak<dyn LeaseTable>>,
 }
 
 impl PortSync {
@@ -49,6 +68,11 @@ impl PortSync {
 
     pub(crate) async fn requested(&self) {
         self.requested.notified().await;
+    }
+
+    /// Sets the table from which peers are answered. Only the first call has an effect.
+    pub(crate) fn set_table(&self, table: Weak<dyn LeaseTable>) {
+        let _ = self.table.set(table);
     }
 
     pub(crate) fn record_read(&self, started: Instant) {
@@ -82,6 +106,48 @@ impl PeerGateways {
         }
         session.close_gracefully().await;
     }
+
+    /// Returns the leases from the first peer that reads them from the store after this call.
+    pub(crate) async fn fetch_leases_from_peers(&self) -> Option<LeaseHolders> {
+        let mut requests = FuturesUnordered::new();
+        for peer in self.reachable() {
+            requests.push(timeout(READ_TIMEOUT, request_leases(peer.tunnel)));
+        }
+        while let Some(response) = requests.next().await {
+            if let Ok(Some(holders)) = response {
+                return Some(holders);
+            }
+        }
+        None
+    }
+
+    /// Answers a peer gateway's request for the leases. Concurrent requests share a read of the store.
+    pub(crate) async fn serve_lease_list(self, incoming: IncomingSession) {
+        let (session, sync) = (incoming.accept(), self.port_sync());
+        if sync.wait_until_fresh(Duration::ZERO).await
+            && let Some(table) = sync.table.get().and_then(Weak::upgrade)
+        {
+            let mut response = vec![1_u8];
+            for (port, token_hash) in table.lease_holders() {
+                response.extend(port.to_be_bytes().into_iter().chain(token_hash));
+            }
+            // If this fails, the peer has stopped waiting.
+            let _ = session.send_bytes(response.into()).await;
+        }
+        session.close_gracefully().await;
+    }
+}
+
+async fn request_leases(tunnel: TunnelHandle) -> Option<LeaseHolders> {
+    let request = OpenRequest { name: LEASE_LIST.to_owned(), ..OpenRequest::control() };
+    let (mut session, mut response) = (tunnel.open(request).await.ok()?, Vec::new());
+    session.finish();
+    AsyncReadExt::take(&mut session, MAX_LEASE_LIST_BYTES).read_to_end(&mut response).await.ok()?;
+    let leases = response.strip_prefix(&[1])?.chunks(LEASE_BYTES).map(|lease| {
+        let (port, token_hash) = lease.split_first_chunk::<2>()?;
+        Some((u16::from_be_bytes(*port), <[u8; 32]>::try_from(token_hash).ok()?))
+    });
+    leases.collect()
 }
 
 async fn request_sync(tunnel: TunnelHandle) -> Option<()> {

@@ -47,7 +47,13 @@ impl Ingress {
     /// while the gateway drains.
     pub async fn run_dedicated_ports(self) {
         let inner = &self.inner;
-        tokio::join!(inner.follow_port_changes(), inner.close_invalid_ports(), inner.release_expired_ports());
+        inner.dispatcher.peers().port_sync().set_table(Arc::<IngressInner>::downgrade(inner));
+        tokio::join!(
+            inner.follow_port_changes(),
+            inner.close_invalid_ports(),
+            inner.release_expired_ports(),
+            inner.check_leases_during_outages()
+        );
     }
 }
 
@@ -100,8 +106,7 @@ impl IngressInner {
         Some(latest.unwrap_or_default())
     }
 
-    /// Closes ports without waiting for the store. During an outage, sessions continue until their caller
-    /// expires.
+    /// Closes the ports of expired callers without waiting for the store, and all listeners during an outage.
     async fn close_invalid_ports(&self) {
         loop {
             sleep(POLL_INTERVAL).await;

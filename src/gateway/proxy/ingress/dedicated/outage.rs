@@ -1,0 +1,93 @@
+//! Ends the sessions of deleted callers while this gateway cannot read a shared store.
+//!
+//! A peer gateway that can read the store reports which leases still exist. If none can, then either the store
+//! is down and nothing is being deleted, or this gateway is isolated. It cannot tell which, so sessions
+//! continue for a limited time.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tokio::time::sleep;
+use tracing::info;
+use warren_net::sampled;
+use warren_store::clock::now_s;
+
+use super::{LeasedPort, MAX_STALENESS};
+use crate::{
+    ingress::IngressInner,
+    metrics::{DedicatedPortEvent, count_dedicated_port_event},
+    peering::port_sync::{LeaseHolders, LeaseTable},
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+impl IngressInner {
+    /// Never returns.
+    pub(super) async fn check_leases_during_outages(&self) {
+        let (limit, mut confirmed_at) = (self.dedicated.outage_timeout, Instant::now());
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if self.is_port_table_fresh(MAX_STALENESS) {
+                continue;
+            }
+            // List these first, because the peer's response may lack a later lease.
+            let served = self.served_leases();
+            if served.is_empty() {
+                continue;
+            }
+            let current = self.dispatcher.peers().fetch_leases_from_peers().await;
+            if current.is_some() {
+                confirmed_at = Instant::now();
+            } else if confirmed_at.elapsed() < limit || self.is_port_table_fresh(limit) {
+                continue;
+            }
+            self.interrupt_unconfirmed(&served, current.as_ref());
+        }
+    }
+
+    fn served_leases(&self) -> LeaseHolders {
+        let (now_s, state) = (now_s(), self.dedicated.state.lock());
+        let served = state
+            .leased
+            .iter()
+            .filter(|(_, leased)| leased.may_have_sessions && leased.lease.is_valid(now_s));
+        served.map(|(port, leased)| (*port, leased.lease.token_hash)).collect()
+    }
+
+    /// Ends the sessions of the `served` leases that a peer does not list as `current`.
+    fn interrupt_unconfirmed(&self, served: &LeaseHolders, current: Option<&LeaseHolders>) {
+        for (port, leased) in &mut self.dedicated.state.lock().leased {
+            let is_in = |holders: &LeaseHolders| holders.get(port) == Some(&leased.lease.token_hash);
+            if !is_in(served) || current.is_some_and(is_in) {
+                continue;
+            }
+            let caller = &*leased.lease.caller;
+            if current.is_some() {
+                info!(caller, "closing a dedicated port that a peer gateway reports as released");
+            } else {
+                count_dedicated_port_event(DedicatedPortEvent::OutageTimeout);
+                sampled!(warn, caller, "ending the sessions of a dedicated port that cannot be verified");
+            }
+            leased.interrupt();
+        }
+    }
+}
+
+impl LeaseTable for IngressInner {
+    fn lease_holders(&self) -> LeaseHolders {
+        let state = self.dedicated.state.lock();
+        state.leased.iter().map(|(port, leased)| (*port, leased.lease.token_hash)).collect()
+    }
+}
+
+impl LeasedPort {
+    /// Closes the port and ends its sessions. It opens again if the store turns out to have the lease.
+    fn interrupt(&mut self) {
+        self.listening = None;
+        self.may_have_sessions = false;
+        self.lease.ended.cancel();
+        self.lease = Arc::new(self.lease.detached_copy());
+    }
+}
