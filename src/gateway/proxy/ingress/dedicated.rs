@@ -12,7 +12,13 @@
 //! read the table less than [`MAX_STALENESS`] before the connection arrived, which is shorter than the time
 //! before a port is reused. [`outage`] decides how long the open sessions continue without the store.
 
-use std::{collections::BTreeMap, error::Error, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    error::Error,
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
+};
 
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
@@ -32,10 +38,12 @@ use crate::{
 mod lease;
 mod outage;
 mod pool;
+mod restore;
 mod sync;
 
 pub use lease::LeaseError;
 use pool::PortPool;
+use restore::LeaseSuspension;
 
 /// How old a gateway's copy of the table may be when a connection arrives.
 const MAX_STALENESS: Duration = Duration::from_millis(900);
@@ -45,6 +53,8 @@ pub(super) struct DedicatedPorts {
     pub(super) range: PortRange,
     quarantine: Duration,
     outage_timeout: Duration,
+    /// Set before the first stored lease is served.
+    suspension: OnceLock<LeaseSuspension>,
     state: Mutex<DedicatedState>,
 }
 
@@ -74,6 +84,7 @@ impl DedicatedPorts {
             range,
             quarantine,
             outage_timeout: config.dedicated_port_outage_timeout,
+            suspension: OnceLock::new(),
             state: Mutex::new(state),
         }
     }
@@ -115,11 +126,15 @@ impl DedicatedState {
 impl IngressInner {
     /// Binds the ports of valid leases that are not listening.
     fn bind_leased_ports(self: &Arc<Self>, state: &mut DedicatedState) {
-        let now_s = now_s();
+        let (now_s, now) = (now_s(), Instant::now());
+        let Some(suspension) = self.dedicated.suspension.get() else { return };
         for (port, leased) in &mut state.leased {
             // The request that has reserved a port brings its own listener.
             let is_settled = leased.listening.is_some() || state.pool.is_reserved(*port);
             if is_settled || !leased.lease.is_valid(now_s) || self.stop.is_cancelled() {
+                continue;
+            }
+            if suspension.applies_to(state.pool.version(*port), now) {
                 continue;
             }
             match bind::bind_resource_port(SocketAddr::new(self.host, *port), self.dead_peer_timeout) {

@@ -50,3 +50,17 @@ pub enum PortSaveOutcome {
     /// Another request has changed or deleted the caller.
     CallerChanged,
 }
+
+/// When gateways have used the table of ports. Times are in Unix seconds, by the database's clock.
+///
+/// A restored store looks like one that nobody has used since the backup. If that gap is shorter than the
+/// quarantine, no port can have moved to another resource in the lost history.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PortActivity {
+    /// When a gateway last used the table.
+    pub active_s: u64,
+    /// When the last long gap ended, or 0.
+    pub resumed_s: u64,
+    /// The latest version from before that gap.
+    pub version_before_gap: u64,
+}

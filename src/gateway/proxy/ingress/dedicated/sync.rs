@@ -52,7 +52,8 @@ impl Ingress {
             inner.follow_port_changes(),
             inner.close_invalid_ports(),
             inner.release_expired_ports(),
-            inner.check_leases_during_outages()
+            inner.check_leases_during_outages(),
+            inner.mark_activity_periodically()
         );
     }
 }
@@ -83,7 +84,10 @@ impl IngressInner {
     /// Applies the changes since `cursor`. Returns the new cursor, or `None` if the whole table has to be read.
     async fn read_ports(self: &Arc<Self>, cursor: PortCursor) -> Option<PortCursor> {
         let (started, known) = (Instant::now(), self.dedicated.state.lock().pool.latest_version());
-        let read = self.store.dedicated_ports().changes_since(cursor.version);
+        let read = Box::pin(async {
+            self.load_suspension().await?;
+            self.store.dedicated_ports().changes_since(cursor.version).await
+        });
         // Only a store that no other gateway changes is as good as its local copy.
         let changes = if self.store.is_shared() { read.await } else { with_cached_reads(read).await };
         let changes = changes.inspect_err(report_store_error).ok()?;

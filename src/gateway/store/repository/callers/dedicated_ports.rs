@@ -9,13 +9,17 @@ use warren_core::id::{CallerId, GroupId, Name};
 
 use super::{caller_from_row, encode_grants, insert};
 use crate::{
-    CallerRecord, DedicatedPort, PortChanges, PortHolder, PortRecord, PortSaveOutcome, Result,
+    CallerRecord, DedicatedPort, PortActivity, PortChanges, PortHolder, PortRecord, PortSaveOutcome, Result,
+    StoreError,
     db::{Database, DbRow, Statement, Transaction, not_found, sql},
 };
 
 /// A released port is not used again for this many ticks of the database's clock, so for more than a second.
 /// By then, no gateway serves it for its previous caller.
 pub const MIN_REUSE_DELAY_S: u64 = 2;
+/// The setting that holds the [`PortActivity`], as three numbers.
+const ACTIVITY_KEY: &str = "dedicated_port_activity";
+const VERSIONS_PER_SECOND: u64 = 1_000_000;
 const PORT_COLUMNS: &str = "port, group_id AS port_group, resource, tenant, version, released_s";
 
 /// Repository returned by [`Store::dedicated_ports`](crate::Store::dedicated_ports).
@@ -123,6 +127,54 @@ impl DedicatedPortRepository<'_> {
         };
         let query = caller.map_or_else(|| select("caller IS NOT NULL"), |id| select("caller = $1").bind(id));
         query.fetch_all(self.db, |row| Ok((row.parse("caller")?, port_from_row(row)?))).await
+    }
+
+    /// Returns the table's activity as of now, or `None` if no port was ever used. A pause of `max_gap_s` since
+    /// the last [`Self::save_activity`] counts as a gap.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn read_activity(self, max_gap_s: u64) -> Result<Option<PortActivity>> {
+        let query = format!(
+            "SELECT {} AS now_s, version, (SELECT value FROM settings WHERE key = $1) AS saved \
+             FROM dedicated_ports ORDER BY version DESC LIMIT 1",
+            self.db.unix_time_sql()
+        );
+        let read = |row: &DbRow| {
+            let (now_s, version): (u64, u64) = (row.number("now_s")?, row.number("version")?);
+            // Until the first save, the latest version tells when the table was last used.
+            let saved = row.get::<Option<String>>("saved")?;
+            let saved = saved.unwrap_or_else(|| format!("{} 0 0", version / VERSIONS_PER_SECOND));
+            let numbers: Vec<u64> = saved.split(' ').map_while(|number| number.parse().ok()).collect();
+            match numbers[..] {
+                [active_s, _, _] if now_s.saturating_sub(active_s) >= max_gap_s => {
+                    Ok(PortActivity { active_s: now_s, resumed_s: now_s, version_before_gap: version })
+                }
+                [_, resumed_s, version_before_gap] => {
+                    Ok(PortActivity { active_s: now_s, resumed_s, version_before_gap })
+                }
+                _ => Err(StoreError::Corrupt { what: ACTIVITY_KEY, found: saved }),
+            }
+        };
+        sql("read the activity of dedicated ports", query)
+            .bind(ACTIVITY_KEY)
+            .fetch_optional(self.db, read)
+            .await
+    }
+
+    /// Saves a result of [`Self::read_activity`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn save_activity(self, activity: PortActivity) -> Result<()> {
+        let PortActivity { active_s, resumed_s, version_before_gap } = activity;
+        let value = format!("{active_s} {resumed_s} {version_before_gap}");
+        let text = "INSERT INTO settings (key, value) VALUES ($1, $2) \
+                    ON CONFLICT (key) DO UPDATE SET value = excluded.value";
+        let save = sql("save the activity of dedicated ports", text).bind(ACTIVITY_KEY).bind(value.as_str());
+        save.execute(self.db).await.map(drop)
     }
 
     /// Lists the ports whose version is at least `version`, oldest change first.
@@ -256,7 +308,7 @@ fn release(tx: &Transaction, condition: &str) -> Statement {
 /// Returns an SQL expression for the next version. Versions keep up with the clock, so that a database that
 /// was restored from a backup does not repeat those that gateways have already seen.
 fn next_version(tx: &Transaction) -> String {
-    let floor = format!("{} * 1000000", tx.unix_time_sql());
+    let floor = format!("{} * {VERSIONS_PER_SECOND}", tx.unix_time_sql());
     format!(
         "coalesce((SELECT max(p.version) + 1 FROM dedicated_ports p WHERE p.version >= {floor}), {floor})"
     )
