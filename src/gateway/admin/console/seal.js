@@ -3,7 +3,8 @@
 import { concatBytes, derivePublicKey, hpkeSeal } from './hpke.js';
 import { t } from './i18n.js';
 
-const MAX_VALUE_BYTES = 16_384;
+// The maximum size of a secret's value.
+export const MAX_VALUE_BYTES = 16_384;
 
 const randomKey = () => crypto.getRandomValues(new Uint8Array(32));
 const toBase64Url = (bytes) =>

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 
-const specification = readFileSync(new URL('../../docs/reference/sealed-secrets.md', import.meta.url), 'utf8');
+const specification = readFileSync(new URL('../../../docs/reference/sealed-secrets.md', import.meta.url), 'utf8');
 const vectors = JSON.parse(/## Test vectors.*?```json(.*?)```/s.exec(specification)[1]);
 
 // `page` shows any page of the console.
