@@ -44,6 +44,7 @@ const FILES: &[(&str, &str)] = &files![
     "diff-view.js",
     "dom.js",
     "drill.js",
+    "export.js",
     "form-parts.js",
     "forms.js",
     "group.js",
@@ -63,6 +64,7 @@ const FILES: &[(&str, &str)] = &files![
     "metadata.js",
     "notifications.js",
     "overview.js",
+    "paged-list.js",
     "resource-actions.js",
     "resource-fields.js",
     "resource-form.js",
@@ -78,6 +80,7 @@ const FILES: &[(&str, &str)] = &files![
     "site-key-pins.js",
     "style.css",
     "tables.js",
+    "time-range.js",
     "user.js",
     "yaml-editor.js",
 ];

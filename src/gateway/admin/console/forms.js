@@ -80,11 +80,13 @@ export function form(fields, label, onSubmit, { danger = false, buttons } = {}) 
   return element;
 }
 
-// A row of filters whose values are the page's query parameters. Each of `filters` is [name, label, attributes].
-// `onChange` runs after the URL has changed. Keep the row outside live views. `extras` appear at its end.
+// A row of filters whose values are the page's query parameters. Each of `filters` is [name, label, attributes] or an
+// element. `onChange` runs after the URL has changed. Keep the row outside live views. `extras` appear at its end.
 export function filterBar(filters, onChange, ...extras) {
   let timer;
-  const fields = filters.filter(Boolean).map(([name, label, attributes = { type: 'search' }]) => {
+  const fields = filters.filter(Boolean).map((filter) => {
+    if (filter instanceof Node) return filter;
+    const [name, label, attributes = { type: 'search' }] = filter;
     const isCheckbox = attributes.type === 'checkbox';
     const current = query()[name];
     const oninput = ({ target }) => {
