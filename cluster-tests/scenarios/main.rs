@@ -22,6 +22,7 @@ mod conditions;
 mod config_restore;
 mod connect;
 mod console;
+mod console_admin;
 mod console_operator;
 mod crash_resets;
 mod declarative_setup;

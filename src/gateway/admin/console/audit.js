@@ -1,44 +1,86 @@
 // The audit log page.
 
 import { get } from './api.js';
-import { actionButton, relativeTime, badge, el, showNotice, table } from './dom.js';
-import { liveView } from './live.js';
+import { actionCategories, describeEntry } from './audit-text.js';
+import { colorBadge, el, table } from './dom.js';
+import { exportButtons } from './export.js';
+import { filterBar } from './forms.js';
+import { card, facts, pageHeader, richText } from './layout.js';
+import { pagedList } from './paged-list.js';
+import { href, query } from './router.js';
+import { groupOptions, qualifiedName } from './scopes.js';
+import { timeBounds, timeRangeFields } from './time-range.js';
 import { t } from './i18n.js';
 
-const PAGE_SIZE = 50;
+const EXPORT_PAGE_SIZE = 500;
+const TIME_FORMAT = new Intl.DateTimeFormat(undefined, { dateStyle: 'medium', timeStyle: 'medium' });
+const CSV_COLUMNS = [
+  ['id', (entry) => entry.id],
+  ['time', (entry) => entry.create_time],
+  ['event', (entry) => sentence(describeEntry(entry))],
+  ...['actor', 'actor_id', 'actor_address', 'action', 'subject', 'customer', 'group', 'outcome']
+    .map((key) => [key, (entry) => entry[key]]),
+  ['changes', (entry) => entry.changes.join('\n')],
+];
 
-export function show() {
-  const failed = el('input', { type: 'checkbox' });
-  const load = (read, token) => read('audit', { page_size: PAGE_SIZE, failed: failed.checked, page_token: token });
-  const older = el('div', { class: 'parts' });
-  let nextToken;
-  let newest;
-  // Stop updating the first page once older entries are shown, so that no gap opens between them.
-  const entries = liveView(async (read) => (nextToken !== undefined ? newest : (newest = await load(read))), (page) => auditTable(page.entries));
-  const loadMore = actionButton(t`Load more`, async () => {
-    const pageToken = nextToken ?? newest.next_page_token;
-    if (!pageToken) return showNotice(t`There are no older entries.`);
-    const { entries: next, next_page_token: token } = await load(get, pageToken);
-    nextToken = token;
-    older.append(auditTable(next));
-  });
-  failed.addEventListener('change', () => {
-    nextToken = undefined;
-    older.replaceChildren();
-    return entries.refresh();
-  });
+// Shows the page.
+export async function show() {
+  const groups = await groupOptions();
+  const list = pagedList('audit', parameters, ({ entries }, isFiltered) => table(t`Audit log`, [
+    [t`Event`, eventDetails, 'wide'],
+    [t`Result`, (entry) => colorBadge(...describeEntry(entry).result)],
+    [t`Scope`, ({ customer, group }) => (group ? qualifiedName(customer, group) : customer)],
+    [t`Time`, (entry) => el('span', { class: 'soft nowrap' }, TIME_FORMAT.format(new Date(entry.create_time)))],
+  ], entries, isFiltered ? t`No entries match the filters.` : t`Nothing has been recorded yet.`));
+  const filters = filterBar([
+    ['search', t`Search`, { type: 'search', maxlength: 255 }],
+    ['actor', t`Actor`, { type: 'search', maxlength: 255, placeholder: t`Full name or ID` }],
+    ['action', t`Action`, choices('action', t`All actions`, actionCategories())],
+    ['group', t`Group`, choices('group', t`All groups`, groups)],
+    ...timeRangeFields(list.restart),
+    ['failed', t`Failed only`, { type: 'checkbox' }],
+  ], list.restart);
   return [
-    el('div', { class: 'row' }, el('h1', {}, t`Audit log`), el('label', { class: 'row' }, failed, t`Failed only`)),
-    el('section', {}, entries, older, loadMore),
+    pageHeader(t`Audit log`, {
+      description: t`Changes and denied requests, newest first.`,
+      actions: exportButtons({ name: 'audit', columns: CSV_COLUMNS, fetchPage }),
+    }),
+    card('', filters, list),
   ];
 }
 
-function auditTable(entries) {
-  return table(t`Audit log`, [
-    [t`Time`, (entry) => relativeTime(entry.create_time)],
-    [t`Actor`, (entry) => [entry.actor, el('div', { class: 'soft' }, entry.actor_address)]],
-    [t`Action`, (entry) => el('code', {}, entry.action)],
-    [t`Target`, (entry) => [entry.subject, ...entry.changes.map((change) => el('div', { class: 'soft' }, change))]],
-    [t`Result`, (entry) => badge(entry.outcome, entry.outcome === 'ok' ? 'OK' : entry.outcome)],
-  ], entries, t`No entries to show.`);
+const parameters = ({ search, actor, action, group, failed, ...range }) =>
+  ({ search, actor, action, group, failed, ...timeBounds(range) });
+
+const sentence = ({ actor, predicate }) => `${actor} ${predicate}`;
+
+async function fetchPage(token, filters) {
+  const page = await get('audit', { ...parameters(filters), page_size: EXPORT_PAGE_SIZE, page_token: token });
+  return { rows: page.entries, next: page.next_page_token };
+}
+
+// A link can filter by a value that is not among the options, such as one action or a deleted group.
+function choices(name, allLabel, options) {
+  const current = query()[name];
+  const isListed = !current || options.some(([value]) => value === current);
+  return { options: [['', allLabel], ...options, ...(isListed ? [] : [current])] };
+}
+
+function eventDetails(entry) {
+  const { actor, predicate } = describeEntry(entry);
+  const filterLink = (name) => el('a', { href: href('audit', { ...query(), [name]: entry[name] }) }, entry[name]);
+  const change = (line) => el('div', { class: { '+': 'good', '-': 'bad' }[line[0]] }, line);
+  return el('details', { class: 'event' },
+    el('summary', {}, el('strong', {}, actor), ' ', predicate),
+    el('div', { class: 'parts' },
+      entry.outcome !== 'ok' && el('p', {}, richText(entry.outcome)),
+      facts([
+        [t`Actor`, filterLink('actor')],
+        [t`Action`, filterLink('action')],
+        [t`Subject`, entry.subject],
+        [t`Actor ID`, entry.actor_id],
+        [t`Source address`, entry.actor_address],
+        [t`Entry`, entry.id],
+      ]),
+      entry.changes.length > 0 && el('pre', { class: 'changes' }, entry.changes.map(change))));
 }

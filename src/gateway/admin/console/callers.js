@@ -1,44 +1,69 @@
 // The callers page.
 
-import { encodePath, post, remove } from './api.js';
-import { actionButton, relativeTime, el, pager, table } from './dom.js';
-import { formDialog, copyableText } from './dialog.js';
-import { liveView } from './live.js';
+import { get } from './api.js';
+import { createCaller, deleteCaller, editCaller, rotateCaller } from './caller-form.js';
+import { creation, expiration } from './credentials.js';
+import { closeButton, openDialog } from './dialog.js';
+import { actionButton, el, relativeTime, table } from './dom.js';
+import { filterBar } from './forms.js';
+import { card, emptyState, facts, pageHeader } from './layout.js';
+import { menu } from './menu.js';
+import { pagedList } from './paged-list.js';
+import { href } from './router.js';
+import { can } from './user.js';
 import { t } from './i18n.js';
 
-const PAGE_SIZE = 50;
+const MAX_LINES = 3;
 
+// Shows the page.
 export function show() {
-  const search = el('input', { type: 'search' });
-  const pages = pager(() => list.refresh());
-  search.addEventListener('input', pages.first);
-  const load = (read) => read('callers', { search: search.value.trim().toLowerCase(), page_size: PAGE_SIZE, page_token: pages.token() });
-  const list = liveView(load, ({ callers, next_page_token: next }) => [table(t`Callers`, [
-    [t`Name`, (caller) => caller.name],
-    [t`Allowed resources`, (caller) => caller.allow.join(', ')],
-    [t`Dedicated ports`, (caller) => caller.dedicated_ports.map(({ port }) => port).join(', ') || (caller.dedicated_port ? t`Yes` : t`No`)],
-    [t`Created`, (caller) => relativeTime(caller.create_time)],
-    [t`Created by`, (caller) => caller.created_by],
-    [t`Expires`, (caller) => (caller.expire_time ? new Date(caller.expire_time).toLocaleString() : t`Never`)],
-    [t`Actions`, (caller) => actionButton(t`Delete`, async () => formDialog(t`Delete caller ${caller.name}?`, [], t`Delete`, async () => {
-      await remove(encodePath('callers', caller.id));
-      await list.refresh();
-    }), { subject: caller.name })],
-  ], callers, t`No callers found. A caller is an application or user that connects to resources with a token.`), pages.buttons(next)].filter(Boolean));
-  list.className = 'parts';
-  const openCreateDialog = () => formDialog(t`Create caller`, [
-    ['name', t`Name`, t`For example, etl`, { required: true }],
-    ['allow', t`Allowed resources`, t`A comma-separated list of GROUP/RESOURCE. Use GROUP/* for all resources in a group.`, { required: true }],
-    ['hours', t`Expires in (hours)`, t`Leave blank for the longest lifetime that the gateway allows.`, { type: 'number', min: 1 }],
-  ], t`Create`, async ({ name, allow, hours }) => {
-    const request = { name, allow: allow.split(',').map((entry) => entry.trim()), ttl: `${Math.ceil(Number(hours) * 3600)}s` };
-    const { token } = await post('callers', request);
-    await list.refresh();
-    return [el('p', {}, t`Copy the token for ${name} now. It will not be shown again.`), copyableText(token)];
-  });
+  const parameters = ({ search }) => ({ search: search?.toLowerCase() });
+  const list = pagedList('callers', parameters, ({ callers }, isFiltered) => table(t`Callers`, [
+    [t`Name`, (caller) => el('strong', {}, caller.name)],
+    [t`Expires`, (caller) => expiration(caller.expire_time)],
+    [t`Allowed resources`, (caller) => lines(caller.allow, MAX_LINES)],
+    [t`Dedicated ports`, (caller) => caller.dedicated_port && [
+      caller.dedicated_ports.map(({ port }) => port).join(', ') || t`Yes`,
+      el('div', { class: 'soft' }, t`From ${caller.allowed_networks.join(', ') || t`any address`}`),
+    ]],
+    [t`Created`, creation],
+    [t`Actions`, (caller) => menu(caller.name, [
+      { label: t`Details`, onSelect: () => showDetails(caller) },
+      { label: t`View sessions`, href: href('sessions', { view: 'history', caller: caller.name }) },
+      ...(can('operator') ? [
+        { label: t`Edit resources`, onSelect: () => editCaller(caller, list.refresh) },
+        { label: t`Rotate token`, danger: true, onSelect: () => rotateCaller(caller, list.refresh) },
+        { label: t`Delete`, danger: true, onSelect: () => deleteCaller(caller, list.refresh) },
+      ] : []),
+    ]), 'actions'],
+  ], callers, isFiltered ? t`No callers match the search.` : emptyState(t`No callers yet`,
+    t`Create one for each application or person that connects to a resource.`)));
+  const create = () => createCaller({}, list.refresh);
   return [
-    el('div', { class: 'row' }, el('h1', {}, t`Callers`), el('label', { class: 'row' }, t`Search`, search),
-      actionButton(t`Create caller`, async () => openCreateDialog(), { kind: '' })),
-    el('section', {}, list),
+    pageHeader(t`Callers`, {
+      description: t`A caller is an application or person with a token for specific resources.`,
+      actions: can('operator') && actionButton(t`Create caller`, create, { kind: 'primary' }),
+    }),
+    card('', filterBar([['search', t`Search`]], list.restart), list),
   ];
+}
+
+const lines = (texts, max = Infinity) => [
+  texts.slice(0, max).map((text) => el('div', {}, text)),
+  texts.length > max && el('div', { class: 'soft' }, t`and ${texts.length - max} more`),
+];
+
+// Gateways do not store when a token was last used, but they keep recent sessions in memory.
+async function showDetails(caller) {
+  const { sessions: [latest] } = await get('sessions', { caller: caller.name, include_closed: true, page_size: 1 });
+  const ports = caller.dedicated_ports.map(({ resource, host, port }) => `${resource}: ${host}:${port}`);
+  openDialog(t`Caller ${caller.name}`, facts([
+    [t`ID`, el('code', {}, caller.id)],
+    [t`Last session`, latest ? relativeTime(latest.start_time) : t`None in the recent history`],
+    [t`Expires`, expiration(caller.expire_time)],
+    [t`Token issued`, creation(caller)],
+    [t`Allowed resources`, lines(caller.allow)],
+    [t`Dedicated ports`, lines(ports)],
+    [t`Source networks`, lines(caller.allowed_networks)],
+  ]), closeButton(t`Done`));
 }

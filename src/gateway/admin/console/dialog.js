@@ -30,7 +30,8 @@ export function formDialog(title, fields, label, onSubmit, { danger } = {}) {
     if (!result.length) return dialog.close();
     const done = closeButton(t`Done`);
     element.replaceWith(...result, done);
-    return done.focus();
+    dialog.scrollTop = 0;
+    return done.focus({ preventScroll: true });
   }, { danger, buttons: closeButton(t`Cancel`) });
   const dialog = openDialog(title, element);
   return dialog;

@@ -1,0 +1,92 @@
+// The customers page.
+
+import { encodePath, patch, post, remove } from './api.js';
+import { confirmDialog, formDialog } from './dialog.js';
+import { actionButton, el, relativeTime, table } from './dom.js';
+import { FieldError, filterBar } from './forms.js';
+import { card, emptyState, pageHeader, toast } from './layout.js';
+import { menu } from './menu.js';
+import { pagedList } from './paged-list.js';
+import { href } from './router.js';
+import { can } from './user.js';
+import { t } from './i18n.js';
+
+const MAX_GROUP_LINKS = 5;
+
+// Shows the page.
+export function show() {
+  const mayManage = can('admin', 'global');
+  const list = pagedList('customers', ({ search }) => ({ search }), ({ customers }, isFiltered) => table(t`Customers`, [
+    [t`Name`, ({ name, display_name: title }) => [el('strong', {}, name), el('div', { class: 'soft' }, title)]],
+    [t`Groups`, groupLinks],
+    [t`External ID`, (customer) => customer.external_id],
+    [t`Labels`, ({ labels }) => labelLines(labels).map((line) => el('div', {}, el('code', {}, line)))],
+    [t`Created`, (customer) => relativeTime(customer.create_time)],
+    mayManage && [t`Actions`, (customer) => menu(customer.name, [
+      { label: t`Edit`, onSelect: () => editCustomer(customer, list.refresh) },
+      { label: t`Delete`, danger: true, onSelect: () => deleteCustomer(customer, list.refresh) },
+    ]), 'actions'],
+  ], customers, isFiltered ? t`No customers match the search.` : emptyState(t`No customers yet`,
+    t`Create one for each tenant that hosts agents. Groups of your own organization need no customer.`)));
+  return [
+    pageHeader(t`Customers`, {
+      description: t`A customer owns groups, and can have its own users and callers. Customers never see each other.`,
+      actions: mayManage && actionButton(t`Create customer`, () => createCustomer(list.refresh), { kind: 'primary' }),
+    }),
+    card('', filterBar([['search', t`Search`]], list.restart), list),
+  ];
+}
+
+function groupLinks({ name, groups }) {
+  if (!groups.length) return el('span', { class: 'soft' }, t`None`);
+  const rest = groups.length - MAX_GROUP_LINKS;
+  return el('div', { class: 'row' },
+    groups.slice(0, MAX_GROUP_LINKS).map((group) => el('a', { href: href('groups', `${name}/${group}`) }, group)),
+    rest > 0 && el('a', { href: href('groups', { search: `${name}/` }) }, t`and ${rest} more`));
+}
+
+function createCustomer(refresh) {
+  const name = ['name', t`Name`, t`Lowercase letters, digits and hyphens, such as acme. It cannot be changed.`,
+    { required: true }];
+  formDialog(t`Create customer`, [name, ...metadataFields({})], t`Create`, async (values) => {
+    await post('customers', { ...values, name: values.name.trim(), labels: parseLabels(values.labels) });
+    toast(t`Created customer ${values.name}.`);
+    await refresh();
+  });
+}
+
+function editCustomer(customer, refresh) {
+  formDialog(t`Edit customer ${customer.name}`, metadataFields(customer), t`Save`, async (values) => {
+    // The API keeps omitted labels, and removes those with an empty value.
+    const removed = Object.fromEntries(Object.keys(customer.labels).map((key) => [key, '']));
+    const labels = { ...removed, ...parseLabels(values.labels) };
+    await patch(encodePath('customers', customer.name), { ...values, labels });
+    await refresh();
+  });
+}
+
+function deleteCustomer({ name, groups }, refresh) {
+  if (groups.length) throw new Error(t`Customer ${name} still has groups. Delete them first.`);
+  const consequence = t`This also deletes the customer’s users, callers and webhooks. It cannot be undone.`;
+  confirmDialog(t`Delete customer ${name}?`, consequence, t`Delete`, async () => {
+    await remove(encodePath('customers', name));
+    await refresh();
+  }, { typeToConfirm: name });
+}
+
+const metadataFields = ({ display_name: title, external_id: id, labels = {} }) => [
+  ['display_name', t`Display name`, '', { value: title, maxlength: 128 }],
+  ['external_id', t`External ID`, t`The customer’s ID in your own system.`, { value: id, maxlength: 255 }],
+  ['labels', t`Labels`, t`One KEY=VALUE per line.`,
+    { type: 'textarea', rows: 3, value: labelLines(labels).join('\n') }],
+];
+
+const labelLines = (labels) => Object.entries(labels).map(([key, value]) => `${key}=${value}`).sort();
+
+function parseLabels(text) {
+  return Object.fromEntries(text.split('\n').filter((line) => line.trim()).map((line) => {
+    const [, key, value] = /^([^=]+)=(.+)$/.exec(line.trim()) ?? [];
+    if (!key) throw new FieldError('labels', t`Expected KEY=VALUE, but found “${line.trim()}”.`);
+    return [key.trim(), value.trim()];
+  }));
+}
