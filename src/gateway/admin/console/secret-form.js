@@ -5,7 +5,7 @@ import { closeButton, formDialog, openDialog } from './dialog.js';
 import { el } from './dom.js';
 import { conditional, disclosure, followConditions } from './form-parts.js';
 import { FieldError, field } from './forms.js';
-import { callout, richText, toast } from './layout.js';
+import { callout, toast } from './layout.js';
 import { splitList } from './resource-request.js';
 import { MAX_VALUE_BYTES, seal, sealingProblem } from './seal.js';
 import { sealingKeyFields } from './sealing-key.js';
@@ -21,8 +21,7 @@ export async function setSecret(group, secret, onSaved) {
   const refuse = (...reason) => openDialog(title, callout('warn', reason), closeButton(t`Close`));
   const problem = await sealingProblem();
   if (problem) {
-    return refuse(t`Secrets cannot be encrypted here.`, ' ', problem, ' ',
-      richText(t`You can also use \`warren secrets set\`.`));
+    return refuse(t`Secrets cannot be encrypted here.`, ' ', problem, ' ', t`You can also use the CLI.`);
   }
   const { secrets, site_keys: reported } = await get(encodePath('groups', group.id, 'secrets')).catch((error) => {
     if (error.reason !== 'no_agent_available') throw error;
