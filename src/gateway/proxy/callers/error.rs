@@ -9,7 +9,7 @@ use warren_protocols::{
     rejection::{FailureContext, Rejection, RejectionKind},
     s3::SignatureError,
 };
-use warren_store::StoreError;
+use warren_store::{ResourceGrant, StoreError};
 use warren_tunnel::accept_websocket::UpgradeError;
 
 use crate::{dispatch::OpenFailure, error_response::failure_response};
@@ -27,7 +27,11 @@ pub(super) enum CallerError {
     #[error("CONNECT requires HTTP/1.1")]
     HttpVersion,
     #[error("the token for `{caller}` has expired")]
-    TokenExpired { caller: String },
+    TokenExpired {
+        caller: String,
+        /// What the token used to allow. Empty for a user's token.
+        grants: Box<[ResourceGrant]>,
+    },
     #[error("`{caller}` has the viewer role; connecting to resources requires the operator role")]
     ViewerRole { caller: String },
     #[error(

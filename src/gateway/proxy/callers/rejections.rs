@@ -37,8 +37,9 @@ impl RejectionReporter {
             // The session has its own record and log line.
             return (*failure.context).clone();
         }
-        let session =
-            self.sessions.record_rejection(key, remote_addr, reason, &customer_visible_detail(error));
+        let (key, caller) = attribute_rejection(error, key);
+        let (key, detail) = (key.as_ref(), customer_visible_detail(error));
+        let session = self.sessions.record_caller_rejection(key, remote_addr, caller, reason, &detail);
         let is_authenticated = error.is_after_authentication();
         let sampler = if is_authenticated { failed_session_sampler(true) } else { &UNAUTHENTICATED };
         sampled!(
@@ -74,6 +75,23 @@ impl RejectionReporter {
     }
 }
 
+/// Returns the resource and the caller's name to record, so that operators can tell whose token has expired.
+/// A resource's customer learns the name only if the token allowed that resource. Records without a resource
+/// are visible only with global scope.
+fn attribute_rejection<'a>(
+    error: &'a CallerError,
+    requested: Option<&ResourceKey>,
+) -> (Option<ResourceKey>, Option<&'a str>) {
+    let CallerError::TokenExpired { caller, grants } = error else { return (requested.cloned(), None) };
+    let key = requested.cloned().or_else(|| match &**grants {
+        [only] => Some(ResourceKey { group: only.group, resource: only.resource.clone()? }),
+        _ => None,
+    });
+    let is_visible =
+        key.as_ref().is_none_or(|key| grants.iter().any(|grant| grant.covers(key.group, &key.resource)));
+    (key, is_visible.then_some(caller.as_str()))
+}
+
 /// Returns a description of the rejection that the resource's customer may see. The caller may belong to
 /// another customer, so the text omits the caller's name, its resources and anything that it sent.
 fn customer_visible_detail(error: &CallerError) -> String {
@@ -103,4 +121,26 @@ fn customer_visible_detail(error: &CallerError) -> String {
         | CallerError::Store(_) => return error.to_string(),
     };
     text.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_store::ResourceGrant;
+
+    use super::*;
+    use crate::testing::{name, test_group_id};
+
+    #[test]
+    fn expired_caller_is_named_only_where_it_had_access() {
+        let key = |resource: &str| ResourceKey { group: test_group_id(), resource: name(resource) };
+        let expired = |resource: Option<&str>| CallerError::TokenExpired {
+            caller: "etl".to_owned(),
+            grants: Box::new([ResourceGrant { group: test_group_id(), resource: resource.map(name) }]),
+        };
+        let (one, all) = (expired(Some("db")), expired(None));
+        assert_eq!(attribute_rejection(&one, Some(&key("db"))), (Some(key("db")), Some("etl")));
+        assert_eq!(attribute_rejection(&one, Some(&key("wiki"))), (Some(key("wiki")), None));
+        assert_eq!(attribute_rejection(&one, None), (Some(key("db")), Some("etl")));
+        assert_eq!(attribute_rejection(&all, None), (None, Some("etl")));
+    }
 }

@@ -111,7 +111,7 @@ impl Authenticator {
         };
         let expires_s = user.matching_token_expiry(&is_match).ok_or(CallerError::UnknownToken)?;
         if now_s >= expires_s {
-            return Err(CallerError::TokenExpired { caller: user.label() });
+            return Err(CallerError::TokenExpired { caller: user.label(), grants: Box::default() });
         }
         if user.role < UserRole::Operator {
             return Err(CallerError::ViewerRole { caller: user.label() });
@@ -128,7 +128,7 @@ impl Authenticator {
 fn principal_from_caller_record(caller: &CallerRecord, now_s: u64) -> Result<Principal, CallerError> {
     let name = caller.label();
     if caller.is_expired(now_s) {
-        return Err(CallerError::TokenExpired { caller: name });
+        return Err(CallerError::TokenExpired { caller: name, grants: caller.allow.as_slice().into() });
     }
     let permissions = CallerPermissions::Explicit(caller.allow.as_slice().into());
     Ok(Principal {

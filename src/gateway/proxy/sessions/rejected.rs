@@ -64,12 +64,25 @@ impl SessionLog {
         reason: &'static str,
         detail: &str,
     ) -> String {
+        self.record_caller_rejection(resource_key, from, None, reason, detail)
+    }
+
+    /// Like [`Self::record_rejection`], with the caller's name if the resource's customer may see it.
+    pub(crate) fn record_caller_rejection(
+        &self,
+        resource_key: Option<&ResourceKey>,
+        from: SocketAddr,
+        caller_name: Option<&str>,
+        reason: &'static str,
+        detail: &str,
+    ) -> String {
         let unknown = || Some(ResourceKey { group: NO_GROUP, resource: "unknown".parse().ok()? });
         let Some(key) = resource_key.cloned().or_else(unknown) else { return String::new() };
         let mut record = Box::new(SessionRecord::new(0, key, from, rand::random()));
         record.closed = Some(record.opened);
         record.outcome = SessionOutcome::NotOpened(SessionFailure::Rejected(reason));
         record.detail = detail.to_owned();
+        record.caller_name = caller_name.map(Into::into);
         let mut log = self.state.lock();
         log.last_id += 1;
         record.id = log.last_id;
