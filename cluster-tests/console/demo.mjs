@@ -37,7 +37,7 @@ assert.equal(new URL(retried.url()).hash, '');
 const remote = await open(link.href.replace(link.hostname, 'gateway.example'));
 await remote.getByRole('button', { name: 'Sign in' }).waitFor();
 assert.equal(new URL(remote.url()).hash, '');
-assert.equal(await remote.evaluate(() => sessionStorage.length), 0);
+assert.equal(await remote.evaluate(() => localStorage.length), 0);
 
 assert.deepEqual(requested.filter((url) => url.includes(token)), []);
 await browser.close();

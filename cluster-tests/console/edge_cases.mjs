@@ -15,7 +15,7 @@ async function signedInContext(browser, token, options) {
   const context = await browser.newContext({ ignoreHTTPSErrors: true, ...options });
   // Shorter than an event stream's lifetime, so a tab that is blocked on another tab's connection fails.
   context.setDefaultTimeout(25_000);
-  await context.addInitScript((secret) => sessionStorage.setItem('warren-token', secret), token);
+  await context.addInitScript((secret) => localStorage.setItem(`warren-session:${secret}`, 0), token);
   return context;
 }
 

@@ -10,7 +10,7 @@ const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? 
 // Returns the milliseconds until the page is fully rendered, and the bytes transferred.
 async function measureLoad(at) {
   const context = await browser.newContext({ ignoreHTTPSErrors: true });
-  await context.addInitScript((secret) => sessionStorage.setItem('warren-token', secret), token);
+  await context.addInitScript((secret) => localStorage.setItem(`warren-session:${secret}`, 0), token);
   const page = await context.newPage();
   // Measure inside the page, up to the rendered frame, to exclude Playwright's overhead.
   await page.addInitScript(() => {

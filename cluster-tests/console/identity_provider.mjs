@@ -29,7 +29,12 @@ const provider = new Provider(issuer, {
 });
 // The gateway's port is not known yet.
 provider.Client.prototype.redirectUriAllowed = (address) => new URL(address).pathname === '/console/signed-in';
-server.on('request', provider.callback());
+const handleRequest = provider.callback();
+// While `isHolding` is set, browsers wait at a blank page, and continue to sign in when they reload it.
+export const gate = { isHolding: false };
+server.on('request', (request, response) => (gate.isHolding
+  ? response.writeHead(200, { 'content-type': 'text/html', 'cache-control': 'no-store' }).end('Waiting')
+  : handleRequest(request, response)));
 
 export const url = await requestAction(`issuer ${issuer}`);
 

@@ -2,17 +2,19 @@
 
 import assert from 'node:assert/strict';
 import { chromium } from 'playwright-core';
-import { requestAction, stopProvider, url } from './identity_provider.mjs';
+import { gate, requestAction, stopProvider, url } from './identity_provider.mjs';
 
 const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
 const sso = 'Sign in with SSO';
+const waitUntilSignedIn = (page) => page.getByRole('button', { name: 'Sign out' }).waitFor();
+const signInCookies = async (page) => (await page.context().cookies(url)).filter(({ name }) => name.includes('warren'));
 
 // Each user gets a separate browser context.
 async function signIn(name) {
   const context = await browser.newContext({ ignoreHTTPSErrors: true });
+  context.setDefaultTimeout(90_000);
   const page = await context.newPage();
-  page.setDefaultTimeout(30_000);
-  await page.goto(url);
+  await page.goto(`${url}/console#/callers`);
   await page.getByRole('link', { name: sso }).click();
   await page.locator('[name=login]').fill(name);
   await page.locator('[name=password]').fill('any');
@@ -22,20 +24,20 @@ async function signIn(name) {
 }
 
 const bob = await signIn('bob');
-await bob.getByText(/no role is assigned to .*bob@example.com`/i).waitFor();
-assert.equal(new URL(bob.url()).search, '');
+await bob.getByText(/no role is assigned to .*bob@example.com/i).waitFor();
+assert.equal(bob.url(), `${url}/console/#/callers`);
+assert.equal(await bob.getByText('admin.token').count(), 0);
 
 const ann = await signIn('ann');
-await ann.getByRole('heading', { name: 'Groups' }).waitFor();
-assert.equal(new URL(ann.url()).search, '');
-assert.deepEqual(await ann.context().cookies(url), []);
-await ann.getByRole('link', { name: 'Callers', exact: true }).click();
-await ann.getByRole('button', { name: 'Create caller' }).click();
-await ann.getByLabel('Name').fill('etl');
-await ann.getByLabel('Allowed resources').fill('site/*');
-await ann.getByRole('button', { name: 'Create', exact: true }).click();
-await ann.getByText('wrn_').waitFor();
-await ann.getByRole('button', { name: 'Done' }).click();
+await waitUntilSignedIn(ann);
+assert.equal(ann.url(), `${url}/console/#/callers`);
+assert.deepEqual(await signInCookies(ann), []);
+const storedToken = async () => (await ann.evaluate(() => Object.keys(localStorage).join())).match(/wrn_[\w-]+/)[0];
+const callApi = (token, path, data) => ann.request.fetch(`${url}/v1/${path}`, {
+  method: data ? 'POST' : 'GET', headers: { authorization: `Bearer ${token}` }, data,
+});
+const token = await storedToken();
+assert.equal((await callApi(token, 'callers', { name: 'etl', allow: ['site/*'] })).status(), 201);
 
 // An unsolicited callback, as another site could forge, is rejected.
 await bob.goto(`${url}/console/signed-in?code=guess&state=guess&error=call-us`);
@@ -43,23 +45,39 @@ await bob.getByText('was started in another browser').waitFor();
 assert.equal(await bob.getByText('call-us').count(), 0);
 
 // Signing out invalidates the token on the server.
-const token = await ann.evaluate(() => sessionStorage.getItem('warren-token'));
-const apiStatus = () => ann.evaluate((bearer) => fetch('/v1/groups', { headers: { authorization: `Bearer ${bearer}` } }).then(({ status }) => status), token);
-assert.equal(await apiStatus(), 200);
-const me = await ann.evaluate((bearer) => fetch('/v1/whoami', { headers: { authorization: `Bearer ${bearer}` } }).then((response) => response.json()), token);
+const me = await (await callApi(token, 'whoami')).json();
 assert.deepEqual([me.sso, me.user.role, me.user.group, typeof me.token_expire_time], [true, 'operator', 'site', 'string']);
 await ann.getByRole('button', { name: 'Sign out' }).click();
 await ann.getByRole('link', { name: sso }).waitFor();
-while (await apiStatus() !== 401);
-await ann.getByRole('link', { name: sso }).click();
-await ann.getByRole('heading', { name: 'Groups' }).waitFor();
+while ((await callApi(token, 'whoami')).status() !== 401);
+await bob.context().close();
 
+// Ten tabs start to sign in, and then all finish at once. Each returns to its own page, which is always the console's.
+const pages = ['//evil.example', '"><meta http-equiv=refresh>', ...Array.from({ length: 8 }, (_, n) => `help?tab=${n}`)];
+const tabs = [];
+gate.isHolding = true;
+for (const page of pages) {
+  tabs.push(await ann.context().newPage());
+  await tabs.at(-1).goto(`${url}/console/login?${new URLSearchParams({ page })}`);
+}
+assert.equal((await signInCookies(ann)).length, pages.length);
+gate.isHolding = false;
+const responses = await Promise.all(tabs.map((tab) => tab.reload()));
+assert.deepEqual(responses.map((response) => response.status()), pages.map(() => 200));
+// The first tab was waiting at the sign-in page, and follows.
+await Promise.all([ann, ...tabs].map(waitUntilSignedIn));
+assert.deepEqual(tabs.map((tab) => tab.url()), pages.map((page) => new URL(`${url}/console/#/${page}`).href));
+assert.deepEqual(await signInCookies(ann), []);
+
+// The session that the tabs agree on is valid, so a new tab is signed in. Its end then reaches them all.
+tabs.push(await ann.context().newPage());
+await tabs.at(-1).goto(`${url}/console/#/help`);
+await Promise.all([ann, ...tabs].map(waitUntilSignedIn));
 await requestAction('end the session');
-await ann.getByText('Your session has expired').waitFor();
-await ann.getByRole('link', { name: sso }).waitFor();
+await Promise.all([ann, ...tabs].map((tab) => tab.getByText('Your session has expired').waitFor()));
 
 await requestAction('take a wrong secret');
 await ann.getByRole('link', { name: sso }).click();
-await ann.getByText('check `oidc.client_id` and `oidc.client_secret_file`').waitFor();
+await ann.getByText('check oidc.client_id and oidc.client_secret_file').waitFor();
 await browser.close();
 stopProvider();

@@ -36,6 +36,7 @@ const FILES: &[(&str, &str)] = &files![
     "api.js",
     "audit-text.js",
     "audit.js",
+    "browser-session.js",
     "caller-form.js",
     "callers.js",
     "client-commands.js",

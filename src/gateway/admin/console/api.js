@@ -1,31 +1,50 @@
-// The REST API client. The signed-in user's token is kept in session storage, so it lasts as long as the tab.
+// The REST API client.
 
+import { currentToken, holdToken, removeTokens, storeSession, storedTokens } from './browser-session.js';
 import { t } from './i18n.js';
 
-const TOKEN_KEY = 'warren-token';
+const REQUEST_TIMEOUT_MS = 35_000;
 
+// A failed request. `status` is 0 if the gateway did not respond. `field` names the invalid field, if there is one.
 export class ApiError extends Error {
-  constructor(status, reason, detail) {
+  constructor(status, reason, detail, field) {
     super(detail);
-    Object.assign(this, { status, reason });
+    Object.assign(this, { status, reason, field });
   }
 }
 
-export const isSignedIn = () => sessionStorage.getItem(TOKEN_KEY) !== null;
-export const saveToken = (token) => sessionStorage.setItem(TOKEN_KEY, token);
-const clearToken = () => sessionStorage.removeItem(TOKEN_KEY);
+// Returns whether this browser has a session. The gateway may still reject it.
+export const isSignedIn = () => currentToken() !== undefined;
 
-// Also revokes an SSO session at the gateway. Other tokens stay valid.
+// Exchanges an API token for a console session.
+export async function signIn(text) {
+  const token = text.trim();
+  // `fetch` throws if a header has other characters, which would look like a network error.
+  if (!/^[!-~]+$/.test(token)) throw new ApiError(401, 'invalid_token', t`Invalid token.`);
+  try {
+    startSession((await send('POST', '/console/session', { token })).token);
+  } catch (error) {
+    if (error.status !== 503) throw error;
+    // The store cannot save a session. The console must work during such an outage, if only in this tab.
+    await send('GET', '/v1/whoami', { token });
+    holdToken(token);
+  }
+}
+
+// Signs all tabs in with a new session, and revokes any earlier one.
+export function startSession(token) {
+  storeSession(token).forEach(revokeSession);
+}
+
+// Signs all tabs out, and revokes the session at the gateway.
 export function signOut() {
-  remove('auth/session').catch(() => {});
-  clearToken();
+  const sessions = storedTokens();
+  sessions.forEach(revokeSession);
+  removeTokens([currentToken(), ...sessions], 'signed-out');
 }
 
-// Saves the token only if the gateway accepts it.
-export async function signIn(token) {
-  await request('GET', 'groups?page_size=1', undefined, undefined, token.trim());
-  saveToken(token.trim());
-}
+// If this fails, the session expires by itself, and the browser no longer has its token.
+const revokeSession = (token) => send('DELETE', '/v1/auth/session', { token, keepalive: true }).catch(() => {});
 
 // Joins names into a URL path. A name may itself contain a slash.
 export const encodePath = (...names) => names.map(encodeURIComponent).join('/');
@@ -41,14 +60,19 @@ export function queryString(query) {
   return params.length ? `?${new URLSearchParams(params)}` : '';
 }
 
-async function request(method, url, body, revision, token = sessionStorage.getItem(TOKEN_KEY)) {
+async function request(method, url, body, revision) {
+  if (!isSignedIn()) throw new ApiError(401, 'missing_token', t`You are signed out.`);
+  return send(method, `/v1/${url}`, { token: currentToken(), body, revision });
+}
+
+async function send(method, path, { token, body, revision, keepalive }) {
   const headers = { authorization: `Bearer ${token}` };
   if (body !== undefined) headers['content-type'] = 'application/json';
   if (revision !== undefined) headers['if-match'] = `"${revision}"`;
   let response;
   try {
-    const signal = AbortSignal.timeout(35_000);
-    response = await fetch(`/v1/${url}`, { method, headers, signal, body: body && JSON.stringify(body) });
+    const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
+    response = await fetch(path, { method, headers, signal, keepalive, body: body && JSON.stringify(body) });
   } catch {
     throw new ApiError(0, 'unreachable', t`Cannot reach the gateway.`);
   }
@@ -59,10 +83,11 @@ async function request(method, url, body, revision, token = sessionStorage.getIt
 // Calls `onEvent` with the response for each of `urls`, and again whenever it changes.
 // Uses `fetch` because EventSource cannot send an Authorization header.
 export async function watch(urls, signal, onEvent) {
-  const token = sessionStorage.getItem(TOKEN_KEY);
+  const token = currentToken();
   const query = new URLSearchParams(urls.map((url) => ['watch', url]));
   // Without `no-store`, the browser makes this request wait for another tab's request to the same URL.
-  const response = await fetch(`/v1/events?${query}`, { headers: { authorization: `Bearer ${token}` }, cache: 'no-store', signal });
+  const headers = { authorization: `Bearer ${token}` };
+  const response = await fetch(`/v1/events?${query}`, { headers, cache: 'no-store', signal });
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let partialLine = '';
   for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
@@ -74,7 +99,7 @@ export async function watch(urls, signal, onEvent) {
       const result = checkResponse(event.status, event.body, token);
       // Avoid an unhandled rejection if no view awaits this result.
       result.catch(() => {});
-      if (token === sessionStorage.getItem(TOKEN_KEY)) onEvent(event.watch, result);
+      if (token === currentToken()) onEvent(event.watch, result);
     }
   }
 }
@@ -82,9 +107,7 @@ export async function watch(urls, signal, onEvent) {
 async function checkResponse(status, payload, token) {
   if (status < 300) return payload;
   // The token is no longer valid, and more requests would only fill the audit log.
-  if (status === 401 && token === sessionStorage.getItem(TOKEN_KEY)) {
-    clearToken();
-    dispatchEvent(new Event('signedout'));
-  }
-  throw new ApiError(status, payload.reason ?? '', payload.detail ?? t`The gateway returned HTTP ${status}.`);
+  if (status === 401 && token === currentToken()) removeTokens([token], 'expired');
+  const detail = payload.detail ?? t`The gateway returned HTTP ${status}.`;
+  throw new ApiError(status, payload.reason ?? '', detail, payload.field);
 }

@@ -1,7 +1,7 @@
 // The console's entry point: shows the page that the URL names, or the sign-in page.
 
 import { isSignedIn, signOut } from './api.js';
-import { actionButton, el, flatten, setTitle, showNotice } from './dom.js';
+import { actionButton, el, flatten, setTitle } from './dom.js';
 import { emptyState, linkButton } from './layout.js';
 import { currentRoute } from './router.js';
 import { sidebarContent } from './sidebar.js';
@@ -19,7 +19,6 @@ async function navigate() {
   const isCurrent = () => navigation === latestNavigation;
   await resumeSession();
   if (!isCurrent()) return;
-  showNotice('');
   if (!isSignedIn()) return showSignIn();
   const busy = el('div', { 'aria-busy': 'true' });
   page.replaceChildren(busy);
@@ -32,11 +31,9 @@ async function navigate() {
 }
 
 function showSignIn() {
-  forgetUser();
   sidebar.hidden = true;
-  document.querySelectorAll('dialog, .menu').forEach((overlay) => overlay.remove());
   setTitle(t`Sign in`);
-  page.replaceChildren(signInPage(navigate));
+  page.replaceChildren(signInPage());
 }
 
 async function loadPage(isCurrent) {
@@ -46,7 +43,7 @@ async function loadPage(isCurrent) {
   });
   const [module] = await Promise.all([route && importPage(), loadUser()]);
   if (!isCurrent()) return [];
-  sidebar.replaceChildren(...sidebarContent(route?.section, leave));
+  sidebar.replaceChildren(...sidebarContent(route?.section, signOut));
   sidebar.hidden = false;
   if (!route) throw Object.assign(new Error(t`The console has no page at this address.`), { status: 404 });
   return module.show(...route.parameters);
@@ -61,14 +58,10 @@ function errorPage({ status, message }) {
   ];
 }
 
-async function leave() {
-  await signOut();
-  navigate();
-}
-
 window.addEventListener('hashchange', navigate);
-window.addEventListener('signedout', async () => {
-  await navigate();
-  showNotice(t`Your session has expired. Sign in again.`);
+window.addEventListener('sessionchange', () => {
+  forgetUser();
+  document.querySelectorAll('dialog, .menu').forEach((overlay) => overlay.remove());
+  navigate();
 });
 navigate();

@@ -1,56 +1,97 @@
 // The sign-in page, and the ways of signing in that need no form.
 
-import { saveToken, signIn } from './api.js';
-import { el } from './dom.js';
+import { isSignedIn, signIn, startSession } from './api.js';
+import { isFirstVisit, sessionHasExpired } from './browser-session.js';
+import { el, showNotice } from './dom.js';
+import { callout, richText } from './layout.js';
 import { t } from './i18n.js';
 
 const TOKEN_LINK = '#token=';
 const LOOPBACK_HOSTS = ['127.0.0.1', '[::1]', 'localhost'];
+const TOKEN_ERRORS = {
+  invalid_token: t`Invalid token. Check that you copied all of it, and that it has not been renewed.`,
+  token_expired: t`This token has expired. Ask an admin to renew it.`,
+};
 
-// Reads and removes a value that the gateway embedded in the page, such as the token or error after an SSO login.
+// Reads and removes a value that the gateway embedded in the page, such as the result of an SSO sign-in.
 function takeMeta(name) {
   const element = document.querySelector(`meta[name="warren-${name}"]`);
   element?.remove();
   return element?.content;
 }
-const ssoUrl = takeMeta('login') ?? (location.pathname === '/console/' ? undefined : '/console/login');
-let signInError = takeMeta('problem');
-const session = takeMeta('session');
-if (session) saveToken(session);
-// Remove the SSO callback parameters from the URL.
-if (location.pathname !== '/console/') history.replaceState(null, '', '/console/');
 
-// The demo prints a link with a token in the fragment. Only a gateway on this machine accepts such links: anywhere else, an attacker
-// could use one to sign a victim in to the attacker's account.
+const isSsoResult = location.pathname !== '/console/';
+const ssoUrl = takeMeta('login') ?? (isSsoResult ? '/console/login' : undefined);
+const ssoSession = takeMeta('session');
+let signInError = takeMeta('problem');
+if (isSsoResult) {
+  // This also removes the callback's parameters. The page becomes only a fragment, so it cannot name another site.
+  const page = takeMeta('page');
+  history.replaceState(null, '', page ? `/console/#/${page}` : '/console/');
+}
+if (ssoSession) startSession(ssoSession);
+
+const describeError = ({ reason, message }) => (Object.hasOwn(TOKEN_ERRORS, reason) ? TOKEN_ERRORS[reason] : message);
+
+// The demo prints a link with a token in the fragment. Only a gateway on this machine accepts such links: anywhere
+// else, an attacker could use one to sign a victim in to the attacker's account.
 async function signInFromLink() {
   const token = location.hash.slice(TOKEN_LINK.length);
   history.replaceState(null, '', '/console/');
   if (!LOOPBACK_HOSTS.includes(location.hostname)) return;
   await signIn(token).catch((failure) => {
-    signInError = failure.message;
+    signInError = describeError(failure);
   });
 }
 
-// Signs in without asking, if possible. Runs before each page is shown.
+// Signs in without asking, if possible, and resets the banner. Runs before each page is shown.
 export async function resumeSession() {
   if (location.hash.startsWith(TOKEN_LINK)) await signInFromLink();
+  showNotice(isSignedIn() && signInError ? t`Sign-in failed, so you still have your earlier session: ${signInError}` : '');
+  if (isSignedIn()) signInError = undefined;
 }
 
-// The sign-in form.
-export function signInPage(onSignedIn) {
-  const error = el('p', { role: 'alert', class: 'problem', hidden: !signInError }, signInError ?? '');
+// The sign-in page. It needs no callback, because signing in causes a `sessionchange` event.
+export function signInPage() {
+  const error = el('p', { role: 'alert', class: 'problem', hidden: !signInError }, richText(signInError ?? ''));
+  const notice = !signInError && sessionHasExpired() && callout('info', t`Your session has expired. Sign in again.`);
   signInError = undefined;
-  const ssoButton = ssoUrl && el('a', { href: ssoUrl, class: 'button' }, t`Sign in with SSO`);
-  const token = el('input', { name: 'token', type: 'password', required: true, autofocus: !ssoUrl, autocomplete: 'current-password' });
-  const form = el('form', {},
-    el('label', {}, t`Token`, el('small', {}, t`The initial admin token is in the admin.token file in the gateway’s data directory.`), token),
-    el('button', { type: 'submit', class: ssoUrl ? 'quiet' : '' }, t`Sign in`));
-  form.addEventListener('submit', async (event) => {
+  const page = new URLSearchParams({ page: location.hash.replace(/^#\/?/, '') });
+  return el('section', { class: 'sign-in' },
+    el('div', { class: 'sign-in-title' },
+      el('img', { src: 'icon.svg', alt: '', width: 48, height: 48 }),
+      el('h1', {}, t`Sign in to Warren`),
+      el('p', { class: 'soft' }, location.host)),
+    notice, error,
+    ssoUrl && [
+      el('a', { href: `${ssoUrl}?${page}`, class: 'button' }, t`Sign in with SSO`),
+      el('p', { class: 'divider' }, t`or`),
+    ],
+    tokenForm(error),
+    !ssoUrl && tokenHelp());
+}
+
+function tokenForm(error) {
+  const token = el('input', { name: 'token', type: 'password', required: true, autocomplete: 'current-password' });
+  const submit = el('button', { type: 'submit', class: ssoUrl ? 'quiet' : 'primary' }, t`Sign in`);
+  const onsubmit = async (event) => {
     event.preventDefault();
-    await signIn(token.value).then(onSignedIn, (failure) => {
-      error.textContent = failure.message;
+    submit.disabled = true;
+    await signIn(token.value).catch((failure) => {
+      error.replaceChildren(...richText(describeError(failure)));
       error.hidden = false;
+      token.select();
     });
-  });
-  return el('section', { class: 'sign-in' }, el('h1', {}, 'Warren'), error, ssoButton, form);
+    submit.disabled = false;
+  };
+  // `autofocus` works only once per document, and this page also appears after signing out.
+  if (!ssoUrl) queueMicrotask(() => token.focus());
+  return el('form', { onsubmit }, el('label', {}, t`Token`, token), submit);
+}
+
+// Expanded only on a browser's first visit. The gateway does not tell strangers whether it has been set up.
+function tokenHelp() {
+  return el('details', { open: isFirstVisit() }, el('summary', {}, t`First time here?`),
+    el('p', { class: 'soft' }, t`Ask an admin to create a user for you.`, ' ',
+      richText(t`If you installed this gateway, use the token in \`admin.token\` in its data directory.`)));
 }
