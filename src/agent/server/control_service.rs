@@ -41,6 +41,7 @@ use crate::{
     identity::AgentIdentity,
     log_buffer::LogBuffer,
     membership_task::current_view,
+    peers::PeerPaths,
     probes::{HealthReport, Prober, busy_targets_from_proto},
     revocation_proofs, system_usage,
     targets::RemoteReports,
@@ -84,6 +85,7 @@ pub(crate) struct ControlContext {
     log_buffer: Option<LogBuffer>,
     checkpoints: Option<Arc<ConfigCheckpoints>>,
     conditions: watch::Receiver<ConditionSet>,
+    peer_paths: PeerPaths,
 }
 
 impl ControlContext {
@@ -109,12 +111,18 @@ impl ControlContext {
             log_buffer: None,
             checkpoints: None,
             conditions: watch::channel(ConditionSet::default()).1,
+            peer_paths: PeerPaths::default(),
         }
     }
 
     /// Reports the agent's conditions to gateways.
     pub(crate) fn with_conditions(self, conditions: watch::Receiver<ConditionSet>) -> Self {
         Self { conditions, ..self }
+    }
+
+    /// Reports which peers the agent reaches through the relay.
+    pub(crate) fn with_peer_paths(self, peer_paths: PeerPaths) -> Self {
+        Self { peer_paths, ..self }
     }
 
     /// Publishes the number of agents that gateways expect the group to have.
@@ -171,6 +179,8 @@ impl ControlContext {
             tcp_stats: convert::tcp_stats_to_proto(
                 self.tunnels.iter().flat_map(Bundles::sample_tcp_stats).collect(),
             ),
+            platform: format!("{}/{}", std::env::consts::OS, std::env::consts::ARCH),
+            relayed_peers: self.peer_paths.relayed_peers().iter().map(ToString::to_string).collect(),
             time_ms: now_ms(),
             bandwidth: self.config.borrow().bandwidth.to_optional_string(),
             conditions: convert::reported_conditions_to_proto(&self.conditions.borrow()),

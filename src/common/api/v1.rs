@@ -1337,6 +1337,12 @@ pub struct SelfReport {
     /// Public part of the site key. Empty if the agent has no site key.
     #[prost(string, tag = "11")]
     pub site_key: ::prost::alloc::string::String,
+    /// The operating system and CPU architecture, such as `linux/x86_64`.
+    #[prost(string, tag = "12")]
+    pub platform: ::prost::alloc::string::String,
+    /// IDs of the peers that the agent reaches through a gateway's relay.
+    #[prost(string, repeated, tag = "13")]
+    pub relayed_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Why the agent cannot serve or is degraded, as far as it knows.
     #[prost(message, repeated, tag = "30")]
     pub conditions: ::prost::alloc::vec::Vec<ReportedCondition>,
@@ -4636,6 +4642,9 @@ pub struct Group {
     /// Number of agents, excluding revoked agents.
     #[prost(uint32, tag = "8")]
     pub agents: u32,
+    /// Number of agents that have a working tunnel, including drained and disabled ones.
+    #[prost(uint32, tag = "9")]
+    pub online_agents: u32,
     /// A name to show to users. Empty if there is none.
     #[prost(string, tag = "70")]
     pub display_name: ::prost::alloc::string::String,
@@ -5044,6 +5053,12 @@ pub struct Agent {
     /// When the agent was last found to have been restored from a backup or snapshot. Absent if that has not happened.
     #[prost(message, optional, tag = "14")]
     pub restore_detect_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The IP address that the agent connects from, as the gateway sees it. Empty if the agent is not connected.
+    #[prost(string, tag = "15")]
+    pub remote_address: ::prost::alloc::string::String,
+    /// The operating system and CPU architecture that the agent reports, such as `linux/x86_64`. Empty if unknown.
+    #[prost(string, tag = "16")]
+    pub platform: ::prost::alloc::string::String,
     /// Why the agent cannot serve or is degraded, causes first.
     #[prost(message, repeated, tag = "30")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
@@ -5535,6 +5550,21 @@ pub struct SetConfigRequest {
     #[prost(uint64, optional, tag = "3")]
     pub expected_revision: ::core::option::Option<u64>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ValidateConfigRequest {
+    /// Group name or ID.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// The config, as YAML or JSON.
+    #[prost(string, tag = "2")]
+    pub document: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ValidateConfigResponse {
+    /// Every error in the document, in order of lines. Empty if the document is valid.
+    #[prost(message, repeated, tag = "1")]
+    pub errors: ::prost::alloc::vec::Vec<DocumentError>,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ApplyRequest {
     /// The document, as YAML or JSON.
@@ -5759,6 +5789,22 @@ pub struct ListSessionsRequest {
     /// Omit `attempts`, which makes the response much smaller.
     #[prost(bool, tag = "10")]
     pub omit_attempts: bool,
+    /// Return only sessions that started before this time.
+    #[prost(message, optional, tag = "11")]
+    pub until_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Return only sessions with this outcome, such as `token_expired`. Implies `include_closed`.
+    #[prost(string, tag = "12")]
+    pub outcome: ::prost::alloc::string::String,
+    /// Return only sessions whose ID, trace ID, group, resource, caller, agent, outcome or message contains each of these
+    /// words, ignoring case. At most 200 bytes.
+    #[prost(string, tag = "13")]
+    pub search: ::prost::alloc::string::String,
+    /// Omit open sessions. Implies `include_closed`.
+    #[prost(bool, tag = "14")]
+    pub omit_open: bool,
+    /// Also return `counts`, for intervals of this length, from 1 second to 30 days.
+    #[prost(message, optional, tag = "15")]
+    pub count_interval: ::core::option::Option<::prost_types::Duration>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListSessionsResponse {
@@ -5774,6 +5820,23 @@ pub struct ListSessionsResponse {
     /// Gateways whose sessions are missing from this response.
     #[prost(message, repeated, tag = "4")]
     pub unreachable: ::prost::alloc::vec::Vec<UnreachableGateway>,
+    /// If `count_interval` is set, the number of matching sessions on this page and all later ones, oldest first. Covers the
+    /// 200 intervals before `until_time` or the current time.
+    #[prost(message, repeated, tag = "5")]
+    pub counts: ::prost::alloc::vec::Vec<SessionCount>,
+}
+/// The number of sessions that started in one interval and have the same outcome.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SessionCount {
+    /// Start of the interval.
+    #[prost(message, optional, tag = "1")]
+    pub start_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// `open`, `closed`, or a stable code for the failure.
+    #[prost(string, tag = "2")]
+    pub outcome: ::prost::alloc::string::String,
+    /// Number of sessions.
+    #[prost(uint32, tag = "3")]
+    pub count: u32,
 }
 /// A peer gateway that did not respond to a request, or rejected it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5799,6 +5862,379 @@ pub struct TerminateSessionRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TerminateSessionResponse {}
+/// Current traffic. Rates are averages over the last 10 seconds.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct TrafficRates {
+    /// Number of open sessions.
+    #[prost(uint32, tag = "1")]
+    pub sessions: u32,
+    /// New sessions per second, including those that failed to open.
+    #[prost(double, tag = "2")]
+    pub opened_per_second: f64,
+    /// Sessions per second that failed to open or were reset, other than by their caller.
+    #[prost(double, tag = "3")]
+    pub failed_per_second: f64,
+    /// Bytes per second from callers to targets.
+    #[prost(double, tag = "4")]
+    pub to_target_bytes_per_second: f64,
+    /// Bytes per second from targets to callers.
+    #[prost(double, tag = "5")]
+    pub to_caller_bytes_per_second: f64,
+}
+/// Traffic over time. Each list has one value per step, oldest first. The last step is still in progress.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TrafficSeries {
+    /// Agent ID. Empty in a total.
+    #[prost(string, tag = "1")]
+    pub agent_id: ::prost::alloc::string::String,
+    /// Agent name. Empty in a total, or if the gateway no longer knows the agent.
+    #[prost(string, tag = "2")]
+    pub agent_name: ::prost::alloc::string::String,
+    /// Mean number of open sessions.
+    #[prost(double, repeated, tag = "3")]
+    pub sessions: ::prost::alloc::vec::Vec<f64>,
+    /// New sessions per second, including those that failed to open.
+    #[prost(double, repeated, tag = "4")]
+    pub opened_per_second: ::prost::alloc::vec::Vec<f64>,
+    /// Sessions per second that failed to open or were reset, other than by their caller.
+    #[prost(double, repeated, tag = "5")]
+    pub failed_per_second: ::prost::alloc::vec::Vec<f64>,
+    /// Bytes per second from callers to targets.
+    #[prost(double, repeated, tag = "6")]
+    pub to_target_bytes_per_second: ::prost::alloc::vec::Vec<f64>,
+    /// Bytes per second from targets to callers.
+    #[prost(double, repeated, tag = "7")]
+    pub to_caller_bytes_per_second: ::prost::alloc::vec::Vec<f64>,
+    /// Number of new sessions in the whole range.
+    #[prost(uint64, tag = "8")]
+    pub opened: u64,
+    /// Number of failed sessions in the whole range.
+    #[prost(uint64, tag = "9")]
+    pub failed: u64,
+    /// Bytes sent from callers to targets in the whole range.
+    #[prost(uint64, tag = "10")]
+    pub bytes_to_target: u64,
+    /// Bytes sent from targets to callers in the whole range.
+    #[prost(uint64, tag = "11")]
+    pub bytes_to_caller: u64,
+}
+/// A change in a group, as a gateway observed it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Marker {
+    /// When the gateway observed the change.
+    #[prost(message, optional, tag = "1")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// What changed.
+    #[prost(enumeration = "MarkerKind", tag = "2")]
+    pub kind: i32,
+    /// The group, as `GROUP` or `CUSTOMER/GROUP`.
+    #[prost(string, tag = "3")]
+    pub group: ::prost::alloc::string::String,
+    /// Group ID.
+    #[prost(string, tag = "4")]
+    pub group_id: ::prost::alloc::string::String,
+    /// ID of the agent that changed or became the leader. Empty for other kinds.
+    #[prost(string, tag = "5")]
+    pub agent_id: ::prost::alloc::string::String,
+    /// Name of that agent. Empty if the gateway no longer knows it.
+    #[prost(string, tag = "6")]
+    pub agent_name: ::prost::alloc::string::String,
+    /// The new config revision. 0 for other kinds.
+    #[prost(uint64, tag = "7")]
+    pub revision: u64,
+    /// Human-readable description.
+    #[prost(string, tag = "8")]
+    pub message: ::prost::alloc::string::String,
+}
+/// Failures with the same group, source, resource and reason. The entry expires 15 minutes after the last one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecentFailure {
+    /// Where the failures occurred.
+    #[prost(enumeration = "FailureSource", tag = "1")]
+    pub source: i32,
+    /// The group, as `GROUP` or `CUSTOMER/GROUP`. Empty if a rejected caller named no known resource, which only users
+    /// with global scope see.
+    #[prost(string, tag = "2")]
+    pub group: ::prost::alloc::string::String,
+    /// Group ID. Empty if `group` is.
+    #[prost(string, tag = "3")]
+    pub group_id: ::prost::alloc::string::String,
+    /// Resource name. Empty if there is none.
+    #[prost(string, tag = "4")]
+    pub resource: ::prost::alloc::string::String,
+    /// Stable code, such as `login_failed` or `token_expired`.
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
+    /// Human-readable details of the last failure.
+    #[prost(string, tag = "6")]
+    pub message: ::prost::alloc::string::String,
+    /// Number of failures.
+    #[prost(uint64, tag = "7")]
+    pub count: u64,
+    /// When the last failure occurred.
+    #[prost(message, optional, tag = "8")]
+    pub last_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Session ID of the last failure that has a session record. Empty if there is none.
+    #[prost(string, tag = "9")]
+    pub session_id: ::prost::alloc::string::String,
+    /// The caller's name or the registration token's ID in the last failure. Empty if unknown.
+    #[prost(string, tag = "10")]
+    pub actor: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetOverviewRequest {
+    /// The period that `total` and the sparklines cover. The default is `hour`.
+    #[prost(enumeration = "TrafficRange", tag = "1")]
+    pub range: i32,
+    /// Include only the groups of this customer (name or ID), in the totals too.
+    #[prost(string, tag = "2")]
+    pub customer: ::prost::alloc::string::String,
+    /// Include only groups whose full name (`CUSTOMER/GROUP`) or display name contains this string, in the totals too.
+    #[prost(string, tag = "3")]
+    pub search: ::prost::alloc::string::String,
+    /// List only groups whose state is not `healthy`. The totals are not affected.
+    #[prost(bool, tag = "4")]
+    pub unhealthy: bool,
+    /// Maximum number of groups to return. By default, all groups are returned.
+    #[prost(uint32, tag = "5")]
+    pub page_size: u32,
+    /// The `next_page_token` of the previous response. Omit it to get the first page.
+    #[prost(string, tag = "6")]
+    pub page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Overview {
+    /// Number of matching groups across all pages, ignoring the `unhealthy` filter.
+    #[prost(uint32, tag = "1")]
+    pub total_size: u32,
+    /// Number of matching groups whose state is not `healthy`.
+    #[prost(uint32, tag = "2")]
+    pub unhealthy_size: u32,
+    /// Number of agents, excluding revoked agents.
+    #[prost(uint32, tag = "3")]
+    pub agents: u32,
+    /// Number of agents that have a working tunnel.
+    #[prost(uint32, tag = "4")]
+    pub online_agents: u32,
+    /// Current traffic.
+    #[prost(message, optional, tag = "5")]
+    pub rates: ::core::option::Option<TrafficRates>,
+    /// Start of the first step.
+    #[prost(message, optional, tag = "6")]
+    pub start_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Length of each step.
+    #[prost(message, optional, tag = "7")]
+    pub step: ::core::option::Option<::prost_types::Duration>,
+    /// When the longest-running gateway began to record. Earlier values are 0.
+    #[prost(message, optional, tag = "8")]
+    pub recorded_since_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Traffic over time.
+    #[prost(message, optional, tag = "9")]
+    pub total: ::core::option::Option<TrafficSeries>,
+    /// Unhealthy groups, then healthy ones. Each set is sorted by customer, then by name.
+    #[prost(message, repeated, tag = "10")]
+    pub groups: ::prost::alloc::vec::Vec<GroupActivity>,
+    /// Pass this as `page_token` to get the next page. Empty on the last page.
+    #[prost(string, tag = "11")]
+    pub next_page_token: ::prost::alloc::string::String,
+    /// The last 20 changes within a day, newest first.
+    #[prost(message, repeated, tag = "12")]
+    pub markers: ::prost::alloc::vec::Vec<Marker>,
+    /// The last 20 distinct failures, newest first.
+    #[prost(message, repeated, tag = "13")]
+    pub failures: ::prost::alloc::vec::Vec<RecentFailure>,
+    /// Gateways whose traffic is missing from this response.
+    #[prost(message, repeated, tag = "14")]
+    pub unreachable: ::prost::alloc::vec::Vec<UnreachableGateway>,
+}
+/// A group with a summary of its traffic.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupActivity {
+    /// The group and its current state.
+    #[prost(message, optional, tag = "1")]
+    pub group: ::core::option::Option<Group>,
+    /// Current traffic.
+    #[prost(message, optional, tag = "2")]
+    pub rates: ::core::option::Option<TrafficRates>,
+    /// Bytes per second in both directions, as about 30 values that cover the range, oldest first.
+    #[prost(double, repeated, tag = "3")]
+    pub sparkline: ::prost::alloc::vec::Vec<f64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetGroupTrafficRequest {
+    /// Group name or ID.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// The period to return. The default is `hour`.
+    #[prost(enumeration = "TrafficRange", tag = "2")]
+    pub range: i32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupTraffic {
+    /// Start of the first step.
+    #[prost(message, optional, tag = "1")]
+    pub start_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Length of each step.
+    #[prost(message, optional, tag = "2")]
+    pub step: ::core::option::Option<::prost_types::Duration>,
+    /// When the longest-running gateway began to record. Earlier values are 0.
+    #[prost(message, optional, tag = "3")]
+    pub recorded_since_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Current traffic.
+    #[prost(message, optional, tag = "4")]
+    pub rates: ::core::option::Option<TrafficRates>,
+    /// The whole group's traffic, including sessions that reached no agent.
+    #[prost(message, optional, tag = "5")]
+    pub total: ::core::option::Option<TrafficSeries>,
+    /// The agents that had traffic in the range, sorted by name. A gateway keeps up to 32 per group.
+    #[prost(message, repeated, tag = "6")]
+    pub agents: ::prost::alloc::vec::Vec<TrafficSeries>,
+    /// The changes in the range, newest first. A gateway keeps the last 64 per group.
+    #[prost(message, repeated, tag = "7")]
+    pub markers: ::prost::alloc::vec::Vec<Marker>,
+    /// Distinct recent failures, newest first. A gateway keeps up to 16 per group.
+    #[prost(message, repeated, tag = "8")]
+    pub failures: ::prost::alloc::vec::Vec<RecentFailure>,
+    /// Gateways whose traffic is missing from this response.
+    #[prost(message, repeated, tag = "9")]
+    pub unreachable: ::prost::alloc::vec::Vec<UnreachableGateway>,
+}
+/// The current traffic from one gateway through one agent to one resource.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TrafficEdge {
+    /// ID of the gateway that has the agent's tunnel.
+    #[prost(string, tag = "1")]
+    pub gateway: ::prost::alloc::string::String,
+    /// The group, as `GROUP` or `CUSTOMER/GROUP`.
+    #[prost(string, tag = "2")]
+    pub group: ::prost::alloc::string::String,
+    /// Agent ID. Empty for sessions that reached no agent.
+    #[prost(string, tag = "3")]
+    pub agent_id: ::prost::alloc::string::String,
+    /// Agent name. Empty if `agent_id` is, or if the gateway no longer knows the agent.
+    #[prost(string, tag = "4")]
+    pub agent_name: ::prost::alloc::string::String,
+    /// Resource name.
+    #[prost(string, tag = "5")]
+    pub resource: ::prost::alloc::string::String,
+    /// Current traffic.
+    #[prost(message, optional, tag = "6")]
+    pub rates: ::core::option::Option<TrafficRates>,
+    /// Mean time that new sessions took to reach the target. Absent if none did in the last 10 seconds.
+    #[prost(message, optional, tag = "7")]
+    pub connect_duration: ::core::option::Option<::prost_types::Duration>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetTopologyRequest {
+    /// Group name or ID.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Topology {
+    /// IDs of the gateways that responded, sorted.
+    #[prost(string, repeated, tag = "1")]
+    pub gateways: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// One entry for each gateway and each agent that has a working tunnel to it.
+    #[prost(message, repeated, tag = "2")]
+    pub tunnels: ::prost::alloc::vec::Vec<AgentTunnels>,
+    /// The link from each connected agent to each of its peers.
+    #[prost(message, repeated, tag = "3")]
+    pub peer_links: ::prost::alloc::vec::Vec<PeerLink>,
+    /// The edges that have open sessions or had traffic in the last 10 seconds.
+    #[prost(message, repeated, tag = "4")]
+    pub edges: ::prost::alloc::vec::Vec<TrafficEdge>,
+    /// Gateways that are missing from this response.
+    #[prost(message, repeated, tag = "5")]
+    pub unreachable: ::prost::alloc::vec::Vec<UnreachableGateway>,
+}
+/// The tunnels from one agent to one gateway.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentTunnels {
+    /// Gateway ID.
+    #[prost(string, tag = "1")]
+    pub gateway: ::prost::alloc::string::String,
+    /// Agent ID.
+    #[prost(string, tag = "2")]
+    pub agent_id: ::prost::alloc::string::String,
+    /// Number of working tunnels.
+    #[prost(uint32, tag = "3")]
+    pub count: u32,
+    /// Round-trip time of the fastest tunnel. Absent if unknown.
+    #[prost(message, optional, tag = "4")]
+    pub rtt: ::core::option::Option<::prost_types::Duration>,
+}
+/// The link from one agent to another of its group, as the first one reports it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerLink {
+    /// ID of the reporting agent.
+    #[prost(string, tag = "1")]
+    pub agent_id: ::prost::alloc::string::String,
+    /// ID of its peer.
+    #[prost(string, tag = "2")]
+    pub peer_id: ::prost::alloc::string::String,
+    /// How the agent reaches the peer.
+    #[prost(enumeration = "PeerPath", tag = "3")]
+    pub path: i32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetCurrentTrafficRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CurrentTraffic {
+    /// The total of all edges, including any that are not listed.
+    #[prost(message, optional, tag = "1")]
+    pub rates: ::core::option::Option<TrafficRates>,
+    /// The edges that have open sessions or had traffic in the last 10 seconds, busiest first. At most 10,000.
+    #[prost(message, repeated, tag = "2")]
+    pub edges: ::prost::alloc::vec::Vec<TrafficEdge>,
+    /// Gateways whose traffic is missing from this response.
+    #[prost(message, repeated, tag = "3")]
+    pub unreachable: ::prost::alloc::vec::Vec<UnreachableGateway>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Gateway {
+    /// Unique ID, prefixed with `gwy-`.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The URL that agents and users connect to.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    /// The URL that peer gateways connect to.
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    /// Warren version that the gateway is running.
+    #[prost(string, tag = "4")]
+    pub version: ::prost::alloc::string::String,
+    /// Whether the gateway is working.
+    #[prost(enumeration = "GatewayState", tag = "5")]
+    pub state: i32,
+    /// Why the gateway is not online. Empty if it is.
+    #[prost(string, tag = "6")]
+    pub message: ::prost::alloc::string::String,
+    /// Whether this is the gateway that handled the request.
+    #[prost(bool, tag = "7")]
+    pub current: bool,
+    /// When the gateway last wrote a heartbeat. Absent if it is online.
+    #[prost(message, optional, tag = "8")]
+    pub last_seen_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Number of agents that have a tunnel to the gateway. 0 unless it is online.
+    #[prost(uint32, tag = "9")]
+    pub agents: u32,
+    /// Number of open sessions, including those that peer gateways forwarded to it. 0 unless it is online.
+    #[prost(uint32, tag = "10")]
+    pub sessions: u32,
+    /// Why the gateway cannot serve or is degraded.
+    #[prost(message, repeated, tag = "11")]
+    pub conditions: ::prost::alloc::vec::Vec<Condition>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListGatewaysRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListGatewaysResponse {
+    /// Sorted by ID.
+    #[prost(message, repeated, tag = "1")]
+    pub gateways: ::prost::alloc::vec::Vec<Gateway>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct User {
     /// Unique ID, prefixed with `usr-`.
@@ -6922,6 +7358,206 @@ impl ObjectKind {
             "OBJECT_KIND_GROUP" => Some(Self::Group),
             "OBJECT_KIND_RESOURCE" => Some(Self::Resource),
             "OBJECT_KIND_CALLER" => Some(Self::Caller),
+            _ => None,
+        }
+    }
+}
+/// The period that a traffic history covers. It ends at the current time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TrafficRange {
+    Unspecified = 0,
+    /// 60 steps of 10 seconds.
+    TenMinutes = 1,
+    /// 60 steps of 1 minute.
+    Hour = 2,
+    /// 96 steps of 15 minutes.
+    Day = 3,
+}
+impl TrafficRange {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "TRAFFIC_RANGE_UNSPECIFIED",
+            Self::TenMinutes => "TRAFFIC_RANGE_TEN_MINUTES",
+            Self::Hour => "TRAFFIC_RANGE_HOUR",
+            Self::Day => "TRAFFIC_RANGE_DAY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TRAFFIC_RANGE_UNSPECIFIED" => Some(Self::Unspecified),
+            "TRAFFIC_RANGE_TEN_MINUTES" => Some(Self::TenMinutes),
+            "TRAFFIC_RANGE_HOUR" => Some(Self::Hour),
+            "TRAFFIC_RANGE_DAY" => Some(Self::Day),
+            _ => None,
+        }
+    }
+}
+/// What a `Marker` records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum MarkerKind {
+    Unspecified = 0,
+    /// An agent joined its group or came back.
+    AgentOnline = 1,
+    /// An agent lost its tunnels, so new sessions fail over to the other agents.
+    AgentOffline = 2,
+    /// An agent was drained or disabled, or began to shut down.
+    AgentDrained = 3,
+    /// A drained agent accepts sessions again.
+    AgentResumed = 4,
+    /// The config has a new revision.
+    ConfigChanged = 5,
+    /// Another agent became the Raft leader.
+    LeaderChanged = 6,
+    /// The group lost quorum.
+    QuorumLost = 7,
+    /// The group regained quorum.
+    QuorumRestored = 8,
+}
+impl MarkerKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "MARKER_KIND_UNSPECIFIED",
+            Self::AgentOnline => "MARKER_KIND_AGENT_ONLINE",
+            Self::AgentOffline => "MARKER_KIND_AGENT_OFFLINE",
+            Self::AgentDrained => "MARKER_KIND_AGENT_DRAINED",
+            Self::AgentResumed => "MARKER_KIND_AGENT_RESUMED",
+            Self::ConfigChanged => "MARKER_KIND_CONFIG_CHANGED",
+            Self::LeaderChanged => "MARKER_KIND_LEADER_CHANGED",
+            Self::QuorumLost => "MARKER_KIND_QUORUM_LOST",
+            Self::QuorumRestored => "MARKER_KIND_QUORUM_RESTORED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "MARKER_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "MARKER_KIND_AGENT_ONLINE" => Some(Self::AgentOnline),
+            "MARKER_KIND_AGENT_OFFLINE" => Some(Self::AgentOffline),
+            "MARKER_KIND_AGENT_DRAINED" => Some(Self::AgentDrained),
+            "MARKER_KIND_AGENT_RESUMED" => Some(Self::AgentResumed),
+            "MARKER_KIND_CONFIG_CHANGED" => Some(Self::ConfigChanged),
+            "MARKER_KIND_LEADER_CHANGED" => Some(Self::LeaderChanged),
+            "MARKER_KIND_QUORUM_LOST" => Some(Self::QuorumLost),
+            "MARKER_KIND_QUORUM_RESTORED" => Some(Self::QuorumRestored),
+            _ => None,
+        }
+    }
+}
+/// Where a `RecentFailure` occurred.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FailureSource {
+    Unspecified = 0,
+    /// A session failed to open or was reset.
+    Session = 1,
+    /// The gateway rejected a caller before it tried any agent.
+    Caller = 2,
+    /// The gateway rejected an agent's registration token.
+    Enrollment = 3,
+}
+impl FailureSource {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FAILURE_SOURCE_UNSPECIFIED",
+            Self::Session => "FAILURE_SOURCE_SESSION",
+            Self::Caller => "FAILURE_SOURCE_CALLER",
+            Self::Enrollment => "FAILURE_SOURCE_ENROLLMENT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FAILURE_SOURCE_UNSPECIFIED" => Some(Self::Unspecified),
+            "FAILURE_SOURCE_SESSION" => Some(Self::Session),
+            "FAILURE_SOURCE_CALLER" => Some(Self::Caller),
+            "FAILURE_SOURCE_ENROLLMENT" => Some(Self::Enrollment),
+            _ => None,
+        }
+    }
+}
+/// How an agent reaches a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum PeerPath {
+    Unspecified = 0,
+    /// Over the site's network.
+    Direct = 1,
+    /// Through a gateway's relay.
+    Relayed = 2,
+    /// The agent cannot reach the peer.
+    Down = 3,
+}
+impl PeerPath {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PEER_PATH_UNSPECIFIED",
+            Self::Direct => "PEER_PATH_DIRECT",
+            Self::Relayed => "PEER_PATH_RELAYED",
+            Self::Down => "PEER_PATH_DOWN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PEER_PATH_UNSPECIFIED" => Some(Self::Unspecified),
+            "PEER_PATH_DIRECT" => Some(Self::Direct),
+            "PEER_PATH_RELAYED" => Some(Self::Relayed),
+            "PEER_PATH_DOWN" => Some(Self::Down),
+            _ => None,
+        }
+    }
+}
+/// Whether a gateway is working.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum GatewayState {
+    Unspecified = 0,
+    /// The gateway responded.
+    Online = 1,
+    /// The gateway writes heartbeats to the store, but did not respond to the gateway that handled the request.
+    Unreachable = 2,
+    /// The gateway has stopped writing heartbeats without shutting down.
+    Offline = 3,
+}
+impl GatewayState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "GATEWAY_STATE_UNSPECIFIED",
+            Self::Online => "GATEWAY_STATE_ONLINE",
+            Self::Unreachable => "GATEWAY_STATE_UNREACHABLE",
+            Self::Offline => "GATEWAY_STATE_OFFLINE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "GATEWAY_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "GATEWAY_STATE_ONLINE" => Some(Self::Online),
+            "GATEWAY_STATE_UNREACHABLE" => Some(Self::Unreachable),
+            "GATEWAY_STATE_OFFLINE" => Some(Self::Offline),
             _ => None,
         }
     }
@@ -10838,6 +11474,32 @@ pub mod config_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Config", "Set"));
             self.inner.unary(req, path, codec).await
         }
+        /// Validate a config
+        ///
+        /// Returns the errors in a document that would replace the group's config. Nothing is changed.
+        pub async fn validate(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ValidateConfigRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ValidateConfigResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Config/Validate",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Config", "Validate"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Get a group's config history
         ///
         /// Returns recent revisions, newest first, each with its author and changes.
@@ -10937,6 +11599,16 @@ pub mod config_server {
             &self,
             request: tonic::Request<super::SetConfigRequest>,
         ) -> std::result::Result<tonic::Response<super::ChangeResponse>, tonic::Status>;
+        /// Validate a config
+        ///
+        /// Returns the errors in a document that would replace the group's config. Nothing is changed.
+        async fn validate(
+            &self,
+            request: tonic::Request<super::ValidateConfigRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ValidateConfigResponse>,
+            tonic::Status,
+        >;
         /// Get a group's config history
         ///
         /// Returns recent revisions, newest first, each with its author and changes.
@@ -11109,6 +11781,51 @@ pub mod config_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Config/Validate" => {
+                    #[allow(non_camel_case_types)]
+                    struct ValidateSvc<T: Config>(pub Arc<T>);
+                    impl<
+                        T: Config,
+                    > tonic::server::UnaryService<super::ValidateConfigRequest>
+                    for ValidateSvc<T> {
+                        type Response = super::ValidateConfigResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ValidateConfigRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Config>::validate(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ValidateSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -11757,6 +12474,841 @@ pub mod sessions_server {
     }
 }
 /// Generated client implementations.
+pub mod traffic_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Each gateway keeps a day of traffic history in memory, and updates it every 2 seconds. Responses add up the
+    /// histories of all gateways. A gateway's history starts over when it restarts.
+    #[derive(Debug, Clone)]
+    pub struct TrafficClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl TrafficClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> TrafficClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> TrafficClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            TrafficClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Get an overview
+        ///
+        /// Returns the total traffic of the groups in your scope, their latest changes and failures, and a page of groups.
+        pub async fn get_overview(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetOverviewRequest>,
+        ) -> std::result::Result<tonic::Response<super::Overview>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Traffic/GetOverview",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Traffic", "GetOverview"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Get a group's traffic history
+        ///
+        /// Returns the traffic of a group and of each of its agents over time, with the changes and failures that explain it.
+        pub async fn get_group(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetGroupTrafficRequest>,
+        ) -> std::result::Result<tonic::Response<super::GroupTraffic>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Traffic/GetGroup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Traffic", "GetGroup"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Get a group's topology
+        ///
+        /// Returns the tunnels between gateways and agents, the links between agents, and the current traffic to each resource.
+        pub async fn get_topology(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetTopologyRequest>,
+        ) -> std::result::Result<tonic::Response<super::Topology>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Traffic/GetTopology",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Traffic", "GetTopology"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Get current traffic
+        ///
+        /// Returns the current traffic in your scope for each combination of gateway, agent and resource.
+        pub async fn get_current(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetCurrentTrafficRequest>,
+        ) -> std::result::Result<tonic::Response<super::CurrentTraffic>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Traffic/GetCurrent",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Traffic", "GetCurrent"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod traffic_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with TrafficServer.
+    #[async_trait]
+    pub trait Traffic: std::marker::Send + std::marker::Sync + 'static {
+        /// Get an overview
+        ///
+        /// Returns the total traffic of the groups in your scope, their latest changes and failures, and a page of groups.
+        async fn get_overview(
+            &self,
+            request: tonic::Request<super::GetOverviewRequest>,
+        ) -> std::result::Result<tonic::Response<super::Overview>, tonic::Status>;
+        /// Get a group's traffic history
+        ///
+        /// Returns the traffic of a group and of each of its agents over time, with the changes and failures that explain it.
+        async fn get_group(
+            &self,
+            request: tonic::Request<super::GetGroupTrafficRequest>,
+        ) -> std::result::Result<tonic::Response<super::GroupTraffic>, tonic::Status>;
+        /// Get a group's topology
+        ///
+        /// Returns the tunnels between gateways and agents, the links between agents, and the current traffic to each resource.
+        async fn get_topology(
+            &self,
+            request: tonic::Request<super::GetTopologyRequest>,
+        ) -> std::result::Result<tonic::Response<super::Topology>, tonic::Status>;
+        /// Get current traffic
+        ///
+        /// Returns the current traffic in your scope for each combination of gateway, agent and resource.
+        async fn get_current(
+            &self,
+            request: tonic::Request<super::GetCurrentTrafficRequest>,
+        ) -> std::result::Result<tonic::Response<super::CurrentTraffic>, tonic::Status>;
+    }
+    /// Each gateway keeps a day of traffic history in memory, and updates it every 2 seconds. Responses add up the
+    /// histories of all gateways. A gateway's history starts over when it restarts.
+    #[derive(Debug)]
+    pub struct TrafficServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> TrafficServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for TrafficServer<T>
+    where
+        T: Traffic,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/warren.v1.Traffic/GetOverview" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetOverviewSvc<T: Traffic>(pub Arc<T>);
+                    impl<
+                        T: Traffic,
+                    > tonic::server::UnaryService<super::GetOverviewRequest>
+                    for GetOverviewSvc<T> {
+                        type Response = super::Overview;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetOverviewRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Traffic>::get_overview(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetOverviewSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Traffic/GetGroup" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetGroupSvc<T: Traffic>(pub Arc<T>);
+                    impl<
+                        T: Traffic,
+                    > tonic::server::UnaryService<super::GetGroupTrafficRequest>
+                    for GetGroupSvc<T> {
+                        type Response = super::GroupTraffic;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetGroupTrafficRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Traffic>::get_group(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetGroupSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Traffic/GetTopology" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetTopologySvc<T: Traffic>(pub Arc<T>);
+                    impl<
+                        T: Traffic,
+                    > tonic::server::UnaryService<super::GetTopologyRequest>
+                    for GetTopologySvc<T> {
+                        type Response = super::Topology;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetTopologyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Traffic>::get_topology(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetTopologySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Traffic/GetCurrent" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetCurrentSvc<T: Traffic>(pub Arc<T>);
+                    impl<
+                        T: Traffic,
+                    > tonic::server::UnaryService<super::GetCurrentTrafficRequest>
+                    for GetCurrentSvc<T> {
+                        type Response = super::CurrentTraffic;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetCurrentTrafficRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Traffic>::get_current(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetCurrentSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for TrafficServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "warren.v1.Traffic";
+    impl<T> tonic::server::NamedService for TrafficServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod gateways_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Gateways accept tunnels from agents and connections from callers. Several gateways can share one store.
+    #[derive(Debug, Clone)]
+    pub struct GatewaysClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl GatewaysClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> GatewaysClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> GatewaysClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            GatewaysClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// List gateways
+        ///
+        /// Returns the gateways that share this gateway's store, including those that failed in the last day.
+        pub async fn list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListGatewaysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListGatewaysResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/warren.v1.Gateways/List");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Gateways", "List"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod gateways_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with GatewaysServer.
+    #[async_trait]
+    pub trait Gateways: std::marker::Send + std::marker::Sync + 'static {
+        /// List gateways
+        ///
+        /// Returns the gateways that share this gateway's store, including those that failed in the last day.
+        async fn list(
+            &self,
+            request: tonic::Request<super::ListGatewaysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListGatewaysResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Gateways accept tunnels from agents and connections from callers. Several gateways can share one store.
+    #[derive(Debug)]
+    pub struct GatewaysServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> GatewaysServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for GatewaysServer<T>
+    where
+        T: Gateways,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/warren.v1.Gateways/List" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSvc<T: Gateways>(pub Arc<T>);
+                    impl<
+                        T: Gateways,
+                    > tonic::server::UnaryService<super::ListGatewaysRequest>
+                    for ListSvc<T> {
+                        type Response = super::ListGatewaysResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListGatewaysRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Gateways>::list(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for GatewaysServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "warren.v1.Gateways";
+    impl<T> tonic::server::NamedService for GatewaysServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
 pub mod users_client {
     #![allow(
         unused_variables,
@@ -11991,7 +13543,7 @@ pub mod users_client {
         }
         /// Sign out
         ///
-        /// Invalidates the SSO session token that authenticates this request. Has no effect on API tokens.
+        /// Ends the console session whose token authenticates this request. Has no effect on API tokens.
         pub async fn sign_out(
             &mut self,
             request: impl tonic::IntoRequest<super::SignOutRequest>,
@@ -12087,7 +13639,7 @@ pub mod users_server {
         ) -> std::result::Result<tonic::Response<super::WhoamiResponse>, tonic::Status>;
         /// Sign out
         ///
-        /// Invalidates the SSO session token that authenticates this request. Has no effect on API tokens.
+        /// Ends the console session whose token authenticates this request. Has no effect on API tokens.
         async fn sign_out(
             &self,
             request: tonic::Request<super::SignOutRequest>,

@@ -12,6 +12,7 @@ use crate::{audit::AuditRecorder, auth::Actor, context::AdminContext};
 
 pub(crate) mod access_choice;
 pub(crate) mod group_agent_status;
+pub(crate) mod group_summary;
 pub(crate) mod listen_ports;
 mod lookup;
 pub(crate) mod pagination;
@@ -20,6 +21,7 @@ pub(crate) mod propose;
 pub(crate) mod resource_metadata;
 pub(crate) mod revoke_issued_credentials;
 mod scoped_store;
+pub(crate) mod scoped_traffic;
 
 use scoped_store::ScopedStore;
 

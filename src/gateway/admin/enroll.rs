@@ -38,10 +38,14 @@ use warren_proxy::{
     clone_detection::{IdentityAccess, IdentityEvent, IdentityTracker, cloned_identity_message},
     metrics::{self, count_rejected_request},
     registry::Registry,
-    replacement, view_store,
+    replacement,
+    sessions::SessionLog,
+    traffic::{FailureSource, RecentFailure},
+    view_store,
 };
 use warren_store::{
-    AgentRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store, audit_writer, clock::now_s,
+    AgentRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store, audit_writer,
+    clock::{now_ms, now_s},
     with_cached_reads,
 };
 use warren_tunnel::CloseReason;
@@ -77,6 +81,7 @@ const MAX_ADDRESS_BYTES: usize = 270;
 pub(crate) struct EnrollmentService {
     store: Store,
     registry: Registry,
+    sessions: SessionLog,
     ca: Ca,
     token_key: Arc<TokenKey>,
     certificate_lifetime: Duration,
@@ -93,6 +98,7 @@ impl EnrollmentService {
         Self {
             store: context.store.clone(),
             registry: context.registry.clone(),
+            sessions: context.sessions.clone(),
             ca: context.ca.clone(),
             token_key: context.token_key.clone(),
             certificate_lifetime: context.config.certificate_lifetime,
@@ -121,11 +127,11 @@ impl EnrollmentService {
         let actor = format!("token {}", claims.id);
         let enrolled = match (self.store.agents().enroll(&new_agent, claims.id, now_s()).await?, expired) {
             (Ok(enrolled), _) => enrolled,
-            (Err(_), Some(expired)) => return Err(expired),
+            (Err(_), Some(expired)) => return Err(self.record_rejected_token(&claims, expired)),
             (Err(rejection), None) => {
                 let problem = rejection_error(rejection);
                 self.audit_rejection(&actor, "enroll", new_agent.name.as_str(), &problem).await;
-                return Err(problem);
+                return Err(self.record_rejected_token(&claims, problem));
             }
         };
         if enrolled.awaits_approval {
@@ -138,6 +144,22 @@ impl EnrollmentService {
             return Err(awaiting_approval_error(enrolled.agent, &enrolled.group));
         }
         self.complete_enrollment(request, enrolled, &new_agent.name, &actor, from).await
+    }
+
+    /// Adds the rejection of a correctly signed token to its group's recent failures, and returns `problem`.
+    fn record_rejected_token(&self, claims: &TokenClaims, problem: Problem) -> Problem {
+        let failure = RecentFailure {
+            source: FailureSource::Enrollment,
+            resource: None,
+            reason: problem.reason.to_string(),
+            message: problem.message.clone(),
+            count: 1,
+            last_ms: now_ms(),
+            session: None,
+            actor: Some(claims.id.to_string().into()),
+        };
+        self.sessions.record_failure(claims.group, failure);
+        problem
     }
 
     /// Enrolls an agent that presents the token of a Kubernetes ServiceAccount.

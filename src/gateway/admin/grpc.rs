@@ -17,6 +17,7 @@ pub(crate) mod audit_query;
 pub(crate) mod callers;
 mod config;
 mod customers;
+mod gateways;
 mod groups;
 pub(crate) mod health_reflection;
 mod lifecycle_events;
@@ -25,6 +26,7 @@ pub(crate) mod resources;
 mod secrets;
 mod sessions;
 mod tokens;
+mod traffic;
 mod users;
 pub(crate) mod webhooks;
 
@@ -50,6 +52,8 @@ pub(crate) fn mount(routes: Routes, state: &ApiState) -> Routes {
         tokens_server::TokensServer,
         config_server::ConfigServer,
         sessions_server::SessionsServer,
+        traffic_server::TrafficServer,
+        gateways_server::GatewaysServer,
         users_server::UsersServer,
         callers_server::CallersServer,
         secrets_server::SecretsServer,

@@ -32,7 +32,7 @@ pub(super) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(super) static METHODS: [MethodSpec; 70] = [
+pub(super) static METHODS: [MethodSpec; 76] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
@@ -69,6 +69,7 @@ pub(super) static METHODS: [MethodSpec; 70] = [
     admin_method("Tokens/Revoke"),
     viewer_method("Config/Get").routed_by(RoutingTarget::Group),
     operator_method("Config/Set").routed_by(RoutingTarget::Group),
+    operator_method("Config/Validate").routed_by(RoutingTarget::Group).read_only(),
     viewer_method("Config/GetHistory").routed_by(RoutingTarget::Group),
     operator_method("Config/Rollback").routed_by(RoutingTarget::Group),
     // Each change in a document also needs the permission of the method that makes it on its own.
@@ -76,6 +77,11 @@ pub(super) static METHODS: [MethodSpec; 70] = [
     viewer_method("Sessions/List").with_fanout(),
     viewer_method("Sessions/Get").with_fanout(),
     operator_method("Sessions/Terminate").with_fanout(),
+    viewer_method("Traffic/GetOverview").with_fanout(),
+    viewer_method("Traffic/GetGroup").with_fanout(),
+    viewer_method("Traffic/GetTopology").with_fanout(),
+    viewer_method("Traffic/GetCurrent").with_fanout(),
+    viewer_method("Gateways/List").with_min_scope(ScopeLevel::All).with_fanout(),
     admin_method("Users/Create"),
     viewer_method("Users/List"),
     viewer_method("Users/Get"),

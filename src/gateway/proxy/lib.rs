@@ -38,6 +38,7 @@ mod tcp_check;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod token_lookup;
+pub mod traffic;
 mod tunnel_handshake_drain;
 pub mod tunnels;
 pub mod view_store;

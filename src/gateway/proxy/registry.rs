@@ -8,6 +8,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -21,7 +22,6 @@ use warren_api::convert::Snapshot;
 use warren_core::{
     id::{AgentId, GroupId, Name},
     quorum_view::VoterSet,
-    status::GroupAssessment,
     tcp_stats::TunnelTcpStats,
 };
 use warren_identity::{PeerIdentity, TokenKey};
@@ -29,7 +29,10 @@ use warren_net::conditions::ProcessConditions;
 use warren_store::{AgentRecord, GroupRecord, Scope};
 use warren_tunnel::{CloseReason, Hello, ResetReason, TunnelHandle};
 
-use crate::sessions::{SessionAttempt, SessionRecord};
+use crate::{
+    sessions::{SessionAttempt, SessionRecord},
+    traffic::GroupStateSample,
+};
 
 mod checkpoints;
 mod conditions;
@@ -54,7 +57,9 @@ pub use conditions::{ConditionSubject, ConditionsBySubject, PortErrors};
 pub use drill::DrillMode;
 pub(crate) use exit_detection::AgentLiveness;
 pub(crate) use group::GroupEntry;
-pub use health::{EnrolledAgent, GroupFacts, GroupHealthReport, HealthEvaluation, evaluate_group};
+pub use health::{
+    EnrolledAgent, GroupFacts, GroupHealthReport, HealthEvaluation, HealthSummary, evaluate_group,
+};
 pub use hedged_group_requests::GroupRequestError;
 pub(crate) use quorum_view::AgreedView;
 pub(crate) use report_budget::ReportBudget;
@@ -139,12 +144,7 @@ impl Registry {
 
     /// Returns the group's last evaluated health, unless it is more than 2 s old or was based on a different
     /// number of `enrolled` agents.
-    pub fn cached_group_health(
-        &self,
-        group: GroupId,
-        enrolled: usize,
-        now_ms: u64,
-    ) -> Option<GroupAssessment> {
+    pub fn cached_group_health(&self, group: GroupId, enrolled: usize, now_ms: u64) -> Option<HealthSummary> {
         self.get_group(group)?.with_health_tracker(|tracker| tracker.fresh_assessment(enrolled, now_ms))
     }
 
@@ -162,12 +162,14 @@ impl Registry {
         })
     }
 
-    /// Evaluates the group's health, unless that was done less than `max_age_ms` ago.
-    pub fn refresh_health(&self, group: GroupId, max_age_ms: u64, now_ms: u64) {
-        let Some(entry) = self.get_group(group) else { return };
+    /// Evaluates the group's health, unless that was done less than `max_age_ms` ago. Returns the state whose
+    /// changes the traffic history marks.
+    pub fn refresh_health(&self, group: GroupId, max_age_ms: u64, now_ms: u64) -> Option<GroupStateSample> {
+        let entry = self.get_group(group)?;
         if !entry.with_health_tracker(|tracker| tracker.is_evaluated_within(max_age_ms, now_ms)) {
             self.evaluate_health(group, now_ms);
         }
+        Some(entry.with_health_tracker(|tracker| tracker.marked_state.clone()))
     }
 
     /// Returns every group with an agent that has, or recently had, a tunnel.
@@ -408,6 +410,16 @@ impl Registry {
             by_agent.entry(tunnel.agent).or_insert_with(|| tunnel.handle.sample_tcp_stats());
         }
         by_agent
+    }
+
+    /// Returns the address that an agent connects from, or `None` if it has no tunnel to this gateway.
+    pub fn agent_address(&self, group: GroupId, agent: AgentId) -> Option<IpAddr> {
+        self.agent_tunnels(group, agent).iter().find_map(|tunnel| tunnel.remote_ip.get().copied())
+    }
+
+    /// Returns the number of agents that have a tunnel to this gateway.
+    pub fn connected_agent_count(&self) -> usize {
+        self.tunnels().iter().map(|tunnel| tunnel.agent).collect::<BTreeSet<_>>().len()
     }
 
     /// Returns one agent's tunnels.

@@ -16,11 +16,13 @@ use std::{
     time::SystemTime,
 };
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use warren_core::{
     id::{GatewayId, GroupId, Name},
     trace::SpanId,
 };
+
+use crate::traffic::{TrafficHistory, TrafficSample};
 
 mod access_log;
 mod appender;
@@ -35,6 +37,7 @@ mod record_updater;
 mod rejected;
 mod search;
 mod spans;
+mod traffic_sampling;
 
 pub use access_log::AccessLog;
 use appender::LineAppender;
@@ -70,6 +73,8 @@ pub struct SessionLog {
     shutting_down: Arc<AtomicBool>,
     /// This gateway's ID, if it has peers.
     gateway: Arc<OnceLock<GatewayId>>,
+    /// It has a lock of its own, so that reading it never delays a session.
+    traffic: Arc<RwLock<TrafficHistory>>,
 }
 
 #[derive(Debug, Default)]
@@ -80,6 +85,8 @@ struct SessionLogState {
     counts: BTreeMap<GroupId, OpenSessions>,
     history: SessionHistory,
     rejections: RejectionLimits,
+    /// What has not been added to the traffic history yet.
+    sample: TrafficSample,
 }
 
 impl SessionLogState {
@@ -110,7 +117,7 @@ impl SessionLog {
     }
 
     /// Returns the ID by which callers and operators know the session with this number.
-    pub(crate) fn public_id(&self, number: u64) -> String {
+    pub fn public_id(&self, number: u64) -> String {
         self.gateway.get().map_or_else(|| number.to_string(), |gateway| format!("{number}@{gateway}"))
     }
 
@@ -166,17 +173,8 @@ impl SessionLog {
         self.state.lock().open.len()
     }
 
-    /// Adds the bytes that open sessions have transferred since the last call to the metrics. Returns the
-    /// number of open sessions per group.
-    pub fn update_byte_metrics(&self) -> BTreeMap<GroupId, OpenSessions> {
-        let mut from = Some(0);
-        // Work in batches, so that the lock is not held for long.
-        while let Some(first) = from.take() {
-            for (id, active) in self.state.lock().open.range_mut(first..).take(search::BATCH_SIZE) {
-                active.update_byte_metrics();
-                from = Some(id + 1);
-            }
-        }
+    /// Returns the number of open sessions per group.
+    pub fn open_sessions_by_group(&self) -> BTreeMap<GroupId, OpenSessions> {
         self.state.lock().counts.clone()
     }
 
@@ -252,6 +250,7 @@ impl SessionLog {
             parent_span,
             bytes_before_reuse: (0, 0),
             bytes_in_metrics: (0, 0),
+            is_counted_as_opened: false,
         };
         let unlisted = Mutex::new(Some(active));
         SessionRecorder {

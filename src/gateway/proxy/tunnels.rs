@@ -7,6 +7,7 @@
 
 use std::{
     error::Error,
+    net::IpAddr,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -36,6 +37,7 @@ use warren_tunnel::{
 
 use crate::{
     agent_control_client,
+    client_info::ClientInfo,
     clone_detection::{IdentityAccess, IdentityTracker},
     error_response::text_response,
     metrics::{RejectionReason, count_rejection},
@@ -197,7 +199,7 @@ impl AgentTunnels {
     /// For tests: serves a tunnel that the test has set up.
     #[cfg(any(test, feature = "testing"))]
     pub async fn run_tunnel(&self, handle: TunnelHandle, identity: PeerIdentity) {
-        self.inner.run_tunnel(handle, identity).await;
+        self.inner.run_tunnel(handle, identity, None).await;
     }
 
     async fn accept_tunnel<B>(
@@ -231,7 +233,8 @@ impl AgentTunnels {
         let permit = permit.map_err(|held| AgentTunnelRejection::TunnelLimit { held })?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
         let (inner, identity) = (self.inner.clone(), identity.clone());
-        self.inner.tasks.spawn(inner.handshake_and_run(upgrading, identity, permit));
+        let remote_ip = request.extensions().get::<ClientInfo>().map(|client| client.address.ip());
+        self.inner.tasks.spawn(inner.handshake_and_run(upgrading, identity, remote_ip, permit));
         Ok(response)
     }
 }
@@ -261,6 +264,7 @@ impl AgentTunnelsInner {
         self: Arc<Self>,
         upgrading: PendingUpgrade,
         identity: PeerIdentity,
+        remote_ip: Option<IpAddr>,
         permit: Permit<GroupId>,
     ) {
         let negotiated = match tunnel_handshake_drain::upgrade_and_handshake(
@@ -297,13 +301,18 @@ impl AgentTunnelsInner {
         }
         let (handle, driver) = self.bundles.join(identity.agent.number(), negotiated);
         let driver = self.tasks.spawn(driver.into_task());
-        self.run_tunnel(handle, identity).await;
+        self.run_tunnel(handle, identity, remote_ip).await;
         // The driver exits after sending its last frame, or at its own deadline.
         drop(driver.await);
     }
 
     /// Verifies and registers a tunnel, then monitors it until it closes. A separate task drives its I/O.
-    async fn run_tunnel(self: &Arc<Self>, handle: TunnelHandle, identity: PeerIdentity) {
+    async fn run_tunnel(
+        self: &Arc<Self>,
+        handle: TunnelHandle,
+        identity: PeerIdentity,
+        remote_ip: Option<IpAddr>,
+    ) {
         let agent = identity.agent;
         let hello = match verify_tunnel(&handle).await {
             Ok(hello) => hello,
@@ -322,6 +331,9 @@ impl AgentTunnelsInner {
                 return info!(%agent, reason = rejection.as_str(), "tunnel rejected");
             }
         };
+        if let Some(remote_ip) = remote_ip {
+            tunnel.remote_ip.get_or_init(|| remote_ip.to_canonical());
+        }
         info!(group = %identity.group, %agent, tunnel = tunnel.id, slot = hello.slot, "tunnel established");
         let closed = tokio::select! {
             closed = handle.closed() => closed,

@@ -265,6 +265,7 @@ impl Gateway {
             tokio::spawn(pending_config::run(admin.clone())),
             tokio::spawn(publish_ca::run(admin)),
             tokio::spawn(background::run_maintenance(components.clone())),
+            tokio::spawn(background::sample_traffic(components.clone())),
             tokio::spawn(background::poll_enrolled_agents(components.clone())),
             tokio::spawn(background::watch_ca(components.clone())),
             tokio::spawn(background::watch_caller_certificate(components.caller_certificate.clone())),

@@ -82,7 +82,7 @@ pub(crate) async fn run(command: ApiCommand<SessionsCommand>, format: OutputForm
                 page_size: limit,
                 // The table shows the number of attempts.
                 omit_attempts: false,
-                page_token: String::new(),
+                ..Default::default()
             };
             if follow {
                 return follow::run(sessions, request, format).await;

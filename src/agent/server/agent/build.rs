@@ -198,6 +198,7 @@ pub(super) async fn build(
             probe_channels.report,
         )
         .with_conditions(conditions.subscribe())
+        .with_peer_paths(peer_paths.clone())
         .with_expected_agents(expected_agents_tx)
         .with_checkpoints(checkpoints)
         .with_tcp_stats(bundles.clone())

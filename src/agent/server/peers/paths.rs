@@ -1,6 +1,10 @@
 //! The links to all peers, and the conditions and metrics that show which path each one takes.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -65,6 +69,12 @@ impl PeerPaths {
         let links = self.links.lock();
         let to_peer = links.range((peer, String::new())..).take_while(|((id, _), _)| *id == peer);
         to_peer.map(|(_, link)| link.relay_delay()).max().unwrap_or_default()
+    }
+
+    /// Returns the peers whose traffic goes through the relay.
+    pub(crate) fn relayed_peers(&self) -> BTreeSet<AgentId> {
+        let links = self.links.lock();
+        links.iter().filter(|(_, link)| link.status().is_relayed).map(|((peer, _), _)| *peer).collect()
     }
 
     /// Keeps the conditions and gauges current until `stop` is canceled.

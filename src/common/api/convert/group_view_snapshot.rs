@@ -312,6 +312,12 @@ fn bound_self_report(report: &mut v1::SelfReport, resources: &BTreeMap<Name, Arc
     report.resource_conditions.shrink_to_fit();
     let bandwidth = report.bandwidth.take().and_then(|text| text.parse::<BandwidthLimit>().ok());
     report.bandwidth = bandwidth.and_then(BandwidthLimit::to_optional_string);
+    if report.platform.len() > MAX_FIELD_LEN || !report.platform.bytes().all(|byte| byte.is_ascii_graphic()) {
+        report.platform = String::new();
+    }
+    report.relayed_peers.truncate(MAX_MEMBERS);
+    report.relayed_peers.retain(|peer| peer.parse::<AgentId>().is_ok());
+    report.relayed_peers.shrink_to_fit();
     report.busy_targets.truncate(MAX_RESOURCES);
     report.busy_targets.retain(|busy| busy.target.len() <= MAX_FIELD_LEN && is_known(&busy.resource));
     report.busy_targets.shrink_to_fit();

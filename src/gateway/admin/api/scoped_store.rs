@@ -16,7 +16,7 @@ use warren_store::{
     GatewayRecord, GroupRecord, Result, Scope, Store, TokenRecord, UserRecord, WebhookRecord,
 };
 
-use super::resource_metadata::ResourceMetadata;
+use super::{resource_metadata::ResourceMetadata, scoped_traffic::ScopedTraffic};
 use crate::{context::AdminContext, error::Problem};
 
 #[derive(Debug, Clone)]
@@ -168,6 +168,16 @@ impl ScopedStore {
     pub(crate) async fn sessions(&self, filter: SessionFilter) -> Result<(Vec<SessionRecord>, usize)> {
         let filter = SessionFilter { within: self.visible_group_ids().await?, ..filter };
         Ok(self.search_sessions(&filter).await)
+    }
+
+    /// Locks this gateway's traffic history for reading.
+    pub(crate) fn traffic(&self) -> ScopedTraffic<'_> {
+        ScopedTraffic::new(&self.sessions, &self.scope)
+    }
+
+    /// Returns the number of all open sessions on this gateway, or `None` unless the scope is global.
+    pub(crate) fn open_session_count(&self) -> Option<usize> {
+        (self.scope == Scope::All).then(|| self.sessions.open_session_count())
     }
 
     /// Searches the session log, yielding regularly so that sessions on this thread make progress.

@@ -47,7 +47,7 @@ impl Agents for AdminServices {
         let api = self.scoped_api(&request)?;
         let agent = api.find_agent(&request.into_inner().agent).await?;
         let overview = api.load_overview(api.load_agent_group(&agent).await?).await?;
-        Ok(Response::new(agent_to_proto(&overview, &agent)))
+        Ok(Response::new(agent_to_proto(&api, &overview, &agent)))
     }
 
     async fn update(&self, request: Request<UpdateAgentRequest>) -> RpcResult<Agent> {
@@ -62,7 +62,7 @@ impl Agents for AdminServices {
             let store = api.store.checked_for_group(&overview.group)?;
             let Updated { old, new } = store.agents().update_metadata(agent.id, &update).await?;
             api.audit.record_lines(old.diff(&new));
-            Ok(agent_to_proto(&overview, &AgentRecord { metadata: new, ..agent }))
+            Ok(agent_to_proto(&api, &overview, &AgentRecord { metadata: new, ..agent }))
         };
         self.run_audited_change(request, "agents.update", apply, |params| params.agent.clone()).await
     }
@@ -291,10 +291,15 @@ impl ScopedApi {
     }
 }
 
-fn agent_to_proto(overview: &GroupOverview, agent: &AgentRecord) -> Agent {
+fn agent_to_proto(api: &ScopedApi, overview: &GroupOverview, agent: &AgentRecord) -> Agent {
     let member = overview.snapshot().and_then(|view| view.members.get(&agent.id));
     let labels = member.into_iter().flat_map(|member| &member.attributes.labels);
+    let observed = overview.observed.as_ref().and_then(|observed| observed.members.get(&agent.id));
+    let report = observed.and_then(|observed| observed.snapshot.as_deref());
+    let address = api.context.registry.agent_address(agent.group, agent.id);
     Agent {
+        remote_address: address.map(|address| address.to_string()).unwrap_or_default(),
+        platform: report.map(|report| report.self_report.platform.clone()).unwrap_or_default(),
         routing_labels: labels.map(ToString::to_string).collect(),
         display_name: agent.metadata.display_name.clone(),
         external_id: agent.metadata.external_id.clone(),

@@ -145,7 +145,7 @@ async fn wait_for_pending_changes(
     }
 }
 
-fn error_to_proto(ConfigProblem { path, message, location }: ConfigProblem) -> DocumentError {
+pub(super) fn error_to_proto(ConfigProblem { path, message, location }: ConfigProblem) -> DocumentError {
     let line = match location {
         ProblemLocation::Line { line, .. } => u32::try_from(line).unwrap_or_default(),
         ProblemLocation::Unknown | ProblemLocation::Override => 0,

@@ -3,9 +3,14 @@
 use tonic::{Request, Response};
 use warren_api::v1::{
     ApplyRequest, ApplyResponse, ChangeResponse, ConfigDocument, ConfigHistory, GetConfigHistoryRequest,
-    GetConfigRequest, RollbackConfigRequest, SetConfigRequest, config_change::Change, config_server::Config,
+    GetConfigRequest, RollbackConfigRequest, SetConfigRequest, ValidateConfigRequest, ValidateConfigResponse,
+    config_change::Change, config_server::Config,
 };
-use warren_core::config::GroupDocument;
+use warren_core::{
+    config::GroupDocument,
+    config_reader::{ConfigError, ConfigProblem, ProblemLocation},
+};
+use warren_store::GroupRecord;
 
 use super::{AdminServices, RpcResult, apply};
 use crate::{
@@ -48,16 +53,11 @@ impl Config for AdminServices {
             // Parse it here too, so that all errors are reported at once, even if the group is unreachable.
             let document = GroupDocument::parse("config", &params.document)
                 .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
-            let (view, host) = (api.config_snapshot(&group).await.ok(), api.context.config.ingress.host);
-            for (name, resource) in &document.config.resources {
-                let held = api.context.ingress.address(group.id, name);
-                let current = view.as_ref().and_then(|view| view.resources.get(name));
-                let before = current.map(|entry| Exposure { resource: &entry.resource, listen: held });
-                let listen = document.listen.get(name).map(|listen| listen.with_default_host(host)).or(held);
-                check_access_choice(before, Exposure { resource, listen }, host).map_err(|problem| {
-                    let message = format!("resources.{name}: {}", problem.message);
-                    Problem { field: Some("document".into()), message, ..problem }
-                })?;
+            if let Some((path, problem)) =
+                api.find_exposed_resources(&group, &document).await.into_iter().next()
+            {
+                let message = format!("{path}: {}", problem.message);
+                return Err(Problem { field: Some("document".into()), message, ..problem });
             }
             let ports = api.prebind_config_ports(&group, &actor, &document)?;
             let change = Change::Replace(document.config.to_yaml());
@@ -74,6 +74,27 @@ impl Config for AdminServices {
             Ok(ChangeResponse { revision: revision? })
         };
         self.run_audited_change(request, "config.set", apply, |params| params.group.clone()).await
+    }
+
+    async fn validate(&self, request: Request<ValidateConfigRequest>) -> RpcResult<ValidateConfigResponse> {
+        let api = self.scoped_api(&request)?;
+        let params = request.into_inner();
+        let group = api.find_group(&params.group).await?;
+        let error = match GroupDocument::parse("config", &params.document) {
+            Ok(document) => {
+                let exposed = api.find_exposed_resources(&group, &document).await.into_iter();
+                let problems = exposed.map(|(path, problem)| ConfigProblem {
+                    path,
+                    message: problem.message,
+                    location: ProblemLocation::Unknown,
+                });
+                ConfigError { origin: "config".into(), problems: problems.collect() }
+                    .with_line_numbers(&params.document)
+            }
+            Err(error) => error,
+        };
+        let errors = error.problems.into_iter().map(apply::error_to_proto).collect();
+        Ok(Response::new(ValidateConfigResponse { errors }))
     }
 
     async fn get_history(&self, request: Request<GetConfigHistoryRequest>) -> RpcResult<ConfigHistory> {
@@ -116,5 +137,25 @@ impl Config for AdminServices {
         };
         let subject = |params: &ApplyRequest| if params.prune { "with prune" } else { "" }.to_owned();
         self.run_audited_change(request, "config.apply", run, subject).await
+    }
+}
+
+impl ScopedApi {
+    /// Returns the path and the error of each resource that `document` would leave unprotected on the network.
+    async fn find_exposed_resources(
+        &self,
+        group: &GroupRecord,
+        document: &GroupDocument,
+    ) -> Vec<(String, Problem)> {
+        let (view, host) = (self.config_snapshot(group).await.ok(), self.context.config.ingress.host);
+        let exposed = document.config.resources.iter().filter_map(|(name, resource)| {
+            let held = self.context.ingress.address(group.id, name);
+            let current = view.as_ref().and_then(|view| view.resources.get(name));
+            let before = current.map(|entry| Exposure { resource: &entry.resource, listen: held });
+            let listen = document.listen.get(name).map(|listen| listen.with_default_host(host)).or(held);
+            let problem = check_access_choice(before, Exposure { resource, listen }, host).err()?;
+            Some((format!("resources.{name}"), problem))
+        });
+        exposed.collect()
     }
 }

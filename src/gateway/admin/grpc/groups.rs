@@ -17,7 +17,7 @@ use warren_tunnel::CloseReason;
 
 use super::{AdminServices, RpcResult, resources};
 use crate::{
-    api::{ScopedApi, group_agent_status::GroupOverview},
+    api::{ScopedApi, group_agent_status::GroupOverview, group_summary::GroupSummary},
     error::Problem,
     peers::forward::FanoutContext,
     validate,
@@ -25,8 +25,6 @@ use crate::{
 
 mod list;
 mod recover;
-
-use list::GroupSummary;
 
 #[tonic::async_trait]
 impl Groups for AdminServices {

@@ -22,7 +22,10 @@ use crate::{
     api::ScopedApi,
     auth::Actor,
     error::Problem,
-    peers::{fanout::PeerFailures, forward::FanoutContext},
+    peers::{
+        fanout::{PeerFailures, unreachable_gateways},
+        forward::FanoutContext,
+    },
     validate,
 };
 
@@ -68,7 +71,7 @@ impl Sessions for AdminServices {
             let on_response =
                 |gateway, response| merge::merge_peer_sessions(&mut list, gateway, response, limit);
             let failures = api.query_all_peers(&fanout, &params, on_response).await?;
-            list.unreachable = merge::unreachable_gateways(failures);
+            list.unreachable = unreachable_gateways(failures);
         }
         if list.sessions.len() == limit {
             cursor.advance_past(&list.sessions);

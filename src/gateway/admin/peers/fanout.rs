@@ -21,7 +21,7 @@ use prost::Message;
 use tokio::time::timeout;
 
 use tracing::debug;
-use warren_api::v1::{Agent, Group, GroupState, ListAgentsResponse, ListGroupsResponse};
+use warren_api::v1::{Agent, Group, GroupState, ListAgentsResponse, ListGroupsResponse, UnreachableGateway};
 use warren_core::id::{GatewayId, GroupId};
 use warren_proxy::peering::PeerGateway;
 use warren_store::GatewayRecord;
@@ -60,6 +60,15 @@ impl PeerFailure {
     fn busy() -> Self {
         Self::new("too many concurrent requests to peer gateways")
     }
+}
+
+/// Converts failures to the `unreachable` field of a response.
+pub(crate) fn unreachable_gateways(failures: PeerFailures) -> Vec<UnreachableGateway> {
+    let convert = |(gateway, PeerFailure { message, .. }): (GatewayId, _)| UnreachableGateway {
+        gateway: gateway.to_string(),
+        message,
+    };
+    failures.into_iter().map(convert).collect()
 }
 
 /// A list response whose entries can be replaced group by group.

@@ -203,7 +203,9 @@ fn has_enum_or_map(kind: &MessageDescriptor) -> bool {
 /// Rewrites `ADMIN_STATE_DRAINING` as `draining`, at any depth.
 fn shorten_enums(value: &mut Value, kind: &Kind) {
     match (kind, value) {
-        (_, Value::Array(items)) => items.iter_mut().for_each(|item| shorten_enums(item, kind)),
+        (Kind::Enum(_) | Kind::Message(_), Value::Array(items)) => {
+            items.iter_mut().for_each(|item| shorten_enums(item, kind))
+        }
         (Kind::Enum(kind), Value::String(name)) => *name = json_name(kind.name(), name),
         (Kind::Message(kind), Value::Object(fields)) => {
             for (name, value) in fields {

@@ -19,14 +19,19 @@ const DESCRIPTION: &str = "The Warren admin API. Authenticate with the header `A
 
 /// The nested objects that a response always has, which proto3 cannot express. Generated clients would
 /// otherwise make their users check each for absence.
-const ALWAYS_SET: [(&str, &[&str]); 9] = [
+const ALWAYS_SET: [(&str, &[&str]); 14] = [
     ("CallerToken", &["caller"]),
     ("CreateTokenResponse", &["info", "install"]),
     ("CreateUserResponse", &["user"]),
+    ("CurrentTraffic", &["rates"]),
     ("Delivery", &["event"]),
+    ("GroupActivity", &["group", "rates"]),
+    ("GroupTraffic", &["step", "rates", "total"]),
     ("InstallCommands", &["linux", "docker", "helm", "windows"]),
     ("LifecycleEvent", &["time", "data"]),
+    ("Overview", &["step", "rates", "total"]),
     ("RenewUserResponse", &["user"]),
+    ("TrafficEdge", &["rates"]),
     ("WebhookSecret", &["webhook"]),
     ("WhoamiResponse", &["user"]),
 ];

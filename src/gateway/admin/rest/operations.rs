@@ -20,7 +20,7 @@ const HTTP_METHODS: [(&str, Method); 5] = [
 ];
 
 /// The required fields of each method, which proto3 cannot express.
-const REQUIRED_FIELDS: [(&str, &[&str]); 15] = [
+const REQUIRED_FIELDS: [(&str, &[&str]); 16] = [
     ("Customers/Create", &["name"]),
     ("Groups/Create", &["name"]),
     ("Agents/SetAdminState", &["admin_state"]),
@@ -29,6 +29,7 @@ const REQUIRED_FIELDS: [(&str, &[&str]); 15] = [
     ("Resources/Create", &["name"]),
     ("Tokens/Create", &["group"]),
     ("Config/Set", &["document"]),
+    ("Config/Validate", &["document"]),
     ("Config/Rollback", &["revision"]),
     ("Config/Apply", &["document"]),
     ("Users/Create", &["name", "role"]),

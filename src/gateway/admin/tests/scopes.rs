@@ -7,8 +7,8 @@ use warren_core::{
     id::{AgentId, CallerId, CustomerId, GroupId, TokenId, UserId, WebhookId},
     secret_policy::SecretPolicy,
 };
-use warren_proxy::sessions::{ResourceKey, SessionMeters, SessionRecorder};
-use warren_store::{Store, UserRole};
+use warren_proxy::sessions::{ResourceKey, SessionFailure, SessionMeters, SessionOutcome, SessionRecorder};
+use warren_store::{Store, UserRole, clock::now_s};
 
 use super::{
     fake_site::{FakeSite, site_public_key},
@@ -83,6 +83,10 @@ impl Tenant {
         let meters = SessionMeters::for_group(group.into());
         let from = "127.0.0.1:9".parse().unwrap();
         let session = gateway.context.sessions.begin(&key, &meters, from, [7; 16]);
+        // Give the traffic history an edge and a failure that name the resource.
+        let failed = SessionOutcome::NotOpened(SessionFailure::NoAgent);
+        gateway.context.sessions.begin(&key, &meters, from, [8; 16]).end(failed, resource.clone());
+        gateway.context.sessions.sample_traffic(now_s(), |_| true);
         let number = format!("{}@{}", session.id(), gateway.context.gateway);
         let label = format!("{customer}/{group}");
         Self {
@@ -225,6 +229,14 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         "Config/Get" => GetConfigRequest { group, revision: None }.encode_to_vec(),
         "Config/Set" => SetConfigRequest { group, document: "resources: {}".into(), expected_revision: None }
             .encode_to_vec(),
+        "Config/Validate" => {
+            ValidateConfigRequest { group, document: "resources: {}".into() }.encode_to_vec()
+        }
+        "Traffic/GetOverview" => GetOverviewRequest { customer, ..Default::default() }.encode_to_vec(),
+        "Traffic/GetGroup" => GetGroupTrafficRequest { group, ..Default::default() }.encode_to_vec(),
+        "Traffic/GetTopology" => GetTopologyRequest { group }.encode_to_vec(),
+        "Traffic/GetCurrent" => GetCurrentTrafficRequest {}.encode_to_vec(),
+        "Gateways/List" => ListGatewaysRequest {}.encode_to_vec(),
         "Config/GetHistory" => GetConfigHistoryRequest { group, limit: 0 }.encode_to_vec(),
         "Config/Rollback" => {
             RollbackConfigRequest { group, revision: 1, expected_revision: None }.encode_to_vec()

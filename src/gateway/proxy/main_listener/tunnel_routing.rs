@@ -42,6 +42,7 @@ impl MainListener {
         if Callers::has_authorization_header(request.headers()) {
             return self.callers.handle_request(request, &info, CallerRequestKind::Tunnel).await;
         }
+        request.extensions_mut().insert(info.clone());
         self.tunnels.handle_upgrade(request, info.identity.as_ref().map_err(IdentityError::clone)).await
     }
 

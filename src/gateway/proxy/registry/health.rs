@@ -22,6 +22,7 @@ use warren_store::AgentRecord;
 use super::{
     AgentObservation, ConditionSubject, ConditionsBySubject, GroupObservation, state_copies::count_u32,
 };
+use crate::traffic::GroupStateSample;
 
 /// How long an evaluation may be reused, in milliseconds. The gateway evaluates each group once a second.
 const MAX_EVALUATION_AGE_MS: u64 = 2_000;
@@ -163,6 +164,24 @@ pub struct HealthEvaluation {
     pub resources: BTreeMap<Name, ConditionSet>,
     /// The names of the agents that are awaiting approval.
     pub awaiting_approval: BTreeMap<AgentId, Name>,
+    /// The number of agents that have a working tunnel.
+    pub online_agents: u32,
+    /// The parts of the state whose changes the traffic history marks.
+    pub marked_state: GroupStateSample,
+}
+
+/// The part of a [`HealthEvaluation`] that a list of groups shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HealthSummary {
+    pub group: GroupAssessment,
+    /// The number of agents that have a working tunnel.
+    pub online_agents: u32,
+}
+
+impl HealthEvaluation {
+    pub const fn summary(&self) -> HealthSummary {
+        HealthSummary { group: self.group, online_agents: self.online_agents }
+    }
 }
 
 /// A health evaluation, and when each status last changed, in milliseconds since the Unix epoch.
@@ -204,8 +223,18 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -
         expected_agents: facts.expected_agents,
     };
     let group = assess_group(&inputs);
+    let online = health
+        .values()
+        .filter(|(member, health)| member.tunnels > 0 && health.status != MemberStatus::NoResponse);
     HealthEvaluation {
         group,
+        online_agents: count_u32(online),
+        marked_state: GroupStateSample {
+            agents: health.iter().map(|(id, (_, health))| (*id, health.status)).collect(),
+            revision: view.map(|view| view.revision),
+            leader: view.and_then(|view| view.leader),
+            quorum: inputs.quorum,
+        },
         expected_agents: facts.expected_agents,
         conditions: group_conditions(&inputs, group),
         reachability: health.iter().map(|(id, (member, _))| (*id, member.reachability)).collect(),
@@ -392,13 +421,15 @@ fn describe_selection(view: &Snapshot, name: &Name, resource: &Resource) -> Stri
 pub(super) struct HealthTracker {
     pub(super) facts: GroupFacts,
     /// The latest result, its time in milliseconds, and the number of enrolled agents at that time.
-    latest: Option<(GroupAssessment, u64, usize)>,
+    latest: Option<(HealthSummary, u64, usize)>,
+    /// From the latest evaluation.
+    pub(super) marked_state: GroupStateSample,
     group: ChangeTracker<GroupHealth>,
     members: BTreeMap<AgentId, ChangeTracker<MemberStatus>>,
 }
 
 impl HealthTracker {
-    pub(super) fn fresh_assessment(&self, enrolled: usize, now_ms: u64) -> Option<GroupAssessment> {
+    pub(super) fn fresh_assessment(&self, enrolled: usize, now_ms: u64) -> Option<HealthSummary> {
         let (health, at_ms, counted) = self.latest?;
         (counted == enrolled && now_ms.abs_diff(at_ms) <= MAX_EVALUATION_AGE_MS).then_some(health)
     }
@@ -408,7 +439,8 @@ impl HealthTracker {
     }
 
     pub(super) fn record(&mut self, evaluation: HealthEvaluation, now_ms: u64) -> GroupHealthReport {
-        self.latest = Some((evaluation.group, now_ms, self.facts.enrolled.len()));
+        self.latest = Some((evaluation.summary(), now_ms, self.facts.enrolled.len()));
+        self.marked_state.clone_from(&evaluation.marked_state);
         self.members.retain(|id, _| evaluation.members.contains_key(id));
         self.facts.raised.retain(|subject, _| match subject {
             ConditionSubject::Agent(id) => evaluation.members.contains_key(id),
@@ -618,7 +650,7 @@ mod tests {
     fn evaluation_is_reused_while_recent_and_agent_count_matches() {
         let mut tracker = HealthTracker::default();
         assert_eq!(tracker.fresh_assessment(0, 0), None);
-        let health = tracker.record(evaluate_group(None, &Default::default()), 5_000).evaluation.group;
+        let health = tracker.record(evaluate_group(None, &Default::default()), 5_000).evaluation.summary();
         assert_eq!(tracker.fresh_assessment(0, 7_000), Some(health));
         assert_eq!(
             [

@@ -1,7 +1,11 @@
 //! The registry's record of one agent tunnel.
 
 use std::{
-    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    net::IpAddr,
+    sync::{
+        OnceLock,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     time::Instant,
 };
 
@@ -25,6 +29,8 @@ pub struct AgentTunnel {
     pub(crate) agent: AgentId,
     pub(crate) hello: Hello,
     pub(crate) handle: TunnelHandle,
+    /// The address that the agent connects from. Unset for a tunnel that has no socket.
+    pub(crate) remote_ip: OnceLock<IpAddr>,
     since: Instant,
     status: watch::Receiver<TunnelStatus>,
     /// Number of sessions on the tunnel, including those being opened.
@@ -73,6 +79,7 @@ impl AgentTunnel {
             agent: identity.agent,
             hello,
             handle,
+            remote_ip: OnceLock::new(),
             since: Instant::now(),
             status,
             sessions: AtomicU32::new(0),

@@ -26,6 +26,8 @@ pub(super) struct ActiveSession {
     pub(super) bytes_before_reuse: (u64, u64),
     /// Bytes sent to the target and to the caller that have already been added to the metrics.
     pub(super) bytes_in_metrics: (u64, u64),
+    /// Whether the traffic history has counted the session as new.
+    pub(super) is_counted_as_opened: bool,
 }
 
 impl ActiveSession {
@@ -62,11 +64,14 @@ impl ActiveSession {
         self.meter.as_ref().map_or((0, 0), count)
     }
 
-    pub(super) fn update_byte_metrics(&mut self) {
+    /// Adds the bytes transferred since the last call to the metrics, and returns them.
+    pub(super) fn update_byte_metrics(&mut self) -> (u64, u64) {
         let (now, before) = (self.bytes_transferred(), self.bytes_in_metrics);
+        let (up, down) = (now.0.saturating_sub(before.0), now.1.saturating_sub(before.1));
         if let Some(meters) = &self.meters {
-            meters.add_bytes(now.0.saturating_sub(before.0), now.1.saturating_sub(before.1));
+            meters.add_bytes(up, down);
         }
         self.bytes_in_metrics = now;
+        (up, down)
     }
 }

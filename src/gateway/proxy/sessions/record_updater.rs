@@ -177,13 +177,13 @@ impl SessionRecorder {
         let is_sampled = self.log.spans.is_sampled(self.trace);
         let mut log = self.log.state.lock();
         let Some(mut active) = log.remove_open(self.id) else { return };
-        active.update_byte_metrics();
         (active.record.bytes_up, active.record.bytes_down) = active.bytes_transferred();
         let request = &active.record.detail;
         let detail = if detail.starts_with(request) { detail } else { format!("{request}: {detail}") };
         (active.record.closed, active.record.outcome, active.record.detail) = (closed, outcome, detail);
         let is_rejection = outcome.is_rejection();
         let is_listed = !is_rejection || log.rejections.admit(&mut active.record, Instant::now());
+        active.count_ended(&mut log.sample, is_listed);
         let traced = (is_sampled && is_listed).then(|| active.to_traced_session());
         let line = if is_listed { self.log.access_log.entry_for(&active) } else { None };
         // Sessions that fail during shutdown would push out the failures that operators look for.

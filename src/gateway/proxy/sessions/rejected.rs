@@ -86,7 +86,9 @@ impl SessionLog {
         let mut log = self.state.lock();
         log.last_id += 1;
         record.id = log.last_id;
-        if log.rejections.admit(&mut record, Instant::now()) {
+        let is_listed = log.rejections.admit(&mut record, Instant::now());
+        log.sample.add_failure(record.group, record.to_recent_failure(is_listed));
+        if is_listed {
             log.history.add(record);
         }
         self.public_id(log.last_id)

@@ -61,7 +61,7 @@ fn forwarded_session_is_listed_once_agent_is_tried() {
     assert_eq!((log.list(&everything).0.len(), log.open_session_count()), (0, 0));
     let (own, forwarded) = (begin(&log), forwarded());
     forwarded.record_attempt_started(AgentId::from_random(2), "a".into());
-    assert_eq!(log.update_byte_metrics()[&resource_key().group], OpenSessions { local: 1, forwarded: 1 });
+    assert_eq!(log.open_sessions_by_group()[&resource_key().group], OpenSessions { local: 1, forwarded: 1 });
     forwarded.end(SessionOutcome::Closed, String::new());
     assert_eq!(log.list(&everything).0.len(), 2);
     let of_trace = |trace| log.newest_match(&SessionFilter { trace: Some(trace), ..Default::default() });
@@ -102,7 +102,7 @@ fn search_finds_each_session_once_despite_changes() {
     let (found, own) = search.finish();
     assert_eq!((found.len(), own), (3 * search::BATCH_SIZE, 3 * search::BATCH_SIZE - 1));
     assert!(ids.iter().all(|id| found.iter().filter(|record| record.id == *id).count() == 1));
-    assert_eq!(log.update_byte_metrics()[&resource_key().group].local, 3 * search::BATCH_SIZE - 1);
+    assert_eq!(log.open_sessions_by_group()[&resource_key().group].local, 3 * search::BATCH_SIZE - 1);
     let bound = SessionFilter { within: Some([GroupId::from_random(9)].into()), ..filter };
     assert_eq!(log.list(&bound).1, 0);
 }
@@ -185,5 +185,5 @@ fn pagination_continues_after_ended_or_evicted_session() {
     assert!(ids(3, 10).is_empty());
     drop(open);
     assert_eq!(ids(2, 0), [2, 1, 6, 5, 4, 3], "those that end meanwhile are not lost");
-    assert!(log.update_byte_metrics().is_empty());
+    assert!(log.open_sessions_by_group().is_empty());
 }

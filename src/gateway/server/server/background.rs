@@ -9,7 +9,7 @@ use std::{
 
 use tokio::{
     task::yield_now,
-    time::{Interval, MissedTickBehavior, interval},
+    time::{Interval, MissedTickBehavior, interval, sleep},
 };
 use tracing::{debug, info, warn};
 use warren_core::id::GroupId;
@@ -17,6 +17,7 @@ use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
 use warren_proxy::{
     group_metrics::{self, GaugeSeries},
     metrics,
+    traffic::SAMPLE_INTERVAL_S,
 };
 use warren_store::{AgentRecord, StoreError, clock::now_ms, with_cached_reads};
 
@@ -58,6 +59,17 @@ pub(super) async fn run_maintenance(components: GatewayComponents) {
                 }
             }
         }
+    }
+}
+
+/// Samples the sessions for the byte metrics and the traffic history. Runs until aborted.
+pub(super) async fn sample_traffic(components: GatewayComponents) {
+    const INTERVAL_MS: u64 = SAMPLE_INTERVAL_S * 1_000;
+    loop {
+        let groups: BTreeSet<GroupId> = components.registry.stored_group_ids().into_iter().collect();
+        components.sessions.sample_traffic(now_ms() / 1_000, |group| groups.contains(&group));
+        // The history's steps follow the wall clock, so that they line up across gateways.
+        sleep(Duration::from_millis(INTERVAL_MS - now_ms() % INTERVAL_MS)).await;
     }
 }
 
@@ -170,14 +182,17 @@ async fn load_enrolled_agents(components: &GatewayComponents) -> Result<Vec<(Arc
     Ok(cloned.collect())
 }
 
-/// Recomputes the status of every group, so that the registry records when it changes. The notifier has usually
-/// done that already, unless it is waiting for the store.
+/// Recomputes the status of every group, so that the registry and the traffic history record when it changes.
+/// The notifier has usually recomputed it already, unless it is waiting for the store.
 async fn update_group_statuses(components: &GatewayComponents) {
     for (index, group) in components.registry.stored_group_ids().into_iter().enumerate() {
         if index % GROUPS_PER_YIELD == 0 {
             yield_now().await;
         }
-        components.registry.refresh_health(group, GROUP_STATUS_INTERVAL.as_millis() as u64, now_ms());
+        let (max_age_ms, now_ms) = (GROUP_STATUS_INTERVAL.as_millis() as u64, now_ms());
+        if let Some(state) = components.registry.refresh_health(group, max_age_ms, now_ms) {
+            components.sessions.traffic().write().observe_group(group, &state, now_ms);
+        }
     }
 }
 
@@ -191,7 +206,7 @@ struct GaugeLabels {
 /// ones expire after a few minutes.
 async fn update_gauges(components: &GatewayComponents, exported: &mut BTreeMap<GroupId, GaugeLabels>) {
     components.peers.update_peer_count_metric();
-    let mut open = components.sessions.update_byte_metrics();
+    let mut open = components.sessions.open_sessions_by_group();
     let mut before = std::mem::take(exported);
     for (index, group) in components.registry.stored_groups().into_iter().enumerate() {
         if index % GROUPS_PER_YIELD == 0 {

@@ -53,7 +53,7 @@ impl ScopedApi {
             groups.iter().filter(|group| self.lacks_local_tunnel(group.id)).map(GroupRecord::label).collect();
         let mut list = ListAgentsResponse { total_size: counts.values().sum(), ..Default::default() };
         for overview in self.build_overviews(groups, &all_agents).await {
-            list.agents.extend(overview.agents.iter().map(|agent| agent_to_proto(&overview, agent)));
+            list.agents.extend(overview.agents.iter().map(|agent| agent_to_proto(self, &overview, agent)));
         }
         let unpaged = ListAgentsRequest { group: request.group.clone(), ..Default::default() };
         self.merge_peer_lists(fanout, &unpaged, remote_groups, &mut list).await;

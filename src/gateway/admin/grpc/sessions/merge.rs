@@ -5,15 +5,12 @@ use std::{cmp::Reverse, iter, mem};
 use tonic::Code;
 use warren_api::{
     time,
-    v1::{ListSessionsResponse, Session, UnreachableGateway},
+    v1::{ListSessionsResponse, Session},
 };
 use warren_core::id::GatewayId;
 
-use super::convert::qualify_session_id;
-use crate::{
-    error::Problem,
-    peers::fanout::{PeerFailure, PeerFailures},
-};
+use super::{convert::qualify_session_id, counts::sum_counts};
+use crate::{error::Problem, peers::fanout::PeerFailures};
 
 /// Merges a peer gateway's sessions into `list` and keeps at most `limit`. Open sessions sort before closed
 /// ones, and newer before older.
@@ -66,18 +63,10 @@ pub(super) fn session_not_found_error(id: &str, failures: &PeerFailures) -> Prob
     Problem::new(Code::Unavailable, "unreachable", message)
 }
 
-/// Converts failed peer requests for a response's `unreachable` field.
-pub(super) fn unreachable_gateways(failures: PeerFailures) -> Vec<UnreachableGateway> {
-    let convert = |(gateway, PeerFailure { message, .. }): (GatewayId, _)| UnreachableGateway {
-        gateway: gateway.to_string(),
-        message,
-    };
-    failures.into_iter().map(convert).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::peers::fanout::PeerFailure;
 
     fn session(id: &str, opened_ms: u64, closed_ms: u64) -> Session {
         Session {

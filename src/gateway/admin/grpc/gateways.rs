@@ -1,0 +1,76 @@
+//! The `Gateways` service: lists the gateways that share the store.
+
+use std::collections::BTreeMap;
+
+use tonic::{Request, Response};
+use warren_api::{
+    convert, time,
+    v1::{Gateway, GatewayState, ListGatewaysRequest, ListGatewaysResponse, gateways_server::Gateways},
+};
+use warren_store::{GatewayRecord, clock::now_s};
+
+use super::{AdminServices, RpcResult};
+use crate::{
+    api::ScopedApi,
+    error::Problem,
+    peers::{fanout::PeerFailures, forward::FanoutContext},
+};
+
+#[tonic::async_trait]
+impl Gateways for AdminServices {
+    async fn list(&self, request: Request<ListGatewaysRequest>) -> RpcResult<ListGatewaysResponse> {
+        let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
+        let mut gateways = BTreeMap::from([(api.context.gateway, api.describe_own_gateway())]);
+        if let Some(fanout) = fanout {
+            let on_response = |id, response: ListGatewaysResponse| {
+                let own = response.gateways.into_iter().find(|gateway| gateway.current);
+                gateways.extend(own.map(|own| (id, Gateway { current: false, ..own })));
+            };
+            let failures = api.query_all_peers(&fanout, request.get_ref(), on_response).await?;
+            for record in api.store.gateways().await.map_err(Problem::from)? {
+                gateways.entry(record.id).or_insert_with(|| describe_silent_gateway(record, &failures));
+            }
+        }
+        Ok(Response::new(ListGatewaysResponse { gateways: gateways.into_values().collect() }))
+    }
+}
+
+impl ScopedApi {
+    fn describe_own_gateway(&self) -> Gateway {
+        let (config, registry) = (&self.context.config, &self.context.registry);
+        let (url, address) = (config.public_url.as_ref(), config.internal_url.as_ref());
+        let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        Gateway {
+            id: self.context.gateway.to_string(),
+            url: url.map(ToString::to_string).unwrap_or_default(),
+            address: address.or(url).map(ToString::to_string).unwrap_or_default(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            state: GatewayState::Online.into(),
+            current: true,
+            agents: count(registry.connected_agent_count()),
+            sessions: count(self.store.open_session_count().unwrap_or_default()),
+            conditions: convert::conditions_to_proto(&registry.gateway_conditions().current()),
+            ..Default::default()
+        }
+    }
+}
+
+/// Describes a gateway that is in the store but did not respond.
+fn describe_silent_gateway(record: GatewayRecord, failures: &PeerFailures) -> Gateway {
+    let (state, message) = match failures.get(&record.id) {
+        _ if !record.is_alive() => (GatewayState::Offline, "stopped writing heartbeats to the store"),
+        failure => {
+            (GatewayState::Unreachable, failure.map_or("not connected", |failure| failure.message.as_str()))
+        }
+    };
+    Gateway {
+        id: record.id.to_string(),
+        state: state.into(),
+        message: message.to_owned(),
+        last_seen_time: time::from_seconds(now_s().saturating_sub(record.heartbeat_age_s)),
+        url: record.url,
+        address: record.address,
+        version: record.version,
+        ..Default::default()
+    }
+}

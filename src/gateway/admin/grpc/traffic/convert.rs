@@ -1,0 +1,162 @@
+//! Converts the traffic history to protobuf, and its counts to rates.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use warren_api::{
+    time,
+    v1::{self, MarkerKind, TrafficRange, TrafficRates},
+};
+use warren_core::id::{AgentId, Name};
+use warren_proxy::traffic::{
+    CurrentCounts, EdgeCounts, FailureSource, GroupChange, HistoryRange, Marker, RecentFailure, Timeline,
+    TrafficCounts, TrafficSeries,
+};
+use warren_store::{AgentRecord, GroupRecord};
+
+use crate::api::scoped_traffic::ScopedTraffic;
+
+/// The number of values in a sparkline, if it divides the number of steps.
+const SPARKLINE_POINTS: usize = 30;
+
+/// The enrolled names of agents, including revoked ones.
+#[derive(Debug)]
+pub(super) struct AgentNames(BTreeMap<AgentId, Name>);
+
+impl AgentNames {
+    pub(super) fn new(agents: &[AgentRecord]) -> Self {
+        Self::from_records(agents.iter())
+    }
+
+    pub(super) fn from_records<'a>(agents: impl Iterator<Item = &'a AgentRecord>) -> Self {
+        Self(agents.map(|agent| (agent.id, agent.name.clone())).collect())
+    }
+
+    /// Returns an empty string for an unknown agent.
+    pub(super) fn get(&self, id: AgentId) -> String {
+        self.0.get(&id).map(ToString::to_string).unwrap_or_default()
+    }
+}
+
+pub(super) const fn range(range: TrafficRange) -> HistoryRange {
+    match range {
+        TrafficRange::TenMinutes => HistoryRange::TenMinutes,
+        TrafficRange::Unspecified | TrafficRange::Hour => HistoryRange::Hour,
+        TrafficRange::Day => HistoryRange::Day,
+    }
+}
+
+fn per_second(count: impl Into<u64>, seconds: u64) -> f64 {
+    let count: u64 = count.into();
+    if seconds == 0 { 0.0 } else { count as f64 / seconds as f64 }
+}
+
+pub(super) fn rates(current: CurrentCounts, window_s: u64) -> TrafficRates {
+    let counts = current.counts.traffic;
+    TrafficRates {
+        sessions: current.sessions,
+        opened_per_second: per_second(counts.opened, window_s),
+        failed_per_second: per_second(counts.failed, window_s),
+        to_target_bytes_per_second: per_second(counts.bytes_to_target, window_s),
+        to_caller_bytes_per_second: per_second(counts.bytes_to_caller, window_s),
+    }
+}
+
+pub(super) fn mean_connect_duration(counts: EdgeCounts) -> Option<time::Duration> {
+    let mean_us = counts.connect_us.checked_div(counts.connected.into())?;
+    Some(time::duration(Duration::from_micros(mean_us)))
+}
+
+/// Adds up `all`, and returns the counts of each step of `timeline`.
+pub(super) fn sum_steps<'a>(
+    all: impl IntoIterator<Item = &'a TrafficSeries>,
+    range: HistoryRange,
+    timeline: &Timeline,
+) -> Vec<TrafficCounts> {
+    let mut steps = vec![TrafficCounts::default(); timeline.steps];
+    all.into_iter().for_each(|series| series.add_to(range, timeline, &mut steps));
+    steps
+}
+
+pub(super) fn series(steps: &[TrafficCounts], timeline: &Timeline) -> v1::TrafficSeries {
+    let rates = |count: fn(&TrafficCounts) -> u64| -> Vec<f64> {
+        let steps = steps.iter().enumerate();
+        steps.map(|(index, step)| per_second(count(step), timeline.recorded_s(index, 1))).collect()
+    };
+    let total = |count: fn(&TrafficCounts) -> u64| steps.iter().map(count).fold(0, u64::saturating_add);
+    v1::TrafficSeries {
+        sessions: rates(|step| step.session_seconds.into()),
+        opened_per_second: rates(|step| step.opened.into()),
+        failed_per_second: rates(|step| step.failed.into()),
+        to_target_bytes_per_second: rates(|step| step.bytes_to_target),
+        to_caller_bytes_per_second: rates(|step| step.bytes_to_caller),
+        opened: total(|step| step.opened.into()),
+        failed: total(|step| step.failed.into()),
+        bytes_to_target: total(|step| step.bytes_to_target),
+        bytes_to_caller: total(|step| step.bytes_to_caller),
+        ..Default::default()
+    }
+}
+
+/// Returns the throughput in both directions, at a lower resolution than that of `steps`.
+pub(super) fn sparkline(steps: &[TrafficCounts], timeline: &Timeline) -> Vec<f64> {
+    let width = (steps.len() / SPARKLINE_POINTS).max(1);
+    let points = steps.chunks(width).enumerate().map(|(index, chunk)| {
+        let bytes = chunk.iter().flat_map(|step| [step.bytes_to_target, step.bytes_to_caller]);
+        // Whole numbers keep a page of sparklines small.
+        per_second(bytes.fold(0, u64::saturating_add), timeline.recorded_s(index * width, width)).ceil()
+    });
+    points.collect()
+}
+
+pub(super) fn marker(marker: &Marker, group: &GroupRecord, names: &AgentNames) -> v1::Marker {
+    let (kind, what) = match marker.change {
+        GroupChange::AgentOnline(_) => (MarkerKind::AgentOnline, "came online"),
+        GroupChange::AgentOffline(_) => (MarkerKind::AgentOffline, "went offline"),
+        GroupChange::AgentDrained(_) => (MarkerKind::AgentDrained, "stopped accepting new sessions"),
+        GroupChange::AgentResumed(_) => (MarkerKind::AgentResumed, "accepts sessions again"),
+        GroupChange::LeaderChanged(_) => (MarkerKind::LeaderChanged, "became the leader"),
+        GroupChange::ConfigChanged(_) => (MarkerKind::ConfigChanged, "config changed to revision"),
+        GroupChange::QuorumLost => (MarkerKind::QuorumLost, "quorum lost"),
+        GroupChange::QuorumRestored => (MarkerKind::QuorumRestored, "quorum restored"),
+    };
+    let mut converted = v1::Marker {
+        time: time::from_millis(marker.time_ms),
+        kind: kind.into(),
+        group: group.label(),
+        group_id: group.id.to_string(),
+        message: what.to_owned(),
+        ..Default::default()
+    };
+    if let GroupChange::ConfigChanged(revision) = marker.change {
+        (converted.revision, converted.message) = (revision, format!("{what} {revision}"));
+    } else if let Some(id) = marker.change.agent() {
+        (converted.agent_id, converted.agent_name) = (id.to_string(), names.get(id));
+        let agent = if converted.agent_name.is_empty() { &converted.agent_id } else { &converted.agent_name };
+        converted.message = format!("{agent} {what}");
+    }
+    converted
+}
+
+pub(super) fn failure(
+    failure: &RecentFailure,
+    group: Option<&GroupRecord>,
+    traffic: &ScopedTraffic<'_>,
+) -> v1::RecentFailure {
+    let source = match failure.source {
+        FailureSource::Session => v1::FailureSource::Session,
+        FailureSource::Caller => v1::FailureSource::Caller,
+        FailureSource::Enrollment => v1::FailureSource::Enrollment,
+    };
+    v1::RecentFailure {
+        source: source.into(),
+        group: group.map(GroupRecord::label).unwrap_or_default(),
+        group_id: group.map(|group| group.id.to_string()).unwrap_or_default(),
+        resource: failure.resource.as_ref().map(ToString::to_string).unwrap_or_default(),
+        reason: failure.reason.clone(),
+        message: failure.message.clone(),
+        count: failure.count,
+        last_time: time::from_millis(failure.last_ms),
+        session_id: failure.session.map(|number| traffic.session_id(number)).unwrap_or_default(),
+        actor: failure.actor.as_deref().unwrap_or_default().to_owned(),
+    }
+}

@@ -1,0 +1,93 @@
+//! Builds a group's topology: tunnels to gateways, links between agents, and traffic to resources.
+
+use std::slice;
+
+use warren_api::{
+    time,
+    v1::{AgentTunnels, GetTopologyRequest, PeerLink, PeerPath, Topology},
+};
+use warren_core::id::AgentId;
+use warren_proxy::registry::{AgentObservation, GroupObservation};
+use warren_tunnel::Liveness;
+
+use crate::{
+    api::{ScopedApi, pagination::count_u32},
+    error::Problem,
+    peers::{fanout::unreachable_gateways, forward::FanoutContext},
+};
+
+/// Maximum number of peer links from one gateway. Their number grows with the square of the group's size.
+const MAX_PEER_LINKS: usize = 4_096;
+
+impl ScopedApi {
+    pub(super) async fn load_topology(
+        &self,
+        fanout: Option<FanoutContext>,
+        request: GetTopologyRequest,
+    ) -> Result<Topology, Problem> {
+        let group = self.find_group(&request.group).await?;
+        let names = self.agent_names_in(&group).await?;
+        let observed = self.context.registry.group(group.id);
+        let mut topology = Topology {
+            edges: self.local_current_traffic(slice::from_ref(&group), &names).edges,
+            ..local_links(&self.context.gateway.to_string(), observed.as_deref())
+        };
+        if let Some(fanout) = fanout {
+            let on_response = |_, peer: Topology| {
+                topology.gateways.extend(peer.gateways);
+                topology.tunnels.extend(peer.tunnels);
+                topology.peer_links.extend(peer.peer_links);
+                topology.edges.extend(peer.edges);
+            };
+            let failures = self.query_all_peers(&fanout, &request, on_response).await?;
+            topology.unreachable = unreachable_gateways(failures);
+        }
+        // Peers respond in any order, which an event stream must not report as a change.
+        topology.gateways.sort();
+        topology.tunnels.sort_by(|a, b| a.gateway.cmp(&b.gateway));
+        topology.edges.sort_by(|a, b| a.gateway.cmp(&b.gateway));
+        topology.peer_links.sort_by(|a, b| (&a.agent_id, &a.peer_id).cmp(&(&b.agent_id, &b.peer_id)));
+        topology.peer_links.dedup_by(|a, b| a.agent_id == b.agent_id && a.peer_id == b.peer_id);
+        Ok(topology)
+    }
+}
+
+/// Returns the tunnels to this gateway, and the peer links that their agents report.
+fn local_links(gateway: &str, observed: Option<&GroupObservation>) -> Topology {
+    let mut topology = Topology { gateways: vec![gateway.to_owned()], ..Default::default() };
+    let Some(observed) = observed else { return topology };
+    // The agreed view says who is a member. One agent's report cannot add any.
+    let members: Vec<AgentId> = observed.view.iter().flat_map(|view| view.members.keys().copied()).collect();
+    for (id, agent) in &observed.members {
+        let count = count_u32(agent.tunnels.iter().filter(|tunnel| tunnel.liveness == Liveness::Alive));
+        if count == 0 {
+            continue;
+        }
+        let rtt = agent.rtt().map(time::duration);
+        topology.tunnels.push(AgentTunnels {
+            gateway: gateway.to_owned(),
+            agent_id: id.to_string(),
+            count,
+            rtt,
+        });
+        let peers = members.iter().filter(|peer| *peer != id);
+        let remaining = MAX_PEER_LINKS - topology.peer_links.len();
+        topology.peer_links.extend(peers.take(remaining).filter_map(|peer| {
+            let path = reported_path(agent, *peer)?.into();
+            Some(PeerLink { agent_id: id.to_string(), peer_id: peer.to_string(), path })
+        }));
+    }
+    topology
+}
+
+/// Returns how an agent reaches `peer`, or `None` if the agent has not reported yet.
+fn reported_path(agent: &AgentObservation, peer: AgentId) -> Option<PeerPath> {
+    let report = agent.snapshot.as_deref()?;
+    Some(if !report.reachable_peers.as_ref()?.contains(&peer) {
+        PeerPath::Down
+    } else if report.self_report.relayed_peers.contains(&peer.to_string()) {
+        PeerPath::Relayed
+    } else {
+        PeerPath::Direct
+    })
+}
