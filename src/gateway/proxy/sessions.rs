@@ -37,6 +37,7 @@ mod record_updater;
 mod rejected;
 mod search;
 mod spans;
+mod text_search;
 mod traffic_sampling;
 
 pub use access_log::AccessLog;
@@ -50,9 +51,10 @@ pub use record::{SessionAttempt, SessionRecord};
 pub use record_updater::SessionRecorder;
 pub use rejected::NO_GROUP;
 use rejected::RejectionLimits;
-pub use search::SessionSearch;
+pub use search::{SessionCounts, SessionSearch};
 pub(crate) use spans::ForwardAttempt;
 pub use spans::SessionTracer;
+pub use text_search::TextSearch;
 
 /// Number of normally closed sessions that are retained.
 pub const MAX_CLOSED: usize = 10_000;

@@ -10,7 +10,7 @@ use warren_core::{
     id::{AgentId, GroupId, TokenId, WebhookId},
     trace::TraceId,
 };
-use warren_proxy::sessions::{SessionFilter, SessionLog, SessionRecord};
+use warren_proxy::sessions::{SessionCounts, SessionFilter, SessionLog, SessionRecord};
 use warren_store::{
     AgentRecord, AuditFilter, AuditRecord, CallerRecord, CustomerRecord, EventFilter, EventRecord,
     GatewayRecord, GroupRecord, Result, Scope, Store, TokenRecord, UserRecord, WebhookRecord,
@@ -178,6 +178,16 @@ impl ScopedStore {
     /// Returns the number of all open sessions on this gateway, or `None` unless the scope is global.
     pub(crate) fn open_session_count(&self) -> Option<usize> {
         (self.scope == Scope::All).then(|| self.sessions.open_session_count())
+    }
+
+    /// Counts the sessions in the scope that match a filter with a `count_interval_s`.
+    pub(crate) async fn session_counts(&self, filter: SessionFilter) -> Result<SessionCounts> {
+        let filter = SessionFilter { within: self.visible_group_ids().await?, ..filter };
+        let mut search = self.sessions.search(&filter);
+        while search.step() {
+            yield_now().await;
+        }
+        Ok(search.into_counts())
     }
 
     /// Searches the session log, yielding regularly so that sessions on this thread make progress.

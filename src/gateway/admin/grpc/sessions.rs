@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    num::NonZeroU64,
     time::{Duration, SystemTime},
 };
 
@@ -15,7 +16,7 @@ use warren_core::{
     id::{AgentId, GroupId},
     trace::TraceId,
 };
-use warren_proxy::sessions::{CallerFilter, SessionFilter};
+use warren_proxy::sessions::{CallerFilter, SessionFilter, TextSearch};
 
 use super::{AdminServices, RpcResult};
 use crate::{
@@ -30,6 +31,7 @@ use crate::{
 };
 
 mod convert;
+mod counts;
 mod cursor;
 mod id;
 mod merge;
@@ -39,6 +41,7 @@ use id::SessionRef;
 
 const DEFAULT_PAGE_SIZE: usize = 100;
 const MAX_PAGE_SIZE: usize = 1_000;
+const MAX_SEARCH_BYTES: usize = 200;
 /// How many records are converted before yielding to other tasks.
 const RECORDS_PER_YIELD: usize = 200;
 
@@ -48,12 +51,20 @@ impl Sessions for AdminServices {
         let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
         let params = request.into_inner();
         let mut cursor: SessionCursor = params.page_token.parse()?;
+        let names = api.group_names().await?;
         let filter = SessionFilter {
             after: cursor.position(api.context.gateway),
+            text: TextSearch::new(&params.search, &names),
             ..api.build_session_filter(&params).await?
         };
         let limit = filter.limit;
-        let names = api.group_names().await?;
+        let interval_s =
+            validate::duration_seconds("count_interval", params.count_interval, counts::MAX_INTERVAL)?;
+        let mut counts = Vec::new();
+        if let Some(interval_s) = interval_s.and_then(NonZeroU64::new) {
+            let counted = api.store.session_counts(counts::counting_filter(&filter, interval_s)).await;
+            counts = counts::counts_to_proto(counted.map_err(Problem::from)?);
+        }
         let (records, open) = api.store.sessions(filter).await.map_err(Problem::from)?;
         let mut sessions = Vec::with_capacity(records.len());
         for mut record in records {
@@ -66,7 +77,7 @@ impl Sessions for AdminServices {
             }
         }
         let total_open = u64::try_from(open).unwrap_or(u64::MAX);
-        let mut list = ListSessionsResponse { sessions, total_open, ..Default::default() };
+        let mut list = ListSessionsResponse { sessions, total_open, counts, ..Default::default() };
         if let Some(fanout) = fanout {
             let on_response =
                 |gateway, response| merge::merge_peer_sessions(&mut list, gateway, response, limit);
@@ -170,6 +181,13 @@ impl ScopedApi {
 
     async fn build_session_filter(&self, request: &ListSessionsRequest) -> Result<SessionFilter, Problem> {
         let since_ms = validate::timestamp_millis("since_time", request.since_time)?;
+        let until_ms = validate::timestamp_millis("until_time", request.until_time)?;
+        if request.search.len() > MAX_SEARCH_BYTES {
+            return Err(Problem::invalid_field(
+                "search",
+                format!("must be at most {MAX_SEARCH_BYTES} bytes"),
+            ));
+        }
         Ok(SessionFilter {
             group: match request.group.as_str() {
                 "" => None,
@@ -183,7 +201,13 @@ impl ScopedApi {
             caller: (!request.caller.is_empty()).then(|| CallerFilter::new(&request.caller)),
             failed: request.failed,
             since: (since_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(since_ms)),
-            ended: request.include_closed || request.failed,
+            until: (until_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(until_ms)),
+            outcome: (!request.outcome.is_empty()).then(|| request.outcome.clone()),
+            omit_open: request.omit_open,
+            ended: request.include_closed
+                || request.failed
+                || request.omit_open
+                || !request.outcome.is_empty(),
             limit: match usize::try_from(request.page_size).unwrap_or(usize::MAX) {
                 0 => DEFAULT_PAGE_SIZE,
                 limit => limit.min(MAX_PAGE_SIZE),

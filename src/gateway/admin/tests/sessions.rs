@@ -1,9 +1,12 @@
 //! Tests of the `Sessions` service across gateways.
 use tonic::Code;
-use warren_api::v1::{GetSessionRequest, ListSessionsRequest};
+use warren_api::{
+    time,
+    v1::{GetSessionRequest, ListSessionsRequest},
+};
 use warren_core::id::GatewayId;
 use warren_proxy::{
-    sessions::{ResourceKey, SessionMeters, SessionOutcome},
+    sessions::{ResourceKey, SessionFailure, SessionMeters, SessionOutcome},
     testing,
 };
 use warren_store::GatewayRecord;
@@ -86,4 +89,56 @@ async fn any_gateway_lists_and_gets_sessions_of_its_peers() {
         theirs.id().to_string(),
         "a gateway without peers omits its ID"
     );
+}
+
+#[tokio::test]
+async fn filters_and_counts_cover_all_gateways() {
+    let remote = TestGateway::new().await;
+    let local = remote.start_peer().await;
+    let site = remote.start_site("site").await;
+    let meters = SessionMeters::for_group("site".into());
+    let begin = |gateway: &TestGateway, resource: &str, trace: u8| {
+        let key = ResourceKey { group: site.group, resource: resource.parse().unwrap() };
+        gateway.context.sessions.begin(&key, &meters, "192.0.2.7:9".parse().unwrap(), [trace; 16])
+    };
+    let no_agent = SessionOutcome::NotOpened(SessionFailure::NoAgent);
+    let _open = begin(&local, "orders", 1);
+    begin(&local, "orders", 2).end(SessionOutcome::Closed, String::new());
+    begin(&local, "wiki", 3).end(no_agent, "Nobody is connected".to_owned());
+    begin(&remote, "orders", 4).end(no_agent, String::new());
+    let list = async |request: ListSessionsRequest| {
+        local.admin().sessions().list(request).await.unwrap().into_inner()
+    };
+    let traces = async |request: ListSessionsRequest| {
+        let sessions = list(request).await.sessions;
+        let mut traces: Vec<_> = sessions.iter().map(|session| session.trace_id[1..2].to_owned()).collect();
+        traces.sort();
+        traces.concat()
+    };
+    let all = || ListSessionsRequest { include_closed: true, ..Default::default() };
+    let trace = "04".repeat(16);
+    for (search, expected) in [
+        ("SITE/ord", "124"),
+        ("nobody wiki", "3"),
+        ("nobody orders", ""),
+        ("no_agent", "34"),
+        ("192.0.2.7", "1234"),
+        (trace.as_str(), "4"),
+    ] {
+        assert_eq!(
+            traces(ListSessionsRequest { search: search.into(), ..all() }).await,
+            expected,
+            "{search}"
+        );
+    }
+    assert_eq!(traces(ListSessionsRequest { omit_open: true, ..Default::default() }).await, "234");
+    assert_eq!(traces(ListSessionsRequest { outcome: "closed".into(), ..Default::default() }).await, "2");
+    assert_eq!(traces(ListSessionsRequest { until_time: time::from_seconds(1), ..all() }).await, "");
+
+    let request = ListSessionsRequest { count_interval: Some(time::seconds(3_600)), page_size: 1, ..all() };
+    let counts = list(request).await.counts;
+    let total =
+        |outcome: &str| counts.iter().filter(|one| one.outcome == outcome).map(|one| one.count).sum::<u32>();
+    assert_eq!(["open", "closed", "no_agent_available"].map(total), [1, 1, 2]);
+    assert!(counts.iter().all(|one| time::to_millis(one.start_time).is_multiple_of(3_600_000)));
 }

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
+    num::NonZeroU64,
     time::SystemTime,
 };
 
@@ -11,7 +12,7 @@ use warren_core::{
     trace::TraceId,
 };
 
-use super::SessionRecord;
+use super::{SessionRecord, TextSearch};
 
 /// Selects sessions. A field that is `None` matches any session.
 #[derive(Debug, Clone, Default)]
@@ -24,6 +25,11 @@ pub struct SessionFilter {
     pub failed: bool,
     /// Only sessions that started at or after this time.
     pub since: Option<SystemTime>,
+    /// Only sessions that started before this time.
+    pub until: Option<SystemTime>,
+    /// Only sessions with this outcome code.
+    pub outcome: Option<String>,
+    pub text: TextSearch,
     /// Only the session with this ID.
     pub id: Option<u64>,
     /// Only sessions of this trace.
@@ -32,6 +38,10 @@ pub struct SessionFilter {
     pub within: Option<BTreeSet<GroupId>>,
     /// Include sessions that have ended.
     pub ended: bool,
+    /// Exclude open sessions.
+    pub omit_open: bool,
+    /// Count the sessions in intervals of this length, instead of returning them. `limit` does not apply.
+    pub count_interval_s: Option<NonZeroU64>,
     /// Only sessions that come after this position in the list.
     pub after: Option<SessionListPosition>,
     /// Maximum number of sessions to return.
@@ -48,6 +58,9 @@ impl SessionFilter {
             && self.caller.as_ref().is_none_or(|caller| caller.matches(record))
             && self.since.is_none_or(|since| record.opened >= since)
             && (!self.failed || record.outcome.is_failure())
+            && self.until.is_none_or(|until| record.opened < until)
+            && self.outcome.as_deref().is_none_or(|outcome| outcome == record.outcome.as_str())
+            && self.text.matches(record)
     }
 
     pub(super) fn matches_group(&self, group: GroupId) -> bool {

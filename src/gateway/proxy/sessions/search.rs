@@ -1,7 +1,10 @@
 //! Searches the session log in batches. Opening or ending any session needs the log's lock, so a search must
 //! not hold it for long.
 
-use std::{collections::BTreeSet, time::UNIX_EPOCH};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::UNIX_EPOCH,
+};
 
 use super::{
     SessionFilter, SessionListPosition, SessionLog, SessionLogState, SessionRecord, history::HistoryCursor,
@@ -9,6 +12,9 @@ use super::{
 
 /// Number of records examined each time the lock is taken.
 pub(super) const BATCH_SIZE: usize = 1_000;
+
+/// The number of sessions by the start of their interval, in Unix seconds, and their outcome code.
+pub type SessionCounts = BTreeMap<(u64, &'static str), u32>;
 
 /// An incremental search that advances with each [`step`](Self::step). Finds open sessions first, then ended
 /// ones, newest first.
@@ -18,6 +24,7 @@ pub struct SessionSearch<'a> {
     filter: &'a SessionFilter,
     phase: SearchPhase,
     found: Vec<SessionRecord>,
+    counts: SessionCounts,
     /// IDs of the open sessions found so far, so that one that ends during the search is not found twice.
     open: BTreeSet<u64>,
 }
@@ -43,12 +50,12 @@ impl<'a> SessionSearch<'a> {
         let state = log.state.lock();
         let has_open = || state.counts.keys().any(|group| filter.matches_group(*group));
         // Open sessions never match a filter for failed ones.
-        let phase = if !is_past_open && !filter.failed && has_open() {
+        let phase = if !is_past_open && !filter.failed && !filter.omit_open && has_open() {
             SearchPhase::Open(filter.after.map_or(u64::MAX, |page_end| page_end.id))
         } else {
             SearchPhase::after_open_sessions(&state, filter)
         };
-        Self { log, filter, phase, found: Vec::new(), open: BTreeSet::new() }
+        Self { log, filter, phase, found: Vec::new(), counts: BTreeMap::new(), open: BTreeSet::new() }
     }
 
     /// Examines the next batch of sessions. Returns false once the search is complete.
@@ -73,6 +80,19 @@ impl<'a> SessionSearch<'a> {
         (self.found, in_scope.map(|(_, open)| open.local).sum())
     }
 
+    /// Completes a search whose filter has a `count_interval_s`.
+    pub fn into_counts(mut self) -> SessionCounts {
+        while self.step() {}
+        self.counts
+    }
+
+    /// Counts a matching session, or adds the result of `copy` to the sessions found.
+    fn add_match(&mut self, record: &SessionRecord, copy: impl FnOnce() -> SessionRecord) {
+        let Some(interval_s) = self.filter.count_interval_s else { return self.found.push(copy()) };
+        let opened_s = record.opened.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        *self.counts.entry((opened_s - opened_s % interval_s, record.outcome.as_str())).or_default() += 1;
+    }
+
     fn scan_open(&mut self, log: &SessionLogState, before: u64) -> SearchPhase {
         let mut next = None;
         for (id, active) in log.open.range(..before).rev().take(BATCH_SIZE) {
@@ -81,7 +101,7 @@ impl<'a> SessionSearch<'a> {
             }
             next = Some(*id);
             if self.filter.matches_group(active.group) && self.filter.matches(&active.record) {
-                self.found.push(active.current_record());
+                self.add_match(&active.record, || active.current_record());
                 self.open.insert(*id);
             }
         }
@@ -97,14 +117,14 @@ impl<'a> SessionSearch<'a> {
                 return SearchPhase::Done;
             };
             if self.filter.matches(record) && !self.open.contains(&record.id) {
-                self.found.push(record.clone());
+                self.add_match(record, || record.clone());
             }
         }
         SearchPhase::Ended(cursor)
     }
 
     fn has_enough(&self) -> bool {
-        self.found.len() >= self.filter.limit
+        self.filter.count_interval_s.is_none() && self.found.len() >= self.filter.limit
     }
 }
 

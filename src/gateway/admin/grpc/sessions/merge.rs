@@ -10,7 +10,10 @@ use warren_api::{
 use warren_core::id::GatewayId;
 
 use super::{convert::qualify_session_id, counts::sum_counts};
-use crate::{error::Problem, peers::fanout::PeerFailures};
+use crate::{
+    error::Problem,
+    peers::fanout::{PeerFailure, PeerFailures},
+};
 
 /// Merges a peer gateway's sessions into `list` and keeps at most `limit`. Open sessions sort before closed
 /// ones, and newer before older.
@@ -21,6 +24,7 @@ pub(super) fn merge_peer_sessions(
     limit: usize,
 ) {
     list.total_open = list.total_open.saturating_add(remote.total_open);
+    list.counts = sum_counts(mem::take(&mut list.counts).into_iter().chain(remote.counts));
     let mut local = mem::take(&mut list.sessions).into_iter().peekable();
     let mut remote =
         remote.sessions.into_iter().map(|session| qualify_session_id(session, gateway)).peekable();
