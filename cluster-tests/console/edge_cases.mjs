@@ -83,9 +83,9 @@ for (const name of ['Groups', 'Sessions']) {
 }
 for (let number = 10; number <= 60; number += 1) await post('callers', { name: `etl-${number}`, allow: ['site/gone'] });
 await button(await visit(page, 'callers'), 'Next').click();
-await button(page, 'Delete etl-60').waitFor();
+await button(page, 'Actions for etl-60').waitFor();
 await page.getByLabel('Search').fill('etl-3');
-await button(page, 'Delete etl-30').waitFor();
+await button(page, 'Actions for etl-30').waitFor();
 assert.equal(await page.locator('tbody tr').count(), 10);
 
 // Another origin cannot frame the console, or read or write through the API.
