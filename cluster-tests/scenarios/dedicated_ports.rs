@@ -110,7 +110,7 @@ struct TwoGateways {
     site: Site,
     second: ExtraGateway,
     store_relay: Relay,
-    _postgres: Postgres,
+    postgres: Postgres,
 }
 
 impl TwoGateways {
@@ -130,9 +130,10 @@ impl TwoGateways {
         let store_relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
         let relayed = format!("postgres://warren@{}/warren?sslmode=disable", store_relay.address());
         let second = ExtraGateway::start(&site, 2, &[&shared[..], &[&relayed]].concat());
-        site.add_agent("agent", &["--gateway", &second.url]);
+        let site_key = site.site_key();
+        site.add_agent("agent", &["--gateway", &second.url, "--site-key", &site_key]);
         site.wait_for_members(1);
-        Self { site, second, store_relay, _postgres: postgres }
+        Self { site, second, store_relay, postgres }
     }
 }
 
@@ -188,7 +189,41 @@ fn dedicated_port_closes_at_every_gateway() {
 }
 
 mod manual {
+    use std::{
+        io::Read,
+        process::{Command, Stdio},
+    };
+
     use super::*;
+
+    #[test]
+    #[ignore = "needs PostgreSQL"]
+    fn database_login_ends_with_its_port_on_a_gateway_without_the_store() {
+        let TwoGateways { site, store_relay, postgres, .. } = &TwoGateways::start("16300-16309");
+        let server = format!("127.0.0.1:{}", postgres.port());
+        eventually("the password is set", TIMEOUT, || {
+            (site.set_secret("db", "unused", &["--for", &server, "--min-tls", "none"]).code == 0)
+                .then_some(())
+        });
+        let login = ["--postgres", "user=warren,password=secret:db,database=postgres,tls=off"];
+        site.create_resource_with("db", &server, &login);
+        let caller = site.run_json(&["callers", "create", "run", "--allow", "site/db", "--dedicated-port"]);
+        let (port, token) = (endpoint_address(&caller).port(), caller["token"].as_str().unwrap());
+        let options = format!("host=127.0.0.2 port={port} user=run password={token} dbname=postgres");
+        let (mut psql, _) = eventually("the query has started", TIMEOUT, || {
+            let mut psql = Command::new(postgres.tool_path("psql"));
+            psql.args(["-X", &options, "-c", "SELECT 1", "-c", "SELECT pg_sleep(600)"]);
+            let mut psql = psql.stdout(Stdio::piped()).spawn().unwrap();
+            if psql.stdout.as_mut().unwrap().read_exact(&mut [0]).is_ok() {
+                return Some(psql);
+            }
+            psql.wait().unwrap();
+            None
+        });
+        store_relay.black_hole(&Direction::BOTH);
+        site.run_json(&["callers", "delete", "run"]);
+        eventually("the session ends", TIMEOUT, || psql.try_wait().unwrap());
+    }
 
     /// Two customers compete for few ports through both gateways, until ports have changed hands.
     #[test]

@@ -24,7 +24,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::{net::TcpStream, sync::watch, time::sleep};
+use tokio::{net::TcpStream, sync::watch};
 use tokio_util::{
     sync::CancellationToken,
     task::{TaskTracker, task_tracker::TaskTrackerToken},
@@ -86,9 +86,6 @@ use select::SelectedRoute;
 
 pub(crate) const SOURCE_DENIED_DETAIL: &str = "the source address is not in this resource's allowed networks";
 const PORT_CLOSED_DETAIL: &str = "the caller's dedicated port has closed";
-/// How long a session outlives its dedicated port. Clients release the port right after they disconnect, when
-/// their last bytes and their close may still be on the way to the target.
-const PORT_CLOSE_GRACE: Duration = Duration::from_millis(250);
 static NO_PREFACE: Bytes = Bytes::new();
 /// Maximum number of retries after the first attempt.
 const MAX_RETRIES: usize = 2;
@@ -460,14 +457,10 @@ impl DispatcherInner {
         meters: &SessionMeters,
         port: &PortAccess,
     ) {
-        let revoked = async {
-            port.ended().await;
-            sleep(PORT_CLOSE_GRACE).await;
-        };
         let report = tokio::select! {
             report = splice(opened.session, caller, ResetReason::CallerDisconnected) => report,
             // Dropping the splice resets both sides.
-            () = revoked => {
+            () = port.ended_after_grace() => {
                 recorder.end(SessionOutcome::Reset(ResetReason::Revoked), PORT_CLOSED_DETAIL.to_owned());
                 return;
             }

@@ -6,8 +6,10 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use warren_core::config::{Resource, SourceAcl};
 use warren_store::CallerRecord;
@@ -18,6 +20,9 @@ use crate::sessions::ResourceKey;
 pub(crate) const PORT_SEPARATOR: char = '#';
 const EXPOSED_SUFFIX: &str = "#exposed";
 const DEDICATED_SUFFIX: &str = "#dedicated";
+/// How long a session outlives its dedicated port. Clients release the port right after they disconnect, when
+/// their last bytes and their close may still be on the way to the target.
+const PORT_CLOSE_GRACE: Duration = Duration::from_millis(250);
 
 /// The kind of port on which a connection arrived.
 #[derive(Debug, Clone, Default)]
@@ -79,6 +84,12 @@ impl PortAccess {
             Some(lease) => lease.ended.cancelled().await,
             None => std::future::pending().await,
         }
+    }
+
+    /// Like [`Self::ended`], but leaves an open session the time to close by itself.
+    pub(crate) async fn ended_after_grace(&self) {
+        self.ended().await;
+        sleep(PORT_CLOSE_GRACE).await;
     }
 }
 

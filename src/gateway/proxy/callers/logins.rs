@@ -180,7 +180,13 @@ impl LoginServer {
         let remote_addr = access.remote_addr;
         let route = LoginRoute { resource: Some(access.resource_key.clone()), ..LoginRoute::default() };
         let context = ConnectionContext::new(self.clone(), protocol, remote_addr, route);
-        let caller = LoginCaller { server: self.clone(), protocol, access, is_routed_by_database: false };
+        let caller = LoginCaller {
+            server: self.clone(),
+            protocol,
+            access,
+            port: PortAccess::Shared,
+            is_routed_by_database: false,
+        };
         let result = self.protocols[&protocol].frontend.handshake_tunneled(client, &caller, &context).await;
         report_handshake_error(result, remote_addr)
     }

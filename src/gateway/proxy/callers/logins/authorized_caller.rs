@@ -17,6 +17,7 @@ use super::{LoginServer, scoped_cancel_key};
 use crate::{
     callers::revocation::ResourceAccess,
     dispatch::{CallerSession, CancelTarget, Dispatcher, OpenFailure, SessionPurpose},
+    port_access::PortAccess,
     sessions::SessionFailure,
 };
 
@@ -24,6 +25,7 @@ pub(super) struct LoginCaller {
     pub(super) server: Arc<LoginServer>,
     pub(super) protocol: LoginProtocol,
     pub(super) access: ResourceAccess,
+    pub(super) port: PortAccess,
     pub(super) is_routed_by_database: bool,
 }
 
@@ -32,12 +34,14 @@ struct LoginSession {
     dispatcher: Dispatcher,
     protocol: LoginProtocol,
     access: ResourceAccess,
+    port: PortAccess,
 }
 
 impl LoginCaller {
     fn wrap_session(&self, session: CallerSession) -> Box<dyn AgentSession> {
         let dispatcher = self.server.services.dispatcher.clone();
-        Box::new(LoginSession { session, dispatcher, protocol: self.protocol, access: self.access.clone() })
+        let (access, port) = (self.access.clone(), self.port.clone());
+        Box::new(LoginSession { session, dispatcher, protocol: self.protocol, access, port })
     }
 }
 
@@ -116,24 +120,32 @@ impl AgentSession for LoginSession {
     }
 
     fn splice(self: Box<Self>, client: ProxyStream) -> BoxFuture<'static, ()> {
-        let (session, revocation) = (self.session, self.access.revocation);
-        async move { session.splice(client, Bytes::new(), revocation.revoked()).await }.boxed()
+        let (session, revoked) = (self.session, wait_for_revocation(self.access, self.port));
+        async move { session.splice(client, Bytes::new(), revoked).await }.boxed()
     }
 
     fn relay(self: Box<Self>, client: SessionStream) -> BoxFuture<'static, ()> {
-        let (session, revocation) = (self.session, self.access.revocation);
-        async move { session.relay(client, revocation.revoked()).await }.boxed()
+        let (session, revoked) = (self.session, wait_for_revocation(self.access, self.port));
+        async move { session.relay(client, revoked).await }.boxed()
     }
 
     fn copy<'a>(self: Box<Self>, client: &'a mut (dyn ByteStream + 'a)) -> BoxFuture<'a, ()> {
-        let (session, revocation) = (self.session, self.access.revocation);
-        async move { session.copy(client, revocation.revoked()).await }.boxed()
+        let (session, revoked) = (self.session, wait_for_revocation(self.access, self.port));
+        async move { session.copy(client, revoked).await }.boxed()
     }
 }
 
 impl fmt::Debug for LoginSession {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LoginSession").field("resource", &self.access.resource_key).finish_non_exhaustive()
+    }
+}
+
+/// Waits until the session's token or its dedicated port is no longer valid. A port can end without its token.
+async fn wait_for_revocation(access: ResourceAccess, port: PortAccess) {
+    tokio::select! {
+        () = access.revocation.revoked() => {}
+        () = port.ended_after_grace() => {}
     }
 }
 

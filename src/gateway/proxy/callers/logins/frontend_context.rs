@@ -97,7 +97,13 @@ impl ConnectionContext {
         }
         let access = services.authenticator.track_resource_access(principal, self.remote_addr, resource_key);
         let server = self.server.clone();
-        Ok(LoginCaller { server, protocol: self.protocol, access, is_routed_by_database })
+        Ok(LoginCaller {
+            server,
+            protocol: self.protocol,
+            access,
+            port: self.port.clone(),
+            is_routed_by_database,
+        })
     }
 }
 
