@@ -105,6 +105,31 @@ fn dedicated_port_follows_its_caller() {
     wait_until_refused(second);
 }
 
+#[test]
+fn deleting_a_group_does_not_reset_its_customers_quota() {
+    let mut site = Site::builder().gateway_args(&["--dedicated-ports", "16310-16314"]).start();
+    let try_lease = |site: &Site, name: &str, group: &str| {
+        site.run(&["callers", "create", name, "--allow", &format!("{group}/db"), "--dedicated-port"])
+    };
+    site.run_json(&["customers", "create", "acme"]);
+    site.run_json(&["groups", "create", "old", "--customer", "acme"]);
+    for number in 0..4 {
+        try_lease(&site, &format!("run-{number}"), "acme/old").assert_success();
+    }
+    site.run(&["groups", "delete", "acme/old"]).assert_success();
+    site.run_json(&["groups", "create", "new", "--customer", "acme"]);
+    // A gateway that starts now has never known the deleted group.
+    site.kill_gateway();
+    site.restart_gateway();
+    let error = try_lease(&site, "more", "acme/new").stderr;
+    assert!(error.contains("it holds 4 ports"), "{error}");
+    try_lease(&site, "other", GROUP).assert_success();
+
+    // A port that was leased before its resource existed is kept.
+    site.create_resource_with("db", target::echo(), &["--callers", "token"]);
+    assert_eq!(site.run_json(&["callers", "show", "other"])["dedicated_ports"][0]["resource"], "site/db");
+}
+
 /// Two gateways with agents of the groups `site` and `acme/plant`. The second reaches the store through a relay.
 struct TwoGateways {
     site: Site,
@@ -115,15 +140,16 @@ struct TwoGateways {
 
 impl TwoGateways {
     fn start(ports: &str) -> Self {
+        Self::start_with(ports, "dedicated_port_quarantine: 10s")
+    }
+
+    /// `setting` is another key of `ingress`.
+    fn start_with(ports: &str, setting: &str) -> Self {
         let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
         let store = postgres.create_database("warren");
         let [key, config] =
             ["operator.key", "gateway.yaml"].map(|name| postgres.data_dir().with_file_name(name));
-        std::fs::write(
-            &config,
-            format!("ingress: {{dedicated_ports: {ports}, dedicated_port_quarantine: 10s}}"),
-        )
-        .unwrap();
+        std::fs::write(&config, format!("ingress: {{dedicated_ports: {ports}, {setting}}}")).unwrap();
         let shared =
             ["--operator-key-file", key.to_str().unwrap(), "--config", config.to_str().unwrap(), "--store"];
         let mut site = Site::builder().gateway_args(&shared).gateway_args(&[&store]).start();
@@ -190,6 +216,7 @@ fn dedicated_port_closes_at_every_gateway() {
 
 mod manual {
     use std::{
+        fs,
         io::Read,
         process::{Command, Stdio},
     };
@@ -223,6 +250,149 @@ mod manual {
         store_relay.black_hole(&Direction::BOTH);
         site.run_json(&["callers", "delete", "run"]);
         eventually("the session ends", TIMEOUT, || psql.try_wait().unwrap());
+    }
+
+    #[test]
+    #[ignore = "needs PostgreSQL, and waits for the outage timeout"]
+    fn sessions_outlast_only_a_short_outage_of_the_store() {
+        let TwoGateways { site, postgres, .. } =
+            &TwoGateways::start_with("16320-16329", "dedicated_port_outage_timeout: 30s");
+        site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
+        let address = lease(site, "run", "site/echo", &[]);
+        let open = || eventually("the port is served", TIMEOUT, || caller::open_echo(address).ok()).0.0;
+        let mut session = open();
+        postgres.stop();
+        wait_until_refused(address);
+        caller::round_trip(&mut session, b"the session outlives the listener").unwrap();
+        caller::wait_for_close(&mut session, TIMEOUT * 2).unwrap();
+        postgres.launch();
+        open();
+    }
+
+    #[test]
+    #[ignore = "needs PostgreSQL"]
+    fn running_gateways_notice_that_the_store_went_back_in_time() {
+        let TwoGateways { site, postgres, .. } = &TwoGateways::start("16330-16339");
+        let run_sql = |statements: &str| {
+            let mut psql = Command::new(postgres.tool_path("psql"));
+            let output = psql.args(["-X", &postgres.url("warren"), "-c", statements]).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        };
+        let open_at_both = |address| {
+            [address, at_second_gateway(address)].map(|address| {
+                eventually("the port is served", TIMEOUT, || caller::open_echo(address).ok()).0.0
+            })
+        };
+        site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
+        let [kept, deleted] = ["kept", "deleted"].map(|name| lease(site, name, "site/echo", &[]));
+        run_sql("CREATE TABLE old_callers AS TABLE callers; CREATE TABLE old_ports AS TABLE dedicated_ports");
+        site.run_json(&["callers", "delete", "deleted"]);
+        let lost = lease(site, "lost", "site/echo", &[]);
+        let (kept_sessions, lost_sessions) = (open_at_both(kept), open_at_both(lost));
+        // No connection breaks, as behind a connection pooler.
+        run_sql(
+            "DELETE FROM callers; INSERT INTO callers TABLE old_callers; \
+             DELETE FROM dedicated_ports; INSERT INTO dedicated_ports TABLE old_ports",
+        );
+        for mut session in lost_sessions {
+            // Shorter than the interval at which gateways read the whole table anyway.
+            caller::wait_for_close(&mut session, TIMEOUT / 2).unwrap();
+        }
+        for address in [lost, deleted] {
+            wait_until_refused(address);
+            wait_until_refused(at_second_gateway(address));
+        }
+        for mut session in kept_sessions {
+            caller::round_trip(&mut session, b"a lease in the backup is not affected").unwrap();
+        }
+        open_at_both(lease(site, "later", "site/echo", &[]));
+    }
+
+    #[test]
+    #[ignore = "waits for the quarantine twice"]
+    fn restored_lease_does_not_receive_the_clients_of_a_later_one() {
+        const QUARANTINE: Duration = Duration::from_secs(10);
+        let config = "ingress: {dedicated_ports: 16340-16340, dedicated_port_quarantine: 10s}";
+        let mut site = Site::builder().gateway_config(config).start();
+        site.add_agent("agent", &[]);
+        site.wait_for_members(1);
+        for name in ["first", "second"] {
+            site.create_resource_with(name, target::greeter(name), &["--callers", "token"]);
+        }
+        let (data, backup) = (site.path("gateway/data"), site.path("store.jsonl"));
+        let run_store_command = |site: &Site, flag: &str| {
+            let (data, backup) = (data.to_str().unwrap(), backup.to_str().unwrap());
+            site.run(&["gateway", "--data-dir", data, flag, backup]).assert_success();
+        };
+        let address = lease(&site, "first", "site/first", &[]);
+        run_store_command(&site, "--export");
+        site.run_json(&["callers", "delete", "first"]);
+        let create = ["callers", "create", "second", "--allow", "site/second", "--dedicated-port"];
+        eventually("the port is reused", TIMEOUT, || (site.run(&create).code == 0).then_some(()));
+        assert_eq!(caller::read_text(address).unwrap(), "second");
+
+        site.kill_gateway();
+        for name in ["gateway.db", "gateway.db-wal", "gateway.db-shm"] {
+            drop(fs::remove_file(data.join(name)));
+        }
+        run_store_command(&site, "--import");
+        let restored_at = Instant::now();
+        site.restart_gateway();
+        eventually("the port is open", TIMEOUT, || caller::connect(address).ok());
+        // A slow machine only gets here later.
+        assert!(restored_at.elapsed() >= QUARANTINE, "the port opened during its quarantine");
+        assert_eq!(eventually("the port is served", TIMEOUT, || caller::read_text(address).ok()).0, "first");
+    }
+
+    /// The first gateway listens on all addresses, has no tunnel, and misses changes to the resource.
+    #[test]
+    #[ignore = "needs PostgreSQL"]
+    fn peer_checks_access_for_a_gateway_with_an_outdated_config() {
+        let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
+        let (store, key) =
+            (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
+        let shared =
+            ["--operator-key-file", key.to_str().unwrap(), "--dedicated-ports", "16350-16359", "--store"];
+        let store_relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
+        let relayed = format!("postgres://warren@{}/warren?sslmode=disable", store_relay.address());
+        let site = Site::builder()
+            .gateway_args(&shared)
+            .gateway_args(&[&relayed, "--ingress-host", "0.0.0.0"])
+            .start();
+        // This gateway binds the port before the other one can.
+        let echo = target::echo().to_string();
+        let created = site.run_json(&[
+            "resources",
+            "create",
+            "db",
+            "--group",
+            GROUP,
+            "--target",
+            &echo,
+            "--callers",
+            "open",
+        ]);
+        let listen: SocketAddr = created["listen"].as_str().unwrap().parse().unwrap();
+        let address = SocketAddr::from(([127, 0, 0, 1], listen.port()));
+        let second = ExtraGateway::start(&site, 2, &[&shared[..], &[&store]].concat());
+        let (data, token, ca) =
+            (site.path("agent/data").display().to_string(), site.create_token(&[]), site.ca_path());
+        let args = ["agent", "--name", "agent", "--peer-listen", "127.0.0.1:0", "--data-dir", &data];
+        let args = args.into_iter().chain(["--gateway", &second.url, "--token", &token, "--ca", &ca]);
+        let _agent = site.launch_agent("agent", args.map(String::from).collect(), &[]);
+        eventually("sessions are forwarded", TIMEOUT, || caller::open_echo(address).ok());
+
+        store_relay.black_hole(&Direction::BOTH);
+        for (access, is_allowed) in [("auto", false), ("open", true), ("token", false), ("open", true)] {
+            let update = ["resources", "update", "db", "--group", GROUP, "--callers", access];
+            eventually("the resource is updated", TIMEOUT, || {
+                (site.run_with_env(&update, &[("WARREN_API", &second.url)]).code == 0).then_some(())
+            });
+            eventually(&format!("`callers: {access}` applies"), TIMEOUT, || {
+                (caller::open_echo(address).is_ok() == is_allowed).then_some(())
+            });
+            assert!(caller::connect(address).is_ok(), "the first gateway has learned of the change");
+        }
     }
 
     /// Two customers compete for few ports through both gateways, until ports have changed hands.
