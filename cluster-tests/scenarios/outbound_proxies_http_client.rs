@@ -18,6 +18,7 @@ use tempfile::TempDir;
 use warren_testkit::{
     CliOutput, LaunchEnv, Site, eventually,
     proxy::{HOST_BEHIND_SQUID, PASSWORD, Proxy, ProxyKind, USER},
+    requirements::{Requirement, require},
     warren,
 };
 
@@ -105,6 +106,37 @@ fn oidc_discovery_uses_https_proxy() {
         Some(site.gateway.log()).filter(|log| log.contains("SSO "))
     });
     assert!(log.contains("SSO enabled"), "{log}");
+}
+
+#[test]
+#[ignore = "needs Squid and root"]
+fn lifecycle_webhook_uses_tls_and_a_proxy_only_as_configured() {
+    require(&[Requirement::Root]);
+    let server = ProxiedServer::start();
+    // The gateway checks the host's address itself. Only 127.0.0.1, which Squid uses, leads to the server.
+    let start_gateway = |address: &str, settings: &str| {
+        let hosts = server.write_file(address, &format!("{address} {HOST_BEHIND_SQUID} other.warren.test\n"));
+        let place = LaunchEnv::with_hosts_file(hosts.as_ref())
+            .with_env("HTTPS_PROXY", server.proxy.authenticated_url());
+        let config = format!("webhooks: {{ca: '{}', {settings}}}\n", server.ca().display());
+        Site::builder().gateway_in(place).gateway_config(&config).start()
+    };
+    let send_test = |site: &Site, url: &str| {
+        let created = site.run_json(&["webhooks", "create", url]);
+        site.run(&["webhooks", "test", created["id"].as_str().unwrap()])
+    };
+    let assert_fails = |output: CliOutput, text: &str| assert!(output.stderr.contains(text), "{output:?}");
+    let (url, other_name) = (&server.url, server.url.replace(HOST_BEHIND_SQUID, "other.warren.test"));
+
+    let direct = start_gateway("127.0.0.1", "allowed_networks: [127.0.0.0/8]");
+    send_test(&direct, url).assert_success();
+    assert_fails(send_test(&direct, &other_name), "certificate");
+    let unproxied = start_gateway("127.0.0.9", "allowed_networks: [127.0.0.0/8]");
+    assert_fails(send_test(&unproxied, url), "failed to connect");
+    let proxied = start_gateway("127.0.0.9", "use_proxy: true, allowed_networks: [127.0.0.0/8]");
+    send_test(&proxied, url).assert_success();
+    let forbidden = start_gateway("127.0.0.9", "use_proxy: true");
+    assert_fails(send_test(&forbidden, url), "does not resolve to an address that webhooks may use");
 }
 
 #[test]
