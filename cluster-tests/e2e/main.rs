@@ -30,6 +30,7 @@ mod fleet;
 mod grafana;
 mod herd;
 mod idle;
+mod lease_closing;
 mod leases;
 mod logins;
 mod nginx;
@@ -39,8 +40,9 @@ mod sftp;
 mod slow_reader;
 mod thundering_herd;
 
-const TESTS: [(&str, fn()); 14] = [
+const TESTS: [(&str, fn()); 15] = [
     ("leases", leases::run_benchmark),
+    ("lease_closing", lease_closing::run_benchmark),
     ("applications", applications::run_benchmark),
     ("logins", logins::run_benchmark),
     ("authorization", authorization::run_test),
