@@ -1,5 +1,6 @@
 """Tests against a real gateway. `sdk/tests/run` has signed up the customer `python` with the example."""
 
+import base64
 import contextlib
 import http.server
 import json
@@ -61,6 +62,12 @@ def create_and_delete_group(name: str, customer: str = CUSTOMER) -> None:
     warren.groups.delete(warren.groups.create(name=name, customer=customer)["id"])
 
 
+def seal_vector(vectors: dict[str, str], vector: dict[str, str]) -> str:
+    private = SUITE.kem.deserialize_private_key(bytes.fromhex(vector["ephemeral_private_key"]))
+    ephemeral = KEMKeyPair(private, KEMKey.from_pyca_cryptography_key(private.raw.public_key()))
+    return seal_json(vectors["public_key"], vectors["group_id"], vector["name"], vector["value"], vector["policy"], ephemeral)
+
+
 class SdkTest(unittest.TestCase):
     def tearDown(self) -> None:
         control("pass")
@@ -76,10 +83,21 @@ class SdkTest(unittest.TestCase):
         self.assertNotIn(key.text, repr(key))
         self.assertTrue(vectors["valid"])
         for vector in vectors["valid"]:
-            private = SUITE.kem.deserialize_private_key(bytes.fromhex(vector["ephemeral_private_key"]))
-            ephemeral = KEMKeyPair(private, KEMKey.from_pyca_cryptography_key(private.raw.public_key()))
-            sealed = seal_json(key.public_key, vectors["group_id"], vector["name"], vector["value"], vector["policy"], ephemeral)
-            self.assertEqual(sealed, vector["sealed"])
+            self.assertEqual(seal_vector(vectors, vector), vector["sealed"])
+
+    def test_sealing_cannot_produce_the_invalid_vectors(self) -> None:
+        vectors = json.loads(os.environ["TEST_VECTORS"])
+        self.assertTrue(vectors["invalid"])
+        for invalid in vectors["invalid"]:
+            header, _, ciphertext = invalid["sealed"].rpartition(".")
+            policy = base64.urlsafe_b64decode(header.rpartition(".")[2] + "==").decode()
+            claimed = {"name": invalid["name"], "policy": policy}
+            # Each vector either misuses a valid ciphertext, or has an invalid policy.
+            if original := next((valid for valid in vectors["valid"] if valid["sealed"].endswith(ciphertext)), None):
+                sealed = seal_vector(vectors, original | claimed)
+                self.assertTrue(sealed.startswith(f"{header}.") and sealed != invalid["sealed"], invalid["reason"])
+            else:
+                self.assertRaisesRegex(ValueError, "policy", seal_vector, vectors, vectors["valid"][0] | claimed)
 
     def test_sealing_is_randomized_and_needs_the_right_key(self) -> None:
         key = sdk.SiteKey.generate()

@@ -65,6 +65,8 @@ def seal_json(
     plaintext = value.encode() if isinstance(value, str) else value
     if not 1 <= len(plaintext) <= MAX_VALUE_BYTES:
         raise ValueError(f"a secret must have 1 to {MAX_VALUE_BYTES} bytes")
+    if not json.loads(policy).get("for"):
+        raise ValueError("a secret's policy must list at least one server in `for`")
     header = f"warren-secret-1.{fingerprint(public_key)}.{encode(policy.encode())}"
     recipient = SUITE.kem.deserialize_public_key(decode_public_key(public_key))
     encapsulated, sender = SUITE.create_sender_context(recipient, info=b"warren secret 1", eks=ephemeral)

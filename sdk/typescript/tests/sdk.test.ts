@@ -61,6 +61,25 @@ test('sealing reproduces the published vectors', async () => {
   }
 });
 
+test('sealing cannot produce the invalid vectors', async () => {
+  const vectors = JSON.parse(env.TEST_VECTORS);
+  assert.ok(vectors.invalid.length);
+  for (const { name, reason, sealed: invalid } of vectors.invalid) {
+    const [format, fingerprint, policy, ciphertext] = invalid.split('.');
+    // Each vector either misuses a valid ciphertext, or has an invalid policy.
+    const original = vectors.valid.find(({ sealed }: { sealed: string }) => sealed.endsWith(ciphertext));
+    const { value, ephemeral_private_key } = original ?? vectors.valid[0];
+    const secret = { publicKey: vectors.public_key, groupId: vectors.group_id, name, value };
+    const sealing = sealJson(secret, Buffer.from(policy, 'base64url').toString(), Buffer.from(ephemeral_private_key, 'hex'));
+    if (original) {
+      const sealed = await sealing;
+      assert.ok(sealed.startsWith(`${format}.${fingerprint}.${policy}.`) && sealed !== invalid, reason);
+    } else {
+      await assert.rejects(sealing, { name: 'TypeError', message: /policy/ }, reason);
+    }
+  }
+});
+
 test('sealing is randomized and needs the right key', async () => {
   const key = sdk.SiteKey.generate();
   const policy: sdk.Policy = { for: ['db:1'], use: ['database'] };
