@@ -3,9 +3,10 @@
 import { encodePath, patch, post, remove } from './api.js';
 import { confirmDialog, formDialog } from './dialog.js';
 import { actionButton, el, relativeTime, table } from './dom.js';
-import { FieldError, filterBar } from './forms.js';
+import { filterBar } from './forms.js';
 import { card, emptyState, pageHeader, toast } from './layout.js';
 import { menu } from './menu.js';
+import { labelLines, metadataChanges, metadataFields } from './metadata.js';
 import { pagedList } from './paged-list.js';
 import { href } from './router.js';
 import { can } from './user.js';
@@ -49,7 +50,7 @@ function createCustomer(refresh) {
   const name = ['name', t`Name`, t`Lowercase letters, digits and hyphens, such as acme. It cannot be changed.`,
     { required: true }];
   formDialog(t`Create customer`, [name, ...metadataFields({})], t`Create`, async (values) => {
-    await post('customers', { ...values, name: values.name.trim(), labels: parseLabels(values.labels) });
+    await post('customers', { ...metadataChanges({}, values), name: values.name.trim() });
     toast(t`Created customer ${values.name}.`);
     await refresh();
   });
@@ -57,10 +58,7 @@ function createCustomer(refresh) {
 
 function editCustomer(customer, refresh) {
   formDialog(t`Edit customer ${customer.name}`, metadataFields(customer), t`Save`, async (values) => {
-    // The API keeps omitted labels, and removes those with an empty value.
-    const removed = Object.fromEntries(Object.keys(customer.labels).map((key) => [key, '']));
-    const labels = { ...removed, ...parseLabels(values.labels) };
-    await patch(encodePath('customers', customer.name), { ...values, labels });
+    await patch(encodePath('customers', customer.name), metadataChanges(customer, values));
     await refresh();
   });
 }
@@ -72,21 +70,4 @@ function deleteCustomer({ name, groups }, refresh) {
     await remove(encodePath('customers', name));
     await refresh();
   }, { typeToConfirm: name });
-}
-
-const metadataFields = ({ display_name: title, external_id: id, labels = {} }) => [
-  ['display_name', t`Display name`, '', { value: title, maxlength: 128 }],
-  ['external_id', t`External ID`, t`The customer’s ID in your own system.`, { value: id, maxlength: 255 }],
-  ['labels', t`Labels`, t`One KEY=VALUE per line.`,
-    { type: 'textarea', rows: 3, value: labelLines(labels).join('\n') }],
-];
-
-const labelLines = (labels) => Object.entries(labels).map(([key, value]) => `${key}=${value}`).sort();
-
-function parseLabels(text) {
-  return Object.fromEntries(text.split('\n').filter((line) => line.trim()).map((line) => {
-    const [, key, value] = /^([^=]+)=(.+)$/.exec(line.trim()) ?? [];
-    if (!key) throw new FieldError('labels', t`Expected KEY=VALUE, but found “${line.trim()}”.`);
-    return [key.trim(), value.trim()];
-  }));
 }

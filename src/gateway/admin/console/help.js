@@ -12,7 +12,7 @@ export function show() {
     pageHeader(t`Help`, { description: t`Warren ${version}, served by gateway ${gateway}.` }),
     card(t`Connect to a private service`, el('ol', {},
       el('li', {}, el('a', { href: '#/groups' }, t`Create a group`), ' ', t`for the site that hosts the service.`),
-      el('li', {}, t`Select “Add agent” and run the install command at the site. Use three agents for high availability.`),
+      el('li', {}, t`Select “Add agent” and run the install command at the site. Add more agents for failover.`),
       el('li', {}, t`Select “Add resource” and enter the address of the service.`),
       el('li', {}, el('a', { href: '#/callers' }, t`Create a caller`), ' ', t`to get a token and a connection URL.`))),
     card(t`Terms`, facts([
@@ -22,7 +22,7 @@ export function show() {
       [t`Resource`, t`A service that agents can reach, such as a database, a web application or a folder.`],
       [t`Caller`, t`An application or person with a token that grants access to resources.`],
       [t`Session`, t`One connection or HTTP request from a caller to a resource.`],
-      [t`Quorum`, t`A majority of a group’s voters. Without it, traffic continues but the configuration cannot change.`],
+      [t`Quorum`, t`A majority of a group’s voters. Without it, traffic continues but the config cannot change.`],
       [t`Drain`, t`To stop sending new sessions to an agent while its open sessions finish.`],
     ])),
     card(t`Documentation`, facts([

@@ -1,4 +1,5 @@
-// Translations by language. Each key is the English text, with {0} and {1} as placeholders. Missing entries fall back to English.
+// Translations by language. Each key is the English text, with {0} and {1} as placeholders.
+// Missing entries fall back to English.
 // For example:
 //   de: { 'Delete {0}?': '{0} löschen?' },
 

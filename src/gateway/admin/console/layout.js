@@ -43,7 +43,8 @@ export function tabPanels(label, tabs, initial = 0) {
   const id = `tabs-${tabListCount}`;
   const panel = el('div', { role: 'tabpanel', class: 'parts', id });
   const buttons = tabs.map(([text], at) =>
-    el('button', { type: 'button', role: 'tab', id: `${id}-${at}`, 'aria-controls': id, onclick: () => select(at) }, text));
+    el('button', { type: 'button', role: 'tab', id: `${id}-${at}`, 'aria-controls': id, onclick: () => select(at) },
+      text));
   function select(selected) {
     buttons.forEach((button, at) => {
       button.ariaSelected = String(at === selected);
@@ -66,7 +67,8 @@ export function tabPanels(label, tabs, initial = 0) {
 
 // What to show in place of an empty list: what is missing, why it matters, and the next step.
 export const emptyState = (title, text, ...actions) =>
-  el('div', { class: 'empty' }, title && el('strong', {}, title), el('p', {}, text), el('div', { class: 'row' }, actions));
+  el('div', { class: 'empty' },
+    title && el('strong', {}, title), el('p', {}, text), el('div', { class: 'row' }, actions));
 
 // A list of properties. Each of `entries` is [label, value]. Entries without a value are left out.
 export function facts(entries) {
@@ -75,7 +77,8 @@ export function facts(entries) {
 }
 
 // A highlighted message. `kind` is `good`, `warn`, `bad` or `info`.
-export const callout = (kind, ...content) => el('div', { class: `callout ${kind}` }, icon(kind), el('div', {}, content));
+export const callout = (kind, ...content) =>
+  el('div', { class: `callout ${kind}` }, icon(kind), el('div', {}, content));
 
 // Shows a message of the API, in which backticks mark names and commands.
 export const richText = (text) => text.replace(/^[a-z](?=[a-z]*[ ,])/, (first) => first.toUpperCase())

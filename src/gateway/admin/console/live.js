@@ -1,7 +1,7 @@
 // Keeps all views in a tab up to date over one event stream, and falls back to polling if there is none.
 
 import { get, isSignedIn, queryString, watch } from './api.js';
-import { refreshableView } from './dom.js';
+import { flatten, refreshableView } from './dom.js';
 
 const TICK_MS = 2000;
 // Streams are restarted after this long, which bounds staleness if a proxy buffers them.
@@ -14,8 +14,9 @@ const views = new Set();
 let stream;
 let resubscribeTimer;
 
-// Returns a self-updating view. `load` receives `read`, a cached `get`, and runs again when any response that it read changes.
-export function liveView(load, render) {
+// Returns a self-updating view. `load` receives `read`, a cached `get`, and runs again when any response that it read
+// changes. `placeholder` is shown until the first response.
+export function liveView(load, render, placeholder) {
   const state = { responses: new Map(), loading: 0 };
   state.element = refreshableView(async () => {
     const used = new Set();
@@ -33,6 +34,7 @@ export function liveView(load, render) {
       if (!state.loading) state.responses.forEach((_, url) => used.has(url) || state.responses.delete(url));
     }
   }, render);
+  state.element.append(...flatten(placeholder));
   state.redraw = state.element.refresh;
   state.element.refresh = () => {
     state.responses.clear();
@@ -52,7 +54,8 @@ function scheduleSubscribe() {
 async function subscribe() {
   const previous = stream;
   previous?.controller.abort();
-  const urls = new Set([...views].filter(({ element }) => element.isConnected && !element.isForbidden).flatMap(({ responses }) => [...responses.keys()]));
+  const active = [...views].filter(({ element }) => element.isConnected && !element.isForbidden);
+  const urls = new Set(active.flatMap(({ responses }) => [...responses.keys()]));
   if (!urls.size || document.hidden || !isSignedIn()) return;
   const state = { controller: new AbortController(), received: new Set() };
   const onEvent = (url, response) => {
@@ -65,8 +68,9 @@ async function subscribe() {
   };
   stream = state;
   setTimeout(() => state.controller.abort(), MAX_STREAM_AGE_MS);
+  const run = () => withStreamSlot(() => watch([...urls], state.controller.signal, onEvent));
   // Ignore stream errors: the polling fallback reports any real problem.
-  state.ended = Promise.resolve(previous?.ended).then(() => withStreamSlot(() => watch([...urls], state.controller.signal, onEvent))).catch(() => {});
+  state.ended = Promise.resolve(previous?.ended).then(run).catch(() => {});
   await state.ended;
   state.received.clear();
 }

@@ -27,7 +27,8 @@ function open(button, items) {
     runAction(onSelect ?? (() => location.assign(href)));
   };
   const entries = items.map((item) =>
-    el('button', { type: 'button', role: 'menuitem', class: item.danger && 'danger', onclick: () => choose(item) }, item.label));
+    el('button', { type: 'button', role: 'menuitem', class: item.danger && 'danger', onclick: () => choose(item) },
+      item.label));
   const onkeydown = (event) => {
     const at = entries.indexOf(document.activeElement);
     const next = { ArrowDown: at + 1, ArrowUp: at - 1, Home: 0, End: -1 }[event.key];
@@ -43,7 +44,8 @@ function open(button, items) {
     button.ariaExpanded = newState === 'open' ? 'true' : null;
     if (newState === 'closed') list.remove();
   };
-  const list = el('div', { class: 'menu', role: 'menu', popover: 'auto', 'aria-label': button.ariaLabel, onkeydown, ontoggle }, entries);
+  const attributes = { class: 'menu', role: 'menu', popover: 'auto', 'aria-label': button.ariaLabel };
+  const list = el('div', { ...attributes, onkeydown, ontoggle }, entries);
   (button.closest('dialog') ?? document.getElementById('page')).append(list);
   list.showPopover();
   const anchor = button.getBoundingClientRect();

@@ -1,1 +1,71 @@
-export { show } from './groups.js';
+// The home page: current traffic, what needs attention, the groups and recent events, from one API call.
+
+import { failureProblem, isOngoing } from './diagnosis.js';
+import { el } from './dom.js';
+import { eventsCard } from './events.js';
+import { createGroupButton, groupName, groupTable, noGroups } from './group-table.js';
+import { card, pageHeader } from './layout.js';
+import { liveView } from './live.js';
+import { problemsCard, unreachableNote } from './problems.js';
+import { currentRange, rangeButtons, rateStats, stat } from './rates.js';
+import { href } from './router.js';
+import { t } from './i18n.js';
+
+const MAX_GROUPS = 10;
+const MAX_PROBLEMS = 8;
+const MAX_EVENTS = 7;
+const STATE_KINDS = { down: 'bad', degraded: 'bad', at_risk: 'warn' };
+
+// Shows the page.
+export function show() {
+  const load = (read) => read('overview', { range: currentRange(), page_size: MAX_GROUPS });
+  const view = liveView(load, (overview) => [
+    pageHeader(t`Overview`, { actions: [rangeButtons(view.refresh), createGroupButton()] }),
+    overview.total_size ? content(overview) : card('', noGroups()),
+  ], pageHeader(t`Overview`));
+  return view;
+}
+
+function content(overview) {
+  const { groups, total_size: total, unhealthy_size: unhealthy, online_agents: online, agents } = overview;
+  const health = unhealthy ? t`${unhealthy} of ${total} groups unhealthy` : t`All groups healthy`;
+  const problems = findProblems(overview);
+  const hasMore = problems.length > MAX_PROBLEMS || unhealthy > groups.length;
+  const allGroups = el('a', { href: href('groups') }, total > groups.length ? t`View all ${total}` : t`View all`);
+  return [
+    unreachableNote(overview.unreachable),
+    el('dl', { class: 'stats', 'data-key': 'stats' },
+      stat(t`Agents online`, `${online}/${agents}`, el('small', {}, health)),
+      rateStats(overview.rates, overview.total)),
+    problemsCard(problems.slice(0, MAX_PROBLEMS),
+      hasMore && el('p', {}, el('a', { href: href('groups', { unhealthy: true }) }, t`View all unhealthy groups`))),
+    el('div', { class: 'with-aside', 'data-key': 'groups' },
+      card({ title: t`Groups`, actions: allGroups }, groupTable(groups)),
+      eventsCard(overview.markers.slice(0, MAX_EVENTS), { showGroup: true })),
+  ];
+}
+
+// Returns one problem for each group that is unhealthy, lacks an agent or has failures. The group's page has the rest.
+function findProblems({ groups, failures }) {
+  const problems = new Map();
+  const add = (id, name, problem) =>
+    problems.set(id, { ...problem, title: `${name}: ${problem.title}`, links: [[t`Diagnose`, href('groups', id)]] });
+  for (const { group } of groups) {
+    const offline = group.agents - group.online_agents;
+    const kind = STATE_KINDS[group.state];
+    if (!kind && !offline) continue;
+    const agents = offline > 0 && group.agents > 1 && t`${offline} of ${group.agents} agents offline`;
+    // An outage leads with its effect, and a risk with its cause.
+    const [title, detail] = (kind === 'bad' ? [group.message, agents] : [agents, group.message]).filter(Boolean);
+    add(group.id, groupName(group), { kind: kind ?? 'warn', title: title ?? t`agent offline`, detail });
+  }
+  for (const failure of failures.filter(isOngoing)) {
+    const { kind, title, count, time, links } = failureProblem(failure);
+    const known = problems.get(failure.group_id);
+    // A failure adds detail to a group's state, but not to another failure.
+    if (known) known.detail ||= !known.time && (failure.message || title);
+    else if (failure.group_id) add(failure.group_id, failure.group, { kind, title, count, time });
+    else problems.set(title, { kind, title, count, time, links });
+  }
+  return [...problems.values()].sort((a, b) => a.kind.localeCompare(b.kind) || a.title.localeCompare(b.title));
+}

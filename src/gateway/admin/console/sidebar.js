@@ -28,16 +28,17 @@ export function sidebarContent(current, onSignOut) {
   const { user } = whoami();
   const link = ([path, label, isAllowed = true]) => isAllowed &&
     el('a', { href: `#/${path}`, 'aria-current': path === current && 'page' }, icon(path || 'overview'), label);
-  const toggle = ({ currentTarget: button }) => {
+  const onclick = ({ currentTarget: button }) => {
     button.ariaExpanded = String(button.ariaExpanded !== 'true');
   };
   return [
     el('button', { type: 'button', class: 'skip', onclick: () => document.getElementById('page').focus() },
       t`Skip to content`),
     el('a', { class: 'brand', href: '#/' }, el('img', { src: 'icon.svg', alt: '', width: 26, height: 26 }), 'Warren'),
-    el('button', { type: 'button', class: 'ghost fold', 'aria-label': t`Menu`, 'aria-expanded': 'false', onclick: toggle },
+    el('button', { type: 'button', class: 'ghost fold', 'aria-label': t`Menu`, 'aria-expanded': 'false', onclick },
       icon('menu')),
-    el('nav', { 'aria-label': t`Main` }, sections().map(([title, links]) => [title && el('p', {}, title), links.map(link)])),
+    el('nav', { 'aria-label': t`Main` },
+      sections().map(([title, links]) => [title && el('p', {}, title), links.map(link)])),
     el('div', { class: 'account' },
       el('div', {}, el('strong', {}, user.name),
         el('small', {}, translate(sentenceCase(user.role)), ' · ', user.group || user.customer || t`Global`)),

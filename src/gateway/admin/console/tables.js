@@ -59,10 +59,12 @@ export function sessionRows(sessions, name) {
 export function healthMatrix({ members, resources }, healthOf) {
   if (!members.length || !resources.length) return [];
   const rows = resources.toSorted((a, b) => b.problems.length - a.problems.length).slice(0, MAX_ROWS);
-  const columns = members.map((member) => [member.name || member.id, (resource) => healthCell(healthOf(member, resource))]);
+  const columns = members.map((member) =>
+    [member.name || member.id, (resource) => healthCell(healthOf(member, resource))]);
   return [el('section', {}, el('h2', {}, t`Resource health by agent`),
     table(t`Resource health by agent`, [[t`Resource`, (resource) => resource.name], ...columns], rows),
-    rows.length < resources.length ? el('p', { class: 'soft' }, t`Showing ${rows.length} of ${resources.length} resources`) : '')];
+    rows.length < resources.length ?
+      el('p', { class: 'soft' }, t`Showing ${rows.length} of ${resources.length} resources`) : '')];
 }
 
 export function healthCell(report) {
