@@ -5,21 +5,20 @@ import { readFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 
 const axe = readFileSync(createRequire(import.meta.url).resolve('axe-core/axe.min.js'), 'utf8');
+// The themes differ only in color.
+const RULES = { light: {}, dark: { runOnly: ['color-contrast', 'link-in-text-block'] } };
 
 export async function checkAccessibility(page, name) {
-  // Set `WARREN_PICTURES=$PWD/docs/pictures` to regenerate the screenshots in the docs.
-  if (process.env.WARREN_PICTURES) {
-    await page.emulateMedia({ colorScheme: 'light' });
-    const fullPage = !await page.getByRole('dialog').count();
-    const { y, height } = await page.getByRole('main').boundingBox();
-    const clip = fullPage ? { x: 0, y: 0, width: page.viewportSize().width, height: y + height + await page.evaluate(() => scrollY) } : undefined;
-    await page.screenshot({ path: `${process.env.WARREN_PICTURES}/console-${name}.png`, fullPage, clip });
-  }
-  for (const colorScheme of ['light', 'dark']) {
+  if (!await page.evaluate(() => 'axe' in globalThis)) await page.evaluate(axe);
+  for (const [colorScheme, rules] of Object.entries(RULES)) {
     await page.emulateMedia({ colorScheme });
-    await page.evaluate(axe);
-    const { violations } = await page.evaluate(() => globalThis.axe.run());
-    const messages = violations.map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`);
+    const messages = await page.evaluate(async (options) => {
+      const { violations } = await globalThis.axe.run({ ...options, resultTypes: ['violations'], preload: false });
+      // A live update can remove an element while axe-core is working, which leaves it without colors or a parent.
+      const remaining = violations.flatMap(({ id, nodes }) => nodes.map((node) => ({ id, ...node })))
+        .filter(({ element }) => element?.isConnected);
+      return remaining.map(({ id, html, failureSummary }) => `${id}: ${html} ${failureSummary}`);
+    }, { ...rules, elementRef: true });
     assert.deepEqual(messages, [], `${name}, ${colorScheme}`);
   }
   const size = page.viewportSize();

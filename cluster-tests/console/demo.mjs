@@ -19,18 +19,23 @@ async function open(url) {
 }
 
 const page = await open(link.href);
-await page.getByRole('link', { name: 'demo', exact: true }).waitFor();
+const groupLink = page.getByRole('table', { name: 'Groups' }).getByRole('link', { name: 'demo', exact: true });
+await groupLink.waitFor();
 assert.equal(page.url(), `${link.origin}/console/`);
-await page.getByRole('link', { name: 'demo', exact: true }).click();
-await page.getByRole('button', { name: 'Connect service' }).waitFor();
+await groupLink.click();
+await page.getByRole('link', { name: /^service/ }).waitFor();
 await page.goBack();
 assert.equal(page.url(), `${link.origin}/console/`);
+
+// All tabs share the session, so end it first.
+await page.getByRole('button', { name: 'Sign out' }).click();
+await page.getByRole('button', { name: 'Sign in' }).waitFor();
 
 // An invalid token shows an error. Pasting the real link into the same tab only changes the fragment, and still signs in.
 const retried = await open(`${link.origin}/console/#token=wrn_guess`);
 await retried.getByRole('alert').getByText(/token/i).waitFor();
 await retried.goto(link.href);
-await retried.getByRole('heading', { name: 'Groups' }).waitFor();
+await retried.getByRole('heading', { name: 'Overview' }).waitFor();
 assert.equal(new URL(retried.url()).hash, '');
 
 // On any other host, the token is removed and ignored.

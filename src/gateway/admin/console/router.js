@@ -4,7 +4,7 @@ import { encodePath, queryString } from './api.js';
 
 // Each route is [path, module, sidebar section]. The module's `show` receives the segments that match `*`.
 // The first match wins.
-const ROUTES = [
+export const ROUTES = [
   ['', 'overview'],
   ['groups', 'groups'],
   ['groups/*/resources/new', 'resource-form'],

@@ -1,0 +1,14 @@
+// A browser that is signed in to a staged deployment.
+
+import { chromium } from 'playwright-core';
+
+// Returns the browser and a page that shows the overview.
+export async function openConsole({ url, token }, options) {
+  const executablePath = process.env.CHROMIUM ?? '/usr/bin/chromium';
+  const browser = await chromium.launch({ executablePath, args: ['--no-sandbox'] });
+  const page = await (await browser.newContext({ ignoreHTTPSErrors: true, ...options })).newPage();
+  page.setDefaultTimeout(180_000);
+  await page.goto(`${url}/console/#token=${token}`);
+  await page.getByRole('heading', { name: 'Overview' }).waitFor();
+  return { browser, page };
+}
