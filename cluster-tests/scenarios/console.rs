@@ -40,6 +40,15 @@ fn console_supports_twelve_tabs_and_rejects_unauthenticated_users() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
+#[test]
+#[ignore = "needs Node.js and Chromium"]
+fn console_shares_sign_in_between_tabs_and_explains_sessions() {
+    let mut browser = browser_test_command("sessions.mjs");
+    let site = Site::with_agents(1);
+    let output = browser.args([site.url(), site.admin_token()]).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
 /// Returns a command that runs `script`, a browser test in `console/`.
 pub(super) fn browser_test_command(script: &str) -> Command {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");

@@ -47,7 +47,7 @@ async function signInFromLink() {
 // Signs in without asking, if possible, and resets the banner. Runs before each page is shown.
 export async function resumeSession() {
   if (location.hash.startsWith(TOKEN_LINK)) await signInFromLink();
-  showNotice(isSignedIn() && signInError ? t`Sign-in failed, so you still have your earlier session: ${signInError}` : '');
+  showNotice(isSignedIn() && signInError ? t`Sign-in failed, so your earlier session remains: ${signInError}` : '');
   if (isSignedIn()) signInError = undefined;
 }
 

@@ -1,7 +1,7 @@
 // Tables shared by the console and the agent's status page.
 
-import { relativeTime, badge, formatBytes, el, table } from './dom.js';
-import { t } from './i18n.js';
+import { relativeTime, colorBadge, formatBytes, el, table } from './dom.js';
+import { t, translate } from './i18n.js';
 
 const MAX_ROWS = 50;
 const HEALTH_BADGES = { up: ['good', t`Reachable`], suspect: ['warn', t`Unstable`], down: ['bad', t`Unreachable`] };
@@ -38,7 +38,15 @@ const OUTCOMES = {
 // Falls back to the code itself, with spaces: a newer gateway or agent may report codes that are not listed.
 export const codeLabel = (labels, code) => (Object.hasOwn(labels, code) ? labels[code] : code.replaceAll('_', ' '));
 export const outcomeLabel = (code) => codeLabel(OUTCOMES, code).replace(/^./, (first) => first.toUpperCase());
-export const outcomeBadge = (code) => badge(code, outcomeLabel(code));
+
+// Returns whether an outcome or a connection result is an error. A caller that disconnects is not one.
+export const isFailure = (code) => !['ok', 'open', 'closed', 'caller_disconnected'].includes(code);
+
+// Returns the color of an outcome or a connection result.
+export const outcomeKind = (code) => (isFailure(code) && 'bad') || (['ok', 'open'].includes(code) ? 'good' : 'neutral');
+
+// A badge that says an outcome in words.
+export const outcomeBadge = (code) => colorBadge(outcomeKind(code), translate(outcomeLabel(code)));
 
 // `name` renders the first cell of each row.
 export function sessionRows(sessions, name) {
