@@ -260,6 +260,8 @@ impl ScopedApi {
             let (group, resource) =
                 text.rsplit_once('/').filter(|(group, _)| !group.is_empty()).ok_or_else(invalid)?;
             let group = self.find_group(group).await?;
+            // The lookup assigned the audit entry to the group, whose users must not see the other grants.
+            self.audit.set_scope(scope.clone());
             if !scope.contains_group(&group) {
                 let message =
                     format!("group `{}` does not belong to the same customer as the caller", group.label());

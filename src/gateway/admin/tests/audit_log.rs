@@ -1,8 +1,9 @@
 //! Tests of the audit log's content and visibility.
 
 use warren_api::v1::{
-    AuditEntry, CreateCustomerRequest, CreateGroupRequest, CreateTokenRequest, CreateUserRequest,
-    DeleteResourceRequest, ListAuditRequest, SetAgentWeightRequest, SetConfigRequest, UpdateResourceRequest,
+    AuditEntry, CreateCallerRequest, CreateCustomerRequest, CreateGroupRequest, CreateTokenRequest,
+    CreateUserRequest, DeleteResourceRequest, ListAuditRequest, SetAgentWeightRequest, SetConfigRequest,
+    UpdateCallerRequest, UpdateResourceRequest,
 };
 
 use super::{
@@ -182,4 +183,32 @@ async fn customer_sees_own_entries_without_addresses_of_outside_users() {
         .collect();
     let expected = [("acme/ann", "own", false), ("admin", "acme/ann admin", true), ("admin", "site", true)];
     assert_eq!(recorded, expected);
+}
+
+#[tokio::test]
+async fn entry_about_global_caller_is_hidden_from_customers_of_its_groups() {
+    let gateway = TestGateway::new().await;
+    let admin = gateway.admin();
+    for name in ["acme", "zulu"] {
+        let customer = CreateCustomerRequest { name: name.into(), ..Default::default() };
+        admin.customers().create(customer).await.unwrap();
+        add_group(&admin, "site", name).await;
+    }
+    let role = warren_api::v1::UserRole::Viewer.into();
+    let user = CreateUserRequest { name: "ann".into(), role, customer: "acme".into(), ..Default::default() };
+    let ann = gateway.client(&admin.users().create(user).await.unwrap().into_inner().token);
+    let create = |allow: [&str; 2]| CreateCallerRequest {
+        name: "etl".into(),
+        allow: allow.map(String::from).to_vec(),
+        ..Default::default()
+    };
+    admin.callers().create(create(["acme/site/*", "zulu/typo/*"])).await.unwrap_err();
+    admin.callers().create(create(["acme/site/*", "zulu/site/*"])).await.unwrap();
+    let allow = vec!["zulu/site/*".into(), "acme/site/*".into()];
+    admin.callers().update(UpdateCallerRequest { caller: "etl".into(), allow }).await.unwrap();
+
+    let of_callers = || ListAuditRequest { action: "callers".into(), ..newest_audit_entries(9) };
+    assert_eq!(list_entries(&admin, of_callers()).await.len(), 3);
+    let visible = list_entries(&ann, of_callers()).await;
+    assert!(visible.is_empty(), "{visible:?}");
 }
