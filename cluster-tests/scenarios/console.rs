@@ -54,7 +54,12 @@ pub(super) fn browser_test_command(script: &str) -> Command {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
     require(&[Requirement::Program("node"), Requirement::Program("chromium")]);
     assert!(folder.join("node_modules").exists(), "`npm install` has not been run in cluster-tests/console");
+    // As root, Chromium raises its threads to priority -8, which starves the gateways and agents of every test.
     let mut node = Command::new("node");
+    if rustix::process::geteuid().is_root() {
+        node = Command::new("setpriv");
+        node.args(["--bounding-set=-sys_nice", "--inh-caps=-sys_nice", "node"]);
+    }
     node.arg(folder.join(script));
     node
 }
