@@ -62,6 +62,12 @@ impl PortSync {
         timeout(READ_TIMEOUT, reads.wait_for(is_fresh)).await.is_ok_and(|read| read.is_ok())
     }
 
+    /// Waits for a read that begins after this call. Fails at once during a store outage, so that a peer does
+    /// not wait for this gateway with each of its requests.
+    async fn read_for_peer(&self) -> bool {
+        self.is_fresh(READ_TIMEOUT) && self.wait_until_fresh(Duration::ZERO).await
+    }
+
     pub(crate) fn is_fresh(&self, max_age: Duration) -> bool {
         self.read_at.borrow().is_some_and(|at| at.elapsed() <= max_age)
     }
@@ -100,7 +106,7 @@ impl PeerGateways {
     /// Answers a peer gateway's request with one byte once the ports are up to date.
     pub(crate) async fn serve_port_sync(self, incoming: IncomingSession) {
         let session = incoming.accept();
-        if self.port_sync().wait_until_fresh(Duration::ZERO).await {
+        if self.port_sync().read_for_peer().await {
             // If this fails, the peer has stopped waiting.
             let _ = session.send_bytes(bytes::Bytes::from_static(&[1])).await;
         }
@@ -124,7 +130,7 @@ impl PeerGateways {
     /// Answers a peer gateway's request for the leases. Concurrent requests share a read of the store.
     pub(crate) async fn serve_lease_list(self, incoming: IncomingSession) {
         let (session, sync) = (incoming.accept(), self.port_sync());
-        if sync.wait_until_fresh(Duration::ZERO).await
+        if sync.read_for_peer().await
             && let Some(table) = sync.table.get().and_then(Weak::upgrade)
         {
             let mut response = vec![1_u8];
@@ -155,4 +161,24 @@ async fn request_sync(tunnel: TunnelHandle) -> Option<()> {
     let mut session = tunnel.open(request).await.ok()?;
     session.finish();
     session.read_u8().await.ok().map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn peer_waits_for_a_read_only_while_the_store_responds() {
+        let sync = PortSync::default();
+        sync.record_read(Instant::now() - READ_TIMEOUT * 2);
+        assert_eq!(sync.read_for_peer().now_or_never(), Some(false));
+        let next_read = async {
+            sync.requested().await;
+            sync.record_read(Instant::now());
+        };
+        sync.record_read(Instant::now() - Duration::from_millis(1));
+        assert!(tokio::join!(sync.read_for_peer(), next_read).0);
+    }
 }
