@@ -230,13 +230,16 @@ fn status_and_top_show_groups_with_their_customer() {
     let address = resource["listen"].as_str().unwrap().parse().unwrap();
     let _session = eventually("a session opens", TIMEOUT, || caller::open_echo(address).ok());
 
-    let top = site.run_json(&["top", "--once"]);
-    for (table, name) in
-        [("groups", "acme/plant"), ("agents", "acme/plant/plant-1"), ("resources", "acme/plant/echo")]
-    {
-        let row = top[table].as_array().unwrap().iter().find(|row| row["name"] == name);
-        assert_eq!(row.map(|row| &row["open_sessions"]), Some(&1.into()), "{top}");
-    }
+    // A sample can include the session before it has an agent.
+    eventually("top counts the session for its group, agent and resource", TIMEOUT, || {
+        let top = site.run_json(&["top", "--once"]);
+        let has_session = |(table, name): (&str, &str)| {
+            top[table].as_array().unwrap().iter().any(|row| row["name"] == name && row["open_sessions"] == 1)
+        };
+        let rows =
+            [("groups", "acme/plant"), ("agents", "acme/plant/plant-1"), ("resources", "acme/plant/echo")];
+        (top["open_sessions"] == 1 && rows.into_iter().all(has_session)).then_some(())
+    });
     assert_eq!(site.run_json(&["sessions", "list"])[0]["group"], "acme/plant");
 
     let status = site.run_json(&["status"]);

@@ -62,6 +62,7 @@ service_clients! {
     tokens: tokens_client::TokensClient;
     config: config_client::ConfigClient;
     sessions: sessions_client::SessionsClient;
+    traffic: traffic_client::TrafficClient;
     users: users_client::UsersClient;
     callers: callers_client::CallersClient;
     secrets: secrets_client::SecretsClient;

@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, time::Duration};
 use clap::Args;
 use jiff::Timestamp;
 use serde::Serialize;
-use tokio::time::sleep;
 use warren_api::{
     enum_names::{ApiEnum, label},
     time, v1,
@@ -21,7 +20,7 @@ use crate::{
 
 mod activity;
 
-use activity::{Activity, ActivityMeter, SessionSample};
+use activity::Activity;
 
 /// Maximum number of rows in each table.
 const MAX_ROWS: u32 = 10;
@@ -29,17 +28,17 @@ const MAX_ROWS: u32 = 10;
 const MAX_GROUPS: u32 = 100;
 const MAX_FAILED_SESSIONS: u32 = 10;
 const FAILED_WINDOW: Duration = Duration::from_secs(3_600);
-/// Delay before the first screen is shown, because measuring throughput takes two samples.
-const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Columns:
   OPEN        Open sessions
-  NEW/S       New sessions per second in the last minute
-  FAILED      Sessions that failed or were interrupted in the last minute
-  LATENCY     Median time taken to connect to the target, over the last minute
-  THROUGHPUT  Data transferred in both directions since the last refresh")]
+  NEW/S       New sessions per second
+  FAILED/S    Sessions per second that failed or were interrupted
+  LATENCY     Mean time taken to connect to the target
+  THROUGHPUT  Data transferred in both directions
+
+Rates cover the last 10 seconds, as in the console.")]
 pub(crate) struct TopArgs {
     #[command(flatten)]
     api: ConnectionArgs,
@@ -52,10 +51,8 @@ pub(crate) struct TopArgs {
 struct TopSnapshot {
     total_groups: u32,
     unhealthy_groups: u32,
-    open_sessions: u64,
-    /// The period over which rates, failures and latency are measured, in milliseconds. 0 if there are too
-    /// many open sessions to measure them.
-    window_ms: u64,
+    #[serde(flatten)]
+    total: Activity,
     /// Gateways whose sessions are not included.
     unreachable_gateways: Vec<String>,
     /// The unhealthy groups, followed by the busiest ones.
@@ -81,19 +78,13 @@ struct TopRow {
 }
 
 pub(crate) async fn run(args: TopArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let api = args.api.connect().await?;
-    let mut sample = SessionSample::fetch(&api).await?;
-    sleep(FIRST_INTERVAL).await;
-    if args.once {
-        return format.show(&load_snapshot(&api, &mut sample).await?);
-    }
     // Reconnect for each refresh, so that a rotated token file is read again.
-    format.watch(async || load_snapshot(&args.api.connect().await?, &mut sample).await).await
+    let load = async || load_snapshot(&args.api.connect().await?).await;
+    if args.once { format.show(&load().await?) } else { format.watch(load).await }
 }
 
-/// Computes a snapshot from `previous` and a new sample, which then replaces `previous`.
-async fn load_snapshot(api: &AdminClient, previous: &mut SessionSample) -> anyhow::Result<TopSnapshot> {
-    let sample = SessionSample::fetch(api).await?;
+async fn load_snapshot(api: &AdminClient) -> anyhow::Result<TopSnapshot> {
+    let traffic = with_deadline(api.traffic().get_current(v1::GetCurrentTrafficRequest {})).await?;
     let groups = list_groups_unhealthy_first(api, MAX_GROUPS).await?;
     // Idle agents and resources fill any remaining rows.
     let request = v1::ListAgentsRequest { exclude_revoked: true, page_size: MAX_ROWS, ..Default::default() };
@@ -112,56 +103,42 @@ async fn load_snapshot(api: &AdminClient, previous: &mut SessionSample) -> anyho
 
     let group_states =
         groups.groups.iter().map(|group| (qualified_group_name(group), Some(group.state().json_name())));
-    let meter = ActivityMeter::new(previous, &sample);
-    let top = TopSnapshot {
+    let idle_agents = agents.iter().map(|agent| (format!("{}/{}", agent.group, agent.name), None));
+    let idle_resources = resources.iter().map(|view| (format!("{}/{}", view.group, view.name), None));
+    Ok(TopSnapshot {
         total_groups: groups.total_size,
         unhealthy_groups: groups.unhealthy_size,
-        open_sessions: sample.total_open,
-        window_ms: sample.window_ms,
-        unreachable_gateways: sample.unreachable.iter().cloned().collect(),
-        groups: build_rows(&meter, &sample, group_states.collect(), |session| Some(session.group.clone())),
-        agents: build_rows(
-            &meter,
-            &sample,
-            agents.iter().map(|agent| (format!("{}/{}", agent.group, agent.name), None)).collect(),
-            |session| {
-                (!session.agent_id.is_empty()).then(|| format!("{}/{}", session.group, session.agent_name))
-            },
-        ),
-        resources: build_rows(
-            &meter,
-            &sample,
-            resources.iter().map(|view| (format!("{}/{}", view.group, view.name), None)).collect(),
-            |session| Some(format!("{}/{}", session.group, session.resource)),
-        ),
+        total: Activity::from_rates(traffic.rates.unwrap_or_default()),
+        unreachable_gateways: traffic.unreachable.iter().map(|peer| peer.gateway.clone()).collect(),
+        groups: build_rows(&traffic.edges, group_states.collect(), |edge| Some(edge.group.clone())),
+        agents: build_rows(&traffic.edges, idle_agents.collect(), |edge| {
+            let agent = if edge.agent_name.is_empty() { &edge.agent_id } else { &edge.agent_name };
+            (!agent.is_empty()).then(|| format!("{}/{agent}", edge.group))
+        }),
+        resources: build_rows(&traffic.edges, idle_resources.collect(), |edge| {
+            Some(format!("{}/{}", edge.group, edge.resource))
+        }),
         failed: failed.into_iter().map(SessionView::from).collect(),
-    };
-    drop(meter);
-    *previous = sample;
-    Ok(top)
+    })
 }
 
-/// Builds one row for each name that `name_of` returns for the sessions in `sample`. `always_listed` holds
-/// the name and state of each row to include even if it has no sessions.
+/// Builds one row for each name that `name_of` returns for `edges`. `always_listed` holds the name and state
+/// of each row to include even if it has no traffic.
 fn build_rows(
-    meter: &ActivityMeter<'_>,
-    sample: &SessionSample,
+    edges: &[v1::TrafficEdge],
     always_listed: Vec<(String, Option<String>)>,
-    name_of: impl Fn(&v1::Session) -> Option<String>,
+    name_of: impl Fn(&v1::TrafficEdge) -> Option<String>,
 ) -> Vec<TopRow> {
-    let mut all: BTreeMap<String, (Option<String>, Vec<&v1::Session>)> =
+    let mut all: BTreeMap<String, (Option<String>, Vec<&v1::TrafficEdge>)> =
         always_listed.into_iter().map(|(name, state)| (name, (state, Vec::new()))).collect();
-    for session in &sample.sessions {
-        if let Some(name) = name_of(session) {
-            all.entry(name).or_default().1.push(session);
+    for edge in edges {
+        if let Some(name) = name_of(edge) {
+            all.entry(name).or_default().1.push(edge);
         }
     }
-    let measured = all.into_iter().map(|(name, (state, sessions))| TopRow {
-        name,
-        state,
-        activity: meter.measure(&sessions),
-    });
-    keep_top_rows(measured.collect())
+    let rows =
+        all.into_iter().map(|(name, (state, edges))| TopRow { name, state, activity: Activity::sum(&edges) });
+    keep_top_rows(rows.collect())
 }
 
 /// Keeps the unhealthy entries, then those with the most open sessions, then those with the most new ones.
@@ -170,7 +147,7 @@ fn keep_top_rows(mut entries: Vec<TopRow>) -> Vec<TopRow> {
     let rank = |entry: &TopRow| {
         (entry.state.as_ref().is_some_and(|state| *state != healthy), entry.activity.open_sessions)
     };
-    let rate = |entry: &TopRow| entry.activity.new_sessions_per_second.unwrap_or_default();
+    let rate = |entry: &TopRow| entry.activity.new_sessions_per_second;
     entries.sort_by(|a, b| rank(b).cmp(&rank(a)).then(rate(b).total_cmp(&rate(a))));
     entries.truncate(MAX_ROWS as usize);
     entries
@@ -179,12 +156,9 @@ fn keep_top_rows(mut entries: Vec<TopRow>) -> Vec<TopRow> {
 impl View for TopSnapshot {
     fn render(&self, page: &mut TextPage) {
         page.field("groups", format_group_count(self.total_groups, self.unhealthy_groups));
-        page.field("open sessions", self.open_sessions);
-        match self.window_ms {
-            0 => page
-                .field("warning", "too many open sessions; only the newest are included in these statistics"),
-            window_ms => page.field("window", format_args!("last {}s", window_ms as f64 / 1e3)),
-        }
+        let [open, opened, failed, _, throughput] = self.total.cells();
+        page.field("open sessions", open);
+        page.field("last 10s", format_args!("{opened} new/s, {failed} failed/s, {throughput}"));
         for gateway in &self.unreachable_gateways {
             page.field("warning", format_args!("sessions on unreachable gateway {gateway} are not included"));
         }
