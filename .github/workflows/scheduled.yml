@@ -78,7 +78,7 @@ jobs:
           - name: load
             run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- postgres resume slow_reader black_hole
           - name: slow simulation
-            run: 'cargo test --locked -p warren-core -- --ignored manual::'
+            run: 'cargo test --locked -p warren-core -p warren-admin -- --ignored manual::'
           - name: slow scenarios
             run: >-
               .ci/install-tools --load-balancers &&

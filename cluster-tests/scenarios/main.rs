@@ -110,6 +110,7 @@ mod status_page;
 mod target_failover;
 mod target_failures;
 mod traces;
+mod traffic_history;
 mod trusted_proxies;
 mod tunnel_liveness;
 mod two_agents;

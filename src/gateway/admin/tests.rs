@@ -34,6 +34,7 @@ mod rest;
 mod scopes;
 mod sdk_document;
 mod sessions;
+mod traffic;
 mod transport;
 mod users;
 mod webhooks;

@@ -10,10 +10,7 @@ use warren_api::{
 use warren_core::id::GatewayId;
 
 use super::{convert::qualify_session_id, counts::sum_counts};
-use crate::{
-    error::Problem,
-    peers::fanout::{PeerFailure, PeerFailures},
-};
+use crate::{error::Problem, peers::fanout::PeerFailures};
 
 /// Merges a peer gateway's sessions into `list` and keeps at most `limit`. Open sessions sort before closed
 /// ones, and newer before older.
