@@ -33,8 +33,8 @@ export async function editResources() {
   await saveResource('Save and test');
   assert.deepEqual((await resourcesInConfig()).echo, { ...before, target: settings.http });
 
-  // The same for a setting inside an object that the API replaces as a whole.
-  await cli('resources', 'create', 'people', '--target', settings.refusing,
+  // The same for a setting inside an object that the API replaces as a whole, and for a line break.
+  await cli('resources', 'create', 'people', '--target', settings.refusing, '--description', 'Two\nlines',
     '--ldap', 'user=cn=old,password=secret:unset,implicit_tls=on');
   const { people } = await resourcesInConfig();
   await choose('people', 'Edit');

@@ -7,7 +7,7 @@ import { form } from './forms.js';
 import { callout, card, emptyState, linkButton, pageHeader, richText } from './layout.js';
 import { connectionTest } from './resource-actions.js';
 import { RESOURCE_TYPES, resourceFields } from './resource-fields.js';
-import { createRequest, initialValues, updateRequest } from './resource-request.js';
+import { applyEdits, createRequest, initialValues, updateRequest } from './resource-request.js';
 import { href } from './router.js';
 import { can } from './user.js';
 import { t } from './i18n.js';
@@ -59,8 +59,7 @@ function showSettings(wizard, resource) {
   const { group } = wizard;
   const initial = initialValues(resource);
   const save = async (entered) => {
-    const trimmed = Object.entries(entered).map(([name, value]) => [name, value.trim?.() ?? value]);
-    const values = { ...initial, ...Object.fromEntries(trimmed) };
+    const values = applyEdits(initial, entered);
     const saved = await (resource.name ? update(group, resource, values) : create(group, values)).catch((error) => {
       const nested = error.field?.startsWith(`${resource.type}.`) && error.field.slice(resource.type.length + 1);
       throw nested ? Object.assign(error, { field: FIELD_NAMES[nested] ?? nested }) : error;

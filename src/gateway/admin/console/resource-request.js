@@ -62,6 +62,12 @@ export function initialValues(resource) {
   return Object.fromEntries(Object.entries(values).map(([name, value]) => [name, value ?? '']));
 }
 
+// Returns `initial` with the values that the user changed, trimmed. A text input drops line breaks, which is no change.
+export function applyEdits(initial, entered) {
+  const edits = Object.entries(entered).filter(([name, value]) => value !== initial[name]?.replace?.(/[\r\n]/g, ''));
+  return { ...initial, ...Object.fromEntries(edits.map(([name, value]) => [name, value.trim?.() ?? value])) };
+}
+
 // Returns the request that creates a resource.
 export const createRequest = (values) => ({ name: values.name, type: values.type, ...changedFields(values, {}) });
 
