@@ -98,7 +98,7 @@ const ROUTES = {
   'groups/site': true,
   'groups/site/agents': true,
   'groups/site/resources': true,
-  'groups/site/resources/new': false,
+  'groups/site/add-resource': false,
   'groups/site/resources/gone': true,
   [`groups/site/resources/${LONG_NAME}/edit`]: false,
   'groups/site/sessions': true,

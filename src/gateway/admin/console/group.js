@@ -56,7 +56,7 @@ function header(group, current, status) {
       actions: [
         can('admin') && actionButton(t`Add agent`, addAgent, { kind: group.agents ? 'quiet' : 'primary' }),
         can('operator') &&
-          linkButton(t`Add resource`, href('groups', group.id, 'resources', 'new'), group.agents ? 'primary' : 'quiet'),
+          linkButton(t`Add resource`, href('groups', group.id, 'add-resource'), group.agents ? 'primary' : 'quiet'),
       ],
     }),
     tabLinks(t`Group`, [...TABS].map(([path, [label]]) =>

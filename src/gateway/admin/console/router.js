@@ -7,7 +7,7 @@ import { encodePath, queryString } from './api.js';
 export const ROUTES = [
   ['', 'overview'],
   ['groups', 'groups'],
-  ['groups/*/resources/new', 'resource-form'],
+  ['groups/*/add-resource', 'resource-form'],
   ['groups/*/resources/*/edit', 'resource-form'],
   ['groups/*/resources/*', 'resource'],
   ['groups/*/*', 'group'],
