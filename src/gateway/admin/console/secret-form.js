@@ -48,7 +48,7 @@ export async function setSecret(group, secret, onSaved) {
     const policy = JSON.stringify(readPolicy(values, secret.policy));
     const sealed = await seal({ publicKey: await key.resolve(values), groupId: group.id, name, value, policy });
     await put(encodePath('groups', group.id, 'secrets', name), { sealed_value: sealed }).catch((error) => {
-      // The API blames the sealed value, but the user controls only its policy.
+      // The API's error names the sealed value, but the user controls only its policy.
       throw new Error(error.message.replace(/^sealed_value: must be encrypted[^:]*: /, ''));
     });
     toast(t`Saved secret ${name}.`);

@@ -89,7 +89,7 @@ function tokenForm(error) {
   return el('form', { onsubmit }, el('label', {}, t`Token`, token), submit);
 }
 
-// Expanded only on a browser's first visit. The gateway does not tell strangers whether it has been set up.
+// Expanded only on a browser's first visit. The gateway does not reveal whether it has been set up.
 function tokenHelp() {
   return el('details', { open: isFirstVisit() }, el('summary', {}, t`First time here?`),
     el('p', { class: 'soft' }, t`Ask an admin to create a user for you.`, ' ',

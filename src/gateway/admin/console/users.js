@@ -38,7 +38,7 @@ export function show() {
   ], users, t`No users match the search.`));
   return [
     pageHeader(t`Users`, {
-      description: t`People and automation that use this console and the admin API.`,
+      description: t`Operators and automation that use this console and the admin API.`,
       actions: can('admin') && actionButton(t`Create user`, () => createUser(list.refresh), { kind: 'primary' }),
     }),
     card('', filterBar([['search', t`Search`]], list.restart), list),
