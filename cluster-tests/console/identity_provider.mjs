@@ -20,7 +20,7 @@ export async function requestAction(line) {
 const server = createServer({ cert: readFileSync(certificate), key: readFileSync(key) }).listen(0, '127.0.0.1');
 await once(server, 'listening');
 const issuer = `https://localhost:${server.address().port}`;
-const groups = { ann: ['staff', 'site-team'], bob: ['staff'] };
+export const groups = { ann: ['staff', 'site-team'], bob: ['staff'] };
 const provider = new Provider(issuer, {
   clients: [{ client_id: 'warren', client_secret: 'right & proper', redirect_uris: ['https://localhost/console/signed-in'] }],
   claims: { openid: ['sub'], email: ['email'], profile: ['groups'] },

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { chromium } from 'playwright-core';
-import { gate, requestAction, stopProvider, url } from './identity_provider.mjs';
+import { gate, groups, requestAction, stopProvider, url } from './identity_provider.mjs';
 
 const browser = await chromium.launch({ executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', args: ['--no-sandbox'] });
 const sso = 'Sign in with SSO';
@@ -75,6 +75,16 @@ await tabs.at(-1).goto(`${url}/console/#/help`);
 await Promise.all([ann, ...tabs].map(waitUntilSignedIn));
 await requestAction('end the session');
 await Promise.all([ann, ...tabs].map((tab) => tab.getByText('Your session has expired').waitFor()));
+
+// A sign-in that is denied because the user has lost the role also ends that user's earlier session.
+await Promise.all(tabs.map((tab) => tab.close()));
+await ann.getByRole('link', { name: sso }).click();
+await waitUntilSignedIn(ann);
+const earlierToken = await storedToken();
+groups.ann = ['staff'];
+assert.equal((await ann.goto(`${url}/console/login`)).status(), 403);
+assert.equal((await callApi(earlierToken, 'whoami')).status(), 401);
+await ann.getByRole('link', { name: sso }).waitFor();
 
 await requestAction('take a wrong secret');
 await ann.getByRole('link', { name: sso }).click();

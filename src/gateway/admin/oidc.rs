@@ -27,7 +27,9 @@ use warren_gateway_config::config::{OidcConfig, PublicUrl, RoleRule};
 use warren_identity::bearer_secret;
 use warren_net::sampled;
 use warren_proxy::client_info::ClientInfo;
-use warren_store::{Scope, UserRecord, UserToken, audit_writer::with_client_address, clock::now_s};
+use warren_store::{
+    Scope, StoreError, UserRecord, UserToken, audit_writer::with_client_address, clock::now_s,
+};
 
 use crate::{audit::AuditDetails, console, preauth_limits::ApiState};
 
@@ -196,16 +198,34 @@ impl SsoService {
             let denied_user =
                 identity.to_user_record(warren_store::UserRole::Viewer, Scope::All, placeholder_token());
             self.audit_sign_in(&denied_user, Err(&error.to_string())).await;
+            self.end_sessions(&identity).await?;
             return Err(error);
         };
+        if !self.api_state.admit_sign_in(identity.id) {
+            return Err(SignInError::Overloaded);
+        }
         let (token, created_s) = (bearer_secret::generate_secret(), now_s());
         let expires_s = Some(created_s + config.session_ttl.as_secs());
         let hash = bearer_secret::hash_secret(&token);
-        let scope = self.resolve_scope(rule).await?;
+        let scope = match self.resolve_scope(rule).await {
+            Err(error @ SignInError::UnknownScope(_)) => {
+                self.end_sessions(&identity).await?;
+                return Err(error);
+            }
+            scope => scope?,
+        };
         let user = identity.to_user_record(rule.role, scope, UserToken { hash, created_s, expires_s });
         self.api_state.context.store.console_sessions().start_with_sso(&user).await?;
         self.audit_sign_in(&user, Ok(())).await;
         Ok(token)
+    }
+
+    /// Ends the earlier sessions of a user to whom the provider's claims no longer give access.
+    async fn end_sessions(&self, identity: &SsoIdentity) -> Result<(), StoreError> {
+        match Box::pin(self.api_state.context.store.users().delete(identity.id, now_s())).await {
+            Err(StoreError::NotFound { .. }) => Ok(()),
+            result => result,
+        }
     }
 
     async fn audit_sign_in(&self, user: &UserRecord, outcome: Result<(), &str>) {

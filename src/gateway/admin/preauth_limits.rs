@@ -21,6 +21,10 @@ const AUDITED_FAILURES_PER_SECOND: u32 = 5;
 /// Maximum number of requests without an API token whose bodies are still being read.
 const MAX_ANONYMOUS_REQUESTS: usize = 4_096;
 
+/// Console sessions that one user can start at once, before being limited to one per minute. Each one
+/// writes to the store and notifies all gateways.
+const SIGN_IN_BURST: u32 = 30;
+
 /// State that the middleware and the services share. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct ApiState {
@@ -28,6 +32,7 @@ pub(super) struct ApiState {
     pub(super) tokens: TokenLookup,
     pub(super) anonymous_requests: Pool,
     audit_limits: Arc<Mutex<AuditRateLimits>>,
+    sign_ins: Arc<Mutex<RateLimit<UserId>>>,
 }
 
 #[derive(Debug)]
@@ -49,8 +54,14 @@ impl ApiState {
             tokens: TokenLookup::new(context.store.clone()),
             anonymous_requests: Pool::new(MAX_ANONYMOUS_REQUESTS),
             audit_limits: Arc::new(Mutex::new(limits)),
+            sign_ins: Arc::new(Mutex::new(RateLimit::new(Duration::from_secs(60), SIGN_IN_BURST))),
             context,
         }
+    }
+
+    /// Counts an authenticated user's sign-in to the console, and returns whether it is within the limit.
+    pub(super) fn admit_sign_in(&self, user: UserId) -> bool {
+        self.sign_ins.lock().admit(user, Instant::now())
     }
 
     /// Counts a failed request, and returns whether it is within the limit for audit entries.

@@ -13,7 +13,8 @@ use axum::{
 use serde_json::json;
 use tonic::Code;
 use warren_identity::bearer_secret;
-use warren_proxy::client_info::ClientInfo;
+use warren_net::sampled;
+use warren_proxy::{client_info::ClientInfo, metrics::count_rejected_request};
 use warren_store::{UserToken, audit_writer::with_client_address, clock::now_s};
 
 use crate::{audit::AuditDetails, auth, error::Problem, preauth_limits::ApiState};
@@ -29,6 +30,12 @@ pub(super) fn router(state: &ApiState) -> Router {
 async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Response, Problem> {
     let (user, api_token) = Box::pin(auth::authorize_request(&state, &head, "Users/Whoami")).await?;
     let address = head.extensions.get::<ClientInfo>().ok_or_else(auth::missing_address_error)?.address;
+    if !state.admit_sign_in(user.id) {
+        count_rejected_request("rate_limited");
+        sampled!(warn, user = user.label(), "console sign-in rate limited");
+        let message = "too many sign-ins for this user; try again in a minute";
+        return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
+    }
     let (token, created_s) = (bearer_secret::generate_secret(), now_s());
     let parent_hash = bearer_secret::hash_secret(&api_token);
     let limit_s = user.matching_token_expiry(|hash| *hash == parent_hash).unwrap_or_default();

@@ -14,7 +14,7 @@ const VERIFIED_SUFFIX: &str = "_verified";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SsoIdentity {
-    id: UserId,
+    pub(super) id: UserId,
     /// `ISSUER_HOST:NAME`. The colon keeps it from colliding with the name of a user who has an API token.
     pub(super) name: String,
 }

@@ -209,3 +209,19 @@ async fn api_token_is_exchanged_for_a_session_that_signing_out_revokes() {
     assert_eq!(send(session, "GET /v1/whoami").await.0, 401);
     assert_eq!(send(gateway.admin_token(), "GET /v1/whoami").await.0, 200);
 }
+
+#[tokio::test]
+async fn console_sign_ins_are_rate_limited_per_user() {
+    let gateway = TestGateway::new().await;
+    let request = serde_json::json!({ "name": "vic", "role": "viewer" });
+    let (_, _, created) = send_rest(&gateway, gateway.admin_token(), "POST /v1/users", request).await;
+    let sign_in = async |token: &str| {
+        send_rest(&gateway, token, "POST /console/session", serde_json::Value::Null).await.0
+    };
+    let mut statuses = Vec::new();
+    while statuses.last() != Some(&429) && statuses.len() < 300 {
+        statuses.push(sign_in(created["token"].as_str().unwrap()).await);
+    }
+    assert_eq!((statuses[29], statuses.last()), (200, Some(&429)));
+    assert_eq!(sign_in(gateway.admin_token()).await, 200);
+}
