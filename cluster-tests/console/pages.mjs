@@ -90,6 +90,14 @@ await page.getByRole('list', { name: 'Sessions by agent' })
 await page.getByRole('img', { name: /^Sessions by agent/ }).press('ArrowLeft');
 await page.locator('.readout').getByText(session.agent_name, { exact: true }).waitFor();
 
+// The longer ranges have ticks at round times, and draw the session.
+const chart = page.getByRole('img', { name: /^Sessions by agent/ });
+for (const [range, tick] of [['1 hour', /^\d\d:(00|15|30|45)$/], ['24 hours', /^(00|06|12|18):00$/]]) {
+  await button(range).click();
+  await chart.locator('.tick').filter({ hasText: tick }).nth(2).waitFor({ state: 'attached' });
+  await chart.locator('.area polygon:visible').first().waitFor();
+}
+
 // Each route, and whether it shows the hostile text.
 const ROUTES = {
   '': true,

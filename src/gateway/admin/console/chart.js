@@ -10,10 +10,12 @@ import { t } from './i18n.js';
 
 // Markers that are closer than this share one icon, in percent of the width.
 const MARKER_GAP = 5;
-const MIN_STEPS = 24;
-const X_TICKS = [0, 0.25, 0.5, 0.75, 1];
+const MAX_TICK_GAPS = 5;
+const TICK_MINUTES = [2, 15, 360];
+const HOUR_MS = 3_600_000;
 const clock = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-digit', hourCycle: 'h23' });
 const exactClock = new Intl.DateTimeFormat(undefined, { timeStyle: 'medium', hourCycle: 'h23' });
+const dayClock = new Intl.DateTimeFormat(undefined, { dateStyle: 'medium', timeStyle: 'short', hourCycle: 'h23' });
 const percent = (value) => `${value.toFixed(2)}%`;
 
 // Returns a round number that is at least `value`, and whose half is also round.
@@ -22,26 +24,31 @@ function axisMaximum(value) {
   return [2, 4, 6, 8, 10].map((factor) => factor * magnitude).find((candidate) => candidate >= value);
 }
 
-// Returns the steps that have data, and functions between steps, times and x coordinates. If the gateway started
-// recently, the axis covers less than the whole range.
+// Returns the steps that have data, the ticks, and functions between steps, times and x coordinates. The axis always
+// covers the whole range. A step's value is drawn at its middle.
 function timeAxis({ start_time: startTime, step, recorded_since_time: since, total }) {
-  const [start, stepMs, last] = [Date.parse(startTime), parseFloat(step) * 1000, total.sessions.length - 1];
+  const [start, stepMs, count] = [Date.parse(startTime), parseFloat(step) * 1000, total.sessions.length];
+  const [span, last] = [count * stepMs, count - 1];
   const stepAt = (time) => Math.min(last, Math.floor((Date.parse(time) - start) / stepMs));
   const first = Math.max(0, stepAt(since) || 0);
-  const steps = Array.from({ length: last - first + 1 }, (_, offset) => first + offset);
-  const span = Math.max(last - first, MIN_STEPS);
+  const steps = Array.from({ length: count - first }, (_, offset) => first + offset);
+  const time = (at) => start + at * stepMs;
+  const tickMinutes = TICK_MINUTES.find((minutes) => span <= MAX_TICK_GAPS * minutes * 60_000) ?? TICK_MINUTES.at(-1);
+  const isRound = (date) => !date.getSeconds() && (60 * date.getHours() + date.getMinutes()) % tickMinutes === 0;
   return {
     steps, first, last, stepAt,
-    x: (at) => 100 - 100 * (last - at) / span,
-    stepAtShare: (share) => last - span * (1 - share),
-    time: (at) => start + at * stepMs,
+    ticks: Array.from({ length: count + 1 }, (_, at) => new Date(time(at))).filter(isRound),
+    x: (at) => 100 * (at + 0.5) / count,
+    xOfTime: (date) => Math.min(100, 100 * (date - start) / span),
+    stepAtShare: (share) => Math.floor(share * count),
+    stepLabel: (at) => (span > HOUR_MS ? dayClock : exactClock).format(time(at)),
   };
 }
 
-function areas(series, { steps, x }, max) {
+function areas(series, { steps, first, last, x }, max) {
   const y = (value) => (100 - 100 * value / max).toFixed(2);
-  // A single step is drawn as wide as the space before it.
-  const xs = steps.length > 1 ? steps.map((at) => [x(at), at]) : [[x(steps[0] - 1), steps[0]], [100, steps[0]]];
+  // The first and last values extend to the edges of their steps.
+  const xs = [[x(first - 0.5), first], ...steps.map((at) => [x(at), at]), [100, last]];
   const outline = (count) => xs.map(([left, at]) => `${left.toFixed(2)},${y(stackHeight(series.slice(0, count), at))}`);
   // Lower layers are drawn last, so that a series without traffic does not paint over the line below it.
   return series.map(({ color }, layer) => svg('g', { class: `area ${color}` },
@@ -57,7 +64,7 @@ function visibleMarkers(markers, axis) {
   const shown = [];
   const candidates = markers.filter(({ kind, time }) => EVENTS[kind]?.label && axis.stepAt(time) >= axis.first);
   for (const marker of candidates.sort((a, b) => kinds.indexOf(a.kind) - kinds.indexOf(b.kind))) {
-    const x = axis.x(axis.stepAt(marker.time));
+    const x = axis.xOfTime(new Date(marker.time));
     if (shown.every((other) => Math.abs(other.x - x) >= MARKER_GAP)) shown.push({ ...EVENTS[marker.kind], marker, x });
   }
   return shown;
@@ -86,7 +93,7 @@ function readoutHandlers(axis, describe) {
   return {
     onpointermove({ currentTarget: plot, clientX }) {
       const { left, width } = plot.getBoundingClientRect();
-      show(plot, Math.round(axis.stepAtShare((clientX - left) / width)));
+      show(plot, axis.stepAtShare((clientX - left) / width));
     },
     onkeydown({ currentTarget: plot, key }) {
       const move = { ArrowLeft: -1, ArrowRight: 1 }[key];
@@ -110,14 +117,14 @@ export function chartCard(title, history, series, format) {
     el('li', { class: color, 'data-series': name, 'data-value': value },
       el('span', {}, name), el('strong', {}, format(value)));
   const describe = (at) => [
-    el('strong', {}, exactClock.format(axis.time(at))),
+    el('strong', {}, axis.stepLabel(at)),
     el('ul', { class: 'legend' }, series.map((one) => key(one, one.values[at])).reverse()),
     eventsAt(at).map((text) => el('p', { class: 'soft' }, text)),
   ];
   async function showTable() {
     const { closeButton, openDialog } = await import('./dialog.js');
     openDialog(title, table(title, [
-      [t`Time`, ({ id }) => exactClock.format(axis.time(id))],
+      [t`Time`, ({ id }) => axis.stepLabel(id)],
       ...series.map(({ name, values }) => [name, ({ id }) => format(values[id]), 'number']),
       [t`Events`, ({ id }) => eventsAt(id).join(', ')],
     ], axis.steps.map((id) => ({ id })).reverse()), closeButton(t`Done`)).classList.add('wide');
@@ -128,9 +135,8 @@ export function chartCard(title, history, series, format) {
     [0, 0.5, 1].map((share) => svg('svg', { y: percent(100 - 100 * share) },
       svg('line', { class: 'grid', x2: '100%' }),
         svg('text', { x: -8, y: 4, 'text-anchor': 'end' }, format(max * share)))),
-    X_TICKS.map((share) => svg('text', { x: percent(100 * share), y: '100%', dy: 18,
-      'text-anchor': share < 1 ? 'middle' : 'end' },
-      clock.format(axis.time(axis.stepAtShare(share))))),
+    axis.ticks.map((date) => svg('svg', { class: 'tick', x: percent(axis.xOfTime(date)), y: '100%' },
+      svg('line', { class: 'grid', y2: 5 }), svg('text', { y: 18, 'text-anchor': 'middle' }, clock.format(date)))),
     svg('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none' }, areas(series, axis, max)),
     !peak && svg('text', { x: '50%', y: '30%', 'text-anchor': 'middle' }, t`No traffic in this period`),
     markers.map(markerLine));
@@ -139,5 +145,7 @@ export function chartCard(title, history, series, format) {
     el('div', { class: format(max).length > 4 ? 'chart long-labels' : 'chart' }, plot),
     el('ul', { class: 'legend', 'aria-label': title }, series.map((one) => key(one, one.current))),
     markers.length > 0 && el('div', { class: 'row marker-keys' },
-      markerKeys.map(([text, kind]) => el('small', { class: kind }, icon(kind), text))));
+      markerKeys.map(([text, kind]) => el('small', { class: kind }, icon(kind), text))),
+    axis.first > 0 && el('p', {}, el('small', {},
+      t`No data before ${clock.format(new Date(history.recorded_since_time))}, when the gateway started.`)));
 }
