@@ -34,11 +34,14 @@ function groupBy(items, keyOf) {
   return [...groups.values()];
 }
 
+// The color of a problem on every page: red if an agent, a resource or the quorum is down.
+export const problemKind = (code, severity) => (['no_quorum', 'no_tunnel'].includes(code) ? 'bad' : KINDS[severity]);
+
 // The message of a condition is `SUMMARY` or `SUMMARY: DETAIL`.
-export function conditionProblem({ severity, message, advice: fix }, subject) {
+export function conditionProblem({ code, severity, message, advice: fix }, subject) {
   const [summary, ...detail] = message.split(': ');
   const title = subject ? `${subject}: ${summary}` : capitalize(summary);
-  return { kind: KINDS[severity], title, detail: detail.join(': '), fix: advice(fix) };
+  return { kind: problemKind(code, severity), title, detail: detail.join(': '), fix: advice(fix) };
 }
 
 function groupProblems({ group_id: id, conditions, gateway_conditions: ofGateway, members }) {

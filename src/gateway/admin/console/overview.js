@@ -1,6 +1,6 @@
 // The home page: current traffic, what needs attention, the groups and recent events, from one API call.
 
-import { failureProblem, isOngoing } from './diagnosis.js';
+import { failureProblem, isOngoing, problemKind } from './diagnosis.js';
 import { el } from './dom.js';
 import { eventsCard } from './events.js';
 import { createGroupButton, groupName, groupTable, noGroups } from './group-table.js';
@@ -14,7 +14,7 @@ import { t } from './i18n.js';
 const MAX_GROUPS = 10;
 const MAX_PROBLEMS = 8;
 const MAX_EVENTS = 7;
-const STATE_KINDS = { down: 'bad', degraded: 'bad', at_risk: 'warn' };
+const SEVERITIES = { down: 'critical', degraded: 'critical', at_risk: 'warning' };
 
 // Shows the page.
 export function show() {
@@ -52,12 +52,14 @@ function findProblems({ groups, failures }) {
     problems.set(id, { ...problem, title: `${name}: ${problem.title}`, links: [[t`Diagnose`, href('groups', id)]] });
   for (const { group } of groups) {
     const offline = group.agents - group.online_agents;
-    const kind = STATE_KINDS[group.state];
-    if (!kind && !offline) continue;
+    const severity = SEVERITIES[group.state];
+    if (!severity && !offline) continue;
+    const isOutage = severity === 'critical';
+    const kind = problemKind(offline ? 'no_tunnel' : '', severity);
     const agents = offline > 0 && group.agents > 1 && t`${offline} of ${group.agents} agents offline`;
     // An outage leads with its effect, and a risk with its cause.
-    const [title, detail] = (kind === 'bad' ? [group.message, agents] : [agents, group.message]).filter(Boolean);
-    add(group.id, groupName(group), { kind: kind ?? 'warn', title: title ?? t`agent offline`, detail });
+    const [title, detail] = (isOutage ? [group.message, agents] : [agents, group.message]).filter(Boolean);
+    add(group.id, groupName(group), { kind, isOutage, title: title ?? t`agent offline`, detail });
   }
   for (const failure of failures.filter(isOngoing)) {
     const { kind, title, count, time, links } = failureProblem(failure);
@@ -67,5 +69,6 @@ function findProblems({ groups, failures }) {
     else if (failure.group_id) add(failure.group_id, failure.group, { kind, title, count, time });
     else problems.set(title, { kind, title, count, time, links });
   }
-  return [...problems.values()].sort((a, b) => a.kind.localeCompare(b.kind) || a.title.localeCompare(b.title));
+  const rank = ({ isOutage, kind }) => (isOutage ? 2 : Number(kind === 'bad'));
+  return [...problems.values()].sort((a, b) => rank(b) - rank(a) || a.title.localeCompare(b.title));
 }
