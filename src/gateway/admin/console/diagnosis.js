@@ -44,6 +44,12 @@ export function conditionProblem({ code, severity, message, advice: fix }, subje
   return { kind: problemKind(code, severity), title, detail: detail.join(': '), fix: advice(fix) };
 }
 
+function quorumFix(members) {
+  return members.filter(({ role }) => ['leader', 'voter'].includes(role)).length === 2
+    ? t`Start the missing agent. A group of two also recovers by itself within 20 seconds.`
+    : t`Start the missing agents. If they are gone for good, recover the group.`;
+}
+
 function groupProblems({ group_id: id, conditions, gateway_conditions: ofGateway, members }) {
   const isExplained = ({ code }) => SUMMARY_CONDITIONS.includes(code) ||
     (code === 'fewer_agents_than_expected' && members.some(({ status }) => status === 'no_response'));
@@ -51,7 +57,8 @@ function groupProblems({ group_id: id, conditions, gateway_conditions: ofGateway
     ...ofGateway.map((condition) => conditionProblem(condition, t`Gateway`)),
     ...conditions.filter((condition) => !isExplained(condition)).map((condition) => ({
       ...conditionProblem(condition),
-      links: condition.code === 'no_quorum' ? [[t`Recovery options`, href('groups', id, 'settings')]] : [],
+      ...(condition.code === 'no_quorum' &&
+        { fix: quorumFix(members), links: [[t`Recovery options`, href('groups', id, 'settings')]] }),
     })),
   ];
 }
