@@ -174,12 +174,12 @@ await focused.focus();
 // Block polling, so that updates can only come from the event stream.
 await page.route('**/status', (route) => route.abort());
 console.log('kill agent-2');
-await page.getByRole('row').filter({ hasText: 'agent-2' }).getByText('No response').waitFor();
+await page.getByRole('row').filter({ hasText: 'agent-2' }).getByText('Offline', { exact: true }).waitFor();
 assert.ok(await focused.evaluate((node) => node === document.activeElement), 'keyboard focus was lost');
 await page.unroute('**/status');
 await link('Overview').click();
 await problem('1 of 2 agents offline').getByRole('link').click();
-await problem('Agent agent-2 is not connected').waitFor();
+await problem('Agent agent-2 is offline').waitFor();
 await page.locator('.edge.down[data-agent="agent-2"]').first().waitFor({ state: 'attached' });
 await page.getByText('agent-2 went offline').last().waitFor();
 

@@ -43,7 +43,7 @@ export async function killAgent() {
 
 export async function replaceAgent(siteKey) {
   await openTab('Agents');
-  await waitForStatus(main, 'agent-2', 'No response');
+  await waitForStatus(main, 'agent-2', 'Offline');
   await choose('agent-2', 'Replace');
   await fill(dialog, { 'Existing site key': `wsk_${'A'.repeat(43)}` });
   await click(dialog, 'Create install command');

@@ -8,7 +8,7 @@ export const INCIDENTS = {
   'dead-agent': {
     group: 'acme/ohio-plant',
     stage: (deployment) => deployment.agents.get('ohio-2').kill('SIGKILL'),
-    cause: /ohio-2.*not connected/is,
+    cause: /ohio-2 is offline/is,
   },
   'wrong-password': {
     group: 'globex/headquarters',

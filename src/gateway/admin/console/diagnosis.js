@@ -37,11 +37,20 @@ function groupBy(items, keyOf) {
 // The color of a problem on every page: red if an agent, a resource or the quorum is down.
 export const problemKind = (code, severity) => (['no_quorum', 'no_tunnel'].includes(code) ? 'bad' : KINDS[severity]);
 
+// Returns the console's own summary of a condition, if it has one.
+function specificSummary(code) {
+  return code === 'no_tunnel' ? t`offline` : undefined;
+}
+
 // The message of a condition is `SUMMARY` or `SUMMARY: DETAIL`.
 export function conditionProblem({ code, severity, message, advice: fix }, subject) {
-  const [summary, ...detail] = message.split(': ');
+  const [general, ...rest] = message.split(': ');
+  const detail = rest.join(': ');
+  const summary = specificSummary(code) ?? general;
   const title = subject ? `${subject}: ${summary}` : capitalize(summary);
-  return { kind: problemKind(code, severity), title, detail: detail.join(': '), fix: advice(fix) };
+  const hasExited = code === 'no_tunnel' && detail.startsWith('process exited');
+  const restart = t`Restart the agent, and check its log on the host for why it exited.`;
+  return { kind: problemKind(code, severity), title, detail, fix: hasExited ? restart : advice(fix) };
 }
 
 function quorumFix(members) {
@@ -77,8 +86,10 @@ function agentProblems({ members }) {
       problem.detail = details.filter(([, detail]) => detail).map((pair) => pair.join(': ')).join('; ');
     }
     if (condition.code !== 'no_tunnel') return problem;
-    const title = agents.length > 1 ? t`Agents ${names} are not connected` : t`Agent ${names} is not connected`;
-    return { ...problem, title, time: agents[0].since_time };
+    const title = agents.length > 1 ? t`Agents ${names} are offline` : t`Agent ${names} is offline`;
+    const fix = same.every((one) => conditionProblem(one.condition).fix === problem.fix) ? problem.fix
+      : t`Restart the agents whose process exited. Check that the others are running and can connect to the gateway.`;
+    return { ...problem, title, fix, time: agents[0].since_time };
   });
 }
 

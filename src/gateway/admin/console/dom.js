@@ -61,8 +61,11 @@ export const badge = (state, label = state) => colorBadge(stateKind(state), tran
 // Turns an enum value of the API into text: `at_risk` becomes "At risk".
 export const sentenceCase = (code) => code.replaceAll('_', ' ').replace(/^./, (first) => first.toUpperCase());
 
+// Names the state of a group or an agent.
+export const stateLabel = (state) => (state === 'no_response' ? 'Offline' : sentenceCase(state));
+
 // A badge for an enum value of the API.
-export const stateBadge = (state) => badge(sentenceCase(state));
+export const stateBadge = (state) => badge(stateLabel(state));
 
 // Formats a duration of the API, such as "0.001500s".
 export const formatMillis = (duration) => (duration ? `${(parseFloat(duration) * 1000).toFixed(1)} ms` : '');

@@ -11,6 +11,9 @@ import { href } from './router.js';
 import { can } from './user.js';
 import { t, translate } from './i18n.js';
 
+// The badge already says that an agent is offline, so this says why.
+const shortCause = ({ code, message }) => message.split(': ')[code === 'no_tunnel' ? 1 : 0];
+
 // Returns the tab's content.
 export function agentsTab({ id }) {
   const view = liveView((read) => readGroup(read, id), ({ status, topology }) => {
@@ -23,7 +26,7 @@ export function agentsTab({ id }) {
       [t`Name`, (agent) =>
         [el('a', { href: href('agents', agent.id) }, agent.name), el('div', { class: 'soft' }, agent.display_name)]],
       [t`Status`, ({ status: state, conditions: [cause] }) =>
-        [stateBadge(state), cause && el('div', { class: 'soft' }, cause.message.split(': ')[0])]],
+        [stateBadge(state), cause && el('div', { class: 'soft' }, shortCause(cause))]],
       [t`Raft role`, (agent) => translate(sentenceCase(agent.role))],
       [t`Version`, (agent) => agent.version],
       [t`Sessions`, (agent) => ratesOf(agent).sessions, 'number'],

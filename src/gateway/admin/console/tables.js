@@ -23,7 +23,7 @@ const OUTCOMES = {
   secret_not_allowed: 'Secret not allowed',
   busy: 'Agent at capacity',
   agent_timeout: 'Agent not responding',
-  no_tunnel: 'Agent not connected',
+  no_tunnel: 'Agent offline',
   caller_denied: 'Source address not allowed',
   resource_not_allowed: 'Resource not allowed for token',
   port_closed: 'Port closed (target down)',

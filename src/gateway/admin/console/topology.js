@@ -2,7 +2,7 @@
 //
 // Nodes are spread evenly over their column, so the ends of each edge follow from their positions in the list.
 
-import { el, formatMillis, sentenceCase, stateKind, svg } from './dom.js';
+import { el, formatMillis, stateKind, stateLabel, svg } from './dom.js';
 import { icon } from './icons.js';
 import { card } from './layout.js';
 import { formatSessions, formatThroughput, sumRates, throughput } from './rates.js';
@@ -44,8 +44,8 @@ function columns({ members, resources, group_id: group }, topology) {
     fold(members.map(({ id, name, status, role }) => ({
       ids: [id],
       name,
-      kind: stateKind(sentenceCase(status)),
-      note: status === 'active' ? '' : translate(sentenceCase(status)),
+      kind: stateKind(stateLabel(status)),
+      note: status === 'active' ? '' : translate(stateLabel(status)),
       href: href('agents', id),
       tag: role === 'leader' && t`Leader`,
       color: agentColor(members, id),
@@ -110,7 +110,7 @@ export function topologyCard(status, topology, aside) {
     if (found) return { agent, state: 'up', rates, note: found.rtt && t`RTT ${formatMillis(found.rtt)}` };
     // An agent need not have a tunnel to every gateway.
     const isConnected = topology.tunnels.some(({ agent_id: id }) => agent.ids.includes(id));
-    return !isConnected && { agent, state: 'down', rates, note: t`no tunnel` };
+    return !isConnected && { agent, state: 'down', rates, note: t`offline` };
   };
   const route = (agent, node) => {
     const member = status.members.find(({ id }) => id === agent.ids[0]);
