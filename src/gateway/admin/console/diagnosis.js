@@ -3,7 +3,7 @@
 // A problem is { kind, title, detail, fix, links, resources, count, time }. `kind` is a color, `links` are
 // [label, href], and `resources` names the resources that the problem affects.
 
-import { likelyFix } from './fixes.js';
+import { likelyFix, REJECTED_LOGIN } from './fixes.js';
 import { href } from './router.js';
 import { outcomeLabel } from './tables.js';
 import { t } from './i18n.js';
@@ -38,7 +38,8 @@ function groupBy(items, keyOf) {
 export const problemKind = (code, severity) => (['no_quorum', 'no_tunnel'].includes(code) ? 'bad' : KINDS[severity]);
 
 // Returns the console's own summary of a condition, if it has one.
-function specificSummary(code) {
+function specificSummary(code, detail) {
+  if (code === 'login_failed' && REJECTED_LOGIN.test(detail)) return t`user name or password rejected`;
   return code === 'no_tunnel' ? t`offline` : undefined;
 }
 
@@ -46,7 +47,7 @@ function specificSummary(code) {
 export function conditionProblem({ code, severity, message, advice: fix }, subject) {
   const [general, ...rest] = message.split(': ');
   const detail = rest.join(': ');
-  const summary = specificSummary(code) ?? general;
+  const summary = specificSummary(code, detail) ?? general;
   const title = subject ? `${subject}: ${summary}` : capitalize(summary);
   const hasExited = code === 'no_tunnel' && detail.startsWith('process exited');
   const restart = t`Restart the agent, and check its log on the host for why it exited.`;

@@ -41,11 +41,14 @@ const FIXES = {
   internal: REPORT_BUG,
 };
 
+// Matches the errors with which targets reject a user name or password.
+export const REJECTED_LOGIN =
+  /password authentication failed|access denied for user|login failed for user|invalid credentials/i;
+
 // A health check has only a message, and one code can have several causes. These patterns take precedence.
 const FIXES_BY_MESSAGE = [
   [/failed to resolve/, FIXES.dns_failed],
-  [/password authentication failed|access denied for user|login failed for user|invalid credentials/i,
-    t`The target rejected the user name or password. Set the secret again with the current password.`],
+  [REJECTED_LOGIN, t`The target rejected the user name or password. Set the secret again with the current password.`],
   [/refused the connection/, FIXES.refused],
 ];
 
