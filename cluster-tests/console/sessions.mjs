@@ -128,6 +128,7 @@ await page.reload();
 await waitForRows(1);
 await rows.getByRole('link').first().click();
 assert.match(await failingHop.innerText(), /^Caller\s+nightly/);
+assert.match(await failingHop.getByRole('link').getAttribute('href'), /^#\/callers\?search=nightly/);
 await page.goto(`${url}/console/#/sessions?view=failed&until=2020-01-01T00:00:00Z`);
 await page.getByText('No failed sessions').waitFor();
 

@@ -35,13 +35,15 @@ export const resourceLink = ({ group, resource }) =>
 export const agentLink = ({ agent_id: id, agent_name: name }) =>
   (id ? el('a', { href: href('agents', id) }, name || id) : name);
 
+const callerLink = (name) => el('a', { href: href('callers', { search: name.split('/').at(-1) }) }, name);
+
 // Shows the path. `target` is the resource's target address, if known.
 export function sessionPath(session, target) {
   const failing = failingHop(session);
   const furthest = furthestHop(session, failing);
   const { caller_name: caller, caller_address: address } = session;
   const hops = [
-    ['callers', t`Caller`, caller || address, caller && address],
+    ['callers', t`Caller`, caller ? callerLink(caller) : address, caller && address],
     ['gateways', t`Gateway`, session.gateway],
     ['groups', t`Agent`, agentLink(session), session.group],
     ['overview', t`Target`, resourceLink(session), target],
