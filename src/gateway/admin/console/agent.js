@@ -10,7 +10,7 @@ import { callout, card, facts, pageHeader, tabLinks } from './layout.js';
 import { liveView } from './live.js';
 import { menu } from './menu.js';
 import { metadataChanges, metadataFacts, metadataFields } from './metadata.js';
-import { pathLabel, peerPath } from './peer-links.js';
+import { pathBadge, peerPath } from './peer-links.js';
 import { problemsCard } from './problems.js';
 import { formatThroughput, sumRates, throughput } from './rates.js';
 import { resourceHealth } from './resource-health.js';
@@ -129,7 +129,7 @@ function linksCard(member, { members }, { tunnels, peer_links: links }) {
       ({ id: gateway, to: gateway, type: t`Gateway`, path: count === 1 ? t`1 tunnel` : t`${count} tunnels`, rtt })),
     ...members.filter(({ id, role }) => id !== member.id && role !== 'none').map(({ id, name }) => ({
       id, to: el('a', { href: href('agents', id) }, name), type: t`Peer`,
-        path: pathLabel(peerPath(links, member.id, id)),
+        path: pathBadge(peerPath(links, member.id, id)),
     })),
   ];
   return card(t`Connections`, table(t`Connections`, [

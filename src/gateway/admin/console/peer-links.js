@@ -9,6 +9,7 @@ const MAX_NAME_LENGTH = 11;
 const [WIDTH, HEIGHT, RADIUS] = [240, 190, 62];
 // From the worst path to the best.
 const PATHS = { down: t`Down`, relayed: t`Relayed`, direct: t`Direct` };
+const PATH_KINDS = { down: 'bad', relayed: 'warn', direct: 'good' };
 
 // Returns the worse of the paths that two agents report for their link.
 export function peerPath(links, a, b) {
@@ -16,8 +17,8 @@ export function peerPath(links, a, b) {
   return Object.keys(PATHS).find((path) => reports.some((report) => report.path === path)) ?? 'down';
 }
 
-// Names a result of `peerPath`.
-export const pathLabel = (path) => PATHS[path];
+// A badge for a result of `peerPath`.
+export const pathBadge = (path) => colorBadge(PATH_KINDS[path], PATHS[path]);
 
 function agentPoint({ id, name, role, status, x, y }, members) {
   const isAbove = y < HEIGHT / 2 - 1;
