@@ -20,7 +20,7 @@ export function show() {
   const parameters = ({ search }) => ({ search: search?.toLowerCase() });
   const list = pagedList('callers', parameters, ({ callers }, isFiltered) => table(t`Callers`, [
     [t`Name`, (caller) => el('strong', {}, caller.name)],
-    [t`Expires`, (caller) => expiration(caller.expire_time)],
+    [t`Expiration`, (caller) => expiration(caller.expire_time)],
     [t`Allowed resources`, (caller) => lines(caller.allow, MAX_LINES)],
     [t`Dedicated ports`, (caller) => caller.dedicated_port && [
       caller.dedicated_ports.map(({ port }) => port).join(', ') || t`Yes`,
@@ -60,7 +60,7 @@ async function showDetails(caller) {
   openDialog(t`Caller ${caller.name}`, facts([
     [t`ID`, el('code', {}, caller.id)],
     [t`Last session`, latest ? relativeTime(latest.start_time) : t`None in the recent history`],
-    [t`Expires`, expiration(caller.expire_time)],
+    [t`Expiration`, expiration(caller.expire_time)],
     [t`Token issued`, creation(caller)],
     [t`Allowed resources`, lines(caller.allow)],
     [t`Dedicated ports`, lines(ports)],

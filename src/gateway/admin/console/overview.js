@@ -58,7 +58,9 @@ function findProblems({ groups, failures }) {
     const kind = problemKind(offline ? 'no_tunnel' : '', severity);
     const agents = offline > 0 && group.agents > 1 && t`${offline} of ${group.agents} agents offline`;
     // An outage leads with its effect, and a risk with its cause.
-    const [title, detail] = (isOutage ? [group.message, agents] : [agents, group.message]).filter(Boolean);
+    const message = group.message.split(': ');
+    const [title, ...details] = (isOutage ? [...message, agents] : [agents, ...message]).filter(Boolean);
+    const detail = details.join('; ');
     add(group.id, groupName(group), { kind, isOutage, title: title ?? t`agent offline`, detail });
   }
   for (const failure of failures.filter(isOngoing)) {

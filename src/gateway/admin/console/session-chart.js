@@ -2,6 +2,7 @@
 
 import { el, svg } from './dom.js';
 import { card } from './layout.js';
+import { formatSessions } from './rates.js';
 import { isFailure, outcomeLabel } from './tables.js';
 import { t } from './i18n.js';
 
@@ -9,6 +10,7 @@ const MAX_BARS = 100;
 const INTERVALS_S = [1, 10, 60, 300, 900, 3600, 7200, 6 * 3600, 12 * 3600, 86400, 7 * 86400, 30 * 86400];
 const HOUR_MS = 3_600_000;
 const MIN_BAR_PERCENT = 3;
+const UNITS = [['day', 24 * HOUR_MS], ['hour', HOUR_MS], ['minute', 60_000], ['second', 1000]];
 
 // Returns the period to chart for a filter's time bounds, in milliseconds. Without a start, it is one hour.
 export function chartPeriod({ since_time: since, until_time: until }) {
@@ -45,6 +47,11 @@ export function sessionChart(counts, period, applyFilters) {
       [...errors].sort(([, a], [, b]) => b - a).map(errorButton)));
 }
 
+function formatInterval(ms) {
+  const [unit, size] = UNITS.find(([, length]) => ms >= length);
+  return (ms / size).toLocaleString(document.documentElement.lang, { style: 'unit', unit, unitDisplay: 'long' });
+}
+
 function plot(bars, step, description, applyFilters) {
   const peak = Math.max(...bars.map(({ total }) => total));
   const isLong = bars.length * step > 12 * HOUR_MS;
@@ -63,7 +70,7 @@ function plot(bars, step, description, applyFilters) {
   const ticks = [0, bars.length / 2, bars.length].map((at) => format.format(bars[0].time + at * step));
   const viewBox = `0 0 ${bars.length} 100`;
   return el('figure', { class: 'session-chart' },
-    el('small', {}, t`Peak: ${peak.toLocaleString()} per bar`),
+    el('small', {}, t`Peak: ${formatSessions(peak)} in ${formatInterval(step)}`),
     svg('svg', { viewBox, preserveAspectRatio: 'none', role: 'img', 'aria-label': description }, bars.map(column)),
     el('div', {}, ticks.map((tick) => el('small', {}, tick))));
 }

@@ -32,7 +32,7 @@ export async function show() {
     [t`Group`, ({ customer, group }) =>
       el('a', { href: href('groups', qualifiedName(customer, group)) }, qualifiedName(customer, group))],
     [t`Uses`, ({ uses, max_uses: max }) => (max ? t`${uses} of ${max}` : t`${uses}, no limit`)],
-    [t`Expires`, (token) => ['active', 'expired'].includes(token.state) && relativeTime(token.expire_time)],
+    [t`Expiration`, (token) => ['active', 'expired'].includes(token.state) && relativeTime(token.expire_time)],
     [t`Created`, creation],
     can('admin') && [t`Actions`, (token) => menu(token.id, [
       token.state === 'active' && { label: t`Revoke`, danger: true, onSelect: () => revokeToken(token, list.refresh) },

@@ -24,7 +24,7 @@ export function show() {
     [t`Name`, (user) => [el('strong', {}, user.name), ' ', isSelf(user) && colorBadge('info', t`You`)]],
     [t`Role`, roleName],
     [t`Scope`, scopeName],
-    [t`Token expires`, ({ expire_time: current, previous_token_expire_time: previous }) => [
+    [t`Token expiration`, ({ expire_time: current, previous_token_expire_time: previous }) => [
       expiration(current),
       previous && el('div', { class: 'soft' }, t`Previous token:`, ' ', relativeTime(previous)),
     ]],
