@@ -40,9 +40,14 @@ fn assert_serves(site: &Site, echo: SocketAddr, token: &str) {
 fn wait_for_condition(process: &mut Process, code: &str, is_raised: bool) {
     let metrics = process.address("metrics");
     eventually(&format!("`{code}` is raised: {is_raised}"), TIMEOUT, || {
-        let (status, body) = http::get(metrics, "/readyz").ok()?;
-        (status == 200 && body.contains(code) == is_raised).then_some(())
+        (has_condition(metrics, code)? == is_raised).then_some(())
     });
+}
+
+/// Returns whether `/readyz` lists the condition, or `None` if the process is not ready.
+fn has_condition(metrics: SocketAddr, code: &str) -> Option<bool> {
+    let (status, body) = http::get(metrics, "/readyz").ok()?;
+    (status == 200).then(|| body.contains(code))
 }
 
 /// Checks that a change of the store and a change of the group's config are both rejected with `message`.
@@ -113,7 +118,14 @@ fn agent_restarts_on_a_full_or_read_only_disk() {
         site.agents[0].process.kill();
         inject();
         site.agents[0].restart_in(disk.launch_env());
-        wait_for_condition(&mut site.agents[0].process, "disk_unwritable", true);
+        let metrics = site.agents[0].process.address("metrics");
+        eventually("`disk_unwritable` is raised", TIMEOUT, || {
+            // Opening the Raft log can shrink its file, which makes the disk writable again.
+            if fault == "no-blocks" {
+                disk.fill();
+            }
+            has_condition(metrics, "disk_unwritable")?.then_some(())
+        });
         assert_serves(&site, echo, &token);
         repair();
         wait_until_writable(&site, fault);

@@ -65,9 +65,13 @@ impl SmallDisk {
         LaunchEnv { prefix: self.namespaces.nsenter_prefix(&[("mount", "mnt")]), ..LaunchEnv::default() }
     }
 
-    /// Fills the disk completely.
+    /// Fills the disk completely, including any space that was freed since an earlier call.
     pub fn fill(&self) {
-        let mut filler = File::create(self.filler_path()).expect("a file on the small disk");
+        let mut filler = File::options()
+            .create(true)
+            .append(true)
+            .open(self.filler_path())
+            .expect("a file on the small disk");
         for chunk in [64 << 10, 4 << 10, 1] {
             let chunk = vec![0x55; chunk];
             loop {
