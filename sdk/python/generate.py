@@ -15,6 +15,8 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 Json = dict[str, Any]
 
 SCALARS = {"string": "str", "integer": "int", "number": "float", "boolean": "bool"}
+# Arrays that describe a page, and are not its items.
+PAGE_SUMMARIES = {"counts", "unreachable"}
 HEADER = '''"""Generated from openapi.json by generate.py. Do not edit."""
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ def render_schema(name: str, schema: Json) -> str:
 
 
 def render_methods(path: str, verb: str, operation: Json, schemas: Json) -> list[str]:
-    """Returns an operation's method, followed by one that iterates over all pages if it is paginated."""
+    """Returns an operation's method, followed by one that iterates over all pages if it is a paginated list."""
     name = snake_case(operation["operationId"][len(operation["tags"][0]) :])
     parameters = {p["name"]: {**p["schema"], **p} for p in operation["parameters"] if p["in"] != "header"}
     body = operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema", {})
@@ -95,9 +97,9 @@ def render_methods(path: str, verb: str, operation: Json, schemas: Json) -> list
     options = ("body" if body else "query") + "=FIELDS" + (", idempotency_key=idempotency_key" if key else "")
     call = f"self._transport.request({verb.upper()!r}, {url}, {options})"
     methods = [render(name, named, key, result, operation["summary"], call)]
-    if "page_token" in named:
+    if "page_token" in named and name.startswith("list"):
         page = schemas[result]["properties"]
-        [items] = [field for field in page if page[field].get("type") == "array" and field != "unreachable"]
+        [items] = [field for field in page if page[field].get("type") == "array" and field not in PAGE_SUMMARIES]
         named.remove("page_token")
         returns, summary = f"Iterator[{type_of(page[items]['items'])}]", f"{operation['summary']} from all pages"
         call = f"self._transport.paginate({url}, {items!r}, FIELDS)"

@@ -3,13 +3,16 @@
 import { mkdirSync, readFileSync, writeFileSync } from 'node:fs';
 import openapiTypescript, { astToString } from 'openapi-typescript';
 
+/** Arrays that describe a page, and are not its items. */
+const PAGE_SUMMARIES = ['counts', 'unreachable'];
+
 const document = JSON.parse(readFileSync('../openapi.json', 'utf8'));
 const { schemas } = document.components;
 const nameOf = (reference) => reference.$ref.split('/').pop();
 const lowerFirst = (name) => name[0].toLowerCase() + name.slice(1);
 const comment = (text) => `/** ${text.replaceAll('*/', '*\\/').replaceAll('\n', '\n * ')} */`;
 
-/** Returns an operation's method, followed by one that iterates over all pages if it is paginated. */
+/** Returns an operation's method, followed by one that iterates over all pages if it is a paginated list. */
 function renderMethods(path, verb, operation) {
   const { operationId, summary, description, parameters, requestBody, responses, tags } = operation;
   const name = lowerFirst(operationId.slice(tags[0].length));
@@ -29,10 +32,11 @@ function renderMethods(path, verb, operation) {
       return this.transport.request('${verb.toUpperCase()}', ${url}, { ...options, ${place ?? ''} });
     }`,
   ];
-  if (query.includes('page_token')) {
-    const [[items, list]] = Object.entries(schemas[nameOf(success)].properties).filter(
-      ([field, schema]) => schema.type === 'array' && field !== 'unreachable',
+  if (query.includes('page_token') && name.startsWith('list')) {
+    const [[items, list], other] = Object.entries(schemas[nameOf(success)].properties).filter(
+      ([field, schema]) => schema.type === 'array' && !PAGE_SUMMARIES.includes(field),
     );
+    if (other) throw new Error(`${operationId} returns both ${items} and ${other[0]}; update PAGE_SUMMARIES`);
     methods.push(`${comment(`${summary} from all pages.\n\n${description}`)}
     async *${name.replace('list', 'listAll')}(${signature(`Omit<${fields}, 'page_token'>`)}): AsyncGenerator<api.${nameOf(list.items)}, void> {
       yield* this.transport.paginate<api.${nameOf(list.items)}>(${url}, '${items}', { ...options, query });
