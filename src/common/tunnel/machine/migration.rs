@@ -111,8 +111,15 @@ impl Tunnel {
         let point = entry.session.resume_point();
         self.insert_session(id, entry);
         self.lanes.push_control(Frame::ResumeAck { session: id, result, point, preface: 0 });
+        self.continue_after_resume(id, now);
+    }
+
+    /// Restarts both directions of a session whose resume point has just been applied.
+    fn continue_after_resume(&mut self, id: u64, now: Instant) {
         self.reassemble(id);
         self.schedule_send(id, Lane::Bulk);
+        // The resume point acknowledges data like a credit does, and no credit may follow it.
+        self.wake_writer(id);
         self.schedule_credit(id, now);
         self.remove_if_complete(id);
     }
@@ -191,10 +198,7 @@ impl Tunnel {
                     self.events.push_back(TunnelEvent::Opened { session, result, detail });
                 }
                 self.events.push_back(TunnelEvent::Resumed { session });
-                self.reassemble(session);
-                self.schedule_send(session, Lane::Bulk);
-                self.schedule_credit(session, now);
-                self.remove_if_complete(session);
+                self.continue_after_resume(session, now);
             }
             // Each side has received all of the other's data.
             (ResumeResult::Finished, None) if entry.session.has_received_fin() => {

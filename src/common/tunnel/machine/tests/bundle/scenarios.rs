@@ -377,6 +377,29 @@ fn window_drained_while_parked_reopens_on_resume() {
 }
 
 #[test]
+fn resume_point_that_frees_the_send_queue_wakes_the_writer() {
+    for writer in SIDES {
+        let mut net = default_network();
+        let link = net.connect(0);
+        net.open_and_accept(link, 1);
+        // While memory is exhausted, unacknowledged bytes count against the send queue.
+        net.hosts[writer].budget.charge(usize::MAX / 4);
+        let sent = net.send(writer, 1, 0, 20_000);
+        net.run_until_idle();
+        assert_eq!(net.send(writer, 1, sent as u64, 1), 0);
+        net.disconnect(link);
+        assert_eq!(net.read(1 - writer, 1).len(), sent);
+        net.connect(1);
+        net.advance_time(S);
+        let events = net.take_events(writer);
+        assert!(
+            events.iter().any(|event| matches!(event, TunnelEvent::Writable { session: 1 })),
+            "{events:?}"
+        );
+    }
+}
+
+#[test]
 fn sessions_resume_after_unknown_close_reason() {
     for side in SIDES {
         let mut net = default_network();
