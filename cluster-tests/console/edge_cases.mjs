@@ -62,6 +62,8 @@ for (const at of ['audit', `groups/${encodeURIComponent(script)}`, 'groups/site/
 }
 await button(page, 'Connect vault').click();
 await page.getByText(/^curl .* https:.*:\d+\/$/).waitFor();
+await (await visit(page, `sessions/${encodeURIComponent(script)}`)).getByText('Session not found').waitFor();
+assert.equal(await page.locator('[onerror]').count(), 0, 'a session ID');
 
 // Long lists can be paged forward and back.
 for (let number = 0; number < 50; number += 1) await post('groups', { name: `more-${number}` });
