@@ -117,6 +117,7 @@ mod tests {
                 number: Some(4),
             }],
             trace: [7; 16],
+            is_counted_by_peer: false,
         }
     }
 

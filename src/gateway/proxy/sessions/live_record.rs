@@ -36,6 +36,14 @@ impl ActiveSession {
         self.meters.is_some()
     }
 
+    /// Returns whether a peer gateway's record of this session is the one that counts toward totals.
+    ///
+    /// A forwarded session has a record on two gateways. Once it is open, only the second knows the agent. If
+    /// it never opens, only the first knows the final outcome.
+    pub(super) fn is_counted_by_peer(&self) -> bool {
+        if self.meter.is_some() { self.record.member.is_none() } else { !self.is_local() }
+    }
+
     pub(super) fn push_attempt(&mut self, attempt: SessionAttempt) {
         // Few sessions need a second attempt.
         self.record.attempts.reserve_exact(1);

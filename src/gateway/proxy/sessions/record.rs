@@ -43,6 +43,9 @@ pub struct SessionRecord {
     pub attempts: Vec<SessionAttempt>,
     /// The trace ID, which the agent also receives.
     pub trace: [u8; 16],
+    /// The session has ended, and a peer gateway's record of it is the one that counts toward totals.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_counted_by_peer: bool,
 }
 
 impl SessionRecord {
@@ -64,6 +67,7 @@ impl SessionRecord {
             detail: String::new(),
             attempts: Vec::new(),
             trace,
+            is_counted_by_peer: false,
         }
     }
 }

@@ -181,6 +181,7 @@ impl SessionRecorder {
         let request = &active.record.detail;
         let detail = if detail.starts_with(request) { detail } else { format!("{request}: {detail}") };
         (active.record.closed, active.record.outcome, active.record.detail) = (closed, outcome, detail);
+        active.record.is_counted_by_peer = active.is_counted_by_peer();
         let is_rejection = outcome.is_rejection();
         let is_listed = !is_rejection || log.rejections.admit(&mut active.record, Instant::now());
         active.count_ended(&mut log.sample, is_listed);

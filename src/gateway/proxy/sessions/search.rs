@@ -87,8 +87,16 @@ impl<'a> SessionSearch<'a> {
     }
 
     /// Counts a matching session, or adds the result of `copy` to the sessions found.
-    fn add_match(&mut self, record: &SessionRecord, copy: impl FnOnce() -> SessionRecord) {
+    fn add_match(
+        &mut self,
+        record: &SessionRecord,
+        is_counted_by_peer: bool,
+        copy: impl FnOnce() -> SessionRecord,
+    ) {
         let Some(interval_s) = self.filter.count_interval_s else { return self.found.push(copy()) };
+        if is_counted_by_peer {
+            return;
+        }
         let opened_s = record.opened.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         *self.counts.entry((opened_s - opened_s % interval_s, record.outcome.as_str())).or_default() += 1;
     }
@@ -101,7 +109,7 @@ impl<'a> SessionSearch<'a> {
             }
             next = Some(*id);
             if self.filter.matches_group(active.group) && self.filter.matches(&active.record) {
-                self.add_match(&active.record, || active.current_record());
+                self.add_match(&active.record, active.is_counted_by_peer(), || active.current_record());
                 self.open.insert(*id);
             }
         }
@@ -117,7 +125,7 @@ impl<'a> SessionSearch<'a> {
                 return SearchPhase::Done;
             };
             if self.filter.matches(record) && !self.open.contains(&record.id) {
-                self.add_match(record, || record.clone());
+                self.add_match(record, record.is_counted_by_peer, || record.clone());
             }
         }
         SearchPhase::Ended(cursor)

@@ -71,6 +71,32 @@ fn forwarded_session_is_listed_once_agent_is_tried() {
 }
 
 #[test]
+fn forwarded_session_is_counted_by_one_of_its_two_gateways() {
+    let (first, second) = (SessionLog::default(), SessionLog::default());
+    let filter = SessionFilter { ended: true, count_interval_s: 60.try_into().ok(), ..Default::default() };
+    let totals = || [&first, &second].map(|log| log.search(&filter).into_counts().values().sum::<u32>());
+    let forward = || {
+        let records = [begin(&first), begin_forwarded(&second)];
+        records[1].record_attempt_started(AgentId::from_random(2), "a".into());
+        records
+    };
+
+    let opened = forward();
+    opened[0].record_forwarded(GatewayId::from_random(3), Arc::default());
+    opened[1].record_opened(attempt(), Arc::default());
+    assert_eq!(totals(), [0, 1]);
+    for record in opened {
+        record.end(SessionOutcome::Closed, String::new());
+    }
+    assert_eq!(totals(), [0, 1]);
+
+    for record in forward() {
+        record.end(SessionOutcome::NotOpened(SessionFailure::NoAgent), String::new());
+    }
+    assert_eq!(totals(), [1, 1]);
+}
+
+#[test]
 fn history_evicts_oldest_closed_sessions() {
     let log = SessionLog::default();
     begin(&log).end(SessionOutcome::NotOpened(SessionFailure::NoAgent), String::new());

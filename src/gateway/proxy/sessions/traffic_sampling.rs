@@ -54,13 +54,10 @@ impl ActiveSession {
     /// belongs in a peer gateway's history.
     fn count_progress<'a>(&mut self, sample: &'a mut TrafficSample) -> Option<&'a mut EdgeSample> {
         let (bytes_to_target, bytes_to_caller) = self.update_byte_metrics();
-        // A forwarded session has a record on two gateways. Once it is open, only the second knows the agent.
-        // If it never opens, only the first knows the final outcome.
-        let is_open = self.meter.is_some();
-        let is_counted_here = if is_open { self.record.member.is_some() } else { self.is_local() };
-        if !is_counted_here {
+        if self.is_counted_by_peer() {
             return None;
         }
+        let is_open = self.meter.is_some();
         let key = EdgeKey { agent: self.record.member, resource: self.record.resource.clone() };
         let edge = sample.edge(self.group, key);
         let counts = &mut edge.counts;

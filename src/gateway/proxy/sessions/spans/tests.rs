@@ -47,6 +47,7 @@ fn traced_session(outcome: SessionOutcome, attempts: Vec<SessionAttempt>) -> Tra
         detail: String::new(),
         attempts,
         trace: TRACE.0,
+        is_counted_by_peer: false,
     };
     TracedSession { record, group: "acme/site".into(), parent_span: None }
 }
