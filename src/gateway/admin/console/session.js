@@ -19,7 +19,7 @@ const crumbs = () => [[t`Sessions`, href('sessions')]];
 export async function show(id) {
   const path = encodePath('sessions', id);
   const first = await get(path).catch((error) => (error.status === 404 ? undefined : Promise.reject(error)));
-  if (!first) return missingPage();
+  if (!first) return missingPage(id);
   // The resource may have been deleted since.
   const resource = first.resource &&
     await get(encodePath('groups', first.group, 'resources', first.resource)).catch(() => undefined);
@@ -32,9 +32,10 @@ export async function show(id) {
   return view;
 }
 
-const missingPage = () => [
+const missingPage = (id) => [
   pageHeader(t`Session not found`, { crumbs: crumbs() }),
-  card('', emptyState('', t`Gateways keep only the latest sessions, and only failed ones survive a restart.`,
+  card('', emptyState('',
+    t`No gateway has session ${id}. Gateways keep only the latest sessions, and only failed ones survive a restart.`,
     linkButton(t`Search sessions`, href('sessions', { view: 'history' })))),
 ];
 
