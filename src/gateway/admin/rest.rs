@@ -217,8 +217,11 @@ impl RestRequest {
         let is_ambiguous = has_no_networks && !fields.contains_key("callers");
         let message = json::decode_request(&operation.input, fields)?;
         if is_ambiguous {
-            let message =
-                "must not be empty unless `callers` is set; list at least one network or omit the field";
+            let message = if operation.input.get_field_by_name("callers").is_some() {
+                "must not be empty unless `callers` is set; list at least one network or omit the field"
+            } else {
+                "must not be empty; list at least one network or omit the field"
+            };
             return Err(Problem::invalid_field("allowed_networks", message));
         }
         // Checked last, because a missing field is often a misspelled one, for which there is a better error.
