@@ -29,8 +29,8 @@ const LEAVE_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between leave requests.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const NOTIFY_GATEWAY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a gateway has to say whether this process is a copy.
-const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a gateway has to say whether this process is a copy. Its own check can take 3 seconds.
+const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Removes this agent from its group and has its ID revoked.
 #[derive(Debug)]
