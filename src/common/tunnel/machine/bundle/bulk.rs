@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     frame::{CloseReason, Frame, MAX_DATA_LEN},
-    machine::{PACKET_PAYLOAD_SIZE, ProtocolError, Tunnel, bulk::Offload},
+    machine::{PACKET_PAYLOAD_SIZE, ProtocolError, Tunnel, TunnelRole, bulk::Offload},
 };
 
 /// Time between two reviews of the load.
@@ -145,10 +145,13 @@ impl Bundle {
         result
     }
 
-    /// Data for an unknown session is ignored: the sender waits until both sides know a session, so it has
-    /// ended.
+    /// Data for a session that has ended is ignored. The sender waits until both sides know a session, so one
+    /// that was never offered belongs to another bundle. Acknowledging its data would lose it for good.
     fn receive_bulk_data(&mut self, session: u64, offset: u64, bytes: Bytes) -> Result<(), ProtocolError> {
         let key = self.tunnel_of(session);
+        if key.is_none() && self.role == TunnelRole::Agent && self.offered.was_never_inserted(session) {
+            return Err(ProtocolError::NeverOpened { frame: "data", session });
+        }
         let result = match key.and_then(|key| self.tunnels.get_mut(&key)) {
             Some(tunnel) => tunnel.receive_bulk_data(session, offset, bytes),
             None => self

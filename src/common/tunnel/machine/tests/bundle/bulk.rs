@@ -131,6 +131,10 @@ fn violations_end_only_the_bulk_connection() {
             vec![Frame::Open { session: 9, request: OpenRequest::echo() }],
             ProtocolError::ConnectionKind("open"),
         ),
+        (
+            vec![Frame::Data { session: 9, offset: 0, bytes: Bytes::from_static(b"x") }],
+            ProtocolError::NeverOpened { frame: "data", session: 9 },
+        ),
         (vec![Frame::BulkAck { received: 1 }], ProtocolError::BulkAck { received: 1, sent: 0 }),
         (vec![data(limit)], violation(SessionViolation::OverWindow { end: limit + 1, limit })),
         ((1..1000).map(|n| data(2 * n)).collect(), violation(SessionViolation::Fragments { max: 190 })),
