@@ -1,17 +1,20 @@
 //! Three gateways behind real load balancers.
 
 use std::{
+    fs,
     net::{SocketAddr, TcpStream},
     time::Duration,
 };
 
 use warren_testkit::{
-    ExtraGateway, LaunchEnv, Postgres, Process, Site, caller, eventually,
+    ExtraGateway, LaunchEnv, Postgres, Process, Site, assert_holds, caller, eventually,
     load_balancer::{LoadBalancer, Program},
     ports, target,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(40);
+/// Holds the token of `warren connect`, in the site's directory.
+const TOKEN_FILE: &str = "connect.token";
 
 /// Gateways that share a store. The first one is the site's.
 struct Replicas {
@@ -102,8 +105,9 @@ impl Replicas {
         ]);
         let port = created["listen"].as_str().unwrap().rsplit(':').next().unwrap().parse::<u16>().unwrap();
         let created = site.run_json(&["callers", "create", "app", "--allow", "site/echo"]);
-        let token = created["token"].as_str().unwrap();
-        let args = ["connect", "--api", &url, "--ca", &ca, "--token", token, "site/echo", "--listen=0"];
+        fs::write(site.path(TOKEN_FILE), created["token"].as_str().unwrap()).unwrap();
+        let token = format!("@{}", site.path(TOKEN_FILE).display());
+        let args = ["connect", "--api", &url, "--ca", &ca, "--token", &token, "site/echo", "--listen=0"];
         let mut connect =
             Process::start("connect", &site.path("connect"), &args.map(String::from), &LaunchEnv::default());
         let mut ports: Vec<_> = (1..=3).map(|number| SocketAddr::from(([127, 0, 0, number], port))).collect();
@@ -118,6 +122,8 @@ impl Clients {
         for &port in &self.ports {
             let (opened, _) =
                 eventually(&format!("a session at {port}"), TIMEOUT, || caller::open_echo(port).ok());
+            // Resuming can take several redials, each with a backoff of a few seconds.
+            opened.0.set_read_timeout(Some(TIMEOUT)).unwrap();
             self.sessions.push((port, opened.0));
         }
         let losses = || self.connect.log().matches("Lost the connection").count();
@@ -153,6 +159,36 @@ fn sessions_resume_when_the_balancer_only_picks_another_gateway() {
         clients
             .survive(&format!("moved to {picked:?}"), || balancer.reload(&replicas.haproxy_config(picked)));
     }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and HAProxy"]
+fn resumed_session_at_the_previous_gateway_survives_a_token_change() {
+    let mut replicas = Replicas::start(&[]);
+    let gateways = replicas.addresses("listen");
+    let balancer = replicas.start_haproxy(&gateways[..1]);
+    let mut clients = replicas.start_clients();
+    let site = &replicas.site;
+    // While the first gateway does not respond, the main tunnel settles at the second one.
+    clients.survive("the first gateway was paused", || {
+        site.gateway.freeze();
+        balancer.reload(&replicas.haproxy_config(&gateways[1..2]));
+        eventually("the main tunnel has moved", TIMEOUT, || {
+            fs::read_to_string(site.path("connect/log")).unwrap().contains("Reconnected").then_some(())
+        });
+        site.gateway.thaw();
+    });
+
+    let created = site.run_json(&["callers", "create", "next", "--allow", "site/echo"]);
+    fs::write(site.path(TOKEN_FILE), created["token"].as_str().unwrap()).unwrap();
+    eventually("both tunnels have the new token", TIMEOUT, || {
+        (clients.connect.log().matches("Switched to the new token").count() >= 2).then_some(())
+    });
+    site.run(&["callers", "delete", "app"]).assert_success();
+    let (_, session) = clients.sessions.last_mut().unwrap();
+    assert_holds("the session outlives the old token", Duration::from_secs(2), || {
+        caller::round_trip(session, b"still here").is_ok()
+    });
 }
 
 mod manual {

@@ -14,7 +14,7 @@ use axum::http::{HeaderValue, header::AUTHORIZATION};
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    sync::watch,
+    sync::{Mutex, watch},
     task::{AbortHandle, JoinSet},
     time::{sleep, timeout},
 };
@@ -296,10 +296,14 @@ impl ClientTunnelDialer {
 
     /// Keeps a second tunnel to `gateway` for its sessions, if the main tunnel has had to go elsewhere.
     async fn resume_stranded_sessions(self, gateway: u64) {
-        resume_sessions(&self.bundles, gateway, false, || self.run_tunnel_until_idle(gateway)).await;
+        // Each attempt needs the token to which the previous one has switched.
+        let (bundles, dialer) = (self.bundles.clone(), Mutex::new(self));
+        let dialer = &dialer;
+        let run_tunnel = move || async move { dialer.lock().await.run_tunnel_until_idle(gateway).await };
+        resume_sessions(&bundles, gateway, false, run_tunnel).await;
     }
 
-    async fn run_tunnel_until_idle(&self, gateway: u64) {
+    async fn run_tunnel_until_idle(&mut self, gateway: u64) {
         // Each session reports its own failure if it never resumes.
         let tunnel = match Box::pin(self.dial(GatewaySelector::Only(gateway))).await {
             Ok(tunnel) => tunnel,
@@ -313,7 +317,7 @@ impl ClientTunnelDialer {
         };
         tokio::select! {
             () = closed => {}
-            never = self.dial_bulk_connections(&tunnel) => match never {},
+            never = self.renew_token_on_change(&tunnel) => match never {},
         }
     }
 
