@@ -12,23 +12,26 @@ use warren_testkit::{
     requirements::{Requirement, require},
 };
 
+use super::console::browser_test_command;
+
 #[test]
 #[ignore = "needs Node.js and Chromium"]
 fn users_sign_in_to_console_with_oidc() {
-    require(&[Requirement::Program("node"), Requirement::Program("chromium")]);
-    run_sso_script("login.mjs");
+    run_sso_script(browser_test_command("login.mjs"));
 }
 
 #[test]
 #[ignore = "needs Node.js"]
 fn users_sign_in_during_flood_of_invalid_codes_from_same_address() {
     require(&[Requirement::Program("node")]);
-    run_sso_script("login_flood.mjs");
+    let mut node = Command::new("node");
+    node.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("console/login_flood.mjs"));
+    run_sso_script(node);
 }
 
 /// Runs a script from `cluster-tests/console`, starts a gateway that uses the script's identity provider, and
 /// performs the actions that the script requests.
-fn run_sso_script(script_name: &str) {
+fn run_sso_script(mut command: Command) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
     assert!(
         folder.join("node_modules/oidc-provider").exists(),
@@ -44,8 +47,7 @@ fn run_sso_script(script_name: &str) {
     let certificate = file("login.pem", &certified.cert.pem());
     let key = file("login.key", &certified.signing_key.serialize_pem());
     let secret = file("secret", "right & proper\n");
-    let mut script = Command::new("node")
-        .arg(folder.join(script_name))
+    let mut script = command
         .args([&certificate, &key])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -3,22 +3,17 @@
 use std::{
     fs,
     io::{BufRead, BufReader},
-    path::Path,
-    process::{Command, Stdio},
+    process::Stdio,
 };
 
-use warren_testkit::{
-    Site, caller,
-    requirements::{Requirement, require},
-    target,
-};
+use warren_testkit::{Site, caller, target};
+
+use super::console::browser_test_command;
 
 #[test]
 #[ignore = "needs Node.js and Chromium"]
 fn agent_status_page_works_while_gateway_is_down() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("console");
-    require(&[Requirement::Program("node"), Requirement::Program("chromium")]);
-    assert!(folder.join("node_modules").exists(), "`npm install` has not been run in cluster-tests/console");
+    let mut browser = browser_test_command("status_page.mjs");
     let mut site = Site::builder().start();
     let file = site.path("agent.yaml");
     fs::write(&file, "status_page: local\n").unwrap();
@@ -31,13 +26,7 @@ fn agent_status_page_works_while_gateway_is_down() {
     assert!(caller::open_echo(unreachable).is_err());
     let _open_session = caller::open_echo(echo).unwrap();
     let pages = [0, 1].map(|number| format!("http://{}/", site.agents[number].process.address("metrics")));
-    let mut script = Command::new("node")
-        .arg(folder.join("status_page.mjs"))
-        .args(&pages)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut script = browser.args(&pages).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     for line in BufReader::new(script.stdout.take().unwrap()).lines() {
         match line.unwrap().as_str() {
             "kill the gateway" => site.kill_gateway(),
