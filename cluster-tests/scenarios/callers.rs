@@ -147,6 +147,11 @@ fn resource_port_enforces_allowed_callers() {
         Some(site.run_json(&["sessions", "list", "--failed"])[0]["outcome"] == "caller_denied")
             .filter(|denied| *denied)
     });
+    let is_listed = |filter: &[&str]| site.run_json(&[&["sessions", "list"], filter].concat())[0].is_object();
+    assert!(is_listed(&["--outcome", "caller_denied", "--search", "127.0.0.1"]));
+    assert!(!is_listed(&["--outcome", "token_expired"]));
+    assert!(!is_listed(&["--all", "--search", "192.0.2.99"]));
+    assert!(!is_listed(&["--all", "--until", "1d"]));
     assert!(update("127.0.0.0/8"));
     eventually("a caller from the allowed network is served", TIMEOUT, || caller::open_echo(address).ok());
 }

@@ -40,6 +40,15 @@ pub(crate) enum SessionsCommand {
         /// Show only sessions opened since this time, such as 10m (10 minutes ago) or 2027-01-31T08:00:00Z
         #[arg(long, value_name = "TIME", value_parser = parse_since)]
         since: Option<Timestamp>,
+        /// Show only sessions opened before this time, such as 1h (1 hour ago) or 2027-02-01T00:00:00Z
+        #[arg(long, value_name = "TIME", value_parser = parse_since, conflicts_with = "follow")]
+        until: Option<Timestamp>,
+        /// Show only sessions with this outcome, such as token_expired (implies --all)
+        #[arg(long, value_name = "CODE")]
+        outcome: Option<String>,
+        /// Show only sessions whose IDs, names, outcome or message contain all of these words
+        #[arg(long, value_name = "TEXT")]
+        search: Option<String>,
         /// Include recently closed sessions
         #[arg(long)]
         all: bool,
@@ -70,7 +79,20 @@ struct TerminatedSession<'a> {
 pub(crate) async fn run(command: ApiCommand<SessionsCommand>, format: OutputFormat) -> anyhow::Result<()> {
     let mut sessions = command.api.connect().await?.sessions();
     match command.subcommand {
-        SessionsCommand::List { group, resource, agent, caller, failed, since, all, limit, follow } => {
+        SessionsCommand::List {
+            group,
+            resource,
+            agent,
+            caller,
+            failed,
+            since,
+            until,
+            outcome,
+            search,
+            all,
+            limit,
+            follow,
+        } => {
             let request = v1::ListSessionsRequest {
                 group: group.unwrap_or_default(),
                 resource: resource.unwrap_or_default(),
@@ -78,6 +100,9 @@ pub(crate) async fn run(command: ApiCommand<SessionsCommand>, format: OutputForm
                 caller: caller.unwrap_or_default(),
                 failed,
                 since_time: since.and_then(to_api_timestamp),
+                until_time: until.and_then(to_api_timestamp),
+                outcome: outcome.unwrap_or_default(),
+                search: search.unwrap_or_default(),
                 include_closed: all,
                 page_size: limit,
                 // The table shows the number of attempts.
