@@ -111,6 +111,10 @@ fn handle_webhook(
         let Some((name, value)) = line.trim_end().split_once(": ") else { break };
         headers.insert(name.to_ascii_lowercase(), value.to_owned());
     }
+    // The sender was killed before it wrote its request.
+    if headers.is_empty() {
+        return Ok(());
+    }
     let length = headers.get("content-length").and_then(|length| length.parse().ok()).unwrap_or_default();
     let mut body = vec![0; length];
     reader.read_exact(&mut body)?;

@@ -84,8 +84,15 @@ impl Process {
         self.signal(Signal::TERM);
     }
 
+    /// Sends SIGSTOP, and waits until no thread can run.
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
+        eventually(&format!("{} stops", self.name), READY_TIMEOUT, || {
+            let threads = fs::read_dir(format!("/proc/{}/task", self.pid())).ok()?.flatten();
+            let mut statuses =
+                threads.filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok());
+            statuses.all(|status| status.contains("State:\tT") || status.contains("State:\tZ")).then_some(())
+        });
     }
 
     pub fn thaw(&self) {

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    io::ErrorKind,
     net::{Ipv4Addr, SocketAddr},
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
@@ -245,7 +246,10 @@ impl Site {
         fs::create_dir_all(&to).expect("the site's directory can be written");
         for file in fs::read_dir(&from).expect("read agent data directory") {
             let name = file.expect("read agent data directory").file_name();
-            fs::copy(from.join(&name), to.join(&name)).expect("copy agent data file");
+            // A running agent's temporary files come and go.
+            if let Err(error) = fs::copy(from.join(&name), to.join(&name)) {
+                assert_eq!(error.kind(), ErrorKind::NotFound, "failed to copy {}: {error}", name.display());
+            }
         }
         let (from, to) = (path_string(&from), path_string(&to));
         let args = agent.args.iter().map(|arg| if *arg == from { to.clone() } else { arg.clone() });
