@@ -3,7 +3,7 @@
 use std::{
     path::PathBuf,
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use tokio::{net::TcpListener, sync::watch, time::timeout};
@@ -13,7 +13,7 @@ use warren_core::{
     id::{AgentId, GroupId},
     state::{ConfigEdit, GroupCommand, RequestId},
 };
-use warren_group::{Group, Options, RaftProfile};
+use warren_group::{Group, Options, ProposeError, RaftProfile};
 use warren_identity::{AgentCsr, CertificateAuthority};
 use warren_secrets::SealedSecrets;
 
@@ -26,7 +26,7 @@ use crate::{
 
 pub(crate) mod gateway;
 
-pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A CA and a temporary directory that a test's agents and gateways share.
 #[derive(Debug)]
@@ -121,7 +121,14 @@ impl TestMember {
     pub(crate) async fn put_resource(&self, name: &str, resource: Resource) -> u64 {
         let change = ConfigEdit::PutResource { name: name.parse().unwrap(), resource };
         let command = GroupCommand::Config { expected: None, change };
-        let result = self.group.propose(RequestId(rand::random()), "test", command, TEST_TIMEOUT).await;
+        let (request, deadline) = (RequestId(rand::random()), Instant::now() + TEST_TIMEOUT);
+        let result = loop {
+            match self.group.propose(request, "test", command.clone(), TEST_TIMEOUT).await {
+                // One slow fsync looks like a lost quorum. The group applies each request ID once.
+                Err(ProposeError::NoQuorum { .. }) if Instant::now() < deadline => {}
+                result => break result,
+            }
+        };
         let revision = result.unwrap().unwrap().revision;
         let mut view = self.group.watch_view();
         let applied = view.wait_for(|view| view.state.revision >= revision);
@@ -133,6 +140,20 @@ impl TestMember {
         self.stop.cancel();
         self.group.shutdown().await;
     }
+}
+
+/// Runs `work` while tokio's clock stands still, so that no timeout expires. Panics if `work` needs a timer.
+pub(crate) async fn with_stopped_clock<T>(work: impl Future<Output = T>) -> T {
+    tokio::time::pause();
+    // A paused clock does not auto-advance while a blocking task runs.
+    let (_working, finished) = std::sync::mpsc::channel::<()>();
+    let watchdog = tokio::task::spawn_blocking(move || finished.recv_timeout(TEST_TIMEOUT));
+    let output = tokio::select! {
+        output = work => output,
+        _ = watchdog => panic!("no progress while the clock is stopped"),
+    };
+    tokio::time::resume();
+    output
 }
 
 /// Returns settings that allow all destinations and have long timeouts.

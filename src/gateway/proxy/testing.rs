@@ -144,7 +144,7 @@ pub async fn tcp_pair() -> (TcpStream, TcpStream) {
     (near.unwrap(), accepted.unwrap().0)
 }
 
-/// Waits until `condition` holds, and panics after five seconds.
+/// Waits until `condition` holds, and panics after 30 seconds.
 pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let waited = async {
         while !condition() {
@@ -152,7 +152,7 @@ pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
         }
     };
     assert!(
-        tokio::time::timeout(Duration::from_secs(5), waited).await.is_ok(),
+        tokio::time::timeout(Duration::from_secs(30), waited).await.is_ok(),
         "timed out waiting until {what}"
     );
 }

@@ -231,11 +231,11 @@ async fn spans_are_batched_and_flushed_at_shutdown() {
 
 #[tokio::test]
 async fn queued_spans_reach_late_collector() {
+    let (log, _logging) = CapturedLog::capture();
     let (collector, address) = (FakeCollector::default(), unused_address());
     let (tracer, handle) = start_exporter(address);
     emit_spans(&tracer, 3);
-    // Wait until the first attempt has failed.
-    sleep(BATCH_DELAY + Duration::from_millis(200)).await;
+    log.wait_for("trace export failed").await;
     let _serving = collector.serve(address).await;
     collector.wait_for_spans(3).await;
     handle.shutdown(&CancellationToken::new()).await;
@@ -251,12 +251,13 @@ async fn full_queue_never_blocks() {
 
 #[tokio::test]
 async fn permanently_rejected_batch_is_dropped() {
+    let (log, _logging) = CapturedLog::capture();
     let collector = FakeCollector::default();
     let (address, _serving) = collector.serve("127.0.0.1:0".parse().unwrap()).await;
     *collector.error_response.lock() = Some(Status::invalid_argument("no such thing"));
     let (tracer, handle) = start_exporter(address);
     emit_spans(&tracer, 1);
-    sleep(BATCH_DELAY + Duration::from_millis(500)).await;
+    log.wait_for("trace export failed").await;
     *collector.error_response.lock() = None;
     emit_spans(&tracer, 2);
     collector.wait_for_spans(2).await;

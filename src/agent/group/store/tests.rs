@@ -64,7 +64,7 @@ fn entry(index: u64) -> LogEntry {
 
 /// Opens the store once the previous writer has released the file.
 async fn reopen(dir: &TempDir) -> RaftStore {
-    for _ in 0..200 {
+    for _ in 0..3_000 {
         match open(dir.path(), GROUP, ME) {
             Ok(store) => return store,
             Err(OpenLogError::InUse { .. }) => tokio::time::sleep(std::time::Duration::from_millis(10)).await,

@@ -2,17 +2,22 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use warren_core::{
     group_view::GroupView,
-    state::{AppliedProposal, HealthState},
+    state::{AppliedProposal, HealthState, RequestId},
     status::ConditionKind,
 };
 
-use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource};
+use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource, put_resource_command};
 use crate::ProposeError;
 
-const FAIL_FAST_LIMIT: Duration = Duration::from_secs(8);
+/// Proposes a change that member `number` must reject without waiting for the request's deadline.
+async fn expect_early_rejection(cluster: &TestCluster, number: u64, request: u128) -> ProposeError {
+    let command = put_resource_command("web", "db:5432");
+    let proposal = cluster.group(number).propose(RequestId(request), "ann", command, 100 * TEST_TIMEOUT);
+    timeout(TEST_TIMEOUT, proposal).await.expect("it waits for the deadline").unwrap_err()
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quorum_loss_rejects_changes_and_keeps_config() {
@@ -28,8 +33,7 @@ async fn quorum_loss_rejects_changes_and_keeps_config() {
         addresses.push((*number, cluster.stop(*number).await));
     }
     for request in [10, 11] {
-        let asked = Instant::now();
-        let refused = cluster.put_resource(leader, request, "web").await.unwrap_err();
+        let refused = expect_early_rejection(&cluster, leader, request).await;
         assert!(matches!(refused, ProposeError::NoQuorum { voters: 3, reachable: 1, .. }), "{refused}");
         assert!(
             refused
@@ -37,7 +41,6 @@ async fn quorum_loss_rejects_changes_and_keeps_config() {
                 .starts_with("no quorum: 1 of 3 voters are reachable and config changes need 2"),
             "{refused}"
         );
-        assert!(asked.elapsed() < FAIL_FAST_LIMIT, "refused after {:?}", asked.elapsed());
     }
     let view = cluster.wait_for_view(leader, "aware", |view| !view.quorum).await;
     assert!(has_resource(&view, "db"));
@@ -52,10 +55,8 @@ async fn quorum_loss_rejects_changes_and_keeps_config() {
         has_resource(&group.watch_view().borrow(), "db"),
         "committed config is available without a leader"
     );
-    let asked = Instant::now();
-    let refused = cluster.put_resource(number, 12, "web").await.unwrap_err();
+    let refused = expect_early_rejection(&cluster, number, 12).await;
     assert!(refused.reason() == "no_quorum" || refused.reason() == "no_leader", "{refused}");
-    assert!(asked.elapsed() < FAIL_FAST_LIMIT, "refused after {:?}", asked.elapsed());
 
     // With a second member back, the group accepts changes again.
     cluster.start_at(leader, address).await;
@@ -104,7 +105,7 @@ async fn partitioned_leader_rejects_changes_and_rejoins_as_follower() {
             let old = cluster.leader().await;
             let other = *cluster.running.keys().find(|number| **number != old).unwrap();
             cluster.isolate(old);
-            let refused = cluster.put_resource(old, 5, "lost").await.unwrap_err();
+            let refused = cluster.put_resource_once(old, 5, "lost").await.unwrap_err();
             match refused {
                 ProposeError::NoQuorum { sent: true, .. } => return (old, other),
                 ProposeError::NoQuorum { sent: false, .. } => cluster.reconnect(old),
@@ -115,7 +116,7 @@ async fn partitioned_leader_rejects_changes_and_rejoins_as_follower() {
     .await
     .unwrap();
     assert_eq!(cluster.put_resource(other, 1, "db").await, Ok(Ok(AppliedProposal { revision: 1 })));
-    let refused = cluster.put_resource(old, 6, "web").await.unwrap_err();
+    let refused = cluster.put_resource_once(old, 6, "web").await.unwrap_err();
     assert!(matches!(refused, ProposeError::NoQuorum { sent: false, .. }), "{refused:?}");
     cluster.reconnect(old);
     cluster

@@ -226,7 +226,17 @@ impl TestCluster {
         *self.running.keys().find(|number| **number != leader).unwrap()
     }
 
+    /// Creates a resource through member `number`, and waits out a temporary loss of quorum.
     pub(super) async fn put_resource(
+        &self,
+        number: u64,
+        request: u128,
+        name: &str,
+    ) -> Result<ProposalResult, ProposeError> {
+        retry_without_quorum(|| self.put_resource_once(number, request, name)).await
+    }
+
+    pub(super) async fn put_resource_once(
         &self,
         number: u64,
         request: u128,
@@ -239,12 +249,27 @@ impl TestCluster {
 
     /// Asks member `number` to remove `leaver` permanently.
     pub(super) async fn remove(&self, number: u64, leaver: AgentId) -> Result<ProposalResult, ProposeError> {
-        self.group(number).remove_member(RequestId(rand::random()), "ann", leaver, TEST_TIMEOUT).await
+        let request = RequestId(rand::random());
+        retry_without_quorum(|| self.group(number).remove_member(request, "ann", leaver, TEST_TIMEOUT)).await
     }
 
     pub(super) async fn shutdown(mut self) {
         for number in self.running.keys().copied().collect::<Vec<_>>() {
             self.stop(number).await;
+        }
+    }
+}
+
+/// Repeats a request while the group has no quorum, which is how a stall of two seconds looks to it.
+async fn retry_without_quorum<F>(request: impl Fn() -> F) -> Result<ProposalResult, ProposeError>
+where
+    F: Future<Output = Result<ProposalResult, ProposeError>>,
+{
+    let deadline = time::Instant::now() + TEST_TIMEOUT;
+    loop {
+        match request().await {
+            Err(ProposeError::NoQuorum { .. }) if time::Instant::now() < deadline => {}
+            result => return result,
         }
     }
 }

@@ -21,10 +21,11 @@ async fn transfer_elects_successor_without_failing_changes() {
         let started = Instant::now();
         let resigning = cluster.group(old).clone();
         // Changes made during the transfer succeed.
-        let (asked, ()) = tokio::join!(cluster.put_resource(old, 2, "web"), resigning.transfer_leadership());
+        let (asked, ()) =
+            tokio::join!(cluster.put_resource_once(old, 2, "web"), resigning.transfer_leadership());
         assert!(asked.unwrap().is_ok());
         let follower = *cluster.running.keys().find(|number| **number != old).unwrap();
-        assert!(cluster.put_resource(follower, 3, "app").await.unwrap().is_ok());
+        assert!(cluster.put_resource_once(follower, 3, "app").await.unwrap().is_ok());
         println!("{size} members: writable again after {:?}", started.elapsed());
         let view = cluster.wait_for_view(old, "following", |view| view.quorum && !view.is_leader()).await;
         assert!(view.term > term);

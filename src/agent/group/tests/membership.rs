@@ -96,7 +96,8 @@ async fn new_member_gets_snapshot_after_compaction() {
     }
     let group = cluster.join(2).await;
     let view = cluster.wait_for_view(2, "up to date", |view| view.state.revision == 70).await;
-    assert_eq!(view.state.config, cluster.group(1).watch_view().borrow().state.config);
+    let original = cluster.wait_for_view(1, "up to date", |view| view.state.revision == 70).await;
+    assert_eq!(view.state.config, original.state.config);
     assert_eq!(view.state.history.len(), 70);
     drop(group);
     // Both start from their snapshots.

@@ -83,7 +83,7 @@ async fn revoked_voter_of_two_is_rejected_across_restart() {
     assert!(cluster.put_resource(1, 1, "db").await.unwrap().is_ok());
     cluster.group(1).update_trust(&revocation_of(2)).await.unwrap();
     // The revoked agent's unmodified process still acts as a member.
-    let edit = cluster.put_resource(2, 2, "backdoor").await.unwrap_err();
+    let edit = cluster.put_resource_once(2, 2, "backdoor").await.unwrap_err();
     assert!(["no_quorum", "timeout"].contains(&edit.reason()), "{edit}");
     // Forged RPCs are rejected too, even after the honest member restarts.
     for round in 0..2 {

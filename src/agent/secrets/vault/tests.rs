@@ -88,6 +88,22 @@ async fn concurrent_lookups_share_one_dynamic_credential() {
     assert_eq!(vault.issued.load(SeqCst), 1);
 }
 
+/// Looks up a secret until the request to Vault has finished, which can outlast `LOOKUP_TIMEOUT`.
+async fn finished_lookup(
+    client: &VaultClient,
+    reference: &VaultSecretRef,
+) -> Result<SecretValue, SourceError> {
+    let finished = async {
+        loop {
+            match client.get(reference, false).await {
+                Err(error) if error.to_string() == "timed out" => tokio::task::yield_now().await,
+                result => break result,
+            }
+        }
+    };
+    timeout(Duration::from_secs(30), finished).await.unwrap()
+}
+
 #[tokio::test]
 async fn standby_redirect_repeats_original_request() {
     let echo_headers = |headers: HeaderMap| async move {
@@ -106,10 +122,10 @@ async fn standby_redirect_repeats_original_request() {
     };
     let address = standby(format!("{active}/v1/sys/seal")).await;
     let (client, reference) = client_with_secret(&address, &folder, "kv/orders#password");
-    assert_eq!(client.get(&reference, false).await.unwrap().as_slice(), b"the-token team-a");
+    assert_eq!(finished_lookup(&client, &reference).await.unwrap().as_slice(), b"the-token team-a");
 
     let elsewhere = standby("https://127.0.0.1:1/v1/kv/orders".to_owned()).await;
     let (client, reference) = client_with_secret(&elsewhere, &folder, "kv/orders#password");
-    let message = client.get(&reference, false).await.unwrap_err().to_string();
+    let message = finished_lookup(&client, &reference).await.unwrap_err().to_string();
     assert!(message.contains("redirected to"), "{message}");
 }

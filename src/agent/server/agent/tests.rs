@@ -60,6 +60,8 @@ async fn agent_enrolls_serves_drains_and_restarts() {
     let mut settings = overrides(&gateway, &site, "db", Some(VALID_TOKEN));
     settings.app_host = Some(target.ip().to_string());
     settings.app_port = Some(target.port().to_string());
+    // Longer than `TEST_TIMEOUT`, so that the drain must end with the last session.
+    settings.drain_timeout = Some("5m".into());
     // `start` waits for a verified tunnel, so the gateway must verify concurrently.
     let (running, (tunnel, _second)) = tokio::join!(start_agent(settings), async {
         (gateway.next_tunnel().await, gateway.next_tunnel().await)
@@ -82,9 +84,7 @@ async fn agent_enrolls_serves_drains_and_restarts() {
     session.read_exact(&mut bytes).await.unwrap();
     assert_eq!(&bytes, b"during");
     session.shutdown().await.unwrap();
-    let start = std::time::Instant::now();
     timeout(TEST_TIMEOUT, running.task).await.unwrap().unwrap();
-    assert!(start.elapsed() < Duration::from_secs(4), "did not wait for the drain's deadline");
 
     let settings = overrides(&gateway, &site, "db", Some("spent"));
     let (restarted, _tunnel) = tokio::join!(start_agent(settings), gateway.next_tunnel());
@@ -146,7 +146,7 @@ async fn rejected_token_fails_startup_with_reason() {
 async fn enrollment_waits_for_approval_and_reports_it() {
     let site = Arc::new(TestSite::new());
     let gateway = FakeGateway::start(site.clone(), 1).await;
-    gateway.require_approval(2);
+    gateway.require_approval(u32::MAX);
     let config = AgentConfig::load(None, overrides(&gateway, &site, "a", Some(VALID_TOKEN))).unwrap();
     let (conditions, kind) = (ProcessConditions::default(), ConditionKind::AwaitingApproval);
     let mut raised = conditions.subscribe();
@@ -169,7 +169,8 @@ async fn enrollment_waits_for_approval_and_reports_it() {
     let identity =
         report.checks.iter().find(|check| check.name == crate::doctor::CheckKind::Identity).unwrap();
     assert!(identity.message.contains("warren agents approve agt-1"), "{identity:?}");
-    timeout(3 * TEST_TIMEOUT, building).await.unwrap().unwrap().unwrap();
+    gateway.require_approval(1);
+    timeout(TEST_TIMEOUT, building).await.unwrap().unwrap().unwrap();
     assert_eq!(gateway.enrollment_count(), 1);
     assert!(!site.path("a").join("pending-approval").exists());
 }

@@ -79,20 +79,25 @@ async fn watch_sends_initial_snapshot_and_changes() {
         "{self_report:?}"
     );
 
-    let proposed_at = Instant::now();
     let outcome = client.propose(put_resource_request(1, None)).await.unwrap().into_inner().outcome;
     assert_eq!(outcome, Some(Outcome::Revision(1)));
-    loop {
-        let snapshot = snapshots.next().await.unwrap().unwrap();
-        if snapshot.revision == 1 {
-            assert_eq!(snapshot.resources[0].name, "db");
-            break;
+    let mut views = member.group.watch_view();
+    timeout(TEST_TIMEOUT, views.wait_for(|view| view.state.revision == 1)).await.unwrap().unwrap();
+    // The rest needs no real I/O, so it can run on virtual time.
+    tokio::time::pause();
+    let changed = async {
+        loop {
+            let snapshot = snapshots.next().await.unwrap().unwrap();
+            if snapshot.revision == 1 {
+                break snapshot;
+            }
         }
-    }
-    assert!(
-        proposed_at.elapsed() < Duration::from_secs(2),
-        "the change must be sent before the periodic snapshot"
-    );
+    };
+    let snapshot = timeout(HEARTBEAT_INTERVAL / 5, changed)
+        .await
+        .expect("the change must be sent before the periodic snapshot");
+    tokio::time::resume();
+    assert_eq!(snapshot.resources[0].name, "db");
     member.shutdown().await;
 }
 

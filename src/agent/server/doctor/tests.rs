@@ -14,7 +14,7 @@ use crate::{
     testing::{
         TEST_TIMEOUT, TestSite,
         gateway::{FakeGateway, closed_port},
-        start_echo_server,
+        start_echo_server, with_stopped_clock,
     },
 };
 
@@ -179,9 +179,26 @@ async fn unresponsive_gateway_hits_overall_timeout() {
     let data = enrolled_data_dir(&site);
     let mut config = test_config(&site, &data, &url, &gateway.ca, "");
     config.gateways.push(gateway.url.parse().unwrap());
-    let (total_timeout, start) = (Duration::from_millis(700), Instant::now());
-    let report = run_doctor(&config, DoctorOptions::with_timeout(total_timeout), &mut |_| {}).await;
-    assert!(start.elapsed() < TEST_TIMEOUT / 2, "{:?}", start.elapsed());
+    let (total_timeout, mut on_check) = (Duration::from_millis(700), |_: &CheckResult| {});
+    let mut doctor = run_doctor(&config, DoctorOptions::with_timeout(total_timeout), &mut on_check);
+    let client_hello = async {
+        loop {
+            let (mut socket, _) = silent.accept().await.unwrap();
+            if socket.read_u8().await.is_ok() {
+                break socket;
+            }
+        }
+    };
+    // The checks before the TLS handshake, which include fsync, must not use up the timeout.
+    let _socket = with_stopped_clock(async {
+        tokio::select! {
+            socket = client_hello => socket,
+            report = &mut doctor => panic!("{report:?}"),
+        }
+    })
+    .await;
+    tokio::time::pause();
+    let report = timeout(2 * total_timeout, doctor).await.unwrap();
     assert!(expect_first_failure(&report, CheckKind::Tls).message.contains("the overall timeout expired"));
     let second = report.failures().nth(1).unwrap();
     assert!(

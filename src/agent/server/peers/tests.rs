@@ -5,7 +5,7 @@ use std::{io, time::Duration};
 use tokio::{
     io::AsyncReadExt,
     net::{TcpListener, TcpStream},
-    time::{Instant, timeout},
+    time::timeout,
 };
 use tokio_rustls::TlsConnector;
 use warren_api::v1::{self, peer_client::PeerClient};
@@ -122,14 +122,19 @@ async fn egress_policy_applies_to_peer_addresses() {
 async fn idle_handshakes_do_not_block_peers() {
     let site = TestSite::new();
     let (first, second) = (site.start_member(1, 1).await, site.start_member(2, 1).await);
+    first.group.bootstrap().await.unwrap();
     let mut silent = Vec::new();
     for _ in 0..300 {
         silent.push(TcpStream::connect(&first.address).await.unwrap());
     }
-    first.group.bootstrap().await.unwrap();
-    let start = Instant::now();
+    // A join also waits for the disk, so it may outlast the silent connections.
+    let (roots, certificate) = (second.identity.peer_cas.clone(), second.identity.certificate.clone());
+    let tls = tls::agent_client_config(roots, Some(certificate), ALPN).unwrap();
+    let socket = TcpStream::connect(&first.address).await.unwrap();
+    TlsConnector::from(tls).connect(agent_server_name(first.id), socket).await.unwrap();
+    let newest = silent[299].try_read(&mut [0]).map_err(|error| error.kind());
+    assert_eq!(newest, Err(io::ErrorKind::WouldBlock), "the peer waited for the silent ones to time out");
     second.group.join(&[(first.id, first.address.clone())], TEST_TIMEOUT).await.unwrap();
-    assert!(start.elapsed() < Duration::from_secs(4), "did not wait for the silent ones to time out");
     second.shutdown().await;
     first.shutdown().await;
 }

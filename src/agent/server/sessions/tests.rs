@@ -38,16 +38,31 @@ async fn start_agent(site: &TestSite, limits: SessionLimits) -> TestAgent {
 }
 
 async fn start_traced_agent(site: &TestSite, limits: SessionLimits, tracer: Tracer) -> TestAgent {
+    let member = bootstrap_member(site).await;
+    let view = member.group.watch_view();
+    serve_sessions(member, view, limits, tracer)
+}
+
+async fn bootstrap_member(site: &TestSite) -> TestMember {
     let member = site.start_member(1, 1).await;
     member.group.bootstrap().await.unwrap();
     crate::membership_task::wait_until_member(member.group.watch_view(), member.id).await;
+    member
+}
+
+/// Starts a session handler that learns of new config revisions from `view`.
+fn serve_sessions(
+    member: TestMember,
+    view: watch::Receiver<Arc<GroupView>>,
+    limits: SessionLimits,
+    tracer: Tracer,
+) -> TestAgent {
     let (live_tx, live) = watch::channel(Arc::new(permissive_config()));
     let targets = TargetDialer::new(member.group.watch_view(), EgressPolicy::new(live.clone()));
     let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.clone()), member.sealed_secrets());
     let logins = LoginClient::new(targets.clone(), secrets.clone());
     let applications = ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live.clone()));
-    let sessions =
-        SessionHandler::new(targets, logins, applications, member.group.watch_view(), live, limits, tracer);
+    let sessions = SessionHandler::new(targets, logins, applications, view, live, limits, tracer);
     let control = ControlContext::new(
         member.group.clone(),
         member.identity.clone(),
@@ -183,11 +198,21 @@ async fn rejections_have_specific_result_codes() {
 #[tokio::test]
 async fn session_waits_for_pending_config_revision() {
     let site = TestSite::new();
-    let agent = start_agent(&site, HIGH_LIMITS).await;
-    let target = start_echo_server().await.to_string();
+    let member = bootstrap_member(&site).await;
+    // The revision is committed first and held back, because an fsync can outlast the session's wait.
+    let (view_tx, view) = watch::channel(crate::membership_task::current_view(&member.group));
+    member.put_tcp_resource("echo", &start_echo_server().await.to_string()).await;
+    let agent = serve_sessions(member, view, HIGH_LIMITS, Tracer::default());
+    let release_revision = async {
+        // A session takes a dial permit just before it starts to wait.
+        while agent.sessions.0.dial_permits.available_permits() == HIGH_LIMITS.pending_dials {
+            tokio::task::yield_now().await;
+        }
+        view_tx.send_replace(crate::membership_task::current_view(&agent.member.group));
+    };
     let request = OpenRequest { min_revision: 1, ..OpenRequest::resource("echo") };
-    let (opened, _) =
-        tokio::join!(agent.gateway.open(request), agent.member.put_tcp_resource("echo", &target));
+    let both = async { tokio::join!(agent.gateway.open(request), release_revision) };
+    let (opened, ()) = timeout(TEST_TIMEOUT, both).await.expect("the session did not wait");
     opened.unwrap();
     agent.member.shutdown().await;
 }

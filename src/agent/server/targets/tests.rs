@@ -11,7 +11,10 @@ use warren_core::{
 use warren_tunnel::OpenResult;
 
 use super::{resolve::canonical_destination, *};
-use crate::{config::ReloadableConfig, testing::gateway::closed_port};
+use crate::{
+    config::ReloadableConfig,
+    testing::{TEST_TIMEOUT, gateway::closed_port},
+};
 
 const CALLER: &str = "10.1.2.3:258";
 
@@ -44,11 +47,12 @@ fn fixture(target: &str, group: EgressRules, egress: EgressRules) -> TargetFixtu
 }
 
 async fn connect(fixture: &TargetFixture) -> Result<TcpStream, DialFailure> {
+    connect_within(fixture, TEST_TIMEOUT).await
+}
+
+async fn connect_within(fixture: &TargetFixture, time_limit: Duration) -> Result<TcpStream, DialFailure> {
     let (name, view): (Name, _) = ("db".parse().unwrap(), fixture.targets.view.borrow().clone());
-    fixture
-        .targets
-        .connect_resource(&name, view.state.config.resources.get(&name), CALLER, Duration::from_millis(500))
-        .await
+    fixture.targets.connect_resource(&name, view.state.config.resources.get(&name), CALLER, time_limit).await
 }
 
 async fn listener() -> (TcpListener, SocketAddr) {
@@ -109,9 +113,8 @@ async fn unresponsive_target_times_out() {
     // One connection fills a zero-length backlog, after which the kernel drops SYNs.
     let _listener = socket.listen(0).unwrap();
     let _filler = TcpStream::connect(address).await.unwrap();
-    let timed_out = connect(&fixture(&address.to_string(), EgressRules::default(), EgressRules::default()))
-        .await
-        .unwrap_err();
+    let fixture = fixture(&address.to_string(), EgressRules::default(), EgressRules::default());
+    let timed_out = connect_within(&fixture, Duration::from_millis(100)).await.unwrap_err();
     assert_eq!(timed_out.open_result(), OpenResult::Timeout);
 }
 
@@ -159,7 +162,7 @@ async fn denied_hostname_also_blocks_its_address() {
     assert!(denied.ends_with("is denied by the agent's egress policy (localhost)"), "{denied}");
     // A hostname that does not resolve is denied only by name, and does not delay other dials.
     fixture.live.send_replace(Arc::new(live(rules(&[], &["no-such-host.invalid"]))));
-    connect(&fixture).await.unwrap();
+    connect_within(&fixture, Duration::from_millis(500)).await.unwrap();
 }
 
 #[test]
@@ -215,12 +218,18 @@ async fn next_address_is_tried_when_first_fails() {
 async fn probe_is_invisible_to_target_application() {
     let (listener, address) = listener().await;
     let fixture = fixture(&address.to_string(), EgressRules::default(), EgressRules::default());
-    let (target, time_limit) = (address.to_string().parse().unwrap(), Duration::from_secs(3));
+    let (target, time_limit) = (address.to_string().parse().unwrap(), TEST_TIMEOUT);
+    // The kernel sends the final ACK if this thread is descheduled until the delayed ACK timer fires.
+    let (min_ack_delay, mut stalled, mut noticed) = (Duration::from_millis(40), 0, 0);
     for _ in 0..300 {
+        let start = Instant::now();
         fixture.targets.probe(&target, time_limit).await.unwrap();
+        stalled += usize::from(start.elapsed() >= min_ack_delay);
     }
-    let noticed = tokio::time::timeout(Duration::from_millis(200), listener.accept()).await;
-    assert!(noticed.is_err(), "{noticed:?}");
+    while tokio::time::timeout(Duration::from_millis(200), listener.accept()).await.is_ok() {
+        noticed += 1;
+        assert!(noticed <= stalled, "the target accepted {noticed} probes, and only {stalled} stalled");
+    }
     // The same listener does accept a real session.
     let _session = connect(&fixture).await.unwrap();
     listener.accept().await.unwrap();

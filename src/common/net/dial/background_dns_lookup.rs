@@ -152,7 +152,7 @@ mod tests {
         mpsc::channel,
     };
 
-    use tokio::time::timeout;
+    use futures_util::FutureExt;
 
     use super::*;
 
@@ -172,12 +172,11 @@ mod tests {
     #[tokio::test]
     async fn slow_result_is_cached_for_later_callers() {
         let (resolver, lookups) = resolver(SLOW_LOOKUP_THRESHOLD + Duration::from_millis(100));
-        let short_timeout = Duration::from_millis(50);
         for _ in 0..3 {
-            timeout(short_timeout, resolver.resolve("db")).await.unwrap_err();
+            assert!(resolver.resolve("db").now_or_never().is_none());
         }
         resolver.resolve("db").await.unwrap();
-        let cached = timeout(short_timeout, resolver.resolve("db")).await.expect("cached").unwrap();
+        let cached = resolver.resolve("db").now_or_never().expect("cached").unwrap();
         assert_eq!((cached, lookups.load(Relaxed)), (vec![[10, 0, 0, 0].into()], 1));
     }
 

@@ -153,7 +153,7 @@ async fn rejected_open_returns_its_result_code() {
     assert_eq!(pair.gateway.stats().sessions, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn dropped_open_cancels_the_incoming_session() {
     let pair = tunnel_pair(64 * 1024);
     let gateway = pair.gateway.clone();
@@ -233,7 +233,7 @@ async fn drain_returns_count_of_reset_sessions() {
     assert_eq!(SessionError::from_io_error(&error).unwrap().reason, ResetReason::Draining);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn close_reaches_peer_and_stops_both_drivers() {
     let pair = tunnel_pair(64 * 1024);
     let (mut gateway_stream, _far) = pair.open().await;
@@ -250,7 +250,7 @@ async fn close_reaches_peer_and_stops_both_drivers() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn connection_loss_closes_tunnel_immediately() {
     let pair = tunnel_pair(64 * 1024);
     let (mut gateway_stream, _far) = pair.open().await;
@@ -261,7 +261,7 @@ async fn connection_loss_closes_tunnel_immediately() {
     assert_eq!(timeout(SECOND, pair.agent.closed()).await.unwrap().reason, CloseReason::ConnectionLost);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn echo_check_passes_and_oversized_echo_is_reset() {
     let pair = tunnel_pair(64 * 1024);
     let agent = pair.agent.clone();
@@ -356,7 +356,7 @@ fn websocket_message(opcode: Opcode, payload: &[u8]) -> BytesMut {
     out
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn malformed_input_closes_tunnel_with_protocol_error() {
     let mut hello = BytesMut::new();
     encode(&Frame::Hello(Hello::new(1, 1, 0)), &mut hello);
@@ -391,7 +391,7 @@ async fn missing_hello_times_out() {
     assert_eq!(started_at.elapsed().as_secs(), 6, "the driver stops after the close timeout");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn websocket_pings_are_answered() {
     let (mut peer, _gateway, _driver) = gateway_with_raw_peer();
     peer.write_all(&websocket_message(Opcode::Ping, b"are you there")).await.unwrap();
@@ -405,7 +405,7 @@ async fn websocket_pings_are_answered() {
     timeout(SECOND, answered).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn bytes_buffered_during_upgrade_are_decoded() {
     let (mut left, right) = duplex(64 * 1024);
     let mut hello = BytesMut::new();
@@ -453,7 +453,7 @@ impl AsyncWrite for SilentlyClosedStream {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn open_is_not_sent_on_connection_closed_by_peer() {
     let (left, right) = duplex(64 * 1024);
     let (ended, budget) = (Arc::new(AtomicBool::new(false)), Budget::default());

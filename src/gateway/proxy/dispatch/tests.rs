@@ -233,12 +233,14 @@ async fn closed_tunnel_resets_caller() {
 
 #[tokio::test]
 async fn caller_waits_for_agent_to_connect() {
-    let fixture = DispatchFixture::new();
+    let fixture = DispatchFixture::with_agent_wait_timeout(Duration::from_secs(60));
     let caller = fixture.connect_caller().await;
     sleep(Duration::from_millis(100)).await;
     let member = connect_agent(&fixture.registry, 1, echo_handler).await;
     fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &["db"]));
-    assert_eq!(round_trip(caller, "hello").await.unwrap(), "hello");
+    // Shorter than the wait, so the agent's arrival must wake the caller.
+    let response = tokio::time::timeout(Duration::from_secs(30), round_trip(caller, "hello")).await;
+    assert_eq!(response.unwrap().unwrap(), "hello");
 }
 
 #[tokio::test]

@@ -15,7 +15,8 @@ use crate::{dispatch::DispatchLimits, sessions::SessionLog, testing::*};
 
 const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-const WIDE_RANGE: PortRange = PortRange { low: 20_000, high: 29_999 };
+/// Lower ports are left to the tests that need a range to themselves.
+const WIDE_RANGE: PortRange = PortRange { low: 22_000, high: 29_999 };
 
 struct IngressFixture {
     ingress: Ingress,
@@ -61,7 +62,7 @@ async fn echoes_data(address: SocketAddr) -> bool {
         caller.write_all(b"x").await?;
         caller.read_u8().await
     };
-    tokio::time::timeout(Duration::from_secs(5), talk).await.is_ok_and(|result| result.is_ok())
+    tokio::time::timeout(Duration::from_secs(30), talk).await.is_ok_and(|result| result.is_ok())
 }
 
 #[tokio::test]
@@ -94,8 +95,7 @@ async fn repeated_reservation_reuses_address() {
     assert!(TcpStream::connect(address).await.is_ok(), "releasing must not close an existing listener");
     assert_eq!(reserve(Some("127.0.0.1:0")).unwrap().commit().await.unwrap(), address);
     assert!(TcpStream::connect(address).await.is_ok());
-    let elsewhere = format!("127.0.0.1:{}", if address.port() == 20_000 { 20_001 } else { 20_000 });
-    assert_eq!(reserve(Some(&elsewhere)).unwrap_err().reason(), "listening");
+    assert_eq!(reserve(Some("127.0.0.1:20000")).unwrap_err().reason(), "listening");
     assert_eq!(fixture.store.listeners().list().await.unwrap().len(), 1);
     fixture.shutdown().await;
 }
@@ -350,7 +350,8 @@ async fn first_of_two_concurrent_reservations_wins() {
     let dir = tempfile::tempdir().unwrap();
     let (one, two) = (
         IngressFixture::on_loopback(&dir, WIDE_RANGE).await,
-        IngressFixture::on_host([127, 0, 0, 2].into(), &dir, WIDE_RANGE).await,
+        // The reservations conflict only if their ports differ.
+        IngressFixture::on_host([127, 0, 0, 2].into(), &dir, PortRange { low: 20_000, high: 20_999 }).await,
     );
     let first = one.ingress.reserve(test_group_id(), &name("db"), None).unwrap();
     let second = two.ingress.reserve(test_group_id(), &name("db"), None).unwrap();

@@ -23,7 +23,7 @@ use crate::{
     dispatch::{DispatchLimits, Dispatcher, ShutdownPhases},
     peering::{PeerGateways, format_resource_path, parse_resource_path},
     registry::Registry,
-    sessions::{ResourceKey, SessionLog, SessionMeters, SessionRecord},
+    sessions::{ResourceKey, SessionFailure, SessionLog, SessionMeters, SessionOutcome, SessionRecord},
     testing::*,
 };
 
@@ -41,7 +41,7 @@ struct TestGateway {
 
 impl TestGateway {
     async fn new(number: u64) -> Self {
-        Self::with_agent_wait(number, Duration::from_secs(2)).await
+        Self::with_agent_wait(number, Duration::from_secs(60)).await
     }
 
     /// Creates a gateway at which callers wait for an agent for at most `agent_wait_timeout`.
@@ -184,7 +184,7 @@ async fn waiting_caller_uses_agent_that_connects_to_peer() {
 
 #[tokio::test]
 async fn waiting_callers_are_throttled_until_peer_accepts() {
-    let local = TestGateway::with_agent_wait(1, Duration::from_secs(60)).await;
+    let local = TestGateway::new(1).await;
     let (near, far) = tunnel_pair(Hello::new(1, 1, 0));
     near.ready().await.unwrap();
     local.peers.enable_peering();
@@ -225,16 +225,17 @@ async fn new_local_agent_preempts_slow_peer() {
     let response = tokio::spawn(round_trip(caller, b"hello"));
     wait_until("the other one tries", || remote.sessions.open_session_count() == 1).await;
     let _member = local.connect_agent(echo_handler).await;
-    let response = tokio::time::timeout(Duration::from_secs(2), response)
-        .await
-        .expect("the caller is still waiting for the peer");
-    assert_eq!(response.unwrap().unwrap(), b"hello");
+    assert_eq!(response.await.unwrap().unwrap(), b"hello");
+    let timed_out = SessionOutcome::NotOpened(SessionFailure::AgentTimeout);
+    let outcome = remote.sessions.get(1).map(|record| record.outcome);
+    assert_ne!(outcome, Some(timed_out), "the caller waited for the peer");
     assert_eq!(local.ended_record(1).await.member, Some(test_agent_id(1)));
 }
 
 #[tokio::test]
 async fn session_without_agents_is_forwarded_only_one_hop() {
-    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    let local = TestGateway::with_agent_wait(1, Duration::from_millis(600)).await;
+    let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     remote.connect_to(&local).await;
     assert!(round_trip(local.connect_caller().await.0, b"hello").await.is_err());

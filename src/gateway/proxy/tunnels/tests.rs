@@ -47,7 +47,7 @@ async fn tunnel_failing_echo_checks_is_closed() {
     let registry = &tunnels.inner.registry;
     wait_until("it is verified", || registry.group(test_group_id()).is_some()).await;
     // Two echo checks time out, after two seconds each.
-    let closed = timeout(Duration::from_secs(8), far.closed()).await.unwrap();
+    let closed = timeout(Duration::from_secs(30), far.closed()).await.unwrap();
     assert_eq!((closed.reason, closed.detail.as_str()), (CloseReason::ConnectionLost, "echo check failed"));
     wait_until("it is forgotten", || registry.tunnels().is_empty()).await;
 }
@@ -65,7 +65,7 @@ async fn tunnel_failing_first_echo_is_not_registered() {
     });
     tunnels.run_tunnel(near, identity(test_agent_id(1))).await;
     assert_eq!(
-        timeout(Duration::from_secs(2), far.closed()).await.unwrap().reason,
+        timeout(Duration::from_secs(30), far.closed()).await.unwrap().reason,
         CloseReason::ConnectionLost
     );
     assert!(tunnels.inner.registry.group(test_group_id()).is_none());

@@ -20,7 +20,7 @@ async fn restarted_gateway_trusts_stored_voters() {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(Duration::from_secs(5), saved).await.unwrap();
+    timeout(Duration::from_secs(30), saved).await.unwrap();
     saver.abort();
 
     let registry = Registry::default();

@@ -1,7 +1,5 @@
 //! Tests of a complete gateway on loopback, with real TLS, enrollment and tunnels.
 
-use std::time::Instant;
-
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -181,7 +179,7 @@ async fn revocation_closes_tunnel_and_sessions_of_enrolled_agent() {
     let mut caller = open_echo_session(address).await;
     gateway.components.state.store.agents().revoke(enrolled.agent, 1).await.unwrap();
     // The gateway is not notified. It must find the revocation in the store.
-    let closed = timeout(Duration::from_secs(5), handle.closed()).await.unwrap();
+    let closed = timeout(Duration::from_secs(30), handle.closed()).await.unwrap();
     assert_eq!(closed.reason, CloseReason::Revoked);
     assert_eq!(caller.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     let Err(DialError::Rejected { status, body, .. }) = gateway.dial(enrolled.tls.clone()).await else {
@@ -252,7 +250,7 @@ async fn silent_connections_do_not_block_agents() {
     assert_eq!(newest, Err(io::ErrorKind::WouldBlock), "the agent had to wait for the deadline");
     let oldest = timeout(Duration::from_secs(1), silent[0].read(&mut byte)).await.unwrap();
     assert!(!matches!(oldest, Ok(1..)));
-    let last = timeout(Duration::from_secs(8), silent[299].read(&mut byte)).await.unwrap();
+    let last = timeout(Duration::from_secs(12), silent[299].read(&mut byte)).await.unwrap();
     assert!(!matches!(last, Ok(1..)));
 }
 
@@ -290,10 +288,10 @@ async fn drain_waits_for_sessions_then_terminates_the_rest() {
     assert_eq!(finishing.read_u8().await.unwrap(), b'y');
     finishing.shutdown().await.unwrap();
     assert_eq!(finishing.read(&mut [0]).await.unwrap(), 0);
-    let started = Instant::now();
+    // Shorter than the default drain timeout.
+    let reset = timeout(Duration::from_secs(20), lingering.read_u8()).await.unwrap();
+    assert_eq!(reset.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     assert_eq!(gateway.task.await.unwrap(), 1, "one session was terminated");
-    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
-    assert_eq!(lingering.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     assert_eq!(timeout(Duration::from_secs(2), handle.closed()).await.unwrap().reason, CloseReason::Shutdown);
 }
 
@@ -305,6 +303,8 @@ async fn restart_preserves_identities_and_resource_addresses() {
     gateway.dial(enrolled.tls.clone()).await.unwrap();
     gateway.wait_for_tunnel(enrolled.group).await;
     let address = gateway.add_resource(&enrolled, "db").await;
+    // The address is reported before it is saved, but connections are accepted only afterward.
+    open_echo_session(address).await;
     let (id, port) = (gateway.ready.id, gateway.ready.listen.port());
     gateway.stop.cancel();
     gateway.task.await.unwrap();

@@ -158,16 +158,20 @@ async fn oversized_response_head_is_rejected() {
     assert_eq!(failure(&address).await, ProxyFailure::HeadTooLarge { max: http_connect::MAX_HEAD_SIZE });
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn unresponsive_proxy_times_out() {
     for scheme in ["http", "socks5"] {
-        let (address, _) = spawn_scripted_proxy(async |socket: TcpStream| {
+        let (address, _) = spawn_scripted_proxy(async |mut socket: TcpStream| {
+            // Pausing earlier could expire the connect timeout while the kernel completes the handshake.
+            socket.read_u8().await.unwrap();
+            tokio::time::pause();
             std::future::pending::<()>().await;
             drop(socket);
         })
         .await;
         let failure = failure(&format!("{scheme}://{address}")).await;
         assert_eq!(failure, ProxyFailure::Timeout { after: HANDSHAKE_TIMEOUT });
+        tokio::time::resume();
     }
 }
 
