@@ -72,9 +72,9 @@ const firstPage = await links.allTextContents();
 await button(page, 'Next').click();
 await button(page, 'Previous').waitFor();
 const secondPage = await links.allTextContents();
-// Unhealthy groups come first, and only the health of `site` can change in between.
+// Groups are sorted by health and then by name. The others have no agents, so `site` is last whatever its health.
 const repeated = secondPage.filter((name) => firstPage.includes(name));
-assert.ok(firstPage.length === 50 && secondPage.length === 3 && repeated.length <= 1, `${firstPage} then ${secondPage}`);
+assert.deepEqual([firstPage.length, secondPage.length, repeated], [50, 3, []], `${firstPage} then ${secondPage}`);
 await button(page, 'Previous').click();
 await links.nth(49).waitFor();
 for (let number = 10; number <= 60; number += 1) await post('callers', { name: `etl-${number}`, allow: ['site/vault'] });

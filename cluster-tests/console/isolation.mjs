@@ -26,6 +26,8 @@ async function application(name) {
     response.setHeader('content-type', 'text/html');
     response.end(`<link rel="icon" href="data:,">content of ${name}`);
   });
+  // On a busy machine, the idle timer can fire after the next request has arrived, and reset the connection.
+  server.keepAliveTimeout = 0;
   server.on('upgrade', (request, socket) => (requests.push(request), socket.destroy()));
   return { port: await listen(server), received: (path) => requests.find((request) => request.url === path)?.headers };
 }

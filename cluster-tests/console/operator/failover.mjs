@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { choose, click, closeWith, dialog, fill, input, main, openTab, row } from './browser.mjs';
+import { choose, click, closeWith, dialog, fill, input, main, openTab, page, row } from './browser.mjs';
 import { eventually, installAgent, request } from './harness.mjs';
 
 const QUERY_PAUSE_MS = 200;
@@ -56,7 +56,13 @@ export async function replaceAgent(siteKey) {
   await closeWith('Approve');
   await waitForStatus(dialog, 'agent-4', 'Active');
   await click(dialog, 'Revoke agent-2');
-  await closeWith('Revoke');
+  const confirmation = page.getByRole('dialog', { name: 'Revoke agent agent-2?' });
+  await click(confirmation, 'Revoke');
+  // The removal takes three commits. If they exceed the request's timeout, the gateway finishes it afterward.
+  await eventually(async () => {
+    if (await confirmation.getByText('The gateway will keep trying').isVisible()) await closeWith('Done');
+    assert.equal(await confirmation.count(), 0);
+  });
   await closeWith('Done');
   await row(main, 'agent-2').waitFor({ state: 'detached' });
   await main.getByText('Healthy', { exact: true }).first().waitFor();
