@@ -86,12 +86,14 @@ pub(super) fn follower_isolated(recorder: &mut Recorder) {
     netns::run_isolated(|| {
         let (mut site, hosts) = site_on_separate_hosts(3);
         let metrics = metrics_addresses(&mut site);
-        let (leader, follower) = (site.leader_index(), (site.leader_index() + 1) % 3);
+        let leader = site.leader_index();
+        let follower = (leader + 1) % 3;
         let before = scrape_raft_status(metrics[leader]).expect("member serves metrics");
-        let elections =
-            scrape_raft_status(metrics[follower]).expect("member serves metrics").elections_started;
         hosts[follower].isolate();
         let partitioned_at = Instant::now();
+        // Before the fault and after catching up, a slow leader is a valid reason for an election.
+        let isolated = hosts[follower].run_on_host(|| scrape_raft_status(metrics[follower]));
+        let elections = isolated.expect("member serves metrics").elections_started;
         let elapsed = write_until_acknowledged(&site, "meanwhile");
         recorder.check_duration("write during the fault", elapsed, WRITE_RECOVERY_LIMIT, WAIT_TIMEOUT);
         assert_holds(
@@ -101,18 +103,17 @@ pub(super) fn follower_isolated(recorder: &mut Recorder) {
         );
         let expected = scrape_raft_status(metrics[leader]).expect("member serves metrics").revision;
         hosts[follower].heal();
-        let (_, elapsed) = eventually("the member catches up", WAIT_TIMEOUT, || {
+        let (after, elapsed) = eventually("the member catches up", WAIT_TIMEOUT, || {
             scrape_raft_status(metrics[follower]).filter(|raft| raft.revision == expected)
         });
         recorder.check_duration("catch-up after healing", elapsed, RECOVERY_LIMIT, WAIT_TIMEOUT);
         site.wait_for_members(3);
-        let after = scrape_raft_status(metrics[follower]).expect("member serves metrics");
         recorder.check_count(
             "elections started by the follower",
             (after.elections_started - elections) as usize,
             0,
         );
-        recorder.record_count("additional terms", (after.term - before.term) as usize);
+        recorder.record_count("additional terms", after.term.saturating_sub(before.term) as usize);
     });
 }
 
@@ -127,14 +128,12 @@ pub(super) fn all_members_isolated(recorder: &mut Recorder) {
         }
         let partitioned_at = Instant::now();
         recorder.record_duration("write rejected with a reason", wait_for_no_quorum_error(&site, "alone"));
-        let mut opened = 0;
+        for _ in 0..6 {
+            caller::open_echo(echo).expect("session without quorum");
+        }
         let remaining =
             PARTITION_DURATION.saturating_sub(partitioned_at.elapsed()).max(Duration::from_secs(1));
-        assert_holds("callers are served", remaining, || {
-            opened += 1;
-            caller::open_echo(echo).is_ok()
-        });
-        assert!(opened > 5, "only {opened} sessions opened");
+        assert_holds("callers are served", remaining, || caller::open_echo(echo).is_ok());
         hosts.iter().for_each(netns::Host::heal);
         let healed = Instant::now();
         write_until_acknowledged(&site, "after");

@@ -19,6 +19,12 @@ pub(super) fn target_refuses_connections(recorder: &mut Recorder) {
     let site = Site::with_agents(2);
     let (echo, refusing) =
         (site.create_resource("echo", target::echo()), site.create_resource("refusing", target::refusing()));
+    // A member that has not applied the config yet would reject a retry for another reason.
+    eventually("both members have the config", WAIT_TIMEOUT, || {
+        let status = site.status();
+        let members = status["members"].as_array()?;
+        members.iter().all(|member| member["revision"] == status["revision"]).then_some(())
+    });
     let mut slowest = Duration::ZERO;
     for _ in 0..20 {
         let start = Instant::now();

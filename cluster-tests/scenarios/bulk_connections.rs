@@ -28,6 +28,18 @@ fn bulk_connections(process: &mut Process) -> usize {
     http::sum_samples(&metrics, "warren_tunnel_bulk_connections", "") as usize
 }
 
+/// Waits until most pings of both tunnels have taken at most 100 ms. If all pings of a tunnel have taken more than
+/// twice its TCP round trip, the process assumes a proxy, and asks for one bulk connection for each sender.
+fn wait_for_fast_pings(process: &mut Process) {
+    let address = process.address("metrics");
+    eventually("the tunnels have measured the link", TIMEOUT, || {
+        let metrics = http::metrics(address);
+        let fast = http::sum_samples(&metrics, "warren_tunnel_rtt_seconds_bucket", r#"le="0.1""#);
+        let all = http::sum_samples(&metrics, "warren_tunnel_rtt_seconds_count", "");
+        (fast >= 2.0 && fast * 2.0 > all).then_some(())
+    });
+}
+
 /// Whether each connection to the gateway's port, or from it, uses BBR. `side` is `dport` or `sport`.
 fn bbr_use(site: &mut Site, side: &str) -> Vec<bool> {
     let port = format!(":{}", site.gateway.address("listen").port());
@@ -67,8 +79,10 @@ fn transfers_without_bbr_get_their_own_connections_and_survive_their_loss() {
 #[ignore = "needs root and network namespaces"]
 fn both_ends_select_bbr_and_share_one_bulk_connection() {
     run_isolated(|| {
-        let wan = Wan::new("50/20/0.5".parse().unwrap(), Bbr::Available);
+        let wan = Wan::new("50/50/0.5".parse().unwrap(), Bbr::Available);
         let (mut site, echo) = start_site(&wan, "{}");
+        wait_for_fast_pings(&mut site.gateway);
+        wait_for_fast_pings(&mut site.agents[0].process);
         transfer(echo, 1 << 20, || {});
         assert_eq!(bulk_connections(&mut site.gateway), 1);
         // Connections for enrollment keep the system default.

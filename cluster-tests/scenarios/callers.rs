@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde_json::Value;
-use warren_testkit::{LaunchEnv, Process, Site, assert_holds, caller, eventually, http, target};
+use warren_testkit::{LaunchEnv, Process, Site, assert_holds, caller, eventually, http, ports, target};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -52,7 +52,10 @@ fn caller_reaches_only_allowed_resources_by_name() {
     let id = newest()["id"].as_str().unwrap().to_owned();
     site.run(&["sessions", "terminate", &id]).assert_success();
     caller::wait_for_close(&mut to_terminate, TIMEOUT).unwrap();
-    assert_eq!(site.run_json(&["sessions", "show", &id])["outcome"], "terminated");
+    let (ended, _) = eventually("the session's end is recorded", TIMEOUT, || {
+        Some(site.run_json(&["sessions", "show", &id])).filter(|record| record["outcome"] != "open")
+    });
+    assert_eq!(ended["outcome"], "terminated");
     assert_eq!(site.run(&["sessions", "terminate", &id]).code, 3, "it has ended already");
 
     // Connect through the local proxy by the target's private address, then try a forbidden target.
@@ -103,23 +106,33 @@ fn deleted_rotated_or_expired_token_closes_sessions_and_admits_no_new_ones() {
             .unwrap()
             .to_owned()
     };
-    for (name, extra, end) in [
-        ("one", &[][..], Some("delete")),
-        ("two", &[], Some("rotate")),
-        ("lease", &["--expires", "4s"], None),
-    ] {
-        let token = created(name, extra);
-        let mut connected = start_connect(&site, &token, &["--listen", "127.0.0.1:0"]);
-        let address = listen_address(&connected.wait_ready(), 0);
-        let (mut session, _): (TcpStream, _) = caller::open_echo(address).unwrap();
+    let open_session = |token: &str| {
+        let mut connected = start_connect(&site, token, &["--listen", "127.0.0.1:0"]);
+        let (is_ready, _) = eventually("the command is ready or has exited", TIMEOUT, || {
+            let is_ready = connected.is_ready();
+            (is_ready || connected.exit_status().is_some()).then_some(is_ready)
+        });
+        let address = is_ready.then(|| listen_address(&connected.wait_ready(), 0))?;
+        Some((connected, address, caller::open_echo(address).ok()?.0))
+    };
+    for (name, end) in [("one", Some("delete")), ("two", Some("rotate")), ("lease", None)] {
+        let opened = match end {
+            Some(_) => open_session(&created(name, &[])),
+            // On a slow machine, a short lease can expire before its session is open.
+            None => ["3s", "6s", "12s"].into_iter().find_map(|lifetime| {
+                open_session(&created(&format!("{name}-{lifetime}"), &["--expires", lifetime]))
+            }),
+        };
+        let (mut connected, address, mut session) = opened.expect(name);
         if let Some(end) = end {
             site.run(&["callers", end, name]).assert_success();
         }
-        caller::wait_for_close(&mut session, Duration::from_secs(6)).unwrap();
+        caller::wait_for_close(&mut session, TIMEOUT).unwrap();
         // The session may be reset just before its tunnel closes.
-        let ((status, reason), _) =
-            eventually("the client gets an error", TIMEOUT, || http::get(address, "/").ok());
-        assert!(status == 403 && reason.contains("restart the command"), "{name}: {status} {reason}");
+        eventually(&format!("{name}: the client is told to restart the command"), TIMEOUT, || {
+            let (status, reason) = http::get(address, "/").ok()?;
+            (status == 403 && reason.contains("restart the command")).then_some(())
+        });
         assert!(connected.exit_status().is_none(), "{name}: {}", connected.log());
     }
     let audit = site.run_json(&["audit", "list"]).to_string();
@@ -203,7 +216,10 @@ fn local_port_survives_client_resets_and_is_bound_exclusively() {
         let refused = site.run_with_env(&args, &[]);
         assert!(refused.code != 0 && refused.stderr.contains(&address.port().to_string()), "{refused:?}");
     }
-    let other = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).unwrap();
+    // No other test may listen on this port over IPv4.
+    let (other, _) = eventually("a port is free in both families", TIMEOUT, || {
+        TcpListener::bind((Ipv6Addr::LOCALHOST, ports::reserve().port())).ok()
+    });
     let port = other.local_addr().unwrap().port();
     let listen = format!("127.0.0.1:{port}");
     let args = ["connect", "--api", &url, "--ca", &ca, "--token", token, "--listen", &listen];

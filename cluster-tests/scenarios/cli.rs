@@ -1,6 +1,6 @@
 //! The CLI's contract: output fields, exit codes, and optimistic concurrency for config edits.
 
-use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
+use std::{fs, net::SocketAddr, os::unix::fs::PermissionsExt, time::Duration};
 
 use warren_testkit::{CliOutput, GROUP, Site, caller, eventually, target, warren, warren_binary};
 
@@ -125,7 +125,10 @@ fn bash_completes_names_from_gateway() {
         ("warren resources show --group site", "db"),
         ("warren callers create etl --allow", "site/db"),
     ] {
-        let completions = complete(&site, line);
+        // Completion gives up on a slow gateway, and then offers only flags.
+        let (completions, _) = eventually(line, TIMEOUT, || {
+            Some(complete(&site, line)).filter(|words| words.iter().any(|word| word == name))
+        });
         assert_eq!(completions.first().map(String::as_str), Some(name), "{line}: {completions:?}");
     }
     site.kill_gateway();
@@ -226,8 +229,11 @@ fn status_and_top_show_groups_with_their_customer() {
         "127.0.0.1:0",
     ];
     eventually("the resource is created", TIMEOUT, || site.run(&create).resource_exists().then_some(()));
-    let resource = site.run_json(&["resources", "show", "echo", "--group", "acme/plant"]);
-    let address = resource["listen"].as_str().unwrap().parse().unwrap();
+    // A resource that was created before the agent joined is missing until the group has committed it.
+    let (address, _) = eventually("the resource has a port", TIMEOUT, || {
+        let resource = site.run(&["resources", "show", "echo", "--group", "acme/plant"]).try_json()?;
+        resource["listen"].as_str()?.parse::<SocketAddr>().ok()
+    });
     let _session = eventually("a session opens", TIMEOUT, || caller::open_echo(address).ok());
 
     // A sample can include the session before it has an agent.

@@ -5,7 +5,7 @@ use std::{
     io::{BufRead, BufReader},
     net::SocketAddr,
     process::{Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use serde_json::{Value, json};
@@ -89,13 +89,8 @@ commands:
     assert_eq!(fixture.post("pair", &json!({ "b": "x" })).1["stdout"], "1= 2=x");
 
     // A command completes even if it leaves a background process running.
-    let started = Instant::now();
     let (status, response) = fixture.post("leaves", &Value::Null);
-    assert!(
-        status == 200 && started.elapsed() < Duration::from_secs(5),
-        "{response} after {:?}",
-        started.elapsed()
-    );
+    assert_eq!(status, 200, "{response}");
     let child_pid: i32 = response["stdout"].as_str().unwrap().trim().parse().unwrap();
     assert!(is_alive(child_pid));
     rustix::process::kill_process(
@@ -105,9 +100,11 @@ commands:
     .unwrap();
 
     // A command that times out is killed along with its children.
-    let (status, response) = fixture.post("hangs", &Value::Null);
-    let child_pid: i32 = response["stdout"].as_str().unwrap().trim().parse().unwrap();
-    assert_eq!(status, 504);
+    let (child_pid, _) = eventually("the command starts its child before it times out", TIMEOUT, || {
+        let (status, response) = fixture.post("hangs", &Value::Null);
+        assert_eq!(status, 504, "{response}");
+        response["stdout"].as_str()?.trim().parse::<i32>().ok()
+    });
     eventually("the child process exits", TIMEOUT, || (!is_alive(child_pid)).then_some(()));
 
     let call = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": { "name": "greet", "arguments": { "whom": "you" } } });

@@ -152,8 +152,11 @@ fn replacement_that_cannot_join_is_not_ready_and_status_names_its_predecessor() 
             status["members"].as_array()?.iter().find(|one| one["id"] != old && one["tunnels"] != 0)?;
         condition(member, "not_joined").and(member["id"].as_str().map(str::to_owned))
     });
-    let (status, body) = http::get(metrics, "/readyz").unwrap();
-    assert!(status == 503 && body.contains("[not_joined]"), "{status} {body}");
+    // The gateway can report this before the agent does.
+    eventually("the agent reports that it has not joined", TIMEOUT, || {
+        let (status, body) = http::get(metrics, "/readyz").ok()?;
+        (status == 503 && body.contains("[not_joined]")).then_some(())
+    });
     let doctor = warren().arg("doctor").args(flags).output().unwrap();
     let report = String::from_utf8_lossy(&doctor.stdout);
     assert!(doctor.status.code() == Some(1) && report.contains("not_joined"), "{doctor:?}");

@@ -59,7 +59,9 @@ fn all_agents_restored_from_different_moments_get_their_config_back() {
     restore_agents(&mut site, &[(1, &backups[1]), (2, &backups[2])]);
     wait_until_in_sync(&site, revision(&acknowledged) + 1);
     wait_until_restored(&site, &acknowledged, &ports);
-    assert_eq!(site.member_status(&disabled), "disabled");
+    eventually("the agent is still disabled", TIMEOUT, || {
+        (site.member_status(&disabled) == "disabled").then_some(())
+    });
     assert_writable(&site, "after");
 }
 
@@ -97,8 +99,9 @@ fn restored_store_gets_the_config_and_ports_back_from_an_agent() {
     site.restart_gateway();
     wait_until_restored(&site, &acknowledged, &[port]);
     assert_eq!(revision(&read_config(&site)), revision(&acknowledged), "the group has lost nothing");
-    let audit = site.run_json(&["audit", "list"]).to_string();
-    assert!(audit.contains("config.recover_checkpoint"), "{audit}");
+    eventually("the recovery is audited", TIMEOUT, || {
+        site.run_json(&["audit", "list"]).to_string().contains("config.recover_checkpoint").then_some(())
+    });
     assert_writable(&site, "after");
 }
 
@@ -181,7 +184,7 @@ fn count_restores(site: &Site) -> usize {
 }
 
 /// Waits until the agent's checkpoint lists the port.
-fn wait_for_checkpoint_on_agent(site: &Site, index: usize, port: SocketAddr) {
+pub(super) fn wait_for_checkpoint_on_agent(site: &Site, index: usize, port: SocketAddr) {
     let (file, entry) =
         (site.agents[index].data_dir().join("agent.checkpoint"), format!(":{}\n", port.port()));
     eventually("the agent has saved the checkpoint", TIMEOUT, || {

@@ -33,7 +33,8 @@ fn gateway_crash_resets_caller_connections() {
     let (half_closed, mut target) = open_session(&site, "second");
     half_closed.shutdown(Shutdown::Write).unwrap();
     assert_eq!(target.read(&mut [0]).unwrap(), 0);
-    let connecting = caller::connect(site.create_resource("third", target::black_hole())).unwrap();
+    let silent = site.create_resource_with("third", target::black_hole(), &["--health-check", "off"]);
+    let connecting = caller::connect(silent).unwrap();
     site.kill_gateway();
     for socket in [caller, half_closed, connecting] {
         caller::expect_reset(socket, TIMEOUT);

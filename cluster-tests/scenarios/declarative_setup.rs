@@ -1,6 +1,6 @@
 //! `warren apply`, and the setup file that a gateway applies by itself.
 
-use std::{fs, net::SocketAddr, time::Duration};
+use std::{fs, net::SocketAddr, process::Command, time::Duration};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use serde_json::Value;
@@ -38,7 +38,9 @@ fn find_listen_address(site: &Site, resource: &str) -> Option<SocketAddr> {
 
 #[test]
 fn document_is_applied_before_and_after_the_first_agent_joins() {
-    let (mut site, echo) = (Site::builder().start(), target::echo());
+    // The ports of a group without agents refuse connections after this timeout.
+    let mut site = Site::builder().gateway_config("agent_wait_timeout: 1m").start();
+    let echo = target::echo();
     let created = site.create_resource("created", echo);
     let document = format!(
         "customers: [acme]\n\
@@ -145,7 +147,13 @@ fn gateways_apply_their_file_and_follow_its_changes() {
     assert_eq!(list_names(&site, "callers"), ["etl"]);
     assert!(!has_failed());
 
-    // The second gateway has no tunnel, so the first one commits the change.
+    // The second gateway has no tunnel, so the first one commits the change. `apply` waits for that only if the
+    // store lists the agent as connected.
+    eventually("the first gateway has published its tunnel", TIMEOUT, || {
+        let query = ["-X", &postgres.url("warren"), "-c", "SELECT connected_agents FROM gateways"];
+        let output = Command::new(postgres.tool_path("psql")).args(query).output().unwrap();
+        String::from_utf8_lossy(&output.stdout).contains(&site.agents[0].id).then_some(())
+    });
     let document = format!("groups: {{site: {{resources: {{web: {{target: '{echo}'}}}}}}}}");
     assert_eq!(list_changes(apply(&site, &document, &["--api", &other.url])), ["create resource site/web"]);
     assert_eq!(list_changes(apply(&site, &document, &["--api", &other.url])), [""; 0]);

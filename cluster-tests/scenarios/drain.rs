@@ -52,7 +52,8 @@ fn draining_gateway_finishes_sessions_and_rejects_new_ones() {
 fn drain_timeout_terminates_remaining_sessions() {
     let (mut site, mut session) = site_with_session("1s");
     let start = Instant::now();
-    start_gateway_drain(&mut site);
+    // The drain may be over before a poll of `/readyz` sees it.
+    site.gateway.terminate();
     caller::wait_for_close(&mut session, TIMEOUT).unwrap();
     let elapsed = start.elapsed();
     assert!(elapsed >= Duration::from_secs(1), "not before the deadline: {elapsed:?}");

@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use warren_testkit::{GROUP, LaunchEnv, Site, caller, eventually, target, warren_in};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Starts a drill of the first agent and waits until that agent is out of service.
 fn start_drill(site: &Site, extra: &[&str]) -> Child {

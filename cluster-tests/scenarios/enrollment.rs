@@ -4,10 +4,12 @@ use std::{fs, time::Duration};
 
 use warren_testkit::{GROUP, Site, caller, eventually, target};
 
+const TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Starts an agent with `token`, and asserts that it exits with code 3 and logs `reason`.
 fn assert_enrollment_rejected(site: &Site, name: &str, token: &str, reason: &str) {
     let mut agent = site.start_agent(name, token, &[]);
-    let status = agent.process.wait(Duration::from_secs(30));
+    let status = agent.process.wait(TIMEOUT);
     let log = agent.process.log();
     assert_eq!(status.code(), Some(3), "{reason}: {log}");
     assert!(log.contains(reason), "`{reason}` is named: {log}");
@@ -26,7 +28,7 @@ fn each_invalid_token_is_rejected_with_specific_reason() {
     assert_enrollment_rejected(&site, "forged", &forged, "signature");
 
     let short = site.create_token(&["--expires", "1s"]);
-    eventually("the token expires", Duration::from_secs(10), || {
+    eventually("the token expires", TIMEOUT, || {
         let tokens = site.run_json(&["tokens", "list", "--group", GROUP]).to_string();
         tokens.contains("expired").then_some(())
     });
@@ -54,13 +56,13 @@ fn revoked_agent_is_disconnected_and_cannot_reconnect() {
     let echo = site.create_resource("echo", target::echo());
     let revoked = site.agents[1].id.clone();
     site.run(&["agents", "revoke", &revoked]).assert_success();
-    eventually("the agent is removed from the group", Duration::from_secs(10), || {
+    eventually("the agent is removed from the group", TIMEOUT, || {
         let status = site.status();
         let members = status["members"].as_array()?;
         members.iter().all(|member| member["id"] != revoked.as_str()).then_some(())
     });
     site.agents[1].restart();
-    eventually("the agent logs its revocation", Duration::from_secs(20), || {
+    eventually("the agent logs its revocation", TIMEOUT, || {
         site.agents[1].process.log().contains("revoked").then_some(())
     });
     for _ in 0..10 {
@@ -81,7 +83,7 @@ fn agent_with_certificate_from_other_ca_is_rejected() {
     fs::create_dir(other_site.path("stranger")).unwrap();
     fs::rename(original_site.path("agent-1").join("data"), other_site.path("stranger").join("data")).unwrap();
     let agent = other_site.start_agent("stranger", "unused", &[]);
-    eventually("the gateway refuses its certificate", Duration::from_secs(30), || {
+    eventually("the gateway refuses its certificate", TIMEOUT, || {
         let log = agent.process.log().to_lowercase();
         (log.contains("certificate") || log.contains("unknown ca") || log.contains("unknownca")).then_some(())
     });

@@ -72,6 +72,10 @@ fn ephemeral_site(count: usize, timeout: &str) -> (Site, String) {
 /// Waits until the site's agents are active, and the group has no others.
 fn wait_until_only_members(site: &mut Site) {
     for agent in &mut site.agents {
+        // A replacement waits 45 s if the gateway was too busy to see its predecessor leave.
+        eventually("the agent is ready or has exited", 2 * TIMEOUT, || {
+            (agent.process.is_ready() || agent.process.exit_status().is_some()).then_some(())
+        });
         agent.id = agent.process.wait_ready()["id"].as_str().unwrap().to_owned();
     }
     site.wait_for_members(site.agents.len());

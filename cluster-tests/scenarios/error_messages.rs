@@ -127,7 +127,7 @@ impl ErrorFixture {
         };
         if !missing.is_empty() {
             self.mismatches.push(format!("{case}: {missing:?} not in: {message}"));
-        } else if poll_until(Duration::from_secs(5), || is_in_logs().then_some(())).is_none() {
+        } else if poll_until(TIMEOUT, || is_in_logs().then_some(())).is_none() {
             self.mismatches.push(format!("{case}: the session ID is not in the logs: {message}"));
         }
         eprintln!("{case}: {}", message.trim());

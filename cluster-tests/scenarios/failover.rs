@@ -1,22 +1,34 @@
 //! Core behavior: callers reach a private target through a group, and new sessions fail over when an agent
 //! dies.
 
-use std::time::Duration;
+use std::{io::Read, time::Duration};
 
 use warren_testkit::{GROUP, Site, caller, eventually, target};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn sessions_are_balanced_and_fail_over_when_agent_is_killed() {
     let mut site = Site::with_agents(3);
+    let banner = site.create_resource("banner", target::greeter("hello"));
     let echo = site.create_resource("echo", target::echo());
     for _ in 0..60 {
         caller::open_echo(echo).unwrap();
     }
-    let before = site.sessions_per_member("echo");
-    assert_eq!(before.len(), 3, "all members carry sessions: {before:?}");
+    // A member gets no sessions until it has applied the new config.
+    eventually("all members carry sessions", TIMEOUT, || {
+        caller::open_echo(echo).unwrap();
+        (site.sessions_per_member("echo").len() == 3).then_some(())
+    });
 
     let open_sessions: Vec<_> = (0..12).map(|_| caller::open_echo(echo).unwrap().0).collect();
     site.agents[0].process.kill();
+    // A session that has sent nothing can be retried, even if the gateway has not noticed the crash yet.
+    for attempt in 0..30 {
+        let greeting = caller::connect(banner).and_then(|mut socket| socket.read_exact(&mut [0; 5]));
+        greeting.unwrap_or_else(|error| panic!("greeting {attempt} after the kill: {error}"));
+    }
+    wait_until_disconnected(&site, 0);
     for attempt in 0..30 {
         caller::open_echo(echo).unwrap_or_else(|error| panic!("open {attempt} after the kill: {error}"));
     }
@@ -31,7 +43,7 @@ fn sessions_are_balanced_and_fail_over_when_agent_is_killed() {
     site.wait_for_members(3);
     let returned = site.agents[0].id.clone();
     let sessions_before = site.sessions_per_member("echo").get(&returned).copied().unwrap_or(0);
-    eventually("the member that returned takes sessions again", Duration::from_secs(30), || {
+    eventually("the member that returned takes sessions again", TIMEOUT, || {
         caller::open_echo(echo).unwrap();
         (site.sessions_per_member("echo").get(&returned).copied().unwrap_or(0) > sessions_before)
             .then_some(())
@@ -54,11 +66,16 @@ fn quorum_loss_blocks_config_changes_but_not_traffic() {
 
     let leader = site.leader_index();
     site.agents[leader].process.kill();
+    wait_until_disconnected(&site, leader);
+    eventually("another member leads", TIMEOUT, || (site.leader_index() != leader).then_some(()));
     let second = site.create_resource("second", target::echo());
     caller::open_echo(second).unwrap();
 
     let next = site.leader_index();
     site.agents[next].process.kill();
+    wait_until_disconnected(&site, next);
+    // Until then, the outcome of a write can be unknown.
+    eventually("quorum is lost", TIMEOUT, || (site.status()["quorum"] == false).then_some(()));
     let third = target::echo().to_string();
     let refused = site.run(&["resources", "create", "third", "--group", GROUP, "--target", &third]);
     assert_eq!(refused.code, 3, "{refused:?}");
@@ -97,5 +114,14 @@ fn config_survives_crash_of_all_agents() {
     }
     site.wait_for_members(3);
     assert_eq!(site.run_json(&["config", "get", "--group", GROUP]), before);
-    caller::open_echo(echo).unwrap();
+    // After a long outage, the port reopens a moment after the agents are back.
+    eventually("the port serves again", TIMEOUT, || caller::open_echo(echo).ok());
+}
+
+/// Waits until the gateway has noticed a crash. Before that, a session can fail without a retry,
+/// because its first bytes may have reached the target.
+fn wait_until_disconnected(site: &Site, index: usize) {
+    eventually("the agent's tunnels are closed", TIMEOUT, || {
+        (site.member(&site.agents[index].id)["tunnels"] == 0).then_some(())
+    });
 }

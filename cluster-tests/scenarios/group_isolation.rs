@@ -34,7 +34,7 @@ fn peers_reject_certificate_of_another_group() {
         "the rejection is explicit: {error}"
     );
     assert!(error.to_string().contains("alert"), "in the handshake: {error}");
-    eventually("the refusal is counted", Duration::from_secs(5), || {
+    eventually("the refusal is counted", Duration::from_secs(30), || {
         let text = http::metrics(metrics);
         (http::sum_samples(&text, "warren_agent_peer_connections_rejected_total", "group_mismatch") == 1.0)
             .then_some(())

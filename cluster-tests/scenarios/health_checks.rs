@@ -1,7 +1,7 @@
 //! Health checks do no harm to small devices, and need no quorum.
 
 use std::{
-    io::{self, Write},
+    io::{self, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     sync::mpsc,
     thread,
@@ -75,8 +75,10 @@ fn web_server_that_streams_on_its_only_slot_stays_up() {
     let mut viewer = caller::connect(port).unwrap();
     viewer.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
     let mut stream = target::accept_first_with_data(&listener).unwrap();
+    stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9999999\r\n\r\nframe").unwrap();
+    // A refused check counts as a failure until the agent has seen data on the session.
+    viewer.read_exact(&mut [0]).unwrap();
     drop(listener);
-    stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9999999\r\n\r\n").unwrap();
     assert_holds("the server is up while it streams", Duration::from_secs(3), || {
         stream.write_all(b"frame").unwrap();
         resource(&site)["conditions"] == json!([])

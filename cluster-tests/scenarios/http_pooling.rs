@@ -6,7 +6,7 @@ use std::{
     process::Command,
     sync::{Arc, Barrier, Mutex},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use warren_testkit::{
@@ -19,6 +19,8 @@ use warren_testkit::{
 use super::http_wire::{WireClient, WireMessage, connect, serve};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// How long Warren waits for an application's response before it sends `100 Continue` itself.
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 const POOLED_CONNECTIONS: usize = 4;
 
 fn ok(body: &str) -> WireMessage {
@@ -35,6 +37,21 @@ fn get_concurrently(address: SocketAddr, path: &str, count: usize) -> Vec<String
         let responses = requests.into_iter().map(|request| request.join().unwrap());
         responses.map(|response| format!("{} {}", response.line, response.text())).collect()
     })
+}
+
+/// Uploads with `Expect: 100-continue`, and summarizes the responses.
+fn put_expecting_continue(address: SocketAddr, path: &str) -> String {
+    let request = WireMessage::request("PUT", path).with("Expect", "100-continue").with_body("body");
+    let mut stream = connect(address).unwrap();
+    request.write_head(&mut stream).unwrap();
+    let first = WireMessage::read_head(&mut stream).unwrap();
+    if first.status() != 100 {
+        return format!("{} {}", first.status(), first.header("connection").unwrap_or_default());
+    }
+    request.write_body(&mut stream).unwrap();
+    let mut response = WireMessage::read_head(&mut stream).unwrap();
+    response.read_body(&mut stream).unwrap();
+    format!("100 {} {}", response.status(), response.text())
 }
 
 #[test]
@@ -91,12 +108,15 @@ fn pools_and_early_replies_are_invisible() {
     let log = received.clone();
     let application = serve(([127, 0, 0, 1], 0), move |mut request, stream| {
         let path = request.word(1).to_owned();
-        let is_first = !log.lock().unwrap().contains(&path);
-        log.lock().unwrap().push(path.clone());
+        let connection = stream.get_ref().peer_addr()?.to_string();
+        let has_seen = |entry: &str| log.lock().unwrap().iter().any(|found| found == entry);
+        let may_time_out = has_seen(&connection) && !has_seen("408");
+        log.lock().unwrap().extend([path.clone(), connection]);
         match path.as_str() {
             "/crash" => return Ok(false),
             "/truncate" => return ok("missing").write_head(stream).map(|()| false),
-            "/idle" if is_first => {
+            "/idle" if may_time_out => {
+                log.lock().unwrap().push("408".to_owned());
                 let timeout = WireMessage::new("HTTP/1.1 408 Request Timeout").with("Connection", "close");
                 return timeout.with_body("").write(stream).map(|()| false);
             }
@@ -137,26 +157,23 @@ fn pools_and_early_replies_are_invisible() {
         let status = WireClient::new(address).send(&WireMessage::request("DELETE", path)).status();
         check(path, format!("{status} after {} attempts", count(path)), "502 after 1 attempts");
     }
-    get(address, "/");
-    check("408 for an idle connection", get(address, "/idle").line, "HTTP/1.1 200 OK");
+    // A connection can return to the pool too late for the next request, or expire before it.
+    eventually("a pooled connection times out", TIMEOUT, || {
+        get(address, "/");
+        check("408 for an idle connection", get(address, "/idle").line, "HTTP/1.1 200 OK");
+        (count("408") > 0).then_some(())
+    });
 
+    let (refused, _) = eventually("the application refuses in time", TIMEOUT, || {
+        let start = Instant::now();
+        let seen = put_expecting_continue(address, "/refuse");
+        let was_too_slow = seen.starts_with("100") && start.elapsed() >= CONTINUE_TIMEOUT;
+        (!was_too_slow).then_some(seen)
+    });
+    check("/refuse", refused, "403 close");
     // `/ignore` never sends 100 Continue, so Warren must.
-    for (path, expected) in
-        [("/refuse", "403 close"), ("/accept", "100 200 body"), ("/ignore", "100 200 body")]
-    {
-        let request = WireMessage::request("PUT", path).with("Expect", "100-continue").with_body("body");
-        let mut stream = connect(address).unwrap();
-        request.write_head(&mut stream).unwrap();
-        let first = WireMessage::read_head(&mut stream).unwrap();
-        let rest = if first.status() == 100 {
-            request.write_body(&mut stream).unwrap();
-            let mut response = WireMessage::read_head(&mut stream).unwrap();
-            response.read_body(&mut stream).unwrap();
-            format!("{} {}", response.status(), response.text())
-        } else {
-            first.header("connection").unwrap_or_default().to_owned()
-        };
-        check(path, format!("{} {rest}", first.status()), expected);
+    for path in ["/accept", "/ignore"] {
+        check(path, put_expecting_continue(address, path), "100 200 body");
     }
 
     let (upload, mut stream) =

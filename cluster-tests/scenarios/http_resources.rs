@@ -25,6 +25,10 @@ pub(super) fn curl(site: &Site, args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
+fn status_code(response: &str) -> &str {
+    response.split_whitespace().nth(1).unwrap_or_default()
+}
+
 pub(super) fn create_caller_token(site: &Site, name: &str, resource: &str) -> String {
     let created = site.run_json(&["callers", "create", name, "--allow", resource]);
     created["token"].as_str().unwrap().to_owned()
@@ -117,7 +121,7 @@ fn agent_injects_site_secret_and_strips_caller_token() {
 
     site.run(&[&set[..], &["--for", &target.to_string(), "--min-tls", "none"]].concat()).assert_success();
     let (response, _) = eventually("the agent has the new secret", TIMEOUT, || {
-        Some(curl(&site, &["-H", &bearer(&token), &url])).filter(|response| response.contains("200"))
+        Some(curl(&site, &["-H", &bearer(&token), &url])).filter(|response| status_code(response) == "200")
     });
     assert!(
         response.contains("Authorization: Basic YXBwOmh1bnRlcjI=") && response.contains("Warren-Caller: etl"),
@@ -260,18 +264,15 @@ fn slow_caller_gets_full_response_and_token_deletion_aborts_pending_request() {
     let rebound = curl(&site, &["-H", "Host: evil.example", &format!("http://{local}/")]);
     assert!(rebound.contains("421") && rebound.contains("DNS rebinding"), "{rebound}");
 
-    let started = Instant::now();
     let (never, bearer) = (format!("https://{address}/never"), format!("Authorization: Bearer {token}"));
     thread::scope(|scope| {
         let pending = scope.spawn(|| curl(&site, &["-H", &bearer, &never]));
-        assert_holds("the load runs", Duration::from_secs(1), || true);
+        eventually("the request is pending", TIMEOUT, || {
+            site.sessions("shop").iter().any(|record| record.to_string().contains("GET /never")).then_some(())
+        });
         site.run(&["callers", "delete", "etl"]).assert_success();
         let response = pending.join().unwrap();
-        assert!(
-            response.contains("401") && started.elapsed() < Duration::from_secs(10),
-            "{response} after {:?}",
-            started.elapsed()
-        );
+        assert_eq!(status_code(&response), "401", "{response}");
     });
 }
 

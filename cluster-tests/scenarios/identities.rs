@@ -91,7 +91,9 @@ fn expired_certificate_is_renewed_within_grace_period_or_after_approval() {
     site.run(&["agents", "approve", &id]).assert_success();
     wait_for_status(&site, &id, "active");
     assert_serves_without_clone(&site, echo);
-    assert_eq!(http::get(metrics, "/readyz").unwrap().0, 200);
+    eventually("the agent is ready", TIMEOUT, || {
+        (http::get(metrics, "/readyz").ok()?.0 == 200).then_some(())
+    });
 }
 
 #[test]

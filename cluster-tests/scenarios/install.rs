@@ -4,7 +4,7 @@
 use std::{
     fs,
     io::Write,
-    os::unix::fs::{MetadataExt, PermissionsExt},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::SystemTime,
@@ -68,9 +68,10 @@ impl<'a> FakeMachine<'a> {
         fs::create_dir_all(root.join("run/systemd/system")).unwrap();
         fs::create_dir_all(&commands).unwrap();
         for (name, script) in FAKE_COMMANDS {
-            let file = commands.join(name);
-            fs::write(&file, format!("#!/bin/sh\n{script}\n")).unwrap();
-            fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).unwrap();
+            // If this process wrote the file, another test's child could inherit it and cause `ETXTBSY`.
+            let mut write = Command::new("sh");
+            write.args(["-c", r#"printf '#!/bin/sh\n%s\n' "$1" >"$2" && chmod 755 "$2""#, "sh", script]);
+            assert!(write.arg(commands.join(name)).status().unwrap().success());
         }
         let path = format!("{}:{}", commands.display(), std::env::var("PATH").unwrap());
         Self { site, root, path }

@@ -16,6 +16,8 @@ use warren_testkit::{
     requirements::{Requirement, require},
 };
 
+use super::logins_postgres::HEALTH_CHECK;
+
 const SITE_DN: &str = "cn=warren,dc=corp";
 const PASSWORD: &str = "only-the-site-knows-this";
 const USER_COUNT: usize = 25;
@@ -127,7 +129,7 @@ impl Fixture {
         fs::write(&secret, password).unwrap();
         let yaml = format!(
             "secrets: {{dir: {{source: 'file:{}', for: '127.0.0.1:1024-65535', server_ca: '{}'}}}}\n\
-             health_check: {{interval: 3s}}\n",
+             {HEALTH_CHECK}\n",
             secret.display(),
             slapd.dir.path().join("cert.pem").display()
         );
@@ -166,7 +168,7 @@ fn create_resource(site: &Site, name: &str, target: SocketAddr, settings: &str) 
     site.create_resource_with(
         name,
         target,
-        &["--ldap", &format!("user={SITE_DN},password=secret:dir{settings}")],
+        &["--ldap", &format!("user={SITE_DN},password=secret:dir{settings}"), "--health-check", "3s"],
     )
 }
 
@@ -293,6 +295,8 @@ fn rejected_site_password_is_sent_once_until_it_changes() {
     let is_reported =
         || fixture.problems("dir").contains("invalid credentials (LDAP result 49)").then_some(());
     eventually("the status names the directory's code", TIMEOUT, is_reported);
+    // The directory logs a result after sending it.
+    eventually("the bind is logged", TIMEOUT, || (fixture.slapd.failed_binds() > 0).then_some(()));
     assert_holds("health checks do not retry", Duration::from_secs(7), || fixture.slapd.failed_binds() == 1);
 
     fs::write(fixture.site.path("password"), PASSWORD).unwrap();

@@ -11,6 +11,8 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use warren_testkit::{MariaDb, Site, eventually, is_mysql, mysql_client, mysql_shell_command};
 
+use super::logins_postgres::HEALTH_CHECK;
+
 pub(super) const PASSWORD: &str = "only-the-site-knows-this";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -37,7 +39,7 @@ impl MysqlFixture {
             let secret = site.path(&format!("secret-{number}"));
             fs::write(&secret, format!("{password}\n")).unwrap();
             let file = site.path(&format!("agent-{number}.yaml"));
-            let rest = format!("health_check: {{interval: {interval}, timeout: 1s}}\nstatus_page: local");
+            let rest = format!("{HEALTH_CHECK}\nstatus_page: local");
             let mut fields =
                 format!("source: 'file:{}', for: '127.0.0.1:{}'", secret.display(), database.port());
             if is_mysql() {
@@ -51,7 +53,8 @@ impl MysqlFixture {
         site.wait_for_members(passwords.len());
         let target = format!("127.0.0.1:{}", database.port());
         let login = "user=app,password=secret:shop,database=shop";
-        let address = site.create_resource_with("shop", target, &["--mysql", login]);
+        let address =
+            site.create_resource_with("shop", target, &["--mysql", login, "--health-check", interval]);
         let created = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
         let token = created["token"].as_str().unwrap().to_owned();
         assert_eq!(created["endpoints"][0]["url"], format!("mysql://etl:{token}@{address}/shop"));

@@ -3,7 +3,7 @@
 
 use std::{
     fs,
-    io::{Read, Write},
+    io::{ErrorKind, Read, Write},
     net::SocketAddr,
     os::unix::fs::PermissionsExt,
     process::{Child, Command, Output, Stdio},
@@ -17,6 +17,9 @@ pub(super) const PASSWORD: &str = "only-the-site-knows-this";
 /// The resource's hostname at the gateway.
 const HOST: &str = "shop--site.db.example.com";
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// A health check that times out abandons its login, which servers count as a failure. The timeout cannot exceed
+/// the agent's interval, so resources set a shorter interval of their own.
+pub(super) const HEALTH_CHECK: &str = "health_check: {interval: 7s, timeout: 7s}";
 
 /// A site with a PostgreSQL resource. Its agents read the password from a file.
 pub(super) struct PostgresFixture {
@@ -52,15 +55,14 @@ impl PostgresFixture {
             let secret = site.path(&format!("secret-{number}"));
             fs::write(&secret, format!("{password}\n")).unwrap();
             let file = site.path(&format!("agent-{number}.yaml"));
-            let interval = "health_check: {interval: 1s, timeout: 1s}";
             let source = format!("source: 'file:{}', for: '{host}:{}'", secret.display(), database.port());
-            fs::write(&file, format!("secrets: {{shop: {{{source}}}}}\n{interval}\n")).unwrap();
+            fs::write(&file, format!("secrets: {{shop: {{{source}}}}}\n{HEALTH_CHECK}\n")).unwrap();
             site.add_agent_in(conninfo, &format!("agent-{number}"), &["--config", file.to_str().unwrap()]);
         }
         site.wait_for_members(passwords.len());
         let login = "user=app,password=secret:shop,database=shop";
         let target = format!("{host}:{}", database.port());
-        let addr = site.create_resource_with("shop", target, &["--postgres", login]);
+        let addr = site.create_resource_with("shop", target, &["--postgres", login, "--health-check", "1s"]);
         let created = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
         let token = created["token"].as_str().unwrap().to_owned();
         let url = created["endpoints"][0]["url"].as_str().unwrap();
@@ -303,7 +305,12 @@ fn password_never_reaches_gateway_memory_or_disk() {
             if path.is_dir() {
                 folders.push(path);
             } else {
-                assert!(!contains_text(&fs::read(&path).unwrap(), PASSWORD), "{}", path.display());
+                // The running gateway creates and removes temporary files.
+                let contents = match fs::read(&path) {
+                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                    result => result.unwrap(),
+                };
+                assert!(!contains_text(&contents, PASSWORD), "{}", path.display());
             }
         }
     }
@@ -335,6 +342,12 @@ fn sealed_secret_is_usable_only_by_agents_with_site_key() {
     assert_eq!(set["site_key_fingerprint"], fingerprint);
     let login = "user=app,password=secret:vaulted,database=shop";
     fixture.site.run(&["resources", "update", "shop", "--postgres", login]).assert_success();
+    // Only the agent with the key can serve, and it may apply the update after the other one.
+    eventually("both members have the config", TIMEOUT, || {
+        let status = fixture.site.status();
+        let members = status["members"].as_array()?;
+        members.iter().all(|member| member["revision"] == status["revision"]).then_some(())
+    });
     (0..4).for_each(|_| assert_eq!(fixture.query("SELECT 1"), "1"));
     let (message, _) = eventually("the agent without a key becomes unhealthy", TIMEOUT, || {
         let problems = fixture.site.run_json(&["resources", "show", "shop"])["problems"].to_string();

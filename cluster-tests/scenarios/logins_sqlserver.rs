@@ -14,6 +14,8 @@ use warren_testkit::{
     requirements::{Requirement, require},
 };
 
+use super::logins_postgres::HEALTH_CHECK;
+
 const PASSWORD: &str = "only-the-site-knows-this";
 const TIMEOUT: Duration = Duration::from_secs(20);
 const ALLOWED_SERVERS: &str = "127.0.0.1:1024-65535";
@@ -37,7 +39,7 @@ impl SqlServerFixture {
             fs::write(&secret, format!("{password}\n")).unwrap();
             let file = site.path(&format!("agent-{number}.yaml"));
             let text = format!(
-                "secrets: {{shop: {{source: 'file:{}', for: '{ALLOWED_SERVERS}', min_tls: require}}}}\nhealth_check: {{interval: 1s, timeout: 1s}}\n",
+                "secrets: {{shop: {{source: 'file:{}', for: '{ALLOWED_SERVERS}', min_tls: require}}}}\n{HEALTH_CHECK}\n",
                 secret.display()
             );
             fs::write(&file, text).unwrap();
@@ -45,7 +47,8 @@ impl SqlServerFixture {
         }
         site.wait_for_members(passwords.len());
         let login = "user=app,password=secret:shop,database=shop";
-        let address = site.create_resource_with("shop", server.address(), &["--sqlserver", login]);
+        let flags = ["--sqlserver", login, "--health-check", "1s"];
+        let address = site.create_resource_with("shop", server.address(), &flags);
         let created = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
         let token = created["token"].as_str().unwrap().to_owned();
         let ca = site.ca_path();

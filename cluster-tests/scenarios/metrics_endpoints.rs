@@ -1,8 +1,8 @@
 //! The endpoints for Prometheus and Kubernetes: /metrics, /livez, /readyz.
 
-use std::{collections::BTreeSet, fs, net::TcpListener, path::Path, time::Duration};
+use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
-use warren_testkit::{Site, caller, eventually, http, target};
+use warren_testkit::{Site, caller, eventually, http, ports, target};
 
 /// Returns the metric names that `docs/reference/metrics.md` lists.
 fn documented_metrics() -> BTreeSet<String> {
@@ -19,16 +19,18 @@ fn exported_metrics_match_documentation() {
     let mut site = Site::with_agents(1);
     let echo = site.create_resource("echo", target::echo());
     caller::open_echo(echo).unwrap();
-    let refusing = site.create_resource("refusing", target::refusing());
+    let refusing = site.create_resource_with("refusing", target::refusing(), &["--when-down", "accept"]);
     assert!(caller::closes_without_data(refusing));
     let (gateway, agent) = (site.gateway.address("metrics"), site.agents[0].process.address("metrics"));
     // Gauges are updated within seconds.
-    eventually("the metrics are updated", Duration::from_secs(15), || {
+    eventually("the metrics are updated", Duration::from_secs(30), || {
         let text = http::metrics(gateway);
         let ended = |result| http::sum_samples(&text, "warren_gateway_sessions_total", result);
         let revision = http::sum_samples(&text, "warren_gateway_config_revision", "site");
-        (ended("closed") + ended("caller_disconnected") >= 1.0 && ended("refused") >= 1.0 && revision == 2.0)
-            .then_some(())
+        let has_ended = ended("closed") + ended("caller_disconnected") >= 1.0 && ended("refused") >= 1.0;
+        let is_connected = http::sum_samples(&text, "warren_gateway_tunnels", "site") == 2.0
+            && http::metric_names(&text).contains(&"warren_tunnel_rtt_seconds");
+        (has_ended && is_connected && revision == 2.0).then_some(())
     });
 
     let documented = documented_metrics();
@@ -105,8 +107,7 @@ fn exported_metrics_match_documentation() {
 #[test]
 fn agent_is_ready_only_while_it_can_serve() {
     let mut site = Site::builder().start();
-    // No other process uses this loopback address, so the port stays free until the agent takes it.
-    let metrics = TcpListener::bind("127.0.0.2:0").unwrap().local_addr().unwrap();
+    let metrics = ports::reserve();
     let path = |name: &str| site.path(name).to_str().unwrap().to_owned();
     let token = site.create_token(&[]);
     let args: Vec<String> = [

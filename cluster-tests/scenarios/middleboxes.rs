@@ -178,6 +178,8 @@ fn gateway_warns_if_caller_cert_lacks_the_wildcard() {
         let home = dir.path().join(is_warned.to_string());
         let mut gateway = Process::start("gateway", &home, &args.map(String::from), &LaunchEnv::default());
         gateway.wait_ready();
+        // A separate thread writes the log.
+        poll_until(TIMEOUT, || (!is_warned || gateway.log().contains("has no wildcard")).then_some(()));
         assert_eq!(gateway.log().contains("has no wildcard"), is_warned, "{}", gateway.log());
     }
 }

@@ -295,10 +295,13 @@ fn gateway_without_tunnels_forwards_admin_requests_to_peer() {
         cluster.site.add_agent(name, &[]);
     }
     cluster.site.wait_for_members(2);
+    let is_active = |member: &Value| member["tunnels"] == 2 && member["status"] == "active";
+    eventually("each agent has its second tunnel", TIMEOUT, || {
+        cluster.site.status()["members"].as_array()?.iter().all(is_active).then_some(())
+    });
     let started = Instant::now();
     let status = cluster.run_at_second_gateway(&["groups", "status", GROUP]).try_json().unwrap();
     println!("a status from the other gateway after {:?}", started.elapsed());
-    let is_active = |member: &Value| member["tunnels"] == 2 && member["status"] == "active";
     assert!(status["members"].as_array().unwrap().iter().all(is_active), "{status}");
 
     let target = target::echo().to_string();
@@ -386,7 +389,10 @@ fn copy_of_an_agent_at_another_gateway_is_detected() {
     let id = cluster.site.add_agent("agent-1", &[]).id.clone();
     let (site, data) = (&cluster.site, cluster.site.path("copy/data"));
     fs::create_dir_all(site.path("copy")).unwrap();
+    // A running agent renames files and writes to its Raft log during the copy.
+    site.agents[0].process.freeze();
     let copied = Command::new("cp").arg("-a").arg(site.agents[0].data_dir()).arg(&data).status();
+    site.agents[0].process.thaw();
     assert!(copied.unwrap().success());
     let env = [
         ("WARREN_URL", cluster.others[0].url.clone()),

@@ -1,6 +1,6 @@
 //! Runs the install commands that come with a registration token, and follows the new group's status.
 
-use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command, time::Duration};
+use std::{fs, path::Path, process::Command, time::Duration};
 
 use serde_json::{Value, json};
 use warren_testkit::{
@@ -20,10 +20,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Needs quotes in a shell.
 const DOWNLOAD_URL: &str = "https://downloads.example/it's&here";
 
+/// Uses a child process, because a concurrent fork could inherit the open file and cause ETXTBSY.
 fn write_script(path: &Path, script: &str) {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
-    fs::write(path, format!("#!/bin/sh\n{script}\n")).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+    let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$2" && chmod 755 "$2""#;
+    assert!(Command::new("sh").args(["-c", write, "sh", script]).arg(path).status().unwrap().success());
 }
 
 /// Creates a token over REST, and returns the response with the site key filled in.

@@ -40,7 +40,9 @@ fn assert_agent_works_through_proxy(
     let site = Site::builder().start();
     let mut proxy = Proxy::start(kind);
     let mut agent = start_agent(&site, &proxy);
-    agent.process.wait_ready();
+    let metrics = agent.process.address("metrics");
+    site.wait_for_members(1);
+    wait_for_log(&agent, "agent ready");
     let log = agent.process.log();
     assert!(log.contains(&format!("proxy={}", proxy.url())) && log.contains(config_source), "{log}");
     assert!(!log.contains(PASSWORD) && !log.contains(PASSWORD_IN_URL), "no password in a log: {log}");
@@ -51,7 +53,10 @@ fn assert_agent_works_through_proxy(
     if kind != ProxyKind::Squid {
         // These two proxies log connections when they begin.
         let log = proxy.log();
-        let port = |address: std::net::SocketAddr| [":", "."].map(|dot| format!("{dot}{}", address.port()));
+        // Without the IP address, the microseconds of a timestamp could match.
+        let port = |address: std::net::SocketAddr| {
+            [":", "."].map(|dot| format!("{}{dot}{}", address.ip(), address.port()))
+        };
         assert!(
             port(site.listen_addr()).iter().any(|port| log.contains(port)),
             "the gateway went through: {log}"
@@ -60,7 +65,6 @@ fn assert_agent_works_through_proxy(
     }
 
     proxy.kill();
-    let metrics = agent.process.address("metrics");
     let tunnels = || http::sum_samples(&http::metrics(metrics), "warren_agent_tunnels", "");
     eventually("no tunnel outlives the proxy", TIMEOUT, || (tunnels() == 0.0).then_some(()));
     wait_for_log(&agent, &format!("proxy {} is unreachable", proxy.url()));
@@ -154,11 +158,11 @@ fn proxy_password_file_is_reread_without_restart() {
     fs::write(&file, text).unwrap();
     let args = ["--gateway", &site.url(), "--config", file.to_str().unwrap()];
     let mut agent = launch_agent(&site, "a", &args, &[]);
-    agent.process.wait_ready();
+    // The agent removes its ready file while it has no tunnel.
+    let metrics = agent.process.address("metrics");
 
     fs::write(&password, WRONG_PASSWORD).unwrap();
     proxy.restart();
-    let metrics = agent.process.address("metrics");
     // While the proxy restarts, the agent is not ready for another reason.
     eventually("it is not ready, and says why", TIMEOUT, || {
         let (status, body) = http::get(metrics, "/readyz").ok()?;
@@ -188,8 +192,8 @@ fn no_proxy_and_proxy_none_bypass_https_proxy() {
     off.process.wait_ready();
     wait_for_log(&stuck, &format!("proxy {nowhere} is unreachable"));
     assert!(!stuck.process.is_ready());
-    assert!(bypassing.process.log().contains("bypassing proxy"), "{}", bypassing.process.log());
-    assert!(off.process.log().contains("using direct connection"), "{}", off.process.log());
+    wait_for_log(&bypassing, "bypassing proxy");
+    wait_for_log(&off, "using direct connection");
 }
 
 #[test]
@@ -202,6 +206,7 @@ fn agent_skips_refusing_and_unresponsive_gateways() {
     let args = ["--gateway", &dead, "--gateway", &silent, "--gateway", &site.url()];
     let mut agent = launch_agent(&site, "a", &args, &[]);
     agent.process.wait_ready();
+    site.wait_for_members(1);
     let echo = site.create_resource("echo", target::echo());
     caller::verify_echo(echo, 1 << 16).unwrap();
 }
@@ -213,27 +218,34 @@ fn assert_sessions_survive_proxy_restart(kind: ProxyKind) {
     let mut agent =
         launch_agent(&site, "a", &["--gateway", &site.url(), "--proxy", &proxy.authenticated_url()], &[]);
     agent.process.wait_ready();
-    let (seed, rate, bytes) = (load::seed_from_env(1), 16 << 20, 32 << 20);
+    site.wait_for_members(1);
+    let (seed, rate, bytes) = (load::seed_from_env(1), 8 << 20, 16 << 20);
     let exchange = BulkTarget::start(rate);
     let bulk = site.create_resource("bulk", exchange.address);
     let answers = site.create_resource("answers", InteractiveTarget::new().address);
     let sizes = TransferSizes { up: bytes, down: bytes };
-    let bulks = (0..2).map(|number| BulkSession { seed: seed + number, sizes, rate });
-    let bulks = BulkLoad::start(bulk, bulks);
     let interactive = InteractiveLoad::start(answers, 8, Duration::from_millis(20), seed);
     let metrics = agent.process.address("metrics");
-    for _ in 0..2 {
+    for round in 0..2 {
         eventually("both tunnels are up", TIMEOUT, || {
             (http::sum_samples(&http::metrics(metrics), "warren_agent_tunnels", "") == 2.0).then_some(())
         });
-        let (moved, answered) = (bulks.bytes_received(), interactive.response_count());
+        // The transfers take only two seconds, so each restart needs its own.
+        let bulks = (0..2).map(|number| BulkSession { seed: seed + 2 * round + number, sizes, rate });
+        let bulks = BulkLoad::start(bulk, bulks);
+        eventually("the transfers have started", TIMEOUT, || {
+            (bulks.bytes_received() > bytes / 8).then_some(())
+        });
         proxy.restart();
-        eventually("all sessions make progress", TIMEOUT, || {
-            (bulks.bytes_received() > moved && interactive.response_count() > answered + 100).then_some(())
+        let answered = interactive.response_count();
+        let lost = bulks.finish(&exchange);
+        assert!(lost.is_empty(), "SEED={seed}: {lost:?}");
+        eventually("the interactive sessions make progress", TIMEOUT, || {
+            (interactive.response_count() > answered + 100).then_some(())
         });
     }
-    let (lost, summary) = (bulks.finish(&exchange), interactive.finish());
-    assert!(lost.is_empty() && summary.failures.is_empty(), "SEED={seed}: {lost:?} {summary:?}");
+    let summary = interactive.finish();
+    assert!(summary.failures.is_empty(), "SEED={seed}: {summary:?}");
     let reconnects = http::sum_samples(&http::metrics(metrics), "warren_agent_reconnects_total", "");
     assert!(reconnects >= 4.0, "each restart closed both tunnels: {reconnects}");
 }

@@ -117,6 +117,7 @@ fn agent_elsewhere_with_a_default_token_gets_nothing_until_approved() {
         let (url, token) = (site.url(), site.create_token(&["--max-uses", "2"]));
         let member = launch(&site, &inside.launch_env(), "member", &url, &token, &[]);
         add_when_ready(&mut site, member);
+        site.wait_for_members(1);
         let echo = site.create_resource("echo", target::echo());
         // The member could dial out to the thief, but the thief cannot dial in.
         outside.refuse_connections_to((inside.address(), 7_400).into());

@@ -10,7 +10,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use warren_testkit::{LaunchEnv, Postgres, Process, assert_holds, eventually};
+use warren_testkit::{LaunchEnv, Postgres, Process, assert_holds, caller, eventually};
 
 use super::logins_postgres::{PASSWORD, PostgresFixture, stdout_or_stderr};
 
@@ -189,7 +189,7 @@ fn late_cancel_does_not_affect_later_statement() {
     let ready: Value = connect.wait_ready();
     let address: SocketAddr = ready["endpoints"][0]["listen"].as_str().unwrap().parse().unwrap();
     let mut client = PostgresClient::connect(address);
-    client.send_query("SELECT pg_sleep(2)");
+    client.send_query("SELECT pg_sleep(60)");
     fixture.wait_for_sleep_query();
 
     let agent = Pid::from_raw(fixture.site.agents[0].process.pid().try_into().unwrap()).unwrap();
@@ -197,9 +197,13 @@ fn late_cancel_does_not_affect_later_statement() {
     let mut cancel = TcpStream::connect(address).unwrap();
     let packet = [&16_u32.to_be_bytes()[..], &80_877_102_u32.to_be_bytes(), &client.cancel_key].concat();
     cancel.write_all(&packet).unwrap();
+    // End the statement, and let the gateway give up on the request, before the agent sees it.
+    fixture
+        .database
+        .sql("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%'");
     assert_holds("the agent is frozen", Duration::from_secs(3), || true);
+    caller::wait_for_close(&mut cancel, TIMEOUT).unwrap();
     kill_process(agent, Signal::CONT).unwrap();
-    // The sleep itself may or may not be canceled.
     let _ = client.read_until_ready();
     for _ in 0..200 {
         client.send_query("SELECT 1");

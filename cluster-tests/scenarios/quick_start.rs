@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use warren_testkit::{GROUP, Site, caller, eventually, target};
 
+const TIMEOUT: Duration = Duration::from_secs(30);
+
 #[test]
 fn environment_variables_alone_publish_one_resource() {
     let mut site = Site::builder().start();
@@ -22,7 +24,7 @@ fn environment_variables_alone_publish_one_resource() {
     let mut agent = site.launch_agent("env", vec!["agent".to_owned()], &env);
     agent.process.wait_ready();
 
-    let (resource, _) = eventually("the application is a resource", Duration::from_secs(10), || {
+    let (resource, _) = eventually("the application is a resource", TIMEOUT, || {
         // The agent is ready shortly before the gateway receives the group's state.
         let resource = site.run(&["resources", "list", "--group", GROUP]).try_json()?[0].clone();
         (!resource["listen"].as_str()?.is_empty()).then_some(resource)
@@ -40,7 +42,8 @@ fn environment_variables_alone_publish_one_resource() {
     agent.process.wait_ready();
     site.agents.push(agent);
     site.wait_for_members(1);
-    caller::open_echo(listen).unwrap();
+    // After a slow restart, the port refuses connections until the gateway's next check.
+    eventually("the port serves again", TIMEOUT, || caller::open_echo(listen).ok());
     let history = site.run_json(&["config", "history", "--group", GROUP]);
     assert_eq!(history.as_array().map(Vec::len), Some(1), "{history}");
 }

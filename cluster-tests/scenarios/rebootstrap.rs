@@ -39,8 +39,9 @@ fn config_and_ports_are_restored_after_only_agent_loses_its_disk() {
     eventually("the port serves again", TIMEOUT, || caller::open_echo(echo).ok());
     let status = site.run_json(&["groups", "status", GROUP]);
     assert_eq!(status["members"].as_array().unwrap().len(), 1, "{status}");
-    let history = site.run_json(&["audit", "list"]).to_string();
-    assert!(history.contains("config.restore"), "{history}");
+    eventually("the restore is audited", TIMEOUT, || {
+        site.run_json(&["audit", "list"]).to_string().contains("config.restore").then_some(())
+    });
 }
 
 #[test]

@@ -16,6 +16,8 @@ fn run_recover(site: &Site, agent: usize, extra: &[&str]) -> CliOutput {
 fn recover_rebuilds_group_from_survivor_and_former_member_rejoins() {
     let mut site = Site::with_agents(3);
     let echo = site.create_resource("echo", target::echo());
+    // The survivor must have the resource, even if it is not the leader.
+    site.wait_for_members(3);
     let running = run_recover(&site, 0, &["--yes"]);
     assert_eq!(running.code, 3, "{running:?}");
     assert!(running.stderr.contains("is in use by another process"), "{running:?}");
@@ -68,6 +70,8 @@ fn recover_rebuilds_group_from_survivor_and_former_member_rejoins() {
     caller::open_echo(site.create_resource("later", target::echo())).unwrap();
     site.add_agent("agent-4", &[]);
     site.wait_for_members(3);
-    let status = site.run_json(&["groups", "status", GROUP]);
-    assert_eq!((&status["state"], &status["revision"]), (&"healthy".into(), &3.into()), "{status}");
+    let (status, _) = eventually("the group is healthy", Duration::from_secs(30), || {
+        Some(site.status()).filter(|status| status["state"] == "healthy")
+    });
+    assert_eq!(status["revision"], 3, "{status}");
 }

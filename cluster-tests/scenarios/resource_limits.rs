@@ -45,7 +45,8 @@ fn max_sessions_holds_across_agents() {
 
 #[test]
 fn zero_resume_timeout_never_delivers_a_write_late() {
-    let (site, relay) = Site::builder().start_behind_relay(1, "");
+    let (mut site, relay) = Site::builder().start_behind_relay(1, "");
+    let metrics = site.agents[0].process.address("metrics");
     let [strict_bytes, default_bytes] = [(); 2].map(|()| Arc::new(Mutex::new(Vec::new())));
     let strict = site.create_resource_with(
         "strict",
@@ -71,6 +72,9 @@ fn zero_resume_timeout_never_delivers_a_write_late() {
         } else {
             assert_holds("nothing passes the black hole", Duration::from_secs(5), || {
                 !has_late_write(&default_bytes)
+            });
+            eventually("the agent has noticed the stall", TIMEOUT, || {
+                (http::sum_samples(&http::metrics(metrics), "warren_agent_sessions", "") <= 1.0).then_some(())
             });
         }
         relay.heal();

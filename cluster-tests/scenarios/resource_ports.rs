@@ -58,7 +58,7 @@ fn changing_resource_port_keeps_open_sessions() {
     site.run(&["resources", "update", "echo", "--group", GROUP, "--listen", &after.to_string()])
         .assert_success();
     caller::open_echo(after).unwrap();
-    assert!(refuses_connections(before));
+    eventually("the old port closes", TIMEOUT, || refuses_connections(before).then_some(()));
     caller::round_trip(&mut session, b"still here").unwrap();
 
     // Make the same change with a config document.
@@ -69,7 +69,7 @@ fn changing_resource_port_keeps_open_sessions() {
     std::fs::write(&file, document.replace(&after.port().to_string(), &last.port().to_string())).unwrap();
     site.run(&["config", "set", "--group", GROUP, "-f", file.to_str().unwrap()]).assert_success();
     caller::open_echo(last).unwrap();
-    assert!(refuses_connections(after));
+    eventually("the old port closes", TIMEOUT, || refuses_connections(after).then_some(()));
     std::fs::write(&file, "").unwrap();
     let empty = site.run(&["config", "set", "--group", GROUP, "-f", file.to_str().unwrap()]);
     assert!(empty.code == 2 && empty.stderr.contains("empty"), "{empty:?}");

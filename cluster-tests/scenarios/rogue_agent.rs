@@ -34,7 +34,9 @@ impl Victims {
         let target = target::echo().to_string();
         let created =
             site.run_json(&["resources", "create", "--group", "far", "far-echo", "--target", &target]);
-        let other = created["listen"].as_str().unwrap().parse().unwrap();
+        let other: SocketAddr = created["listen"].as_str().unwrap().parse().unwrap();
+        // If the gateway had no report from the agent yet, the resource is applied in the background.
+        eventually("the other group serves", Duration::from_secs(30), || caller::open_echo(other).ok());
         Self { site, echo, other }
     }
 

@@ -66,6 +66,11 @@ fn load_balancer_checks_leave_no_trace_on_any_listener() {
     let mut connect =
         Process::start("connect", &site.path("connect"), &args.map(String::from), &LaunchEnv::default());
     let ready = connect.wait_ready();
+    // It prints its endpoints after it has written the ready file.
+    eventually("the endpoints are printed", TIMEOUT, || {
+        let log = connect.log();
+        args[7..].iter().all(|resource| log.contains(*resource)).then_some(())
+    });
     let local = ready["endpoints"].as_array().unwrap().iter();
     let local = local.map(|endpoint| endpoint["listen"].as_str().unwrap().parse::<SocketAddr>().unwrap());
 

@@ -76,14 +76,13 @@ fn scaled_down_agents_leave_group_and_rejoin_with_new_ids() {
         assert!(status.success() && has_left, "{log}");
     }
     site.wait_for_members(3);
-    let status = site.status();
-    assert_eq!(status["state"], "healthy", "{status}");
+    eventually("the group is healthy", TIMEOUT, || (site.status()["state"] == "healthy").then_some(()));
     // The group removes them shortly after the gateway.
     let is_removed = |id: &String| {
         let member = site.member(id);
         member.is_null() || member["status"] == "revoked"
     };
-    assert!(removed.iter().all(is_removed), "{status}");
+    eventually("both agents are removed", TIMEOUT, || removed.iter().all(is_removed).then_some(()));
     assert!(removed.iter().all(|id| revoked_agent_ids(&site).contains(id)), "{removed:?}");
     // The removed agents no longer count toward quorum: two of three is a majority, but two of five is not.
     let first = site.leader_index().min(2);

@@ -1,6 +1,10 @@
 //! A single-agent group works, and can grow without a restart.
 
-use warren_testkit::{GROUP, Site, caller, target};
+use std::time::Duration;
+
+use warren_testkit::{GROUP, Site, caller, eventually, target};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn group_grows_to_three_and_restarted_agent_catches_up() {
@@ -21,7 +25,7 @@ fn group_grows_to_three_and_restarted_agent_catches_up() {
     site.wait_for_members(3);
     let status = site.status();
     assert_eq!(status["revision"], 21, "{status}");
-    assert_eq!(status["state"], "healthy", "{status}");
+    eventually("the group is healthy", TIMEOUT, || (site.status()["state"] == "healthy").then_some(()));
 }
 
 #[test]
@@ -31,6 +35,7 @@ fn single_agent_restarts_into_same_group() {
     site.agents[0].restart();
     site.agents[0].process.wait_ready();
     site.wait_for_members(1);
-    caller::open_echo(echo).unwrap();
+    // After a slow restart, the port reopens a moment after the agent has connected.
+    eventually("the resource serves again", TIMEOUT, || caller::open_echo(echo).ok());
     assert_eq!(site.run_json(&["config", "history", "--group", GROUP]).as_array().map(Vec::len), Some(1));
 }

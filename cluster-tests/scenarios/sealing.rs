@@ -163,7 +163,8 @@ fn set_in_terminal(site: &Site, name: &str, group: &str, input: &str) -> (i32, S
     }
     script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
     let mut child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    // A command that asks nothing may have exited already.
+    let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     let output = child.wait_with_output().unwrap();
     (output.status.code().unwrap(), String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -90,7 +90,9 @@ fn only_the_declared_account_enrolls_and_replaces_its_predecessor() {
     fs::remove_dir_all(first.data_dir()).unwrap();
     let _second = start_agent(&site, "agent-0", &token, &pinned);
     eventually("the group serves again", TIMEOUT, || caller::open_echo(echo).ok());
-    assert!(site.member(first_id.as_str().unwrap()).is_null(), "{:#}", site.status());
+    eventually("the predecessor is no longer listed", TIMEOUT, || {
+        site.member(first_id.as_str().unwrap()).is_null().then_some(())
+    });
 }
 
 #[test]

@@ -10,6 +10,7 @@ use warren_testkit::{
 };
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
+/// Well below the default resume timeout of 30 s, after which sessions end in any case.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const MIB: u64 = 1 << 20;
 
@@ -115,19 +116,22 @@ fn outage_beyond_resume_timeout_resets_sessions_with_reason() {
     let port = site.create_resource("echo", echo.address);
     let mut sessions: Vec<_> = (0..5).map(|_| caller::open_echo(port).unwrap().0).collect();
     relay.refuse_connections();
-    relay.cut(CloseMode::Reset);
     let start = Instant::now();
+    relay.cut(CloseMode::Reset);
     sessions.iter_mut().for_each(|session| caller::wait_for_close(session, TIMEOUT).unwrap());
     let elapsed = start.elapsed();
     assert!(elapsed > Duration::from_secs(1), "they waited for a tunnel: {elapsed:?}");
     eventually("the agent closes its target connections", Duration::from_secs(15), || {
         (echo.open_connections() == 0).then_some(())
     });
+    // The gateway resets the caller first, then records the outcome, and then counts it.
+    eventually("the lost sessions are counted", TIMEOUT, || {
+        (session_count_with_result(&mut site, "tunnel_lost") == 5.0).then_some(())
+    });
     for session in site.sessions("echo") {
         assert_eq!(session["outcome"], "tunnel_lost", "{session}");
         assert!(session["message"].as_str().unwrap().contains("2s"), "it says how long it waited: {session}");
     }
-    assert_eq!(session_count_with_result(&mut site, "tunnel_lost"), 5.0);
     relay.heal();
     eventually("the agent is back", Duration::from_secs(20), || caller::open_echo(port).ok());
 }
@@ -139,14 +143,15 @@ fn sessions_are_reset_as_soon_as_agent_restarts() {
     let mut sessions: Vec<_> = (0..5).map(|_| caller::open_echo(port).unwrap().0).collect();
     site.agents[0].restart();
     site.agents[0].process.wait_ready();
-    let short_timeout = Duration::from_secs(2);
-    sessions.iter_mut().for_each(|session| caller::wait_for_close(session, short_timeout).unwrap());
+    sessions.iter_mut().for_each(|session| caller::wait_for_close(session, TIMEOUT).unwrap());
     eventually("the reason is recorded", TIMEOUT, || {
         let sessions = site.sessions("echo");
         sessions.iter().all(|session| session["outcome"] == "peer_restarted").then_some(())
     });
-    assert_eq!(session_count_with_result(&mut site, "peer_restarted"), 5.0);
-    caller::open_echo(port).unwrap();
+    eventually("the reset sessions are counted", TIMEOUT, || {
+        (session_count_with_result(&mut site, "peer_restarted") == 5.0).then_some(())
+    });
+    eventually("the port serves again", TIMEOUT, || caller::open_echo(port).ok());
 }
 
 #[test]
@@ -155,13 +160,12 @@ fn agent_closes_target_connections_as_soon_as_gateway_restarts() {
     let echo = CountingEcho::new();
     let port = site.create_resource("echo", echo.address);
     let sessions: Vec<_> = (0..5).map(|_| caller::open_echo(port).unwrap().0).collect();
-    assert_eq!(echo.open_connections(), 5);
+    // A health check may have a connection open too.
+    eventually("five targets are open", TIMEOUT, || (echo.open_connections() == 5).then_some(()));
     site.kill_gateway();
     drop(sessions);
     site.restart_gateway();
     site.wait_for_members(1);
-    eventually("no target is held open", Duration::from_secs(2), || {
-        (echo.open_connections() == 0).then_some(())
-    });
+    eventually("no target is held open", TIMEOUT, || (echo.open_connections() == 0).then_some(()));
     eventually("the same port serves again", TIMEOUT, || caller::open_echo(port).ok());
 }

@@ -3,12 +3,14 @@
 use std::{
     fs,
     io::{BufRead, BufReader},
-    process::Stdio,
+    process::{Command, Stdio},
     time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use warren_testkit::{LaunchEnv, Process, Site, caller, eventually, http, http_app, mysql_client, target};
+use warren_testkit::{
+    LaunchEnv, Process, Site, caller, eventually, http, http_app, mysql_client, poll_until, target,
+};
 
 use crate::{
     agent_selection::responses,
@@ -30,7 +32,9 @@ fn sessions_use_the_first_working_target() {
 
     let address = site.create_resource_with("guarded", denied, &["--target", &fallback]);
     assert_eq!(responses(address), ["fallback"]);
-    assert_eq!(site.run_json(&["resources", "show", "guarded"])["healthy_agents"], 1);
+    eventually("the resource is healthy", TIMEOUT, || {
+        (site.run_json(&["resources", "show", "guarded"])["healthy_agents"] == 1).then_some(())
+    });
 
     // Without health checks, only the first session waits for a target that does not respond.
     let flags = ["--target", &fallback, "--health-check", "off"];
@@ -79,11 +83,27 @@ fn login_fails_over_only_to_targets_that_the_secret_allows() {
     eventually("the login succeeds", TIMEOUT, || query("SELECT 1").status.success().then_some(()));
 
     // A full resource reports its limit in the protocol, and still accepts a cancel request.
-    let sleeper = fixture.psql(&fixture.token, "", "SELECT pg_sleep(60)").spawn().unwrap();
+    let start_sleeper = || fixture.psql(&fixture.token, "", "SELECT pg_sleep(60)").spawn().unwrap();
+    let mut sleeper = start_sleeper();
+    eventually("the sleep query runs", TIMEOUT, || {
+        // The previous session may still have held the only slot.
+        if sleeper.try_wait().unwrap().is_some() {
+            sleeper = start_sleeper();
+        }
+        // Ask the server directly, because a query through the gateway would compete for the slot.
+        let sleeping = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+        let mut psql = Command::new(fixture.database.tool_path("psql"));
+        psql.args(["-X", "-At", "-c", sleeping]).arg(fixture.database.url("postgres"));
+        (psql.output().unwrap().stdout == b"1\n").then_some(())
+    });
     eventually("the limit is reported", TIMEOUT, || {
         String::from_utf8_lossy(&query("SELECT 1").stderr).contains("max_sessions: 1").then_some(())
     });
-    kill_process(Pid::from_child(&sleeper), Signal::INT).unwrap();
+    // The gateway drops a cancel request that it cannot deliver within a second.
+    eventually("the query ends", TIMEOUT, || {
+        kill_process(Pid::from_child(&sleeper), Signal::INT).unwrap();
+        poll_until(Duration::from_secs(5), || sleeper.try_wait().unwrap())
+    });
     let canceled = sleeper.wait_with_output().unwrap();
     assert!(String::from_utf8_lossy(&canceled.stderr).contains("canceling statement"), "{canceled:?}");
 }

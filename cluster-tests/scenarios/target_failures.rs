@@ -5,9 +5,11 @@ use std::time::Duration;
 use serde_json::Value;
 use warren_testkit::{GROUP, Site, caller, eventually, target};
 
+const TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Waits for a closed session of `resource`, and returns the newest one.
 fn last_closed_session(site: &Site, resource: &str) -> Value {
-    let (session, _) = eventually("the session is in the records", Duration::from_secs(15), || {
+    let (session, _) = eventually("the session is in the records", TIMEOUT, || {
         site.sessions(resource).into_iter().find(|session| session["outcome"] != "open")
     });
     session
@@ -24,16 +26,10 @@ fn each_target_failure_has_distinct_outcome() {
     .unwrap();
     site.add_agent("agent-1", &["--config", config_file.to_str().unwrap()]);
     site.wait_for_members(1);
-    // A listener with a full queue does not answer further connections, like a firewall that drops packets.
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let black_hole = listener.local_addr().unwrap();
-    let fill: Vec<_> = (0..4_200)
-        .map_while(|_| std::net::TcpStream::connect_timeout(&black_hole, Duration::from_millis(100)).ok())
-        .collect();
 
     let cases = [
         ("refusing", target::refusing().to_string(), "refused"),
-        ("hole", black_hole.to_string(), "timeout"),
+        ("hole", target::black_hole().to_string(), "timeout"),
         ("nowhere", "no-such-host.invalid:80".to_owned(), "dns_failed"),
         ("vetoed", "127.0.0.66:80".to_owned(), "denied"),
     ];
@@ -56,7 +52,6 @@ fn each_target_failure_has_distinct_outcome() {
         (top["total_groups"].as_u64(), top["failed"].as_array().map(Vec::len)),
         (Some(1), Some(cases_count))
     );
-    drop(fill);
     let echo = site.create_resource("echo", target::echo());
     caller::open_echo(echo).unwrap();
     assert_eq!(site.run_json(&["resources", "test", "echo"])[0]["result"], "ok");
@@ -74,18 +69,16 @@ fn agent_egress_policy_is_reloaded_on_sighup() {
 
     std::fs::write(&file, "egress:\n  deny: [127.0.0.0/8]\n").unwrap();
     site.agents[0].process.send_sighup();
-    eventually("the egress policy applies", Duration::from_secs(10), || {
-        caller::open_echo(echo).is_err().then_some(())
-    });
+    eventually("the egress policy applies", TIMEOUT, || caller::open_echo(echo).is_err().then_some(()));
     std::fs::write(&file, "egress:\n  deny: [nonsense/99]\n").unwrap();
     site.agents[0].process.send_sighup();
-    eventually("the config error is logged", Duration::from_secs(10), || {
+    eventually("the config error is logged", TIMEOUT, || {
         site.agents[0].process.log().contains("egress.deny[0]").then_some(())
     });
     assert!(caller::open_echo(echo).is_err(), "a broken file changes nothing");
     std::fs::write(&file, "egress: {}\n").unwrap();
     site.agents[0].process.send_sighup();
-    eventually("the egress policy is lifted", Duration::from_secs(10), || caller::open_echo(echo).ok());
+    eventually("the egress policy is lifted", TIMEOUT, || caller::open_echo(echo).ok());
 }
 
 #[test]
@@ -98,7 +91,7 @@ fn group_destination_rules_deny_sessions() {
     let file = site.path("config.json");
     std::fs::write(&file, config.to_string()).unwrap();
     site.run(&["config", "set", "--group", GROUP, "--file", file.to_str().unwrap()]).assert_success();
-    eventually("the rule applies", Duration::from_secs(5), || caller::open_echo(echo).is_err().then_some(()));
+    eventually("the rule applies", TIMEOUT, || caller::open_echo(echo).is_err().then_some(()));
     site.run(&["config", "rollback", "--group", GROUP, "1"]).assert_success();
-    eventually("it is rolled back", Duration::from_secs(5), || caller::open_echo(echo).ok());
+    eventually("it is rolled back", TIMEOUT, || caller::open_echo(echo).ok());
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
-use warren_testkit::{LaunchEnv, Postgres, Process, Site, caller, eventually, http, target};
+use warren_testkit::{LaunchEnv, Postgres, Process, Site, caller, eventually, http, ports, target};
 
 mod collector;
 
@@ -100,7 +100,7 @@ fn session_produces_one_trace_across_gateway_and_agent() {
     assert_eq!(site.run(&["sessions", "show", &trace.replace(|_: char| true, "0")]).code, 1);
 
     // Both processes report a failed session as an error.
-    let refused = site.create_resource("refused", target::refusing());
+    let refused = site.create_resource_with("refused", target::refusing(), &["--when-down", "accept"]);
     assert!(caller::closes_without_data(refused));
     let spans = wait_for_spans(&collector, &newest_trace_id(&site, "refused"), &SESSION_SPANS);
     assert!(spans.iter().all(|span| span.is_error), "{spans:#?}");
@@ -118,7 +118,7 @@ fn session_produces_one_trace_across_gateway_and_agent() {
 
 #[test]
 fn collector_outage_does_not_affect_sessions_and_export_resumes() {
-    let collector = Collector::start();
+    let collector = Collector::start_at(ports::reserve());
     let (address, url) = (collector.address, collector.url());
     let mut site = start_site(&["--otlp-endpoint", &url, "--otlp-sample-ratio", "0.5"]);
     let echo = site.create_resource("echo", target::echo());

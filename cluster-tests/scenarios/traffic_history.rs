@@ -82,8 +82,11 @@ fn add_customer(site: &mut Site) -> String {
     let target = target::echo().to_string();
     let create = ["resources", "create", "erp", "--group", "acme/plant", "--target", &target];
     eventually("the resource is created", TIMEOUT, || site.run(&create).resource_exists().then_some(()));
-    let resource = site.run_json(&["resources", "show", "erp", "--group", "acme/plant"]);
-    let address: SocketAddr = resource["listen"].as_str().unwrap().parse().unwrap();
+    // A resource that was created before the agent joined reaches the group's config a moment later.
+    let (address, _) = eventually("the resource has a port", TIMEOUT, || {
+        let resource = site.run(&["resources", "show", "erp", "--group", "acme/plant"]).try_json()?;
+        resource["listen"].as_str()?.parse::<SocketAddr>().ok()
+    });
     eventually("a session opens", TIMEOUT, || caller::verify_echo(address, 1_000).ok());
     let user = site.run_json(&["users", "create", "ann", "--role", "admin", "--customer", "acme"]);
     user["token"].as_str().unwrap().to_owned()

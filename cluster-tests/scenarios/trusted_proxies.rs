@@ -34,6 +34,15 @@ fn send(source: &str, to: SocketAddr, bytes: &[u8]) -> TcpStream {
     socket
 }
 
+/// Runs `connect` while the gateway is stopped, so that it finds the first bytes as soon as it accepts. A resource
+/// port waits only briefly for a header.
+fn before_accept(site: &Site, connect: impl FnOnce() -> TcpStream) -> TcpStream {
+    site.gateway.freeze();
+    let socket = connect();
+    site.gateway.thaw();
+    socket
+}
+
 fn read_all(mut socket: TcpStream) -> String {
     let mut bytes = Vec::new();
     let _ = socket.read_to_end(&mut bytes);
@@ -72,12 +81,17 @@ fn only_trusted_proxies_name_the_client() {
         site.create_resource_with("web", http_app::mirror(), &["--http", "on", "--callers", "192.0.2.0/24"]);
     let rejected =
         |reason: &str| http::sum_samples(&http::metrics(metrics), "warren_gateway_rejected_total", reason);
+    let send_at_once =
+        |source: &str, to: SocketAddr, bytes: &[u8]| before_accept(&site, || send(source, to, bytes));
 
     // Health checks.
     for port in [main, echo, banner, web] {
         for bytes in [&b""[..], LOCAL, b"PROXY UNKNOWN\r\n"] {
-            let socket = send(BALANCER, port, bytes);
-            socket.shutdown(Shutdown::Write).unwrap();
+            let socket = before_accept(&site, || {
+                let socket = send(BALANCER, port, bytes);
+                socket.shutdown(Shutdown::Write).unwrap();
+                socket
+            });
             assert_eq!(read_all(socket), "", "{port} {bytes:?}");
         }
     }
@@ -93,18 +107,21 @@ fn only_trusted_proxies_name_the_client() {
 
     // Allow lists and session records, with headers that arrive in two parts.
     for (header, client) in [(V1, "192.0.2.1:1111"), (V2, "192.0.2.2:2222")] {
-        let mut socket = send(BALANCER, echo, &header[..5]);
+        let mut socket = send_at_once(BALANCER, echo, &header[..5]);
         sleep_until(Instant::now() + Duration::from_millis(30));
         socket.write_all(&header[5..]).unwrap();
         caller::round_trip(&mut socket, b"ping").unwrap();
         let sessions = serde_json::to_string(&site.sessions("echo")).unwrap();
         assert!(sessions.contains(client), "{sessions}");
     }
-    assert_eq!(read_all(send(BALANCER, echo, b"PROXY TCP4 198.51.100.1 192.0.2.200 1 2\r\nping")), "");
+    assert_eq!(
+        read_all(send_at_once(BALANCER, echo, b"PROXY TCP4 198.51.100.1 192.0.2.200 1 2\r\nping")),
+        ""
+    );
 
     // The server speaks first.
     for (source, header) in [(BALANCER, V2), (BALANCER, &b""[..]), (OTHER, &b""[..])] {
-        assert!(read_all(send(source, banner, header)).starts_with("hello"), "{source} {header:?}");
+        assert!(read_all(send_at_once(source, banner, header)).starts_with("hello"), "{source} {header:?}");
     }
 
     // Each request on a connection has its own client, and a client cannot prepend another.
@@ -121,7 +138,7 @@ fn only_trusted_proxies_name_the_client() {
     );
     let spoofed = request("192.0.2.3", "close");
     assert!(!read_all(send(OTHER, web, spoofed.as_bytes())).contains("200 ok"));
-    let response = read_all(send(BALANCER, web, &[V1, spoofed.as_bytes()].concat()));
+    let response = read_all(send_at_once(BALANCER, web, &[V1, spoofed.as_bytes()].concat()));
     assert!(response.contains("x-forwarded-for: 192.0.2.1"), "{response}");
 
     // The audit log.
@@ -132,7 +149,7 @@ fn only_trusted_proxies_name_the_client() {
     });
 
     // Refusals.
-    assert_eq!(read_all(send(BALANCER, banner, b"PROXY TCP4 nonsense\r\n")), "");
+    assert_eq!(read_all(send_at_once(BALANCER, banner, b"PROXY TCP4 nonsense\r\n")), "");
     assert_eq!(rejected("proxy_header_invalid"), 1.0);
     for _ in 1..50 {
         assert_eq!(read_all(send(OTHER, main, V2)), "");

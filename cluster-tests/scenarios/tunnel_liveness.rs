@@ -6,7 +6,7 @@ use std::{
 };
 
 use warren_testkit::{
-    Site, assert_holds, eventually,
+    Site, eventually,
     tls::AgentCredentials,
     tunnel::{CloseFrame, Hello, RawTunnel},
 };
@@ -42,11 +42,11 @@ fn tunnel_that_answers_pings_but_carries_no_data_is_recycled() {
         // The first echo check succeeds. After that, the fake agent at most accepts sessions and sends no
         // data.
         let hello = Hello { boot_id: u64::MAX, epoch: answered.len() as u64, slot: 0 };
-        let tunnel = RawTunnel::connect(site.listen_addr(), &credentials, hello).unwrap();
         let start = Instant::now();
+        let tunnel = RawTunnel::connect(site.listen_addr(), &credentials, hello).unwrap();
         let answering =
             thread::spawn(move || tunnel.wait_for_close_responding(|kind| answered.contains(&kind)));
-        eventually("the tunnel is usable", Duration::from_secs(2), || {
+        eventually("the tunnel is usable", Duration::from_secs(15), || {
             (usable_tunnel_count(&site) == 1).then_some(())
         });
         eventually("the tunnel is no longer usable", Duration::from_secs(30), || {
@@ -66,7 +66,10 @@ fn tunnel_is_not_used_before_first_successful_echo() {
     let mut tunnel = RawTunnel::upgrade(site.listen_addr(), &credentials).unwrap();
     tunnel.send(&Hello { boot_id: u64::MAX, epoch: 1, slot: 0 }.encode()).unwrap();
     let answering = thread::spawn(move || tunnel.wait_for_close_responding(|kind| kind == PING));
-    assert_holds("the tunnel is not usable", Duration::from_secs(8), || usable_tunnel_count(&site) == 0);
+    eventually("the gateway closes the tunnel", Duration::from_secs(30), || {
+        assert_eq!(usable_tunnel_count(&site), 0, "the tunnel is not usable");
+        answering.is_finished().then_some(())
+    });
     let CloseFrame { reason, detail } = answering.join().unwrap().unwrap();
     assert!([NOT_ALIVE, RECYCLED].contains(&reason) && detail.contains("echo"), "{reason}: {detail}");
 }

@@ -240,7 +240,10 @@ fn dynamic_users_work_with_mariadb() {
     add_agents(&mut site, 1, &vault, "database/creds/app", policy);
     let login = "user=app,password=secret:shop,database=shop";
     site.create_resource_with("shop", format!("127.0.0.1:{}", database.port()), &["--mysql", login]);
-    assert_eq!(site.run_json(&["resources", "test", "shop"])[0]["result"], "ok");
+    // A check has one second, which may not be enough for Vault to create the user.
+    eventually("the agent logs in", TIMEOUT, || {
+        (site.run(&["resources", "test", "shop"]).try_json()?[0]["result"] == "ok").then_some(())
+    });
     let created = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
     let query = &mysql_shell_command(&["--skip-ssl", "-e", "SELECT USER()"]);
     let connect = ["connect", "site/shop", "--exec", "sh", "-c", query];
