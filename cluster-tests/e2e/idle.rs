@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_testkit::{Process, Site, assert_holds, caller};
+use warren_testkit::{Process, Site, assert_holds, caller, uninterrupted};
 
 const SESSIONS: usize = 5_000;
 
@@ -75,7 +75,7 @@ fn start_echo_server() -> SocketAddr {
 
 fn echo_pending_data(sockets: &mut [std::net::TcpStream], buffer: &mut [u8]) {
     for socket in sockets {
-        while let Ok(read @ 1..) = socket.read(buffer) {
+        while let Ok(read @ 1..) = uninterrupted(|| socket.read(buffer)) {
             let _ = socket.write_all(&buffer[..read]);
         }
     }

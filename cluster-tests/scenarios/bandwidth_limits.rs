@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_testkit::{Site, caller, eventually, http, http_app, target, wait};
+use warren_testkit::{Site, caller, eventually, http, http_app, target, uninterrupted, wait};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SAMPLE_PERIOD: Duration = Duration::from_millis(500);
@@ -38,7 +38,7 @@ impl Transfer {
             thread::spawn(move || while writer.write_all(&[7; 16 << 10]).is_ok() {});
             thread::spawn(move || {
                 let mut buffer = [0; 16 << 10];
-                while let Ok(count @ 1..) = reader.read(&mut buffer) {
+                while let Ok(count @ 1..) = uninterrupted(|| reader.read(&mut buffer)) {
                     counted.fetch_add(count as u64, Relaxed);
                 }
             });

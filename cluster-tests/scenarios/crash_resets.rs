@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_testkit::{Site, caller, target};
+use warren_testkit::{Site, caller, target, uninterrupted};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a session waits for a new tunnel from an agent that may still be running.
@@ -32,7 +32,7 @@ fn gateway_crash_resets_caller_connections() {
     let (caller, _target) = open_session(&site, "first");
     let (half_closed, mut target) = open_session(&site, "second");
     half_closed.shutdown(Shutdown::Write).unwrap();
-    assert_eq!(target.read(&mut [0]).unwrap(), 0);
+    assert_eq!(uninterrupted(|| target.read(&mut [0])).unwrap(), 0);
     let silent = site.create_resource_with("third", target::black_hole(), &["--health-check", "off"]);
     let connecting = caller::connect(silent).unwrap();
     site.kill_gateway();

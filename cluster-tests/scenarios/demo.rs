@@ -17,7 +17,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
-use warren_testkit::{LaunchEnv, assert_holds, caller, eventually, target, warren, warren_in};
+use warren_testkit::{LaunchEnv, assert_holds, caller, eventually, target, uninterrupted, warren, warren_in};
 
 use super::console::browser_test_command;
 
@@ -251,7 +251,7 @@ fn start_counting_echo_server() -> (SocketAddr, Arc<AtomicUsize>) {
             let counter = counter.clone();
             thread::spawn(move || {
                 let mut buffer = [0; 1024];
-                while let Ok(length @ 1..) = stream.read(&mut buffer) {
+                while let Ok(length @ 1..) = uninterrupted(|| stream.read(&mut buffer)) {
                     counter.fetch_add(length, Ordering::SeqCst);
                     let _ = stream.write_all(&buffer[..length]);
                 }

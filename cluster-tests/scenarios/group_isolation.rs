@@ -6,12 +6,13 @@ use std::{
     time::Duration,
 };
 
-use warren_testkit::{Site, eventually, http, tls::AgentCredentials};
+use warren_testkit::{Site, eventually, http, tls::AgentCredentials, uninterrupted};
 
 /// Connects to an agent's peer port with `credentials`, and returns the size of the first read.
 fn read_from_peer_port(peer: SocketAddr, id: &str, credentials: &AgentCredentials) -> io::Result<usize> {
     let name = format!("{id}.agent.warren.internal");
-    credentials.connect(peer, &name, "h2")?.read(&mut [0; 64])
+    let mut stream = credentials.connect(peer, &name, "h2")?;
+    uninterrupted(|| stream.read(&mut [0; 64]))
 }
 
 #[test]

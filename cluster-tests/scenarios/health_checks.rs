@@ -9,7 +9,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use warren_testkit::{GROUP, Site, assert_holds, caller, eventually, target};
+use warren_testkit::{GROUP, Site, assert_holds, caller, eventually, target, uninterrupted};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -23,7 +23,7 @@ fn single_slot_server() -> (SocketAddr, mpsc::Receiver<()>) {
         loop {
             let (mut socket, _) = listener.accept().unwrap();
             // A health check sends nothing.
-            if !socket.peek(&mut [0]).is_ok_and(|count| count > 0) {
+            if !uninterrupted(|| socket.peek(&mut [0])).is_ok_and(|count| count > 0) {
                 continue;
             }
             drop(listener);

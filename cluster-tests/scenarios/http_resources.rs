@@ -12,6 +12,7 @@ use std::{
 use warren_testkit::{
     LaunchEnv, Process, Site, assert_holds, caller, eventually, http, http_app,
     requirements::{Requirement, require},
+    uninterrupted,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -302,7 +303,7 @@ fn send_requests_until(address: SocketAddr, until: Instant) -> usize {
         let mut chunk = [0; 4_096];
         // The target echoes the request's headers as the response body.
         while !(response.ends_with(b"\r\n\r\n") && response.windows(6).any(|part| part == b"GET /x")) {
-            let count = socket.read(&mut chunk).unwrap();
+            let count = uninterrupted(|| socket.read(&mut chunk)).unwrap();
             assert!(count > 0, "cut: {}", String::from_utf8_lossy(&response));
             response.extend_from_slice(&chunk[..count]);
         }

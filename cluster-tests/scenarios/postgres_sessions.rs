@@ -10,7 +10,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use warren_testkit::{LaunchEnv, Postgres, Process, assert_holds, caller, eventually};
+use warren_testkit::{LaunchEnv, Postgres, Process, assert_holds, caller, eventually, uninterrupted};
 
 use super::logins_postgres::{PASSWORD, PostgresFixture, stdout_or_stderr};
 
@@ -213,7 +213,7 @@ fn late_cancel_does_not_affect_later_statement() {
     let sessions = fixture.site.sessions("shop").len();
     let mut forged = TcpStream::connect(fixture.address).unwrap();
     forged.write_all(&[&packet[..15], &[!packet[15]]].concat()).unwrap();
-    assert_eq!(forged.read(&mut [0]).unwrap(), 0);
+    assert_eq!(uninterrupted(|| forged.read(&mut [0])).unwrap(), 0);
     assert_eq!(fixture.site.sessions("shop").len(), sessions);
     // A cancel request that arrives during the statement cancels it.
     client.send_query("SELECT pg_sleep(60)");

@@ -6,6 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::uninterrupted;
+
 const IO_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Connects to a resource's port, with a 15 s timeout for connecting, reading and writing.
@@ -95,7 +97,7 @@ pub fn wait_for_close(socket: &mut TcpStream, timeout: Duration) -> Result<(), S
     socket
         .set_read_timeout(Some(timeout.max(Duration::from_millis(1))))
         .map_err(|error| error.to_string())?;
-    match socket.read(&mut [0]) {
+    match uninterrupted(|| socket.read(&mut [0])) {
         Ok(1) => Err("received unexpected data".to_owned()),
         Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
             Err(format!("connection still open after {timeout:.1?}"))
@@ -106,7 +108,7 @@ pub fn wait_for_close(socket: &mut TcpStream, timeout: Duration) -> Result<(), S
 
 /// Asserts that the peer resets the connection without sending more data.
 pub fn expect_reset(mut socket: TcpStream, timeout: Duration) {
-    let end = socket.set_read_timeout(Some(timeout)).and_then(|()| socket.read(&mut [0]));
+    let end = socket.set_read_timeout(Some(timeout)).and_then(|()| uninterrupted(|| socket.read(&mut [0])));
     assert_eq!(end.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionReset));
 }
 

@@ -61,4 +61,4 @@ pub use relay::Relay;
 #[cfg(feature = "cluster")]
 pub use site::{AgentProcess, CliOutput, GROUP, Site, SiteBuilder};
 pub use sqlserver::{SqlClient, SqlLogin, SqlServer, SqlServerOptions, SqlSession};
-pub use wait::{assert_holds, eventually, poll_until};
+pub use wait::{assert_holds, eventually, poll_until, uninterrupted};

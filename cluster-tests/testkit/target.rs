@@ -14,7 +14,7 @@ use std::{
 
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
-use crate::netns;
+use crate::{netns, uninterrupted};
 
 /// A connection attempt that takes longer than this means that the accept queue is full.
 const BACKLOG_FULL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -30,7 +30,7 @@ const BACKLOG: i32 = 128;
 pub fn accept_first_with_data(target: &TcpListener) -> io::Result<TcpStream> {
     loop {
         let (mut socket, _) = target.accept()?;
-        if socket.read(&mut [0])? == 1 {
+        if uninterrupted(|| socket.read(&mut [0]))? == 1 {
             return Ok(socket);
         }
     }
@@ -96,7 +96,7 @@ pub fn source_reporter() -> SocketAddr {
 pub fn recorder(received: Arc<Mutex<Vec<u8>>>) -> SocketAddr {
     serve(move |mut socket| {
         let mut buffer = [0; 1024];
-        while let length @ 1.. = socket.read(&mut buffer)? {
+        while let length @ 1.. = uninterrupted(|| socket.read(&mut buffer))? {
             received.lock().expect("no thread has panicked").extend_from_slice(&buffer[..length]);
             socket.write_all(&buffer[..length])?;
         }
@@ -110,7 +110,7 @@ pub fn byte_counter() -> SocketAddr {
         let mut buffer = vec![0; 64 << 10];
         let mut total = 0_u64;
         loop {
-            match socket.read(&mut buffer)? {
+            match uninterrupted(|| socket.read(&mut buffer))? {
                 0 => return socket.write_all(&total.to_be_bytes()),
                 read => total += read as u64,
             }

@@ -7,7 +7,10 @@ use std::{
     net::SocketAddr,
 };
 
-use crate::tls::{AgentCredentials, TlsStream};
+use crate::{
+    tls::{AgentCredentials, TlsStream},
+    uninterrupted,
+};
 
 const HELLO: u8 = 1;
 const OPEN: u8 = 2;
@@ -216,7 +219,7 @@ impl RawTunnel {
                 return Ok(frame);
             }
             let mut buffer = [0; 4096];
-            match self.stream.read(&mut buffer)? {
+            match uninterrupted(|| self.stream.read(&mut buffer))? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 count => self.websocket_buffer.extend(&buffer[..count]),
             }

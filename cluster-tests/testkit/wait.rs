@@ -1,7 +1,7 @@
 //! Waits for conditions by polling them until a deadline.
 
 use std::{
-    thread,
+    io, thread,
     time::{Duration, Instant},
 };
 
@@ -37,6 +37,20 @@ pub fn assert_holds(description: &str, duration: Duration, mut probe: impl FnMut
     while start.elapsed() < duration {
         assert!(probe(), "did not hold for {duration:?} (failed after {:?}): {description}", start.elapsed());
         sleep_poll_interval();
+    }
+}
+
+/// Repeats a socket call that a signal has interrupted.
+///
+/// Linux never restarts a call on a socket that has a timeout (signal(7)). A test process gets such
+/// interruptions without any signal handler: when it is paused, and when a child exits while its parent thread
+/// has signals blocked to start another child.
+pub fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match call() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
     }
 }
 

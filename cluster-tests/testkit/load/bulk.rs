@@ -17,7 +17,7 @@ use super::{BytePattern, IO_TIMEOUT, SeededRng, pattern::splitmix64};
 use crate::{
     caller, eventually, poll_until, target,
     thread_group::{StopFlag, ThreadGroup},
-    wait,
+    uninterrupted, wait,
 };
 
 /// Length of a session's header: the seed, the upload size and the download size.
@@ -141,7 +141,7 @@ impl BulkSession {
             let header = [seed, sizes.up, sizes.down].map(u64::to_be_bytes).concat();
             socket.write_all(&header)?;
             // The target's first byte proves that the session is open.
-            socket.peek(&mut [0])?;
+            uninterrupted(|| socket.peek(&mut [0]))?;
             Ok(socket)
         });
         started.fetch_add(1, SeqCst);
@@ -238,7 +238,7 @@ fn receive(
 ) -> Result<(), TransferError> {
     let (mut buffer, mut received) = (vec![0; MAX_CHUNK_LEN as usize], 0);
     loop {
-        let count = socket.read(&mut buffer).map_err(|error| {
+        let count = uninterrupted(|| socket.read(&mut buffer)).map_err(|error| {
             TransferError::from_io(&error, format_args!("after {received} of {length} bytes received"))
         })?;
         if count == 0 {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{BytePattern, IO_TIMEOUT, pattern::splitmix64};
-use crate::caller;
+use crate::{caller, uninterrupted};
 
 /// Length of a request or response: the seed, the sequence number, and data derived from both.
 pub(super) const MESSAGE_LEN: usize = 64;
@@ -94,7 +94,7 @@ impl Conversation {
     /// Fails on an I/O error, or if more data arrives.
     pub fn finish(&mut self) -> Result<(), ConversationError> {
         self.socket.shutdown(Shutdown::Write)?;
-        match self.socket.read(&mut [0])? {
+        match uninterrupted(|| self.socket.read(&mut [0]))? {
             0 => Ok(()),
             1.. => Err(ConversationError::Corrupted("received data after the last response".to_owned())),
         }

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     eventually, target,
     thread_group::{StopFlag, ThreadGroup},
-    wait,
+    uninterrupted, wait,
 };
 
 /// The target of interactive sessions. It verifies each request and sends the matching response.
@@ -50,7 +50,7 @@ impl InteractiveTarget {
             socket.set_nodelay(true)?;
             let (mut received, mut expected) = ([0; MESSAGE_LEN], 0);
             loop {
-                match socket.read(&mut received[..1])? {
+                match uninterrupted(|| socket.read(&mut received[..1]))? {
                     0 => return socket.shutdown(Shutdown::Write),
                     _ => socket.read_exact(&mut received[1..])?,
                 }

@@ -16,7 +16,7 @@ use super::{BytePattern, IO_TIMEOUT};
 use crate::{
     target,
     thread_group::{StopFlag, ThreadGroup},
-    wait,
+    uninterrupted, wait,
 };
 
 const READ_LEN: usize = 1 << 10;
@@ -96,7 +96,7 @@ fn read_slowly(
     let mut socket = connect(address).map_err(|error| format!("not opened: {error}"))?;
     let (start, mut received, mut chunk) = (Instant::now(), 0, [0; READ_LEN]);
     while !stop.is_set() {
-        match socket.read(&mut chunk) {
+        match uninterrupted(|| socket.read(&mut chunk)) {
             Ok(0) => return Err(format!("ended after {received} bytes")),
             Ok(count) => {
                 BytePattern::new(seed).check(received, &chunk[..count])?;

@@ -4,7 +4,7 @@ use std::{
 };
 
 use super::*;
-use crate::{assert_holds, caller, eventually, load, target};
+use crate::{assert_holds, caller, eventually, load, target, uninterrupted};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -65,7 +65,7 @@ fn black_hole_holds_bytes_until_healed() {
         connection.black_hole(directions);
         socket.write_all(b"hello").unwrap();
         socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-        let error = socket.read(&mut [0; 8]).unwrap_err();
+        let error = uninterrupted(|| socket.read(&mut [0; 8])).unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::WouldBlock), "{error}");
         for direction in directions {
             assert_eq!(connection.bytes_forwarded(*direction), passed, "{direction:?}");
@@ -96,10 +96,10 @@ fn fault_on_one_connection_leaves_others_intact() {
     connection.black_hole(&Direction::BOTH);
     caller::round_trip(&mut second, b"undisturbed").unwrap();
     connection.cut(CloseMode::Reset);
-    assert_eq!(first.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    assert_eq!(uninterrupted(|| first.read(&mut [0])).unwrap_err().kind(), ErrorKind::ConnectionReset);
     caller::round_trip(&mut second, b"undisturbed").unwrap();
     relay.cut(CloseMode::Fin);
-    assert_eq!(second.read(&mut [0]).unwrap(), 0);
+    assert_eq!(uninterrupted(|| second.read(&mut [0])).unwrap(), 0);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn unreachable_upstream_resets_client() {
     let relay = Relay::start(target::refusing());
     let mut socket = TcpStream::connect(relay.address()).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-    assert_eq!(socket.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    assert_eq!(uninterrupted(|| socket.read(&mut [0])).unwrap_err().kind(), ErrorKind::ConnectionReset);
     assert!(relay.connections().is_empty());
 }
 

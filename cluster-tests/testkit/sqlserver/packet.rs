@@ -9,6 +9,7 @@ use std::{
 use rustls::{ServerConfig, ServerConnection};
 
 use super::protocol_error;
+use crate::uninterrupted;
 
 const STATUS_EOM: u8 = 1;
 
@@ -143,7 +144,7 @@ impl PacketStream {
 
     pub(super) fn peek_first_byte(&self) -> io::Result<u8> {
         let mut first = [0];
-        match self.socket.peek(&mut first)? {
+        match uninterrupted(|| self.socket.peek(&mut first))? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             _ => Ok(first[0]),
         }
