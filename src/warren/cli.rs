@@ -303,4 +303,17 @@ mod tests {
         let line = "warren tokens create --group g --customer c --org-only";
         assert!(Cli::try_parse_from(line.split(' ')).is_err());
     }
+
+    #[test]
+    fn empty_selector_is_rejected() {
+        for line in [
+            "warren users create ann --role admin --customer",
+            "warren users create ann --role admin --group",
+            "warren sessions list --caller",
+            "warren groups list --token",
+        ] {
+            let parse = |value| crate::build_command().try_get_matches_from(line.split(' ').chain([value]));
+            assert!(parse("acme").is_ok() && parse("").is_err(), "{line}");
+        }
+    }
 }

@@ -12,9 +12,13 @@
 //!
 //! Commands return their errors, and only `main` prints them.
 
-use std::{env, ffi::OsString, process::ExitCode};
+use std::{any::TypeId, env, ffi::OsString, process::ExitCode};
 
-use clap::{Arg, ArgAction, Command, CommandFactory, FromArgMatches, builder::Resettable, error::ErrorKind};
+use clap::{
+    Arg, ArgAction, Command, CommandFactory, FromArgMatches,
+    builder::{NonEmptyStringValueParser, Resettable},
+    error::ErrorKind,
+};
 
 use crate::{cli::Cli, exit::Exit};
 
@@ -99,6 +103,26 @@ fn ignore_empty_env_vars(command: Command) -> Command {
         .mut_subcommands(ignore_empty_env_vars)
 }
 
+/// Rejects an empty value for the flags whose absence means everything, or the saved credentials. It is usually
+/// an unset shell variable.
+fn reject_empty_selectors(command: Command) -> Command {
+    let is_selector = |arg: &Arg| match arg.get_long() {
+        Some("customer" | "group" | "agent" | "resource" | "caller") => true,
+        Some("api" | "token" | "context") => arg.is_global_set(),
+        _ => false,
+    };
+    let is_text = |arg: &Arg| arg.get_value_parser().type_id() == TypeId::of::<String>();
+    command
+        .mut_args(|arg| {
+            if is_selector(&arg) && is_text(&arg) {
+                arg.value_parser(NonEmptyStringValueParser::new())
+            } else {
+                arg
+            }
+        })
+        .mut_subcommands(reject_empty_selectors)
+}
+
 /// Makes `--help` use the compact `-h` layout for commands that have no long help.
 fn with_short_help(command: Command) -> Command {
     let command = command.mut_subcommands(with_short_help);
@@ -114,7 +138,7 @@ fn with_short_help(command: Command) -> Command {
 
 /// Builds the clap command with Warren's help and environment customizations.
 fn build_command() -> Command {
-    cli::help::with_sections(with_short_help(ignore_empty_env_vars(Cli::command())))
+    cli::help::with_sections(with_short_help(reject_empty_selectors(ignore_empty_env_vars(Cli::command()))))
 }
 
 /// Parses the arguments. If that fails or only prints help or the version, returns the code to exit with.

@@ -166,6 +166,10 @@ class SdkTest(unittest.TestCase):
             pass
         self.assertEqual(warren.callers.list(search="py-failed")["callers"], [])
 
+    def test_empty_token_or_scope_is_rejected(self) -> None:
+        self.assertRaises(ValueError, sdk.Warren, token="")
+        self.assertRaises(sdk.ApiError, warren.users.create, name="py-unscoped", role="admin", customer="")
+
     def test_failed_release_is_logged(self) -> None:
         with self.assertLogs("warren_sdk") as logs, self.proxied(max_retries=0).lease(ECHO):
             control("down")

@@ -12,10 +12,11 @@ import httpx
 
 class Settings:
     def __init__(self, url: str | None, token: str | None, ca_file: str | None, proxy: str | None) -> None:
-        self.url = httpx.URL(url or os.environ.get("WARREN_API", ""))
+        self.url = httpx.URL(os.environ.get("WARREN_API", "") if url is None else url)
         if self.url.scheme != "https" or not self.url.host:
             raise ValueError("the gateway's https:// URL is required; pass `url` or set WARREN_API")
-        self._token = token or os.environ.get("WARREN_TOKEN", "")
+        # An empty token must not fall back to the environment, which may hold a more powerful one.
+        self._token = os.environ.get("WARREN_TOKEN", "") if token is None else token
         if not self._token:
             raise ValueError("a token is required; pass `token` or set WARREN_TOKEN")
         self.tls = ssl.create_default_context(cafile=ca_file or os.environ.get("WARREN_CA") or None)

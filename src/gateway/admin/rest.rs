@@ -189,6 +189,7 @@ impl RestRequest {
             json::parse_query(&operation.input, query)?
         };
         let missing_field = operation.required_fields.iter().find(|name| !fields.contains_key(**name));
+        reject_empty_selectors(operation, &fields)?;
         for (name, text) in self.path_params {
             if fields.insert(name.clone(), text.as_str().into()).is_some_and(|other| other != text) {
                 return Err(Problem::invalid_field(&name, "does not match the value in the URL path"));
@@ -229,6 +230,23 @@ impl RestRequest {
             return Err(Problem::invalid_field(missing_field, "required"));
         }
         Ok(encode_frame(&message))
+    }
+}
+
+/// Protobuf cannot tell an empty string from an absent one, which selects everything. A client's unset variable
+/// would otherwise create a global user, or list every customer's objects.
+fn reject_empty_selectors(operation: &RestOperation, fields: &Map<String, Value>) -> Result<(), Problem> {
+    // In a body, `external_id` is a value to store.
+    let filter = (!operation.takes_body).then_some("external_id");
+    let mut selectors = ["customer", "group", "agent", "resource", "caller"].into_iter().chain(filter);
+    match selectors.find(|name| fields.get(*name).and_then(Value::as_str) == Some("")) {
+        Some(name) if operation.required_fields.contains(&name) => {
+            Err(Problem::invalid_field(name, "required"))
+        }
+        Some(name) if operation.input.get_field_by_name(name).is_some() => {
+            Err(Problem::invalid_field(name, "must not be empty; omit the field instead"))
+        }
+        _ => Ok(()),
     }
 }
 

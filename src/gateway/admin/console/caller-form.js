@@ -31,7 +31,7 @@ export async function createCaller({ allow = [] } = {}, onDone = () => {}) {
   ], t`Create`, async (values) => {
     const response = await post('callers', {
       name: values.name.trim(),
-      customer: values.customer,
+      customer: values.customer || undefined,
       allow: selection(picker),
       ttl: values.ttl,
       dedicated_port: values.dedicated_port,

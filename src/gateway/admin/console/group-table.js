@@ -49,7 +49,8 @@ async function createGroup() {
     ['display_name', t`Display name`],
     expectedAgentsField(),
   ], t`Create`, async (values) => {
-    const { id } = await post('groups', { ...values, expected_agents: Number(values.expected_agents) });
+    const customer = values.customer || undefined;
+    const { id } = await post('groups', { ...values, customer, expected_agents: Number(values.expected_agents) });
     go('groups', id);
   });
 }

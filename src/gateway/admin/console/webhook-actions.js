@@ -34,7 +34,7 @@ export async function createWebhook(onDone) {
   const owner = customers.length > 0
     && ['customer', t`Customer`, t`Whose events to send.`, { options: [['', t`All groups`], ...customers] }];
   formDialog(t`Create webhook`, webhookFields({}, owner), t`Create`, async (values) => {
-    const { secret } = await post('webhooks', { ...settings(values), customer: values.customer });
+    const { secret } = await post('webhooks', { ...settings(values), customer: values.customer || undefined });
     onDone();
     return shownOnce(t`Copy the signing secret now.`, secret);
   });

@@ -46,7 +46,7 @@ async fn repeated_delete_spares_customer_record_with_same_name() {
         ("callers", json!({ "name": "it", "customer": "acme", "allow": ["site/*"] })),
     ] {
         assert_eq!(call(&format!("POST /v1/{kind}"), fields.clone()).await.0, 201, "{kind}");
-        fields["customer"] = json!("");
+        fields.as_object_mut().unwrap().remove("customer");
         assert_eq!(call(&format!("POST /v1/{kind}"), fields).await.0, 201, "{kind}");
         let deleted = if kind == "users" { 200 } else { 204 };
         assert_eq!(call(&format!("DELETE /v1/{kind}/it"), Value::Null).await.0, deleted, "{kind}");

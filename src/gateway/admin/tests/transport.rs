@@ -53,12 +53,16 @@ fn to_rest_request(operation: &RestOperation, message: &[u8]) -> (String, Value)
     let message = DynamicMessage::decode(operation.input.clone(), message).unwrap();
     let options = SerializeOptions::new().use_proto_field_name(true).skip_default_fields(false);
     let mut fields = message.serialize_with_options(serde_json::value::Serializer, &options).unwrap();
-    // In REST, an unspecified enum and an empty list are omitted.
+    // In REST, an unspecified enum, an empty list and an empty string are omitted.
     let is_unspecified = |value: &Value| value.as_str().is_some_and(|text| text.ends_with("_UNSPECIFIED"));
     fields
         .as_object_mut()
         .unwrap()
         .retain(|_, value| !is_unspecified(value) && !value.as_array().is_some_and(Vec::is_empty));
+    fields.as_object_mut().unwrap().retain(|name, value| {
+        let has_presence = operation.input.get_field_by_name(name).unwrap().supports_presence();
+        value != "" || has_presence || operation.is_path_param(name)
+    });
     let mut path = format!("{}?", operation.path);
     for (name, value) in fields.as_object().unwrap() {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
