@@ -137,7 +137,7 @@ export class Warren extends Api {
       const settings = { ...this.#transport.settings, authorization: () => `Bearer ${token}` };
       if (localPort) local = await LocalPort.open(settings, endpoint.resource, 0);
       const { host, port } = local ?? endpoint;
-      return {
+      const lease: Lease = {
         host,
         port,
         user: endpoint.user,
@@ -156,6 +156,9 @@ export class Warren extends Api {
         release,
         [Symbol.asyncDispose]: release,
       };
+      // Structured loggers serialize their arguments. Spreading a lease into a driver's options must keep the password.
+      const toJSON = () => ({ host, port, user: lease.user, database: lease.database, caller: lease.caller });
+      return Object.defineProperty(lease, 'toJSON', { value: toJSON });
     } catch (error) {
       await release();
       throw error;

@@ -136,7 +136,7 @@ test('lease is released when the block or callback fails', async () => {
   const use = async (lease: sdk.Lease) => {
     const socket = open(lease);
     await assertEchoes(socket);
-    assert.ok(!inspect(lease).includes(lease.password));
+    assert.ok(!`${inspect(lease)}${JSON.stringify(lease)}`.includes(lease.password));
     [caller, reset] = [lease.caller, assert.rejects(buffer(socket), RESET)];
     throw new RangeError();
   };
