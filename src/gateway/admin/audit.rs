@@ -26,15 +26,20 @@ impl ApiState {
         outcome: Result<(), &str>,
     ) {
         let from = audit_writer::client_address().map(|caller| caller.ip());
+        let is_uncertain = details.changes.iter().any(|line| line == audit_writer::MAYBE_APPLIED_LINE);
         if outcome.is_err() && from.is_some_and(|from| !self.should_audit_failure(user.id, from)) {
             count_dropped_entries(AuditDropReason::RateLimited, 1);
-            let is_uncertain = details.changes.iter().any(|line| line == audit_writer::MAYBE_APPLIED_LINE);
             if let Some(provisional) = details.provisional.filter(|_| !is_uncertain) {
                 provisional.replace(&self.context.store, None).await;
             }
             return;
         }
-        let (customer, group) = audit_writer::scope_ids(Some(details.scope.as_ref().unwrap_or(&user.scope)));
+        // An error is written for its user, and may name anything in that user's scope. So a narrower scope sees
+        // a failed request only if it may have changed something there.
+        let has_effect =
+            outcome.is_ok() || details.provisional.is_some() || details.has_commit || is_uncertain;
+        let scope = details.scope.as_ref().filter(|_| has_effect).unwrap_or(&user.scope);
+        let (customer, group) = audit_writer::scope_ids(Some(scope));
         let entry = AuditRecord {
             actor_id: user.id.to_string(),
             changes: audit_writer::truncate_changes(&details.changes),

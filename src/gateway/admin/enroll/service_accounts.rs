@@ -55,6 +55,9 @@ enum PodRejection {
     UnknownAccount(String),
     #[error("the ServiceAccount token does not have the audience `{expected}`")]
     WrongAudience { group: GroupId, expected: String },
+    /// Several groups accept the account. They may belong to different customers, so none is named.
+    #[error("no group accepts the ServiceAccount token's audience")]
+    UnknownAudience,
     #[error("{cause}")]
     Lifetime { group: GroupId, cause: TokenLifetimeError },
     #[error(
@@ -256,6 +259,9 @@ fn select_rule<'r>(
     };
     let mut accepting = of_account.iter().copied().filter(|(_, rule)| token.has_audience(&rule.audience));
     let Some(accepted) = accepting.next() else {
+        if of_account.iter().any(|(other, _)| other != group) {
+            return Err(PodRejection::UnknownAudience);
+        }
         return Err(PodRejection::WrongAudience { group: *group, expected: rule.audience.clone() });
     };
     token.check_lifetime(now).map_err(|cause| PodRejection::Lifetime { group: accepted.0, cause })?;
@@ -279,10 +285,35 @@ impl PodRejection {
         match self {
             Self::UnknownCluster => "unknown_cluster",
             Self::UnknownAccount(_) => "unknown_service_account",
-            Self::WrongAudience { .. } => "token_wrong_audience",
+            Self::WrongAudience { .. } | Self::UnknownAudience => "token_wrong_audience",
             Self::Lifetime { cause: TokenLifetimeError::NotYetValid(_), .. } => "token_not_yet_valid",
             Self::Lifetime { .. } => "token_expired",
             Self::Ambiguous => "ambiguous_service_account",
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+
+    use super::*;
+
+    #[test]
+    fn wrong_audience_is_attributed_to_a_group_only_if_no_other_has_the_account() {
+        let claims = URL_SAFE_NO_PAD.encode(r#"{"sub": "system:serviceaccount:a:b", "aud": "typo"}"#);
+        let text = format!("header.{claims}.signature");
+        let token = ServiceAccountToken::parse(&text).unwrap();
+        let [first, second] = [1, 2].map(|number| {
+            let (account, audience) = ("a/b".to_owned(), format!("site-{number}"));
+            let rule = ServiceAccountRule { account, audience, cluster: None, allow_relay: false };
+            (GroupId::from_random(number), rule)
+        });
+        let reject = |rules: &[_]| select_rule(&token, rules, SystemTime::now()).unwrap_err();
+        assert_eq!(
+            reject(&[&first]),
+            PodRejection::WrongAudience { group: first.0, expected: "site-1".into() }
+        );
+        assert_eq!(reject(&[&first, &second]), PodRejection::UnknownAudience);
     }
 }
