@@ -101,6 +101,11 @@ impl Jwks {
         Ok(claims)
     }
 
+    /// Returns whether both sets contain the same public key, whatever its ID.
+    pub fn shares_key_with(&self, other: &Self) -> bool {
+        self.0.iter().any(|key| other.0.iter().any(|candidate| key.algorithm == candidate.algorithm))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.iter().all(|key| allowed_algorithms(key).is_empty())
     }

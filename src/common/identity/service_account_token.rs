@@ -18,6 +18,8 @@ use crate::Jwks;
 const SUBJECT_PREFIX: &str = "system:serviceaccount:";
 /// How far a cluster's clock may be ahead. Expiry has no leeway, because the kubelet renews tokens early.
 const NOT_BEFORE_LEEWAY: Duration = Duration::from_secs(60);
+/// The start of the year 9999. Later times are clamped to it, so that every platform can represent them.
+const LAST_TIME_S: u64 = 253_370_764_800;
 
 /// A cluster's keys cannot be used. The messages never quote the text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -132,7 +134,11 @@ impl<'a> ServiceAccountToken<'a> {
     ///
     /// Fails if the token has no expiry, has expired or is not valid yet.
     pub fn check_lifetime(&self, now: SystemTime) -> Result<(), TokenLifetimeError> {
-        let time = |claim: &str| UNIX_EPOCH.checked_add(Duration::from_secs(self.claims[claim].as_u64()?));
+        // A NumericDate may have a fraction (RFC 7519, section 2).
+        let time = |claim: &str| {
+            UNIX_EPOCH
+                .checked_add(Duration::from_secs((self.claims[claim].as_f64()? as u64).min(LAST_TIME_S)))
+        };
         match (time("exp"), time("nbf")) {
             (None, _) => Err(TokenLifetimeError::NoExpiry),
             (Some(end), _) if now >= end => Err(TokenLifetimeError::Expired(end)),
@@ -201,6 +207,8 @@ mod tests {
             (json!({"exp": 1_001, "nbf": 1_060}), Ok(())),
             (json!({"exp": 1_000}), Err(TokenLifetimeError::Expired(at(1_000)))),
             (json!({"exp": 2_000, "nbf": 1_061}), Err(TokenLifetimeError::NotYetValid(at(1_061)))),
+            (json!({"exp": 2_000.5, "nbf": 1_061.5}), Err(TokenLifetimeError::NotYetValid(at(1_061)))),
+            (json!({"exp": 2_000, "nbf": u64::MAX}), Err(TokenLifetimeError::NotYetValid(at(LAST_TIME_S)))),
             (json!({}), Err(TokenLifetimeError::NoExpiry)),
         ] {
             claims["sub"] = "system:serviceaccount:a:b".into();

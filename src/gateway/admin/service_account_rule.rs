@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use tonic::Code;
-use warren_identity::bearer_secret::hash_secret;
+use warren_identity::{bearer_secret::hash_secret, service_account_token::parse_cluster_keys};
 
 use crate::error::Problem;
 
@@ -42,9 +42,17 @@ impl ServiceAccountRule {
         }
     }
 
-    /// Returns whether both rules accept the same tokens.
+    /// Returns whether a token can match both rules.
     pub(crate) fn overlaps(&self, other: &Self) -> bool {
-        (&self.account, &self.audience, &self.cluster) == (&other.account, &other.audience, &other.cluster)
+        (&self.account, &self.audience) == (&other.account, &other.audience)
+            && match (&self.cluster, &other.cluster) {
+                (Some(own), Some(other)) => {
+                    let keys =
+                        |cluster: &RemoteCluster| parse_cluster_keys(&cluster.keys).unwrap_or_default();
+                    own.issuer == other.issuer && keys(own).shares_key_with(&keys(other))
+                }
+                (own, other) => own == other,
+            }
     }
 }
 
@@ -59,5 +67,30 @@ impl fmt::Display for ServiceAccountRule {
             }
         }
         f.write_str(if self.allow_relay { ", relay allowed" } else { "" })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn rules_overlap_if_they_share_a_key_however_it_is_written() {
+        let rule = |id: &str, moduli: &[&str]| {
+            let keys: Vec<_> =
+                moduli.iter().map(|n| json!({"kty": "RSA", "kid": id, "n": n, "e": "AQAB"})).collect();
+            let cluster =
+                Some(RemoteCluster { issuer: "one".into(), keys: json!({"keys": keys}).to_string() });
+            ServiceAccountRule {
+                account: "a/b".into(),
+                audience: "warren".into(),
+                cluster,
+                allow_relay: false,
+            }
+        };
+        assert!(rule("x", &["AAAB"]).overlaps(&rule("y", &["AAAC", "AAAB"])));
+        assert!(!rule("x", &["AAAB"]).overlaps(&rule("x", &["AAAC"])));
     }
 }
