@@ -20,6 +20,7 @@ use crate::reconcilers::remove_revoked::RevokedMemberRemover;
 use fake_site::FakeSite;
 use gateway::{TestClient, TestGateway};
 
+mod apply;
 mod audit_log;
 mod declarative_tools;
 mod events;

@@ -15,7 +15,7 @@ use warren_api::{
 use warren_core::{
     config::{GroupConfig, GroupDocument, ListenAddress},
     config_reader::{ConfigError, ProblemCollector, SectionReader, parse_yaml},
-    id::{AgentId, GroupId},
+    id::{AgentId, GroupId, Name},
 };
 use warren_store::{GroupRecord, Store};
 
@@ -166,6 +166,17 @@ impl ScopedApi {
         Ok(())
     }
 
+    /// Returns whether the group's pending patch declares the resource.
+    pub(crate) async fn is_resource_pending(
+        &self,
+        group: &GroupRecord,
+        name: &Name,
+    ) -> Result<bool, Problem> {
+        let stored = self.store.checked_for_group(group)?.groups().pending_config(group.id).await?;
+        let patch = ConfigPatch::decode(&stored)?;
+        Ok(resources_of(&patch.config).is_some_and(|resources| resources.contains_key(name.as_str())))
+    }
+
     /// Returns whether no agent has ever reported a config for the group.
     pub(crate) async fn awaits_first_agent(&self, group: &GroupRecord) -> Result<bool, Problem> {
         let checkpoints = self.store.checked_for_group(group)?.checkpoints();
@@ -263,7 +274,7 @@ fn changed_config(mut config: GroupConfig, change: &Change) -> Result<GroupConfi
             }
         }
         Change::Delete(name) => {
-            let key: warren_core::id::Name = name.parse()?;
+            let key: Name = name.parse()?;
             config.resources.remove(&key).ok_or_else(|| Problem::not_found("resource", name))?;
         }
         Change::Replace(document) => config = convert::parse_config_document(document)?,

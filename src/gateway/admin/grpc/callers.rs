@@ -259,7 +259,7 @@ impl ScopedApi {
             };
             let (group, resource) =
                 text.rsplit_once('/').filter(|(group, _)| !group.is_empty()).ok_or_else(invalid)?;
-            let group = self.find_group(group).await?;
+            let group = self.find_granted_group(group, scope).await?;
             // The lookup assigned the audit entry to the group, whose users must not see the other grants.
             self.audit.set_scope(scope.clone());
             if !scope.contains_group(&group) {
@@ -274,12 +274,27 @@ impl ScopedApi {
             // Any name is accepted while this gateway does not know the group's resources.
             if let (Some(name), Ok(view)) = (&resource, self.cached_snapshot(&group))
                 && !view.resources.contains_key(name)
+                && !self.is_resource_pending(&group, name).await?
             {
                 return Err(Problem::not_found("resource", text));
             }
             grants.push(ResourceGrant { group: group.id, resource });
         }
         Ok(grants)
+    }
+
+    /// Finds a group, preferring one of the caller's own customer. Many customers use the same group name.
+    async fn find_granted_group(&self, text: &str, scope: &Scope) -> Result<GroupRecord, Problem> {
+        if let Scope::Customer(customer) = scope
+            && !text.contains('/')
+            && text.parse::<GroupId>().is_err()
+        {
+            match self.find_group(&format!("{}/{text}", customer.name)).await {
+                Err(problem) if problem.code == Code::NotFound => {}
+                result => return result,
+            }
+        }
+        self.find_group(text).await
     }
 
     async fn build_token_response(
