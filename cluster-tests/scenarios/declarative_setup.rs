@@ -158,3 +158,22 @@ fn gateways_apply_their_file_and_follow_its_changes() {
     assert_eq!(list_changes(apply(&site, &document, &["--api", &other.url])), ["create resource site/web"]);
     assert_eq!(list_changes(apply(&site, &document, &["--api", &other.url])), [""; 0]);
 }
+
+#[test]
+fn ports_of_the_whole_document_are_checked_before_anything_changes() {
+    let site = Site::builder().gateway_config("ingress: {ports: 16400-16419}").start();
+    let at = |host| format!("{{resources: {{db: {{target: 'x:1', listen: '{host}:16400'}}}}}}");
+    let document = format!("groups: {{one: {}, two: {}}}", at("127.0.0.1"), at("[::ffff:127.0.0.1]"));
+    let rejected = apply(&site, &document, &[]);
+    assert!(rejected.code == 2 && rejected.stderr.contains("also used by"), "{rejected:?}");
+
+    site.run_json(&["customers", "create", "acme"]);
+    let user = site.run_json(&["users", "create", "ann", "--role", "admin", "--customer", "acme"]);
+    let as_tenant = ["--token", user["token"].as_str().unwrap()];
+    // Each group fits in the quota by itself. A customer may have four fifths of the range.
+    let resources: Vec<_> = (0..10).map(|index| format!("r{index}: {{target: 'x:1', listen: 0}}")).collect();
+    let group = format!("{{resources: {{{}}}}}", resources.join(", "));
+    let rejected = apply(&site, &format!("groups: {{one: {group}, two: {group}}}"), &as_tenant);
+    assert!(rejected.code == 2 && rejected.stderr.contains("quota"), "{rejected:?}");
+    assert_eq!(list_names(&site, "groups"), [GROUP]);
+}

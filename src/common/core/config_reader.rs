@@ -333,6 +333,15 @@ impl<'p> SectionReader<'p> {
 
     /// Reads a list of strings and parses each. A single string counts as a list of one.
     pub fn list<T: FromStr<Err: fmt::Display>>(&mut self, key: &'static str) -> Option<Vec<T>> {
+        Some(self.list_with_paths(key)?.into_iter().map(|(_, item)| item).collect())
+    }
+
+    /// Like [`Self::list`], with each item's path for later errors. Invalid items are left out, so an item's
+    /// position is not its index in the document.
+    pub fn list_with_paths<T: FromStr<Err: fmt::Display>>(
+        &mut self,
+        key: &'static str,
+    ) -> Option<Vec<(String, T)>> {
         let items = match self.take(key)? {
             Value::Array(items) => items,
             single @ Value::String(_) => vec![single],
@@ -342,7 +351,8 @@ impl<'p> SectionReader<'p> {
         for (index, item) in items.into_iter().enumerate() {
             let path = format!("{}[{index}]", self.path_of(key));
             let text = self.expect_string(&path, item);
-            parsed.extend(text.and_then(|text| self.parse_or_report(&path, &text)));
+            let item = text.and_then(|text| self.parse_or_report(&path, &text));
+            parsed.extend(item.map(|item| (path, item)));
         }
         Some(parsed)
     }

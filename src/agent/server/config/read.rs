@@ -266,13 +266,13 @@ fn read_ca(root: &mut SectionReader<'_>) -> Option<PathBuf> {
 }
 
 fn read_extra_ca(root: &mut SectionReader<'_>) -> Vec<PathBuf> {
-    let files = root.list::<PathBuf>("extra_ca").unwrap_or_default();
-    for (index, path) in files.iter().enumerate() {
-        if let Err(problem) = ca_file::validate(path) {
-            root.report(&format!("extra_ca[{index}]"), problem);
+    let files = root.list_with_paths::<PathBuf>("extra_ca").unwrap_or_default();
+    for (path, file) in &files {
+        if let Err(problem) = ca_file::validate(file) {
+            root.problems().report(path, problem);
         }
     }
-    files
+    files.into_iter().map(|(_, file)| file).collect()
 }
 
 fn read_site_key(root: &mut SectionReader<'_>, path: &Path) -> Option<Arc<SiteKey>> {

@@ -30,6 +30,7 @@ use super::callers::derive_scram_verifier;
 use crate::{
     api::{
         ScopedApi,
+        listen_ports::PreparedPort,
         pending_config::{ConfigPatch, edit_pending_patch, parse_tree, resources_of},
     },
     auth::Actor,
@@ -57,9 +58,9 @@ pub(super) async fn dry_run(
     request: &ApplyRequest,
 ) -> Result<ApplyResponse, Problem> {
     let api = ScopedApi::new(&state.context, actor);
-    let current = api.load_current_state().await?;
+    let current = api.load_current_state(request).await?;
     Ok(match api.plan_document(actor, &current, "document", request) {
-        Ok(plan) => ApplyResponse { changes: merge_changes(plan.steps), errors: Vec::new() },
+        Ok((plan, _)) => ApplyResponse { changes: merge_changes(plan.steps), errors: Vec::new() },
         Err(error) => ApplyResponse {
             changes: Vec::new(),
             errors: error.problems.into_iter().map(error_to_proto).collect(),
@@ -75,14 +76,18 @@ pub(crate) async fn run(
     request: &ApplyRequest,
 ) -> Result<ApplyResponse, Problem> {
     let api = ScopedApi::new(&state.context, actor);
-    let current = api.load_current_state().await?;
-    let SetupPlan { mut steps, ports } = api
+    let current = api.load_current_state(request).await?;
+    let (SetupPlan { mut steps, ports }, mut held) = api
         .plan_document(actor, &current, origin, request)
         .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
     for (group, resource) in ports.into_iter().filter_map(|claim| claim.previous_owner) {
         api.context.ingress.close_before_deletion(group, &resource).await;
     }
     for step in &mut steps {
+        if let Operation::SetConfig { group, .. } = &step.operation {
+            // The step binds them again, without yielding in between.
+            held.remove(&group.id);
+        }
         let api = ScopedApi::new(&state.context, actor);
         let result = Box::pin(api.carry_out(actor, step)).await;
         let action =
@@ -154,7 +159,7 @@ pub(super) fn error_to_proto(ConfigProblem { path, message, location }: ConfigPr
 }
 
 impl ScopedApi {
-    async fn load_current_state(&self) -> Result<CurrentState, Problem> {
+    async fn load_current_state(&self, request: &ApplyRequest) -> Result<CurrentState, Problem> {
         let store = self.store.checked_for_scope(self.store.scope())?;
         // Read these before the groups' configs, so that a patch that is being committed is in one of the two.
         let pending = store.groups().list_pending_configs().await?;
@@ -195,16 +200,29 @@ impl ScopedApi {
             });
         }
         let (customers, callers) = (self.store.customers().await?, self.store.callers().await?);
-        Ok(CurrentState { customers, groups, callers, users: self.store.users().await?, resource_metadata })
+        let mut other_tokens: BTreeSet<_> =
+            self.store.users().await?.iter().map(|user| user.token.hash).collect();
+        if *self.store.scope() != Scope::All {
+            for value in
+                request.values.iter().filter(|value| value.value.trim().starts_with(bearer_secret::PREFIX))
+            {
+                let hash = bearer_secret::hash_secret(value.value.trim());
+                let owner = store.callers().get_by_token(&hash).await?;
+                other_tokens
+                    .extend(owner.filter(|caller| !self.store.scope().contains(&caller.scope)).map(|_| hash));
+            }
+        }
+        Ok(CurrentState { customers, groups, callers, other_tokens, resource_metadata })
     }
 
+    /// Also returns the plan's ports, bound, so that nothing takes them before their step.
     fn plan_document(
         &self,
         actor: &Actor,
         current: &CurrentState,
         origin: &str,
         request: &ApplyRequest,
-    ) -> Result<SetupPlan, ConfigError> {
+    ) -> Result<(SetupPlan, BTreeMap<GroupId, Vec<PreparedPort>>), ConfigError> {
         let tree = parse_yaml(origin, &request.document)?;
         // With `prune`, a truncated file would otherwise delete everything.
         if tree.is_null()
@@ -221,17 +239,29 @@ impl ScopedApi {
         let planner =
             Planner { current, user, config, prune: request.prune, now_s: now_s(), problems: &problems };
         let plan = planner.plan(&document);
+        let mut held = BTreeMap::<_, Vec<_>>::new();
         for claim in &plan.ports {
             let address = claim.address.to_string();
             let checked = match claim.previous_owner {
                 Some(_) => self.check_listen_allowed(actor, &address),
-                None => self.prebind_port(&claim.group, actor, &claim.resource, &address).map(drop),
+                None => self
+                    .prebind_port(&claim.group, actor, &claim.resource, &address)
+                    .map(|port| held.entry(claim.group.id).or_default().extend(port)),
             };
             if let Err(problem) = checked {
                 problems.report(&claim.path, problem.message.trim_start_matches("listen: "));
             }
         }
-        problems.into_result(origin, plan).map_err(|error| error.with_line_numbers(&request.document))
+        // Each reservation in a new group has counted only that group's ports.
+        let existing: BTreeSet<_> = current.groups.iter().map(|group| group.record.id).collect();
+        if user.scope != Scope::All
+            && let Some(claim) = plan.ports.iter().rfind(|claim| !existing.contains(&claim.group.id))
+            && !self.context.ingress.is_within_quota(&existing.iter().chain(held.keys()).copied().collect())
+        {
+            problems
+                .report(&claim.path, "the declared ports exceed the customer's port quota on this gateway");
+        }
+        problems.into_result(origin, (plan, held)).map_err(|error| error.with_line_numbers(&request.document))
     }
 
     async fn carry_out(&self, actor: &Actor, Step { operation, changes }: &mut Step) -> Result<(), Problem> {
@@ -324,7 +354,8 @@ impl ScopedApi {
         listen: &BTreeMap<Name, SocketAddr>,
     ) -> Result<bool, Problem> {
         let mut ports = Vec::new();
-        for (name, address) in listen {
+        let (any, named): (Vec<_>, Vec<_>) = listen.iter().partition(|(_, address)| address.port() == 0);
+        for (name, address) in named.into_iter().chain(any) {
             ports.extend(self.prebind_port(group, actor, name, &address.to_string())?);
         }
         let mut is_committed = false;

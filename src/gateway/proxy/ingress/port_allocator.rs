@@ -163,7 +163,11 @@ impl PortAllocator {
 
     /// Checks that `groups` may have one more port. Ports quarantined for them count, since no other group
     /// can use those.
-    fn check_quota(&self, groups: &BTreeSet<GroupId>, used: &UsedAddresses) -> Result<(), PortDenial> {
+    pub(super) fn check_quota(
+        &self,
+        groups: &BTreeSet<GroupId>,
+        used: &UsedAddresses,
+    ) -> Result<(), PortDenial> {
         let quarantined = self.quarantined.iter().filter(|(address, _)| !used.contains_key(address));
         let all: Vec<&GroupId> =
             used.values().chain(quarantined.map(|(_, (owner, _))| &owner.group)).collect();

@@ -6,13 +6,14 @@
 //! ```
 
 use std::{
-    collections::btree_map,
+    collections::{BTreeSet, btree_map},
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Instant,
 };
 
 use tokio::net::TcpListener;
+use warren_core::id::GroupId;
 use warren_gateway_config::config::PortRange;
 use warren_store::{
     ListenerAddress, ListenerRecord, StoreError,
@@ -20,7 +21,7 @@ use warren_store::{
 };
 
 use super::{
-    IngressError, IngressInner, ResourceKey, ResourceListener, bind,
+    Ingress, IngressError, IngressInner, ResourceKey, ResourceListener, bind,
     port_allocator::{PortDenial, PortQuota, UsedAddresses},
 };
 
@@ -149,6 +150,18 @@ impl PortDenial {
             }
             Self::QuotaExceeded { held } => IngressError::QuotaExceeded { held },
         }
+    }
+}
+
+impl Ingress {
+    /// Returns whether the ports that `groups` hold or have reserved fit in one customer's quota. Unlike the check
+    /// for each reservation, this can include groups that do not exist yet.
+    pub fn is_within_quota(&self, groups: &BTreeSet<GroupId>) -> bool {
+        let mut used = self.inner.used_addresses();
+        // The quota decides whether one more port may be added.
+        let Some((&last, _)) = used.iter().find(|(_, group)| groups.contains(group)) else { return true };
+        used.remove(&last);
+        self.inner.ports.lock().check_quota(groups, &used).is_ok()
     }
 }
 

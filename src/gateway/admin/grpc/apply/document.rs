@@ -74,7 +74,8 @@ pub(super) struct DeclaredGroup {
 pub(super) struct DeclaredCaller {
     pub(super) path: String,
     pub(super) name: ScopedName,
-    pub(super) allow: Vec<String>,
+    /// The grants with their paths.
+    pub(super) allow: Vec<(String, String)>,
     pub(super) token: Option<String>,
     pub(super) expires_s: Option<u64>,
 }
@@ -133,12 +134,8 @@ impl DeclaredMetadata {
 /// Reads `customers`, which is a list of names or a mapping from names to metadata.
 fn read_customers(root: &mut SectionReader<'_>) -> Vec<DeclaredCustomer> {
     if !root.has_mapping("customers") {
-        let names = root.list::<Name>("customers").into_iter().flatten().enumerate();
-        let declare = |(index, name)| DeclaredCustomer {
-            path: format!("customers[{index}]"),
-            name,
-            metadata: DeclaredMetadata::default(),
-        };
+        let names = root.list_with_paths::<Name>("customers").into_iter().flatten();
+        let declare = |(path, name)| DeclaredCustomer { path, name, metadata: DeclaredMetadata::default() };
         return names.map(declare).collect();
     }
     let problems = root.problems();
@@ -222,9 +219,16 @@ fn read_service_account(
         }
         text
     });
-    let audience = fields.string("audience").unwrap_or_else(|| DEFAULT_AUDIENCE.to_owned());
+    let [audience, issuer] = ["audience", "issuer"].map(|key| {
+        let text = fields.string(key);
+        if text.as_deref() == Some("") {
+            fields.report(key, "must not be empty");
+        }
+        text
+    });
+    let audience = audience.unwrap_or_else(|| DEFAULT_AUDIENCE.to_owned());
     let allow_relay = fields.boolean("allow_relay").unwrap_or_default();
-    let cluster = match (fields.string("cluster").as_deref(), fields.string("issuer"), fields.take("keys")) {
+    let cluster = match (fields.string("cluster").as_deref(), issuer, fields.take("keys")) {
         (Some("local"), None, None) => Some(None),
         (None, Some(issuer), Some(keys)) => {
             read_keys(&fields, &keys, values).map(|keys| Some(RemoteCluster { issuer, keys }))
@@ -257,7 +261,7 @@ fn read_caller(
 ) -> Option<DeclaredCaller> {
     let path = format!("callers.{name}");
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
-    let allow: Vec<String> = fields.list("allow").unwrap_or_default();
+    let allow = fields.list_with_paths::<String>("allow").unwrap_or_default();
     if !(1..=MAX_GRANTS).contains(&allow.len()) {
         fields.report("allow", format!("must have between 1 and {MAX_GRANTS} entries"));
     }

@@ -38,7 +38,8 @@ pub(super) struct CurrentState {
     pub(super) customers: Vec<CustomerRecord>,
     pub(super) groups: Vec<GroupSetup>,
     pub(super) callers: Vec<CallerRecord>,
-    pub(super) users: Vec<UserRecord>,
+    /// The hashes of the tokens of users, and of those declared tokens that a caller outside the scope has.
+    pub(super) other_tokens: BTreeSet<[u8; 32]>,
     pub(super) resource_metadata: ResourceMetadata,
 }
 
@@ -173,7 +174,13 @@ impl Planner<'_> {
         });
         let callers: Vec<_> = callers.collect();
         self.plan_undeclared_callers(&mut draft, &callers);
+        let mut labels = BTreeSet::new();
         for (caller, scope) in callers {
+            // A customer's own user can write both `NAME` and `CUSTOMER/NAME`.
+            if !labels.insert((scope.label(), &caller.name.name)) {
+                self.problems.report(&caller.path, "the caller is declared twice");
+                continue;
+            }
             self.plan_caller(&mut draft, caller, scope);
         }
         self.plan_undeclared_customers(&mut draft);
@@ -385,6 +392,11 @@ impl Planner<'_> {
             let held = group.listen.get(name).copied();
             let wanted =
                 declared.listen.get(name).map(|listen| listen.with_default_host(self.config.ingress.host));
+            // The listener has the IPv4 form of an IPv4-mapped address.
+            let wanted = wanted.map(|mut address| {
+                address.set_ip(address.ip().to_canonical());
+                address
+            });
             if let Some(resource) = new
                 && let Err(problem) = check_access_choice(
                     old.map(|resource| Exposure { resource, listen: held }),
@@ -436,7 +448,9 @@ impl Planner<'_> {
             old.iter().filter(|rule| !rules.contains(rule)),
             rules.iter().filter(|rule| !old.contains(rule)),
         );
-        if diff.is_empty() || (declared.service_accounts.is_none() && !self.prune) {
+        // A customer's own users cannot change the rules, so those are not theirs to prune.
+        let is_pruning = self.prune && self.user.scope == Scope::All;
+        if diff.is_empty() || (declared.service_accounts.is_none() && !is_pruning) {
             return;
         }
         let path = format!("{}.service_accounts", declared.path);
@@ -524,6 +538,8 @@ impl Planner<'_> {
                 draft.plan.ports.push(PortClaim { path, group, resource, address, previous_owner });
             }
         }
+        // A request for any free port must not get one that another resource names.
+        draft.plan.ports.sort_by_key(|claim| claim.address.port() == 0);
     }
 
     fn plan_undeclared_callers(&self, draft: &mut Draft, declared: &[(&DeclaredCaller, Scope)]) {
@@ -555,7 +571,7 @@ impl Planner<'_> {
         let new_hash = hash.filter(|hash| existing.as_ref().is_none_or(|caller| caller.token_hash != *hash));
         if let Some(hash) = new_hash
             && (draft.callers.iter().any(|caller| caller.token_hash == hash)
-                || self.current.users.iter().any(|user| user.token.hash == hash))
+                || self.current.other_tokens.contains(&hash))
         {
             self.problems.report(format!("{path}.token"), "another caller or user has the same token");
         }
@@ -569,8 +585,8 @@ impl Planner<'_> {
             existing.as_ref().filter(|_| max.is_some() && new_hash.is_none()).and_then(|it| it.expires_s);
         let expires_s = cap_expiry(declared.expires_s.or(capped_s), max, self.now_s);
         let mut allow = Vec::new();
-        for (index, text) in declared.allow.iter().enumerate() {
-            let grant = self.resolve_grant(draft, &format!("{path}.allow[{index}]"), text, &scope);
+        for (path, text) in &declared.allow {
+            let grant = self.resolve_grant(draft, path, text, &scope);
             allow.extend(grant.filter(|grant| !allow.contains(grant)));
         }
         let mut record = existing.clone().unwrap_or_else(|| CallerRecord {
