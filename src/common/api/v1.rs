@@ -5601,6 +5601,9 @@ pub struct ApplyResponse {
     /// Every error in the document, in order of lines. Only a dry run returns them here; otherwise, the request fails.
     #[prost(message, repeated, tag = "2")]
     pub errors: ::prost::alloc::vec::Vec<DocumentError>,
+    /// The declared groups that have not committed this or an earlier request's changes yet.
+    #[prost(string, repeated, tag = "3")]
+    pub pending_groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppliedChange {

@@ -45,6 +45,7 @@ pub(crate) struct ApplyArgs {
 struct ApplyReport {
     dry_run: bool,
     changes: Vec<ChangeView>,
+    pending_groups: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -76,7 +77,7 @@ pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result
         response = send(&api, v1::ApplyRequest { dry_run: false, ..request }).await?;
     }
     let changes = response.changes.into_iter().map(ChangeView::from).collect();
-    format.show(&ApplyReport { dry_run: args.dry_run, changes })
+    format.show(&ApplyReport { dry_run: args.dry_run, changes, pending_groups: response.pending_groups })
 }
 
 async fn send(api: &AdminClient, request: v1::ApplyRequest) -> anyhow::Result<v1::ApplyResponse> {
@@ -117,6 +118,10 @@ impl View for ApplyReport {
             (_, true) => format!("Dry run: {changes} would be made."),
             (_, false) => format!("Applied {changes}."),
         });
+        if !self.pending_groups.is_empty() {
+            let groups = self.pending_groups.join(", ");
+            lines.push(format!("Changes are pending until these groups have agents and quorum: {groups}"));
+        }
         page.lines(lines);
     }
 }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use tonic::Code;
 use warren_api::convert::Snapshot;
 use warren_core::{
-    config::{GroupDocument, ListenAddress},
+    config::{GroupConfig, GroupDocument, ListenAddress},
     id::Name,
 };
 use warren_proxy::ingress::{ListenerMove, Reservation, bind};
@@ -105,6 +105,7 @@ impl ScopedApi {
                 self.audit.record_old_value(format_args!("{name} listen {}", moved.former));
                 self.audit.record_new_value(format_args!("{name} listen {}", moved.address));
                 moved.commit().await?;
+                self.audit.record_commit();
             }
             PreparedPort::Inherited { new_owner, old_owner, address } => {
                 self.context.ingress.close(group.id, &old_owner).await;
@@ -113,6 +114,32 @@ impl ScopedApi {
                     Box::pin(self.commit_prepared_port(group, actor, port)).await?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Opens the ports of a change to `config` that may or may not be applied.
+    ///
+    /// New resources need their ports. An existing resource may serve under either access rule, so it moves only if
+    /// the new address is meant to admit anyone.
+    pub(crate) async fn commit_ports_of_unconfirmed_change(
+        &self,
+        group: &GroupRecord,
+        actor: &Actor,
+        ports: Vec<PreparedPort>,
+        config: &GroupConfig,
+    ) -> Result<(), Problem> {
+        for port in ports {
+            if let PreparedPort::Moved(name, _) | PreparedPort::Inherited { new_owner: name, .. } = &port
+                && self.context.ingress.address(group.id, name).is_some()
+                && config
+                    .resources
+                    .get(name)
+                    .is_some_and(|new| new.requires_token() || !new.callers.cidr_ranges().is_empty())
+            {
+                continue;
+            }
+            self.commit_prepared_port(group, actor, port).await?;
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ use crate::{
     api::{
         ScopedApi,
         listen_ports::PreparedPort,
-        pending_config::{ConfigPatch, edit_pending_patch, parse_tree, resources_of},
+        pending_config::{ConfigPatch, edit_pending_patch, parse_tree, read_tree, resources_of},
     },
     auth::Actor,
     error::Problem,
@@ -59,13 +59,16 @@ pub(super) async fn dry_run(
 ) -> Result<ApplyResponse, Problem> {
     let api = ScopedApi::new(&state.context, actor);
     let current = api.load_current_state(request).await?;
-    Ok(match api.plan_document(actor, &current, "document", request) {
-        Ok((plan, _)) => ApplyResponse { changes: merge_changes(plan.steps), errors: Vec::new() },
-        Err(error) => ApplyResponse {
-            changes: Vec::new(),
-            errors: error.problems.into_iter().map(error_to_proto).collect(),
-        },
-    })
+    match api.plan_document(actor, &current, "document", request).map(|(plan, _)| plan) {
+        Ok(SetupPlan { steps, groups, .. }) => {
+            let pending_groups = list_pending_groups(&state.context.store, groups).await?;
+            Ok(ApplyResponse { changes: merge_changes(steps), errors: Vec::new(), pending_groups })
+        }
+        Err(error) => {
+            let errors = error.problems.into_iter().map(error_to_proto).collect();
+            Ok(ApplyResponse { errors, ..ApplyResponse::default() })
+        }
+    }
 }
 
 /// Applies a document, which `origin` names in errors. Changes nothing if the document has an error.
@@ -77,39 +80,77 @@ pub(crate) async fn run(
 ) -> Result<ApplyResponse, Problem> {
     let api = ScopedApi::new(&state.context, actor);
     let current = api.load_current_state(request).await?;
-    let (SetupPlan { mut steps, ports }, mut held) = api
+    let (SetupPlan { mut steps, ports, groups }, mut held) = api
         .plan_document(actor, &current, origin, request)
         .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
     for (group, resource) in ports.into_iter().filter_map(|claim| claim.previous_owner) {
         api.context.ingress.close_before_deletion(group, &resource).await;
     }
-    for step in &mut steps {
+    let first_generated =
+        steps.partition_point(|step| !matches!(step.operation, Operation::CreateCaller(_, None)));
+    let (declared, generated) = steps.split_at_mut(first_generated);
+    for step in &mut *declared {
         if let Operation::SetConfig { group, .. } = &step.operation {
             // The step binds them again, without yielding in between.
             held.remove(&group.id);
         }
-        let api = ScopedApi::new(&state.context, actor);
-        let result = Box::pin(api.carry_out(actor, step)).await;
-        let action =
-            method_table::find_spec(step.operation.method()).map(method_table::MethodSpec::audit_action);
-        let subject = match &step.operation {
-            Operation::SetConfig { group, .. } | Operation::UpdateResourceMetadata(group, _) => group.label(),
-            _ => step.changes.first().map(|change| change.name.clone()).unwrap_or_default(),
-        };
-        let outcome = result.as_ref().copied().map_err(|problem| problem.message.as_str());
-        state
-            .audit_user_action(&actor.0, api.audit.take(), &action.unwrap_or_default(), &subject, outcome)
-            .await;
-        if let Err(problem) = result {
-            let message =
-                format!("{subject}: {problem}; earlier changes were made, so apply the document again");
-            return Err(Problem { message, ..problem });
-        }
+        run_step(state, actor, step).await?;
     }
     let online =
         current.groups.iter().filter(|group| !group.is_offline).map(|group| group.record.id).collect();
-    wait_for_pending_changes(&state.context.store, &mut steps, online).await?;
-    Ok(ApplyResponse { changes: merge_changes(steps), errors: Vec::new() })
+    wait_for_pending_changes(&state.context.store, declared, online).await?;
+    let pending_groups = list_pending_groups(&state.context.store, groups).await?;
+    create_callers_or_none(state, actor, generated).await?;
+    Ok(ApplyResponse { changes: merge_changes(steps), errors: Vec::new(), pending_groups })
+}
+
+/// Carries out a step and writes its audit entry.
+async fn run_step(state: &ApiState, actor: &Actor, step: &mut Step) -> Result<(), Problem> {
+    let api = ScopedApi::new(&state.context, actor);
+    let result = Box::pin(api.carry_out(actor, step)).await;
+    let action = method_table::find_spec(step.operation.method()).map(method_table::MethodSpec::audit_action);
+    let subject = match &step.operation {
+        Operation::SetConfig { group, .. } | Operation::UpdateResourceMetadata(group, _) => group.label(),
+        Operation::DeleteCaller(caller) => caller.label(),
+        _ => step.changes.first().map(|change| change.name.clone()).unwrap_or_default(),
+    };
+    let outcome = result.as_ref().copied().map_err(|problem| problem.message.as_str());
+    state.audit_user_action(&actor.0, api.audit.take(), &action.unwrap_or_default(), &subject, outcome).await;
+    result.map_err(|problem| {
+        let message = format!("{subject}: {problem}; earlier changes were made, so apply the document again");
+        Problem { message, ..problem }
+    })
+}
+
+/// Creates the callers with generated tokens. After a failure, deletes them again: nobody would learn their
+/// tokens, and the next run would leave them as they are.
+async fn create_callers_or_none(state: &ApiState, actor: &Actor, steps: &mut [Step]) -> Result<(), Problem> {
+    let mut created = Vec::new();
+    for step in steps {
+        if let Err(problem) = run_step(state, actor, step).await {
+            for caller in created {
+                let mut undo = Step { operation: Operation::DeleteCaller(caller), changes: Vec::new() };
+                // This failure has an audit entry, and the first one is the cause.
+                let _ = run_step(state, actor, &mut undo).await;
+            }
+            return Err(problem);
+        }
+        if let Operation::CreateCaller(caller, _) = &step.operation {
+            created.push(caller.clone());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the labels of those `groups` that have uncommitted changes, in order.
+async fn list_pending_groups(
+    store: &Store,
+    groups: BTreeMap<GroupId, String>,
+) -> Result<Vec<String>, Problem> {
+    let pending = store.groups().list_pending_configs().await?;
+    let labels: BTreeSet<_> =
+        groups.into_iter().filter(|(id, _)| pending.contains_key(id)).map(|(_, label)| label).collect();
+    Ok(labels.into_iter().collect())
 }
 
 /// Lists the changes of `steps`. A resource's config and metadata are separate steps, but one change to users.
@@ -177,8 +218,8 @@ impl ScopedApi {
             // The stored view counts too. Otherwise, a plan would not show what `prune` deletes later.
             let view = self.context.registry.observe_group(record.id).and_then(|group| group.view.clone());
             let committed = parse_tree(view.as_ref().map_or("", |view| view.document.as_str()))?;
-            let config =
-                ConfigPatch::decode(pending.get(&record.id).map_or("", String::as_str))?.apply_to(committed);
+            let config = ConfigPatch::decode(pending.get(&record.id).map_or("", String::as_str))?
+                .apply_to(committed.clone());
             let names =
                 resources_of(&config).into_iter().flatten().filter_map(|(name, _)| name.parse::<Name>().ok());
             let listen = names
@@ -188,14 +229,17 @@ impl ScopedApi {
                 agents.iter().filter(|it| it.group == record.id && it.revoked_s.is_none()).collect();
             let is_at_peer = !self.context.registry.has_tunnels(record.id)
                 && own.iter().any(|agent| connected.contains(&agent.id));
+            let is_writable = self.writable_snapshot(&record).is_some();
             groups.push(GroupSetup {
                 config,
+                committed,
                 listen,
                 service_accounts: ServiceAccountRule::decode_all(
                     rules.get(&record.id).map_or("[]", String::as_str),
                 )?,
                 agent_count: own.len(),
-                is_offline: !is_at_peer && self.writable_snapshot(&record).is_none(),
+                is_offline: !is_at_peer && !is_writable,
+                can_commit: is_writable && !pending.contains_key(&record.id),
                 record,
             });
         }
@@ -306,8 +350,8 @@ impl ScopedApi {
                     .set_service_accounts(group.id, &ServiceAccountRule::encode_all(rules)?)
                     .await?;
             }
-            Operation::SetConfig { group, patch, listen } => {
-                if self.set_config(store, actor, group, patch.as_ref(), listen).await? {
+            Operation::SetConfig { group, patch, listen, must_commit } => {
+                if self.set_config(store, actor, group, patch.as_ref(), listen, *must_commit).await? {
                     // The proposal has recorded its own diff.
                     return Ok(());
                 }
@@ -322,6 +366,7 @@ impl ScopedApi {
             Operation::UpdateCaller(caller, token) => {
                 // Narrow the grants before a new token can use them.
                 store.callers().update(caller).await?;
+                self.audit.record_commit();
                 if let Some(token) = token {
                     store.callers().rotate_token(&with_token(caller, token).await?).await?;
                 }
@@ -344,7 +389,8 @@ impl ScopedApi {
         Ok(())
     }
 
-    /// Has the group commit `patch`, or else saves it as pending. Returns whether the group committed it.
+    /// Has the group commit `patch`, or else saves it as pending unless `must_commit` is set. Returns whether the
+    /// group committed it.
     async fn set_config(
         &self,
         store: &Store,
@@ -352,6 +398,7 @@ impl ScopedApi {
         group: &GroupRecord,
         patch: Option<&ConfigPatch>,
         listen: &BTreeMap<Name, SocketAddr>,
+        must_commit: bool,
     ) -> Result<bool, Problem> {
         let mut ports = Vec::new();
         let (any, named): (Vec<_>, Vec<_>) = listen.iter().partition(|(_, address)| address.port() == 0);
@@ -360,10 +407,19 @@ impl ScopedApi {
         }
         let mut is_committed = false;
         if let Some(patch) = patch {
-            is_committed = self.try_commit_patch(store, actor, group, patch).await?;
-            if !is_committed {
-                edit_pending_patch(store, group.id, |pending| Ok(pending.followed_by(patch))).await?;
-                self.close_ports_of_undeclared_resources(store, group).await?;
+            match self.commit_patch_now(store, actor, group, patch).await {
+                Ok(()) => is_committed = true,
+                Err(problem) if !must_commit && is_transient(&problem) => {
+                    edit_pending_patch(store, group.id, |pending| Ok(pending.followed_by(patch))).await?;
+                    self.close_ports_of_undeclared_resources(store, group).await?;
+                }
+                Err(problem) => {
+                    if problem.maybe_applied {
+                        let config = read_tree(patch.config.clone()).0.config;
+                        self.commit_ports_of_unconfirmed_change(group, actor, ports, &config).await?;
+                    }
+                    return Err(problem);
+                }
             }
         }
         for port in ports {
@@ -372,25 +428,31 @@ impl ScopedApi {
         Ok(is_committed)
     }
 
-    /// Returns `false` if the patch has to wait, for the group or for an earlier patch.
-    async fn try_commit_patch(
+    /// Fails with a transient error if the patch has to wait, for the group or for an earlier patch.
+    async fn commit_patch_now(
         &self,
         store: &Store,
         actor: &Actor,
         group: &GroupRecord,
         patch: &ConfigPatch,
-    ) -> Result<bool, Problem> {
-        let Some(view) = self.writable_snapshot(group) else { return Ok(false) };
+    ) -> Result<(), Problem> {
+        let must_wait =
+            || Problem::new(Code::Unavailable, "no_quorum", "the group cannot commit a change now");
+        let view = self.writable_snapshot(group).ok_or_else(must_wait)?;
         if !store.groups().pending_config(group.id).await?.is_empty() {
-            return Ok(false);
+            return Err(must_wait());
         }
-        let Err(problem) = self.commit_patch(group, actor, &view, patch).await else { return Ok(true) };
-        if problem.maybe_applied {
+        let result = self.commit_patch(group, actor, &view, patch).await;
+        if result.as_ref().is_err_and(|problem| problem.maybe_applied) {
             self.audit.record_line(MAYBE_APPLIED_LINE.to_owned());
         }
-        let is_transient = matches!(problem.code, Code::Unavailable | Code::DeadlineExceeded | Code::Aborted);
-        if is_transient || problem.reason == "no_quorum" { Ok(false) } else { Err(problem) }
+        result
     }
+}
+
+fn is_transient(problem: &Problem) -> bool {
+    matches!(problem.code, Code::Unavailable | Code::DeadlineExceeded | Code::Aborted)
+        || problem.reason == "no_quorum"
 }
 
 async fn with_token(caller: &CallerRecord, token: &str) -> Result<CallerRecord, Problem> {

@@ -63,15 +63,19 @@ impl Config for AdminServices {
             let change = Change::Replace(document.config.to_yaml());
             let revision =
                 match api.propose_config_change(&group, &actor, params.expected_revision, change).await {
-                    Ok(revision) => Ok(revision),
-                    // The change may still be applied, in which case its resources need their ports.
-                    Err(problem) if problem.maybe_applied => Err(problem),
-                    Err(problem) => return Err(problem),
+                    Ok(revision) => revision,
+                    Err(problem) => {
+                        if problem.maybe_applied {
+                            api.commit_ports_of_unconfirmed_change(&group, &actor, ports, &document.config)
+                                .await?;
+                        }
+                        return Err(problem);
+                    }
                 };
             for port in ports {
                 api.commit_prepared_port(&group, &actor, port).await?;
             }
-            Ok(ChangeResponse { revision: revision? })
+            Ok(ChangeResponse { revision })
         };
         self.run_audited_change(request, "config.set", apply, |params| params.group.clone()).await
     }

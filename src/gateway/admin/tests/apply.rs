@@ -1,5 +1,8 @@
 //! Tests of declarative setup when a group cannot commit, and of documents that only look valid.
 
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 use warren_api::v1::{
     ApplyRequest, ApplyResponse, CreateCallerRequest, CreateUserRequest, ExternalValue, UserRole,
@@ -68,4 +71,69 @@ async fn dry_run_reports_what_would_fail_halfway() {
     ] {
         assert_eq!(list_errors(&tenant, request(document)).await, expected, "{document}");
     }
+}
+
+#[tokio::test]
+async fn port_moves_only_after_the_group_has_committed_its_access_rule() {
+    let gateway = TestGateway::new().await;
+    let admin = gateway.admin();
+    let site = gateway.start_site("site").await;
+    let document =
+        |settings: &str| format!("groups: {{site: {{resources: {{db: {{target: 'db:1', {settings}}}}}}}}}\n");
+    apply(&admin, &document("listen: '127.0.0.1:0', callers: open")).await.unwrap();
+    let host =
+        || gateway.context.ingress.address(site.group, &"db".parse().unwrap()).unwrap().ip().to_string();
+    let wait_for_quorum = async |expected: bool| {
+        let group = || gateway.context.registry.group(site.group).unwrap();
+        let seen = async {
+            while group().view.as_ref().is_none_or(|view| view.quorum != expected) {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(Duration::from_secs(30), seen).await.unwrap();
+    };
+    site.lose_quorum();
+    wait_for_quorum(false).await;
+
+    let public = document("listen: '0.0.0.0:0', callers: token");
+    let assert_rejected = async || {
+        let request = ApplyRequest { document: public.clone(), ..Default::default() };
+        assert_eq!(list_errors(&admin, request).await, ["groups.site.resources.db.listen"]);
+        apply(&admin, &public).await.unwrap_err();
+        assert_eq!(host(), "127.0.0.1");
+    };
+    assert_rejected().await;
+    // The access rule by itself can be pending, but the port still cannot move.
+    for changes in [1, 0] {
+        let response = apply(&admin, &document("callers: token")).await.unwrap();
+        assert_eq!((response.changes.len(), response.pending_groups), (changes, vec!["site".to_owned()]));
+    }
+    assert_rejected().await;
+
+    site.regain_quorum();
+    wait_for_quorum(true).await;
+    tokio::spawn(crate::reconcilers::pending_config::run(gateway.context.clone()));
+    let committed = async {
+        while !apply(&admin, &document("callers: token")).await.unwrap().pending_groups.is_empty() {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(Duration::from_secs(30), committed).await.unwrap();
+    apply(&admin, &public).await.unwrap();
+    assert_eq!(host(), "0.0.0.0");
+}
+
+#[tokio::test]
+async fn failed_run_leaves_no_caller_whose_token_nobody_knows() {
+    let gateway = TestGateway::new().await;
+    let admin = gateway.admin();
+    let mut store = gateway.lock_store().await;
+    let reject = "CREATE TRIGGER reject BEFORE INSERT ON callers WHEN new.name = 'second' \
+                  BEGIN SELECT RAISE(FAIL, 'injected'); END; COMMIT";
+    sqlx::raw_sql(reject).execute(&mut store).await.unwrap();
+    let document = "{groups: {site: {}}, callers: {first: {allow: ['site/*']}, second: {allow: ['site/*']}}}";
+    apply(&admin, document).await.unwrap_err();
+    sqlx::raw_sql("DROP TRIGGER reject").execute(&mut store).await.unwrap();
+    let changes = apply(&admin, document).await.unwrap().changes;
+    assert_eq!(changes.iter().filter(|change| change.token.starts_with("wrn_")).count(), 2, "{changes:?}");
 }

@@ -48,11 +48,15 @@ pub(super) struct GroupSetup {
     pub(super) record: GroupRecord,
     /// The config, including pending changes.
     pub(super) config: ConfigTree,
+    /// The config that is in effect.
+    pub(super) committed: ConfigTree,
     pub(super) listen: BTreeMap<Name, SocketAddr>,
     pub(super) service_accounts: Vec<ServiceAccountRule>,
     pub(super) agent_count: usize,
     /// Whether a change would have to wait for the group.
     pub(super) is_offline: bool,
+    /// Whether this gateway can have the group commit a change now, with no pending change before it.
+    pub(super) can_commit: bool,
 }
 
 pub(super) enum Operation {
@@ -68,6 +72,8 @@ pub(super) enum Operation {
         group: GroupRecord,
         patch: Option<ConfigPatch>,
         listen: BTreeMap<Name, SocketAddr>,
+        /// Whether a resource changes both its port and its settings, so that the patch must not be left pending.
+        must_commit: bool,
     },
     /// Creates a caller with the declared token, or else a generated one.
     CreateCaller(CallerRecord, Option<String>),
@@ -98,6 +104,8 @@ pub(super) struct PortClaim {
 pub(super) struct SetupPlan {
     pub(super) steps: Vec<Step>,
     pub(super) ports: Vec<PortClaim>,
+    /// The labels of the declared groups.
+    pub(super) groups: BTreeMap<GroupId, String>,
 }
 
 pub(super) struct Planner<'a> {
@@ -141,17 +149,18 @@ impl Operation {
     }
 
     /// Operations run in this order. A deleted caller frees its token first, and pods may enroll only once
-    /// their group is set up.
+    /// their group is set up. Generated tokens come last, because an error response cannot return them.
     const fn phase(&self) -> u8 {
         match self {
             Self::CreateCustomer(_) | Self::UpdateCustomer(..) => 0,
             Self::CreateGroup(_) | Self::UpdateGroup(..) => 1,
             Self::DeleteCaller(_) => 2,
             Self::SetConfig { .. } => 3,
-            Self::UpdateResourceMetadata(..) | Self::CreateCaller(..) | Self::UpdateCaller(..) => 4,
+            Self::UpdateResourceMetadata(..) | Self::CreateCaller(_, Some(_)) | Self::UpdateCaller(..) => 4,
             Self::DeleteGroup(_) => 5,
             Self::SetServiceAccounts(..) => 6,
             Self::DeleteCustomer(_) => 7,
+            Self::CreateCaller(_, None) => 8,
         }
     }
 }
@@ -165,6 +174,8 @@ impl Planner<'_> {
         }
         let declared: Vec<_> =
             document.groups.iter().filter(|group| self.plan_group(&mut draft, group)).collect();
+        draft.plan.groups =
+            draft.groups.iter().map(|group| (group.record.id, group.record.label())).collect();
         self.plan_undeclared_groups(&mut draft);
         self.check_service_accounts(&draft, &declared);
         self.claim_ports(&mut draft, &declared);
@@ -292,8 +303,17 @@ impl Planner<'_> {
         let mut group = existing.unwrap_or_else(|| {
             let id = GroupId::from_random(rand::random());
             let record = GroupRecord::new(id, declared.name.name.clone(), customer, self.now_s);
-            let (config, listen, service_accounts) = Default::default();
-            GroupSetup { record, config, listen, service_accounts, agent_count: 0, is_offline: true }
+            let (config, committed, listen, service_accounts) = Default::default();
+            GroupSetup {
+                record,
+                config,
+                committed,
+                listen,
+                service_accounts,
+                agent_count: 0,
+                is_offline: true,
+                can_commit: false,
+            }
         });
         self.plan_group_record(draft, declared, &mut group.record, is_new);
         self.plan_config(draft, declared, &mut group);
@@ -385,6 +405,7 @@ impl Planner<'_> {
             self.problems
                 .report(&declared.path, format!("the group would have more than {MAX_RESOURCES} resources"));
         }
+        let (committed, mut must_commit) = (read_tree(group.committed.clone()).0.config, false);
         let (label, mut changes, mut listen) = (group.record.label(), Vec::new(), BTreeMap::new());
         for name in before.resources.keys().chain(after.resources.keys()).collect::<BTreeSet<_>>() {
             let (old, new) = (before.resources.get(name), after.resources.get(name));
@@ -410,6 +431,15 @@ impl Planner<'_> {
                 held.is_some_and(|held| held.ip() == wanted.ip() && [0, held.port()].contains(&wanted.port()))
             };
             if let Some(wanted) = wanted.filter(|wanted| !is_held(wanted)) {
+                // Until the group commits, one of the two addresses would serve under the other's access rule.
+                let changes_both =
+                    committed.resources.get(name).is_some_and(|committed| Some(committed) != new);
+                must_commit |= changes_both;
+                if changes_both && !group.can_commit {
+                    let message = "cannot change together with the resource's other settings until the group can \
+                                   commit them through this gateway; wait for its agents and quorum, or keep the address";
+                    self.problems.report(format!("{}.resources.{name}.listen", declared.path), message);
+                }
                 let describe = |address| format!("listen {address}");
                 diff.extend(diff_lines(held.map(describe), Some(describe(wanted))));
                 listen.insert(name.clone(), wanted);
@@ -435,7 +465,7 @@ impl Planner<'_> {
         if !changes.is_empty() {
             let patch = (before != after).then_some(patch);
             changes.iter_mut().for_each(|change| change.pending = group.is_offline && patch.is_some());
-            let operation = Operation::SetConfig { group: group.record.clone(), patch, listen };
+            let operation = Operation::SetConfig { group: group.record.clone(), patch, listen, must_commit };
             self.add_step(draft, &declared.path, operation, changes);
         }
     }
