@@ -23,9 +23,9 @@ use thiserror::Error;
 use tokio::sync::OnceCell;
 
 use super::{
-    FileInfo, FolderFs, TEMP_PREFIX, WriteLimits, dead_properties, file_or_dir_metadata,
-    is_reserved_temp_name, modified_time, permissions_without_setuid, relative_path, sync_parent_dir,
-    unicode_names,
+    FileInfo, FolderFs, OverwriteError, TEMP_PREFIX, TempFile, WriteKind, WriteLimits, dead_properties,
+    file_or_dir_metadata, is_reserved_temp_name, locks::LockError, modified_time, overwrite::check_writable,
+    permissions_without_setuid, relative_path, sync_parent_dir, to_fs_error, unicode_names,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,6 +40,10 @@ pub(crate) enum CopyMoveKind {
 pub(crate) enum CopyMoveError {
     #[error("the destination must not be the source, contain it or be inside it")]
     Overlap,
+    #[error(transparent)]
+    Overwrite(OverwriteError),
+    #[error(transparent)]
+    Lock(LockError),
     #[error("failed to copy or move the source")]
     Disk(FsError),
 }
@@ -79,26 +83,37 @@ impl CopyMoveFs {
             CopyMoveKind::Move => None,
             _ => self.folder.shared.copy_permits.clone().acquire_owned().await.ok(),
         };
+        let folder = self.folder.clone();
         let task = move |dir: &Dir, from: &Path| {
             let _permit = permit;
             let to = unicode_names::match_unicode_form_on_disk(dir, &destination);
             if is_within(dir, from, &to) || is_within(dir, &to, from) {
                 return Ok(Err(CopyMoveError::Overlap));
             }
-            match operation {
-                CopyMoveKind::Move => rename_with_rollback(dir, from, &to, overwrite),
-                _ => copy_atomically(dir, from, &to, overwrite, operation == CopyMoveKind::Copy, limits),
-            }
-            .map(Ok)
+            let existing = dir.symlink_metadata(&to).ok();
+            let is_file_copy = operation != CopyMoveKind::Move && dir.is_file(from);
+            let result = if is_file_copy && existing.is_some() && !dir.is_dir(&to) {
+                copy_over_file(&folder, from, &to)
+            } else {
+                let is_file = existing.is_some_and(|existing| existing.is_file());
+                let allowed = if is_file { check_writable(dir, &to) } else { Ok(()) };
+                let done = allowed.and_then(|()| match operation {
+                    CopyMoveKind::Move => rename_with_rollback(dir, from, &to, overwrite),
+                    _ => copy_atomically(dir, from, &to, overwrite, operation == CopyMoveKind::Copy, limits),
+                });
+                done.map_err(CopyMoveError::from)
+            };
+            Ok(result)
         };
         self.folder.run_blocking_write(&self.source, task).await.map_err(CopyMoveError::Disk)?
     }
 }
 
 impl CopyMoveError {
-    pub(crate) const fn status(self) -> StatusCode {
+    pub(crate) fn status(self) -> StatusCode {
         match self {
-            Self::Overlap | Self::Disk(FsError::Forbidden) => StatusCode::FORBIDDEN,
+            Self::Overlap | Self::Overwrite(_) | Self::Disk(FsError::Forbidden) => StatusCode::FORBIDDEN,
+            Self::Lock(error) => error.status().unwrap_or(StatusCode::LOCKED),
             Self::Disk(FsError::NotFound) => StatusCode::NOT_FOUND,
             Self::Disk(FsError::Exists) => StatusCode::CONFLICT,
             Self::Disk(FsError::InsufficientStorage) => StatusCode::INSUFFICIENT_STORAGE,
@@ -106,6 +121,12 @@ impl CopyMoveError {
             Self::Disk(FsError::PathTooLong) => StatusCode::URI_TOO_LONG,
             Self::Disk(_) => StatusCode::INTERNAL_SERVER_ERROR,
         }
+    }
+}
+
+impl From<io::Error> for CopyMoveError {
+    fn from(error: io::Error) -> Self {
+        OverwriteError::from_io_error(&error).map_or_else(|| Self::Disk(to_fs_error(error)), Self::Overwrite)
     }
 }
 
@@ -202,6 +223,25 @@ fn rename_with_rollback(dir: &Dir, from: &Path, to: &Path, overwrite: bool) -> i
     }
     remove_scratch_dir(&parent, &scratch);
     result
+}
+
+/// Copies a file onto an existing one, which keeps its attributes as it does with `cp`.
+fn copy_over_file(folder: &FolderFs, from: &Path, to: &Path) -> Result<(), CopyMoveError> {
+    let dir = &folder.dir;
+    let source = file_or_dir_metadata(dir, from)?;
+    folder.limits.check_write(dir, source.len())?;
+    let (mut file, temp_file) = TempFile::create_for_upload(dir.clone(), to)?;
+    io::copy(&mut dir.open(from)?.into_std(), &mut file)?;
+    dead_properties::copy(dir, from, &temp_file.temp_path);
+    file.sync_all()?;
+    if let Ok(modified) = source.modified() {
+        modified_time::set_for_upload(dir, &temp_file.temp_path, modified.into_std());
+    }
+    // dav-server has checked the locks of `to`, but not those of a link's target.
+    if temp_file.destination != to {
+        folder.locks.check_write(&temp_file.destination, WriteKind::Content).map_err(CopyMoveError::Lock)?;
+    }
+    Ok(temp_file.persist()?)
 }
 
 /// Builds the copy under a hidden name, then renames it to `to`.

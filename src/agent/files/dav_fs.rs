@@ -24,9 +24,9 @@ use tokio::{
 };
 
 use super::{
-    FileInfo, FolderFs, ListedEntry, RequestLocks, TEMP_PREFIX, TempFile, UploadMeter, WriteKind,
-    dead_properties, file_or_dir_metadata, is_reserved_temp_name, modified_time, remove_temp_if_abandoned,
-    to_fs_error,
+    FileInfo, FolderFs, ListedEntry, OverwriteError, RequestLocks, TEMP_PREFIX, TempFile, UploadError,
+    UploadMeter, WriteKind, dead_properties, file_or_dir_metadata, is_reserved_temp_name, modified_time,
+    remove_temp_if_abandoned, to_fs_error,
 };
 
 impl FolderFs {
@@ -81,12 +81,17 @@ impl DavFileSystem for FolderFs {
                 return Ok(self.wrap_file(file.into_std(), None, None));
             }
             let (is_new, size, dir) = (options.create_new, options.size, self.dir.clone());
+            let upload_error = self.upload_error.clone();
             let created = self.run_blocking_write(path, move |_, path| {
                 if is_new && dir.metadata(path).is_ok() {
                     return Err(io::ErrorKind::AlreadyExists.into());
                 }
                 limits.check_write(&dir, size.unwrap_or_default())?;
-                TempFile::create(dir, path)
+                TempFile::create_for_upload(dir, path).inspect_err(|error| {
+                    if let Some(error) = OverwriteError::from_io_error(error) {
+                        let _ = upload_error.set(UploadError::Overwrite(error));
+                    }
+                })
             });
             let (file, temp_file) = created.await?;
             Ok(self.wrap_file(file, Some(temp_file), size))

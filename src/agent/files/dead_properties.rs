@@ -69,11 +69,9 @@ pub(crate) fn patch(
     Ok(outcome.into_iter().map(|property| (status, property)).collect())
 }
 
-/// Copies the properties of `from` to `to`, ignoring errors.
+/// Replaces the properties of `to` with those of `from`, ignoring errors.
 pub(crate) fn copy(dir: &Dir, from: &Path, to: &Path) {
-    if let Ok(properties) = read(dir, from)
-        && !properties.is_empty()
-    {
+    if let Ok(properties) = read(dir, from) {
         let _ = write(dir, to, &properties);
     }
 }

@@ -11,7 +11,7 @@ use std::{
     collections::BTreeMap,
     fmt, io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, SystemTime},
 };
 
@@ -38,6 +38,7 @@ mod dav_fs;
 mod dead_properties;
 mod locks;
 mod modified_time;
+mod overwrite;
 mod protected_path_check;
 mod s3;
 mod temp_file;
@@ -48,6 +49,7 @@ mod webdav;
 mod write_limits;
 
 use locks::{LOCK_DIR, RequestLocks, WriteKind};
+use overwrite::OverwriteError;
 pub use protected_path_check::{OverlapError, ProtectedPath};
 use temp_file::{TempFile, permissions_without_setuid, sync_parent_dir};
 use write_limits::UploadMeter;
@@ -55,6 +57,8 @@ pub use write_limits::WriteLimits;
 
 /// The name prefix of temporary files. Names with this prefix are hidden from callers.
 const TEMP_PREFIX: &str = ".warren-part-";
+/// The extended attribute that holds an S3 object's metadata.
+const S3_METADATA_ATTRIBUTE: &str = "user.warren.s3";
 /// A temporary file that has not been written to for this long is considered abandoned.
 const ABANDONED_AGE: Duration = Duration::from_secs(86_400);
 /// A temporary file that was accessed this recently is in use, whatever its modification time.
@@ -182,8 +186,16 @@ struct FolderFs {
     locks: RequestLocks,
     /// The modification time that a WebDAV `PUT` asks for.
     upload_mtime: Option<SystemTime>,
+    /// Why a WebDAV `PUT` was refused. dav-server passes on only a status.
+    upload_error: Arc<OnceLock<UploadError>>,
     /// The directory listing that has been read in advance for a `PROPFIND`.
     listing: Option<Arc<Mutex<Vec<ListedEntry>>>>,
+}
+
+#[derive(Debug, Error)]
+enum UploadError {
+    #[error(transparent)]
+    Overwrite(OverwriteError),
 }
 
 #[derive(Debug)]
@@ -205,6 +217,7 @@ impl FolderConfig {
             shared,
             locks,
             upload_mtime: None,
+            upload_error: Arc::default(),
             listing: None,
         };
         let methods = if self.writable { DavMethodSet::WEBDAV_RW } else { DavMethodSet::WEBDAV_RO };

@@ -9,7 +9,7 @@ use std::{
 use cap_std::fs::{Dir, Metadata, OpenOptions, Permissions};
 use tokio::runtime::Handle;
 
-use super::{TEMP_PREFIX, dead_properties};
+use super::{TEMP_PREFIX, dead_properties, overwrite};
 
 /// A temporary file that is removed on drop, unless it has been renamed into place.
 #[derive(Debug)]
@@ -21,21 +21,26 @@ pub(crate) struct TempFile {
 }
 
 impl TempFile {
-    /// Creates a temporary file next to `path`. It inherits the permissions and properties of an existing
-    /// file.
+    /// Creates a temporary file next to `path`, for the agent's own data.
     pub(crate) fn create(dir: Arc<Dir>, path: &Path) -> io::Result<(std::fs::File, Self)> {
-        let existing = dir.metadata(path);
-        if existing.as_ref().is_ok_and(Metadata::is_dir) {
-            return Err(io::ErrorKind::IsADirectory.into());
-        }
         let temp_path = path.with_file_name(format!("{TEMP_PREFIX}{:016x}", rand::random::<u64>()));
         let file = dir.open_with(&temp_path, OpenOptions::new().write(true).create_new(true))?;
-        let temp_file = Self { dir, temp_path, destination: path.to_owned(), is_renamed: false };
-        if let Ok(existing) = existing {
-            file.set_permissions(permissions_without_setuid(&existing))?;
-            dead_properties::copy(&temp_file.dir, path, &temp_file.temp_path);
+        Ok((file.into_std(), Self { dir, temp_path, destination: path.to_owned(), is_renamed: false }))
+    }
+
+    /// Creates a temporary file for a caller's write to `path`, following the rules in [`overwrite`]. If `path`
+    /// is a symbolic link, the destination is its target.
+    pub(crate) fn create_for_upload(dir: Arc<Dir>, path: &Path) -> io::Result<(std::fs::File, Self)> {
+        let Some((path, existing)) = overwrite::find_writable_file(&dir, path)? else {
+            return Self::create(dir, path);
+        };
+        let (file, temp_file) = Self::create(dir, &path)?;
+        // On Linux, the properties are copied with the other extended attributes.
+        if !cfg!(target_os = "linux") {
+            dead_properties::copy(&temp_file.dir, &path, &temp_file.temp_path);
         }
-        Ok((file.into_std(), temp_file))
+        overwrite::keep_attributes(&temp_file.dir, &path, &existing, &file)?;
+        Ok((file, temp_file))
     }
 
     /// Renames the file into place, and syncs the directory.
@@ -80,14 +85,17 @@ pub(crate) fn permissions_without_setuid(existing: &Metadata) -> Permissions {
     existing.permissions()
 }
 
+pub(crate) fn parent_or_dot(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
 /// Syncs the parent directory of `path`, so that a rename survives a power failure.
 pub(crate) fn sync_parent_dir(dir: &Dir, path: &Path) -> io::Result<()> {
     // Windows cannot open a directory as a file.
     if cfg!(windows) {
         return Ok(());
     }
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    dir.open(parent).and_then(|parent| parent.sync_all()).or_else(|error| match error.kind() {
+    dir.open(parent_or_dot(path)).and_then(|parent| parent.sync_all()).or_else(|error| match error.kind() {
         // Some file systems cannot sync directories, and some directories are writable but not readable.
         io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied => Ok(()),
         _ => Err(error),

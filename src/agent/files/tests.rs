@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 
 use super::*;
 
-const LOCK_BODY: &str = "<lockinfo xmlns='DAV:'><lockscope><exclusive/></lockscope><locktype><write/></locktype>\
+pub(crate) const LOCK_BODY: &str = "<lockinfo xmlns='DAV:'><lockscope><exclusive/></lockscope><locktype><write/></locktype>\
                     <owner>Ann</owner></lockinfo>";
 
 /// Sends a request to a folder, and returns the response's status and body.
@@ -67,7 +67,7 @@ async fn request_status(
         .as_u16()
 }
 
-fn text_after<'a>(text: &'a str, marker: &str) -> &'a str {
+pub(crate) fn text_after<'a>(text: &'a str, marker: &str) -> &'a str {
     text.split_once(marker).unwrap_or_else(|| panic!("{text}")).1.split('<').next().unwrap()
 }
 
@@ -311,7 +311,7 @@ async fn written_files_lose_setuid_bit() {
 }
 
 /// Every entry below `root` as `PATH=CONTENT`, sorted. Directories and symbolic links have no content.
-fn snapshot_tree(root: &Path) -> Vec<String> {
+pub(crate) fn snapshot_tree(root: &Path) -> Vec<String> {
     let (mut entries, mut pending) = (Vec::new(), vec![root.to_owned()]);
     while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
@@ -327,7 +327,7 @@ fn snapshot_tree(root: &Path) -> Vec<String> {
     entries
 }
 
-fn write_files(root: &Path, files: &[(&str, &str)]) {
+pub(crate) fn write_files(root: &Path, files: &[(&str, &str)]) {
     for (name, content) in files {
         let path = root.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();

@@ -16,7 +16,7 @@ use warren_protocols::http::CALLER_HEADER;
 use xml::reader::{EventReader, XmlEvent};
 
 use super::{
-    FolderFs, FolderHandler, FolderResponse, RequestLocks,
+    FolderFs, FolderHandler, FolderResponse, RequestLocks, UploadError,
     copy_move::{CopyMoveFs, CopyMoveKind},
     modified_time,
 };
@@ -40,7 +40,8 @@ pub(crate) async fn handle_request(
     let FolderHandler { dav, fs } = handler;
     let caller = request.headers().get(CALLER_HEADER).and_then(|name| name.to_str().ok()).unwrap_or_default();
     let locks = RequestLocks::new(fs.dir.clone(), fs.shared.clone(), caller);
-    let mut files = FolderFs { locks: locks.clone(), ..fs.clone() };
+    let mut files = FolderFs { locks: locks.clone(), upload_error: Arc::default(), ..fs.clone() };
+    let upload_error = files.upload_error.clone();
     let mtime = request.headers().get(OC_MTIME).filter(|_| request.method() == Method::PUT);
     let upload_mtime = mtime.and_then(|mtime| modified_time::parse_unix_time(mtime.to_str().ok()?));
     if mtime.is_some() && upload_mtime.is_none() {
@@ -117,6 +118,12 @@ pub(crate) async fn handle_request(
     };
     if let Some(error) = copy_move.and_then(|copy_move| copy_move.error()) {
         return error_response(error.status(), &error.to_string());
+    }
+    if let Some(error) = upload_error.get() {
+        let status = match error {
+            UploadError::Overwrite(_) => StatusCode::FORBIDDEN,
+        };
+        return error_response(status, &error.to_string());
     }
     match locks.error().filter(|_| !response.status().is_success()) {
         Some(error) => error_response(error.status().unwrap_or(response.status()), &error.to_string()),

@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use super::{
-    super::{FolderShared, TempFile},
+    super::{FolderShared, TempFile, permissions_without_setuid},
     LOCK_DIR, LockError,
     table::LockTable,
 };
@@ -117,6 +117,10 @@ fn write_table(dir: &Arc<Dir>, table: &LockTable) -> Result<(), LockError> {
         return Err(LockError::TableFull);
     }
     let (mut file, temp_file) = TempFile::create(dir.clone(), &Path::new(LOCK_DIR).join(TABLE_FILE))?;
+    // Other agents may run as other users.
+    if let Ok(existing) = dir.metadata(&temp_file.destination) {
+        dir.set_permissions(&temp_file.temp_path, permissions_without_setuid(&existing))?;
+    }
     file.write_all(&text)?;
     file.sync_all()?;
     Ok(temp_file.persist()?)

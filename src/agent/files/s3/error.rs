@@ -4,7 +4,7 @@ use dav_server::fs::FsError;
 use hyper::StatusCode;
 use thiserror::Error;
 
-use super::super::locks::LockError;
+use super::super::{OverwriteError, locks::LockError};
 
 /// An S3 error. `code` is a standard S3 error code, such as `NoSuchKey`.
 #[derive(Debug, Clone, Error)]
@@ -100,6 +100,9 @@ impl From<LockError> for S3Error {
 
 impl From<std::io::Error> for S3Error {
     fn from(error: std::io::Error) -> Self {
-        super::super::to_fs_error(error).into()
+        match OverwriteError::from_io_error(&error) {
+            Some(error) => Self::new(StatusCode::FORBIDDEN, "AccessDenied", error.to_string()),
+            None => super::super::to_fs_error(error).into(),
+        }
     }
 }

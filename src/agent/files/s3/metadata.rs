@@ -14,11 +14,12 @@ use hyper::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    super::{FileInfo, dead_properties::attribute, file_or_dir_metadata, modified_time},
+    super::{
+        FileInfo, S3_METADATA_ATTRIBUTE, dead_properties::attribute, file_or_dir_metadata, modified_time,
+    },
     error::S3Error,
 };
 
-const ATTRIBUTE_NAME: &str = "user.warren.s3";
 const USER_METADATA_PREFIX: &str = "x-amz-meta-";
 const MTIME_HEADER: &str = "x-amz-meta-mtime";
 const STORED_HEADERS: [HeaderName; 6] = [
@@ -67,7 +68,7 @@ impl ObjectMetadata {
     /// which is more precise than `Last-Modified`.
     pub(super) fn read(dir: &Dir, path: &Path) -> Self {
         let Ok(file) = file_or_dir_metadata(dir, path) else { return Self::default() };
-        let text = attribute::get(dir, path, ATTRIBUTE_NAME).unwrap_or_default();
+        let text = attribute::get(dir, path, S3_METADATA_ATTRIBUTE).unwrap_or_default();
         let stored = serde_json::from_slice::<Self>(&text).ok();
         stored.filter(|stored| stored.content == describe_content(&file)).unwrap_or_else(|| Self {
             headers: [(MTIME_HEADER.to_owned(), format_mtime(&file))].into(),
@@ -85,7 +86,7 @@ impl ObjectMetadata {
         }
         self.content = describe_content(&file_or_dir_metadata(dir, path)?);
         let text = serde_json::to_vec(&self).map_err(io::Error::from)?;
-        match attribute::set(dir, path, ATTRIBUTE_NAME, &text) {
+        match attribute::set(dir, path, S3_METADATA_ATTRIBUTE, &text) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::StorageFull && !self.headers.is_empty() => {
                 let message = "the agent's file system has no room for the object's metadata";

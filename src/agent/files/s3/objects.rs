@@ -175,14 +175,16 @@ pub(super) async fn create_upload_temp_file(
         fs.limits.check_write(&fs.dir, 0)?;
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
         let created = parent.map_or(Ok(()), |parent| fs.dir.create_dir_all(parent));
-        created.and_then(|()| TempFile::create(fs.dir, &path)).map_err(|error| match error.kind() {
-            io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists | io::ErrorKind::IsADirectory => {
-                let message = format!(
-                    "cannot create `{key}`: a directory with that name exists, or a parent path is a file"
-                );
-                S3Error::new(StatusCode::CONFLICT, "OperationAborted", message)
+        created.and_then(|()| TempFile::create_for_upload(fs.dir, &path)).map_err(|error| {
+            match error.kind() {
+                io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists | io::ErrorKind::IsADirectory => {
+                    let message = format!(
+                        "cannot create `{key}`: a directory with that name exists, or a parent path is a file"
+                    );
+                    S3Error::new(StatusCode::CONFLICT, "OperationAborted", message)
+                }
+                _ => error.into(),
             }
-            _ => error.into(),
         })
     })
     .await

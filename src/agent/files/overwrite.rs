@@ -1,0 +1,205 @@
+//! The rules for overwriting a file.
+//!
+//! An upload is renamed into place, which needs only write access to the directory and creates a new inode.
+//! The functions here add what writing to the file itself would do: they follow a symbolic link, check the
+//! file's permissions, and keep its attributes.
+
+use std::{
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+};
+
+use cap_std::fs::{Dir, Metadata};
+use thiserror::Error;
+
+use super::{is_reserved_temp_name, permissions_without_setuid};
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests;
+
+/// Why a file cannot be overwritten. It travels as the payload of an [`io::Error`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub(crate) enum OverwriteError {
+    #[error("cannot overwrite the file: the agent's user has no write permission for it")]
+    NotWritable,
+    #[error("cannot overwrite a symbolic link that is broken or leads outside the folder")]
+    InvalidLink,
+    #[error("cannot overwrite a pipe, socket or device")]
+    SpecialFile,
+    #[cfg(unix)]
+    #[error(
+        "cannot overwrite the file without changing its group; add the agent's user to group {0}, or change \
+         the file's group"
+    )]
+    ForeignGroup(u32),
+}
+
+impl OverwriteError {
+    pub(crate) fn from_io_error(error: &io::Error) -> Option<Self> {
+        error.get_ref()?.downcast_ref().copied()
+    }
+}
+
+impl From<OverwriteError> for io::Error {
+    fn from(error: OverwriteError) -> Self {
+        Self::new(io::ErrorKind::PermissionDenied, error)
+    }
+}
+
+/// Returns the path and metadata of the file that a write to `path` changes, or `None` if nothing is there.
+///
+/// # Errors
+///
+/// Fails with `IsADirectory` or an [`OverwriteError`].
+pub(crate) fn find_writable_file(dir: &Dir, path: &Path) -> io::Result<Option<(PathBuf, Metadata)>> {
+    let path = match dir.symlink_metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+        // `canonicalize` fails if a link leaves the folder. Later calls resolve the result within it again.
+        Ok(entry) if entry.is_symlink() => dir
+            .canonicalize(path)
+            .ok()
+            .filter(|target| !target.iter().any(|name| is_reserved_temp_name(name.as_encoded_bytes())))
+            .ok_or(OverwriteError::InvalidLink)?,
+        Ok(_) => path.to_owned(),
+    };
+    let metadata = match dir.metadata(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        metadata => metadata?,
+    };
+    if metadata.is_dir() {
+        return Err(io::ErrorKind::IsADirectory.into());
+    }
+    if !metadata.is_file() {
+        return Err(OverwriteError::SpecialFile.into());
+    }
+    check_writable(dir, &path)?;
+    Ok(Some((path, metadata)))
+}
+
+/// Checks that the agent may write to the file at `path`. It does not open the file, because programs that
+/// watch the folder would take that for a finished write.
+#[cfg(unix)]
+pub(crate) fn check_writable(dir: &Dir, path: &Path) -> io::Result<()> {
+    use rustix::{
+        fs::{Access, AtFlags, accessat},
+        io::Errno,
+    };
+    // `accessat` is not confined to the folder, so it gets only the last component.
+    let parent = dir.open_dir(super::temp_file::parent_or_dot(path))?;
+    let name = path.file_name().ok_or(io::ErrorKind::IsADirectory)?;
+    match accessat(&parent, name, Access::WRITE_OK, AtFlags::EACCESS) {
+        // The file may have just been deleted.
+        Ok(()) | Err(Errno::NOENT) => Ok(()),
+        Err(Errno::ACCESS | Errno::PERM) => Err(OverwriteError::NotWritable.into()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[cfg(not(unix))]
+pub(crate) fn check_writable(dir: &Dir, path: &Path) -> io::Result<()> {
+    let is_read_only = dir.metadata(path)?.permissions().readonly();
+    if is_read_only { Err(OverwriteError::NotWritable.into()) } else { Ok(()) }
+}
+
+/// Gives `new` the mode, group, ACL and extended attributes of the file at `path`, whose metadata is `old`.
+/// Only a privileged agent can also keep another user as the owner.
+///
+/// # Errors
+///
+/// Fails if the ACL cannot be kept, or a group that has permissions of its own.
+#[cfg(unix)]
+pub(crate) fn keep_attributes(dir: &Dir, path: &Path, old: &Metadata, new: &File) -> io::Result<()> {
+    use std::os::unix::fs::{MetadataExt as _, fchown};
+
+    use cap_std::fs::MetadataExt as _;
+
+    let created = new.metadata()?;
+    let is_group_lost = created.gid() != old.gid() && fchown(new, None, Some(old.gid())).is_err();
+    let acl = copy_extended_attributes(dir, path, new)?;
+    // With an ACL, the mode's group bits are its mask.
+    let group_permissions = (old.mode() >> 3) & owning_group_permissions(&acl).unwrap_or(0o7);
+    if is_group_lost && group_permissions != old.mode() & 0o7 {
+        return Err(OverwriteError::ForeignGroup(old.gid()).into());
+    }
+    new.set_permissions(permissions_without_setuid(old).into_std(new)?)?;
+    if created.uid() != old.uid()
+        && let Err(error) = fchown(new, Some(old.uid()), None)
+    {
+        tracing::debug!(%error, "failed to keep the owner of an overwritten file");
+    }
+    Ok(())
+}
+
+#[cfg(not(unix))]
+pub(crate) fn keep_attributes(_: &Dir, _: &Path, old: &Metadata, new: &File) -> io::Result<()> {
+    new.set_permissions(permissions_without_setuid(old).into_std(new)?)
+}
+
+/// Returns the permissions of the `ACL_GROUP_OBJ` entry of a POSIX ACL as Linux stores it: a 4-byte version,
+/// then a 16-bit tag, 16-bit permissions and a 32-bit ID for each entry, all little-endian.
+#[cfg(unix)]
+fn owning_group_permissions(acl: &[u8]) -> Option<u32> {
+    acl.get(4..)?.chunks(8).find_map(|entry| match entry {
+        [4, 0, permissions, ..] => Some(u32::from(permissions & 0o7)),
+        _ => None,
+    })
+}
+
+/// Copies the extended attributes that do not depend on the content, which excludes file capabilities and S3
+/// metadata. Returns the POSIX ACL, which is empty if there is none.
+#[cfg(target_os = "linux")]
+fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Vec<u8>> {
+    use cap_std::fs::{OpenOptions, OpenOptionsExt};
+    use rustix::{
+        fs::{OFlags, XattrFlags, fgetxattr, flistxattr, fremovexattr, fsetxattr},
+        io::Errno,
+    };
+
+    const POSIX_ACL: &str = "system.posix_acl_access";
+    const OTHER_ACCESS_CONTROLS: [&str; 3] = ["system.nfs4_acl", "security.NTACL", "security.selinux"];
+    /// Linux's limit for a value and for the list of names, in bytes.
+    const MAX_SIZE: usize = 64 << 10;
+
+    // The file may be write-only, or may have just been replaced by a pipe.
+    let open = |is_write: bool| {
+        let flags = OFlags::NONBLOCK.bits().cast_signed();
+        dir.open_with(path, OpenOptions::new().read(!is_write).write(is_write).custom_flags(flags))
+    };
+    let old = match open(false).or_else(|_| open(true)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        old => old?,
+    };
+    let (mut names, mut value, mut acl) = (vec![0; MAX_SIZE], vec![0; MAX_SIZE], Vec::new());
+    let length = match flistxattr(&old, &mut names) {
+        Err(Errno::NOTSUP) => 0,
+        length => length?,
+    };
+    // The new file may have inherited the directory's default ACL.
+    let _ = fremovexattr(new, POSIX_ACL);
+    for name in names[..length].split(|byte| *byte == 0) {
+        let is_kept = name.starts_with(b"user.") && name != super::S3_METADATA_ATTRIBUTE.as_bytes()
+            || OTHER_ACCESS_CONTROLS.iter().any(|kept| name == kept.as_bytes());
+        if name == POSIX_ACL.as_bytes() {
+            let length = fgetxattr(&old, name, &mut value)?;
+            acl = value[..length].to_vec();
+        } else if is_kept
+            && let Err(error) = fgetxattr(&old, name, &mut value)
+                .and_then(|length| fsetxattr(new, name, &value[..length], XattrFlags::empty()))
+        {
+            tracing::debug!(%error, "failed to keep an extended attribute of an overwritten file");
+        }
+    }
+    // The ACL comes last, because it can take away the permission to set other attributes.
+    if !acl.is_empty() {
+        fsetxattr(new, POSIX_ACL, &acl, XattrFlags::empty())?;
+    }
+    Ok(acl)
+}
+
+#[cfg(all(unix, not(target_os = "linux")))]
+fn copy_extended_attributes(_: &Dir, _: &Path, _: &File) -> io::Result<Vec<u8>> {
+    Ok(Vec::new())
+}
