@@ -267,3 +267,24 @@ fn main_port_accepts_direct_tls_without_a_host_name() {
         assert!(response.contains(expected), "{name}: {response:?}");
     }
 }
+
+#[test]
+fn exec_unsets_ambiguous_variables_and_reports_a_signal() {
+    let site = Site::with_agents(1);
+    for name in ["a-b", "a_b", "c"] {
+        site.create_resource_with(name, "127.0.0.1:5432", &["--health-check", "off"]);
+    }
+    let token = issue_token(&site, &["create", "etl", "--allow", "site/*"]);
+    let script = "echo ${PGPORT-unset} ${WARREN_ADDR_A_B-unset} ${WARREN_ADDR_SITE_C%:*} >&2; kill -KILL $$";
+    let mut connect = site.cli();
+    connect.envs([("WARREN_TOKEN", token.as_str()), ("PGPORT", "1")]);
+    connect.args(["connect", "--listen=0", "--listen=0", "--listen=0", "--exec", "sh", "-c", script]);
+    let output = connect.output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("unset unset 127.0.0.1\n"), "{stderr}");
+    assert!(
+        stderr.contains("WARREN_ADDR_A_B is not set, because it could refer to site/a-b and"),
+        "{stderr}"
+    );
+    assert_eq!(output.status.code(), Some(137));
+}

@@ -15,6 +15,7 @@ use std::{
 use clap::Args;
 use serde::Serialize;
 use tokio::time::timeout;
+use warren_core::config::Protocol;
 
 use crate::{
     client::ConnectionArgs,
@@ -84,6 +85,8 @@ struct LocalEndpoint {
     listen: SocketAddr,
     #[serde(skip)]
     target_port: u16,
+    #[serde(skip)]
+    protocol: Option<Protocol>,
 }
 
 pub(crate) async fn run(args: ConnectArgs, format: OutputFormat) -> anyhow::Result<()> {
@@ -114,8 +117,8 @@ async fn serve(args: &ConnectArgs, format: OutputFormat, tunnel: &ClientTunnel) 
     let mut endpoints = Vec::new();
     for (index, endpoint) in selected.into_iter().enumerate() {
         let listen = forward::listen_and_forward(tunnel, endpoint, args.listen.get(index).copied()).await?;
-        let resource = endpoint.resource.clone();
-        endpoints.push(LocalEndpoint { resource, listen, target_port: endpoint.port });
+        let (resource, protocol) = (endpoint.resource.clone(), endpoint.parsed_protocol());
+        endpoints.push(LocalEndpoint { resource, listen, target_port: endpoint.port, protocol });
     }
     let proxy = match args.proxy {
         Some(address) => Some(proxy::serve(tunnel, address)?),
