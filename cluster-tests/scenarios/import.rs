@@ -100,6 +100,42 @@ command_line_scripts:
     assert!(!malformed.stderr.contains("canary"), "{malformed:?}");
 }
 
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn imported_tls_requirement_allows_md5_and_refuses_an_unverified_server() {
+    let database = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=md5"]);
+    database.sql(&format!("CREATE ROLE legacy LOGIN PASSWORD '{PASSWORD}'; CREATE ROLE trusted LOGIN"));
+    database.enable_tls("host all legacy 0.0.0.0/0 md5\nhost all trusted 0.0.0.0/0 trust");
+    let mut site = Site::builder().start();
+    let (source, dir, key) = (site.path("config.yml"), site.path("imported"), site.site_key());
+    let profiles = [("legacy", "require"), ("trusted", "verify-full")].map(|(user, mode)| {
+        let url = format!("jdbc:postgresql://127.0.0.1:{}/postgres?sslmode={mode}", database.port());
+        format!("  {user}: {{url: '{url}', username: {user}, password: '{PASSWORD}'}}\n")
+    });
+    fs::write(&source, format!("database:\n{}", profiles.concat())).unwrap();
+    site.add_agent("agent-1", &["--site-key", &key]);
+    site.wait_for_members(1);
+    let (source, dir) = (source.to_str().unwrap(), dir.to_str().unwrap());
+    let import = ["import", "workato", source, "--dir", dir, "--group", GROUP, "--site-key", &key];
+    let report = site.run_text(&import).assert_success();
+    for command in report.stdout.lines().filter(|line| line.starts_with("  warren ")) {
+        let extra = if command.contains("secrets set") { "--allow-weak-auth" } else { "" };
+        run_in_shell(&site, &format!("{command} {extra}")).assert_success();
+    }
+
+    let token = create_caller_token(&site, "etl", "site/*");
+    for (name, expected) in [("legacy", "logged in"), ("trusted", "is not allowed to be sent")] {
+        eventually(&format!("a login to `{name}` prints `{expected}`"), TIMEOUT, || {
+            let shown = site.run(&["resources", "show", name]).try_json()?;
+            let url = format!("postgresql://etl@{}?sslmode=require", shown["listen"].as_str()?);
+            let mut psql = Command::new(database.tool_path("psql"));
+            let output = psql.env("PGPASSWORD", &token).args(["-XAtc", "select 'logged in'", &url]).output();
+            let CliOutput { stdout, stderr, .. } = output.unwrap().into();
+            (stdout + &stderr).contains(expected).then_some(())
+        });
+    }
+}
+
 /// Runs a printed command as an admin, with the password on stdin.
 fn run_in_shell(site: &Site, command: &str) -> CliOutput {
     let script = format!(r#"warren() {{ "$BINARY" "$@"; }}; echo '{PASSWORD}' | {command}"#);

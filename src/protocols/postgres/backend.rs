@@ -147,6 +147,7 @@ pub async fn log_in(
     stream.write_all(&apply_account(startup, account).to_packet()).await?;
     stream.flush().await?;
     let (mut forwarded, mut is_channel_bound, mut sent_cleartext) = (BytesMut::new(), false, false);
+    let mut was_challenged = false;
     loop {
         if forwarded.len() > MAX_MESSAGE_LEN {
             return Err(LoginError::Protocol);
@@ -175,6 +176,10 @@ pub async fn log_in(
                         return Err(LoginError::ChannelBindingRequired);
                     }
                     0 => {
+                        // A server must not evade the policy's TLS requirement by asking for no password.
+                        if !was_challenged {
+                            account.password.release(AuthMethod::ChallengeResponse, peer.as_ref())?;
+                        }
                         forwarded.extend_from_slice(&message::encode(message_type, &[&body]));
                         return Ok(forwarded.freeze());
                     }
@@ -199,6 +204,7 @@ pub async fn log_in(
                     }
                     auth_code => return Err(LoginError::UnsupportedMethod(auth_method_name(auth_code))),
                 }
+                was_challenged = true;
             }
             _ => return Err(LoginError::Protocol),
         }

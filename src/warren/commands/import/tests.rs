@@ -120,7 +120,10 @@ fn printed_commands_parse_and_keep_each_profiles_tls_requirement() {
         Cli::try_parse_from(command.replace("plant ca", "ca").replace('\'', "").split(' ')).unwrap();
     }
     for (name, end) in [
-        ("orders", "--for pg.plant.example:5432 --use database --server-ca '/etc/pki/plant ca.pem'"),
+        (
+            "orders",
+            "--for pg.plant.example:5432 --use database --min-tls verify --server-ca '/etc/pki/plant ca.pem'",
+        ),
         ("orders-ca", "--use ca-bundle --from-file '/etc/pki/plant ca.pem'"),
         ("ledger", "--for '[fd00::2]:5433' --use database --min-tls verify"),
         ("parts", "--min-tls none"),
@@ -130,6 +133,61 @@ fn printed_commands_parse_and_keep_each_profiles_tls_requirement() {
     ] {
         let start = format!("warren secrets set {name} ");
         assert!(commands.iter().any(|line| line.starts_with(&start) && line.ends_with(end)), "{commands:#?}");
+    }
+}
+
+fn import_url(url: &str) -> ImportPlan {
+    import(&format!("database:\n  a: {{url: 'jdbc:{url}', username: u, password: $PW}}\n"))
+}
+
+#[test]
+fn each_drivers_tls_options_become_the_secrets_policy() {
+    let with_ca = "verify --server-ca /ca.pem";
+    for (url, mode, min_tls) in [
+        ("postgresql://h/d?sslmode=prefer&ssl=true", "prefer", ""),
+        ("postgresql://h/d?sslmode=require", "prefer", "require"),
+        ("postgresql://h/d?ssl", "prefer", "verify"),
+        ("postgresql://h/d?sslmode=verify-full&trustServerCertificate=true", "prefer", "verify"),
+        ("postgresql://h/d?sslmode=verify-full&sslrootcert=/ca.pem", "verify", with_ca),
+        ("postgresql://h/d?sslmode=disable&sslrootcert=/ca.pem", "disable", "none"),
+        ("postgresql://h/d?ssl=true&sslfactory=org.postgresql.ssl.NonValidatingFactory", "prefer", "require"),
+        ("mysql://h/d?sslMode=VERIFY_IDENTITY", "require", "verify"),
+        ("mysql://h/d?requireSSL=false&useSSL=TRUE", "require", "require"),
+        ("mysql://h/d?useSSL=false", "prefer", ""),
+        ("mariadb://h/d?sslMode=trust", "require", "require"),
+        ("mariadb://h/d?useSsl=true", "require", "verify"),
+        ("mariadb://h/d?sslMode=verify-ca&serverSslCert=/ca.pem", "verify", with_ca),
+        ("sqlserver://h;encrypt=True", "require", "verify"),
+        ("sqlserver://h;ssl=false;encrypt=mandatory", "require", "verify"),
+        ("sqlserver://h;encrypt=true;trustServerCertificate=True", "require", "require"),
+        ("sqlserver://h;encrypt=strict;trustServerCertificate=true", "require", "verify"),
+        ("jtds:sqlserver://h/d;ssl=authenticate", "require", "verify"),
+        ("jtds:sqlserver://h/d;ssl=require", "require", "require"),
+    ] {
+        let plan = import_url(url);
+        let sealing = &commands(&plan)[1];
+        assert_eq!(sealing.split_once("--min-tls ").map_or("", |(_, rest)| rest), min_tls, "{url}");
+        assert!(plan.resources_yaml().contains(&format!("mode: \"{mode}\"")), "{url}");
+    }
+}
+
+#[test]
+fn tls_and_host_options_without_an_equivalent_are_reported() {
+    for (url, expected) in [
+        ("postgresql://h/d?sslmode=verifyfull", "skipped: `sslmode` has an unknown value"),
+        ("sqlserver://h;encrypt=always", "skipped: `encrypt` has an unknown value"),
+        ("postgresql://h/d?sslfactory=example.Pinning", "skipped: `sslfactory` has an unknown value"),
+        (
+            "sqlserver://h;encrypt=true;trustStore=/a.jks",
+            "`trustStore` protects the connection to the server",
+        ),
+        ("postgresql://h,i/d?targetServerType=primary", "`targetServerType` selects a host"),
+        ("postgresql://h,i/d", "even if it is a standby"),
+        ("postgresql://h/d?sslmode=verify-ca", "including its host name"),
+    ] {
+        let plan = import_url(url);
+        let report: Vec<_> = plan.untranslated.iter().chain(&plan.notes).map(ToString::to_string).collect();
+        assert!(report.iter().any(|line| line.contains(expected)), "{url}: {report:#?}");
     }
 }
 

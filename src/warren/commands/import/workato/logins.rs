@@ -14,6 +14,11 @@ use crate::commands::import::{
     source::{HIDDEN_KEY, ImportError, SourceNode},
 };
 
+/// Parts of the names of JDBC parameters that would, in the client, apply only as far as the gateway.
+const TLS_PARAMETER_WORDS: [&str; 7] =
+    ["ssl", "tls", "cert", "trust", "keystore", "channelbinding", "gssenc"];
+const HOST_SELECTION_PARAMETERS: [&str; 3] = ["targetservertype", "loadbalancehosts", "failoverpartner"];
+
 /// The service from which the Workato agent reads `{secret: NAME}` values.
 pub(super) enum SecretsManager {
     Aws { region: Option<String> },
@@ -81,44 +86,27 @@ pub(super) fn database(translator: &mut Translator, profile: &SourceNode) -> Res
     }
     let Some(r#type) = r#type else { return forwarded::forward(translator, profile, &targets) };
 
-    // Workato passes a profile's other keys to the driver, like the parameters of the URL.
     let path = std::mem::take(&mut url.path);
     let password_in_url = url.take("password").and(url_node);
-    let mut option = |keys: &[&str]| -> Result<Option<String>, ImportError> {
-        let mut value = None;
-        for key in keys {
-            let node = profile.get(key).filter(|node| *key != "ssl" || !node.is_mapping());
-            let in_profile = node.map(SourceNode::text).transpose()?.map(str::to_owned);
-            value = value.or(url.take(key)).or(in_profile);
-        }
-        Ok(value)
-    };
     let (Some(user), Some(password)) =
-        (option(&["username", "user"])?, profile.get("password").or(password_in_url))
+        (read_option(profile, &mut url, &["username", "user"])?, profile.get("password").or(password_in_url))
     else {
         return forwarded::forward(translator, profile, &targets);
     };
     let mut settings = json!({"user": check_name(profile, &user)?});
-    let database = option(&["databaseName", "database"])?;
+    let database = read_option(profile, &mut url, &["databaseName", "database"])?;
     if let Some(database) = Some(path).filter(|path| !path.is_empty()).or(database) {
         settings["database"] = json!(check_name(profile, &database)?);
     }
-    let mode = option(&["sslmode"])?.unwrap_or_default().to_ascii_lowercase();
-    let is_on = |value: Option<String>| matches!(value.as_deref(), Some("true" | "strict"));
-    let trusts_all = is_on(option(&["trustServerCertificate"])?);
-    let verifies = is_on(option(&["ssl", "encrypt", "verifyServerCertificate"])?);
-    let is_required = is_on(option(&["requireSSL", "useSSL"])?);
-    let ca_file = option(&["sslrootcert"])?;
-    let tls = match (read_ssl(translator, profile)?, mode.as_str(), ca_file) {
-        (Some(tls), ..) => tls,
-        (None, "disable" | "disabled", _) => ProfileTls::Disabled,
-        (None, _, Some(path)) => read_ca_file(translator, profile, &path),
-        (None, "require" | "required", None) => ProfileTls::Unverified,
-        _ if trusts_all => ProfileTls::Unverified,
-        _ if verifies || mode.starts_with("verify") => ProfileTls::SystemCa,
-        _ if is_required => ProfileTls::Unverified,
-        _ => ProfileTls::Unspecified,
-    };
+    let driver = if url_node.is_some() { url.scheme.clone() } else { adapter };
+    let tls = read_database_tls(translator, profile, &mut url, &driver)?;
+    if targets.len() > 1 {
+        translator.note(
+            profile,
+            "Warren uses the first host that is reachable, even if it is a standby; to let the driver choose, \
+             create a resource for each host and list them all in the client",
+        );
+    }
     if tls == ProfileTls::Unspecified && r#type != "postgres" {
         translator.note(
             profile,
@@ -133,9 +121,106 @@ pub(super) fn database(translator: &mut Translator, profile: &SourceNode) -> Res
     for (key, value) in &url.parameters {
         let key =
             if !value.is_empty() && translator.secrets.allows_key(key) { key.as_str() } else { HIDDEN_KEY };
-        translator.omit(url_node.unwrap_or(profile), format_args!("set the parameter `{key}` in the client"));
+        let lowercase = key.to_ascii_lowercase();
+        let reason = if TLS_PARAMETER_WORDS.iter().any(|word| lowercase.contains(word)) {
+            format!("`{key}` protects the connection to the server; check the secret's TLS policy instead")
+        } else if HOST_SELECTION_PARAMETERS.contains(&lowercase.as_str()) {
+            format!("`{key}` selects a host, which works in the client only with a resource for each host")
+        } else {
+            format!("set the parameter `{key}` in the client")
+        };
+        translator.omit(url_node.unwrap_or(profile), reason);
     }
     add_login(translator, profile, ProfileLogin { r#type, targets, settings, password, tls })
+}
+
+/// Returns the value of the first of `keys` that is set. Workato passes a profile's other keys to the driver,
+/// like the parameters of the URL.
+fn read_option(
+    profile: &SourceNode,
+    url: &mut ServerUrl,
+    keys: &[&str],
+) -> Result<Option<String>, ImportError> {
+    let mut value = None;
+    for key in keys {
+        let node = profile.get(key).filter(|node| *key != "ssl" || !node.is_mapping());
+        let in_profile = node.map(SourceNode::text).transpose()?.map(str::to_owned);
+        value = value.or(url.take(key)).or(in_profile);
+    }
+    Ok(value)
+}
+
+/// Reads the TLS settings of the JDBC driver whose URL scheme is `driver`. An unknown value is an error, because
+/// any guess could weaken the connection.
+fn read_database_tls(
+    translator: &mut Translator,
+    profile: &SourceNode,
+    url: &mut ServerUrl,
+    driver: &str,
+) -> Result<ProfileTls, ImportError> {
+    use ProfileTls::{Disabled, SystemCa, Unspecified, Unverified};
+
+    let ca_file = read_option(profile, url, &["sslrootcert", "serverSslCert"])?;
+    let mut option = |key: &str| -> Result<Option<String>, ImportError> {
+        Ok(read_option(profile, url, &[key])?.map(|value| value.trim().to_ascii_lowercase()))
+    };
+    let unknown = |key: &str| profile.unsupported(format_args!("`{key}` has an unknown value"));
+    let sslmode = option("sslmode")?;
+    let mode = match sslmode.as_deref() {
+        None => None,
+        Some("disable" | "disabled" | "false") => Some(Disabled),
+        Some("allow" | "prefer" | "preferred") => Some(Unspecified),
+        Some("require" | "required" | "trust") => Some(Unverified),
+        Some("verify-ca" | "verify_ca" | "verify-full" | "verify_full" | "verify_identity" | "true") => {
+            Some(SystemCa)
+        }
+        Some(_) => return Err(unknown("sslmode")),
+    };
+    let (mut is_required, mut verifies, mut trusts_all, mut is_strict) = (false, false, false, false);
+    for key in ["ssl", "encrypt", "verifyServerCertificate", "requireSSL", "useSSL", "trustServerCertificate"]
+    {
+        match (key, option(key)?.as_deref()) {
+            (_, None | Some("false" | "no" | "off" | "0")) | ("ssl", Some("request")) => {}
+            ("encrypt", Some("optional")) => {}
+            ("encrypt", Some("strict")) => is_strict = true,
+            ("ssl", Some("require")) => is_required = true,
+            // For PostgreSQL's driver, `ssl` without a value means true.
+            ("ssl", Some("authenticate" | "")) | ("encrypt", Some("mandatory")) => verifies = true,
+            (_, Some("true" | "yes" | "on" | "1")) => match key {
+                "trustServerCertificate" => trusts_all = true,
+                "requireSSL" | "useSSL" if driver != "mariadb" => is_required = true,
+                _ => verifies = true,
+            },
+            _ => return Err(unknown(key)),
+        }
+    }
+    // `sslmode` overrides the older options, and `encrypt=strict` overrides `trustServerCertificate`.
+    let trusts_all = trusts_all && mode.is_none() && !is_strict;
+    let level = mode.unwrap_or(match (verifies || is_strict, is_required) {
+        _ if trusts_all => Unverified,
+        (true, _) => SystemCa,
+        (false, true) => Unverified,
+        (false, false) => Unspecified,
+    });
+    let skips_verification = match option("sslfactory")?.as_deref().and_then(|class| class.rsplit('.').next())
+    {
+        None | Some("libpqfactory" | "defaultjavasslfactory") => trusts_all,
+        Some("nonvalidatingfactory") => true,
+        Some(_) => return Err(unknown("sslfactory")),
+    };
+    let tls = match (read_ssl(translator, profile)?, level, ca_file) {
+        (Some(SystemCa), _, Some(path)) => read_ca_file(translator, profile, &path),
+        (Some(tls), ..) => return Ok(tls),
+        (None, Disabled, _) => Disabled,
+        (None, SystemCa | Unverified, _) if skips_verification => Unverified,
+        (None, _, Some(path)) if !skips_verification => read_ca_file(translator, profile, &path),
+        (None, level, _) => level,
+    };
+    let verifies_host = matches!(sslmode.as_deref(), None | Some("verify-full" | "verify_identity"));
+    if matches!(tls, SystemCa | ProfileTls::CaFile(_)) && !verifies_host {
+        translator.note(profile, "Warren requires TLS and verifies the certificate, including its host name");
+    }
+    Ok(tls)
 }
 
 pub(super) fn ldap(translator: &mut Translator, profile: &SourceNode) -> Result<(), ImportError> {
@@ -267,14 +352,17 @@ fn add_login(
     if is_http {
         settings = json!({"auth": {"ntlm": settings}});
     }
+    // For PostgreSQL, the resource's `require` also demands channel binding, which the profile does not. The
+    // secret's policy requires TLS in any mode.
+    let require = if r#type == "postgres" { "prefer" } else { "require" };
     let (mode, min_tls) = match tls {
         ProfileTls::Unspecified => ("prefer", None),
         ProfileTls::Disabled => ("disable", (!is_http).then_some("none")),
-        ProfileTls::Unverified => ("require", Some("require")),
+        ProfileTls::Unverified => (require, Some("require")),
         ProfileTls::SystemCa if is_http => ("verify", None),
         // The secret's policy verifies the server.
-        ProfileTls::SystemCa => ("require", Some("verify")),
-        ProfileTls::CaFile(_) => ("verify", None),
+        ProfileTls::SystemCa => (require, Some("verify")),
+        ProfileTls::CaFile(_) => ("verify", Some("verify")),
     };
     settings["tls"]["mode"] = json!(mode);
     if let Some((ca_name, _)) = &ca {
