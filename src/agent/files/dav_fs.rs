@@ -124,8 +124,11 @@ impl DavFileSystem for FolderFs {
     /// Reports a symbolic link as a file, so that `DELETE` removes the link and not what it points to.
     fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
         Box::pin(self.run_blocking(path, |dir, path| {
-            let info = FileInfo::from_metadata(&file_or_dir_metadata(dir, path)?);
-            let is_dir = dir.symlink_metadata(path)?.is_dir();
+            let entry = dir.symlink_metadata(path)?;
+            let (is_dir, is_link) = (entry.is_dir(), entry.is_symlink());
+            // A broken link can be deleted too.
+            let target = file_or_dir_metadata(dir, path);
+            let info = FileInfo::from_metadata(&if is_link { target.unwrap_or(entry) } else { target? });
             Ok(Box::new(FileInfo { is_dir, ..info }) as Box<dyn DavMetaData>)
         }))
     }
@@ -138,7 +141,7 @@ impl DavFileSystem for FolderFs {
     }
 
     fn remove_dir<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(self.run_blocking_write(path, |dir, path| dir.remove_dir(path)))
+        Box::pin(self.run_blocking_write(path, remove_dir_with_hidden_entries))
     }
 
     fn remove_file<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
@@ -168,6 +171,34 @@ impl DavFileSystem for FolderFs {
     fn get_prop<'a>(&'a self, path: &'a DavPath, property: DavProp) -> FsFuture<'a, Vec<u8>> {
         Box::pin(self.run_blocking(path, move |dir, path| dead_properties::get_one(dir, path, &property)))
     }
+}
+
+/// Removes a directory that callers see as empty. dav-server has deleted only the entries that they can list.
+fn remove_dir_with_hidden_entries(dir: &Dir, path: &Path) -> io::Result<()> {
+    match dir.remove_dir(path) {
+        // The root holds the lock table.
+        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty && path != Path::new(".") => {}
+        result => return result,
+    }
+    let (inner, mut hidden) = (dir.open_dir(path)?, Vec::new());
+    for entry in inner.entries()? {
+        let entry = entry?;
+        if ListedEntry::from_dir_entry(&entry)?.is_some() {
+            return Err(io::ErrorKind::DirectoryNotEmpty.into());
+        }
+        hidden.push(entry.file_name());
+    }
+    for name in hidden {
+        let removed = inner.symlink_metadata(&name).and_then(|entry| {
+            if entry.is_dir() { inner.remove_dir_all(&name) } else { inner.remove_file(&name) }
+        });
+        if removed.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
+            return removed;
+        }
+    }
+    // Windows cannot remove an open directory.
+    drop(inner);
+    dir.remove_dir(path)
 }
 
 /// A file that is being read, or an upload that is being written to a temporary file.

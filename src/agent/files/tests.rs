@@ -379,11 +379,31 @@ async fn deleting_a_symbolic_link_keeps_its_target() {
     let root = tempfile::tempdir().unwrap();
     write_files(root.path(), &[("data/file", "1")]);
     let (folder, before) = (folder_config(root.path(), true), snapshot_tree(root.path()));
-    for (target, path) in [("data", "/link"), ("data", "/link/"), ("data/file", "/link")] {
+    for (target, path) in
+        [("data", "/link"), ("data", "/link/"), ("data/file", "/link"), ("missing", "/link")]
+    {
         std::os::unix::fs::symlink(target, root.path().join("link")).unwrap();
         let status = request_status(&folder, "DELETE", path, &[], "").await;
         assert_eq!((status, &snapshot_tree(root.path())), (204, &before), "{path} -> {target}");
     }
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn deleting_a_directory_removes_its_hidden_entries_but_not_their_targets() {
+    let root = tempfile::tempdir().unwrap();
+    write_files(root.path(), &[("outside/f", "1"), ("folder/kept/f", "2")]);
+    let (folder, before) = (folder_config(&root.path().join("folder"), true), snapshot_tree(root.path()));
+    write_files(&folder.path, &[("d/e/f", "3"), ("d/.warren-part-1", "4"), ("d/.warren-part-2/new", "5")]);
+    for (link, target) in [("d/e/near", "f"), ("d/inside", "../kept"), ("d/outside", "../../outside")] {
+        std::os::unix::fs::symlink(target, folder.path.join(link)).unwrap();
+    }
+    let _socket = std::os::unix::net::UnixListener::bind(folder.path.join("d/s")).unwrap();
+    let full = snapshot_tree(root.path());
+    assert_eq!(request_status(&folder, "DELETE", "/d/", &[("depth", "0")], "").await, 405);
+    assert_eq!(snapshot_tree(root.path()), full);
+    assert_eq!(request_status(&folder, "DELETE", "/d/", &[], "").await, 204);
+    assert_eq!(snapshot_tree(root.path()), before);
 }
 
 #[tokio::test]
