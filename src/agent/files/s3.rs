@@ -212,7 +212,8 @@ impl S3Request {
     /// Rejects headers that request a feature the client would then rely on, such as encryption or object
     /// lock.
     fn reject_unsupported_headers(&self) -> Result<(), S3Error> {
-        const UNSUPPORTED_PREFIXES: [&str; 5] = [
+        const UNSUPPORTED_PREFIXES: [&str; 6] = [
+            "x-amz-if-match-",
             "x-amz-server-side-encryption",
             "x-amz-object-lock",
             "x-amz-grant",

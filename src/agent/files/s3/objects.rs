@@ -76,8 +76,17 @@ pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> 
         .method(&request.method)
         .uri(format!("/{}", percent_encode_object_key(&request.key)));
     let forwarded = FORWARDED_HEADERS.iter().filter_map(|name| Some((name, request.headers.get(name)?)));
+    // It would also ignore a suffix range that is longer than the file.
+    let suffix = range.strip_prefix('-').and_then(|length| length.parse::<u64>().ok());
+    let is_whole_file = info.length > 0 && suffix.is_some_and(|length| length > info.length);
     for (name, value) in forwarded.filter(|(name, _)| **name != header::RANGE || !range.contains(',')) {
-        get = get.header(name, value);
+        get = if name == header::RANGE && is_whole_file {
+            get.header(name, "bytes=0-")
+        } else if name == header::IF_MATCH || name == header::IF_NONE_MATCH {
+            get.header(name, quote_etags(&etag_text(value)))
+        } else {
+            get.header(name, value)
+        };
     }
     let get =
         get.body(Empty::<Bytes>::new()).map_err(|error| S3Error::invalid_argument(error.to_string()))?;
@@ -96,6 +105,15 @@ pub(super) async fn get_object(handler: &FolderHandler, request: &S3Request) -> 
         }
     }
     Ok(response.map(BodyExt::boxed_unsync))
+}
+
+/// Quotes the ETags in a list. HTTP requires the quotes, but S3 does not.
+fn quote_etags(list: &str) -> String {
+    let quoted = list
+        .split(',')
+        .map(str::trim)
+        .map(|etag| if etag == "*" || etag.contains('"') { etag.to_owned() } else { format!("\"{etag}\"") });
+    quoted.collect::<Vec<_>>().join(", ")
 }
 
 /// The preconditions of a conditional write.
@@ -166,7 +184,10 @@ pub(super) async fn create_upload_temp_file(
     conditions: &Preconditions,
 ) -> Result<(std::fs::File, TempFile), S3Error> {
     fs.check_writable()?;
-    let path = key_to_path(key)?.path;
+    let KeyPath { path, is_dir } = key_to_path(key)?;
+    if is_dir {
+        return Err(S3Error::directory_with_content());
+    }
     let (fs, conditions, key) = (fs.clone(), conditions.clone(), key.to_owned());
     run_blocking(move || {
         let path = unicode_names::match_unicode_form_on_disk(&fs.dir, &path);
@@ -248,7 +269,10 @@ pub(super) fn parse_copy_source(request: &S3Request) -> Result<KeyPath, S3Error>
     let source = percent_decode_str(source.trim_start_matches('/')).decode_utf8();
     let source = source.map_err(|_| S3Error::invalid_argument("x-amz-copy-source must be valid UTF-8"))?;
     match source.split_once('/') {
-        Some((bucket, key)) if bucket == request.bucket && version == "null" => key_to_path(key),
+        Some((bucket, key)) if bucket == request.bucket && version == "null" => match key_to_path(key)? {
+            KeyPath { is_dir: true, .. } => Err(S3Error::no_such_key()),
+            file => Ok(file),
+        },
         _ => Err(S3Error::not_implemented(format!(
             "cannot copy `{source}`: the source must be an unversioned object in bucket `{}`",
             request.bucket
@@ -336,7 +360,13 @@ pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
     let mut result = XmlWriter::new("DeleteResult");
     for file in files {
         let key = file.get("Key").map(String::as_str).unwrap_or_default();
-        match delete_object(fs, key, file.get("ETag").cloned()).await {
+        let is_unsupported =
+            |name: &&str| file.get(*name).is_some_and(|value| !["", "null"].contains(&value.as_str()));
+        let deleted = match ["Size", "LastModifiedTime", "VersionId"].into_iter().find(is_unsupported) {
+            Some(name) => Err(S3Error::not_implemented(format!("`{name}` is not supported"))),
+            None => delete_object(fs, key, file.get("ETag").cloned()).await,
+        };
+        match deleted {
             Ok(()) if is_quiet => {}
             Ok(()) => result.add_nested("Deleted", |deleted| deleted.add_element("Key", key)),
             Err(error) => result.add_nested("Error", |xml| {

@@ -101,6 +101,38 @@ async fn empty_file_etag_does_not_look_like_md5() {
 }
 
 #[tokio::test]
+async fn conditions_ranges_and_directory_keys_are_honored_or_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("a"), "content").unwrap();
+    let config = folder_config(folder.path(), true);
+    let (_, listed) = send_request(&config, "GET", &format!("{PATH_PREFIX}/drop"), "").await;
+    let etag = listed.split("&quot;").nth(1).unwrap();
+    for (method, key, header, expected) in [
+        ("GET", "a", ("if-match", etag), 200),
+        ("GET", "a", ("if-match", "stale"), 412),
+        ("GET", "a", ("if-none-match", etag), 304),
+        ("GET", "a", ("range", "bytes=-500"), 206),
+        ("PUT", "b/", ("x-amz-copy-source", "/drop/a"), 400),
+        ("PUT", "b", ("x-amz-copy-source", "/drop/a/"), 404),
+        ("DELETE", "a", ("x-amz-if-match-size", "3"), 501),
+    ] {
+        let (handler, path) =
+            (config.create_handler(Arc::default()).unwrap(), format!("{PATH_PREFIX}/drop/{key}"));
+        let (status, text) = send_request_to(handler, method, &path, &[header], "").await;
+        assert!(
+            status == expected && status.is_success() == (text == "content"),
+            "{header:?}: {status} {text}"
+        );
+    }
+    for condition in ["<Size>3</Size>", "<VersionId>1</VersionId>"] {
+        let body = format!("<Delete><Object><Key>a</Key>{condition}</Object></Delete>");
+        let (_, text) = send_request(&config, "POST", &format!("{PATH_PREFIX}/drop?delete"), &body).await;
+        assert!(text.contains("<Code>NotImplemented<"), "{text}");
+    }
+    assert!(folder.path().join("a").exists() && !folder.path().join("b").exists());
+}
+
+#[tokio::test]
 async fn concurrent_if_match_puts_have_one_winner() {
     let folder = tempfile::tempdir().unwrap();
     let (config, shared) = (folder_config(folder.path(), true), Arc::<FolderShared>::default());
