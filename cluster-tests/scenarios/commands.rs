@@ -294,6 +294,9 @@ fn webdav_reads_and_writes_only_inside_folder() {
     assert!(curl(&["-X", "MOVE", "-H", &root, &format!("{drop}/moved.txt")]).ends_with(" 403"));
     assert_eq!(curl(&[&format!("{drop}/moved.txt")]), "new 200");
 
+    let other_port = format!("Destination: {read_only}/elsewhere.txt");
+    assert!(curl(&["-X", "MOVE", "-H", &other_port, &format!("{drop}/moved.txt")]).ends_with(" 502"));
+
     // An interrupted upload never replaces the existing file.
     fs::write(&new, vec![b'x'; 4_000_000]).unwrap();
     curl(&["--max-time", "1", "--limit-rate", "1M", "-T", &new, &format!("{drop}/old.txt")]);

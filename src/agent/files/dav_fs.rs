@@ -4,6 +4,7 @@ use std::{
     io::{self, SeekFrom},
     path::Path,
     pin::Pin,
+    sync::{Arc, OnceLock},
     time::SystemTime,
 };
 
@@ -24,9 +25,9 @@ use tokio::{
 };
 
 use super::{
-    FileInfo, FolderFs, ListedEntry, OverwriteError, RequestLocks, TEMP_PREFIX, TempFile, UploadError,
-    UploadMeter, WriteKind, dead_properties, file_or_dir_metadata, is_reserved_temp_name, modified_time,
-    remove_temp_if_abandoned, to_fs_error,
+    ChecksumVerifier, FileInfo, FolderFs, ListedEntry, OverwriteError, RequestLocks, TEMP_PREFIX, TempFile,
+    UploadError, UploadMeter, WriteKind, dead_properties, file_or_dir_metadata, is_reserved_temp_name,
+    modified_time, remove_temp_if_abandoned, to_fs_error,
 };
 
 impl FolderFs {
@@ -37,7 +38,18 @@ impl FolderFs {
         size: Option<u64>,
     ) -> Box<dyn DavFile> {
         let (file, meter, locks) = (File::from_std(file), self.upload_meter(), self.locks.clone());
-        Box::new(OpenFile { file, temp_file, size, mtime: self.upload_mtime, meter, locks })
+        let (checksums, upload_error) =
+            (ChecksumVerifier::new(&self.upload_checksums), self.upload_error.clone());
+        Box::new(OpenFile {
+            file,
+            temp_file,
+            size,
+            mtime: self.upload_mtime,
+            checksums,
+            upload_error,
+            meter,
+            locks,
+        })
     }
 
     /// Lists a directory, sorted by name. Fails if any entry is unreadable, because sync clients delete their
@@ -210,6 +222,8 @@ struct OpenFile {
     size: Option<u64>,
     /// The modification time that the client asked for.
     mtime: Option<SystemTime>,
+    checksums: ChecksumVerifier,
+    upload_error: Arc<OnceLock<UploadError>>,
     meter: UploadMeter,
     locks: RequestLocks,
 }
@@ -231,6 +245,7 @@ impl DavFile for OpenFile {
         Box::pin(async move {
             self.temp_file.as_ref().ok_or(FsError::Forbidden)?;
             self.meter.add_bytes(bytes.len()).await.map_err(to_fs_error)?;
+            self.checksums.update(&bytes);
             self.file.write_all(&bytes).await.map_err(to_fs_error)
         })
     }
@@ -256,6 +271,10 @@ impl DavFile for OpenFile {
             let Some(temp_file) = self.temp_file.take() else { return Ok(()) };
             if self.size.is_some_and(|size| size != self.meter.written) {
                 return Err(FsError::GeneralFailure);
+            }
+            if let Err(error) = self.checksums.finish() {
+                let _ = self.upload_error.set(error);
+                return Err(FsError::Forbidden);
             }
             // Tokio reports an error from the last write only on flush.
             self.file.flush().await.map_err(to_fs_error)?;

@@ -45,6 +45,7 @@ mod temp_file;
 #[cfg(test)]
 mod tests;
 mod unicode_names;
+mod upload_checksum;
 mod webdav;
 mod write_limits;
 
@@ -52,6 +53,7 @@ use locks::{LOCK_DIR, RequestLocks, WriteKind};
 use overwrite::OverwriteError;
 pub use protected_path_check::{OverlapError, ProtectedPath};
 use temp_file::{TempFile, permissions_without_setuid, sync_parent_dir};
+use upload_checksum::{ChecksumVerifier, DeclaredChecksum};
 use write_limits::UploadMeter;
 pub use write_limits::WriteLimits;
 
@@ -186,6 +188,7 @@ struct FolderFs {
     locks: RequestLocks,
     /// The modification time that a WebDAV `PUT` asks for.
     upload_mtime: Option<SystemTime>,
+    upload_checksums: Vec<DeclaredChecksum>,
     /// Why a WebDAV `PUT` was refused. dav-server passes on only a status.
     upload_error: Arc<OnceLock<UploadError>>,
     /// The directory listing that has been read in advance for a `PROPFIND`.
@@ -196,6 +199,8 @@ struct FolderFs {
 enum UploadError {
     #[error(transparent)]
     Overwrite(OverwriteError),
+    #[error("the upload does not match its {0} header")]
+    ChecksumMismatch(&'static str),
 }
 
 #[derive(Debug)]
@@ -217,6 +222,7 @@ impl FolderConfig {
             shared,
             locks,
             upload_mtime: None,
+            upload_checksums: Vec::new(),
             upload_error: Arc::default(),
             listing: None,
         };

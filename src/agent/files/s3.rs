@@ -38,6 +38,7 @@ mod tests;
 mod xml;
 
 use error::S3Error;
+pub(crate) use request_body::ChecksumHasher;
 use request_body::S3Body;
 use xml::{XML_DECLARATION, XmlWriter};
 

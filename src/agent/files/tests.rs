@@ -228,6 +228,23 @@ async fn listing_keeps_an_upload_that_has_just_been_given_an_old_time() {
 }
 
 #[tokio::test]
+async fn upload_with_a_wrong_checksum_keeps_the_old_file() {
+    let temp = tempfile::tempdir().unwrap();
+    let (folder, file) = (folder_config(temp.path(), true), temp.path().join("a"));
+    for header in [
+        ("content-md5", "kAFQmDzST7DWlj99KOF/cg=="),
+        ("oc-checksum", "MD5:900150983cd24fb0d6963f7d28e17f72"),
+        ("oc-checksum", "ADLER32:024d0127 SHA1:A9993E364706816ABA3E25717850C26C9CD0D89D"),
+    ] {
+        fs::write(&file, "old").unwrap();
+        for (body, status, content) in [("abd", 400, "old"), ("abc", 204, "abc")] {
+            assert_eq!(request_status(&folder, "PUT", "/a", &[header], body).await, status, "{header:?}");
+            assert_eq!(fs::read_to_string(&file).unwrap(), content);
+        }
+    }
+}
+
+#[tokio::test]
 async fn download_fails_if_the_file_is_truncated() {
     let temp = tempfile::tempdir().unwrap();
     fs::write(temp.path().join("a"), "content").unwrap();

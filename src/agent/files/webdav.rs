@@ -16,7 +16,7 @@ use warren_protocols::http::CALLER_HEADER;
 use xml::reader::{EventReader, XmlEvent};
 
 use super::{
-    FolderFs, FolderHandler, FolderResponse, RequestLocks, UploadError,
+    DeclaredChecksum, FolderFs, FolderHandler, FolderResponse, RequestLocks, UploadError,
     copy_move::{CopyMoveFs, CopyMoveKind},
     modified_time,
 };
@@ -48,6 +48,7 @@ pub(crate) async fn handle_request(
         return error_response(StatusCode::BAD_REQUEST, "X-OC-Mtime must be a number of seconds since 1970");
     }
     files.upload_mtime = upload_mtime;
+    files.upload_checksums = DeclaredChecksum::from_headers(request.headers());
     // dav-server would report an unreadable directory as empty.
     if let Some(path) = listed_path(&request) {
         match files.list_dir(&path).await {
@@ -122,6 +123,7 @@ pub(crate) async fn handle_request(
     if let Some(error) = upload_error.get() {
         let status = match error {
             UploadError::Overwrite(_) => StatusCode::FORBIDDEN,
+            UploadError::ChecksumMismatch(_) => StatusCode::BAD_REQUEST,
         };
         return error_response(status, &error.to_string());
     }

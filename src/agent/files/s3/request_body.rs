@@ -40,7 +40,7 @@ struct Checksum {
     expected: Option<String>,
 }
 
-enum ChecksumHasher {
+pub(crate) enum ChecksumHasher {
     Crc32(crc::Digest<'static, u32, Table<16>>),
     Crc64(crc::Digest<'static, u64, Table<16>>),
     Sha(Context),
@@ -159,7 +159,7 @@ fn declared_checksums(headers: &HeaderMap) -> (Vec<Checksum>, bool) {
 }
 
 impl ChecksumHasher {
-    fn for_header(name: &str) -> Option<Self> {
+    pub(crate) fn for_header(name: &str) -> Option<Self> {
         Some(match name {
             "x-amz-checksum-crc32" => Self::Crc32(CRC32.digest()),
             "x-amz-checksum-crc32c" => Self::Crc32(CRC32C.digest()),
@@ -171,7 +171,7 @@ impl ChecksumHasher {
         })
     }
 
-    fn update(&mut self, bytes: &[u8]) {
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
         match self {
             Self::Crc32(digest) => digest.update(bytes),
             Self::Crc64(digest) => digest.update(bytes),
@@ -180,7 +180,7 @@ impl ChecksumHasher {
         }
     }
 
-    fn finish(self) -> String {
+    pub(crate) fn finish(self) -> String {
         match self {
             Self::Crc32(digest) => BASE64_STANDARD.encode(digest.finalize().to_be_bytes()),
             Self::Crc64(digest) => BASE64_STANDARD.encode(digest.finalize().to_be_bytes()),

@@ -68,6 +68,7 @@ mod preauthenticated;
 mod response_body;
 mod s3;
 mod token;
+mod webdav;
 
 use disconnect_monitor::{DownstreamStream, GracefulClose};
 use draining_body::DrainingBody;
@@ -532,6 +533,10 @@ impl HttpConnection {
                 "uri_too_long",
                 "the request URI is too long",
             );
+        }
+        if policy.is_folder && webdav::has_foreign_destination(request.headers(), &host) {
+            let text = "the Destination header names another server; files can be copied and moved only within a folder";
+            return rejection_response(StatusCode::BAD_GATEWAY, "invalid_request", text);
         }
         let signed_in = authenticated.as_ref().filter(|_| is_basic);
         let cookie = signed_in
