@@ -156,3 +156,17 @@ fn calls_over_the_limit_wait_in_order_until_they_time_out_or_leave() {
     let results = ["started", "full", "timeout", "canceled"].map(|result| sample("calls_total", result));
     assert_eq!(results, [3.0, 1.0, 1.0, 1.0]);
 }
+
+#[test]
+#[ignore = "needs curl"]
+fn result_names_the_signal_that_killed_the_command() {
+    let fixture = CommandFixture::new(&["commands: {tools: {dies: {run: [/bin/sh, -c, 'kill -KILL $$']}}}"]);
+    let (status, response) = fixture.post("dies", &Value::Null);
+    assert_eq!(
+        (status, response.get("exit_code"), &response["signal"]),
+        (500, Some(&Value::Null), &9.into())
+    );
+    let streamed = fixture.curl("dies").args(["-H", "Accept: application/x-ndjson"]).output().unwrap();
+    assert_eq!(serde_json::from_slice::<Value>(&streamed.stdout).unwrap()["signal"], 9);
+    assert!(fixture.post("mcp", &mcp_tool_call("dies")).1.to_string().contains("terminated by signal 9"));
+}

@@ -284,14 +284,16 @@ impl CommandOutput {
     fn into_response(self) -> CommandResponse {
         let status = match self.termination {
             Termination::Exited(Some(0)) => StatusCode::OK,
-            Termination::Exited(_) | Termination::OutputLimitExceeded => StatusCode::INTERNAL_SERVER_ERROR,
+            Termination::Exited(_) | Termination::Signaled(_) | Termination::OutputLimitExceeded => {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
             Termination::TimedOut => StatusCode::GATEWAY_TIMEOUT,
         };
         let mut payload = json!({
-            "exit_code": self.termination.exit_code(),
             "truncated": self.stdout.is_truncated || self.stderr.is_truncated || self.termination == Termination::OutputLimitExceeded,
             "duration_ms": self.duration_ms,
         });
+        self.termination.insert_into(&mut payload);
         insert_output(&mut payload, "stdout", &self.stdout.bytes);
         insert_output(&mut payload, "stderr", &self.stderr.bytes);
         json_response(status, &payload)

@@ -41,12 +41,12 @@ impl RunningCommand {
                     ProcessEvent::Stdout(chunk) => ("stdout", stdout.push(&chunk)),
                     ProcessEvent::Stderr(chunk) => ("stderr", stderr.push(&chunk)),
                     ProcessEvent::Terminated(termination) => {
-                        let last = json!({
-                            "exit_code": termination.exit_code(),
+                        let mut last = json!({
                             "truncated": termination == Termination::OutputLimitExceeded,
                             "timed_out": termination == Termination::TimedOut,
                             "duration_ms": running.elapsed_ms(),
                         });
+                        termination.insert_into(&mut last);
                         let trailers = Frame::trailers(access_log_result_header(&running.name, termination));
                         let rest =
                             [output_line("stdout", &stdout.pending), output_line("stderr", &stderr.pending)];

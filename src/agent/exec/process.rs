@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use serde_json::Value;
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
     process::{Child, Command},
@@ -43,19 +44,32 @@ pub(crate) enum ProcessEvent {
 /// How a command terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Termination {
-    /// The process exited with this code, or was killed by a signal (`None`).
+    /// The process exited with this code, or its status is unknown (`None`).
     Exited(Option<i32>),
+    /// The process was killed by this signal, which the agent did not send.
+    #[cfg_attr(not(unix), expect(dead_code))]
+    Signaled(i32),
     TimedOut,
     /// The process was killed for exceeding `max_output`.
     OutputLimitExceeded,
 }
 
 impl Termination {
-    /// Returns the exit code, or `None` if the process was killed.
-    pub(crate) const fn exit_code(self) -> Option<i32> {
+    fn from_status(status: ExitStatus) -> Self {
+        #[cfg(unix)]
+        if let Some(signal) = std::os::unix::process::ExitStatusExt::signal(&status) {
+            return Self::Signaled(signal);
+        }
+        Self::Exited(status.code())
+    }
+
+    /// Adds `exit_code`, which is null if the process was killed, and any `signal` to a JSON result.
+    pub(crate) fn insert_into(self, result: &mut Value) {
+        result["exit_code"] = Value::Null;
         match self {
-            Self::Exited(code) => code,
-            Self::TimedOut | Self::OutputLimitExceeded => None,
+            Self::Exited(code) => result["exit_code"] = code.into(),
+            Self::Signaled(signal) => result["signal"] = signal.into(),
+            Self::TimedOut | Self::OutputLimitExceeded => {}
         }
     }
 }
@@ -64,7 +78,8 @@ impl fmt::Display for Termination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Exited(Some(code)) => write!(f, "exit code {code}"),
-            Self::Exited(None) => f.write_str("terminated by a signal"),
+            Self::Exited(None) => f.write_str("unknown exit status"),
+            Self::Signaled(signal) => write!(f, "terminated by signal {signal}"),
             Self::TimedOut => f.write_str("timed out"),
             Self::OutputLimitExceeded => f.write_str("output limit exceeded"),
         }
@@ -137,7 +152,7 @@ async fn supervise(
             Ok(status) => {
                 // After a normal exit, leave background children running.
                 group.0 = None;
-                Some(Termination::Exited(status.ok().and_then(|status: ExitStatus| status.code())))
+                Some(status.map_or(Termination::Exited(None), Termination::from_status))
             }
             Err(_) => Some(Termination::TimedOut),
         },
