@@ -110,6 +110,12 @@ commands:
     let call = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": { "name": "greet", "arguments": { "whom": "you" } } });
     let (status, response) = fixture.post("mcp", &call);
     assert_eq!((status, &response["result"]["content"][0]["text"]), (200, &"to=you\n".into()));
+    for (tool, pointer) in [("greet", "/result/content/0/text"), ("missing", "/error/message")] {
+        let call = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": { "name": tool } });
+        let (status, response) = fixture.post("mcp", &call);
+        let message = response.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+        assert!(status == 200 && message.contains("resource site/tools, session "), "{response}");
+    }
     let token = "wrn_unknown".to_owned();
     assert_eq!(CommandFixture { token, ..fixture }.post("greet", &json!({ "whom": "x" })).0, 401);
 }
@@ -261,6 +267,16 @@ fn webdav_reads_and_writes_only_inside_folder() {
     assert_eq!(curl(&["-T", &new, &format!("{drop}/new.txt")]), " 201");
     assert_eq!(curl(&[&format!("{read_only}/new.txt")]), "new 200");
     assert_eq!(curl(&["-T", &new, &format!("{read_only}/old.txt")]), " 405");
+    for (path, cause, status) in [
+        ("no/file".to_owned(), "parent directory does not exist", " 409"),
+        ("n".repeat(300), "too long", " 414"),
+    ] {
+        let response = curl(&["-T", &new, &format!("{drop}/{path}")]);
+        assert!(
+            response.contains(cause) && response.contains(", session ") && response.ends_with(status),
+            "{response}"
+        );
+    }
     for outside in ["link", "../secret", "%2e%2e/secret", "x/../../secret"] {
         let response = curl(&[&format!("{drop}/{outside}")]);
         assert!(!response.contains("hunter2") && !response.ends_with("200"), "{outside}: {response}");

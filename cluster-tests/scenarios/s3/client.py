@@ -81,6 +81,11 @@ def refusals():
     answer = s3.delete_objects(Bucket=BUCKET, Delete={"Objects": [{"Key": "sum"}, {"Key": "bad"}, {"Key": "../out"}]})
     assert [file["Key"] for file in answer["Deleted"]] == ["sum", "bad"], answer
     assert [file["Code"] for file in answer["Errors"]] == ["InvalidArgument"], answer
+    assert "(Warren agent: " in answer["Errors"][0]["Message"], answer
+    try:
+        raise AssertionError(s3.list_objects_v2(Bucket="missing"))
+    except ClientError as error:
+        assert "NoSuchBucket" in str(error) and ", session " in str(error), error
 
 
 def login(token):

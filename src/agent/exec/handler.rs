@@ -12,7 +12,10 @@ use hyper::{
 };
 use serde_json::{Value, json, value::RawValue};
 use warren_core::{duplicate_keys::find_duplicate_key, id::Name, text_file};
-use warren_protocols::{command_result_header::COMMAND_RESULT_HEADER, http::CALLER_HEADER};
+use warren_protocols::{
+    command_result_header::COMMAND_RESULT_HEADER,
+    http::{CALLER_HEADER, ERROR_HEADER, error_header_value},
+};
 
 use crate::{
     CommandSet, Executor,
@@ -156,7 +159,10 @@ async fn handle_mcp(
     caller: &str,
 ) -> CommandResponse {
     let tool = match mcp::handle_message(message, commands) {
-        mcp::McpAction::Respond(reply) => return json_response(StatusCode::OK, &reply),
+        mcp::McpAction::Respond(reply) => {
+            let response = json_response(StatusCode::OK, &reply);
+            return if reply.get("error").is_some() { mark_as_error(response) } else { response };
+        }
         mcp::McpAction::Acknowledge => return json_response(StatusCode::ACCEPTED, &Value::Null),
         mcp::McpAction::CallTool(tool) => tool,
     };
@@ -179,8 +185,17 @@ async fn handle_mcp(
             Err(error) => (Err(error), access_log_result_header(name, NOT_RUN)),
         }
     };
+    // An error that a persistent command reports is its own output.
+    let is_agent_error = !matches!(result, Ok(_) | Err(CallError::Worker(WorkerError::Reported(_))));
     let (text, is_error) = result.unwrap_or_else(|error| (error.to_string(), true));
-    with_headers(header, json_response(StatusCode::OK, &tool.response(&text, is_error)))
+    let response = with_headers(header, json_response(StatusCode::OK, &tool.response(&text, is_error)));
+    if is_agent_error { mark_as_error(response) } else { response }
+}
+
+/// Makes the gateway add the resource and the session ID to the error in the body, whatever the status.
+fn mark_as_error(mut response: CommandResponse) -> CommandResponse {
+    response.headers_mut().insert(ERROR_HEADER, error_header_value("request failed"));
+    response
 }
 
 /// Returns the access log header for a call to a persistent command. It never includes the command's output.
@@ -336,7 +351,9 @@ impl CallError {
 }
 
 fn error_response(status: StatusCode, message: &str) -> CommandResponse {
-    json_response(status, &json!({ "error": message }))
+    let response = json_response(status, &json!({ "error": message }));
+    // Status 500 carries a persistent command's own error.
+    if status.is_client_error() { mark_as_error(response) } else { response }
 }
 
 /// Creates a JSON response. `null` produces an empty body.

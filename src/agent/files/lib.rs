@@ -31,7 +31,11 @@ use hyper::{Request, Response, body::Incoming};
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
-use warren_protocols::s3::{BUCKET_HEADER, PATH_PREFIX};
+use warren_protocols::{
+    http::{ERROR_HEADER, error_header_value},
+    rejection::MAX_MESSAGE_LEN,
+    s3::{BUCKET_HEADER, PATH_PREFIX},
+};
 
 mod copy_move;
 mod dav_fs;
@@ -299,6 +303,13 @@ impl FolderFs {
     ) -> FsResult<T> {
         if self.writable { self.run_blocking(path, operation).await } else { Err(FsError::Forbidden) }
     }
+}
+
+/// Makes the gateway add the resource and the session ID to the errors in the body, whatever the status.
+fn mark_as_error(response: &mut FolderResponse, message: &str) {
+    // The message can quote a long key.
+    let message = &message[..message.floor_char_boundary(MAX_MESSAGE_LEN)];
+    response.headers_mut().insert(ERROR_HEADER, error_header_value(message));
 }
 
 /// Converts a request path to a path relative to the folder. Fails with `NotFound` if a component is hidden.

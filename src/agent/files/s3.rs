@@ -42,7 +42,7 @@ pub(crate) use request_body::ChecksumHasher;
 use request_body::S3Body;
 use xml::{XML_DECLARATION, XmlWriter};
 
-use super::{FolderFs, FolderHandler, FolderResponse, file_or_dir_metadata};
+use super::{FolderFs, FolderHandler, FolderResponse, file_or_dir_metadata, mark_as_error};
 
 /// Maximum number of entries in one listing response.
 const MAX_PAGE_SIZE: usize = 1_000;
@@ -80,6 +80,10 @@ pub(crate) async fn handle_request(
             let text = s3::error_xml(error.code, &error.message, &path, &id);
             let mut response = xml_response(if is_head { String::new() } else { text });
             *response.status_mut() = error.status;
+            // These two are answers rather than failures.
+            if !matches!(error.code, "NoSuchKey" | "PreconditionFailed") {
+                mark_as_error(&mut response, &error.message);
+            }
             response
         }
     };

@@ -18,7 +18,7 @@ use xml::reader::{EventReader, XmlEvent};
 use super::{
     DeclaredChecksum, FolderFs, FolderHandler, FolderResponse, RequestLocks, UploadError,
     copy_move::{CopyMoveFs, CopyMoveKind},
-    modified_time,
+    mark_as_error, modified_time,
 };
 
 /// Maximum size of an XML request body, in bytes.
@@ -76,6 +76,7 @@ pub(crate) async fn handle_request(
         Some(copy_move) => config.filesystem(Box::new(copy_move.clone())),
         None => config.filesystem(Box::new(files)),
     };
+    let method = request.method().clone();
     let response = match *request.method() {
         Method::PUT if !request.headers().contains_key(header::CONTENT_RANGE) => {
             let mut response = dav.handle_with(config, request).await;
@@ -129,7 +130,22 @@ pub(crate) async fn handle_request(
     }
     match locks.error().filter(|_| !response.status().is_success()) {
         Some(error) => error_response(error.status().unwrap_or(response.status()), &error.to_string()),
-        None => response.map(BodyExt::boxed_unsync),
+        None => match describe_status(response.status(), &method) {
+            Some(message) => error_response(response.status(), message),
+            None => response.map(BodyExt::boxed_unsync),
+        },
+    }
+}
+
+/// Returns a message for the errors that dav-server sends without a body, and the gateway does not explain.
+fn describe_status(status: StatusCode, method: &Method) -> Option<&'static str> {
+    match status {
+        StatusCode::CONFLICT if method == Method::DELETE => Some("the directory is not empty"),
+        StatusCode::CONFLICT if ["PUT", "MKCOL", "COPY", "MOVE"].contains(&method.as_str()) => {
+            Some("the parent directory does not exist")
+        }
+        StatusCode::URI_TOO_LONG => Some("a name in the path is too long for the agent's file system"),
+        _ => None,
     }
 }
 
@@ -173,6 +189,7 @@ fn copy_move_kind(request: &Request<Incoming>) -> Option<CopyMoveKind> {
 fn error_response(status: StatusCode, message: &str) -> FolderResponse {
     let mut response = Response::new(DavBody::from(format!("{message}\n")).boxed_unsync());
     *response.status_mut() = status;
+    mark_as_error(&mut response, message);
     response
 }
 

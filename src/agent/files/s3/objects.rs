@@ -16,8 +16,8 @@ use warren_protocols::s3::percent_encode_object_key;
 
 use super::{
     super::{
-        FileInfo, FolderFs, FolderHandler, TempFile, WriteKind, file_or_dir_metadata, sync_parent_dir,
-        unicode_names,
+        FileInfo, FolderFs, FolderHandler, TempFile, WriteKind, file_or_dir_metadata, mark_as_error,
+        sync_parent_dir, unicode_names,
     },
     S3Request, S3Result, empty_response,
     error::S3Error,
@@ -358,6 +358,7 @@ pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
     }
     let is_quiet = options.get("Quiet").is_some_and(|quiet| quiet == "true");
     let mut result = XmlWriter::new("DeleteResult");
+    let mut has_errors = false;
     for file in files {
         let key = file.get("Key").map(String::as_str).unwrap_or_default();
         let is_unsupported =
@@ -366,6 +367,7 @@ pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
             Some(name) => Err(S3Error::not_implemented(format!("`{name}` is not supported"))),
             None => delete_object(fs, key, file.get("ETag").cloned()).await,
         };
+        has_errors |= deleted.is_err();
         match deleted {
             Ok(()) if is_quiet => {}
             Ok(()) => result.add_nested("Deleted", |deleted| deleted.add_element("Key", key)),
@@ -376,5 +378,9 @@ pub(super) async fn delete_objects(fs: &FolderFs, body: S3Body) -> S3Result {
             }),
         }
     }
-    Ok(xml_response(result.finish()))
+    let mut response = xml_response(result.finish());
+    if has_errors {
+        mark_as_error(&mut response, "failed to delete some objects");
+    }
+    Ok(response)
 }

@@ -13,6 +13,9 @@ use warren_protocols::{
 use super::s3::describe_in_s3_headers;
 use crate::error_response::describe_in_head;
 
+/// Where the message is in a command's error, a JSON-RPC error and an MCP tool result.
+const JSON_MESSAGES: [&str; 3] = ["/error", "/error/message", "/result/content/0/text"];
+
 /// Returns the stable code for an agent's error response.
 pub(super) fn reason(head: &response::Parts) -> &'static str {
     match head.headers.get("warren-reason").map(HeaderValue::as_bytes) {
@@ -36,21 +39,32 @@ pub(super) fn add_context(
     let in_header = head.headers.get(ERROR_HEADER).and_then(|cause| cause.to_str().ok());
     let default_cause = in_header.unwrap_or(describe_status(head.status)).to_owned();
     let compose = |cause: &str| context.compose(cause, MAX_MESSAGE_LEN);
-    let s3_parts =
-        text.split_once("<Message>").and_then(|(start, rest)| Some((start, rest.split_once("</Message>")?)));
+    let has_s3_message = is_xml && text.contains("<Message>");
     if is_json && head.status == StatusCode::INTERNAL_SERVER_ERROR {
         return None;
     }
     let (cause, body) = if is_json {
-        let Ok(Value::Object(mut fields)) = serde_json::from_str(&text) else { return None };
-        let timed_out = (head.status == StatusCode::GATEWAY_TIMEOUT).then_some("the command timed out");
-        let cause = fields.get("error").and_then(Value::as_str).or(timed_out)?.to_owned();
-        fields.insert("error".to_owned(), compose(&cause).into());
-        (cause, format!("{}\n", Value::Object(fields)))
-    } else if let Some((start, (escaped, end))) = s3_parts.filter(|_| is_xml) {
-        let entities = [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&amp;", "&")];
-        let cause = entities.into_iter().fold(escaped.to_owned(), |text, (from, to)| text.replace(from, to));
-        let body = format!("{start}<Message>{}</Message>{end}", escape_xml(&compose(&cause)));
+        let mut document: Value = serde_json::from_str(&text).ok().filter(Value::is_object)?;
+        if head.status == StatusCode::GATEWAY_TIMEOUT && !document["error"].is_string() {
+            document["error"] = "the command timed out".into();
+        }
+        let pointer = JSON_MESSAGES
+            .into_iter()
+            .find(|pointer| document.pointer(pointer).is_some_and(Value::is_string))?;
+        let message = document.pointer_mut(pointer)?;
+        let cause = message.as_str()?.to_owned();
+        *message = compose(&cause).into();
+        (cause, format!("{document}\n"))
+    } else if has_s3_message {
+        // The result of a batch delete has a message for each key.
+        let mut parts = text.split("<Message>");
+        let (mut cause, mut body) = (String::new(), parts.next()?.to_owned());
+        for part in parts {
+            let (escaped, rest) = part.split_once("</Message>")?;
+            let entities = [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&amp;", "&")];
+            cause = entities.into_iter().fold(escaped.to_owned(), |text, (from, to)| text.replace(from, to));
+            body.extend(["<Message>", &escape_xml(&compose(&cause)), "</Message>", rest]);
+        }
         (cause, body)
     } else if is_xml && !text.is_empty() {
         // Clients parse WebDAV's error conditions (RFC 4918, section 16).
@@ -65,7 +79,7 @@ pub(super) fn add_context(
     head.headers.remove(header::CONTENT_LENGTH);
     head.headers.remove(header::TRANSFER_ENCODING);
     describe_in_head(head, &message, &context.session);
-    if is_xml && (s3_parts.is_some() || text.is_empty()) {
+    if (has_s3_message || is_xml && text.is_empty()) && !head.status.is_success() {
         describe_in_s3_headers(&mut head.headers, &message, &context.session);
     }
     Some((body.into(), cause))
@@ -101,6 +115,16 @@ mod tests {
                 "application/xml",
                 "<E><Message>a&lt;b</Message></E>",
                 Some("<E><Message>a&lt;b$</Message></E>"),
+            ),
+            (
+                "application/json",
+                r#"{"error":{"message":"no"}}"#,
+                Some("{\"error\":{\"message\":\"no$\"}}\n"),
+            ),
+            (
+                "application/xml",
+                "<Message>a</Message><K/><Message>b</Message>",
+                Some("<Message>a$</Message><K/><Message>b$</Message>"),
             ),
             ("application/xml", "<D:error/>", Some("<D:error/>")),
         ] {

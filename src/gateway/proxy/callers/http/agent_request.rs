@@ -142,14 +142,16 @@ impl HttpConnection {
                 &mut summary,
             );
         }
-        let is_agent_error = match policy.is_folder || policy.has_commands {
-            true => is_service_failure(head.status),
+        let is_served_by_agent = policy.is_folder || policy.has_commands;
+        let is_agent_error = match is_served_by_agent {
+            true => is_service_failure(head.status) || head.headers.contains_key(ERROR_HEADER),
             false => head.status.as_u16() >= 400 && head.headers.contains_key(ERROR_HEADER),
         };
         let reply = match is_agent_error {
             true => {
                 let context = self.failure_context(FailureHop::Agent, agent_error::reason(&head), &guard);
-                explain_agent_error(&mut head, reply, &context, policy.has_commands).await
+                let is_logged = !is_served_by_agent || is_service_failure(head.status);
+                explain_agent_error(&mut head, reply, &context, policy.has_commands, is_logged).await
             }
             false => reply,
         };
@@ -324,17 +326,19 @@ impl HttpConnection {
     }
 }
 
-/// Logs an error response that the agent has created, and adds `context` to it.
+/// Adds `context` to an error response that the agent has created. Routine errors, such as a conflict, are not
+/// logged.
 async fn explain_agent_error(
     head: &mut response::Parts,
     reply: UpstreamBody,
     context: &FailureContext,
     is_command: bool,
+    is_logged: bool,
 ) -> UpstreamBody {
     let body = match reply {
         UpstreamBody::Buffered(bytes) => bytes,
-        // A command's output can be long.
-        streaming if is_command => return streaming,
+        // A command's output can be long, and so can the result of a batch delete.
+        streaming if is_command || head.status.is_success() => return streaming,
         UpstreamBody::Streaming(body, _client, _) => {
             let read = timeout(ERROR_BODY_TIMEOUT, Limited::new(body, MAX_HEAD_LEN).collect()).await;
             read.ok().and_then(Result::ok).map(|body| body.to_bytes()).unwrap_or_default()
@@ -343,6 +347,9 @@ async fn explain_agent_error(
     let Some((body, detail)) = agent_error::add_context(head, &body, context) else {
         return UpstreamBody::Buffered(body);
     };
+    if !is_logged {
+        return UpstreamBody::Buffered(body);
+    }
     sampled!(
         in failed_session_sampler(!context.resource.is_empty()),
         info,
