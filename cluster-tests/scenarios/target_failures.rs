@@ -76,6 +76,12 @@ fn agent_egress_policy_is_reloaded_on_sighup() {
         site.agents[0].process.log().contains("egress.deny[0]").then_some(())
     });
     assert!(caller::open_echo(echo).is_err(), "a broken file changes nothing");
+    std::fs::write(&file, "egress:\n  allow: []\n").unwrap();
+    site.agents[0].process.send_sighup();
+    eventually("the empty allow list is rejected", TIMEOUT, || {
+        site.agents[0].process.log().contains("egress.allow: must not be empty").then_some(())
+    });
+    assert!(caller::open_echo(echo).is_err(), "an empty allow list does not lift the policy");
     std::fs::write(&file, "egress: {}\n").unwrap();
     site.agents[0].process.send_sighup();
     eventually("the egress policy is lifted", TIMEOUT, || caller::open_echo(echo).ok());

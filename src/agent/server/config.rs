@@ -147,6 +147,9 @@ pub struct AgentConfig {
     pub log_format: LogFormat,
     #[serde(flatten)]
     pub reloadable: ReloadableConfig,
+    /// The paths of the empty allow lists in a file that an earlier version's `--dump-config` wrote.
+    #[serde(skip)]
+    ignored_keys: Vec<String>,
     #[serde(skip)]
     source: ConfigSource,
 }
@@ -159,7 +162,7 @@ pub struct ReloadableConfig {
     #[serde(serialize_with = "serialize_egress")]
     pub egress: EgressRules,
     /// Addresses at which peers may be dialed. Default: whatever the egress policy allows.
-    #[serde(rename = "egress.peers")]
+    #[serde(rename = "egress.peers", skip_serializing_if = "Vec::is_empty")]
     pub allowed_peers: Vec<DestinationPattern>,
     /// How long a drain waits for sessions to finish. Default: 30 s.
     #[serde(serialize_with = "config_dump::duration")]
@@ -355,6 +358,7 @@ impl AgentConfig {
     /// Fails like [`Self::load`].
     pub fn reload(&self) -> Result<ReloadResult, ConfigError> {
         let reloaded = read::load(self.source.clone(), Some(self))?;
+        reloaded.log_ignored_keys();
         let needs_restart = self.keys_needing_restart(&reloaded);
         Ok(ReloadResult { reloadable: reloaded.reloadable, needs_restart })
     }
@@ -363,6 +367,16 @@ impl AgentConfig {
     /// password and header values are omitted, but paths of files that hold them are included.
     pub fn dump(&self) -> String {
         config_dump::to_yaml(self)
+    }
+
+    /// Warns about empty allow lists that were accepted for compatibility.
+    pub(crate) fn log_ignored_keys(&self) {
+        for key in &self.ignored_keys {
+            tracing::warn!(
+                key,
+                "ignoring empty list, which restricts nothing; remove it from the config file"
+            );
+        }
     }
 
     /// Returns what the agent declares about itself to its group.
@@ -523,9 +537,10 @@ fn serialize_profile<S: Serializer>(profile: &RaftProfile, serializer: S) -> Res
     serializer.serialize_str(profile.as_str())
 }
 
-/// Serializes the rules including empty lists, which the `Serialize` implementation of [`EgressRules`] omits.
+/// Serializes the rules including an empty deny list, so that the dump always has an `egress` section.
 fn serialize_egress<S: Serializer>(rules: &EgressRules, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_map([("allow", &rules.allow), ("deny", &rules.deny)])
+    let allow = (!rules.allow.is_empty()).then_some(("allow", &rules.allow));
+    serializer.collect_map(allow.into_iter().chain([("deny", &rules.deny)]))
 }
 
 fn serialize_log_filter<S: Serializer>(filter: &Option<String>, serializer: S) -> Result<S::Ok, S::Error> {

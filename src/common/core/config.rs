@@ -292,6 +292,14 @@ impl fmt::Display for Resource {
     }
 }
 
+/// Where a config document comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DocumentSource {
+    Operator,
+    /// The document was accepted before, possibly by an earlier version that allowed `allow: []`.
+    Stored,
+}
+
 /// Parses a group config and collects its listen addresses in `listen`. If `listen` is `None`, a `listen` key
 /// in the config is an error.
 fn read(
@@ -300,13 +308,16 @@ fn read(
     listen: Option<&mut BTreeMap<Name, ListenAddress>>,
 ) -> Result<GroupConfig, ConfigError> {
     let problems = ProblemCollector::default();
-    let config =
-        read_section(SectionReader::root(parse_yaml(origin, text)?, &problems), listen, &mut |_, _| {});
+    // Only the documents that operators edit have listen addresses.
+    let source = if listen.is_some() { DocumentSource::Operator } else { DocumentSource::Stored };
+    let root = SectionReader::root(parse_yaml(origin, text)?, &problems);
+    let config = read_section(root, source, listen, &mut |_, _| {});
     problems.into_result(origin, config).map_err(|error| error.with_line_numbers(text))
 }
 
 fn read_section(
     mut root: SectionReader<'_>,
+    source: DocumentSource,
     mut listen: Option<&mut BTreeMap<Name, ListenAddress>>,
     read_extra_keys: &mut dyn FnMut(&str, &mut SectionReader<'_>),
 ) -> GroupConfig {
@@ -320,6 +331,9 @@ fn read_section(
         resources.extend(read_resource(&name, value, listen.as_deref_mut(), read_extra_keys, &root));
     }
     let mut destinations = root.section("destinations");
+    if source == DocumentSource::Operator {
+        destinations.reject_empty_list("allow", EgressRules::EMPTY_ALLOW_ADVICE);
+    }
     let rules = EgressRules {
         allow: destinations.list("allow").unwrap_or_default(),
         deny: destinations.list("deny").unwrap_or_default(),

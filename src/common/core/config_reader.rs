@@ -393,6 +393,19 @@ impl<'p> SectionReader<'p> {
         }
     }
 
+    /// Whether `key` is present with an empty list or without a value.
+    pub fn has_empty_list(&self, key: &str) -> bool {
+        self.map.get(key).is_some_and(|value| value.is_null() || value.as_array().is_some_and(Vec::is_empty))
+    }
+
+    /// Records an error if the list `key` is present but empty. Use it for a restriction that is lifted when
+    /// the key is absent, because an empty list looks like "allow nothing". `advice` says what to write instead.
+    pub fn reject_empty_list(&self, key: &str, advice: &str) {
+        if self.has_empty_list(key) {
+            self.report(key, format_args!("must not be empty; {advice}"));
+        }
+    }
+
     /// Takes the raw value of `key`; a `null` counts as absent.
     pub fn take(&mut self, key: &'static str) -> Option<Value> {
         self.known.push(key);

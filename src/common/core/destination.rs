@@ -277,7 +277,7 @@ impl fmt::Debug for DestinationPattern {
     }
 }
 
-/// Allow and deny lists. Deny takes precedence. An empty allow list allows everything that is not denied.
+/// Allow and deny lists. Deny takes precedence. Without an allow list, everything that is not denied is allowed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EgressRules {
@@ -299,6 +299,10 @@ pub enum EgressDenial {
 }
 
 impl EgressRules {
+    /// What to write instead of an empty allow list.
+    pub const EMPTY_ALLOW_ADVICE: &str =
+        "to allow nothing, set `deny: ['*']`; to allow everything that is not denied, remove the key";
+
     /// Checks a connection against the group's rules. Call this for every resolved address, because an
     /// allowed name may resolve to a denied address.
     ///

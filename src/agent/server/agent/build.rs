@@ -95,6 +95,7 @@ pub(super) async fn build(
     }
     // Discard a stale leave request, which was meant for an earlier shutdown.
     warn_if_not_saved(data_dir.take_leave_request(SystemTime::now()));
+    config.log_ignored_keys();
     config.proxy.log_routes(&config.gateways);
     let extra_ca = load_extra_ca(&config)?;
     // Bind before enrolling, so that a fatal port conflict does not use up the token.

@@ -38,12 +38,47 @@ pub(super) fn load(source: ConfigSource, running: Option<&AgentConfig>) -> Resul
     };
     let mut root = parse_yaml(&origin, &text)?;
     let problems = ProblemCollector::default();
+    let ignored_keys = remove_dumped_empty_lists(&mut root);
     if let Value::Object(map) = &mut root {
         apply_overrides(map, &source.overrides, &problems);
     }
     let mut config = read_config(SectionReader::root(root, &problems), source, running);
+    config.ignored_keys = ignored_keys;
     protected_paths::protect_agent_files(&mut config, running, &problems);
     problems.into_result(&origin, config).map_err(|error| error.with_line_numbers(&text))
+}
+
+/// Removes the empty allow lists that `--dump-config` used to write for unset keys, so that an agent that runs
+/// from such a file still starts after an upgrade. Returns their paths. Any other file is left unchanged.
+fn remove_dumped_empty_lists(root: &mut Value) -> Vec<String> {
+    const ALWAYS_DUMPED: [&str; 7] = [
+        "/egress/allow",
+        "/egress/deny",
+        "/egress/peers",
+        "/health_check/timeout",
+        "/limits/pending_dials",
+        "/raft_profile",
+        "/tunnels",
+    ];
+    let mut removed = Vec::new();
+    if !ALWAYS_DUMPED.iter().all(|path| root.pointer(path).is_some()) {
+        return removed;
+    }
+    let mut remove_if_empty = |section: &mut Value, path: &str, key: &str| {
+        if section.get(key).and_then(Value::as_array).is_some_and(Vec::is_empty)
+            && let Some(section) = section.as_object_mut()
+        {
+            section.remove(key);
+            removed.push(format!("{path}.{key}"));
+        }
+    };
+    for key in ["allow", "peers"] {
+        remove_if_empty(&mut root["egress"], "egress", key);
+    }
+    for (name, secret) in root.get_mut("secrets").and_then(Value::as_object_mut).into_iter().flatten() {
+        remove_if_empty(secret, &format!("secrets.{name}"), "use");
+    }
+    removed
 }
 
 fn read_config(
@@ -104,6 +139,7 @@ fn read_config(
         reloadable: read_reloadable(&mut root, log_filter, site_key, vault_proxy),
         max_sessions: 0,
         max_pending_dials: 0,
+        ignored_keys: Vec::new(),
         source,
     };
     if let Some(section) = &config.kubernetes {
@@ -132,6 +168,8 @@ fn read_reloadable(
 ) -> ReloadableConfig {
     let default = ReloadableConfig::default();
     let mut section = root.section("egress");
+    section.reject_empty_list("allow", EgressRules::EMPTY_ALLOW_ADVICE);
+    section.reject_empty_list("peers", "list the addresses of the other agents, or remove the key");
     let egress = EgressRules {
         allow: section.list("allow").unwrap_or_default(),
         deny: section.list("deny").unwrap_or_default(),

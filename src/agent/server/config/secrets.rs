@@ -38,6 +38,9 @@ pub(super) fn serialize<S: Serializer>(config: &SecretsConfig, serializer: S) ->
     let describe = |secret: &LocalSecret| {
         let mut fields = json!(secret.policy);
         fields["source"] = json!(secret.source.to_string());
+        if let (true, Some(fields)) = (secret.policy.uses.is_empty(), fields.as_object_mut()) {
+            fields.remove("use");
+        }
         if let Some(path) = &secret.server_ca_path {
             fields["server_ca"] = json!(path);
         }
@@ -59,6 +62,8 @@ fn read_secret(mut fields: SectionReader<'_>) -> Result<Option<LocalSecret>, Pol
     let source = fields.parse::<SecretSource>("source");
     let server_ca_path = fields.string("server_ca").map(PathBuf::from);
     let server_ca = server_ca_path.as_deref().map(super::ca_file::read_pem).transpose();
+    fields.reject_empty_list("use", "list at least one use, or remove the key to allow the default uses");
+    fields.reject_empty_list("server_pin", "list at least one fingerprint, or remove the key");
     let policy = SecretPolicy {
         servers: fields.list("for").unwrap_or_default(),
         uses: fields.list("use").unwrap_or_default(),
@@ -112,6 +117,11 @@ mod tests {
             (json!({"source": "env:A"}), "needs a source and the servers"),
             (json!({"source": "env:A", "for": ["db"]}), "needs a port"),
             (json!({"source": "env:A", "for": ["db:1"], "use": ["oauth-client"]}), "requires a token URL"),
+            (json!({"source": "env:A", "for": ["db:1"], "use": []}), "a.use: must not be empty"),
+            (
+                json!({"source": "env:A", "for": ["db:1"], "server_pin": null}),
+                "a.server_pin: must not be empty",
+            ),
             (json!({"source": "hunter2", "for": ["db:1"]}), "invalid secret source"),
         ] {
             let error = parse(json!({ "a": secret })).unwrap_err();

@@ -53,6 +53,30 @@ fn missing_gateway_is_an_error() {
 }
 
 #[test]
+fn empty_allow_lists_are_rejected() {
+    for (egress, key) in [
+        ("{allow: []}", "allow"),
+        ("{allow: }", "allow"),
+        ("{peers: []}", "peers"),
+        ("{allow: [], deny: [], peers: []}", "allow"),
+    ] {
+        let (_folder, path) = write_config(&format!("egress: {egress}\n"));
+        let error = AgentConfig::load(Some(&path), minimal_overrides()).unwrap_err().to_string();
+        assert!(error.contains(&format!("line 1: egress.{key}: must not be empty")), "{error}");
+    }
+}
+
+#[test]
+fn empty_allow_lists_in_an_earlier_versions_dump_are_ignored() {
+    let dump = AgentConfig::load(None, minimal_overrides()).unwrap().dump();
+    let earlier = dump.replace("  deny: []\n", "  allow: []\n  deny: []\n  peers: []\n")
+        + "secrets: {db: {source: 'env:A', for: ['db:1'], use: []}}\n";
+    let (_folder, path) = write_config(&earlier);
+    let config = AgentConfig::load(Some(&path), ConfigOverrides::default()).unwrap();
+    assert_eq!(config.ignored_keys, ["egress.allow", "egress.peers", "secrets.db.use"]);
+}
+
+#[test]
 fn denied_hostnames_are_limited() {
     let names = |count: usize| {
         let names = (0..count).map(|number| format!("h{number}.corp")).collect::<Vec<_>>().join(", ");

@@ -11,7 +11,7 @@ use std::{
 
 use serde::Serialize;
 
-use super::{GroupConfig, Resource};
+use super::{DocumentSource, GroupConfig, Resource};
 use crate::{
     bandwidth::BandwidthLimit,
     config_reader::{ConfigError, SectionReader, is_blank, parse_yaml},
@@ -72,19 +72,23 @@ impl GroupDocument {
         Ok(Self { config, listen })
     }
 
-    /// Reads the remaining keys of `section`, which is part of a larger document. Invalid resources are
-    /// reported to its collector and left out.
+    /// Reads a stored document from the remaining keys of `section`. Invalid resources are reported to its
+    /// collector and left out.
     pub fn read(section: SectionReader<'_>) -> Self {
-        Self::read_with(section, &mut |_, _| {})
+        let mut listen = BTreeMap::new();
+        let config = super::read_section(section, DocumentSource::Stored, Some(&mut listen), &mut |_, _| {});
+        Self { config, listen }
     }
 
-    /// Like [`Self::read`], and calls `read_extra_keys` with the name and the keys of each resource.
+    /// Like [`Self::read`], for an operator's document. Calls `read_extra_keys` with the name and the keys of
+    /// each resource.
     pub fn read_with(
         section: SectionReader<'_>,
         read_extra_keys: &mut dyn FnMut(&str, &mut SectionReader<'_>),
     ) -> Self {
         let mut listen = BTreeMap::new();
-        let config = super::read_section(section, Some(&mut listen), read_extra_keys);
+        let config =
+            super::read_section(section, DocumentSource::Operator, Some(&mut listen), read_extra_keys);
         Self { config, listen }
     }
 
@@ -165,5 +169,23 @@ mod tests {
             assert!(error.contains("document is empty"), "{error}");
         }
         assert_eq!(GroupDocument::parse("site.yaml", "{}"), Ok(GroupDocument::default()));
+    }
+
+    #[test]
+    fn empty_allow_list_is_rejected_unless_already_stored() {
+        for text in ["destinations: {allow: []}", "destinations:\n  allow:\n  # - 10.0.0.0/8\n"] {
+            let error = GroupDocument::parse("t", text).unwrap_err().to_string();
+            assert!(error.contains("destinations.allow: must not be empty"), "{error}");
+            let is_valid = |read: fn(SectionReader<'_>) -> GroupDocument| {
+                let problems = crate::config_reader::ProblemCollector::default();
+                read(SectionReader::root(parse_yaml("t", text).unwrap(), &problems));
+                problems.into_result("t", ()).is_ok()
+            };
+            assert!(!is_valid(|section| GroupDocument::read_with(section, &mut |_, _| {})));
+            assert!(is_valid(GroupDocument::read));
+            assert_eq!(GroupConfig::parse("t", text), Ok(GroupConfig::default()));
+        }
+        let deny_only = GroupDocument::parse("t", "destinations: {deny: ['*']}").unwrap();
+        assert_eq!(GroupDocument::parse("t", &deny_only.to_yaml()), Ok(deny_only));
     }
 }

@@ -142,8 +142,13 @@ fn parse_receiver(mut fields: SectionReader<'_>, names: &mut BTreeSet<Name>) -> 
         None if !has_name => fields.report("name", "is required; give the receiver a name, such as `ops`"),
         _ => {}
     }
-    let groups = fields.list("groups").unwrap_or_default();
-    let customers = fields.list("customers").unwrap_or_default();
+    let empty_filter = ["groups", "customers"].into_iter().find(|key| fields.has_empty_list(key));
+    let groups: Vec<String> = fields.list("groups").unwrap_or_default();
+    let customers: Vec<Name> = fields.list("customers").unwrap_or_default();
+    // The receiver would get the alerts of every customer.
+    if let Some(key) = empty_filter.filter(|_| groups.is_empty() && customers.is_empty()) {
+        fields.report(key, "must not be empty; list at least one name, or remove the key to send all alerts");
+    }
     let ca = parse_ca_file(&mut fields);
     let transport = match (fields.has("webhook"), fields.has("email")) {
         (true, false) => parse_webhook(fields.section("webhook")).map(ReceiverTransport::Webhook),

@@ -35,6 +35,8 @@ fn receiver_errors_name_the_key_and_omit_secrets() {
         ("{webhook: {url: 'https://h'}}", "notify[0].name"),
         ("{name: a, webhook: {url: 'ftp://u:hush@h'}}", "notify[0].webhook.url"),
         ("{name: a, webhook: {url: 'https://u:hush@h'}}", "without credentials"),
+        ("{name: a, customers: [], webhook: {url: 'https://h'}}", "notify[0].customers: must not be empty"),
+        ("{name: a, groups: , webhook: {url: 'https://h'}}", "notify[0].groups: must not be empty"),
         ("{name: a, webhook: {}}", "required unless url_file"),
         ("{name: a, webhook: {url: 'https://h', format: xml}}", "cloudevents or slack"),
         ("{name: a, webhook: {url: 'https://h', secret_fil: x}}", "did you mean `secret_file`"),
