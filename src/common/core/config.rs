@@ -42,6 +42,7 @@ pub use login_protocol::{DatabaseUse, LoginProtocol, Protocol, ProtocolInfo};
 pub use oauth::{OAuthConfig, TokenUrl, TokenUrlError};
 pub use resource_kind::{LocalService, LoginTarget, ResourceKind, ResourceType};
 pub use source_acl::{SourceAcl, SourceAclError, parse_network};
+pub(crate) use source_acl::{canonical_network, network_contains};
 use spec::{ResourceSpec, SpecError};
 
 /// Maximum number of resources in a group. The whole state must fit in one snapshot.

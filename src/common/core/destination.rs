@@ -9,6 +9,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::config::{canonical_network, parse_network};
+
 mod denied_name_cache;
 mod embedded_ipv4;
 mod listener_match;
@@ -179,9 +181,9 @@ impl DestinationPattern {
         let (literal, host) = (host.parse::<IpAddr>().ok(), without_final_dot(host));
         match &self.host {
             HostPattern::Any => true,
-            HostPattern::Net(net) => {
-                address.or(literal).is_some_and(|ip| net.contains(&embedded_ipv4::unwrap_ipv4(ip)))
-            }
+            HostPattern::Net(net) => address
+                .or(literal)
+                .is_some_and(|ip| canonical_network(net).contains(&embedded_ipv4::unwrap_ipv4(ip))),
             HostPattern::Name(name) => host.eq_ignore_ascii_case(without_final_dot(name)),
             HostPattern::Subdomains(suffix) => {
                 literal.is_none() && is_subdomain(host, without_final_dot(suffix))
@@ -212,7 +214,9 @@ impl DestinationPattern {
     /// resolves to, and a network also matches IPv4 addresses embedded in IPv6.
     fn denies(&self, target: &Target, ip: IpAddr, names: &ResolvedNames) -> bool {
         let matches_indirectly = || match &self.host {
-            HostPattern::Net(net) => embedded_ipv4::equivalent_addresses(ip).any(|form| net.contains(&form)),
+            HostPattern::Net(net) => {
+                embedded_ipv4::equivalent_addresses(ip).any(|form| canonical_network(net).contains(&form))
+            }
             HostPattern::Name(name) => names.resolves_to(name, ip),
             HostPattern::Any | HostPattern::Subdomains(_) => false,
         };
@@ -222,7 +226,7 @@ impl DestinationPattern {
 
     /// Whether the pattern covers only addresses within `net`.
     fn is_within(&self, net: &IpNet) -> bool {
-        matches!(&self.host, HostPattern::Net(own) if net.contains(own))
+        matches!(&self.host, HostPattern::Net(own) if net.contains(&canonical_network(own)))
     }
 
     fn covers_port(&self, port: u16) -> bool {
@@ -239,10 +243,10 @@ impl FromStr for DestinationPattern {
         let host = host.to_ascii_lowercase();
         let host = if host == "*" {
             HostPattern::Any
-        } else if let Ok(net) = host.parse::<IpNet>() {
-            HostPattern::Net(net.trunc())
         } else if let Ok(ip) = host.parse::<IpAddr>() {
             HostPattern::Net(IpNet::from(embedded_ipv4::unwrap_ipv4(ip)))
+        } else if let Some(net) = parse_network(&host) {
+            HostPattern::Net(net.trunc())
         } else if let Some(suffix) = host.strip_prefix("*.").filter(|suffix| is_host_name(suffix)) {
             HostPattern::Subdomains(suffix.to_owned())
         } else if is_host_name(&host) {
@@ -525,7 +529,7 @@ mod tests {
         ] {
             assert_eq!(text.parse::<DestinationPattern>().unwrap().to_string(), text);
         }
-        for text in ["", "a*b", "*.", "10.0.0.0/33", "db:0", "db:9-3", "[::1"] {
+        for text in ["", "a*b", "*.", "10.0.0.0/33", "010.0.0.0/8", "db:0", "db:9-3", "[::1"] {
             assert!(text.parse::<DestinationPattern>().is_err(), "{text}");
         }
     }
@@ -588,6 +592,16 @@ mod tests {
             !group_allows(&nat64, "db.corp:80", "64:ff9b::10.9.0.1")
                 && group_allows(&nat64, "db.corp:80", "10.9.0.1")
         );
+    }
+
+    #[test]
+    fn ipv4_mapped_network_matches_ipv4_addresses() {
+        let network = ["::ffff:10.1.0.0/112"];
+        for (address, is_inside) in [("10.1.0.1", true), ("::ffff:10.1.0.1", true), ("10.2.0.1", false)] {
+            assert_eq!(site_allows(&rules(&network, &[]), "db.corp:80", address), is_inside, "{address}");
+            assert_eq!(site_allows(&rules(&[], &network), "db.corp:80", address), !is_inside, "{address}");
+        }
+        assert!(!site_allows(&rules(&["::ffff:0:0/96"], &[]), "db.corp:80", "169.254.169.254"));
     }
 
     #[test]

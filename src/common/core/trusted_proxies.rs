@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use serde::Serialize;
 use thiserror::Error;
 
-use crate::config::parse_network;
+use crate::config::{network_contains, parse_network};
 
 pub mod proxy_header;
 
@@ -39,7 +39,7 @@ impl TrustedProxies {
     }
 
     pub fn contains(&self, address: IpAddr) -> bool {
-        self.0.iter().any(|network| network.0.contains(&address.to_canonical()))
+        self.0.iter().any(|network| network_contains(&network.0, address))
     }
 
     /// Returns the client of a request that `sender` sent with these `X-Forwarded-For` lines. The port is 0
@@ -94,5 +94,11 @@ mod tests {
                 trusted.client_address(sender.parse().unwrap(), lines.iter().map(|line| line.as_bytes()));
             assert_eq!(client.to_string(), expected, "{sender} {lines:?}");
         }
+    }
+
+    #[test]
+    fn ipv4_mapped_network_trusts_ipv4_proxies() {
+        let trusted = TrustedProxies(vec!["::ffff:10.0.0.0/120".parse().unwrap()]);
+        assert!(trusted.contains([10, 0, 0, 1].into()) && !trusted.contains([10, 0, 1, 1].into()));
     }
 }

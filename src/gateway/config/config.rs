@@ -185,7 +185,8 @@ impl IngressConfig {
             (address.to_canonical(), self.allowed_addresses.iter().chain([&self.host]));
         // The unspecified address covers every address.
         allowed.any(|allowed| {
-            *allowed == address || allowed.is_unspecified() && (allowed.is_ipv6() || address.is_ipv4())
+            allowed.to_canonical() == address
+                || allowed.is_unspecified() && (allowed.is_ipv6() || address.is_ipv4())
         })
     }
 

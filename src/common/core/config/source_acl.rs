@@ -40,10 +40,7 @@ impl SourceAcl {
         match self {
             Self::Auto | Self::Open => true,
             Self::Token => false,
-            Self::Networks(networks) => {
-                let from = from.to_canonical();
-                networks.iter().any(|network| network.contains(&from))
-            }
+            Self::Networks(networks) => networks.iter().any(|network| network_contains(network, from)),
         }
     }
 }
@@ -77,9 +74,29 @@ impl fmt::Display for SourceAcl {
     }
 }
 
-/// Parses a CIDR range or a single address.
+/// Parses a CIDR range or a single address. Leading zeros in an IPv4 address are refused, because other
+/// software reads them as octal.
 pub fn parse_network(text: &str) -> Option<IpNet> {
-    text.parse().or_else(|_| text.parse().map(|ip: IpAddr| IpNet::from(ip))).ok()
+    let Some((address, _)) = text.split_once('/') else {
+        return text.parse::<IpAddr>().ok().map(IpNet::from);
+    };
+    address.parse::<IpAddr>().ok()?;
+    text.parse().ok()
+}
+
+/// Converts a network of IPv4-mapped addresses (within `::ffff:0:0/96`) to IPv4.
+///
+/// Call it to match, not to parse: all versions in a group must serialize a config identically.
+pub(crate) fn canonical_network(network: &IpNet) -> IpNet {
+    match (network.addr(), network.addr().to_canonical(), network.prefix_len().checked_sub(96)) {
+        (IpAddr::V6(_), ipv4 @ IpAddr::V4(_), Some(length)) => IpNet::new(ipv4, length).unwrap_or(*network),
+        _ => *network,
+    }
+}
+
+/// Whether `network` contains `address`. Either may be IPv4 in the IPv4-mapped notation.
+pub(crate) fn network_contains(network: &IpNet, address: IpAddr) -> bool {
+    canonical_network(network).contains(&address.to_canonical())
 }
 
 #[cfg(test)]
@@ -98,5 +115,28 @@ mod tests {
             assert!(invalid.parse::<SourceAcl>().is_err(), "{invalid}");
         }
         assert!(!SourceAcl::Token.allows([127, 0, 0, 1].into()));
+    }
+
+    #[test]
+    fn ipv4_mapped_networks_match_ipv4_addresses() {
+        for (network, is_allowed) in [
+            ("::ffff:10.1.0.9", true),
+            ("::ffff:10.0.0.0/104", true),
+            ("::ffff:0:0/96", true),
+            ("::ffff:10.2.0.0/112", false),
+            ("::/0", false),
+        ] {
+            let acl: SourceAcl = network.parse().unwrap();
+            for address in ["10.1.0.9", "::ffff:10.1.0.9"] {
+                assert_eq!(acl.allows(address.parse().unwrap()), is_allowed, "{network} {address}");
+            }
+        }
+    }
+
+    #[test]
+    fn leading_zeros_are_refused() {
+        for text in ["010.0.0.0/8", "10.0.0.01", "::ffff:010.0.0.0/104"] {
+            assert_eq!(parse_network(text), None, "{text}");
+        }
     }
 }

@@ -11,7 +11,7 @@ use serde::Serialize;
 use thiserror::Error;
 
 use super::{embedded_ipv4, metadata_endpoints::find_metadata_network};
-use crate::config::parse_network;
+use crate::config::{canonical_network, parse_network};
 
 /// The blocks of the IANA IPv4 Special-Purpose Address Registry (RFC 6890) that are not globally reachable,
 /// and multicast.
@@ -54,7 +54,9 @@ pub struct EgressNetworkError(String);
 impl PublicEgress {
     /// Whether a request may be sent to `address`. Without TLS, only `allowed_networks` are permitted.
     pub fn permits(&self, address: IpAddr, uses_tls: bool) -> bool {
-        let is_in = |networks: &[EgressNetwork], ip: IpAddr| networks.iter().any(|net| net.0.contains(&ip));
+        let is_in = |networks: &[EgressNetwork], ip: IpAddr| {
+            networks.iter().any(|net| canonical_network(&net.0).contains(&ip))
+        };
         let is_denied = find_metadata_network(address).is_some()
             || embedded_ipv4::equivalent_addresses(address).any(|ip| is_in(&self.denied_networks, ip));
         !is_denied
@@ -121,5 +123,11 @@ mod tests {
         for uses_tls in [false, true] {
             assert_eq!(permitted(&policy, addresses, uses_tls), ["10.0.0.1", "::ffff:10.0.0.1"]);
         }
+    }
+
+    #[test]
+    fn ipv4_mapped_networks_apply_to_ipv4_addresses() {
+        let policy = policy(&["::ffff:10.0.0.0/104"], &["::ffff:8.8.8.0/120"]);
+        assert_eq!(permitted(&policy, "10.0.0.1 8.8.8.8 8.8.4.4", true), ["10.0.0.1", "8.8.4.4"]);
     }
 }
