@@ -174,11 +174,13 @@ impl<'p> ProxySection<'p> {
         let url = section.string("url");
         let password_file = section.string("password_file").map(PathBuf::from);
         let no_proxy = section.list::<String>("no_proxy").map(|texts| {
-            let read = texts.iter().enumerate().filter_map(|(index, text)| {
-                let report = |error| problems.report(format!("proxy.no_proxy[{index}]"), error);
-                proxy_env::parse_no_proxy_entry(text).map_err(report).ok()
-            });
-            read.collect()
+            let mut patterns = Vec::new();
+            for (index, text) in texts.iter().enumerate() {
+                if let Err(error) = proxy_env::add_no_proxy_entry(&mut patterns, text) {
+                    problems.report(format!("proxy.no_proxy[{index}]"), error);
+                }
+            }
+            patterns
         });
         section.finish();
         Self { key: "proxy.url", url, password_file, no_proxy, problems }

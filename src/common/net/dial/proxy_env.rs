@@ -22,21 +22,33 @@ pub fn no_proxy() -> Option<String> {
 pub fn parse_no_proxy(list: &str) -> (Vec<DestinationPattern>, Vec<String>) {
     let (mut patterns, mut ignored) = (Vec::new(), Vec::new());
     for entry in list.split([',', ' ']).filter(|entry| !entry.is_empty()) {
-        match parse_no_proxy_entry(entry) {
-            Ok(pattern) => patterns.push(pattern),
-            Err(_) => ignored.push(entry.to_owned()),
+        if add_no_proxy_entry(&mut patterns, entry).is_err() {
+            ignored.push(entry.to_owned());
         }
     }
     (patterns, ignored)
 }
 
-/// Parses a destination pattern, and also accepts `.suffix` for `*.suffix`.
+/// Adds the patterns for `entry` that `patterns` lacks. As in curl, `corp` and `.corp` both match that name and
+/// its subdomains. Any other entry is a destination pattern.
 ///
 /// # Errors
 ///
 /// Fails if `entry` is not a valid [`DestinationPattern`].
-pub fn parse_no_proxy_entry(entry: &str) -> Result<DestinationPattern, DestinationError> {
-    if entry.starts_with('.') { format!("*{entry}").parse() } else { entry.parse() }
+pub fn add_no_proxy_entry(
+    patterns: &mut Vec<DestinationPattern>,
+    entry: &str,
+) -> Result<(), DestinationError> {
+    let (name, subdomains) = match entry.strip_prefix('.') {
+        Some(name) => (name, Some(format!("*{entry}").parse()?)),
+        None => (entry, format!("*.{entry}").parse().ok()),
+    };
+    for pattern in std::iter::once(name.parse::<DestinationPattern>()?).chain(subdomains) {
+        if !patterns.contains(&pattern) {
+            patterns.push(pattern);
+        }
+    }
+    Ok(())
 }
 
 /// Returns the name and value of the first of these environment variables that is set and not blank.
