@@ -1,7 +1,7 @@
 //! How an agent connects to its gateway: through authenticating proxies, directly, and when some gateways are
 //! unreachable.
 
-use std::{fs, net::TcpListener, time::Duration};
+use std::{fs, io::Write, net::TcpListener, time::Duration};
 
 use warren_testkit::{
     AgentProcess, Site, caller, eventually, http,
@@ -194,6 +194,19 @@ fn no_proxy_and_proxy_none_bypass_https_proxy() {
     assert!(!stuck.process.is_ready());
     wait_for_log(&bypassing, "bypassing proxy");
     wait_for_log(&off, "using direct connection");
+}
+
+#[test]
+fn cli_names_a_proxy_that_answers_connect_with_a_block_page() {
+    let site = Site::builder().start();
+    let proxy = super::http_wire::serve(([127, 0, 0, 1], 0), |_, stream| {
+        stream.get_mut().write_all(b"HTTP/1.1 200 OK\r\n\r\n<title>Blocked</title>").map(|()| true)
+    });
+    let output = site.run_with_env(&["groups", "list"], &[("HTTPS_PROXY", &format!("http://{proxy}"))]);
+    assert!(
+        output.stderr.contains(&format!("proxy http://{proxy}, which is set by HTTPS_PROXY")),
+        "{output:?}"
+    );
 }
 
 #[test]

@@ -125,7 +125,8 @@ async fn read_http_request(
     first: u8,
 ) -> io::Result<Option<(String, Vec<u8>)>> {
     let mut head = vec![first];
-    while !head.ends_with(b"\r\n\r\n") {
+    // Lines may end with a bare LF (RFC 9112, section 2.2).
+    while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
         if head.len() == MAX_HEAD_LEN {
             return Ok(None);
         }
@@ -187,6 +188,13 @@ pub fn strip_trailing_dot(authority: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn request_lines_may_end_with_a_bare_line_feed() {
+        let mut socket = tokio::io::join(&b"ONNECT db:1 HTTP/1.0\n\nearly"[..], tokio::io::sink());
+        let request = read_http_request(&mut socket, b'C').await.unwrap();
+        assert_eq!(request, Some(("db:1".to_owned(), Vec::new())));
+    }
 
     #[test]
     fn absolute_form_request_is_forwarded_in_origin_form() {

@@ -31,8 +31,8 @@ pub(crate) struct GatewayDialer {
     api: String,
     pub(crate) tls: DialTls,
     pub(crate) connector: Arc<dyn Connector>,
-    /// The environment variable that names the proxy.
-    proxy_variable: Option<&'static str>,
+    /// The environment variable that names the proxy, and the proxy's URL without credentials.
+    proxy: Option<(&'static str, String)>,
     has_ca: bool,
 }
 
@@ -50,12 +50,15 @@ impl GatewayDialer {
             true => DialTls::for_websocket(tls, trust.roots().roots.clone()),
             false => tls.into(),
         };
-        let (proxy_variable, proxy) = proxy_from_environment(config)?.unzip();
-        let connector: Arc<dyn Connector> = match proxy {
-            Some(proxy) => Arc::new(ViaProxy::new(proxy, Vec::new()).with_cas(trust.third_party_roots())),
+        let selected = proxy_from_environment(config)?;
+        let proxy = selected.as_ref().map(|(variable, proxy)| (*variable, proxy.to_string()));
+        let connector: Arc<dyn Connector> = match selected {
+            Some((_, proxy)) => {
+                Arc::new(ViaProxy::new(proxy, Vec::new()).with_cas(trust.third_party_roots()))
+            }
             None => Arc::new(Direct),
         };
-        Ok(Self { api: config.api.clone(), tls, connector, proxy_variable, has_ca: config.ca.is_some() })
+        Ok(Self { api: config.api.clone(), tls, connector, proxy, has_ca: config.ca.is_some() })
     }
 
     /// Dials once and returns a connector that yields this connection first and dials new ones afterward.
@@ -85,7 +88,7 @@ impl GatewayDialer {
         match error {
             DialError::Rejected { status: 401 | 403, body, .. } => CliError::new(Exit::Refused, body),
             DialError::Proxy(_) => {
-                let variable = self.proxy_variable.unwrap_or(PROXY_VARIABLE);
+                let variable = self.proxy.as_ref().map_or(PROXY_VARIABLE, |(variable, _)| *variable);
                 let hint = format!("the proxy is set by {variable}; to bypass it, set {PROXY_VARIABLE}=none");
                 self.unreachable(&hint).with_source(error)
             }
@@ -107,9 +110,13 @@ impl GatewayDialer {
                 failure: failure @ (TlsFailure::Expired(_) | TlsFailure::NotYetValid(_)),
                 ..
             } => self.unreachable(&failure.to_string()),
-            DialError::Tls { .. } => self
-                .unreachable("TLS 1.3 handshake failed; check that the URL points to a Warren gateway")
-                .with_source(error),
+            DialError::Tls { .. } => {
+                let through_proxy = self.proxy.as_ref().map(|(variable, proxy)| {
+                    format!(", and that proxy {proxy}, which is set by {variable}, does not block it")
+                });
+                let hint = "TLS 1.3 handshake failed; check that the URL points to a Warren gateway";
+                self.unreachable(&format!("{hint}{}", through_proxy.unwrap_or_default())).with_source(error)
+            }
             error => self.unreachable("").with_source(error),
         }
     }

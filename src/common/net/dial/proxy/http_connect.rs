@@ -12,7 +12,6 @@ use crate::transport::Transport;
 pub(super) const MAX_HEAD_SIZE: usize = 16 * 1024;
 const MAX_HEADERS: usize = 128;
 const HEAD_PREFIX: &[u8] = b"HTTP/1.";
-const HEAD_TERMINATOR: &[u8] = b"\r\n\r\n";
 const NOT_HTTP: ProxyFailure = ProxyFailure::NotAProxy { expected: "HTTP" };
 
 /// Asks the proxy to connect to `host`. Bytes that follow the response stay in the socket.
@@ -44,7 +43,8 @@ pub(super) async fn handshake(
 /// more.
 async fn read_head(socket: &mut Transport) -> Result<Vec<u8>, AttemptError> {
     let mut head = Vec::new();
-    while !head.ends_with(HEAD_TERMINATOR) {
+    // Lines may end with a bare LF (RFC 9112, section 2.2).
+    while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
         if head.len() == MAX_HEAD_SIZE {
             return Err(ProxyFailure::HeadTooLarge { max: MAX_HEAD_SIZE }.into());
         }
@@ -85,7 +85,7 @@ fn classify_auth_failure(
     // The realm shows who is asking. cntlm sends a Basic challenge when its own password is wrong.
     let realm = challenges.clone().find_map(|header| parse_realm(header.value));
     let detail = realm.map_or_else(|| status.to_owned(), |realm| format!("{status}, realm \"{realm}\""));
-    let schemes: Vec<&str> = challenges.filter_map(|header| parse_auth_scheme(header.value)).collect();
+    let schemes: Vec<&str> = challenges.flat_map(|header| parse_auth_schemes(header.value)).collect();
     if !schemes.is_empty() && !schemes.iter().any(|auth_scheme| auth_scheme.eq_ignore_ascii_case("basic")) {
         return ProxyFailure::UnsupportedAuthScheme { offered: schemes.join(", "), detail };
     }
@@ -95,11 +95,22 @@ fn classify_auth_failure(
     }
 }
 
-/// Returns the authentication scheme of a `Proxy-Authenticate` challenge.
-fn parse_auth_scheme(value: &[u8]) -> Option<&str> {
-    let word = std::str::from_utf8(value).ok()?.split([' ', ',']).next()?;
-    let is_valid = (1..=32).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_graphic());
-    is_valid.then_some(word)
+/// Returns the authentication schemes in a `Proxy-Authenticate` header. Commas separate both challenges and
+/// their parameters (RFC 9110, section 11.7.1).
+fn parse_auth_schemes(value: &[u8]) -> impl Iterator<Item = &str> {
+    let (mut is_quoted, mut is_escaped) = (false, false);
+    let elements = value.split(move |byte| {
+        is_quoted ^= *byte == b'"' && !is_escaped;
+        is_escaped = is_quoted && !is_escaped && *byte == b'\\';
+        *byte == b',' && !is_quoted
+    });
+    elements.filter_map(|element| {
+        let mut words = element.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+        let word = words.next()?;
+        let is_parameter = word.contains(&b'=') || words.next().is_some_and(|next| next.starts_with(b"="));
+        let is_scheme = !is_parameter && word.len() <= 32 && word.iter().all(u8::is_ascii_graphic);
+        std::str::from_utf8(word).ok().filter(|_| is_scheme)
+    })
 }
 
 /// Returns the printable part of the quoted realm of a challenge (RFC 9110, section 11.5).

@@ -81,7 +81,8 @@ async fn connect_request_has_host_and_credentials() {
 
 #[tokio::test]
 async fn bytes_after_connect_response_stay_in_socket() {
-    let responses: [&'static [&'static [u8]]; 3] = [
+    let responses: [&'static [&'static [u8]]; 4] = [
+        &[b"HTTP/1.0 200 OK\nVia: x\n\nearly bytes"],
         &[b"HTTP/1.1 200 OK\r\nVia: x\r\n\r\nearly bytes"],
         &[b"HT", b"TP/1.1 200 OK\r", b"\nContent-Length: 5\r\n\r", b"\nearly", b" bytes"],
         &[b"HTTP/1.1 200 OK\r\n\r\n", b"early bytes"],
@@ -97,7 +98,22 @@ async fn bytes_after_connect_response_stay_in_socket() {
 
 #[tokio::test]
 async fn http_proxy_failures_have_specific_messages() {
-    let cases: [(&'static [&'static [u8]], &str, &str); 12] = [
+    let cases: [(&'static [&'static [u8]], &str, &str); 15] = [
+        (
+            &[b"HTTP/1.1 407 No\r\nProxy-Authenticate: Negotiate, Basic realm=\"x\"\r\n\r\n"],
+            "proxy_auth_failed",
+            "rejected the username or password (407, realm \"x\")",
+        ),
+        (
+            &[b"HTTP/1.1 407 No\r\nProxy-Authenticate: Digest nonce=\"\\\", Basic \", qop = auth, stale=true,NTLM\r\n\r\n"],
+            "proxy_auth_failed",
+            "requires Digest, NTLM authentication, but only Basic is supported (407); for Kerberos or NTLM, use a local relay such as px or cntlm as the proxy",
+        ),
+        (
+            &[b"HTTP/1.0 407 No\nProxy-Authenticate: Basic\n\n"],
+            "proxy_auth_failed",
+            "rejected the username or password (407)",
+        ),
         (
             &[b"HTTP/1.0 401 Unauthorized\r\nWWW-Authenticate: Basic realm=x\r\n\r\n"],
             "proxy_auth_failed",
