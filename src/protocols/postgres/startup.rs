@@ -78,11 +78,9 @@ impl Startup {
         let mut fields = rest.split(|byte| *byte == 0);
         while let Some(name) = fields.next().filter(|name| !name.is_empty()) {
             let value = fields.next().ok_or(StartupError::Malformed)?;
+            // The server uses the last duplicate. Keeping both would override a value that the agent sets.
+            parameters.retain(|(existing, _): &(Bytes, Bytes)| existing != name);
             if parameters.len() == MAX_PARAMETERS {
-                return Err(StartupError::Malformed);
-            }
-            // The server would use the last duplicate, which would override a value that the agent sets.
-            if parameters.iter().any(|(existing, _): &(Bytes, Bytes)| existing == name) {
                 return Err(StartupError::Malformed);
             }
             parameters.push((Bytes::copy_from_slice(name), Bytes::copy_from_slice(value)));

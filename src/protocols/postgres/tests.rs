@@ -27,6 +27,17 @@ fn startup_message_round_trips() {
 }
 
 #[test]
+fn last_duplicate_parameter_wins_and_cannot_override_the_agent() {
+    let encoded = packet(3 << 16, b"user\0a\0client_encoding\0x\0client_encoding\0y\0user\0b\0\0");
+    let Ok(FirstPacket::Startup(mut startup)) = FirstPacket::parse(&encoded) else {
+        panic!("expected a startup message")
+    };
+    assert_eq!(startup.get("user"), Some("b"));
+    startup.set("user", "app");
+    assert_eq!(startup.to_packet(), packet(3 << 16, b"client_encoding\0y\0user\0app\0\0"));
+}
+
+#[test]
 fn first_packet_types_are_recognized() {
     assert_eq!(FirstPacket::parse(&packet(80_877_103, b"")), Ok(FirstPacket::SslRequest));
     assert_eq!(FirstPacket::parse(&packet(80_877_104, b"")), Ok(FirstPacket::GssEncRequest));
@@ -35,9 +46,7 @@ fn first_packet_types_are_recognized() {
     assert_eq!(FirstPacket::parse(&packet(80_877_102, &[1; 300])), Err(StartupError::Malformed));
     assert_eq!(FirstPacket::parse(&packet(2 << 16, b"\0")), Err(StartupError::Version(2 << 16)));
     assert_eq!(FirstPacket::parse(b"GET / HTTP/1.1\r\n"), Err(StartupError::NotPostgres));
-    for malformed in
-        [&b"user"[..], b"user\0ann\0", b"user\0\0", b"a\0b\0\0c\0d\0\0", b"user\0a\0user\0b\0\0", b""]
-    {
+    for malformed in [&b"user"[..], b"user\0ann\0", b"user\0\0", b"a\0b\0\0c\0d\0\0", b""] {
         assert_eq!(
             FirstPacket::parse(&packet(3 << 16, malformed)),
             Err(StartupError::Malformed),
