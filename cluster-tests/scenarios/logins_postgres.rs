@@ -135,6 +135,9 @@ fn caller_logs_in_with_token_and_agent_with_site_credentials() {
     let identity_query = "SELECT usename || ' ' || datname || ' ' || application_name || ' ' || ssl FROM pg_stat_activity \
                JOIN pg_stat_ssl USING (pid) WHERE pid = pg_backend_pid()";
     assert_eq!(fixture.query(identity_query), "app shop psql (etl) true");
+    let long_name = format!("application_name={}", "a".repeat(63));
+    let output = fixture.psql(&fixture.token, &long_name, "SHOW application_name").output().unwrap();
+    assert_eq!(stdout_or_stderr(&output), Ok("a".repeat(57) + " (etl)"));
 
     let login_error = |password: &str, extra: &str| {
         stdout_or_stderr(&fixture.psql(password, extra, "SELECT 1").output().unwrap()).unwrap_err()

@@ -24,6 +24,8 @@ use crate::{
 
 /// Maximum size of a server message during a login, in bytes. Fits an error with all of its fields.
 const MAX_MESSAGE_LEN: usize = 30_000;
+/// The server truncates a longer `application_name`, in bytes (`NAMEDATALEN` - 1).
+const MAX_APPLICATION_NAME_LEN: usize = 63;
 /// SCRAM with fewer iterations counts as a weak method. RFC 7677, section 4, recommends this minimum.
 const MIN_SCRAM_ITERATIONS: u32 = 4_096;
 /// The generic SQLSTATEs with which connection poolers report every error.
@@ -234,14 +236,28 @@ fn apply_account(mut startup: Startup, account: Account<'_>) -> Startup {
     startup.set("user", account.user);
     // A primary identifies its replicas by application name, so that name must not change.
     if !account.caller.is_empty() && !startup.is_replication() {
-        let caller = account.caller.as_bytes();
-        let application_name = match startup.get_bytes("application_name").unwrap_or_default() {
-            [] => caller.to_vec(),
-            application => [application, b" (", caller, b")"].concat(),
-        };
+        let application = startup.get_bytes("application_name").unwrap_or_default();
+        let application_name = format_application_name(application, account.caller);
         startup.set("application_name", application_name);
     }
     startup
+}
+
+/// Returns `APPLICATION (CALLER)`, with the application name truncated to fit the server's limit.
+fn format_application_name(mut application: &[u8], caller: &str) -> Vec<u8> {
+    let suffix = format!(" ({caller})");
+    // Since version 16, the server stores any other byte as `\xNN`.
+    let stored_len = |byte: &u8| if matches!(byte, b' '..=b'~') { 1 } else { 4 };
+    let mut length = suffix.len();
+    let overflow = application.iter().position(|byte| {
+        length += stored_len(byte);
+        length > MAX_APPLICATION_NAME_LEN
+    });
+    if let Some(end) = overflow {
+        application =
+            &application[..str::from_utf8(application).map_or(end, |text| text.floor_char_boundary(end))];
+    }
+    if application.is_empty() { caller.into() } else { [application, suffix.as_bytes()].concat() }
 }
 
 async fn send_password(stream: &mut TargetStream, password: &[u8]) -> io::Result<()> {
@@ -442,5 +458,15 @@ mod tests {
         let startup = apply_account(startup, account);
         assert_eq!(startup.get_bytes("database").unwrap(), b"K\xf6ln");
         assert_eq!(startup.get_bytes("application_name").unwrap(), b"B\xfcro (etl)");
+    }
+
+    #[test]
+    fn long_application_name_is_truncated_to_keep_the_caller() {
+        for (character, count, kept) in [("a", 57, 57), ("a", 63, 57), ("\u{f6}", 20, 7)] {
+            let formatted = format_application_name(character.repeat(count).as_bytes(), "etl");
+            assert_eq!(String::from_utf8(formatted).unwrap(), character.repeat(kept) + " (etl)");
+        }
+        let caller = "c".repeat(62);
+        assert_eq!(format_application_name(b"psql", &caller), caller.as_bytes());
     }
 }
