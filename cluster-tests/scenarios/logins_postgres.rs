@@ -415,3 +415,16 @@ fn agent_crashes_fail_only_logins_in_flight() {
     println!("{succeeded} queries, {} failed", failed.len());
     assert!(succeeded > 50 && failed.len() <= 2 * CALLERS, "{succeeded} good, failed: {failed:#?}");
 }
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn failed_optional_tls_handshake_names_the_setting() {
+    let fixture = PostgresFixture::new(&[PASSWORD]);
+    fixture.database.sql("ALTER SYSTEM SET ssl_max_protocol_version = 'TLSv1.2'");
+    fixture.database.sql("ALTER SYSTEM SET ssl_ciphers = 'ECDHE-ECDSA-AES256-SHA384'");
+    fixture.database.sql("SELECT pg_reload_conf()");
+    let (error, _) = eventually("the server offers only a CBC cipher", TIMEOUT, || {
+        stdout_or_stderr(&fixture.psql(&fixture.token, "", "SELECT 1").output().unwrap()).err()
+    });
+    assert!(error.contains("TLS handshake with the target failed") && error.contains("`tls=off`"), "{error}");
+}

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::net::TcpStream;
 use warren_core::{config::LoginTarget, destination::Target, secret_policy::AuthMethod};
-use warren_net::tls::CertVerification;
+use warren_net::tls::{CertVerification, TargetTlsError};
 use warren_tunnel::{OpenResult, ResetReason, SessionError, SessionStream};
 
 use crate::{
@@ -177,4 +177,11 @@ pub struct TlsSettings {
     pub verification: Option<CertVerification>,
     /// Whether the login fails if the server does not support TLS.
     pub required: bool,
+}
+
+impl TlsSettings {
+    /// Converts a failed handshake. If TLS is optional, the error says how to connect without it.
+    pub(crate) fn explain_failure(&self, error: TargetTlsError) -> LoginError {
+        if self.required { LoginError::Tls(error) } else { LoginError::OptionalTls(error) }
+    }
 }

@@ -97,6 +97,10 @@ pub enum LoginError {
     TlsUnsupported,
     #[error(transparent)]
     Tls(#[from] TargetTlsError),
+    #[error(
+        "{0}; `tls=prefer` does not retry without TLS, so fix the server or set the resource's `tls=off`"
+    )]
+    OptionalTls(TargetTlsError),
     #[error("{0}")]
     Server(ServerError),
     #[error(transparent)]

@@ -195,7 +195,8 @@ pub async fn log_in(
             response.flags |= capability::SSL;
             socket.write_all(&packet::encode(sequence_id, &response.to_ssl_request())).await?;
             sequence_id += 1;
-            TargetStream::Tls(Box::new(tls::connect(socket, host, verification, None).await?))
+            let connected = tls::connect(socket, host, verification, None).await;
+            TargetStream::Tls(Box::new(connected.map_err(|error| settings.explain_failure(error))?))
         }
         _ if settings.required => return Err(LoginError::TlsUnsupported),
         _ => TargetStream::Plain(socket),

@@ -122,7 +122,10 @@ async fn negotiate_tls(
     let host = agent.resource().target.host();
     socket.write_all(&SSL_REQUEST).await?;
     match socket.read_u8().await? {
-        b'S' => Ok(TargetStream::Tls(Box::new(tls::connect(socket, host, verification, Some(ALPN)).await?))),
+        b'S' => {
+            let connected = tls::connect(socket, host, verification, Some(ALPN)).await;
+            Ok(TargetStream::Tls(Box::new(connected.map_err(|error| settings.explain_failure(error))?)))
+        }
         b'N' if !settings.required => Ok(TargetStream::Plain(socket)),
         b'N' => Err(LoginError::TlsUnsupported),
         _ => Err(LoginError::Protocol),
