@@ -91,11 +91,8 @@ impl CookieScope {
         if matches!(self, Self::All(_)) || has("httponly") {
             return vec![[prefix.as_bytes(), &cookie[..]].concat()];
         }
-        if !has("expires") && !has("max-age") && !value_of(pair).is_empty() {
-            return vec![cookie];
-        }
-        // Applications often omit `HttpOnly` when they delete a cookie, so delete the renamed one too. The
-        // last `Max-Age` wins.
+        // This may replace or delete a cookie that had `HttpOnly`, whose renamed copy would take precedence in
+        // requests. The last `Max-Age` wins.
         let deletion = [prefix.as_bytes(), &cookie[..], &b"; Max-Age=0"[..]].concat();
         vec![cookie, deletion]
     }
@@ -159,7 +156,10 @@ mod tests {
     fn semicolon_in_a_quoted_value_is_unchanged() {
         let (scope, cookie) = (CookieScope::HttpOnly("erp".into()), "a=\"b;c\";d=e");
         assert_eq!(forwarded_cookies(&scope, cookie).as_deref(), Some(cookie));
-        assert_eq!(rewritten_set_cookies(&scope, cookie.as_bytes()), [format!("{cookie}; Secure")]);
+        assert_eq!(
+            rewritten_set_cookies(&scope, cookie.as_bytes()),
+            [format!("{cookie}; Secure"), format!("__Secure-warren-erp~{cookie}; Secure; Max-Age=0")]
+        );
     }
 
     #[test]
@@ -184,7 +184,10 @@ mod tests {
             rewritten_set_cookies(&erp, b"sid=1; HttpOnly"),
             ["__Secure-warren-erp~sid=1; HttpOnly; Secure"]
         );
-        assert_eq!(rewritten_set_cookies(&erp, b"theme=dark"), ["theme=dark; Secure"]);
+        assert_eq!(
+            rewritten_set_cookies(&erp, b"theme=dark"),
+            ["theme=dark; Secure", "__Secure-warren-erp~theme=dark; Secure; Max-Age=0"]
+        );
         assert_eq!(rewritten_set_cookies(&wiki, b"theme=dark"), ["__Secure-warren-wiki~theme=dark; Secure"]);
         let sent = "sid=planted; __Secure-warren-erp~sid=1; __Host-warren-session=x; a=2";
         assert_eq!(forwarded_cookies(&erp, sent).as_deref(), Some("sid=1; a=2"));
