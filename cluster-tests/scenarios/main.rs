@@ -51,6 +51,7 @@ mod hostname_routing;
 mod http_pooling;
 mod http_resources;
 mod http_resources_tls;
+mod http_unusual_messages;
 mod http_wire;
 mod identities;
 mod import;

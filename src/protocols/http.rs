@@ -37,7 +37,9 @@ pub use credentialed_request::{
 pub use expect_continue::{DeferredBody, defer_body_until_continue, expects_continue};
 pub use origin_rewrite::{Origin, OriginRewriter};
 pub use request_rewrite::ForwardedCaller;
-pub use untrusted_headers::{is_refused_method, remove_header_all_spellings, remove_untrusted_headers};
+pub use untrusted_headers::{
+    find_method_override, is_refused_method, remove_header_all_spellings, remove_untrusted_headers,
+};
 
 /// The ALPN protocol IDs offered to callers.
 pub const ALPN: [&str; 2] = ["h2", "http/1.1"];

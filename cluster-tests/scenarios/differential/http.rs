@@ -119,7 +119,10 @@ fn expected_refusal(request: &WireMessage) -> Option<(&'static str, u16)> {
     if request.word(1).contains(['<', '\u{ff}']) {
         return Some(("http-invalid-target", 400));
     }
-    (request.word(0) == "TRACE").then_some(("http-refused-methods", 405))
+    if request.word(0) == "TRACE" {
+        return Some(("http-refused-methods", 405));
+    }
+    request.header("x-http-method-override").map(|_| ("http-method-override", 400))
 }
 
 /// One message as it was received directly and through Warren.

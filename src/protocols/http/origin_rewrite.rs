@@ -145,6 +145,13 @@ impl OriginRewriter {
         })
     }
 
+    /// Returns the origin of an absolute URL, unless it is exactly the upstream or the public origin.
+    pub(super) fn other_origin(&self, url: &str) -> Option<Origin> {
+        let (scheme, rest) = url.split_once("://")?;
+        let origin = Origin::new(scheme.eq_ignore_ascii_case("https"), rest.split(['/', '?', '#']).next()?);
+        (origin != self.upstream && origin != self.public).then_some(origin)
+    }
+
     /// Returns whether the caller's `Host` is an IP address, a local name, the application's own or one of
     /// `names`. This prevents DNS rebinding, in which a page points its own host name at a local port.
     pub fn is_trusted_host(&self, names: &[&str]) -> bool {

@@ -1,12 +1,12 @@
 //! Rewrites the head of an application's response for the caller.
 
 use hyper::{
-    HeaderMap, StatusCode,
+    HeaderMap, Method, StatusCode, Uri,
     header::{self, HeaderName},
     http::{HeaderValue, response},
 };
 
-use super::{CookieScope, OriginRewriter, remove_hop_by_hop, rewrite_values};
+use super::{CookieScope, Origin, OriginRewriter, remove_hop_by_hop, rewrite_values};
 
 /// Headers that browsers apply to other ports of the host, or to other hosts of the domain.
 const HOST_WIDE_HEADERS: [HeaderName; 7] = [
@@ -25,7 +25,10 @@ impl OriginRewriter {
     pub fn rewrite_response(&self, head: &mut response::Parts) {
         let upgrade = head.headers.remove(header::UPGRADE);
         remove_hop_by_hop(&mut head.headers);
-        if let (StatusCode::SWITCHING_PROTOCOLS, Some(upgrade)) = (head.status, upgrade) {
+        // A 426 response must name the protocols that it requires (RFC 9110, section 15.5.22).
+        if let (StatusCode::SWITCHING_PROTOCOLS | StatusCode::UPGRADE_REQUIRED, Some(upgrade)) =
+            (head.status, upgrade)
+        {
             head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
             head.headers.insert(header::UPGRADE, upgrade);
         }
@@ -37,6 +40,29 @@ impl OriginRewriter {
             head.headers.remove("service-worker-allowed");
         }
         self.cookies.rewrite_response(&mut head.headers, self.public.is_tls());
+    }
+
+    /// Returns the origin that a response redirects to, if it differs from the request only in scheme or port.
+    /// Made relative, that redirect would have the client repeat the same request forever.
+    pub fn find_redirect_loop(
+        &self,
+        method: &Method,
+        uri: &Uri,
+        status: StatusCode,
+        headers: &HeaderMap,
+    ) -> Option<Origin> {
+        let keeps_method = match status.as_u16() {
+            301..=303 => matches!(*method, Method::GET | Method::HEAD),
+            307 | 308 => true,
+            _ => false,
+        };
+        // With a new cookie, the next request differs.
+        if !keeps_method || headers.contains_key(header::SET_COOKIE) {
+            return None;
+        }
+        let location = str::from_utf8(headers.get(header::LOCATION)?.as_bytes()).ok()?;
+        let is_same_path = self.to_relative_url(location)? == uri.path_and_query()?.as_str();
+        self.other_origin(location).filter(|_| is_same_path)
     }
 
     /// Replaces the application's absolute URLs in `Location` and `Content-Location` with paths.
@@ -53,7 +79,6 @@ mod tests {
     use warren_core::config::HttpConfig;
 
     use super::*;
-    use crate::http::Origin;
 
     fn rewrite_response(is_tls: bool, status: u16, headers: &[(&str, &str)]) -> HeaderMap {
         let public = Origin::new(is_tls, "gw.example.com:18080");
@@ -77,6 +102,29 @@ mod tests {
         assert_eq!(headers["location"].as_bytes(), "/K\u{f6}ln".as_bytes());
         let external = rewrite_response(true, 302, &[("location", "https://sso.example.com/")]);
         assert_eq!(external["location"], "https://sso.example.com/");
+    }
+
+    #[test]
+    fn only_a_repeated_request_at_another_scheme_or_port_is_a_redirect_loop() {
+        let public = Origin::new(true, "gw.example.com");
+        let rewriter = OriginRewriter::new(&"erp.corp:8080".parse().unwrap(), &HttpConfig::default(), public);
+        for (method, status, location, sets_cookie, expected) in [
+            (Method::GET, 301, "https://erp.corp/a?b", false, Some("https://erp.corp")),
+            (Method::POST, 308, "http://erp.corp/a?b", false, Some("http://erp.corp")),
+            (Method::POST, 302, "https://erp.corp/a?b", false, None),
+            (Method::GET, 302, "https://erp.corp/a?b", true, None),
+            (Method::GET, 201, "https://erp.corp/a?b", false, None),
+            (Method::GET, 302, "https://erp.corp/a", false, None),
+            (Method::GET, 302, "http://erp.corp:8080/a?b", false, None),
+            (Method::GET, 302, "https://gw.example.com/a?b", false, None),
+            (Method::GET, 302, "https://other.corp/a?b", false, None),
+        ] {
+            let mut headers = HeaderMap::from_iter([(header::LOCATION, HeaderValue::from_static(location))]);
+            headers.extend(sets_cookie.then_some((header::SET_COOKIE, HeaderValue::from_static("a=1"))));
+            let status = StatusCode::from_u16(status).unwrap();
+            let found = rewriter.find_redirect_loop(&method, &Uri::from_static("/a?b"), status, &headers);
+            assert_eq!(found.map(|origin| origin.url()).as_deref(), expected, "{method} {status} {location}");
+        }
     }
 
     #[test]

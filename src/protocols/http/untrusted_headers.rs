@@ -5,7 +5,7 @@
 use hyper::{HeaderMap, Method, header::HeaderName};
 
 /// Headers that applications trust because they expect only their own proxy to set them.
-const PROXY_HEADERS: [&str; 27] = [
+const PROXY_HEADERS: [&str; 24] = [
     "cf-connecting-ip",
     "client-ip",
     "fastly-client-ip",
@@ -21,9 +21,6 @@ const PROXY_HEADERS: [&str; 27] = [
     "x-cluster-client-ip",
     "x-host",
     "x-http-host-override",
-    "x-http-method",
-    "x-http-method-override",
-    "x-method-override",
     "x-originating-ip",
     "x-real-ip",
     "x-remote-addr",
@@ -34,6 +31,8 @@ const PROXY_HEADERS: [&str; 27] = [
     "x-scheme",
     "x-url-scheme",
 ];
+/// Headers whose value many frameworks use in place of the request's method.
+const METHOD_OVERRIDE_HEADERS: [&str; 3] = ["x-http-method", "x-http-method-override", "x-method-override"];
 /// Name prefixes of further headers that applications expect only their own proxy to set.
 const PROXY_HEADER_PREFIXES: [&str; 8] = [
     "forwarded",
@@ -68,6 +67,17 @@ pub fn is_refused_method(method: &Method) -> bool {
     ["connect", "trace", "track"].into_iter().any(|refused| eq_normalized(method.as_str(), refused))
 }
 
+/// Returns the name of a header that asks for a method other than `method`. Such headers are never forwarded, so
+/// the application would perform a different operation than the client intended.
+pub fn find_method_override<'a>(method: &Method, headers: &'a HeaderMap) -> Option<&'a HeaderName> {
+    let (name, _) = headers.iter().find(|(name, value)| {
+        METHOD_OVERRIDE_HEADERS.iter().any(|known| eq_normalized(name.as_str(), known))
+            && !value.is_empty()
+            && !value.as_bytes().eq_ignore_ascii_case(method.as_str().as_bytes())
+    })?;
+    Some(name)
+}
+
 /// Removes a header, including variant spellings of its name such as `_` for `-`.
 pub fn remove_header_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
     remove_where(headers, |found| eq_normalized(found, name.as_str()));
@@ -79,7 +89,7 @@ pub fn remove_untrusted_headers(headers: &mut HeaderMap) {
 }
 
 pub(super) fn is_untrusted_header(name: &str) -> bool {
-    PROXY_HEADERS.iter().any(|known| eq_normalized(name, known))
+    PROXY_HEADERS.iter().chain(&METHOD_OVERRIDE_HEADERS).any(|known| eq_normalized(name, known))
         || PROXY_HEADER_PREFIXES.iter().any(|prefix| starts_with_normalized(name, prefix))
         || INTERPRETED_HEADERS.iter().any(|known| name != *known && eq_normalized(name, known))
 }

@@ -158,7 +158,19 @@ impl HttpSessionProxy {
             if let Some(reset) = session.wait_for_reset().now_or_never() {
                 return SpliceOutcome::Session(reset);
             }
-            let (reason, detail) = (ResetReason::TargetReset, error.to_string());
+            // hyper calls the errors of a response body and of the service "user" errors.
+            let cause = std::error::Error::source(&error).filter(|_| error.is_user());
+            let detail = match cause.and_then(|cause| cause.downcast_ref::<hyper::Error>()) {
+                Some(cause) => {
+                    format!(
+                        "{} sent an incomplete or malformed body ({})",
+                        self.upstream,
+                        describe_error(cause)
+                    )
+                }
+                None => cause.map_or_else(|| error.to_string(), ToString::to_string),
+            };
+            let reason = ResetReason::TargetReset;
             session.reset(reason, &detail);
             return SpliceOutcome::Session(SessionError { reason, detail, by_peer: false });
         }
@@ -411,6 +423,12 @@ fn describe_error(error: &hyper::Error) -> String {
     if error.is_closed() || error.is_canceled() {
         return "the server closed the connection or sent data before the request; check the target port"
             .to_owned();
+    }
+    if error.is_parse() {
+        return format!(
+            "the response is not valid HTTP/1.1, or its head exceeds {MAX_HEADERS} headers or 64 KiB ({error}); \
+             check the target port and `tls`, or use a TCP resource"
+        );
     }
     let source = std::error::Error::source(error).map(|source| format!(": {source}"));
     format!("{error}{}", source.unwrap_or_default())

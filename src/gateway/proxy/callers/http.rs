@@ -41,8 +41,8 @@ use warren_net::{keyed_limiter::KeyedLimiter, preauth_pool::Ticket, tls::TlsStre
 use warren_protocols::{
     frontend::TLS_HANDSHAKE,
     http::{
-        ALPN, CredentialKind, Origin, OriginRewriter, has_unsupported_transfer_coding, is_refused_method,
-        sandbox_response,
+        ALPN, CredentialKind, Origin, OriginRewriter, find_method_override, has_unsupported_transfer_coding,
+        is_refused_method, sandbox_response,
     },
     s3::{headers_from_query, is_signed},
 };
@@ -514,6 +514,11 @@ impl HttpConnection {
                 "method_not_allowed",
                 "CONNECT, TRACE and TRACK are not allowed on an HTTP resource",
             );
+        }
+        if let Some(name) = find_method_override(request.method(), request.headers()) {
+            let text =
+                format!("the `{name}` header is not supported; send the request with that method instead");
+            return self.reject(StatusCode::BAD_REQUEST, "method_override", &text);
         }
         if has_unsupported_transfer_coding(request.headers()) {
             let text =

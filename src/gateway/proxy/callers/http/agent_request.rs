@@ -70,11 +70,16 @@ enum UpstreamBody {
     Streaming(Incoming, AbortOnDropHandle<()>, StallDetector),
 }
 
-/// Why a request got no response.
+/// Why a request got no usable response.
 enum UpstreamError {
     NotOpened(OpenFailure),
     /// The session was lost before the application responded.
     Lost {
+        context: Box<FailureContext>,
+        detail: String,
+    },
+    /// The client would repeat the request forever.
+    RedirectLoop {
         context: Box<FailureContext>,
         detail: String,
     },
@@ -107,6 +112,7 @@ impl HttpConnection {
             // Without this header, hyper would omit the body of a `GET`.
             head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
+        let (method, uri) = (head.method.clone(), head.uri.clone());
         let continued = (expects_continue(&head) && !body.is_end_stream()).then(CancellationToken::new);
         let request = Request::from_parts(head, body);
         let (head, body) = match continued.clone() {
@@ -130,6 +136,17 @@ impl HttpConnection {
                 return response;
             }
         };
+        if let Some(origin) =
+            policy.rewriter.find_redirect_loop(&method, &uri, response.status(), response.headers())
+        {
+            let detail = format!(
+                "the application redirects to the same path at {}; set the resource's target port and `tls` to match",
+                origin.url()
+            );
+            let context = Box::new(self.failure_context(FailureHop::Gateway, "redirect_loop", &guard));
+            guard.end(SessionOutcome::Closed, format!("{summary} 502: {detail}"));
+            return UpstreamError::RedirectLoop { context, detail }.into_response(&summary, &policy);
+        }
         summary = format!("{summary} {}", response.status().as_u16());
         let application = (response.status() == StatusCode::SWITCHING_PROTOCOLS).then(|| on(&mut response));
         let (mut head, reply) = response.into_parts();
@@ -298,9 +315,19 @@ impl HttpConnection {
         match read {
             Ok(response) => Ok(UpstreamResponse { response, guard }),
             Err(error) => {
-                let context = Box::new(self.failure_context(FailureHop::Gateway, "no_response", &guard));
-                let (agent, cause) = (guard.recorder().agent_label(), describe_error(&error));
-                let detail = format!("lost the session through {agent} before the response arrived: {cause}");
+                let agent = guard.recorder().agent_label();
+                let (hop, detail) = match session_error(&error) {
+                    Some(reset) if reset.reason == ResetReason::TargetReset => {
+                        (FailureHop::Agent, format!("{agent} aborted the response: {}", reset.detail))
+                    }
+                    _ => {
+                        let cause = describe_error(&error);
+                        let detail =
+                            format!("lost the session through {agent} before the response arrived: {cause}");
+                        (FailureHop::Gateway, detail)
+                    }
+                };
+                let context = Box::new(self.failure_context(hop, "no_response", &guard));
                 guard.end(SessionOutcome::Reset(ResetReason::TargetReset), detail.clone());
                 Err(UpstreamError::Lost { context, detail })
             }
@@ -367,7 +394,7 @@ fn session_error(error: &hyper::Error) -> Option<&SessionError> {
     SessionError::from_io_error(error.source()?.downcast_ref()?)
 }
 
-fn describe_error(error: &hyper::Error) -> String {
+pub(super) fn describe_error(error: &hyper::Error) -> String {
     if let Some(reset) = session_error(error) {
         return format!("{} ({})", reset.detail, reset.reason);
     }
@@ -464,7 +491,9 @@ impl UpstreamError {
             Self::NotOpened(OpenFailure { failure, context, detail }) => {
                 (failure.http_status(), context, detail)
             }
-            Self::Lost { context, detail } => (StatusCode::BAD_GATEWAY, context, detail),
+            Self::Lost { context, detail } | Self::RedirectLoop { context, detail } => {
+                (StatusCode::BAD_GATEWAY, context, detail)
+            }
         };
         let cause = match policy.is_folder || policy.has_commands {
             true => format!("{summary} failed: {detail}"),

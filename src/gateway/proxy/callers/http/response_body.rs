@@ -17,7 +17,10 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use warren_tunnel::ResetReason;
 
-use super::{agent_request::wait_for_revocation, command_outcome};
+use super::{
+    agent_request::{describe_error, wait_for_revocation},
+    command_outcome,
+};
 use crate::{
     callers::revocation::RevocationSignal,
     dispatch::{RequestSession, TOKEN_INVALID_DETAIL},
@@ -142,7 +145,7 @@ impl Body for StreamedBody {
             }
             Some(Ok(frame)) => Poll::Ready(Some(Ok(frame))),
             Some(Err(error)) => {
-                self.end_session(SessionOutcome::Reset(ResetReason::TargetReset), &error.to_string());
+                self.end_session(SessionOutcome::Reset(ResetReason::TargetReset), &describe_error(&error));
                 Poll::Ready(Some(Err(error.into())))
             }
             None => {
