@@ -78,6 +78,8 @@ fn http_exchanges_match_a_direct_connection() {
     let (_connect, local_port) = start_connect(&site, "site/keyed");
     let [mut direct, mut http1, mut credentialed] = [application, port, local_port].map(WireClient::new);
     let mut http2 = Http2Client::connect(port);
+    let refused_head = WireMessage::request("HEAD", "/").with("X-HTTP-Method", "DELETE");
+    assert_eq!(http2.send(&refused_head).line, "HTTP/2 400", "an error response to HEAD has no body");
 
     let mut run = DifferentialRun::new("http", 240);
     for route in [Route::Http1, Route::Http2, Route::Credentialed].into_iter().cycle() {

@@ -16,7 +16,7 @@ use std::{
 
 use axum::{
     body::Body,
-    http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, uri::Authority},
+    http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header, uri::Authority},
 };
 use bytes::Bytes;
 use hyper::{body::Incoming, service::service_fn};
@@ -414,11 +414,15 @@ impl HttpConnection {
     }
 
     async fn handle_request(&self, request: Request<DrainingBody>) -> Response<Body> {
-        if !is_signed(request.uri(), request.headers()) {
-            return self.proxy_request(request, false).await;
-        }
-        let path = request.uri().path().to_owned();
-        s3::to_s3_error(self.proxy_request(request, true).await, &path).await
+        // hyper omits the body of a response to `HEAD` only in HTTP/1. In HTTP/2, it is a protocol error.
+        let omits_body = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
+        let response = if is_signed(request.uri(), request.headers()) {
+            let path = request.uri().path().to_owned();
+            s3::to_s3_error(self.proxy_request(request, true).await, &path).await
+        } else {
+            self.proxy_request(request, false).await
+        };
+        if omits_body { response.map(|_| Body::empty()) } else { response }
     }
 
     async fn proxy_request(&self, mut request: Request<DrainingBody>, is_signed: bool) -> Response<Body> {
