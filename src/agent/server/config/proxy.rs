@@ -173,11 +173,11 @@ impl<'p> ProxySection<'p> {
         let mut section = SectionReader::at_path(KEY.to_owned(), section, problems);
         let url = section.string("url");
         let password_file = section.string("password_file").map(PathBuf::from);
-        let no_proxy = section.list::<String>("no_proxy").map(|texts| {
+        let no_proxy = section.list_with_paths::<String>("no_proxy").map(|texts| {
             let mut patterns = Vec::new();
-            for (index, text) in texts.iter().enumerate() {
+            for (path, text) in &texts {
                 if let Err(error) = proxy_env::add_no_proxy_entry(&mut patterns, text) {
-                    problems.report(format!("proxy.no_proxy[{index}]"), error);
+                    problems.report(path, error);
                 }
             }
             patterns
