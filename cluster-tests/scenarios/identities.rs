@@ -5,6 +5,8 @@ use std::{fs, net::SocketAddr, path::Path, time::Duration};
 use serde_json::Value;
 use warren_testkit::{FakeClock, GROUP, Site, caller, eventually, http, poll_until, target};
 
+use crate::two_agents::ConfigWriter;
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 const DAY_S: i64 = 86_400;
 
@@ -164,6 +166,29 @@ fn running_copy_is_refused_and_the_flag_can_be_cleared() {
     site.wait_for_members(2);
     assert!(show(&site, &id)["clone_detected"].is_null());
     wait_for_audit(&site, "agents.clear-clone");
+}
+
+#[test]
+fn displaced_copy_leaves_the_group_to_the_original() {
+    let (mut site, mut writer) = (Site::with_agents(2), ConfigWriter::default());
+    writer.assert_healed(&site, 2);
+    let follower = 1 - site.leader_index();
+    let mut copy = site.copy_agent(follower, "copy");
+    wait_for_audit(&site, "agents.clone-detected");
+    // The copy stands in while the original is offline, so the other agent replicates to it.
+    site.agents[follower].process.kill();
+    copy.restart();
+    copy.process.wait_ready();
+    let id = copy.id.clone();
+    writer.wait_until_writable(&site);
+    let is_current = |site: &Site| site.member(&id)["revision"] == site.status()["revision"];
+    eventually("the copy has the change", TIMEOUT, || is_current(&site).then_some(()));
+
+    site.agents[follower].restart();
+    site.agents[follower].process.wait_ready();
+    writer.wait_until_writable(&site);
+    eventually("the original has the changes", 2 * TIMEOUT, || is_current(&site).then_some(()));
+    assert!(copy.process.log().contains("Raft suspended"), "{}", copy.process.log());
 }
 
 #[test]

@@ -146,6 +146,12 @@ impl Group {
         address.clone_into(&mut self.context.address.lock());
     }
 
+    /// Stops Raft while another process holds this member's identity, or starts it again. Two processes that
+    /// vote under one ID can form two quorums, and the peers replicate to only one of them.
+    pub fn set_suspended(&self, is_suspended: bool) {
+        self.context.suspended.send_replace(is_suspended);
+    }
+
     /// Sets the addresses at which to look for peers while this member hears no leader, besides those in its
     /// log.
     pub fn set_peer_hints(&self, peers: &[(AgentId, String)]) {

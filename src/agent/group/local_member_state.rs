@@ -53,6 +53,8 @@ pub(crate) struct MemberContext {
     /// Set before a planned shutdown. Peers do not transfer leadership to this member, and it campaigns only
     /// if no other voter does.
     pub(crate) shutting_down: AtomicBool,
+    /// Set while another process holds this member's identity. Raft does not run meanwhile.
+    pub(crate) suspended: watch::Sender<bool>,
 }
 
 impl MemberContext {
@@ -65,6 +67,7 @@ impl MemberContext {
             peer_demands: watch::Sender::default(),
             trust: Arc::default(),
             shutting_down: AtomicBool::new(false),
+            suspended: watch::Sender::new(false),
         }
     }
 }

@@ -69,6 +69,8 @@ const CRASH_LOOP_THRESHOLD: u32 = 3;
 /// Delay before a member in a crash loop is restarted. Each restart resets the gateway's timer for a
 /// tie-break, so the member must stay down for longer than that.
 const CRASH_LOOP_DELAY: Duration = Duration::from_millis(2 * GRANT_DELAY_MS);
+/// Why Raft does not run on a suspended member.
+const SUSPENDED_MESSAGE: &str = "another process holds this agent's identity";
 
 /// Owns the local member.
 #[derive(Debug)]
@@ -98,6 +100,8 @@ enum StopReason {
     Failed(String),
     /// The leader sent data from a newer version, so restarting would not help.
     NeedsUpgrade(String),
+    /// Another process holds this member's identity.
+    Suspended,
     Rewrite(LogRewrite),
 }
 
@@ -171,6 +175,10 @@ impl Supervisor {
                     tracing::error!(error = cause, "Raft stopped, serving the last known config");
                     return self.shutdown.cancelled().await;
                 }
+                StopReason::Suspended => {
+                    self.wait_until_resumed().await;
+                    None
+                }
                 StopReason::Failed(cause) => Some(cause),
                 StopReason::Rewrite(rewrite) => {
                     let mut rewriting = Box::pin(self.rewrite_log(rewrite));
@@ -203,6 +211,16 @@ impl Supervisor {
         }
     }
 
+    /// Returns once the member is no longer suspended, or at shutdown.
+    async fn wait_until_resumed(&self) {
+        tracing::warn!("Raft suspended because {SUSPENDED_MESSAGE}");
+        let mut suspended = self.context.suspended.subscribe();
+        let resumed = async { suspended.wait_for(|is_suspended| !is_suspended).await.is_ok() };
+        if self.shutdown.run_until_cancelled(resumed).await.is_some() {
+            tracing::info!("resuming Raft");
+        }
+    }
+
     /// Publishes the member's view until the member must stop, then stops it.
     async fn supervise(&mut self, mut running: RunningMember) -> StopReason {
         let member = running.member.clone();
@@ -210,6 +228,9 @@ impl Supervisor {
         let reason = loop {
             metrics.mark_unchanged();
             applied.mark_unchanged();
+            if *self.context.suspended.borrow() {
+                break StopReason::Suspended;
+            }
             if let Some(reason) = running.failure().or_else(|| self.needed_rewrite(&member)) {
                 break reason;
             }
@@ -226,6 +247,7 @@ impl Supervisor {
         match &reason {
             StopReason::Shutdown => drop(self.current.send_replace(Err("shutting down".into()))),
             StopReason::Failed(cause) | StopReason::NeedsUpgrade(cause) => self.publish_stopped(Some(cause)),
+            StopReason::Suspended => self.publish_stopped(Some(SUSPENDED_MESSAGE)),
             StopReason::Rewrite(_) => self.publish_stopped(None),
         }
         running.stop().await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 use warren_core::{
     backoff::Backoff,
@@ -14,6 +14,8 @@ use warren_core::{
 use warren_group::Group;
 use warren_net::conditions::ProcessConditions;
 
+use crate::uplink::UplinkStatus;
+
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The author of the revisions in which a gateway restores a group's config.
 const RESTORE_AUTHOR: &str = "gateway";
@@ -24,6 +26,7 @@ pub(crate) struct DeclarationTask {
     pub(crate) group: Group,
     pub(crate) attributes: AgentAttributes,
     pub(crate) conditions: ProcessConditions,
+    pub(crate) uplink: watch::Receiver<UplinkStatus>,
 }
 
 /// Decides when the agent must declare its attributes.
@@ -55,6 +58,14 @@ impl DeclarationTask {
                     return;
                 }
                 backoff = new_backoff();
+                continue;
+            }
+            // Only a gateway can tell whether this process is a clone, which must not replace the original's labels.
+            if self.uplink.borrow().verified == 0 {
+                drop(view);
+                if self.uplink.clone().wait_for(|uplink| uplink.verified > 0).await.is_err() {
+                    return;
+                }
                 continue;
             }
             let (request, author) = (RequestId(rand::random()), format!("agent {}", view.me));

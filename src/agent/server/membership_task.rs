@@ -26,6 +26,7 @@ use warren_tunnel::peer_relay::APPROVAL_REQUIRED;
 use crate::{
     advertise_address::AddressDetector,
     enrollment_client::{FailoverClient, GatewayRequestError},
+    uplink::UplinkStatus,
 };
 
 /// Interval between checks for a change of this host's address.
@@ -51,6 +52,7 @@ pub(crate) struct MembershipTask {
     /// Detects address changes. `None` if the address is fixed.
     pub(crate) address_detector: Option<AddressDetector>,
     pub(crate) conditions: ProcessConditions,
+    pub(crate) uplink: watch::Receiver<UplinkStatus>,
 }
 
 /// The gateway's response to a discovery request: bootstrap the group, or join through these peers.
@@ -89,6 +91,7 @@ impl MembershipTask {
                 new_address = wait_for_address_change(self.address_detector.as_ref(), &self.address) => new_address,
                 // This never completes. It is restarted whenever the address changes.
                 () = self.join_and_advertise() => return,
+                () = self.suspend_while_displaced() => return,
             };
             tracing::info!(
                 address = new_address,
@@ -97,6 +100,17 @@ impl MembershipTask {
             );
             self.group.set_peer_address(&new_address);
             self.address = new_address;
+        }
+    }
+
+    /// Keeps this process out of the group while a gateway prefers another one with its identity. Never returns.
+    async fn suspend_while_displaced(&self) {
+        let mut uplink = self.uplink.clone();
+        loop {
+            self.group.set_suspended(uplink.borrow_and_update().is_displaced);
+            if uplink.changed().await.is_err() {
+                return std::future::pending().await;
+            }
         }
     }
 

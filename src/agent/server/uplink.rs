@@ -48,6 +48,9 @@ pub struct UplinkStatus {
     pub revoked: bool,
     /// Why the last connection attempt was refused, if that has a condition of its own.
     pub refusal: Option<ConditionKind>,
+    /// A gateway has refused this process in favor of another one with the same identity, and none has accepted
+    /// it since.
+    pub is_displaced: bool,
 }
 
 /// A period during which no tunnel is verified.
@@ -121,6 +124,7 @@ pub(crate) struct Uplink {
     tunnels: ConnectedTunnels,
     tasks: TaskTracker,
     refusal: Option<ConditionKind>,
+    is_displaced: bool,
     status: watch::Sender<UplinkStatus>,
     outage: watch::Sender<Option<GatewayOutage>>,
     events: (mpsc::Sender<TunnelUpdate>, mpsc::Receiver<TunnelUpdate>),
@@ -140,6 +144,7 @@ impl Uplink {
             tunnels: tunnels.clone(),
             tasks: TaskTracker::new(),
             refusal: None,
+            is_displaced: false,
             status,
             outage: watch::Sender::new(Some(GatewayOutage::starting_now())),
             events: mpsc::channel(EVENT_QUEUE_LEN),
@@ -228,7 +233,11 @@ impl Uplink {
                 tracing::debug!(slot, "reached the same gateway again, keeping the tunnel");
                 self.machine.on_disconnected(slot, connection_seq, DisconnectReason::Duplicate, now, random);
             }
-            TunnelEvent::Verified => self.machine.on_verified(slot, connection_seq, now),
+            TunnelEvent::Verified => {
+                self.is_displaced = false;
+                self.machine.on_verified(slot, connection_seq, now);
+            }
+            TunnelEvent::Displaced => self.is_displaced = self.machine.verified_tunnel_count() == 0,
             TunnelEvent::Draining => self.machine.on_gateway_draining(slot, connection_seq, now, random),
             TunnelEvent::Ended { reason, detail } => {
                 ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => reason.as_str()).increment(1);
@@ -252,6 +261,7 @@ impl Uplink {
             verified: self.machine.verified_tunnel_count(),
             revoked: self.machine.is_revoked(),
             refusal: self.refusal,
+            is_displaced: self.is_displaced,
         };
         let changed = self.status.send_if_modified(|current| std::mem::replace(current, status) != status);
         if changed {

@@ -219,11 +219,13 @@ pub(super) async fn build(
         address: info.peer_address.clone(),
         address_detector,
         conditions: conditions.clone(),
+        uplink: uplink_status.clone(),
     };
     let declaration = DeclarationTask {
         group: group.clone(),
         attributes: config.attributes(),
         conditions: conditions.clone(),
+        uplink: uplink_status.clone(),
     };
     let decommission =
         Decommission { group: group.clone(), enrollment_client: client.clone(), data_dir, agent_id: info.id };

@@ -50,6 +50,8 @@ pub(super) enum TunnelEvent {
     /// The dial reached a gateway that its selectors exclude.
     Declined,
     Verified,
+    /// The gateway refused the tunnel because another process is connected with this agent's identity.
+    Displaced,
     /// The gateway wants no new sessions on this tunnel.
     Draining,
     Ended {
@@ -92,6 +94,10 @@ impl TunnelTask {
                 | DialError::Tls { failure: TlsFailure::ClientCertificateRejected(_), .. } = &error
                 {
                     self.context.certificate_rejected.send_replace(());
+                }
+                // Being fenced is not proof enough: a process also fences its own stale tunnels.
+                if matches!(error, DialError::Rejected { status: CONFLICT, .. }) {
+                    self.send_event(TunnelEvent::Displaced).await;
                 }
                 (disconnect_reason_for_dial_error(&error), self.describe_dial_error(&error, &observer))
             }
