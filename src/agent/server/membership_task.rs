@@ -12,7 +12,7 @@ use std::{
 
 use tokio::{
     sync::watch,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use warren_api::v1;
@@ -135,11 +135,15 @@ impl MembershipTask {
         let mut backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10), Duration::MAX);
         let mut rejected_backoff =
             Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::MAX);
-        while let Err(error) = self.try_join().await {
+        loop {
+            // The tunnel may open while the request is in flight.
+            let new_tunnel = wait_for_new_tunnel(self.uplink.clone());
+            let Err(error) = self.try_join().await else { return };
             if matches!(error, MembershipError::Gateway(GatewayRequestError::Rejected { .. })) {
                 let wait = rejected_backoff.next_delay(rand::random()).max(Duration::from_secs(5));
                 tracing::error!(%error, retry_in = %message_formatting::display_duration(wait), "gateway rejected the request to join the group");
-                sleep(wait).await;
+                // A gateway that accepts a tunnel no longer rejects this agent.
+                let _ = timeout(wait, new_tunnel).await;
                 continue;
             }
             let wait = backoff.next_delay(rand::random()).max(Duration::from_millis(50));
@@ -219,6 +223,18 @@ impl MembershipTask {
     }
 }
 
+/// Resolves once the number of verified tunnels has increased, counting from this call.
+fn wait_for_new_tunnel(mut uplink: watch::Receiver<UplinkStatus>) -> impl Future<Output = ()> {
+    let mut previous = uplink.borrow().verified;
+    async move {
+        let has_increased =
+            |status: &UplinkStatus| std::mem::replace(&mut previous, status.verified) < status.verified;
+        if uplink.wait_for(has_increased).await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
+
 /// Waits until this host no longer has the address `current` and reaches a gateway from a new address.
 /// Returns the new address.
 async fn wait_for_address_change(address_detector: Option<&AddressDetector>, current: &str) -> String {
@@ -275,7 +291,23 @@ fn parse_discovery(response: v1::DiscoverResponse, me: AgentId) -> Discovery {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
+
+    #[test]
+    fn only_a_new_tunnel_ends_the_wait_after_a_rejection() {
+        let with_tunnels = |verified| UplinkStatus { verified, ..UplinkStatus::default() };
+        let uplink = watch::Sender::new(with_tunnels(2));
+        let mut waiting = Box::pin(wait_for_new_tunnel(uplink.subscribe()));
+        for (verified, has_ended) in [(2, false), (0, false), (1, true)] {
+            uplink.send_replace(with_tunnels(verified));
+            assert_eq!(waiting.as_mut().now_or_never().is_some(), has_ended, "{verified} tunnels");
+        }
+        let not_polled_yet = wait_for_new_tunnel(uplink.subscribe());
+        uplink.send_replace(with_tunnels(2));
+        assert!(not_polled_yet.now_or_never().is_some());
+    }
 
     #[test]
     fn discovery_skips_self_and_malformed_ids() {
