@@ -47,8 +47,12 @@ impl PeerBackoffs {
         state.backoff.record_uptime(Duration::ZERO);
     }
 
-    pub(super) fn record_failure(&mut self, member: AgentId, error: &str, now: Instant) {
+    pub(super) fn record_failure(&mut self, member: AgentId, address: &str, error: &str, now: Instant) {
         let state = self.peer_state(member);
+        // This address is dialed on demand, so its failures would postpone a new address indefinitely.
+        if state.verified_address.as_deref() == Some(address) {
+            return;
+        }
         error.clone_into(&mut state.last_error);
         state.next_dial_at = Some(now + state.backoff.next_delay(u64::MAX));
     }
@@ -89,7 +93,7 @@ mod tests {
         let dialed = calls.filter(|now| {
             let is_allowed = backoffs.recent_failure(member, address, *now).is_none();
             if is_allowed {
-                backoffs.record_failure(member, "refused", *now);
+                backoffs.record_failure(member, address, "refused", *now);
             }
             is_allowed
         });
@@ -110,6 +114,15 @@ mod tests {
             count_dials(&mut backoffs, member, "10.0.0.2:22") <= 20,
             "a new address is subject to backoff"
         );
+    }
+
+    #[test]
+    fn failures_at_the_previous_address_do_not_block_a_new_one() {
+        let (mut backoffs, member) = (PeerBackoffs::default(), AgentId::from_random(1));
+        let now = Instant::now();
+        backoffs.record_success(member, "10.0.0.1:7400");
+        backoffs.record_failure(member, "10.0.0.1:7400", "refused", now);
+        assert_eq!(backoffs.recent_failure(member, "10.0.0.2:7400", now), None);
     }
 
     #[test]

@@ -138,7 +138,7 @@ impl TlsPeerDialerInner {
             }
             Err(error) => {
                 let message = format!("failed to connect to {address}: {error}");
-                self.backoffs.lock().record_failure(peer, &message, Instant::now());
+                self.backoffs.lock().record_failure(peer, address, &message, Instant::now());
                 // Exit detection needs the kind.
                 Err(io::Error::new(error.kind(), message))
             }
