@@ -234,12 +234,13 @@ async fn adopt(
     held: &DecodedCheckpoint,
 ) -> Result<(), CheckpointError> {
     let ConfigCheckpoint { group, revision, ref voter_set, .. } = held.checkpoint;
+    let started = Instant::now().into_std();
     let export = read_config(registry, group, agent, Bytes::new(), &held.checkpoint.config_digest).await;
     let export = export.and_then(|export| {
         let is_genuine = content_digest(&export.listeners) == held.checkpoint.listeners_digest;
         if is_genuine { Ok(export) } else { Err(CheckpointError::WrongDigest(agent)) }
     });
-    let export = export.inspect_err(|_| registry.ignore_checkpoint_of(group, agent))?;
+    let export = export.inspect_err(|_| registry.record_checkpoint_read_failure(group, agent, started))?;
     let is_successor = status.stored().is_none_or(|stored| held.checkpoint.supersedes(stored));
     restore_listeners(store, group, &export.listeners, is_successor).await?;
     let (checkpoint, content) = match status.stored().filter(|_| !is_successor) {

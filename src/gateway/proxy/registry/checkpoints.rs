@@ -28,6 +28,9 @@ use super::{Registry, group::GroupEntryState};
 
 /// Timeout for reading a config or a snapshot from an agent.
 const AGENT_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an agent may keep failing to supply the content of its checkpoint. One failure proves nothing: after
+/// a restore of the store, the gateway itself closes the tunnels of the agents that the store has forgotten.
+const SUPPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an agent's checkpoint is ignored after the agent failed to supply its content.
 const IGNORE_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -37,9 +40,20 @@ pub(super) struct CheckpointState {
     stored: Option<Arc<DecodedCheckpoint>>,
     /// Digest of the group's listen addresses in the store, once they have been read.
     listeners_digest: Option<ContentDigest>,
+    /// When the first failed attempt to read each agent's checkpoint started.
+    failing_since: BTreeMap<AgentId, Instant>,
     ignored_until: BTreeMap<AgentId, Instant>,
     /// Held while this gateway reads or replaces the stored checkpoint.
     lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl CheckpointState {
+    fn record_read_failure(&mut self, agent: AgentId, started: Instant, now: Instant) {
+        self.ignored_until.retain(|_, until| *until > now);
+        if now >= *self.failing_since.entry(agent).or_insert(started) + SUPPLY_TIMEOUT {
+            self.ignored_until.insert(agent, now + IGNORE_INTERVAL);
+        }
+    }
 }
 
 /// A point-in-time comparison of a group's checkpoint with its agents' reports.
@@ -244,7 +258,11 @@ impl Registry {
 
     pub(crate) fn set_stored_checkpoint(&self, group: GroupId, stored: Option<DecodedCheckpoint>) {
         if self.stored_checkpoint(group).as_deref() != stored.as_ref() {
-            self.get_or_create_group(group).state.lock().checkpoint.stored = stored.map(Arc::new);
+            let entry = self.get_or_create_group(group);
+            let mut state = entry.state.lock();
+            state.checkpoint.stored = stored.map(Arc::new);
+            state.checkpoint.failing_since.retain(|_, since| since.elapsed() < IGNORE_INTERVAL);
+            drop(state);
             self.notify_group_changed(group);
         }
     }
@@ -255,12 +273,11 @@ impl Registry {
         lock.lock_owned().await
     }
 
-    /// Ignores an agent's checkpoint for a while, so that withholding its content blocks nothing.
-    pub(crate) fn ignore_checkpoint_of(&self, group: GroupId, agent: AgentId) {
-        let (entry, now) = (self.get_or_create_group(group), Instant::now());
-        let ignored_until = &mut entry.state.lock().checkpoint.ignored_until;
-        ignored_until.retain(|_, until| *until > now);
-        ignored_until.insert(agent, now + IGNORE_INTERVAL);
+    /// Records that an attempt to read an agent's checkpoint has failed. If that persists, the checkpoint is
+    /// ignored for a while, so that withholding its content blocks nothing.
+    pub(crate) fn record_checkpoint_read_failure(&self, group: GroupId, agent: AgentId, started: Instant) {
+        let entry = self.get_or_create_group(group);
+        entry.state.lock().checkpoint.record_read_failure(agent, started, Instant::now());
     }
 
     /// Records the listen addresses of all groups, as read from the store.
@@ -347,6 +364,18 @@ mod tests {
 
     use super::*;
     use crate::testing::snapshot;
+
+    #[test]
+    fn checkpoint_is_ignored_only_if_reading_it_keeps_failing() {
+        let (mut state, start) = (CheckpointState::default(), Instant::now());
+        let mut is_ignored_after = |number, started_s, failed_s| {
+            let at = |seconds| start + Duration::from_secs(seconds);
+            state.record_read_failure(test_agent_id(number), at(started_s), at(failed_s));
+            state.ignored_until.contains_key(&test_agent_id(number))
+        };
+        assert_eq!([0, 1, 3].map(|at_s| is_ignored_after(1, at_s, at_s)), [false, false, true]);
+        assert!(is_ignored_after(2, 3, 8), "the agent let the request time out");
+    }
 
     #[test]
     fn outsider_cannot_vouch_for_a_change() {
