@@ -66,6 +66,25 @@ fn all_agents_restored_from_different_moments_get_their_config_back() {
 }
 
 #[test]
+fn agent_restored_from_when_it_was_alone_does_not_count_as_a_quorum() {
+    let mut site = Site::with_agents(1);
+    let backup = back_up_agent(&site, 0);
+    site.add_agent("agent-2", &[]);
+    wait_until_in_sync(&site, 0);
+    let port = site.create_resource("new", target::echo());
+    let acknowledged = read_config(&site);
+
+    site.agents.iter_mut().for_each(|agent| agent.process.kill());
+    restore_agents(&mut site, &[(0, &backup)]);
+    wait_until_restored(&site, &acknowledged, &[port]);
+    assert_eq!(site.status()["quorum"], false);
+    site.run(&["groups", "recover", GROUP, "--yes", "--accept-loss"]).assert_success();
+    eventually("the restore is audited", TIMEOUT, || (count_restores(&site) > 0).then_some(()));
+    wait_until_restored(&site, &acknowledged, &[port]);
+    assert_writable(&site, "after");
+}
+
+#[test]
 fn restored_majority_does_not_overrule_the_untouched_agent() {
     let mut site = Site::with_agents(3);
     site.create_resource("deleted", target::echo());

@@ -99,7 +99,7 @@ impl ConfigCheckpoints {
     }
 
     /// Returns the view from which sessions are served. It is the group's view, but has the checkpoint's
-    /// config while the agent lacks acknowledged changes and has no quorum to get them from.
+    /// config while the agent lacks acknowledged changes and has no other voters to get them from.
     pub(crate) fn serving_view(
         &self,
         mut views: watch::Receiver<Arc<GroupView>>,
@@ -217,7 +217,7 @@ impl ConfigCheckpoints {
 /// Substitutes the checkpoint's config in a view that lacks it.
 #[derive(Debug, Default)]
 struct ConfigFallback {
-    /// The config that `state` was decoded from. It is decoded only when the agent has no quorum.
+    /// The config that `state` was decoded from. It is decoded only when the agent is on its own.
     config: Bytes,
     state: GroupState,
     is_active: bool,
@@ -225,12 +225,14 @@ struct ConfigFallback {
 
 impl ConfigFallback {
     fn apply(&mut self, view: Arc<GroupView>, acknowledged: &Bytes) -> Arc<GroupView> {
-        if !view.quorum && self.config != *acknowledged {
+        // A sole voter has quorum, but no other member that could replicate the changes to it.
+        let is_alone = !view.quorum || view.raft.voters.iter().eq([&view.me]);
+        if is_alone && self.config != *acknowledged {
             let config = PortableConfig::from_bytes(acknowledged).unwrap_or_default();
             (self.config, self.state) = (acknowledged.clone(), GroupState::from_portable_config(config));
         }
         let was_active = self.is_active;
-        self.is_active = !view.quorum && !view.state.lineage.includes(self.state.lineage.latest());
+        self.is_active = is_alone && !view.state.lineage.includes(self.state.lineage.latest());
         if !self.is_active {
             return view;
         }

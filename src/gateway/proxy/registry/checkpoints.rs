@@ -310,6 +310,17 @@ impl Registry {
 }
 
 impl GroupEntryState {
+    /// Returns whether `agent` was restored from the time when it was the only voter, and lacks acknowledged
+    /// changes. It elects itself, but its quorum is not the group's.
+    pub(super) fn is_outdated_sole_voter(&self, agent: AgentId, report: &Snapshot) -> bool {
+        let known = self.quorum_view.voter_set();
+        report.epoch <= known.epoch
+            && report.raft.voters.iter().eq([&agent])
+            && known.voters.iter().any(|voter| *voter != agent)
+            && (self.checkpoint.stored.as_ref())
+                .is_some_and(|stored| !report.config.lineage.includes(stored.checkpoint.version()))
+    }
+
     /// Keeps the acknowledged config in `view` if the group has lost it. Until it is restored, the gateway
     /// would otherwise admit callers by outdated rules and send sessions to disabled agents.
     pub(super) fn keep_acknowledged_config(&self, view: &mut Snapshot) {

@@ -206,8 +206,11 @@ impl GroupEntry {
         closed
     }
 
-    pub(super) fn apply_snapshot(&self, agent: AgentId, snapshot: Snapshot) {
+    pub(super) fn apply_snapshot(&self, agent: AgentId, mut snapshot: Snapshot) {
         let mut state = self.state.lock();
+        if state.is_outdated_sole_voter(agent, &snapshot) {
+            (snapshot.quorum, snapshot.leader) = (false, None);
+        }
         let Some(member) = state.members.get_mut(&agent) else { return };
         member.latest = Some(AgentSnapshot::new(snapshot, member.latest.as_ref()));
         state.recompute_view();
