@@ -250,7 +250,13 @@ impl AgentMonitor {
         }
         // An agent may connect and disconnect between two ticks.
         let arrivals = self.registry.take_arrivals().into_iter();
-        self.seen.extend(arrivals.filter(|id| !current.contains(id) && !previous.contains(id)));
+        for id in arrivals.filter(|id| !current.contains(id) && !previous.contains(id)) {
+            self.seen.insert(id);
+            if self.presence.get(&id).is_none_or(|known| !known.is_online) {
+                self.presence
+                    .insert(id, AgentPresence { is_online: false, since: Instant::now(), is_exact: true });
+            }
+        }
         let seen: Vec<AgentId> = self.seen.iter().copied().collect();
         self.store.agents().mark_seen(&seen, now_s()).await?;
         self.seen.clear();
@@ -419,6 +425,24 @@ mod tests {
         monitor.store = open_test_store(&recovered).await;
         monitor.publish_presence(&LocalAgents::new(), false).await.unwrap();
         assert!(monitor.seen.is_empty());
+    }
+
+    #[tokio::test]
+    async fn short_connection_restarts_the_offline_time() {
+        let (dir, registry) = (tempfile::tempdir().unwrap(), Registry::default());
+        let (store, gateway) = (open_test_store(&dir).await, GatewayId::from_random(1));
+        let mut monitor = AgentMonitor::new(registry.clone(), store, gateway, TICK);
+        let agent = AgentRecord { ephemeral: true, ..test_agent_record(test_agent_id(1)) };
+        monitor.groups.entry(agent.group).or_default().insert(agent.id, agent);
+        monitor.update_presence(&LocalAgents::new()).await.unwrap();
+        let before = monitor.presence[&test_agent_id(1)];
+
+        let _agent = connect_agent(&registry, 1, echo_handler).await;
+        monitor.publish_presence(&LocalAgents::new(), false).await.unwrap();
+        monitor.update_presence(&LocalAgents::new()).await.unwrap();
+        let after = monitor.presence[&test_agent_id(1)];
+        assert_eq!((before.is_exact, after.is_exact, after.is_online), (false, true, false));
+        assert!(after.since > before.since);
     }
 
     #[test]
