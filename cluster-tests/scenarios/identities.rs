@@ -5,7 +5,7 @@ use std::{fs, net::SocketAddr, path::Path, time::Duration};
 use serde_json::Value;
 use warren_testkit::{FakeClock, GROUP, Site, caller, eventually, http, poll_until, target};
 
-use crate::two_agents::ConfigWriter;
+use crate::{config_restore::wait_for_checkpoint_on_agent, two_agents::ConfigWriter};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const DAY_S: i64 = 86_400;
@@ -50,6 +50,38 @@ fn restored_store_relearns_agents_groups_and_revocations() {
     assert_eq!(show(&site, &stranded_id)["group"], "later");
     site.wait_for_members(2);
     assert_serves_without_clone(&site, echo);
+}
+
+#[test]
+fn store_that_predates_both_agents_lets_the_survivor_continue() {
+    let (mut site, mut writer) = (Site::with_agents(1), ConfigWriter::default());
+    export_store(&site);
+    let [survivor, lost] = ["agent-2", "agent-3"].map(|name| site.add_agent(name, &[]).id.clone());
+    site.wait_for_members(3);
+    let first = site.agents[0].id.clone();
+    site.run(&["agents", "revoke", &first]).assert_success();
+    site.agents.remove(0);
+    eventually("the first agent is removed", TIMEOUT, || site.member(&first).is_null().then_some(()));
+    writer.assert_healed(&site, 2);
+    let echo = site.create_resource("echo", target::echo());
+    wait_for_checkpoint_on_agent(&site, 0, echo);
+    let proofs = site.agents[0].data_dir().join("agent.revocations");
+    eventually("the survivor has the proof of the revocation", TIMEOUT, || proofs.exists().then_some(()));
+
+    site.kill_gateway();
+    site.agents.truncate(1);
+    import_store(&mut site);
+    wait_for_status(&site, &survivor, "awaiting_approval");
+    site.run(&["agents", "approve", &survivor]).assert_success();
+    wait_for_audit(&site, "config.recover_checkpoint");
+    wait_for_status(&site, &first, "revoked");
+    // Every member that the store knows is revoked, but this agent must not start a second Raft log.
+    let _newcomer = site.start_agent("agent-4", &site.create_token(&["--allow-relay"]), &[]);
+    writer.assert_healed(&site, 2);
+    caller::open_echo(echo).unwrap();
+
+    site.run(&["agents", "revoke", &lost]).assert_success();
+    eventually("the lost agent is removed", TIMEOUT, || site.member(&lost).is_null().then_some(()));
 }
 
 #[test]

@@ -338,7 +338,11 @@ async fn revoke(
     force: bool,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
-    let agent = selector.resolve_id(api).await?;
+    // A member that a restored store has forgotten cannot be looked up, but it can be revoked.
+    let agent = match selector.agent.parse::<warren_core::id::AgentId>() {
+        Ok(id) if selector.group.is_none() => id.to_string(),
+        _ => selector.resolve_id(api).await?,
+    };
     if !force && !confirm(format_args!("Permanently revoke agent {}? [y/N]", selector.agent), true)? {
         return Err(CliError::usage("canceled; use --force to revoke without confirmation").into());
     }

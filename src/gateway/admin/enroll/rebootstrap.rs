@@ -50,10 +50,13 @@ pub(super) async fn plan_first_join(
         };
         let active: Vec<_> =
             agents.iter().filter(|other| other.revoked_s.is_none()).map(|other| other.id).collect();
-        let has_holder = active.iter().any(|id| members.contains(id));
+        former.extend(&members);
+        // If the store was restored, its view may predate the members that the checkpoint names.
+        let log_holders: Vec<_> =
+            active.iter().copied().filter(|id| *id != agent.id && former.contains(id)).collect();
+        let has_holder = members.contains(&agent.id) || !log_holders.is_empty();
         // Without a view, any other agent might have joined.
         let may_have_holder = view.is_none() && active.iter().any(|id| *id != agent.id);
-        former.extend(&members);
         let is_allowed = may_replace(agent, &agents, &former);
         if members.is_empty()
             || has_holder
@@ -62,8 +65,6 @@ pub(super) async fn plan_first_join(
             || !store.bootstrap().rebootstrap(group, agent.id).await?
         {
             let needs_approval = !is_allowed && !active.iter().any(|id| former.contains(id));
-            let log_holders =
-                active.into_iter().filter(|id| *id != agent.id && members.contains(id)).collect();
             return Ok(FirstJoin { bootstrap_epoch: None, log_holders, needs_approval });
         }
     }

@@ -16,10 +16,11 @@ use warren_api::{
     },
 };
 use warren_core::{
+    id::{AgentId, Name},
     metadata::MetadataUpdate,
     state::{MAX_TIER, MAX_WEIGHT, MemberAdminState},
 };
-use warren_store::{AgentRecord, GroupRecord, Scope, Updated, clock::now_s};
+use warren_store::{AgentRecord, ForgottenAgent, GroupRecord, Scope, Updated, clock::now_s};
 use warren_tunnel::CloseReason;
 
 use super::{AdminServices, RpcResult};
@@ -194,6 +195,7 @@ impl Agents for AdminServices {
 
     async fn revoke(&self, request: Request<RevokeAgentRequest>) -> RpcResult<RevokeAgentResponse> {
         let apply = |api: ScopedApi, actor, params: RevokeAgentRequest| async move {
+            api.adopt_if_forgotten_member(&params.agent).await?;
             let agent = api.find_agent(&params.agent).await?;
             if !params.force {
                 api.ensure_not_last_available(&api.load_agent_group(&agent).await?, &agent).await?;
@@ -208,6 +210,24 @@ impl Agents for AdminServices {
 }
 
 impl ScopedApi {
+    /// Recreates the record of the member with the ID `text`, if a restored store has forgotten it. An agent
+    /// that is gone for good never asks for that itself.
+    async fn adopt_if_forgotten_member(&self, text: &str) -> Result<(), Problem> {
+        let Ok(id) = text.parse::<AgentId>() else { return Ok(()) };
+        if self.store.agent(id).await?.is_some() {
+            return Ok(());
+        }
+        for (group, view) in self.context.registry.views() {
+            let Some(member) = view.members.get(&id) else { continue };
+            let Some(record) = self.store.group(group).await? else { continue };
+            let name = Name::slugify(&member.name)?;
+            let forgotten =
+                ForgottenAgent { id, group, name, key_hash: [0; 32], ephemeral: false, allow_relay: false };
+            self.store.checked_for_group(&record)?.agents().adopt(&forgotten, now_s()).await?;
+        }
+        Ok(())
+    }
+
     /// Revokes the agent in the store and closes its tunnels, then asks the group to remove it.
     ///
     /// The removal can fail for lack of a quorum. Revoking the agent again retries it.

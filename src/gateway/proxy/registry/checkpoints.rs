@@ -48,6 +48,11 @@ pub(super) struct CheckpointState {
 }
 
 impl CheckpointState {
+    /// Returns the epoch of the stored checkpoint, if there is one.
+    pub(super) fn epoch(&self) -> Option<u64> {
+        self.stored.as_ref().map(|stored| stored.checkpoint.voter_set.epoch)
+    }
+
     fn record_read_failure(&mut self, agent: AgentId, started: Instant, now: Instant) {
         self.ignored_until.retain(|_, until| *until > now);
         if now >= *self.failing_since.entry(agent).or_insert(started) + SUPPLY_TIMEOUT {

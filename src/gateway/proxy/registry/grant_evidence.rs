@@ -1,7 +1,8 @@
 //! What this gateway knows about a group that may need an epoch grant, and its copy of the group's grants.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
+use warren_api::convert::Snapshot;
 use warren_core::{
     arbiter::{AgentContact, AgreedMembership, MemberReport},
     epoch_grant::{EpochGrant, GrantLedger, SignedGrant},
@@ -55,6 +56,12 @@ impl Registry {
         let state = group.state.lock();
         let (known, view) =
             (state.quorum_view.voter_set(), state.quorum_view.settled().map(|(_, view)| view));
+        // After a restore of the store, the voters come from an agent's checkpoint, which is newer than the view.
+        let is_current = |view: &&Arc<Snapshot>| {
+            view.epoch >= known.epoch
+                && (view.applied >= known.applied || known.voters.is_subset(&view.voters()))
+        };
+        let view = view.filter(is_current);
         let voters = view.map_or_else(|| known.voters.clone(), |view| view.voters());
         let members = view.into_iter().flat_map(|view| view.members.keys()).chain(&voters).copied().collect();
         let revision = view.map_or(0, |view| view.revision);
@@ -119,7 +126,8 @@ impl GroupEntryState {
         let has_inactive_grant = reports()
             .filter_map(|own| own.raft.grant)
             .any(|signed| signed.grant.epoch > epoch.min(self.grants.highest_epoch));
-        let lacks_quorum = !has_quorum && self.quorum_view.settled().is_some() && reports().next().is_some();
+        let has_agreed = self.quorum_view.settled().is_some() || self.checkpoint.epoch() == Some(known.epoch);
+        let lacks_quorum = !has_quorum && has_agreed && reports().next().is_some();
         self.grants.pending.is_some() || has_inactive_grant || lacks_quorum
     }
 }
