@@ -601,7 +601,8 @@ mod tests {
             assert_eq!(site_allows(&rules(&network, &[]), "db.corp:80", address), is_inside, "{address}");
             assert_eq!(site_allows(&rules(&[], &network), "db.corp:80", address), !is_inside, "{address}");
         }
-        assert!(!site_allows(&rules(&["::ffff:0:0/96"], &[]), "db.corp:80", "169.254.169.254"));
+        assert!(!site_allows(&rules(&["::ffff:128.0.0.0/97"], &[]), "db.corp:80", "169.254.169.254"));
+        assert!(site_allows(&rules(&[], &["::ffff:0:0/96"]), "db.corp:80", "10.1.0.1"));
     }
 
     #[test]

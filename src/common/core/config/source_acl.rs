@@ -84,12 +84,15 @@ pub fn parse_network(text: &str) -> Option<IpNet> {
     text.parse().ok()
 }
 
-/// Converts a network of IPv4-mapped addresses (within `::ffff:0:0/96`) to IPv4.
+/// Converts a network of IPv4-mapped addresses to IPv4. `::ffff:0:0/96` itself is unchanged and so matches
+/// nothing: SSRF blocklists use it to forbid the notation, not all of IPv4.
 ///
 /// Call it to match, not to parse: all versions in a group must serialize a config identically.
 pub(crate) fn canonical_network(network: &IpNet) -> IpNet {
     match (network.addr(), network.addr().to_canonical(), network.prefix_len().checked_sub(96)) {
-        (IpAddr::V6(_), ipv4 @ IpAddr::V4(_), Some(length)) => IpNet::new(ipv4, length).unwrap_or(*network),
+        (IpAddr::V6(_), ipv4 @ IpAddr::V4(_), Some(length @ 1..)) => {
+            IpNet::new(ipv4, length).unwrap_or(*network)
+        }
         _ => *network,
     }
 }
@@ -122,7 +125,7 @@ mod tests {
         for (network, is_allowed) in [
             ("::ffff:10.1.0.9", true),
             ("::ffff:10.0.0.0/104", true),
-            ("::ffff:0:0/96", true),
+            ("::ffff:0:0/96", false),
             ("::ffff:10.2.0.0/112", false),
             ("::/0", false),
         ] {
