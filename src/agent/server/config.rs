@@ -371,11 +371,10 @@ impl AgentConfig {
 
     /// Warns about empty allow lists that were accepted for compatibility.
     pub(crate) fn log_ignored_keys(&self) {
-        for key in &self.ignored_keys {
-            tracing::warn!(
-                key,
-                "ignoring empty list, which restricts nothing; remove it from the config file"
-            );
+        if !self.ignored_keys.is_empty() {
+            // Once one is removed, the file is no longer recognized as a dump, and the others are errors.
+            let keys = self.ignored_keys.join(", ");
+            tracing::warn!(keys, "ignoring empty lists, which restrict nothing; remove all of them at once");
         }
     }
 
