@@ -23,6 +23,7 @@ fn publish_application(site: &Site) -> (SocketAddr, SocketAddr) {
                 let response = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nok";
                 return stream.get_mut().write_all(response).map(|()| false);
             }
+            _ if request.header("x-http-method") == Some("DELETE") => status("202 Accepted"),
             _ => status("200 OK"),
         };
         response.with_body(request.header("cookie").unwrap_or_default()).write(stream).map(|()| true)
@@ -45,7 +46,8 @@ fn unusual_http_messages_are_forwarded_or_explained() {
         (get("/truncated"), 502, format!("{application} sent an incomplete or malformed body")),
         (get("/invalid"), 502, "the response is not valid HTTP/1.1".to_owned()),
         (get("/socket"), 426, "websocket".to_owned()),
-        (post_as("DELETE"), 400, "the `x-http-method` header is not supported".to_owned()),
+        (post_as("TRACE"), 400, "the `x-http-method` header is not supported".to_owned()),
+        (post_as("DELETE"), 202, String::new()),
         (post_as("POST"), 200, String::new()),
     ] {
         let response = WireClient::new(address).send(&request);

@@ -93,7 +93,8 @@ impl CookieScope {
         }
         // This may replace or delete a cookie that had `HttpOnly`, whose renamed copy would take precedence in
         // requests. The last `Max-Age` wins.
-        let deletion = [prefix.as_bytes(), &cookie[..], &b"; Max-Age=0"[..]].concat();
+        let deletion =
+            [prefix.as_bytes(), name_of(pair), b"=", &cookie[pair.len()..], b"; Max-Age=0"].concat();
         vec![cookie, deletion]
     }
 
@@ -158,7 +159,7 @@ mod tests {
         assert_eq!(forwarded_cookies(&scope, cookie).as_deref(), Some(cookie));
         assert_eq!(
             rewritten_set_cookies(&scope, cookie.as_bytes()),
-            [format!("{cookie}; Secure"), format!("__Secure-warren-erp~{cookie}; Secure; Max-Age=0")]
+            [format!("{cookie}; Secure"), "__Secure-warren-erp~a=;c\";d=e; Secure; Max-Age=0".to_owned()]
         );
     }
 
@@ -186,7 +187,7 @@ mod tests {
         );
         assert_eq!(
             rewritten_set_cookies(&erp, b"theme=dark"),
-            ["theme=dark; Secure", "__Secure-warren-erp~theme=dark; Secure; Max-Age=0"]
+            ["theme=dark; Secure", "__Secure-warren-erp~theme=; Secure; Max-Age=0"]
         );
         assert_eq!(rewritten_set_cookies(&wiki, b"theme=dark"), ["__Secure-warren-wiki~theme=dark; Secure"]);
         let sent = "sid=planted; __Secure-warren-erp~sid=1; __Host-warren-session=x; a=2";

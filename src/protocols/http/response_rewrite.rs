@@ -56,8 +56,10 @@ impl OriginRewriter {
             307 | 308 => true,
             _ => false,
         };
-        // With a new cookie, the next request differs.
-        if !keeps_method || headers.contains_key(header::SET_COOKIE) {
+        // With a new cookie, the next request differs. With `Retry-After`, the client is meant to poll.
+        if !keeps_method
+            || [header::SET_COOKIE, header::RETRY_AFTER].iter().any(|name| headers.contains_key(name))
+        {
             return None;
         }
         let location = str::from_utf8(headers.get(header::LOCATION)?.as_bytes()).ok()?;
@@ -124,6 +126,10 @@ mod tests {
             let status = StatusCode::from_u16(status).unwrap();
             let found = rewriter.find_redirect_loop(&method, &Uri::from_static("/a?b"), status, &headers);
             assert_eq!(found.map(|origin| origin.url()).as_deref(), expected, "{method} {status} {location}");
+            headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+            assert!(
+                rewriter.find_redirect_loop(&method, &Uri::from_static("/a?b"), status, &headers).is_none()
+            );
         }
     }
 

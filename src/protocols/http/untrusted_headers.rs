@@ -2,7 +2,10 @@
 //!
 //! Names are compared without case or punctuation, because CGI and many frameworks read `X_Real.IP` as `X-Real-IP`.
 
-use hyper::{HeaderMap, Method, header::HeaderName};
+use hyper::{
+    HeaderMap, Method,
+    header::{HeaderName, HeaderValue},
+};
 
 /// Headers that applications trust because they expect only their own proxy to set them.
 const PROXY_HEADERS: [&str; 24] = [
@@ -33,6 +36,8 @@ const PROXY_HEADERS: [&str; 24] = [
 ];
 /// Headers whose value many frameworks use in place of the request's method.
 const METHOD_OVERRIDE_HEADERS: [&str; 3] = ["x-http-method", "x-http-method-override", "x-method-override"];
+/// The methods that a `POST` may name in such a header. None of them bypasses a check that the `POST` passes.
+const TUNNELED_METHODS: [&str; 5] = ["DELETE", "GET", "MERGE", "PATCH", "PUT"];
 /// Name prefixes of further headers that applications expect only their own proxy to set.
 const PROXY_HEADER_PREFIXES: [&str; 8] = [
     "forwarded",
@@ -67,15 +72,24 @@ pub fn is_refused_method(method: &Method) -> bool {
     ["connect", "trace", "track"].into_iter().any(|refused| eq_normalized(method.as_str(), refused))
 }
 
-/// Returns the name of a header that asks for a method other than `method`. Such headers are never forwarded, so
-/// the application would perform a different operation than the client intended.
+/// Returns the name of a header that overrides `method` and cannot be forwarded. A `POST` may name one of
+/// the common methods. Any other override could bypass the checks on methods, and without its header the
+/// application would perform a different operation than the client intended.
 pub fn find_method_override<'a>(method: &Method, headers: &'a HeaderMap) -> Option<&'a HeaderName> {
     let (name, _) = headers.iter().find(|(name, value)| {
-        METHOD_OVERRIDE_HEADERS.iter().any(|known| eq_normalized(name.as_str(), known))
-            && !value.is_empty()
-            && !value.as_bytes().eq_ignore_ascii_case(method.as_str().as_bytes())
+        let is_same = value.is_empty() || value.as_bytes().eq_ignore_ascii_case(method.as_str().as_bytes());
+        let is_accepted = is_same || (method == Method::POST && is_tunneled_method(value));
+        is_method_override(name.as_str()) && !is_accepted
     })?;
     Some(name)
+}
+
+fn is_method_override(name: &str) -> bool {
+    METHOD_OVERRIDE_HEADERS.iter().any(|known| eq_normalized(name, known))
+}
+
+fn is_tunneled_method(value: &HeaderValue) -> bool {
+    TUNNELED_METHODS.iter().any(|method| value.as_bytes().eq_ignore_ascii_case(method.as_bytes()))
 }
 
 /// Removes a header, including variant spellings of its name such as `_` for `-`.
@@ -83,9 +97,14 @@ pub fn remove_header_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
     remove_where(headers, |found| eq_normalized(found, name.as_str()));
 }
 
-/// Removes the headers with which a caller could impersonate a proxy, or override the request's method, URL or framing.
+/// Removes the headers with which a caller could impersonate a proxy, override the request's URL or framing, or
+/// name a refused method.
 pub fn remove_untrusted_headers(headers: &mut HeaderMap) {
-    remove_where(headers, is_untrusted_header);
+    let is_harmless = |name: &&HeaderName| {
+        is_method_override(name.as_str()) && headers.get_all(*name).iter().all(is_tunneled_method)
+    };
+    let kept: Vec<HeaderName> = headers.keys().filter(is_harmless).cloned().collect();
+    remove_where(headers, |name| is_untrusted_header(name) && !kept.iter().any(|kept| kept == name));
 }
 
 pub(super) fn is_untrusted_header(name: &str) -> bool {
@@ -116,8 +135,6 @@ fn normalize(name: &str) -> impl Iterator<Item = u8> {
 
 #[cfg(test)]
 mod tests {
-    use hyper::http::HeaderValue;
-
     use super::*;
 
     #[test]
@@ -145,6 +162,23 @@ mod tests {
         }
         for name in ["Content-Length", "Host", "X-Request-Id", "X-Original-Filename", "X-Hostname"] {
             assert!(survives(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn only_a_post_may_name_another_method_and_never_a_refused_one() {
+        for (method, values, is_accepted) in [
+            (Method::POST, &["put"][..], true),
+            (Method::POST, &["TRACE"], false),
+            (Method::POST, &["PUT", "TRACE"], false),
+            (Method::GET, &["DELETE"], false),
+        ] {
+            let name = HeaderName::from_static("x-http-method");
+            let mut headers: HeaderMap =
+                values.iter().map(|value| (name.clone(), value.parse().unwrap())).collect();
+            assert_eq!(find_method_override(&method, &headers).is_none(), is_accepted, "{method} {values:?}");
+            remove_untrusted_headers(&mut headers);
+            assert_eq!(headers.is_empty(), values.contains(&"TRACE"), "{values:?}");
         }
     }
 
