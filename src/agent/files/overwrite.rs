@@ -90,7 +90,11 @@ pub(crate) fn check_writable(dir: &Dir, path: &Path) -> io::Result<()> {
     // `accessat` is not confined to the folder, so it gets only the last component.
     let parent = dir.open_dir(super::temp_file::parent_or_dot(path))?;
     let name = path.file_name().ok_or(io::ErrorKind::IsADirectory)?;
-    match accessat(&parent, name, Access::WRITE_OK, AtFlags::EACCESS) {
+    let check = |flags| accessat(&parent, name, Access::WRITE_OK, flags);
+    // `EACCESS` needs `faccessat2`, which older seccomp profiles answer with `EPERM`.
+    match check(AtFlags::EACCESS)
+        .or_else(|error| if error == Errno::PERM { check(AtFlags::empty()) } else { Err(error) })
+    {
         // The file may have just been deleted.
         Ok(()) | Err(Errno::NOENT) => Ok(()),
         Err(Errno::ACCESS | Errno::PERM) => Err(OverwriteError::NotWritable.into()),
@@ -105,33 +109,44 @@ pub(crate) fn check_writable(dir: &Dir, path: &Path) -> io::Result<()> {
 }
 
 /// Gives `new` the mode, group, ACL and extended attributes of the file at `path`, whose metadata is `old`.
-/// Only a privileged agent can also keep another user as the owner.
 ///
 /// # Errors
 ///
 /// Fails if the ACL cannot be kept, or a group that has permissions of its own.
 #[cfg(unix)]
 pub(crate) fn keep_attributes(dir: &Dir, path: &Path, old: &Metadata, new: &File) -> io::Result<()> {
-    use std::os::unix::fs::{MetadataExt as _, fchown};
+    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 
     use cap_std::fs::MetadataExt as _;
 
-    let created = new.metadata()?;
-    let is_group_lost = created.gid() != old.gid() && fchown(new, None, Some(old.gid())).is_err();
+    let is_group_lost = new.metadata()?.gid() != old.gid() && fchown(new, None, Some(old.gid())).is_err();
+    // The mode comes first, because changing it rewrites an NFSv4 ACL.
+    new.set_permissions(permissions_without_setuid(old).into_std(new)?)?;
     let acl = copy_extended_attributes(dir, path, new)?;
     // With an ACL, the mode's group bits are its mask.
     let group_permissions = (old.mode() >> 3) & owning_group_permissions(&acl).unwrap_or(0o7);
-    if is_group_lost && group_permissions != old.mode() & 0o7 {
+    let other_permissions = old.mode() & 0o7;
+    if !is_group_lost || group_permissions == other_permissions {
+        return Ok(());
+    }
+    if old.gid() != 0 || !acl.is_empty() {
         return Err(OverwriteError::ForeignGroup(old.gid()).into());
     }
-    new.set_permissions(permissions_without_setuid(old).into_std(new)?)?;
-    if created.uid() != old.uid()
-        && let Err(error) = fchown(new, Some(old.uid()), None)
-    {
+    // `chown -R USER` leaves root's group, and root needs no permissions. The agent's group must not gain them.
+    new.set_permissions(std::fs::Permissions::from_mode((old.mode() & 0o707) | (other_permissions << 3)))
+}
+
+/// Gives `new` the owner of the file that it replaces, which only a privileged agent can do. Call this last,
+/// because the agent may then be unable to set the file's time and attributes.
+#[cfg(unix)]
+pub(crate) fn keep_owner(old: &Metadata, new: &File) {
+    if let Err(error) = std::os::unix::fs::fchown(new, Some(cap_std::fs::MetadataExt::uid(old)), None) {
         tracing::debug!(%error, "failed to keep the owner of an overwritten file");
     }
-    Ok(())
 }
+
+#[cfg(not(unix))]
+pub(crate) const fn keep_owner(_: &Metadata, _: &File) {}
 
 #[cfg(not(unix))]
 pub(crate) fn keep_attributes(_: &Dir, _: &Path, old: &Metadata, new: &File) -> io::Result<()> {
@@ -174,7 +189,7 @@ fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Ve
     };
     let (mut names, mut value, mut acl) = (vec![0; MAX_SIZE], vec![0; MAX_SIZE], Vec::new());
     let length = match flistxattr(&old, &mut names) {
-        Err(Errno::NOTSUP) => 0,
+        Err(Errno::NOTSUP | Errno::NOSYS | Errno::NODATA | Errno::INVAL) => 0,
         length => length?,
     };
     // The new file may have inherited the directory's default ACL.
@@ -189,7 +204,12 @@ fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Ve
             && let Err(error) = fgetxattr(&old, name, &mut value)
                 .and_then(|length| fsetxattr(new, name, &value[..length], XattrFlags::empty()))
         {
-            tracing::debug!(%error, "failed to keep an extended attribute of an overwritten file");
+            let attribute = String::from_utf8_lossy(name);
+            if attribute.to_lowercase().ends_with("acl") && !name.starts_with(b"user.") {
+                tracing::warn!(%error, %attribute, "failed to keep the ACL of an overwritten file");
+            } else {
+                tracing::debug!(%error, "failed to keep an extended attribute of an overwritten file");
+            }
         }
     }
     // The ACL comes last, because it can take away the permission to set other attributes.

@@ -17,6 +17,8 @@ pub(crate) struct TempFile {
     pub(crate) dir: Arc<Dir>,
     pub(crate) temp_path: PathBuf,
     pub(crate) destination: PathBuf,
+    /// The metadata of the file that this one replaces, and a handle to this one.
+    replaced: Option<(Metadata, std::fs::File)>,
     is_renamed: bool,
 }
 
@@ -25,7 +27,10 @@ impl TempFile {
     pub(crate) fn create(dir: Arc<Dir>, path: &Path) -> io::Result<(std::fs::File, Self)> {
         let temp_path = path.with_file_name(format!("{TEMP_PREFIX}{:016x}", rand::random::<u64>()));
         let file = dir.open_with(&temp_path, OpenOptions::new().write(true).create_new(true))?;
-        Ok((file.into_std(), Self { dir, temp_path, destination: path.to_owned(), is_renamed: false }))
+        Ok((
+            file.into_std(),
+            Self { dir, temp_path, destination: path.to_owned(), replaced: None, is_renamed: false },
+        ))
     }
 
     /// Creates a temporary file for a caller's write to `path`, following the rules in [`overwrite`]. If `path`
@@ -34,12 +39,15 @@ impl TempFile {
         let Some((path, existing)) = overwrite::find_writable_file(&dir, path)? else {
             return Self::create(dir, path);
         };
-        let (file, temp_file) = Self::create(dir, &path)?;
+        let (file, mut temp_file) = Self::create(dir, &path)?;
         // On Linux, the properties are copied with the other extended attributes.
         if !cfg!(target_os = "linux") {
             dead_properties::copy(&temp_file.dir, &path, &temp_file.temp_path);
         }
         overwrite::keep_attributes(&temp_file.dir, &path, &existing, &file)?;
+        if cfg!(unix) {
+            temp_file.replaced = Some((existing, file.try_clone()?));
+        }
         Ok((file, temp_file))
     }
 
@@ -51,6 +59,9 @@ impl TempFile {
     }
 
     pub(crate) fn rename(mut self) -> io::Result<()> {
+        if let Some((replaced, file)) = self.replaced.take() {
+            overwrite::keep_owner(&replaced, &file);
+        }
         self.dir.rename(&self.temp_path, &self.dir, &self.destination)?;
         self.is_renamed = true;
         Ok(())
@@ -108,7 +119,12 @@ impl Drop for TempFile {
             return;
         }
         let (dir, name) = (self.dir.clone(), std::mem::take(&mut self.temp_path));
-        let remove = move || drop(dir.remove_file(&name));
+        // Closing a file can block too.
+        let replaced = self.replaced.take();
+        let remove = move || {
+            drop(replaced);
+            drop(dir.remove_file(&name));
+        };
         // Do not block the runtime: uploads are most often abandoned when the disk hangs.
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn_blocking(remove)),

@@ -141,11 +141,21 @@ async fn overwrite_drops_s3_metadata() {
 }
 
 #[test]
+#[ignore = "needs root"]
+fn agent_overwrites_its_own_file_in_roots_group() {
+    let root = create_folder();
+    let file = root.path().join("a");
+    fs::write(&file, "old").unwrap();
+    chown(&file, Some(AGENT_ID), Some(0)).unwrap();
+    set_mode(&file, 0o640);
+    assert_eq!(overwrite_unprivileged(root.path(), "PUT", "a").0, 204);
+    let info = file.metadata().unwrap();
+    assert_eq!((info.gid(), info.mode() & 0o777), (AGENT_ID, 0o600));
+}
+
+#[test]
+#[ignore = "needs root"]
 fn unprivileged_overwrite_keeps_the_groups_permissions_or_is_refused() {
-    // Only root can create another user's file.
-    if !geteuid().is_root() {
-        return;
-    }
     for (group, mode, acl_group, new_group) in [
         (SHARED_GROUP, 0o660, None, Some(SHARED_GROUP)),
         (SHARED_GROUP, 0o620, None, Some(SHARED_GROUP)),
