@@ -212,12 +212,20 @@ impl Agents for AdminServices {
 impl ScopedApi {
     /// Recreates the record of the member with the ID `text`, if a restored store has forgotten it. An agent
     /// that is gone for good never asks for that itself.
+    ///
+    /// A tenant's agents can list any ID as a member. So this needs global scope, and only one group may list it.
     async fn adopt_if_forgotten_member(&self, text: &str) -> Result<(), Problem> {
         let Ok(id) = text.parse::<AgentId>() else { return Ok(()) };
-        if self.store.agent(id).await?.is_some() {
+        if *self.store.scope() != Scope::All || self.store.agent(id).await?.is_some() {
             return Ok(());
         }
-        for (group, view) in self.context.registry.views() {
+        let mut views = self.context.registry.views();
+        views.retain(|(_, view)| view.members.contains_key(&id));
+        if views.len() > 1 {
+            let groups: Vec<_> = views.iter().map(|(group, _)| group.to_string()).collect();
+            return Err(Problem::ambiguous("agent", text, &groups));
+        }
+        for (group, view) in views {
             let Some(member) = view.members.get(&id) else { continue };
             let Some(record) = self.store.group(group).await? else { continue };
             let name = Name::slugify(&member.name)?;
