@@ -216,11 +216,14 @@ fn displaced_copy_leaves_the_group_to_the_original() {
     let is_current = |site: &Site| site.member(&id)["revision"] == site.status()["revision"];
     eventually("the copy has the change", TIMEOUT, || is_current(&site).then_some(()));
 
+    let earlier = copy.process.log().len();
     site.agents[follower].restart();
     site.agents[follower].process.wait_ready();
     writer.wait_until_writable(&site);
     eventually("the original has the changes", 2 * TIMEOUT, || is_current(&site).then_some(()));
-    assert!(copy.process.log().contains("Raft suspended"), "{}", copy.process.log());
+    eventually("the copy stops voting", 2 * TIMEOUT, || {
+        copy.process.log()[earlier..].contains("Raft suspended").then_some(())
+    });
 }
 
 #[test]
