@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde_json::Value;
-use warren_testkit::{GROUP, Site, assert_holds, caller, eventually, poll_until, target};
+use warren_testkit::{GROUP, Site, assert_holds, caller, eventually, poll_until, ports, target};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -130,24 +130,45 @@ fn changes_on_both_sides_survive_when_the_store_and_a_majority_are_restored() {
     let store = back_up_store(&mut site);
     let backups = [back_up_agent(&site, 0), back_up_agent(&site, 1)];
     let lost = site.create_resource("lost", target::echo());
-    wait_for_checkpoint_on_agent(&site, 2, lost);
+    describe(&site, "lost", "last edit");
+    wait_for_text_in_checkpoint(&site, 2, "last edit");
 
     site.kill_gateway();
     site.agents[2].process.kill();
     copy_dir(&store, &site.path("gateway/data"));
     restore_agents(&mut site, &[(0, &backups[0]), (1, &backups[1])]);
     site.restart_gateway();
-    // Nothing that is running knows of the lost change, so this one gets the same revision.
+    // Nothing that is running knows of the lost changes, so this one gets the first one's revision.
     let target = target::echo().to_string();
     let create = ["resources", "create", "fork", "--group", GROUP, "--target", &target];
     eventually("the group accepts a change", TIMEOUT, || site.run(&create).resource_exists().then_some(()));
 
     site.agents[2].restart();
-    wait_until_in_sync(&site, 2);
+    wait_until_in_sync(&site, 3);
     eventually("the lost resource serves on its port", TIMEOUT, || caller::open_echo(lost).ok());
     let config = read_config(&site).to_string();
-    assert!(config.contains("lost") && config.contains("fork"), "{config}");
+    assert!(config.contains("last edit") && config.contains("fork"), "{config}");
     assert_holds("the resource stays", Duration::from_secs(1), || caller::open_echo(lost).is_ok());
+}
+
+#[test]
+fn acknowledged_change_is_in_the_checkpoint_of_every_agent() {
+    let site = Site::with_agents(3);
+    site.create_resource("echo", target::echo());
+    let assert_saved = |text: &str| {
+        let is_saved = (0..3).all(|index| is_in_checkpoint(&site, index, text));
+        // On an overloaded host the gateway stops waiting, and must say so.
+        assert!(is_saved || site.gateway.log().contains("checkpoint in time"), "an agent lacks {text:?}");
+    };
+    for round in 1..=5 {
+        let text = format!("edit {round}");
+        describe(&site, "echo", &text);
+        assert_saved(&text);
+        let address = ports::reserve();
+        let update = ["resources", "update", "echo", "--group", GROUP, "--listen", &address.to_string()];
+        site.run(&update).assert_success();
+        assert_saved(&format!(":{}\n", address.port()));
+    }
 }
 
 /// Copies a running agent's data directory, as a snapshot of its VM would.
@@ -204,11 +225,18 @@ fn count_restores(site: &Site) -> usize {
 
 /// Waits until the agent's checkpoint lists the port.
 pub(super) fn wait_for_checkpoint_on_agent(site: &Site, index: usize, port: SocketAddr) {
-    let (file, entry) =
-        (site.agents[index].data_dir().join("agent.checkpoint"), format!(":{}\n", port.port()));
+    wait_for_text_in_checkpoint(site, index, &format!(":{}\n", port.port()));
+}
+
+fn wait_for_text_in_checkpoint(site: &Site, index: usize, text: &str) {
     eventually("the agent has saved the checkpoint", TIMEOUT, || {
-        String::from_utf8_lossy(&fs::read(&file).ok()?).contains(&entry).then_some(())
+        is_in_checkpoint(site, index, text).then_some(())
     });
+}
+
+fn is_in_checkpoint(site: &Site, index: usize, text: &str) -> bool {
+    let file = site.agents[index].data_dir().join("agent.checkpoint");
+    fs::read(file).is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains(text))
 }
 
 /// Waits until every port serves, and checks that the config is the acknowledged one.

@@ -20,7 +20,7 @@ use warren_api::{
     v1,
 };
 use warren_core::{
-    config_checkpoint::ContentDigest,
+    config_checkpoint::{ConfigCheckpoint, ContentDigest},
     group_view::GroupView,
     id::AgentId,
     state::{ConfigVersion, GroupState, PortableConfig},
@@ -161,7 +161,7 @@ impl ConfigCheckpoints {
         saved?.ok_or(CheckpointFileError::UnknownConfig)
     }
 
-    /// Durably replaces the saved checkpoint.
+    /// Durably replaces the saved checkpoint, unless another gateway has already sent a later one.
     pub(crate) async fn save(
         self: Arc<Self>,
         request: v1::SaveCheckpointRequest,
@@ -173,10 +173,17 @@ impl ConfigCheckpoints {
             config if content_digest(&config) == checkpoint.config_digest => config,
             _ => return Err(CheckpointFileError::Corrupt),
         };
-        self.acknowledged.send_replace(config.clone());
+        if !self.has_later_checkpoint(&checkpoint) {
+            self.acknowledged.send_replace(config.clone());
+        }
         let saved =
             v1::ExportConfigResponse { config, checkpoint: Some(signed), listeners: request.listeners };
-        spawn_blocking(move || self.write(saved)).await.map_err(io::Error::from)?
+        spawn_blocking(move || self.write(&checkpoint, saved)).await.map_err(io::Error::from)?
+    }
+
+    fn has_later_checkpoint(&self, checkpoint: &ConfigCheckpoint) -> bool {
+        let held = self.saved.borrow().as_ref().and_then(|held| DecodedCheckpoint::decode(held).ok());
+        held.is_some_and(|held| held.checkpoint.supersedes(checkpoint))
     }
 
     fn recent_config(&self, digest: &[u8]) -> Result<Bytes, CheckpointFileError> {
@@ -185,9 +192,13 @@ impl ConfigCheckpoints {
         found.map(|config| config.bytes.clone()).ok_or(CheckpointFileError::UnknownConfig)
     }
 
-    fn write(&self, saved: v1::ExportConfigResponse) -> Result<(), CheckpointFileError> {
+    fn write(
+        &self,
+        checkpoint: &ConfigCheckpoint,
+        saved: v1::ExportConfigResponse,
+    ) -> Result<(), CheckpointFileError> {
         let _lock = self.write_lock.lock();
-        if *self.saved.borrow() != saved.checkpoint {
+        if !self.has_later_checkpoint(checkpoint) && *self.saved.borrow() != saved.checkpoint {
             write_private(&self.path, &[self.first_line().into_bytes(), saved.encode_to_vec()].concat())?;
             self.saved.send_replace(saved.checkpoint);
         }
@@ -252,14 +263,14 @@ impl ConfigFallback {
 
 #[cfg(test)]
 mod tests {
-    use warren_core::{config_checkpoint::ConfigCheckpoint, id::GroupId};
+    use warren_core::id::GroupId;
 
     use super::*;
 
-    fn request(config_digest: ContentDigest) -> v1::SaveCheckpointRequest {
+    fn request(config_digest: ContentDigest, issued_at_ms: u64) -> v1::SaveCheckpointRequest {
         let checkpoint = ConfigCheckpoint {
             group: GroupId::from_random(1),
-            issued_at_ms: 1,
+            issued_at_ms,
             revision: 0,
             lineage: Default::default(),
             voter_set: Default::default(),
@@ -279,14 +290,26 @@ mod tests {
         let (dir, me, state) = (tempfile::tempdir().unwrap(), AgentId::from_random(1), GroupState::default());
         let checkpoints = ConfigCheckpoints::open(dir.path(), me);
         checkpoints.add_to_snapshot(&state, &mut v1::GroupSnapshot::default());
-        let unknown = checkpoints.clone().save(request([1; 32])).await;
+        let unknown = checkpoints.clone().save(request([1; 32], 1)).await;
         assert!(matches!(unknown, Err(CheckpointFileError::UnknownConfig)));
-        let request = request(content_digest(&state.export_config().to_bytes()));
+        let request = request(content_digest(&state.export_config().to_bytes()), 1);
         checkpoints.save(request.clone()).await.unwrap();
 
         let saved = ConfigCheckpoints::open(dir.path(), me).export(&[]).await.unwrap();
         assert_eq!((saved.checkpoint, saved.listeners), (request.checkpoint, request.listeners));
         assert!(ConfigCheckpoints::open(dir.path(), AgentId::from_random(2)).export(&[]).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn delayed_checkpoint_does_not_replace_a_later_one() {
+        let (dir, state) = (tempfile::tempdir().unwrap(), GroupState::default());
+        let checkpoints = ConfigCheckpoints::open(dir.path(), AgentId::from_random(1));
+        checkpoints.add_to_snapshot(&state, &mut v1::GroupSnapshot::default());
+        let digest = content_digest(&state.export_config().to_bytes());
+        for issued_at_ms in [1, 3, 2] {
+            checkpoints.clone().save(request(digest, issued_at_ms)).await.unwrap();
+        }
+        assert_eq!(checkpoints.export(&[]).await.unwrap().checkpoint, request(digest, 3).checkpoint);
     }
 
     #[test]

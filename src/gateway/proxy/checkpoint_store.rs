@@ -11,8 +11,8 @@ use bytes::Bytes;
 use futures_util::future::select_ok;
 use prost::Message;
 use thiserror::Error;
-use tokio::time::{Instant, sleep, timeout_at};
-use tracing::{debug, warn};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tracing::{debug, info, warn};
 use warren_api::{
     convert::{DecodedCheckpoint, Snapshot},
     v1,
@@ -33,6 +33,10 @@ use crate::{
 
 /// How long a committed change waits for its checkpoint. A silent tunnel is noticed sooner.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a change waits for the connected members to save its checkpoint.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for a member that has not reported the change. It may be frozen, and must not slow down a failover.
+const LAGGING_MEMBER_TIMEOUT: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How many agents are asked for a config in one attempt.
 const MAX_SOURCES: u32 = 3;
@@ -168,6 +172,40 @@ pub async fn wait_until_saved(
         }
     }
     true
+}
+
+/// Waits up to a second until the members that are connected to this gateway have saved the stored checkpoint.
+///
+/// A member's Raft log does not prove that a change was acknowledged. If the store and a majority are
+/// restored, only the checkpoint on a remaining member brings the change back.
+pub async fn wait_until_delivered(registry: &Registry, group: GroupId) {
+    let Some(stored) = registry.stored_checkpoint(group) else { return };
+    let ConfigCheckpoint { issued_at_ms, revision, .. } = stored.checkpoint;
+    let (started, mut changes) = (Instant::now(), registry.watch_group(group));
+    loop {
+        let mut next_deadline = None;
+        for (agent, has_config) in registry.members_awaiting_checkpoint(group, &stored.checkpoint) {
+            let deadline = started + if has_config { DELIVERY_TIMEOUT } else { LAGGING_MEMBER_TIMEOUT };
+            if Instant::now() < deadline {
+                next_deadline = Some(next_deadline.map_or(deadline, |next| deadline.min(next)));
+            } else {
+                registry.record_checkpoint_missed(group, agent, issued_at_ms);
+                info!(%group, %agent, revision, "agent did not save the config checkpoint in time");
+            }
+        }
+        let Some(deadline) = next_deadline else { return };
+        if let Ok(Err(_)) = timeout_at(deadline, changes.changed()).await {
+            return;
+        }
+    }
+}
+
+/// Saves a checkpoint with the group's current listen addresses. A failure is no error, because the addresses
+/// are in the store, and a background task retries the checkpoint and logs the cause.
+pub async fn save_listeners(registry: &Registry, store: &Store, group: GroupId) {
+    if !matches!(timeout(DELIVERY_TIMEOUT, update(registry, store, group)).await, Ok(Ok(()))) {
+        info!(%group, "listen addresses were not added to the checkpoint in time");
+    }
 }
 
 /// Prepares the store for restoring a group's config, and returns the encoded config of its checkpoint.

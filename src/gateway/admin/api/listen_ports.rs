@@ -11,7 +11,10 @@ use warren_core::{
     config::{GroupConfig, GroupDocument, ListenAddress},
     id::Name,
 };
-use warren_proxy::ingress::{ListenerMove, Reservation, bind};
+use warren_proxy::{
+    checkpoint_store,
+    ingress::{ListenerMove, Reservation, bind},
+};
 use warren_store::{GroupRecord, Scope, UserRole};
 
 use super::ScopedApi;
@@ -92,8 +95,26 @@ impl ScopedApi {
         }))
     }
 
-    /// Opens a port to callers after the group has committed the resource.
-    pub(crate) async fn commit_prepared_port(
+    /// Opens ports to callers after the group has committed their resources. Then waits until the agents
+    /// have a checkpoint with the change and the ports.
+    pub(crate) async fn commit_prepared_ports(
+        &self,
+        group: &GroupRecord,
+        actor: &Actor,
+        ports: Vec<PreparedPort>,
+    ) -> Result<(), Problem> {
+        if !ports.is_empty() {
+            for port in ports {
+                self.commit_prepared_port(group, actor, port).await?;
+            }
+            let store = self.store.checked_for_group(group)?;
+            checkpoint_store::save_listeners(&self.context.registry, store, group.id).await;
+        }
+        self.wait_for_agent_checkpoints(group).await;
+        Ok(())
+    }
+
+    async fn commit_prepared_port(
         &self,
         group: &GroupRecord,
         actor: &Actor,

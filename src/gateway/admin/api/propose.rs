@@ -105,8 +105,26 @@ pub(crate) async fn propose_with_id(
 
 impl ScopedApi {
     /// Proposes `command` on behalf of `actor`. Returns the config revision after the change, once the store
-    /// has a checkpoint from which the change can be restored.
+    /// and the connected members have a checkpoint from which the change can be restored.
     pub(crate) async fn propose(
+        &self,
+        group: &GroupRecord,
+        actor: &Actor,
+        command: Command,
+    ) -> Result<u64, Problem> {
+        let revision = self.commit_and_save(group, actor, command).await?;
+        self.wait_for_agent_checkpoints(group).await;
+        Ok(revision)
+    }
+
+    /// Waits until the connected members have saved the group's checkpoint. Call this before responding to a
+    /// config change, but after its ports have changed: until then, an old port serves under the new access rule.
+    pub(crate) async fn wait_for_agent_checkpoints(&self, group: &GroupRecord) {
+        checkpoint_store::wait_until_delivered(&self.context.registry, group.id).await;
+    }
+
+    /// Like [`Self::propose`], but waits only for the store's checkpoint.
+    async fn commit_and_save(
         &self,
         group: &GroupRecord,
         actor: &Actor,
@@ -172,7 +190,7 @@ impl ScopedApi {
 
     /// Changes a group's config, and returns the new revision once this gateway applies it to new sessions.
     /// Proposes nothing if the change cannot be recorded in the audit log. Before the group's first agent
-    /// joins, the change is only saved, and the revision is 0.
+    /// joins, the change is only saved, and the revision is 0. See also [`Self::wait_for_agent_checkpoints`].
     pub(crate) async fn propose_config_change(
         &self,
         group: &GroupRecord,
@@ -191,7 +209,7 @@ impl ScopedApi {
             self.audit.set_provisional_entry(entry);
         }
         let before = view();
-        let revision = self.propose(group, actor, command).await?;
+        let revision = self.commit_and_save(group, actor, command).await?;
         self.wait_for_snapshot(group.id, |view| view.revision >= revision).await;
         if !self.context.peers.is_standalone() {
             let store = self.store.checked_for_group(group)?;

@@ -422,9 +422,7 @@ impl ScopedApi {
                 }
             }
         }
-        for port in ports {
-            self.commit_prepared_port(group, actor, port).await?;
-        }
+        self.commit_prepared_ports(group, actor, ports).await?;
         Ok(is_committed)
     }
 

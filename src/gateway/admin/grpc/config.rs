@@ -72,9 +72,7 @@ impl Config for AdminServices {
                         return Err(problem);
                     }
                 };
-            for port in ports {
-                api.commit_prepared_port(&group, &actor, port).await?;
-            }
+            api.commit_prepared_ports(&group, &actor, ports).await?;
             Ok(ChangeResponse { revision })
         };
         self.run_audited_change(request, "config.set", apply, |params| params.group.clone()).await
@@ -123,6 +121,7 @@ impl Config for AdminServices {
             let change = Change::Rollback(params.revision);
             let revision =
                 api.propose_config_change(&group, &actor, params.expected_revision, change).await?;
+            api.wait_for_agent_checkpoints(&group).await;
             Ok(ChangeResponse { revision })
         };
         let subject =

@@ -137,6 +137,7 @@ impl Resources for AdminServices {
                 api.audit.record_old_value(format_args!("listen {address}"));
             }
             api.context.ingress.close(group.id, &name).await;
+            api.wait_for_agent_checkpoints(&group).await;
             Ok(ChangeResponse { revision })
         };
         let subject = |params: &DeleteResourceRequest| format!("{}/{}", params.group, params.name);
@@ -207,6 +208,7 @@ impl ScopedApi {
         let address = reservation.commit().await?;
         self.audit.record_new_value(format_args!("listen {address}"));
         save_metadata.await?;
+        self.wait_for_agent_checkpoints(&group).await;
         let resource = SnapshotResource { resource: settings, revision };
         let described = self.describe_after_first_probe(group, &name, &resource, &metadata).await?;
         Ok(ResourceView { listen: address.to_string(), ..described })
@@ -300,9 +302,7 @@ impl ScopedApi {
                 Err(problem) => return Err(problem),
             }
         }
-        if let Some(port) = port {
-            self.commit_prepared_port(&group, actor, port).await?;
-        }
+        self.commit_prepared_ports(&group, actor, port.into_iter().collect()).await?;
         if let Some(update) = &metadata {
             self.update_resource_metadata(&group, &name, update).await?;
         }

@@ -3,7 +3,7 @@
 use std::{error::Error, time::Duration};
 
 use thiserror::Error;
-use tokio::time::{Instant, error::Elapsed, sleep, timeout};
+use tokio::time::{Instant, error::Elapsed, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 use tracing::warn;
 use warren_api::{
@@ -18,8 +18,6 @@ use crate::{
     registry::{AgentTunnel, Registry, encode_listeners},
 };
 
-/// Minimum time between two checkpoints for one agent, which syncs each to disk.
-const SEND_INTERVAL: Duration = Duration::from_millis(200);
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum time before the same checkpoint is sent again. An agent that keeps reporting that it lacks the
 /// checkpoint must not cause a stream of store reads.
@@ -47,46 +45,59 @@ pub(super) async fn send_checkpoints(
     let mut last_sent: Option<((u64, bool), Instant)> = None;
     loop {
         changes.mark_unchanged();
-        if let Some((checkpoint, needs_config)) = registry.checkpoint_to_send(tunnel.group, tunnel.agent) {
-            let issued_at_ms = checkpoint.checkpoint.issued_at_ms;
-            let is_repeat = last_sent.is_some_and(|((sent_ms, had_config), at)| {
-                sent_ms == issued_at_ms && (had_config || !needs_config) && at.elapsed() < RETRY_INTERVAL
-            });
-            if !is_repeat {
-                last_sent = Some(((issued_at_ms, needs_config), Instant::now()));
-                if let Err(error) = send(store, &mut client, &checkpoint, needs_config).await {
-                    count_checkpoint_failure("send");
-                    warn!(agent = %tunnel.agent, error = &error as &dyn Error, "failed to send config checkpoint to agent, retrying");
-                    sleep(RETRY_INTERVAL).await;
-                }
-            }
-            sleep(SEND_INTERVAL).await;
-        } else {
+        let Some((checkpoint, needs_config)) = registry.checkpoint_to_send(tunnel.group, tunnel.agent) else {
             // The sender lives as long as `group`.
             let _ = changes.changed().await;
+            continue;
+        };
+        let issued_at_ms = checkpoint.checkpoint.issued_at_ms;
+        let repeat = last_sent.filter(|((sent_ms, had_config), at)| {
+            *sent_ms == issued_at_ms && (*had_config || !needs_config) && at.elapsed() < RETRY_INTERVAL
+        });
+        if let Some((_, sent_at)) = repeat {
+            let _ = timeout_at(sent_at + RETRY_INTERVAL, changes.changed()).await;
+            continue;
+        }
+        last_sent = Some(((issued_at_ms, needs_config), Instant::now()));
+        match send(store, &mut client, &checkpoint, needs_config).await {
+            Ok(true) => registry.record_checkpoint_saved(tunnel.group, tunnel.agent, issued_at_ms),
+            Ok(false) => {}
+            Err(error) => {
+                registry.record_checkpoint_missed(tunnel.group, tunnel.agent, issued_at_ms);
+                count_checkpoint_failure("send");
+                warn!(agent = %tunnel.agent, error = &error as &dyn Error, "failed to send config checkpoint to agent, retrying");
+                sleep(RETRY_INTERVAL).await;
+            }
         }
     }
 }
 
+/// Returns `false` without sending anything if a newer checkpoint is on its way.
 async fn send(
     store: &Store,
     client: &mut ControlClient<Channel>,
     stored: &DecodedCheckpoint,
     needs_config: bool,
-) -> Result<(), SendError> {
+) -> Result<bool, SendError> {
     let checkpoint = &stored.checkpoint;
-    let listeners = encode_listeners(&store.listeners().list_in_group(checkpoint.group).await?);
-    let record = if needs_config { store.checkpoints().get(checkpoint.group).await? } else { None };
-    let is_replaced = record.as_ref().is_some_and(|record| record.issued_at_ms != checkpoint.issued_at_ms);
-    if is_replaced || content_digest(&listeners) != checkpoint.listeners_digest {
-        // A newer checkpoint is on its way.
-        return Ok(());
+    let mut listeners = encode_listeners(&store.listeners().list_in_group(checkpoint.group).await?);
+    let mut config = Vec::new();
+    // The record is read only if necessary, because it has the whole config.
+    if needs_config || content_digest(&listeners) != checkpoint.listeners_digest {
+        let record = store.checkpoints().get(checkpoint.group).await?;
+        let Some(record) = record.filter(|record| record.issued_at_ms == checkpoint.issued_at_ms) else {
+            return Ok(false);
+        };
+        listeners = record.listeners;
+        if needs_config {
+            config = record.config;
+        }
     }
     let request = SaveCheckpointRequest {
         checkpoint: Some(stored.signed.clone()),
         listeners: listeners.into(),
-        config: record.map(|record| record.config).unwrap_or_default().into(),
+        config: config.into(),
     };
     let response = timeout(SEND_TIMEOUT, client.save_checkpoint(request)).await?;
-    response.map(drop).map_err(|status| SendError::Rejected(Box::new(status)))
+    response.map(|_| true).map_err(|status| SendError::Rejected(Box::new(status)))
 }

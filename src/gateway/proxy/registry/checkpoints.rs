@@ -24,7 +24,7 @@ use warren_core::{
 use warren_identity::checkpoint_signing::content_digest;
 use warren_store::ListenerRecord;
 
-use super::{Registry, group::GroupEntryState};
+use super::{Registry, grant_evidence::is_responding, group::GroupEntryState};
 
 /// Timeout for reading a config or a snapshot from an agent.
 const AGENT_READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,6 +58,23 @@ impl CheckpointState {
         if now >= *self.failing_since.entry(agent).or_insert(started) + SUPPLY_TIMEOUT {
             self.ignored_until.insert(agent, now + IGNORE_INTERVAL);
         }
+    }
+}
+
+/// Which checkpoints an agent has saved, by issue time in Unix milliseconds.
+#[derive(Debug, Default)]
+pub(super) struct CheckpointDelivery {
+    /// The latest one that the agent has confirmed to this gateway.
+    saved_ms: u64,
+    /// The latest one that the agent did not save in time.
+    missed_ms: u64,
+}
+
+impl CheckpointDelivery {
+    /// Returns whether a change should wait for the agent to save the checkpoint issued at `wanted_ms`. An
+    /// agent that has missed one is not waited for until it has caught up, so a hung disk delays only one change.
+    fn is_awaited(&self, reported_ms: u64, wanted_ms: u64) -> bool {
+        (self.missed_ms..wanted_ms).contains(&self.saved_ms.max(reported_ms))
     }
 }
 
@@ -222,7 +239,6 @@ impl Registry {
         let (stored, report) =
             (state.checkpoint.stored.clone()?, state.members.get(&agent)?.snapshot()?.clone());
         let is_member = state.view.as_ref()?.members.contains_key(&agent);
-        let has_listeners = state.checkpoint.listeners_digest == Some(stored.checkpoint.listeners_digest);
         drop(state);
         // An agent's checkpoint may be the last copy of a change.
         let keeps_its_own = report.config.saved.as_ref().is_some_and(|held| {
@@ -230,8 +246,41 @@ impl Registry {
         });
         let has_config = report.config.digest == Some(stored.checkpoint.config_digest);
         let needs_config = !report.quorum && !report.config.lineage.includes(stored.checkpoint.version());
-        (is_member && has_listeners && (has_config || needs_config) && !keeps_its_own)
-            .then_some((stored, needs_config))
+        (is_member && (has_config || needs_config) && !keeps_its_own).then_some((stored, needs_config))
+    }
+
+    /// Returns the connected members that have yet to save `wanted` or a later checkpoint, and whether each has
+    /// reported its config.
+    pub(crate) fn members_awaiting_checkpoint(
+        &self,
+        group: GroupId,
+        wanted: &ConfigCheckpoint,
+    ) -> Vec<(AgentId, bool)> {
+        let Some(entry) = self.get_group(group) else { return Vec::new() };
+        let state = entry.state.lock();
+        let is_member = |id| state.view.as_ref().is_some_and(|view| view.members.contains_key(id));
+        let awaited = state.members.iter().filter_map(|(id, member)| {
+            let report = member.snapshot().filter(|_| is_member(id) && is_responding(member))?;
+            let reported_ms = report.config.saved.as_ref().map_or(0, |held| held.checkpoint.issued_at_ms);
+            let is_awaited = member.checkpoints.is_awaited(reported_ms, wanted.issued_at_ms);
+            is_awaited.then(|| (*id, report.config.lineage.includes(wanted.version())))
+        });
+        awaited.collect()
+    }
+
+    pub(crate) fn record_checkpoint_saved(&self, group: GroupId, agent: AgentId, issued_at_ms: u64) {
+        let Some(entry) = self.get_group(group) else { return };
+        if let Some(member) = entry.state.lock().members.get_mut(&agent) {
+            member.checkpoints.saved_ms = issued_at_ms;
+        }
+        entry.notify_changed();
+    }
+
+    pub(crate) fn record_checkpoint_missed(&self, group: GroupId, agent: AgentId, issued_at_ms: u64) {
+        let Some(entry) = self.get_group(group) else { return };
+        if let Some(member) = entry.state.lock().members.get_mut(&agent) {
+            member.checkpoints.missed_ms = issued_at_ms;
+        }
     }
 
     /// Reads the config with this digest from an agent, or its saved checkpoint if the digest is empty.
@@ -391,6 +440,16 @@ mod tests {
         };
         assert_eq!([0, 1, 3].map(|at_s| is_ignored_after(1, at_s, at_s)), [false, false, true]);
         assert!(is_ignored_after(2, 3, 8), "the agent let the request time out");
+    }
+
+    #[test]
+    fn agent_that_missed_a_checkpoint_is_not_awaited_until_it_has_caught_up() {
+        let is_awaited = |saved_ms, missed_ms, reported_ms| {
+            CheckpointDelivery { saved_ms, missed_ms }.is_awaited(reported_ms, 30)
+        };
+        assert!(is_awaited(0, 0, 0) && is_awaited(20, 0, 10));
+        assert!(!is_awaited(30, 0, 10) && !is_awaited(10, 0, 40));
+        assert!(!is_awaited(10, 20, 10) && is_awaited(10, 20, 20));
     }
 
     #[test]

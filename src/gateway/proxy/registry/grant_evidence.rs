@@ -132,7 +132,7 @@ impl GroupEntryState {
     }
 }
 
-fn is_responding(member: &AgentEntry) -> bool {
+pub(super) fn is_responding(member: &AgentEntry) -> bool {
     member.tunnels.iter().any(|tunnel| tunnel.liveness_and_draining().0 == Liveness::Alive)
 }
 

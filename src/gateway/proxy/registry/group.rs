@@ -26,8 +26,12 @@ use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
     AgentObservation, AgentTunnel, GroupObservation, ReportBudget, TunnelAdmissionError,
-    checkpoints::CheckpointState, drill::Drill, health::HealthTracker, inbound_pacing::InboundPacing,
-    quorum_view::AgentSnapshot, tunnel::MAX_TUNNELS_PER_AGENT,
+    checkpoints::{CheckpointDelivery, CheckpointState},
+    drill::Drill,
+    health::HealthTracker,
+    inbound_pacing::InboundPacing,
+    quorum_view::AgentSnapshot,
+    tunnel::MAX_TUNNELS_PER_AGENT,
 };
 
 #[derive(Debug)]
@@ -67,6 +71,7 @@ pub(super) struct GroupEntryState {
 pub(super) struct AgentEntry {
     pub(super) tunnels: Vec<Arc<AgentTunnel>>,
     pub(super) latest: Option<AgentSnapshot>,
+    pub(super) checkpoints: CheckpointDelivery,
     /// Number of sessions on the agent, including those being opened.
     pub(super) sessions: Arc<AtomicU32>,
     /// The ID of the tunnel that carries the control session, and the client for it.
@@ -387,6 +392,7 @@ impl AgentEntry {
         Self {
             tunnels: Vec::new(),
             latest: None,
+            checkpoints: CheckpointDelivery::default(),
             sessions: Arc::default(),
             control: None,
             control_lock: Arc::new(Semaphore::new(1)),
