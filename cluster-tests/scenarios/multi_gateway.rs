@@ -9,8 +9,8 @@ use std::{
 
 use serde_json::Value;
 use warren_testkit::{
-    CliOutput, ExtraGateway, GROUP, Postgres, Process, Site, caller, connect_load::ConnectLoad, eventually,
-    http, target,
+    AgentProcess, CliOutput, ExtraGateway, GROUP, Postgres, Process, Site, caller, connect_load::ConnectLoad,
+    eventually, http, target,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,6 +49,23 @@ impl GatewayCluster {
         let site = Site::builder().gateway_args(&shared).start();
         let others = (2..=gateways).map(|number| ExtraGateway::start(&site, number, &shared)).collect();
         Self { postgres, site, others }
+    }
+
+    /// Starts an agent that knows only the second gateway's URL, and connects to targets from 127.0.0.12.
+    fn add_agent_at_second_gateway(&self, name: &str, peer_listen: &str) -> AgentProcess {
+        let site = &self.site;
+        let env = [
+            ("WARREN_URL", self.others[0].url.clone()),
+            ("REGISTRATION_JWT", site.create_token(&[])),
+            ("WARREN_CA", site.ca_path()),
+            ("NAME", name.to_owned()),
+            ("WARREN_DATA_DIR", site.path(name).join("data").display().to_string()),
+            ("WARREN_PEER_LISTEN", peer_listen.to_owned()),
+            ("WARREN_SOURCE_ADDRESS", "127.0.0.12".to_owned()),
+        ];
+        let mut agent = site.launch_agent(name, vec!["agent".to_owned()], &env);
+        agent.process.wait_ready();
+        agent
     }
 
     /// Runs the CLI as an admin of the second gateway.
@@ -93,18 +110,8 @@ fn gateways_agree_on_the_active_agent_and_the_session_limit() {
     let mut cluster = GatewayCluster::without_agents(Postgres::start(&[]), 2);
     // Each gateway has tunnels to only one of the agents.
     cluster.site.add_agent("a", &["--source-address", "127.0.0.11"]);
-    let (site, second_url) = (&cluster.site, &cluster.others[0].url);
-    let env = [
-        ("WARREN_URL", second_url.clone()),
-        ("REGISTRATION_JWT", site.create_token(&[])),
-        ("WARREN_CA", site.ca_path()),
-        ("NAME", "b".to_owned()),
-        ("WARREN_DATA_DIR", site.path("b").join("data").display().to_string()),
-        ("WARREN_PEER_LISTEN", "127.0.0.1:0".to_owned()),
-        ("WARREN_SOURCE_ADDRESS", "127.0.0.12".to_owned()),
-    ];
-    let mut preferred = site.launch_agent("b", vec!["agent".to_owned()], &env);
-    preferred.process.wait_ready();
+    let mut preferred = cluster.add_agent_at_second_gateway("b", "127.0.0.1:0");
+    let site = &cluster.site;
     let flags = ["--agents", "b,a", "--policy", "active_standby"];
     let first = site.create_resource_with("pacs", target::source_reporter(), &flags);
     let expect_source = |source: &str| {
@@ -123,6 +130,62 @@ fn gateways_agree_on_the_active_agent_and_the_session_limit() {
 
     preferred.process.kill();
     expect_source("127.0.0.11");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn agent_at_a_peer_gateway_is_serving_as_long_as_sessions_reach_it() {
+    let mut cluster = GatewayCluster::without_agents(Postgres::start(&[]), 2);
+    cluster.site.add_agent("a", &[]);
+    let _remote = cluster.add_agent_at_second_gateway("b", "127.0.0.1:0");
+    let site = &cluster.site;
+    let status_of_b = || {
+        let members = site.status()["members"].as_array()?.clone();
+        members.into_iter().find(|member| member["name"] == "b")
+    };
+    eventually("both gateways call the group healthy", TIMEOUT, || {
+        let second = cluster.run_at_second_gateway(&["groups", "status", GROUP]).try_json()?;
+        (site.status()["state"] == "healthy" && second["state"] == "healthy").then_some(())
+    });
+    assert!(status_of_b().unwrap()["conditions"].to_string().contains("via_peer_gateway"));
+
+    let echo = site.create_resource("echo", target::echo());
+    let closed = warren_testkit::ports::reserve().to_string();
+    let create = ["resources", "create", "dead", "--group", GROUP, "--target", &closed, "--agents", "b"];
+    assert_eq!(site.run_json(&create)["healthy_agents"], 0);
+    site.run(&["resources", "delete", "dead", "--group", GROUP]).assert_success();
+
+    site.run(&["drill", GROUP, "--duration", "2s"]).assert_success();
+    for log in [site.gateway.log(), cluster.others[0].process.log()] {
+        assert!(log.contains("drill started") && !log.contains("drill aborted"), "{log}");
+    }
+    // The gateway refuses to drain the last agent that is serving.
+    site.run(&["agents", "drain", "a"]).assert_success();
+    caller::open_echo(echo).unwrap();
+
+    cluster.others[0].process.freeze();
+    eventually("the agent is reported as down", TIMEOUT, || {
+        status_of_b().filter(|b| b["status"] == "no_response")
+    });
+    assert_eq!(site.status()["state"], "down");
+    cluster.others[0].process.thaw();
+    eventually("the agent is back", TIMEOUT, || status_of_b().filter(|b| b["status"] == "active"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn gateway_with_only_a_waiting_agent_forwards_requests_to_the_members() {
+    let cluster = GatewayCluster::without_agents(Postgres::start(&[]), 2);
+    let site = &cluster.site;
+    let _member = cluster.add_agent_at_second_gateway("member", "off");
+    let _waiting = site.start_agent("waiting", &site.create_token(&[]), &[]);
+    let (status, _) = eventually("the new agent needs approval, and the group works", TIMEOUT, || {
+        let is_waiting = |status: &Value| status.to_string().contains("relay_approval_required");
+        Some(site.status()).filter(|status| is_waiting(status) && status["quorum"] == true)
+    });
+    assert!(!status.to_string().contains("revoke"), "{status}");
+    let echo = site.create_resource("echo", target::echo());
+    eventually("the resource serves", TIMEOUT, || caller::open_echo(echo).ok());
 }
 
 #[test]

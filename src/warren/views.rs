@@ -29,7 +29,7 @@ mod webhook;
 
 pub(crate) use agent::AgentView;
 pub(crate) use caller::{CallerView, NewCallerView};
-pub(crate) use condition::ConditionView;
+pub(crate) use condition::{ConditionView, is_agent_online};
 pub(crate) use config::{ConfigDiffView, ConfigDocumentView, HistoryEntryView};
 pub(crate) use customer_user_audit::{AuditEntryView, CustomerView, NewUserView, UserView};
 pub(crate) use group::{GroupStatusView, GroupView};

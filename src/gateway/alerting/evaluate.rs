@@ -69,6 +69,7 @@ impl AlertEvaluator {
         let has_tunnel =
             |id: &AgentId| group.members.get(id).is_some_and(|member| !member.tunnels.is_empty());
         self.seen_agents.extend(group.members.keys().filter(|id| has_tunnel(id)));
+        self.seen_agents.extend(report.evaluation.remote_agents.keys());
         let members = || group.view.iter().flat_map(|view| &view.members).filter(|(id, _)| !is_revoked(**id));
         let mut enabled = members().filter(|(_, member)| member.admin_state == MemberAdminState::Enabled);
         let in_grace_period = now_ms.saturating_sub(self.started_ms) < STARTUP_GRACE_MS

@@ -18,7 +18,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use warren_api::convert::Snapshot;
 use warren_core::id::{GatewayId, GroupId, Name};
-use warren_proxy::registry::{PortErrors, Registry};
+use warren_proxy::{
+    peering::PeerGateways,
+    registry::{PortErrors, Registry, RemoteAgent, RemoteAgents},
+};
 use warren_store::{LeasedTask, Store, StoreError, clock::now_ms};
 
 use crate::{
@@ -50,6 +53,7 @@ pub struct Notifier {
     evaluator: AlertEvaluator,
     /// The report last read from each peer gateway, with its publication time in Unix milliseconds.
     peer_reports: BTreeMap<GatewayId, (u64, PublishedReport)>,
+    peers: PeerGateways,
     /// When this notifier was created, in Unix milliseconds.
     started_ms: u64,
     observations: watch::Sender<Arc<ClusterObservation>>,
@@ -80,6 +84,8 @@ struct PublishedReport {
     alerts: ObservedAlerts,
     #[serde(default)]
     lifecycle: GatewayReport,
+    #[serde(default)]
+    agents: RemoteAgents,
 }
 
 /// The result of one evaluation on this gateway. Only `observed` is shared with peer gateways.
@@ -99,6 +105,7 @@ impl Notifier {
         registry: Registry,
         store: Store,
         gateway: GatewayId,
+        peers: PeerGateways,
         receivers: Receivers,
         gateway_alerts: GatewayAlertSource,
     ) -> Self {
@@ -110,6 +117,7 @@ impl Notifier {
             gateway_alerts,
             evaluator: AlertEvaluator::new(now_ms()),
             peer_reports: BTreeMap::new(),
+            peers,
             started_ms: now_ms(),
             observations: watch::Sender::default(),
             published: String::new(),
@@ -214,6 +222,10 @@ impl Notifier {
                 true => evaluation.observed.lifecycle.groups.insert(group.group, report),
                 false => evaluation.offline.insert(group.group, report),
             };
+            let agents = RemoteAgent::from_local_tunnels(&group, &status.evaluation);
+            if !agents.is_empty() {
+                evaluation.observed.agents.insert(group.group, agents);
+            }
             evaluation.snapshots.extend(group.view.clone().map(|snapshot| (group.group, snapshot)));
             if !needs_alerts {
                 continue;
@@ -316,7 +328,12 @@ impl Notifier {
             match serde_json::from_str(&text) {
                 Ok(observed) => drop(self.peer_reports.insert(report.gateway, (created_ms, observed))),
                 // A newer version may report alert types that this one cannot parse.
-                Err(_) => is_complete = false,
+                Err(_) => {
+                    is_complete = false;
+                    if let Some((_, outdated)) = self.peer_reports.get_mut(&report.gateway) {
+                        outdated.agents.clear();
+                    }
+                }
             }
         }
         let mut port_errors = PortErrors::new();
@@ -329,6 +346,15 @@ impl Notifier {
             }
         }
         self.registry.set_peer_port_errors(port_errors);
+        let mut remote_agents = RemoteAgents::new();
+        for (_, report) in
+            self.peers.available().iter().filter_map(|peer| self.peer_reports.get(&peer.gateway))
+        {
+            for (group, agents) in &report.agents {
+                remote_agents.entry(*group).or_default().extend(agents.clone());
+            }
+        }
+        self.registry.set_remote_agents(remote_agents);
         Ok(is_complete)
     }
 

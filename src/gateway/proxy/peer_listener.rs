@@ -292,7 +292,7 @@ impl PeerListenerInner {
                 let Some((group, resource, agent)) = parse_forwarded_name(&incoming.request().name) else {
                     return incoming.reject(OpenResult::Unknown, "invalid group or resource name");
                 };
-                if !self.registry.has_tunnels(group) {
+                if !self.registry.can_serve_locally(group) {
                     return incoming
                         .reject(OpenResult::Busy, "no agents in the group are connected to that gateway");
                 }

@@ -44,6 +44,7 @@ mod health;
 mod hedged_group_requests;
 mod inbound_pacing;
 mod quorum_view;
+mod remote_agents;
 mod report_budget;
 mod routing;
 mod state_copies;
@@ -62,6 +63,7 @@ pub use health::{
 };
 pub use hedged_group_requests::GroupRequestError;
 pub(crate) use quorum_view::AgreedView;
+pub use remote_agents::{RemoteAgent, RemoteAgents};
 pub(crate) use report_budget::ReportBudget;
 pub(crate) use routing::{AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult};
 pub use state_copies::{AgentObservation, GroupObservation, TunnelObservation};
@@ -152,11 +154,13 @@ impl Registry {
     pub fn evaluate_health(&self, group: GroupId, now_ms: u64) -> GroupHealthReport {
         let (port_errors, group) = (self.port_errors_of_group(group), self.get_or_create_group(group));
         let observed = group.observe();
+        let remote_agents = group.state.lock().agents_at_peers(Instant::now());
         group.with_health_tracker(|tracker| {
             let facts = &mut tracker.facts;
             // Agents renew when half of the lifetime is left.
             facts.renewal_overdue_s = self.inner.certificate_lifetime_s.load(Relaxed) / 4;
-            (facts.port_errors, facts.now_s) = (port_errors, now_ms / 1_000);
+            (facts.port_errors, facts.remote_agents, facts.now_s) =
+                (port_errors, remote_agents, now_ms / 1_000);
             let evaluation = evaluate_group(Some(&observed), facts);
             tracker.record(evaluation, now_ms)
         })

@@ -17,7 +17,7 @@ use crate::{
     exit::CliError,
     output::{OutputFormat, PaginationArgs, RowList, confirm, print, print_stderr},
     value_parsers::parse_lifetime,
-    views::{AgentView, ChangeOutput, DisplayTime},
+    views::{AgentView, ChangeOutput, DisplayTime, is_agent_online},
 };
 
 mod wait_drained;
@@ -369,9 +369,9 @@ impl AgentSelector {
         let ids = matching_agent_ids(&response.agents, &self.agent);
         let describe = |agent: &v1::Agent| {
             let last_seen = DisplayTime::from(agent.last_seen_time);
-            match (agent.tunnels, last_seen.is_known()) {
-                (0, true) => format!("{} (offline, last seen {})", agent.id, last_seen.relative()),
-                (0, false) => format!("{} (offline, never connected)", agent.id),
+            match (is_agent_online(agent.tunnels, &agent.conditions), last_seen.is_known()) {
+                (false, true) => format!("{} (offline, last seen {})", agent.id, last_seen.relative()),
+                (false, false) => format!("{} (offline, never connected)", agent.id),
                 _ => format!("{} (online)", agent.id),
             }
         };

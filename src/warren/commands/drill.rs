@@ -21,6 +21,7 @@ use crate::{
     output::{OutputFormat, print_stderr},
     signals::ShutdownSignals,
     value_parsers::InvalidValue,
+    views::is_agent_online,
 };
 
 mod impact;
@@ -152,7 +153,8 @@ fn select_agents<'a>(
         let named: Vec<_> =
             status.members.iter().filter(|member| member.id == *name || member.name == *name).collect();
         let describe = |member: &&v1::GroupMember| {
-            format!("{} ({})", member.id, if member.tunnels > 0 { "online" } else { "offline" })
+            let is_online = is_agent_online(member.tunnels, &member.conditions);
+            format!("{} ({})", member.id, if is_online { "online" } else { "offline" })
         };
         match named[..] {
             [member] => Ok(member),

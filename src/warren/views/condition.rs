@@ -15,6 +15,11 @@ pub(crate) struct ConditionView {
     advice: String,
 }
 
+/// Returns whether an agent with these tunnels and conditions is connected to any gateway.
+pub(crate) fn is_agent_online(tunnels: u32, conditions: &[v1::Condition]) -> bool {
+    tunnels > 0 || conditions.iter().any(|condition| condition.code == ConditionKind::ViaPeerGateway.code())
+}
+
 impl ConditionView {
     /// Converts the conditions of `subject`, which is an agent's ID, a resource's name or empty.
     pub(crate) fn list(conditions: &[v1::Condition], group: &str, subject: &str) -> Vec<Self> {

@@ -135,12 +135,17 @@ impl PeerReachability {
         self.peers_reporting > 0 && self.reachable_from == 0
     }
 
+    /// Whether most of the reporting peers have seen the member's process exit.
+    pub const fn has_exited(self) -> bool {
+        self.exit_reports * 2 > self.peers_reporting
+    }
+
     /// Explains why a member has no tunnel: it has exited, is isolated, or has lost only its connection to
     /// the gateway.
     fn explain_disconnect(self) -> String {
         let Self { reachable_from, peers_reporting, exit_reports } = self;
         let peers = pluralize(peers_reporting, "peer", "peers");
-        if exit_reports * 2 > peers_reporting {
+        if self.has_exited() {
             return format!("process exited (confirmed by {exit_reports} of {peers})");
         }
         match (reachable_from, peers_reporting) {

@@ -23,7 +23,7 @@ use warren_core::{
         Severity,
     },
 };
-use warren_proxy::registry::{GroupHealthReport, GroupObservation};
+use warren_proxy::registry::{GroupHealthReport, GroupObservation, RemoteAgent};
 use warren_store::{AgentRecord, GroupRecord, clock::now_ms};
 
 use super::ScopedApi;
@@ -190,8 +190,11 @@ impl GroupOverview {
     /// agent that does not report its progress.
     pub(crate) fn has_probed_revision(&self, agent: AgentId, revision: Revision) -> bool {
         let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
-        let report = member.and_then(|member| member.snapshot.as_deref());
-        report.and_then(|report| report.self_report.probed_revision).is_none_or(|probed| probed >= revision)
+        let probed = match self.remote_agent(agent) {
+            Some(remote) => remote.probed_revision,
+            None => member.and_then(|member| member.snapshot.as_deref()?.self_report.probed_revision),
+        };
+        probed.is_none_or(|probed| probed >= revision)
     }
 
     /// Returns the site keys that the connected agents report, sorted by agent name.
@@ -217,6 +220,11 @@ impl GroupOverview {
             .resource_errors
             .get_or_init(|| self.snapshot().map(collect_resource_errors).unwrap_or_default());
         errors.get(resource).cloned().unwrap_or_default()
+    }
+
+    /// Returns what a peer gateway reports about an agent that is connected only to that gateway.
+    pub(crate) fn remote_agent(&self, agent: AgentId) -> Option<&RemoteAgent> {
+        self.health.evaluation.remote_agents.get(&agent)
     }
 
     fn agent_health(&self, agent: AgentId) -> Option<&MemberAssessment> {
@@ -267,7 +275,9 @@ impl GroupOverview {
         let view = self.snapshot();
         let replicated = view.and_then(|view| view.members.get(&id));
         let connection = self.observed.as_ref().and_then(|observed| observed.members.get(&id));
-        let report = connection.and_then(|connection| connection.snapshot.as_deref());
+        let remote = self.remote_agent(id);
+        let report =
+            connection.and_then(|connection| connection.snapshot.as_deref()).filter(|_| remote.is_none());
         // Prefer the enrolled name, which lists and commands also use.
         let name = record.map(|record| record.name.to_string());
         let version =
@@ -295,7 +305,10 @@ impl GroupOverview {
             name: name.or_else(|| replicated.map(|replicated| replicated.name.clone())).unwrap_or_default(),
             status: status.into(),
             role: role.into(),
-            revision: report.map_or(0, |report| report.revision),
+            revision: report
+                .map(|report| report.revision)
+                .or(remote.map(|remote| remote.revision))
+                .unwrap_or(0),
             tunnels: self.tunnel_count(id),
             sessions: self.session_count(id),
             weight: replicated.map_or(DEFAULT_WEIGHT, |replicated| replicated.weight).into(),

@@ -334,7 +334,9 @@ fn agent_to_proto(api: &ScopedApi, overview: &GroupOverview, agent: &AgentRecord
         labels: agent.metadata.labels.clone().into_iter().collect(),
         ephemeral: agent.ephemeral,
         last_seen_time: match overview.tunnel_count(agent.id) {
-            0 => agent.history.last_seen_s.and_then(time::from_seconds),
+            0 if overview.remote_agent(agent.id).is_none() => {
+                agent.history.last_seen_s.and_then(time::from_seconds)
+            }
             _ => time::from_seconds(now_s()),
         },
         restore_detect_time: agent.history.restored_s.and_then(time::from_seconds),

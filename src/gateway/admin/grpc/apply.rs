@@ -227,7 +227,7 @@ impl ScopedApi {
             let listen = listen.collect();
             let own: Vec<_> =
                 agents.iter().filter(|it| it.group == record.id && it.revoked_s.is_none()).collect();
-            let is_at_peer = !self.context.registry.has_tunnels(record.id)
+            let is_at_peer = !self.context.registry.can_serve_locally(record.id)
                 && own.iter().any(|agent| connected.contains(&agent.id));
             let is_writable = self.writable_snapshot(&record).is_some();
             groups.push(GroupSetup {

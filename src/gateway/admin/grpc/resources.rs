@@ -226,7 +226,10 @@ impl ScopedApi {
         let mut overview = self.load_overview(group).await?;
         loop {
             let described = resource_to_proto(self, &overview, name, resource, metadata);
-            if described.pending_agents == 0 || Instant::now() >= deadline {
+            // A peer gateway's report takes a second or two, which is not worth it once the target is known to work.
+            let is_known_to_work =
+                described.healthy_agents > 0 && !overview.health.evaluation.remote_agents.is_empty();
+            if described.pending_agents == 0 || is_known_to_work || Instant::now() >= deadline {
                 return Ok(described);
             }
             sleep(FIRST_PROBE_POLL_INTERVAL).await;

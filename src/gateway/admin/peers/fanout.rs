@@ -193,9 +193,9 @@ impl ScopedApi {
         failures
     }
 
-    /// Whether none of the group's agents is connected to this gateway.
+    /// Whether only a peer gateway can describe the group.
     pub(crate) fn lacks_local_tunnel(&self, group: GroupId) -> bool {
-        !self.context.registry.has_tunnels(group)
+        !self.context.registry.can_serve_locally(group)
     }
 }
 

@@ -111,7 +111,7 @@ pub(crate) async fn forward_middleware(
     let registry = &state.context.registry;
     let is_local = match agent {
         Some(agent) if target == RoutingTarget::ConnectedAgent => registry.is_agent_connected(group, agent),
-        _ => registry.has_tunnels(group),
+        _ => registry.can_serve_locally(group),
     };
     if is_local {
         return serve_locally(head, body).await;

@@ -73,7 +73,8 @@ pub async fn run(registry: Registry, store: Store) {
             if !is_rolled_back && !is_between_epochs {
                 set_condition(&registry, group, None);
             }
-            let holders = offline_log_holders(&registry, &status);
+            let holders =
+                offline_log_holders(&registry, &status).filter(|_| !registry.has_member_at_peer(group));
             registry.set_condition(
                 group,
                 &ConditionSubject::Group,

@@ -73,7 +73,8 @@ impl DispatcherInner {
             };
             // An unknown resource is conclusive only while agents are connected. Otherwise, the view may be
             // stale.
-            let is_conclusive = no_agent.failure == SessionFailure::UnknownResource && group.has_tunnels();
+            let is_conclusive =
+                no_agent.failure == SessionFailure::UnknownResource && group.can_serve_locally();
             unknown_since = is_conclusive.then(|| unknown_since.unwrap_or_else(tokio::time::Instant::now));
             let until = unknown_since.map_or(until, |since| until.min(since + UNKNOWN_RESOURCE_WAIT));
             let is_draining = self.shutdown.drain.is_cancelled();

@@ -69,7 +69,7 @@ impl ListenerReconciler {
         // A view outlives the tunnels that delivered it. Leave groups without local tunnels to the gateways
         // that have some.
         let mut views = ingress.registry.views();
-        views.retain(|(group, _)| ingress.registry.has_tunnels(*group));
+        views.retain(|(group, _)| ingress.registry.can_serve_locally(*group));
         let is_new = |(group, view): &(GroupId, Arc<Snapshot>)| {
             all || self.seen.get(group).is_none_or(|seen| !Arc::ptr_eq(seen, view))
         };
@@ -84,7 +84,7 @@ impl ListenerReconciler {
         let must_keep = |key: &ResourceKey| {
             is_reserved(ingress, key)
                 || ingress.registry.checkpoint_status(key.group).may_be_restored()
-                || !ingress.registry.has_tunnels(key.group)
+                || !ingress.registry.can_serve_locally(key.group)
         };
         let gone: Vec<_> = gone.map(|(key, _)| key.clone()).filter(|key| !must_keep(key)).collect();
         for key in gone {

@@ -119,12 +119,16 @@ impl GroupEntryState {
     /// Ends the drill if no other agent can serve. Returns the agent that is back in service.
     pub(super) fn abort_drill_if_last_agent(&mut self) -> Option<AgentId> {
         let agent = self.agent_in_drill(Instant::now())?;
-        let other_can_serve = self.members.iter().any(|(id, member)| {
-            let entry = self.view.as_ref().and_then(|view| view.members.get(id));
-            *id != agent
-                && member.tunnel_availability() == TunnelAvailability::Serving
-                && entry.is_none_or(|entry| entry.admin_state == MemberAdminState::Enabled)
-        });
+        let local = self
+            .members
+            .iter()
+            .filter(|(_, member)| member.tunnel_availability() == TunnelAvailability::Serving);
+        let remote = self.agents_at_peers(Instant::now());
+        let other_can_serve =
+            local.map(|(id, _)| id).chain(remote.keys().filter(|id| self.is_member(**id))).any(|id| {
+                let entry = self.view.as_ref().and_then(|view| view.members.get(id));
+                *id != agent && entry.is_none_or(|entry| entry.admin_state == MemberAdminState::Enabled)
+            });
         let strands_resource = self.strands_restricted_resource(agent);
         let drill = self.drill.as_mut()?;
         if (other_can_serve && !strands_resource) || drill.others_at_peers {

@@ -25,7 +25,7 @@ use warren_core::{
 use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
-    AgentObservation, AgentTunnel, GroupObservation, ReportBudget, TunnelAdmissionError,
+    AgentObservation, AgentTunnel, GroupObservation, RemoteAgent, ReportBudget, TunnelAdmissionError,
     checkpoints::{CheckpointDelivery, CheckpointState},
     drill::Drill,
     health::HealthTracker,
@@ -64,6 +64,8 @@ pub(super) struct GroupEntryState {
     pub(super) balancer: Balancer,
     retry_budget: RetryBudget,
     pub(super) drill: Option<Drill>,
+    /// The agents that are connected to peer gateways, and when they were last read.
+    pub(super) remote_agents: Option<(Instant, BTreeMap<AgentId, RemoteAgent>)>,
 }
 
 /// An agent that has, or recently had, a tunnel.
@@ -95,6 +97,7 @@ impl GroupEntry {
             balancer: Balancer::default(),
             retry_budget: RetryBudget::new(now),
             drill: None,
+            remote_agents: None,
         };
         Self {
             id,
@@ -301,9 +304,7 @@ impl GroupEntry {
 
     /// Returns whether the group's voters list the agent as a member. Its own reports do not count.
     pub(crate) fn is_member(&self, agent: AgentId) -> bool {
-        let state = self.state.lock();
-        state.quorum_view.voter_set().voters.contains(&agent)
-            || state.view.as_ref().is_some_and(|view| view.members.contains_key(&agent))
+        self.state.lock().is_member(agent)
     }
 
     pub(crate) fn view(&self) -> Option<Arc<Snapshot>> {
@@ -380,6 +381,13 @@ impl GroupEntry {
             .collect();
         controls.sort_by_key(|(id, _)| Some(*id) != leader);
         controls
+    }
+}
+
+impl GroupEntryState {
+    pub(super) fn is_member(&self, agent: AgentId) -> bool {
+        self.quorum_view.voter_set().voters.contains(&agent)
+            || self.view.as_ref().is_some_and(|view| view.members.contains_key(&agent))
     }
 }
 

@@ -20,7 +20,8 @@ use warren_core::{
 use warren_store::AgentRecord;
 
 use super::{
-    AgentObservation, ConditionSubject, ConditionsBySubject, GroupObservation, state_copies::count_u32,
+    AgentObservation, ConditionSubject, ConditionsBySubject, GroupObservation, RemoteAgent,
+    state_copies::count_u32,
 };
 use crate::traffic::GroupStateSample;
 
@@ -68,6 +69,8 @@ pub struct GroupFacts {
     pub raised: ConditionsBySubject,
     /// Why each resource's port is not listening, on this gateway or a peer.
     pub port_errors: BTreeMap<Name, String>,
+    /// The agents that have a working tunnel to a peer gateway.
+    pub remote_agents: BTreeMap<AgentId, RemoteAgent>,
     /// An agent certificate with fewer seconds left than this is overdue for renewal.
     pub renewal_overdue_s: u64,
     /// The current time, in Unix seconds.
@@ -160,6 +163,8 @@ pub struct HealthEvaluation {
     pub members: BTreeMap<AgentId, MemberAssessment>,
     /// Each agent's reachability, as its peers report it.
     pub reachability: BTreeMap<AgentId, PeerReachability>,
+    /// The agents that sessions reach only through a peer gateway.
+    pub remote_agents: BTreeMap<AgentId, RemoteAgent>,
     /// The conditions of the resources that have any.
     pub resources: BTreeMap<Name, ConditionSet>,
     /// The names of the agents that are awaiting approval.
@@ -199,12 +204,17 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -
     let mut ids: BTreeSet<AgentId> = facts.enrolled.keys().copied().collect();
     ids.extend(view.iter().flat_map(|view| view.members.keys()));
     ids.extend(seen.iter().flat_map(|seen| seen.keys()));
-    let path_failures = view.map(|view| count_unreachable_resources_by_agent(view, seen)).unwrap_or_default();
+    let remote_agents = observed.map(|observed| find_remote_agents(observed, facts)).unwrap_or_default();
+    let path_failures =
+        view.map(|view| count_unreachable_resources_by_agent(view, seen, &remote_agents)).unwrap_or_default();
     let health: BTreeMap<_, _> = ids
         .into_iter()
         .map(|id| {
             let resources_down = path_failures.get(&id).copied().unwrap_or_default();
-            let member = MemberObservations { resources_down, ..member_observations(view, seen, facts, id) };
+            let member = MemberObservations {
+                resources_down,
+                ..member_observations(view, seen, facts, id, remote_agents.get(&id))
+            };
             let health = assess_member(&member);
             (id, (member, health))
         })
@@ -239,9 +249,29 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -
         conditions: group_conditions(&inputs, group),
         reachability: health.iter().map(|(id, (member, _))| (*id, member.reachability)).collect(),
         members: health.into_iter().map(|(id, (_, health))| (id, health)).collect(),
+        remote_agents,
         resources: resources.conditions,
         awaiting_approval: facts.awaiting_approval.clone(),
     }
+}
+
+/// Returns the agents that have no tunnel to this gateway, but have one to a peer.
+///
+/// There are none unless some member is connected here. Otherwise this gateway's view is out of date, and it
+/// forwards requests for the group's status.
+fn find_remote_agents(observed: &GroupObservation, facts: &GroupFacts) -> BTreeMap<AgentId, RemoteAgent> {
+    let Some(view) = observed.view.as_deref() else { return BTreeMap::new() };
+    let is_connected = |id| observed.members.get(id).is_some_and(|seen| !seen.tunnels.is_empty());
+    if !view.members.keys().any(is_connected) {
+        return BTreeMap::new();
+    }
+    let remote = facts.remote_agents.iter().filter(|(id, _)| {
+        // The members notice an exit sooner than a peer gateway's report arrives.
+        (view.members.contains_key(*id) || facts.enrolled.contains_key(*id))
+            && !is_connected(*id)
+            && !peer_reachability(view, Some(&observed.members), **id).has_exited()
+    });
+    remote.map(|(id, agent)| (*id, agent.clone())).collect()
 }
 
 fn member_observations(
@@ -249,16 +279,22 @@ fn member_observations(
     members: Option<&ObservedAgents>,
     facts: &GroupFacts,
     id: AgentId,
+    remote: Option<&RemoteAgent>,
 ) -> MemberObservations {
-    let seen = members.and_then(|members| members.get(&id));
+    // What a remote agent reported over an earlier tunnel to this gateway is out of date.
+    let seen = members.and_then(|members| members.get(&id)).filter(|_| remote.is_none());
     let member = view.and_then(|view| view.members.get(&id));
-    let tunnels = seen.map_or(0, |seen| count_u32(seen.tunnels.iter()));
+    let tunnels = seen.map_or(remote.is_some().into(), |seen| count_u32(seen.tunnels.iter()));
     let snapshot = seen.and_then(|seen| seen.snapshot.as_ref());
     let enrolled = facts.enrolled.get(&id);
     let mut reported = snapshot
         .map(|own| convert::reported_conditions_from_proto(&own.self_report.conditions))
         .unwrap_or_default();
     reported.extend(facts.raised_for(&ConditionSubject::Agent(id)).iter().cloned());
+    if let Some(remote) = remote {
+        reported = remote.known_conditions();
+    }
+    reported.set(ConditionKind::ViaPeerGateway, remote.map(|_| ""));
     // Either source may not have heard of the latest renewal yet.
     let not_after_s = snapshot
         .map_or(0, |own| own.self_report.certificate_expires_s)
@@ -268,10 +304,10 @@ fn member_observations(
     let successor = if tunnels == 0 { facts.successor_of(id) } else { None };
     MemberObservations {
         admin_state: member.map(|member| member.admin_state),
-        tunnels_serving: seen.map_or(0, AgentObservation::serving_tunnels),
+        tunnels_serving: seen.map_or(tunnels, AgentObservation::serving_tunnels),
         tunnels,
         draining: seen.is_some_and(|seen| seen.tunnels.iter().any(|tunnel| tunnel.draining)),
-        in_drill: seen.is_some_and(|seen| seen.in_drill),
+        in_drill: seen.is_some_and(|seen| seen.in_drill) || remote.is_some_and(|remote| remote.in_drill),
         health: member.map_or(HealthState::Up, |member| member.health.status),
         reachability: member.and(view).map(|view| peer_reachability(view, members, id)).unwrap_or_default(),
         usage: snapshot.map(|own| own.usage).unwrap_or_default(),
@@ -325,10 +361,15 @@ fn selected_agents(view: &Snapshot, resource: &Name, agents: &BTreeSet<AgentId>)
 fn count_unreachable_resources_by_agent(
     view: &Snapshot,
     seen: Option<&ObservedAgents>,
+    remote: &BTreeMap<AgentId, RemoteAgent>,
 ) -> BTreeMap<AgentId, u32> {
     let serving = seen.into_iter().flatten().filter(|(_, member)| member.serving_tunnels() > 0);
-    let serving: BTreeSet<AgentId> =
-        serving.map(|(id, _)| *id).filter(|id| view.members.contains_key(id)).collect();
+    let serving: BTreeSet<AgentId> = serving
+        .map(|(id, _)| id)
+        .chain(remote.keys())
+        .copied()
+        .filter(|id| view.members.contains_key(id))
+        .collect();
     let mut path_failures = BTreeMap::new();
     for (resource, down) in agents_down_by_resource(view) {
         let selected = selected_agents(view, resource, &serving);
@@ -527,6 +568,28 @@ mod tests {
         }
         let cut_off = health_of_third([(true, Some(&[2])), (true, Some(&[1])), (true, Some(&[]))]);
         assert_eq!(cut_off.status, MemberStatus::Degraded, "{}", cut_off.reason);
+    }
+
+    #[test]
+    fn agent_at_a_peer_gateway_has_the_status_that_the_peer_reports() {
+        let of_third = |members, conditions: &[&str]| {
+            let conditions = conditions.iter().map(|code| ((*code).to_owned(), String::new())).collect();
+            let remote_agents = [(test_agent_id(3), RemoteAgent { conditions, ..Default::default() })].into();
+            let observed = observed_group(snapshot(1, &[1, 2, 3], &[]), members);
+            let evaluation =
+                evaluate_group(Some(&observed), &GroupFacts { remote_agents, ..Default::default() });
+            let third = &evaluation.members[&test_agent_id(3)];
+            (third.status, third.conditions.contains(ConditionKind::ViaPeerGateway), evaluation.group.status)
+        };
+        let split = [(true, None), (true, None), (false, None)];
+        assert_eq!(
+            of_third(split, &["from_a_later_version"]),
+            (MemberStatus::Active, true, GroupHealth::Healthy)
+        );
+        assert_eq!(of_third(split, &["disk_unwritable"]).0, MemberStatus::Degraded);
+        let local = of_third([(true, None); 3], &["disk_unwritable"]);
+        assert_eq!(local, (MemberStatus::Active, false, GroupHealth::Healthy), "its own tunnel decides");
+        assert_eq!(of_third([(false, None); 3], &[]), (MemberStatus::NoResponse, false, GroupHealth::Down));
     }
 
     #[test]

@@ -17,7 +17,7 @@ pub(super) async fn run_notifier(components: GatewayComponents) {
         let (registry, store) = (components.registry.clone(), components.state.store.clone());
         let (receivers, source) = (components.receivers.clone(), components.clone());
         let alerts = Box::new(move || gateway_alerts(&source).into_iter().filter(select).collect::<Vec<_>>());
-        Notifier::new(registry, store, components.record.id, receivers, alerts)
+        Notifier::new(registry, store, components.record.id, components.peers.clone(), receivers, alerts)
     };
     let shared = notifier(|alert| !is_store_outage(alert));
     let local = notifier(is_store_outage).without_store();
