@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use warren_testkit::{GROUP, Site, caller, eventually, target};
+use warren_testkit::{GROUP, Site, assert_holds, caller, eventually, target};
 
 /// Allows for three failed health checks, and for the result to reach the group and the gateway.
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -35,6 +35,31 @@ fn port_refuses_connections_while_target_is_unreachable() {
     eventually("the port refuses without members", TIMEOUT, || refuses_connections(port).then_some(()));
     site.agents[0].restart();
     eventually("a caller is served again", TIMEOUT, || caller::open_echo(port).ok());
+}
+
+#[test]
+fn ports_of_changes_that_timed_out_are_kept_until_the_group_has_quorum() {
+    let mut site = Site::with_agents(3);
+    site.create_resource_with("moved", target::echo(), &["--callers", "token"]);
+    let [created, moved] = [(); 2].map(|()| warren_testkit::ports::reserve().to_string());
+    let target = target::echo().to_string();
+    let create = ["resources", "create", "new", "--group", GROUP, "--target", &target, "--listen", &created];
+    let update = ["resources", "update", "moved", "--group", GROUP, "--callers", "open", "--listen", &moved];
+    site.agents.iter().for_each(|agent| agent.process.freeze());
+    std::thread::scope(|scope| {
+        for args in [&create, &update] {
+            scope.spawn(|| assert_ne!(site.run(args).code, 0, "the agents are frozen"));
+        }
+    });
+    site.agents[0].restart();
+    site.agents[0].process.wait_ready();
+    // The port of a resource that is missing from a working group is released after 10 seconds.
+    let other = ["resources", "create", "other", "--group", GROUP, "--target", &target, "--listen", &created];
+    assert_holds("the port stays reserved", Duration::from_secs(7), || {
+        site.run(&other).stderr.contains("`new`")
+    });
+    let resource = site.run_json(&["resources", "show", "moved", "--group", GROUP]);
+    assert_eq!(resource["listen"], moved, "the old address must not become open if the update is applied");
 }
 
 #[test]

@@ -16,7 +16,7 @@ use warren_api::{
     },
 };
 use warren_core::{
-    config::{Resource, spec::ResourceSpec},
+    config::{GroupConfig, Resource, spec::ResourceSpec},
     id::{AgentId, Name},
     message_formatting::redact_address,
     metadata::{Metadata, MetadataFilter, MetadataUpdate},
@@ -302,7 +302,15 @@ impl ScopedApi {
                 {
                     sleep(UPDATE_RETRY_DELAY).await;
                 }
-                Err(problem) => return Err(problem),
+                Err(problem) => {
+                    if problem.maybe_applied {
+                        let config =
+                            GroupConfig { resources: [(name, resource)].into(), ..Default::default() };
+                        let ports = port.into_iter().collect();
+                        self.commit_ports_of_unconfirmed_change(&group, actor, ports, &config).await?;
+                    }
+                    return Err(problem);
+                }
             }
         }
         self.commit_prepared_ports(&group, actor, port.into_iter().collect()).await?;

@@ -70,6 +70,7 @@ impl ListenerReconciler {
         // that have some.
         let mut views = ingress.registry.views();
         views.retain(|(group, _)| ingress.registry.can_serve_locally(*group));
+        self.missing.retain(|key, _| ingress.registry.can_serve_locally(key.group));
         let is_new = |(group, view): &(GroupId, Arc<Snapshot>)| {
             all || self.seen.get(group).is_none_or(|seen| !Arc::ptr_eq(seen, view))
         };
@@ -141,11 +142,17 @@ impl ListenerReconciler {
         for key in first.into_iter().chain(again).take(MAX_NEW_PER_PASS) {
             assign_port(ingress, key, &mut self.failed).await;
         }
+        // Without a majority, the view may be stale, and a create request that timed out may still be applied. No
+        // single agent may cause a port to close.
+        let is_authoritative = view.quorum
+            && ingress.registry.is_view_agreed(group)
+            && ingress.registry.is_majority_responding(group);
         self.missing.retain(|key, _| {
-            key.group != group || (listening.contains(key) && !view.resources.contains_key(&key.resource))
+            key.group != group
+                || (is_authoritative
+                    && listening.contains(key)
+                    && !view.resources.contains_key(&key.resource))
         });
-        // Without a majority, the view may be stale. No single agent may cause a port to close.
-        let is_authoritative = view.quorum && ingress.registry.is_view_agreed(group);
         for key in listening {
             if is_authoritative && !view.resources.contains_key(&key.resource) {
                 self.missing.entry(key).or_insert(now);
