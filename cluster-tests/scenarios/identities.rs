@@ -207,7 +207,7 @@ fn displaced_copy_leaves_the_group_to_the_original() {
     let follower = 1 - site.leader_index();
     let mut copy = site.copy_agent(follower, "copy");
     wait_for_audit(&site, "agents.clone-detected");
-    // The copy stands in while the original is offline, so the other agent replicates to it.
+    // The copy runs while the original is offline, so the other agent replicates to it.
     site.agents[follower].process.kill();
     copy.restart();
     copy.process.wait_ready();

@@ -9,6 +9,9 @@ use crate::backoff::Backoff;
 const RESUME_WINDOW: Duration = Duration::from_secs(30);
 /// Maximum dial delay while sessions are waiting to resume.
 const MAX_DELAY_WHILE_RESUMING: Duration = Duration::from_secs(4);
+/// Maximum dial delay while another process has the agent's identity. This agent does not vote meanwhile, and
+/// learns only by dialing that the other process has stopped.
+const MAX_DELAY_WHILE_FENCED: Duration = Duration::from_secs(20);
 /// The backoff for failures that an operator must fix.
 const PERMANENT_BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::from_secs(15));
@@ -129,7 +132,11 @@ impl TunnelSlot {
         }
         let refused = reason.needs_operator();
         let wait = match refused {
-            true => self.permanent_backoff.next_delay(random).max(MIN_PERMANENT_FAILURE_DELAY),
+            true => {
+                let max =
+                    if reason == DisconnectReason::Fenced { MAX_DELAY_WHILE_FENCED } else { Duration::MAX };
+                self.permanent_backoff.next_delay_capped(max, random).max(MIN_PERMANENT_FAILURE_DELAY)
+            }
             false => {
                 let sessions_wait =
                     self.lost_at.is_some_and(|lost| now.saturating_duration_since(lost) < RESUME_WINDOW);
