@@ -85,6 +85,33 @@ fn store_that_predates_both_agents_lets_the_survivor_continue() {
 }
 
 #[test]
+fn new_agent_does_not_bootstrap_while_a_forgotten_agent_awaits_approval() {
+    let mut site = Site::builder().start();
+    export_store(&site);
+    site.run(&["groups", "create", "later"]).assert_success();
+    let mut forgotten = site.start_agent("old", &site.create_token_for("later", &[]), &[]);
+    let id = forgotten.process.wait_ready()["id"].as_str().unwrap().to_owned();
+    let target = target::echo().to_string();
+    site.run(&["resources", "create", "echo", "--group", "later", "--target", &target]).assert_success();
+
+    import_store(&mut site);
+    wait_for_status(&site, &id, "awaiting_approval");
+    let newcomer = site.start_agent("new", &site.create_token_for("later", &[]), &[]);
+    let has_bootstrapped = || newcomer.process.log().contains("bootstrapping the group");
+    eventually("the new agent has tried to join", TIMEOUT, || {
+        (has_bootstrapped() || newcomer.process.log().contains("failed to join")).then_some(())
+    });
+    assert!(!has_bootstrapped(), "the group has two Raft logs");
+
+    site.run(&["agents", "approve", &id]).assert_success();
+    eventually("both agents serve the resource", TIMEOUT, || {
+        let resource = site.run(&["resources", "show", "echo", "--group", "later"]).try_json()?;
+        (resource["healthy_agents"] == 2).then_some(())
+    });
+    assert!(!has_bootstrapped(), "the group has two Raft logs");
+}
+
+#[test]
 #[ignore = "needs libfaketime"]
 fn expired_certificate_is_renewed_within_grace_period_or_after_approval() {
     let (mut site, clock, echo) = site_in_the_past(60, "certificate_grace_period: 20d\n");

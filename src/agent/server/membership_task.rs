@@ -76,6 +76,12 @@ enum MembershipError {
     #[error("no other agent in the group has advertised its address yet")]
     NoPeers,
     #[error(
+        "the group's log may be on {}, which the gateway is waiting for; start or approve those agents, or revoke them if \
+         they are permanently gone",
+        .0.join(", ")
+    )]
+    HoldersUnreachable(Vec<String>),
+    #[error(
         "{error}; the group's log is on {}; if those agents are permanently gone and not ephemeral, run \
          `warren agents revoke ID` for each, and the gateway restores the config on the new agents",
         log_holders.join(", ")
@@ -176,7 +182,10 @@ impl MembershipTask {
                 return Ok(self.group.bootstrap_at(discovery.epoch).await?);
             }
             if discovery.peers.is_empty() {
-                return Err(MembershipError::NoPeers);
+                return Err(match discovery.log_holders {
+                    holders if holders.is_empty() => MembershipError::NoPeers,
+                    holders => MembershipError::HoldersUnreachable(holders),
+                });
             }
             let join_result = self.group.join(&discovery.peers, JOIN_TIMEOUT).await;
             return join_result.map_err(|error| match discovery.log_holders {

@@ -8,10 +8,16 @@ use warren_api::v1::GroupSnapshot;
 use warren_core::id::AgentId;
 use warren_proxy::{
     checkpoint_store,
-    registry::Registry,
+    registry::{CheckpointStatus, Registry},
     replacement::{last_members, may_replace},
 };
-use warren_store::{AgentRecord, Result, Store, clock::now_ms};
+use warren_store::{
+    AgentRecord, Result, Store,
+    clock::{now_ms, now_s},
+};
+
+/// How long an agent whose record was recreated may take to connect and report, in seconds.
+const ADOPTION_TIMEOUT_S: u64 = 60;
 
 /// What an agent without a Raft log should do.
 #[derive(Debug, Default)]
@@ -32,6 +38,12 @@ pub(super) async fn plan_first_join(
 ) -> Result<FirstJoin> {
     let group = agent.group;
     let agents = store.agents().list_in_group(group).await?;
+    // Until a restored store has caught up with the agents, their group looks new or abandoned.
+    let status = registry.checkpoint_status(group);
+    let log_holders = adopted_log_holders(&status, agent, &agents);
+    if status.has_checkpoint_to_adopt() || !log_holders.is_empty() {
+        return Ok(FirstJoin { log_holders, ..FirstJoin::default() });
+    }
     // The view is deleted when an agent is chosen, and that agent may be swept before it has bootstrapped.
     let mut former = last_members(registry, group);
     if !(may_replace(agent, &agents, &former) && store.bootstrap().claim(group, agent.id).await?) {
@@ -73,4 +85,20 @@ pub(super) async fn plan_first_join(
     let ledger = store.epoch_grants().ledger(group).await?;
     let epoch = last_epoch.map_or(0, |last| ledger.next_epoch(last, now_ms()));
     Ok(FirstJoin { bootstrap_epoch: Some(epoch), ..FirstJoin::default() })
+}
+
+/// Returns the other agents that a restored store had forgotten, and that may have the group's Raft log.
+fn adopted_log_holders(
+    status: &CheckpointStatus,
+    agent: &AgentRecord,
+    agents: &[AgentRecord],
+) -> Vec<AgentId> {
+    let may_have_log = |other: &&AgentRecord| match status.reports.get(&other.id) {
+        Some(report) => !report.raft.voters.is_empty(),
+        // It cannot report before it is approved. Nobody may be watching a group of ephemeral agents.
+        None if other.awaits_approval() && !other.ephemeral => true,
+        None => now_s() < other.enrolled_s.max(other.approved_s.unwrap_or(0)) + ADOPTION_TIMEOUT_S,
+    };
+    let others = agents.iter().filter(|other| other.id != agent.id && other.revoked_s.is_none());
+    others.filter(|other| other.history.is_adopted).filter(may_have_log).map(|other| other.id).collect()
 }

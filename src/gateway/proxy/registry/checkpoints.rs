@@ -136,6 +136,11 @@ impl CheckpointStatus {
             })
     }
 
+    /// Returns whether an agent holds a checkpoint that the store has lost.
+    pub const fn has_checkpoint_to_adopt(&self) -> bool {
+        self.missing_from_store.is_some()
+    }
+
     /// Returns whether the group or the store has gone back in time, as far as this gateway can tell.
     pub fn is_rolled_back(&self) -> bool {
         self.missing_from_store.is_some() || self.needs_restore() || self.suspected_rollback().is_some()
