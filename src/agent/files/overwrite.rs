@@ -129,7 +129,7 @@ pub(crate) fn keep_attributes(dir: &Dir, path: &Path, old: &Metadata, new: &File
     if !is_group_lost || group_permissions == other_permissions {
         return Ok(());
     }
-    if old.gid() != 0 || !acl.is_empty() {
+    if old.gid() != 0 || old.uid() != new.metadata()?.uid() || !acl.is_empty() {
         return Err(OverwriteError::ForeignGroup(old.gid()).into());
     }
     // `chown -R USER` leaves root's group, and root needs no permissions. The agent's group must not gain them.

@@ -161,6 +161,7 @@ fn unprivileged_overwrite_keeps_the_groups_permissions_or_is_refused() {
         (SHARED_GROUP, 0o620, None, Some(SHARED_GROUP)),
         (OTHER_ID, 0o666, None, Some(AGENT_ID)),
         (OTHER_ID, 0o646, None, None),
+        (0, 0o646, None, None),
         (OTHER_ID, 0o664, Some(4), Some(AGENT_ID)),
         (OTHER_ID, 0o664, Some(6), None),
     ] {
