@@ -58,7 +58,7 @@ pub(super) async fn dry_run(
     request: &ApplyRequest,
 ) -> Result<ApplyResponse, Problem> {
     let api = ScopedApi::new(&state.context, actor);
-    let current = api.load_current_state(request).await?;
+    let current = api.load_current_state().await?;
     match api.plan_document(actor, &current, "document", request).map(|(plan, _)| plan) {
         Ok(SetupPlan { steps, groups, .. }) => {
             let pending_groups = list_pending_groups(&state.context.store, groups).await?;
@@ -79,7 +79,7 @@ pub(crate) async fn run(
     request: &ApplyRequest,
 ) -> Result<ApplyResponse, Problem> {
     let api = ScopedApi::new(&state.context, actor);
-    let current = api.load_current_state(request).await?;
+    let current = api.load_current_state().await?;
     let (SetupPlan { mut steps, ports, groups }, mut held) = api
         .plan_document(actor, &current, origin, request)
         .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
@@ -200,7 +200,7 @@ pub(super) fn error_to_proto(ConfigProblem { path, message, location }: ConfigPr
 }
 
 impl ScopedApi {
-    async fn load_current_state(&self, request: &ApplyRequest) -> Result<CurrentState, Problem> {
+    async fn load_current_state(&self) -> Result<CurrentState, Problem> {
         let store = self.store.checked_for_scope(self.store.scope())?;
         // Read these before the groups' configs, so that a patch that is being committed is in one of the two.
         let pending = store.groups().list_pending_configs().await?;
@@ -243,19 +243,16 @@ impl ScopedApi {
                 record,
             });
         }
-        let (customers, callers) = (self.store.customers().await?, self.store.callers().await?);
+        let customers = self.store.customers().await?;
+        let (callers, other_callers): (Vec<_>, Vec<_>) = store
+            .callers()
+            .list()
+            .await?
+            .into_iter()
+            .partition(|caller| self.store.scope().contains(&caller.scope));
         let mut other_tokens: BTreeSet<_> =
             self.store.users().await?.iter().map(|user| user.token.hash).collect();
-        if *self.store.scope() != Scope::All {
-            for value in
-                request.values.iter().filter(|value| value.value.trim().starts_with(bearer_secret::PREFIX))
-            {
-                let hash = bearer_secret::hash_secret(value.value.trim());
-                let owner = store.callers().get_by_token(&hash).await?;
-                other_tokens
-                    .extend(owner.filter(|caller| !self.store.scope().contains(&caller.scope)).map(|_| hash));
-            }
-        }
+        other_tokens.extend(other_callers.iter().map(|caller| caller.token_hash));
         Ok(CurrentState { customers, groups, callers, other_tokens, resource_metadata })
     }
 
