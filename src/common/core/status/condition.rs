@@ -182,7 +182,7 @@ condition_kinds! {
             "give the agent another name or the same target; if the other agent is gone for good, revoke it",
             "warren resources list --group {group}";
         HostExhausted: Warning "host_exhausted", "host is overloaded",
-            "raise the host's memory or open file limit, or add an agent";
+            "free disk space, raise the memory or open file limit, or add an agent, as the message indicates";
         ConfigBehind: Warning "config_behind", "config is out of date",
             "check the agent's disk and its connection to the group's leader";
         PeerPortUnavailable: Warning "peer_port_unavailable",

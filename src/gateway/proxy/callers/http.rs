@@ -520,8 +520,9 @@ impl HttpConnection {
             );
         }
         if let Some(name) = find_method_override(request.method(), request.headers()) {
-            let text =
-                format!("the `{name}` header is not supported; send the request with that method instead");
+            let text = format!(
+                "the `{name}` header is allowed only on a POST that names a common method; send the request with that method instead"
+            );
             return self.reject(StatusCode::BAD_REQUEST, "method_override", &text);
         }
         if has_unsupported_transfer_coding(request.headers()) {

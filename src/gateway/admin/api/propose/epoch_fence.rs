@@ -28,7 +28,7 @@ pub(super) async fn writable_epoch(
             return Ok(registry.known_epoch(group));
         }
         if Instant::now() >= deadline {
-            let message = "the group is being recovered after losing quorum; try again shortly";
+            let message = "the group is being recovered after losing quorum; try again shortly, and check the group's status if this persists";
             return Err(Problem::new(Code::Unavailable, "recovering", message));
         }
         sleep(POLL_INTERVAL).await;
