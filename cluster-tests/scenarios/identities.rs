@@ -85,6 +85,28 @@ fn store_that_predates_both_agents_lets_the_survivor_continue() {
 }
 
 #[test]
+fn agent_from_before_a_second_bootstrap_joins_with_its_config() {
+    let mut site = Site::builder().start();
+    export_store(&site);
+    let old = site.add_agent("old", &[]).id.clone();
+    let first = site.create_resource("first", target::echo());
+    wait_for_checkpoint_on_agent(&site, 0, first);
+
+    // Nothing that is running knows that the group has a Raft log.
+    site.agents[0].process.kill();
+    import_store(&mut site);
+    site.add_agent("new", &[]);
+    let second = site.create_resource("second", target::echo());
+    site.agents[0].restart();
+    wait_for_status(&site, &old, "awaiting_approval");
+    site.run(&["agents", "approve", &old]).assert_success();
+    ConfigWriter::default().assert_healed(&site, 2);
+    for port in [first, second] {
+        eventually("the resource serves", TIMEOUT, || caller::open_echo(port).ok());
+    }
+}
+
+#[test]
 fn new_agent_does_not_bootstrap_while_a_forgotten_agent_awaits_approval() {
     let mut site = Site::builder().start();
     export_store(&site);

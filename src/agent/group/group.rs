@@ -116,6 +116,12 @@ impl Group {
         }
     }
 
+    /// Returns whether a gateway has reported a later epoch than that of this member's log. The member then
+    /// needs [current peer addresses](Self::set_peer_hints), even if it has quorum.
+    pub fn is_epoch_outdated(&self) -> bool {
+        self.context.trust.is_epoch_outdated(self.view.borrow().epoch)
+    }
+
     /// Bootstraps the group with this agent as its only voter. The caller must ensure that exactly one agent
     /// per group does this. If this agent is already a member, it only announces itself again.
     ///

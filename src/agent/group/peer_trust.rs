@@ -183,6 +183,19 @@ impl PeerTrust {
         state.claims.confirmed_epoch(|by| !state.persisted.revoked.contains(by))
     }
 
+    /// Returns whether a gateway has reported an epoch later than `own`, which is 0 for a member without a log.
+    pub(crate) fn is_epoch_outdated(&self, own: u64) -> bool {
+        own > 0 && self.state.read().claims.gateway_epoch() > own
+    }
+
+    /// Returns whether the gateway knows voters that are not revoked, and none of them is a member in this log.
+    pub(crate) fn is_foreign_log(&self, is_member: impl Fn(&AgentId) -> bool) -> bool {
+        let state = self.state.read();
+        let mut voters =
+            state.gateway_voters.iter().filter(|id| !state.persisted.revoked.contains(**id)).peekable();
+        voters.peek().is_some() && !voters.any(is_member)
+    }
+
     /// Removes and returns the pending grant, unless its epoch is known to have started. A survivor that was
     /// restored from a backup must not start the same epoch again. `own` is this member's epoch.
     pub(crate) fn take_pending_grant(&self, own: u64) -> Option<SignedGrant> {

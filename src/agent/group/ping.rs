@@ -2,7 +2,7 @@
 
 use std::{error::Error, io, sync::Arc, time::Duration};
 
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Status};
 use warren_api::v1;
@@ -19,6 +19,9 @@ use crate::{
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for a periodic ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
+const EPOCH_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// Leaves time to fall back to the relay.
+const EPOCH_PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Pings all peers until the member stops.
 pub(crate) async fn run(member: Arc<LocalMember>) {
@@ -51,6 +54,33 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
     }
     pings.close();
     pings.wait().await;
+}
+
+/// Asks the gateway's voters for their epoch while the gateway reports a later one, until the member stops.
+///
+/// The members of a later epoch contact only the agents that they list, and a member with quorum contacts only
+/// its own peers. Two logs without a common member would otherwise never learn of each other.
+pub(crate) async fn confirm_later_epoch(member: Arc<LocalMember>) {
+    while member.stop.run_until_cancelled(sleep(EPOCH_PROBE_INTERVAL)).await.is_some() {
+        let own = member.log.identity();
+        if !member.trust.is_epoch_outdated(own.epoch) {
+            continue;
+        }
+        let nodes = member.membership().nodes;
+        let mut voters = member.context.peer_hints.lock().clone();
+        voters.retain(|(peer, _)| {
+            !nodes.contains_key(peer)
+                && !member.trust.is_revoked(*peer)
+                && member.trust.is_voter_per_gateway(*peer) == Some(true)
+        });
+        for (peer, address) in voters {
+            let request = v1::PingRequest { envelope: member.pool.envelope(peer, own, 0), leader: None };
+            let mut client = member.pool.unpooled_client(peer, &address);
+            if let Ok(Err(status)) = timeout(EPOCH_PROBE_TIMEOUT, client.ping(request)).await {
+                member.trust.record_epoch_from_rejection(peer, &status, own.epoch);
+            }
+        }
+    }
 }
 
 /// Returns what a ping tells `peer` about this member's log, if this member is the leader.

@@ -382,6 +382,7 @@ impl Supervisor {
         let mut tasks = JoinSet::new();
         tasks.spawn(pre_vote::run(member.clone()));
         tasks.spawn(ping::run(member.clone()));
+        tasks.spawn(ping::confirm_later_epoch(member.clone()));
         tasks.spawn(autopilot::run(member.clone()));
         tasks.spawn(join::announce_while_cut_off(member.clone()));
         tasks.spawn(metadata_persistence::run(member.clone()));

@@ -52,6 +52,12 @@ impl ViewPublisher {
         } else {
             next = self.hide_incomplete_log(next);
         }
+        if next.epoch > 0 && member.trust.is_foreign_log(|id| next.roles.contains_key(id)) {
+            next.conditions.raise(
+                ConditionKind::NotJoined,
+                "its Raft log has none of the voters that the gateway knows",
+            );
+        }
         if next.leader.is_some() && next.leader != self.last_leader {
             self.last_leader = next.leader;
             metrics::counter!(RAFT_LEADER_CHANGES_TOTAL).increment(1);

@@ -129,7 +129,10 @@ impl MembershipTask {
         let mut discovered_at = Instant::now();
         loop {
             sleep(CUT_OFF_DISCOVERY_INTERVAL).await;
-            if !current_view(&self.group).quorum || discovered_at.elapsed() >= DISCOVERY_INTERVAL {
+            if !current_view(&self.group).quorum
+                || self.group.is_epoch_outdated()
+                || discovered_at.elapsed() >= DISCOVERY_INTERVAL
+            {
                 self.join_with_retry().await;
                 discovered_at = Instant::now();
             }
