@@ -172,7 +172,7 @@ fn acknowledged_change_is_in_the_checkpoint_of_every_agent() {
 }
 
 /// Copies a running agent's data directory, as a snapshot of its VM would.
-fn back_up_agent(site: &Site, index: usize) -> PathBuf {
+pub(super) fn back_up_agent(site: &Site, index: usize) -> PathBuf {
     let (agent, backup) = (&site.agents[index], site.path(&format!("backup-{index}")));
     agent.process.freeze();
     copy_dir(&agent.data_dir(), &backup);
@@ -189,7 +189,7 @@ fn back_up_store(site: &mut Site) -> PathBuf {
     backup
 }
 
-fn restore_agents(site: &mut Site, backups: &[(usize, &Path)]) {
+pub(super) fn restore_agents(site: &mut Site, backups: &[(usize, &Path)]) {
     backups.iter().for_each(|(index, _)| site.agents[*index].process.kill());
     for (index, backup) in backups {
         copy_dir(backup, &site.agents[*index].data_dir());
@@ -219,7 +219,7 @@ fn revision(config: &Value) -> u64 {
     config["revision"].as_u64().unwrap_or_else(|| panic!("no revision in {config}"))
 }
 
-fn count_restores(site: &Site) -> usize {
+pub(super) fn count_restores(site: &Site) -> usize {
     site.run_json(&["audit", "list"]).to_string().matches("config.restore").count()
 }
 

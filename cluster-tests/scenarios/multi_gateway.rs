@@ -13,6 +13,11 @@ use warren_testkit::{
     eventually, http, target,
 };
 
+use crate::{
+    config_restore::{back_up_agent, count_restores, restore_agents, wait_for_checkpoint_on_agent},
+    two_agents::ConfigWriter,
+};
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for a change at one gateway to take effect at another.
 const MAX_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
@@ -170,6 +175,38 @@ fn agent_at_a_peer_gateway_is_serving_as_long_as_sessions_reach_it() {
     assert_eq!(site.status()["state"], "down");
     cluster.others[0].process.thaw();
     eventually("the agent is back", TIMEOUT, || status_of_b().filter(|b| b["status"] == "active"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn restored_agents_get_their_config_back_although_no_gateway_has_a_majority() {
+    assert_split_group_is_restored(1);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn restored_agents_get_their_config_back_if_one_is_at_another_gateway() {
+    assert_split_group_is_restored(2);
+}
+
+/// Restores a group that has `at_first` agents at the first gateway, and one at the second.
+fn assert_split_group_is_restored(at_first: usize) {
+    let mut cluster = GatewayCluster::without_agents(Postgres::start(&[]), 2);
+    for number in 1..=at_first {
+        cluster.site.add_agent(&format!("a-{number}"), &[]);
+    }
+    let remote = cluster.add_agent_at_second_gateway("b", "127.0.0.1:0");
+    let site = &mut cluster.site;
+    site.agents.push(remote);
+    site.wait_for_members(at_first + 1);
+    let backups: Vec<_> = (0..=at_first).map(|index| back_up_agent(site, index)).collect();
+    let port = site.create_resource("new", target::echo());
+    wait_for_checkpoint_on_agent(site, 0, port);
+
+    restore_agents(site, &backups.iter().map(AsRef::as_ref).enumerate().collect::<Vec<_>>());
+    eventually("the restore is audited", 2 * TIMEOUT, || (count_restores(site) > 0).then_some(()));
+    ConfigWriter::default().assert_healed(site, at_first + 1);
+    eventually("the resource serves", TIMEOUT, || caller::open_echo(port).ok());
 }
 
 #[test]

@@ -20,7 +20,7 @@ use warren_api::convert::Snapshot;
 use warren_core::id::{GatewayId, GroupId, Name};
 use warren_proxy::{
     peering::PeerGateways,
-    registry::{PortErrors, Registry, RemoteAgent, RemoteAgents},
+    registry::{PortErrors, Registry, RemoteAgents},
 };
 use warren_store::{LeasedTask, Store, StoreError, clock::now_ms};
 
@@ -222,9 +222,9 @@ impl Notifier {
                 true => evaluation.observed.lifecycle.groups.insert(group.group, report),
                 false => evaluation.offline.insert(group.group, report),
             };
-            let agents = RemoteAgent::from_local_tunnels(&group, &status.evaluation);
-            if !agents.is_empty() {
-                evaluation.observed.agents.insert(group.group, agents);
+            if self.store.is_shared() {
+                let agents = self.registry.describe_local_agents(&group, &status.evaluation);
+                evaluation.observed.agents.extend((!agents.is_empty()).then_some((group.group, agents)));
             }
             evaluation.snapshots.extend(group.view.clone().map(|snapshot| (group.group, snapshot)));
             if !needs_alerts {

@@ -33,6 +33,8 @@ use crate::{
 
 /// How long a committed change waits for its checkpoint. A silent tunnel is noticed sooner.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a change waits for the agents at peer gateways to confirm it, if this gateway has no majority.
+const PEER_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a change waits for the connected members to save its checkpoint.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for a member that has not reported the change. It may be frozen, and must not slow down a failover.
@@ -126,7 +128,7 @@ pub async fn update(registry: &Registry, store: &Store, group: GroupId) -> Resul
 ///
 /// A commit is not proof enough, because a clone of a voter lets Raft form two quorums. Each checkpoint
 /// includes the previous one, so only one of their histories is acknowledged. If the store is not writable, or
-/// no majority responds to this gateway, the report of a majority or of one member has to do.
+/// no majority responds to the gateways, the report of a majority or of one member has to do.
 pub async fn wait_until_saved(
     registry: &Registry,
     store: &Store,
@@ -135,7 +137,8 @@ pub async fn wait_until_saved(
     revision: Revision,
     after: u64,
 ) -> bool {
-    let (deadline, mut changes) = (Instant::now() + SAVE_TIMEOUT, registry.watch_group(group));
+    let (started, mut changes) = (Instant::now(), registry.watch_group(group));
+    let deadline = started + SAVE_TIMEOUT;
     let is_saved = || {
         let stored = registry.stored_checkpoint(group);
         stored.is_some_and(|stored| stored.checkpoint.lineage.includes_request(request, revision, after))
@@ -158,8 +161,15 @@ pub async fn wait_until_saved(
         } else if !registry.is_majority_responding(group)
             && status.member_reports().any(|own| has_change(own))
         {
-            warn!(%group, reason = "no majority responds", "acknowledging a change without a checkpoint");
-            break;
+            if !registry.has_member_at_peer(group)
+                || !registry.is_majority_at_any_gateway(group)
+                || started.elapsed() >= PEER_CONFIRMATION_TIMEOUT
+            {
+                warn!(%group, reason = "no majority responds", "acknowledging a change without a checkpoint");
+                break;
+            }
+            // A peer gateway with a majority saves the checkpoint. A failure only prolongs the wait.
+            let _ = timeout_at(started + PEER_CONFIRMATION_TIMEOUT, load(registry, store, group)).await;
         }
         if Instant::now() >= deadline {
             count_checkpoint_failure("confirm");

@@ -45,6 +45,7 @@ mod hedged_group_requests;
 mod inbound_pacing;
 mod quorum_view;
 mod remote_agents;
+mod remote_votes;
 mod report_budget;
 mod routing;
 mod state_copies;

@@ -144,6 +144,10 @@ async fn start_new_epoch(
     };
     let revision = status.reports.get(&rollback.survivor).map_or(0, |report| report.revision);
     set_condition(registry, group, Some(&describe(revision, &status)));
+    if !status.reports.contains_key(&rollback.survivor) {
+        // The survivor's own gateway has the same evidence, and a current report from it.
+        return Ok(());
+    }
     let min_epoch = status.stored().map_or(0, |stored| stored.voter_set.epoch);
     match request_grant(registry, store, group, rollback.survivor, GrantReason::Rollback, min_epoch).await {
         Ok(_) | Err(GrantError::Pending | GrantError::Conflict) => Ok(()),

@@ -53,6 +53,11 @@ impl CheckpointState {
         self.stored.as_ref().map(|stored| stored.checkpoint.voter_set.epoch)
     }
 
+    /// Returns the issue time of the stored checkpoint, or 0.
+    pub(super) fn issued_at_ms(&self) -> u64 {
+        self.stored.as_ref().map_or(0, |stored| stored.checkpoint.issued_at_ms)
+    }
+
     fn record_read_failure(&mut self, agent: AgentId, started: Instant, now: Instant) {
         self.ignored_until.retain(|_, until| *until > now);
         if now >= *self.failing_since.entry(agent).or_insert(started) + SUPPLY_TIMEOUT {
@@ -88,6 +93,8 @@ pub struct CheckpointStatus {
     pub agreed: Option<Arc<Snapshot>>,
     /// The latest snapshots of the connected agents.
     pub reports: BTreeMap<AgentId, Arc<Snapshot>>,
+    /// The progress of the agents that are connected only to peer gateways.
+    remote: BTreeMap<AgentId, VoterProgress>,
     /// The newest genuine checkpoint that an agent holds and the store has lost.
     pub(crate) missing_from_store: Option<(AgentId, DecodedCheckpoint)>,
     pub(crate) listeners_digest: Option<ContentDigest>,
@@ -123,8 +130,12 @@ impl CheckpointStatus {
     /// [`Registry::confirm_rollback`] before acting on it.
     pub fn suspected_rollback(&self) -> Option<LogRollback> {
         let running = self.reports.iter().filter(|(_, report)| !report.raft.failed);
-        let progress = running.map(|(id, report)| (*id, voter_progress(report))).collect();
-        detect_rollback(self.stored(), &self.known, &progress)
+        let local: BTreeMap<_, _> = running.map(|(id, report)| (*id, voter_progress(report))).collect();
+        // Local reports come first, because this gateway can confirm them.
+        detect_rollback(self.stored(), &self.known, &local).or_else(|| {
+            let all = Some(self.remote.clone()).filter(|remote| !remote.is_empty())?.into_iter().chain(local);
+            detect_rollback(self.stored(), &self.known, &all.collect())
+        })
     }
 
     /// Returns whether the group has started a new log that lacks acknowledged changes.
@@ -197,6 +208,7 @@ impl Registry {
             known: state.quorum_view.voter_set().clone(),
             agreed: state.quorum_view.settled().map(|(_, view)| view.clone()),
             reports: connected.filter_map(|(id, member)| Some((*id, member.snapshot()?.clone()))).collect(),
+            remote: state.remote_progress(now),
             missing_from_store: None,
             listeners_digest: state.checkpoint.listeners_digest,
         };
@@ -465,6 +477,7 @@ mod tests {
             known: VoterSet::default(),
             agreed: Some(Arc::new(snapshot(1, &[1, 2], &[]))),
             reports: [2, 9].map(report).into(),
+            remote: BTreeMap::new(),
             missing_from_store: None,
             listeners_digest: None,
         };

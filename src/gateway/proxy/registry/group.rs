@@ -31,6 +31,7 @@ use super::{
     health::HealthTracker,
     inbound_pacing::InboundPacing,
     quorum_view::AgentSnapshot,
+    remote_votes::GroupPosition,
     tunnel::MAX_TUNNELS_PER_AGENT,
 };
 
@@ -66,6 +67,7 @@ pub(super) struct GroupEntryState {
     pub(super) drill: Option<Drill>,
     /// The agents that are connected to peer gateways, and when they were last read.
     pub(super) remote_agents: Option<(Instant, BTreeMap<AgentId, RemoteAgent>)>,
+    pub(super) position_since: Option<(GroupPosition, Instant)>,
 }
 
 /// An agent that has, or recently had, a tunnel.
@@ -98,6 +100,7 @@ impl GroupEntry {
             retry_budget: RetryBudget::new(now),
             drill: None,
             remote_agents: None,
+            position_since: None,
         };
         Self {
             id,

@@ -8,7 +8,8 @@
 use std::{
     collections::BTreeMap,
     hash::{BuildHasher, Hash, Hasher, RandomState},
-    sync::{Arc, LazyLock},
+    sync::{Arc, LazyLock, OnceLock},
+    time::Instant,
 };
 
 use warren_api::convert::Snapshot;
@@ -16,6 +17,7 @@ use warren_core::{
     id::AgentId,
     quorum_view::{AgentReport, Agreement, EffectiveView, VoterSet},
 };
+use warren_identity::checkpoint_signing::content_digest;
 
 use super::{
     GroupEntry,
@@ -33,6 +35,8 @@ pub(super) struct AgentSnapshot {
     pub(super) snapshot: Arc<Snapshot>,
     /// Hash of the resources and the config document.
     config_hash: u64,
+    /// SHA-256 of the same, computed on first use and shared with later snapshots of the same config.
+    config_sha256: Arc<OnceLock<[u8; 32]>>,
 }
 
 impl AgentSnapshot {
@@ -52,7 +56,24 @@ impl AgentSnapshot {
             voters: snapshot.voters(),
             quorum: snapshot.quorum,
         };
-        Self { report, snapshot: Arc::new(snapshot), config_hash: config_digest }
+        let config_sha256 =
+            before.filter(is_same).map(|before| before.config_sha256.clone()).unwrap_or_default();
+        Self { report, snapshot: Arc::new(snapshot), config_hash: config_digest, config_sha256 }
+    }
+
+    /// Like [`content_hash`], but comparable between gateways: the first 128 bits of a SHA-256 digest. Gateways
+    /// of different versions may compute different digests, and then do not count each other's votes.
+    pub(super) fn shared_digest(&self) -> (u64, u64) {
+        let config_sha256 = self.config_sha256.get_or_init(|| {
+            let mut input = HashInput::default();
+            (&self.snapshot.document, &self.snapshot.resources).hash(&mut input);
+            content_digest(&input.0)
+        });
+        let mut input = HashInput(config_sha256.to_vec());
+        hash_all_but_config(&self.snapshot, &mut input);
+        let digest = content_digest(&input.0);
+        let word = |start: usize| u64::from_be_bytes(std::array::from_fn(|index| digest[start + index]));
+        (word(0), word(8))
     }
 }
 
@@ -60,12 +81,31 @@ impl AgentSnapshot {
 /// entries. Health and software versions are left out, because brief differences in them are harmless.
 fn content_hash(snapshot: &Snapshot, config_digest: u64) -> u64 {
     let mut hasher = HASH_KEYS.build_hasher();
-    (snapshot.revision, config_digest, &snapshot.config.lineage, snapshot.config.digest).hash(&mut hasher);
-    for (id, member) in &snapshot.members {
-        (id, &member.name, &member.peer_address, &member.attributes).hash(&mut hasher);
-        (member.admin_state, member.weight, member.tier, member.role).hash(&mut hasher);
-    }
+    config_digest.hash(&mut hasher);
+    hash_all_but_config(snapshot, &mut hasher);
     hasher.finish()
+}
+
+fn hash_all_but_config(snapshot: &Snapshot, hasher: &mut impl Hasher) {
+    (snapshot.revision, &snapshot.config.lineage, snapshot.config.digest).hash(hasher);
+    for (id, member) in &snapshot.members {
+        (id, &member.name, &member.peer_address, &member.attributes).hash(hasher);
+        (member.admin_state, member.weight, member.tier, member.role).hash(hasher);
+    }
+}
+
+/// Collects the bytes that [`Hash`] writes.
+#[derive(Default)]
+struct HashInput(Vec<u8>);
+
+impl Hasher for HashInput {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0.extend_from_slice(bytes);
+    }
+
+    fn finish(&self) -> u64 {
+        HASH_KEYS.hash_one(&self.0)
+    }
 }
 
 fn config_hash(snapshot: &Snapshot) -> u64 {
@@ -131,8 +171,12 @@ impl GroupEntryState {
         let (mut running, stopped): (Vec<_>, Vec<_>) =
             latest.partition(|(_, latest)| latest.snapshot.error.is_empty());
         running.retain(|(_, latest)| !self.quorum_view.is_premature(&latest.report, &latest.snapshot.raft));
+        let remote = self.matching_remote_reports(running.iter().map(|(_, latest)| *latest));
+        let remote: Vec<_> =
+            remote.into_iter().map(|(id, report, same)| (id, report, same.snapshot.clone())).collect();
         let running = running.into_iter().map(|(id, latest)| (id, &latest.report, &latest.snapshot));
-        self.quorum_view.tally_reports(running, stopped.into_iter().map(|(id, _)| id));
+        let reports = running.chain(remote.iter().map(|(id, report, snapshot)| (*id, report, snapshot)));
+        self.quorum_view.tally_reports(reports, stopped.into_iter().map(|(id, _)| id));
         let (base, claimed) = match self.quorum_view.effective_view() {
             EffectiveView::Unknown => return,
             EffectiveView::View(view) => (view, None),
@@ -171,6 +215,16 @@ impl GroupEntryState {
                 .filter(|((of, resource), _)| of == id && view.selects(*id, resource));
             let reports: Vec<_> = reports.map(|(key, status)| (key.clone(), status.clone())).collect();
             view.resource_health.extend(reports);
+        }
+        for (id, remote) in
+            self.recent_remote_agents(Instant::now()).filter(|(id, _)| !present.contains_key(*id))
+        {
+            let Some(failing) = &remote.failing else { continue };
+            view.resource_health.retain(|(of, _), _| of != id);
+            let failing = failing.iter().filter(|(resource, _)| view.selects(*id, resource));
+            let failing: Vec<_> =
+                failing.map(|(resource, health)| ((*id, resource.clone()), health.clone())).collect();
+            view.resource_health.extend(failing);
         }
         let electorate = &self.quorum_view.voter_set().voters;
         let voters: Vec<_> = electorate.iter().filter_map(|id| present.get(id)).collect();

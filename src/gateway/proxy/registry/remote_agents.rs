@@ -9,16 +9,24 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use warren_api::convert::Snapshot;
 use warren_core::{
-    id::{AgentId, GroupId},
-    state::Revision,
+    id::{AgentId, GroupId, Name},
+    message_formatting::truncate,
+    state::{HealthRecord, HealthState, Revision},
     status::{Condition, ConditionKind, ConditionSet},
 };
 
-use super::{GroupEntry, GroupObservation, HealthEvaluation, Registry, group::GroupEntryState};
+use super::{
+    GroupEntry, GroupObservation, HealthEvaluation, Registry, group::GroupEntryState,
+    remote_votes::RemoteVote,
+};
 
 /// How long the peers' reports count. They are read every second while the store is available.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
+/// Limits on what one agent can add to a gateway's report, which all tenants share.
+const MAX_FAILING_CHECKS: usize = 16;
+const MAX_DETAIL_BYTES: usize = 200;
 
 /// The agents of each group that have a working tunnel to one gateway.
 pub type RemoteAgents = BTreeMap<GroupId, BTreeMap<AgentId, RemoteAgent>>;
@@ -36,25 +44,15 @@ pub struct RemoteAgent {
     /// The details of the agent's conditions, by code.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub conditions: BTreeMap<String, String>,
+    /// The agent's failing health checks, or `None` if there are too many. The Raft log has them later, and only
+    /// with quorum.
+    pub failing: Option<BTreeMap<Name, HealthRecord>>,
+    /// Set if the gateway has too few voters to agree on the group's state by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vote: Option<RemoteVote>,
 }
 
 impl RemoteAgent {
-    /// Returns the agents of `group` that accept sessions from this gateway over a tunnel of their own.
-    pub fn from_local_tunnels(
-        group: &GroupObservation,
-        health: &HealthEvaluation,
-    ) -> BTreeMap<AgentId, Self> {
-        let connected = group.members.iter().filter(|(_, agent)| agent.serving_tunnels() > 0);
-        let described = connected.filter_map(|(id, agent)| {
-            let conditions = health.members.get(id)?.conditions.iter();
-            let conditions = conditions.map(|one| (one.kind.code().to_owned(), one.detail.clone())).collect();
-            let report = agent.snapshot.as_ref()?;
-            let (revision, probed_revision) = (report.revision, report.self_report.probed_revision);
-            Some((*id, Self { revision, probed_revision, in_drill: false, conditions }))
-        });
-        described.collect()
-    }
-
     /// Returns the agent's conditions, without those that only a later version knows.
     pub(super) fn known_conditions(&self) -> ConditionSet {
         let decode = |(code, detail): (&String, &String)| {
@@ -65,6 +63,31 @@ impl RemoteAgent {
 }
 
 impl Registry {
+    /// Describes the agents of `group` that accept sessions over a tunnel to this gateway, for its peers.
+    pub fn describe_local_agents(
+        &self,
+        group: &GroupObservation,
+        health: &HealthEvaluation,
+    ) -> BTreeMap<AgentId, RemoteAgent> {
+        let mut votes = self.votes_to_publish(group.group);
+        let connected = group.members.iter().filter(|(_, agent)| agent.serving_tunnels() > 0);
+        let described = connected.filter_map(|(id, agent)| {
+            let (report, conditions) = (agent.snapshot.as_ref()?, health.members.get(id)?.conditions.iter());
+            let described = RemoteAgent {
+                revision: report.revision,
+                probed_revision: report.self_report.probed_revision,
+                in_drill: false,
+                conditions: conditions
+                    .map(|one| (one.kind.code().to_owned(), shorten(&one.detail)))
+                    .collect(),
+                failing: group.view.as_deref().and_then(|view| failing_checks(view, *id)),
+                vote: votes.remove(id),
+            };
+            Some((*id, described))
+        });
+        described.collect()
+    }
+
     /// Returns whether this gateway should handle the group's requests rather than forward them. That takes a
     /// tunnel from a member, or from any agent of the group if no peer gateway has a member.
     pub fn can_serve_locally(&self, group: GroupId) -> bool {
@@ -80,14 +103,18 @@ impl Registry {
     /// can forward sessions.
     pub fn set_remote_agents(&self, mut agents: RemoteAgents) {
         for entry in self.all_groups() {
-            let new = agents.remove(&entry.id).unwrap_or_default();
+            let (new, now) = (agents.remove(&entry.id).unwrap_or_default(), Instant::now());
             let mut state = entry.state.lock();
-            let has_changed = state.remote_agents.as_ref().is_some_and(|(_, old)| !old.keys().eq(new.keys()));
-            state.remote_agents = Some((Instant::now(), new));
+            let was_empty = state.remote_agents.as_ref().is_none_or(|(_, old)| old.is_empty());
+            let has_changed = !state.recent_remote_agents(now).eq(&new) || was_empty != new.is_empty();
+            state.remote_agents = Some((now, new));
+            if has_changed {
+                state.recompute_view();
+            }
+            state.track_position(now);
             drop(state);
             if has_changed {
-                // A drill ends if it has lost its last other agent.
-                entry.notify_changed();
+                self.notify_group_changed(entry.id);
             }
         }
     }
@@ -105,16 +132,39 @@ impl GroupEntry {
 
 impl GroupEntryState {
     fn has_member_at_peer(&self) -> bool {
-        self.agents_at_peers(Instant::now()).keys().any(|id| self.is_member(*id))
+        self.recent_remote_agents(Instant::now()).any(|(id, _)| self.is_member(*id))
+    }
+
+    pub(super) fn recent_remote_agents(
+        &self,
+        now: Instant,
+    ) -> impl Iterator<Item = (&AgentId, &RemoteAgent)> {
+        let recent = self.remote_agents.iter().filter(move |(read_at, _)| now < *read_at + MAX_REPORT_AGE);
+        recent.flat_map(|(_, agents)| agents)
     }
 
     /// Returns the agents that peer gateways have recently reported, including any that are connected here too.
     pub(super) fn agents_at_peers(&self, now: Instant) -> BTreeMap<AgentId, RemoteAgent> {
-        let recent = self.remote_agents.as_ref().filter(|(read_at, _)| now < *read_at + MAX_REPORT_AGE);
-        let mut agents = recent.map(|(_, agents)| agents.clone()).unwrap_or_default();
+        let mut agents: BTreeMap<_, _> =
+            self.recent_remote_agents(now).map(|(id, agent)| (*id, agent.clone())).collect();
         if let Some(drilled) = self.agent_in_drill(now).and_then(|id| agents.get_mut(&id)) {
             drilled.in_drill = true;
         }
         agents
     }
+}
+
+fn failing_checks(view: &Snapshot, agent: AgentId) -> Option<BTreeMap<Name, HealthRecord>> {
+    let failing = view
+        .resource_health
+        .iter()
+        .filter(|((of, _), health)| *of == agent && health.status != HealthState::Up);
+    let failing = failing.take(MAX_FAILING_CHECKS + 1).map(|((_, resource), health)| {
+        (resource.clone(), HealthRecord { detail: shorten(&health.detail), ..*health })
+    });
+    Some(failing.collect::<BTreeMap<_, _>>()).filter(|failing| failing.len() <= MAX_FAILING_CHECKS)
+}
+
+fn shorten(detail: &str) -> String {
+    truncate(detail, MAX_DETAIL_BYTES).replace(char::is_control, " ")
 }
