@@ -54,7 +54,8 @@ impl Dispatcher {
         };
         let ChosenAgent { plan, lease, name, revision, .. } = chosen;
         let member = lease.tunnel.agent;
-        let prefers_peer = !self.is_standalone() && !group.preferred_remote_agents(&key.resource).is_empty();
+        let prefers_peer = !self.is_standalone()
+            && group.preferred_remote_agents(&key.resource).is_some_and(|agents| !agents.is_empty());
         if plan.rule == SelectionRule::Panic || prefers_peer {
             return None;
         }

@@ -45,19 +45,21 @@ impl DispatcherInner {
         let until = tokio::time::Instant::now() + options.agent_wait_timeout;
         let (mut changes, mut peer_connected) = (group.watch(), self.peers.watch_connections());
         let may_forward = options.may_forward && !self.peers.is_standalone();
-        if may_forward {
-            for agent in group.preferred_remote_agents(request.resource) {
-                if let Some(forwarded) = forwarder.try_agent_at_peers(agent).await? {
-                    return Ok(SelectedRoute::Forwarded(forwarded));
-                }
-            }
-        }
-        let mut may_try_peers = may_forward;
+        let (mut may_try_peers, mut may_have_preferred) = (may_forward, may_forward);
         let mut declined = None;
         let mut unknown_since: Option<tokio::time::Instant> = None;
         loop {
             changes.mark_unchanged();
             peer_connected.mark_unchanged();
+            // A new resource may become known only while the session waits.
+            if may_have_preferred && let Some(preferred) = group.preferred_remote_agents(request.resource) {
+                may_have_preferred = false;
+                for agent in preferred {
+                    if let Some(forwarded) = forwarder.try_agent_at_peers(agent).await? {
+                        return Ok(SelectedRoute::Forwarded(forwarded));
+                    }
+                }
+            }
             let no_agent = match Self::select_agent(group, request) {
                 Ok(chosen) if chosen.plan.rule == SelectionRule::Panic && may_try_peers => {
                     // Release the agent's slot while waiting for the peers.

@@ -110,15 +110,15 @@ impl GroupEntry {
     }
 
     /// Returns the agents that an active/standby resource prefers to every agent that this gateway can use
-    /// itself, most preferred first. Peer gateways may have tunnels to them. Empty for other resources.
-    pub(crate) fn preferred_remote_agents(&self, resource: &Name) -> Vec<AgentId> {
+    /// itself, most preferred first. Peer gateways may have tunnels to them. Empty for other resources, and
+    /// `None` if the resource is not known yet.
+    pub(crate) fn preferred_remote_agents(&self, resource: &Name) -> Option<Vec<AgentId>> {
         let state = self.state.lock();
-        let Some(view) = &state.view else { return Vec::new() };
-        let known = view.resources.get(resource);
-        let Some(known) = known.filter(|known| known.resource.effective_policy() == Policy::ActiveStandby)
-        else {
-            return Vec::new();
-        };
+        let view = state.view.as_ref()?;
+        let known = view.resources.get(resource)?;
+        if known.resource.effective_policy() != Policy::ActiveStandby {
+            return Some(Vec::new());
+        }
         let (drilled, mut remote) = (state.agent_in_drill(Instant::now()), Vec::new());
         for id in view.selected_agents(resource, &known.resource) {
             let is_enabled =
@@ -135,7 +135,7 @@ impl GroupEntry {
                 TunnelAvailability::Serving | TunnelAvailability::Draining => {}
             }
         }
-        remote
+        Some(remote)
     }
 }
 
