@@ -162,7 +162,7 @@ pub async fn wait_until_saved(
             && status.member_reports().any(|own| has_change(own))
         {
             if !registry.has_member_at_peer(group)
-                || !registry.is_majority_at_any_gateway(group)
+                || !registry.is_majority_responding_across_gateways(group)
                 || started.elapsed() >= PEER_CONFIRMATION_TIMEOUT
             {
                 warn!(%group, reason = "no majority responds", "acknowledging a change without a checkpoint");

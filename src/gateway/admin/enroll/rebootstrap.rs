@@ -95,7 +95,7 @@ fn adopted_log_holders(
 ) -> Vec<AgentId> {
     let may_have_log = |other: &&AgentRecord| match status.reports.get(&other.id) {
         Some(report) => !report.raft.voters.is_empty(),
-        // It cannot report before it is approved. Nobody may be watching a group of ephemeral agents.
+        // It cannot report before it is approved. Ephemeral agents must be replaced without an admin.
         None if other.awaits_approval() && !other.ephemeral => true,
         None => now_s() < other.enrolled_s.max(other.approved_s.unwrap_or(0)) + ADOPTION_TIMEOUT_S,
     };

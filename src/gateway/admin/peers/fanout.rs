@@ -194,7 +194,7 @@ impl ScopedApi {
     }
 
     /// Whether only a peer gateway can describe the group.
-    pub(crate) fn lacks_local_tunnel(&self, group: GroupId) -> bool {
+    pub(crate) fn is_served_by_peer(&self, group: GroupId) -> bool {
         !self.context.registry.can_serve_locally(group)
     }
 }

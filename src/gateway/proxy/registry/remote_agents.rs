@@ -1,7 +1,7 @@
 //! Agents that have a tunnel only to a peer gateway. Sessions reach them by forwarding, so they are not down.
 //!
-//! Each gateway publishes its own agents in the store. It never passes on what a peer has published, so an
-//! agent that disappears cannot be kept alive by two gateways that quote each other.
+//! Each gateway publishes its own agents in the store. It never republishes a peer's report, so a stale
+//! entry cannot circulate between gateways.
 
 use std::{
     collections::BTreeMap,
@@ -47,7 +47,7 @@ pub struct RemoteAgent {
     /// The agent's failing health checks, or `None` if there are too many. The Raft log has them later, and only
     /// with quorum.
     pub failing: Option<BTreeMap<Name, HealthRecord>>,
-    /// Set if the gateway has too few voters to agree on the group's state by itself.
+    /// Set for a voter if its gateway has no majority, or suspects a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vote: Option<RemoteVote>,
 }

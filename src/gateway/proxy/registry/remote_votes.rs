@@ -18,9 +18,8 @@ use warren_core::{
 
 use super::{Registry, grant_evidence::is_responding, group::GroupEntryState, quorum_view::AgentSnapshot};
 
-/// How long a group must have made no progress before a summary can show a rollback. An earlier one may lack a
-/// change only because it was published before that change. This is longer than a gateway that
-/// has lost its store still counts as alive.
+/// How long a group must have made no progress before a summary can show a rollback. An earlier summary may
+/// simply predate the last change. This exceeds the heartbeat timeout of a gateway that has lost its store.
 const SETTLE_TIME: Duration = Duration::from_secs(12);
 
 /// The summary of one agent's report.
@@ -79,7 +78,7 @@ impl Registry {
     }
 
     /// Returns whether a majority of the group's voters responds to this gateway or its peers.
-    pub(crate) fn is_majority_at_any_gateway(&self, group: GroupId) -> bool {
+    pub(crate) fn is_majority_responding_across_gateways(&self, group: GroupId) -> bool {
         let Some(entry) = self.get_group(group) else { return false };
         let (state, now) = (entry.state.lock(), Instant::now());
         let is_remote = |id: &AgentId| state.recent_remote_agents(now).any(|(remote, _)| remote == id);

@@ -50,7 +50,7 @@ impl ScopedApi {
         let after = pagination::decode_page_token(&request.page_token)?;
         let groups = select_page_groups(groups, &counts, &after, request.page_size);
         let remote_groups =
-            groups.iter().filter(|group| self.lacks_local_tunnel(group.id)).map(GroupRecord::label).collect();
+            groups.iter().filter(|group| self.is_served_by_peer(group.id)).map(GroupRecord::label).collect();
         let mut list = ListAgentsResponse { total_size: counts.values().sum(), ..Default::default() };
         for overview in self.build_overviews(groups, &all_agents).await {
             list.agents.extend(overview.agents.iter().map(|agent| agent_to_proto(self, &overview, agent)));

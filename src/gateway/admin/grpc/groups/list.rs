@@ -33,7 +33,7 @@ impl ScopedApi {
             });
         }
         let remote_groups =
-            summaries.iter().map(|summary| summary.group.id).filter(|id| self.lacks_local_tunnel(*id));
+            summaries.iter().map(|summary| summary.group.id).filter(|id| self.is_served_by_peer(*id));
         let remote_groups: BTreeSet<_> = remote_groups.map(|id| id.to_string()).collect();
         let mut list = ListGroupsResponse {
             groups: summaries.iter().map(GroupSummary::to_proto).collect(),

@@ -52,7 +52,7 @@ impl ScopedApi {
         let mut overview = self.local_totals(&summaries, &agents, &request);
         if let Some(fanout) = fanout {
             let remote =
-                summaries.iter().map(|summary| summary.group.id).filter(|id| self.lacks_local_tunnel(*id));
+                summaries.iter().map(|summary| summary.group.id).filter(|id| self.is_served_by_peer(*id));
             let mut remote: BTreeSet<_> = remote.map(|id| id.to_string()).collect();
             overview.groups = self.local_activities(&summaries, range);
             // Peers may see different groups as unhealthy, so fetch all of their groups and paginate here.
