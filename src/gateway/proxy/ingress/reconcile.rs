@@ -146,7 +146,7 @@ impl ListenerReconciler {
         // single agent may cause a port to close.
         let is_authoritative = view.quorum
             && ingress.registry.is_view_agreed(group)
-            && ingress.registry.is_majority_responding(group);
+            && ingress.registry.is_majority_responding_across_gateways(group);
         self.missing.retain(|key, _| {
             key.group != group
                 || (is_authoritative
