@@ -104,6 +104,7 @@ static TABLES: [TableSchema; 21] = [
             ("customer", Text),
             ("created_s", Number),
             ("deleted_s", Number),
+            ("adopted", Number),
             ("generation", Number),
             ("bootstrap_agent", Text),
             ("bootstrapped", Number),

@@ -64,6 +64,8 @@ pub struct GroupRecord {
     /// The customer that owns the group, if any.
     pub customer: Option<CustomerRef>,
     pub created_s: u64,
+    /// Whether a restored store had forgotten the group, and recreated it from an agent's certificate.
+    pub is_adopted: bool,
     /// The current token generation. Tokens of earlier generations cannot enroll agents.
     pub generation: u32,
     /// The number of agents that the group should have, or 0 if that is not set.
@@ -92,6 +94,7 @@ impl GroupRecord {
             name,
             customer,
             created_s,
+            is_adopted: false,
             generation: 1,
             expected_agents: 0,
             metadata: Metadata::default(),

@@ -9,10 +9,7 @@ use std::net::SocketAddr;
 use tonic::Code;
 use warren_api::v1::RenewRequest;
 use warren_core::{instance::AgentInstance, message_formatting::display_duration};
-use warren_identity::{
-    AgentCsr, PeerIdentity, UnverifiedCertificate,
-    ca::{CLOCK_SKEW_ALLOWANCE, serial_sequence},
-};
+use warren_identity::{AgentCsr, PeerIdentity, UnverifiedCertificate, ca::serial_sequence};
 use warren_proxy::clone_detection::{IdentityAccess, IdentityEvent};
 use warren_store::{
     AgentRecord, CustomerRecord, ForgottenAgent, GroupRecord, StoreError, audit_writer, clock::now_s,
@@ -70,10 +67,7 @@ impl EnrollmentService {
         let is_being_adopted = agent.history.is_adopted && agent.serial.is_empty();
         if agent.awaits_approval() {
             let group = self.store.groups().get(agent.group).await?.ok_or_else(|| revoked_error(agent.id))?;
-            if !(is_being_adopted
-                && is_within_grace
-                && self.is_safe_to_admit(&agent, &group, claimed).await?)
-            {
+            if !(is_being_adopted && is_within_grace && self.is_safe_to_admit(&agent, &group).await?) {
                 return Err(awaiting_approval_error(agent.id, &group));
             }
             self.store.agents().waive_approval(agent.id).await?;
@@ -124,7 +118,8 @@ impl EnrollmentService {
         let name = parse_agent_name(name)?;
         let is_group_forgotten = self.store.groups().get(group).await?.is_none();
         if is_group_forgotten {
-            let record = GroupRecord::new(group, group_name, customer, now_s());
+            let record =
+                GroupRecord { is_adopted: true, ..GroupRecord::new(group, group_name, customer, now_s()) };
             if let Err(problem) = self.adopt_group(&record).await {
                 self.audit_rejection(&format!("agent {id}"), "renew", &record.label(), &problem).await;
                 return Err(problem);
@@ -173,19 +168,15 @@ impl EnrollmentService {
 
     /// Returns whether a forgotten agent may return without an admin's approval. It may have been revoked, or
     /// its group deleted, after the backup.
-    async fn is_safe_to_admit(
-        &self,
-        agent: &AgentRecord,
-        group: &GroupRecord,
-        certificate: &PeerIdentity,
-    ) -> Result<bool, StoreError> {
+    async fn is_safe_to_admit(&self, agent: &AgentRecord, group: &GroupRecord) -> Result<bool, StoreError> {
         let view = self.registry.group(group.id).and_then(|observed| observed.view.clone());
         let is_member = |id| view.as_ref().is_some_and(|view| view.members.contains_key(&id));
         if is_member(agent.id) {
             return Ok(true);
         }
-        let was_group_recreated =
-            group.created_s > unix_seconds(certificate.validity.not_before + CLOCK_SKEW_ALLOWANCE);
+        if group.is_adopted {
+            return Ok(false);
+        }
         let mut others = self.store.agents().list_in_group(group.id).await?;
         others.retain(AgentRecord::is_admitted);
         let connected = self.store.agents().connected_to_any_gateway().await?;
@@ -195,6 +186,6 @@ impl EnrollmentService {
             is_connected && is_member(other.id) && !other.history.is_adopted
         };
         let is_abandoned = now_s() >= agent.enrolled_s + WITNESS_WAIT_S && !others.iter().any(is_witness);
-        Ok(!was_group_recreated && (others.is_empty() || is_abandoned))
+        Ok(others.is_empty() || is_abandoned)
     }
 }

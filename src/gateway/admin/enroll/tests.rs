@@ -230,6 +230,30 @@ async fn late_renewal_needs_the_key_and_then_approval() {
 }
 
 #[tokio::test]
+async fn agent_of_a_forgotten_group_needs_approval_whenever_its_certificate_was_issued() {
+    let gateway = TestGateway::new().await;
+    let service = EnrollmentService::new(&gateway.context);
+    let minute = Duration::from_secs(60);
+    // The clock may have been restored along with the store.
+    let issue_times = [SystemTime::now() - minute, SystemTime::now(), SystemTime::now() + minute];
+    for (number, issued_at) in (1..).zip(issue_times) {
+        let (group, agent) = (GroupId::from_random(number), AgentId::from_random(number));
+        let csr = generate_key().csr_der().unwrap();
+        let request = AgentCsr::parse(&csr).unwrap().with_attributes(format!("group=site-{number}"));
+        let authority = gateway.context.ca.current();
+        let issued = authority.issue_agent(&request, group, agent, issued_at, 60 * minute).unwrap();
+        let request =
+            RenewRequest { csr: csr.into(), certificate: issued.der.to_vec().into(), name: "a".into() };
+        for attempt in ["first", "repeated"] {
+            let from = ([192, 0, 2, 1], 9).into();
+            let refused = Box::pin(service.authorize_late_renewal(&request, from, None)).await.err();
+            let reason = refused.as_ref().map(|problem| &*problem.reason);
+            assert_eq!(reason, Some("awaiting_approval"), "group {number}, {attempt} attempt");
+        }
+    }
+}
+
+#[tokio::test]
 async fn agent_gets_no_certificate_until_approved() {
     let gateway = gateway_with_group().await;
     let request = CreateTokenRequest { group: "site".into(), require_approval: true, ..Default::default() };

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Selects the groups that have not been deleted, with their customers.
-const SELECT: &str = "SELECT g.id, g.name, g.created_s, g.generation, g.expected_agents, \
+const SELECT: &str = "SELECT g.id, g.name, g.created_s, g.adopted, g.generation, g.expected_agents, \
     g.display_name, g.external_id, g.labels, c.id AS customer, c.name AS customer_name \
     FROM groups g LEFT JOIN customers c ON c.id = g.customer WHERE g.deleted_s IS NULL";
 
@@ -43,7 +43,7 @@ impl GroupRepository<'_> {
         let created = sql(
             op,
             "INSERT INTO groups (id, name, customer, created_s, generation, expected_agents, display_name, \
-             external_id, labels) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9 \
+             external_id, labels, adopted) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 \
              WHERE $3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)",
         )
         .bind(group.id)
@@ -53,6 +53,7 @@ impl GroupRepository<'_> {
         .bind(group.generation)
         .bind(group.expected_agents)
         .bind_metadata(&group.metadata)
+        .bind(u32::from(group.is_adopted))
         .execute(&mut tx)
         .await
         .map_err(|error| map_unique_violation(error, "group", group.label()))?;
@@ -260,6 +261,7 @@ fn group_from_row(row: &DbRow) -> Result<GroupRecord> {
         name: row.parse("name")?,
         customer,
         created_s: row.number("created_s")?,
+        is_adopted: row.number::<u32>("adopted")? > 0,
         generation: row.number("generation")?,
         expected_agents: row.number("expected_agents")?,
         metadata: metadata_from_row(row)?,

@@ -30,6 +30,8 @@ CREATE TABLE groups (
     expected_agents INTEGER NOT NULL DEFAULT 0,
     created_s INTEGER NOT NULL,
     deleted_s INTEGER,
+    -- 1 if a restored store had forgotten the group, and recreated it from an agent's certificate.
+    adopted INTEGER NOT NULL DEFAULT 0,
     -- Incremented to invalidate all of the group's registration tokens.
     generation INTEGER NOT NULL DEFAULT 1,
     -- The only agent that may bootstrap the group's Raft log.
