@@ -1,11 +1,12 @@
-//! Gateway shutdown: one signal starts a graceful drain, and a second signal exits immediately.
+//! Shutdown: one signal starts a graceful drain, and a second signal exits immediately. A process that nothing
+//! can replace keeps accepting sessions until it exits.
 
 use std::{
-    net::TcpStream,
+    net::{SocketAddr, TcpStream},
     time::{Duration, Instant},
 };
 
-use warren_testkit::{Site, caller, eventually, http, target};
+use warren_testkit::{ExtraGateway, Postgres, Process, Site, caller, eventually, http, target};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -19,22 +20,110 @@ fn site_with_session(drain_timeout: &str) -> (Site, TcpStream) {
     (site, session)
 }
 
-fn start_gateway_drain(site: &mut Site) {
+/// Starts a gateway with the given drain timeout and no agents, and a peer gateway that it is connected to.
+pub(super) fn site_with_peer_gateway(postgres: &Postgres, drain_timeout: &str) -> (Site, ExtraGateway) {
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
+    let shared =
+        ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--drain-timeout", drain_timeout];
+    let mut site = Site::builder().gateway_args(&shared).start();
+    let peer = ExtraGateway::start(&site, 2, &shared);
+    let metrics = site.gateway.address("metrics");
+    eventually("the gateways are connected", TIMEOUT, || {
+        (http::sum_samples(&http::metrics(metrics), "warren_gateway_peers", "") == 1.0).then_some(())
+    });
+    (site, peer)
+}
+
+/// Sends SIGTERM, and waits until the process has found that it has no successor.
+pub(super) fn terminate_without_successor(process: &Process) {
+    let count = || process.log().matches("no peer can take over").count();
+    let before = count();
+    process.terminate();
+    eventually("the process keeps serving", TIMEOUT, || (count() > before).then_some(()));
+}
+
+/// Checks that a process that was told to stop is still ready, and that new sessions open.
+fn assert_serves(process: &mut Process, echo: SocketAddr) {
+    for _ in 0..20 {
+        caller::open_echo(echo).unwrap();
+    }
+    assert_eq!(http::get(process.address("metrics"), "/readyz").unwrap().0, 200);
+}
+
+#[test]
+fn only_gateway_accepts_sessions_until_its_last_one_ends() {
+    let (mut site, session) = site_with_session("10m");
+    terminate_without_successor(&site.gateway);
+    assert_serves(&mut site.gateway, session.peer_addr().unwrap());
+    assert_gateway_exits_after_session(&mut site, session);
+}
+
+#[test]
+fn last_agent_to_stop_accepts_sessions_until_its_last_one_ends() {
+    let mut site = Site::builder().start();
+    site.add_agent("agent-1", &["--drain-timeout", "10m"]);
+    let echo = site.create_resource("echo", target::echo());
+    let (mut first_session, _) = caller::open_echo(echo).unwrap();
+    let second = site.add_agent("agent-2", &["--drain-timeout", "10m"]).id.clone();
+    site.wait_for_members(2);
+
+    // The first agent has a successor, so it drains. It is therefore no successor for the second.
+    site.agents[0].process.terminate();
+    let first = site.agents[0].id.clone();
+    eventually("the first agent drains", TIMEOUT, || {
+        (site.member_status(&first) == "draining").then_some(())
+    });
+    let (second_session, _) = caller::open_echo(echo).unwrap();
+    terminate_without_successor(&site.agents[1].process);
+    assert_serves(&mut site.agents[1].process, echo);
+    caller::round_trip(&mut first_session, b"to the end").unwrap();
+
+    // Once the first agent is back, the second hands over to it.
+    drop(first_session);
+    assert!(site.agents[0].process.wait(TIMEOUT).success());
+    site.agents[0].restart();
+    eventually("the second agent drains", TIMEOUT, || {
+        (site.member_status(&second) == "draining").then_some(())
+    });
+    drop(second_session);
+    assert!(site.agents[1].process.wait(TIMEOUT).success());
+}
+
+#[test]
+fn only_agent_of_a_resource_accepts_sessions_until_its_last_one_ends() {
+    let mut site = Site::with_agents(2);
+    let echo = site.create_resource_with("echo", target::echo(), &["--agents", "agent-1"]);
+    let (session, _) = caller::open_echo(echo).unwrap();
+    terminate_without_successor(&site.agents[0].process);
+    assert_serves(&mut site.agents[0].process, echo);
+    drop(session);
+    assert!(site.agents[0].process.wait(TIMEOUT).success());
+    assert!(site.agents[0].process.log().contains("without interrupting any sessions"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn draining_gateway_finishes_sessions_and_rejects_new_ones() {
+    let postgres = Postgres::start(&[]);
+    let (mut site, _peer) = site_with_peer_gateway(&postgres, "30s");
+    site.add_agent("agent-1", &[]);
+    let echo = site.create_resource("echo", target::echo());
+    let (session, _) = caller::open_echo(echo).unwrap();
     let metrics = site.gateway.address("metrics");
     site.gateway.terminate();
     eventually("it is not ready", Duration::from_secs(5), || {
         http::get(metrics, "/readyz").is_ok_and(|(status, _)| status == 503).then_some(())
     });
-}
-
-#[test]
-fn draining_gateway_finishes_sessions_and_rejects_new_ones() {
-    let (mut site, mut session) = site_with_session("30s");
-    let echo = session.peer_addr().unwrap();
-    start_gateway_drain(&mut site);
     eventually("new sessions are rejected", Duration::from_secs(5), || {
         caller::open_echo(echo).is_err().then_some(())
     });
+    assert_gateway_exits_after_session(&mut site, session);
+}
+
+/// Checks that a gateway that was told to stop waits for `session`, exits, and serves again after a restart.
+fn assert_gateway_exits_after_session(site: &mut Site, mut session: TcpStream) {
+    let echo = session.peer_addr().unwrap();
     for _ in 0..20 {
         caller::round_trip(&mut session, b"to the end").unwrap();
     }
@@ -65,7 +154,7 @@ fn drain_timeout_terminates_remaining_sessions() {
 #[test]
 fn second_signal_stops_gateway_immediately() {
     let (mut site, mut session) = site_with_session("10m");
-    start_gateway_drain(&mut site);
+    terminate_without_successor(&site.gateway);
     site.gateway.terminate();
     caller::wait_for_close(&mut session, TIMEOUT).unwrap();
     site.gateway.wait(Duration::from_secs(10));

@@ -3,14 +3,20 @@
 //! Open sessions migrate to another tunnel and finish. A session that has no tunnel when the drain times out
 //! is reset, so that its peer cannot mistake truncation for a clean close.
 
-use std::{io::Write, net::TcpListener, time::Duration};
+use std::{
+    io::Write,
+    net::{SocketAddr, TcpListener},
+    time::Duration,
+};
 
 use warren_testkit::{
-    Site, caller, eventually,
+    Postgres, Relay, Site, caller, eventually,
     load::{self, InteractiveLoad, InteractiveTarget},
     relay::CloseMode,
     target,
 };
+
+use crate::drain::{site_with_peer_gateway, terminate_without_successor};
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,16 +30,33 @@ fn wait_for_progress(interactive: &InteractiveLoad) {
 }
 
 #[test]
+fn sessions_survive_tunnel_reset_during_shutdown_of_the_only_gateway() {
+    let (site, relay) = Site::builder().gateway_args(&["--drain-timeout", "2m"]).start_behind_relay(2, "");
+    reset_tunnel_during_gateway_shutdown(site, &relay, |site, _| terminate_without_successor(&site.gateway));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn sessions_survive_tunnel_reset_during_gateway_drain() {
+    let postgres = Postgres::start(&[]);
+    let (mut site, _peer) = site_with_peer_gateway(&postgres, "2m");
+    let relay = Relay::start(site.listen_addr());
+    site.add_agent_through(&relay, "agent-1", &["--tunnels", "2"]);
+    site.wait_for_tunnels(&relay, 2);
+    reset_tunnel_during_gateway_shutdown(site, &relay, |site, echo| {
+        site.gateway.terminate();
+        eventually("new sessions are rejected", TIMEOUT, || caller::open_echo(echo).is_err().then_some(()));
+    });
+}
+
+/// `terminate` starts the shutdown, and gets the address of an echo resource.
+fn reset_tunnel_during_gateway_shutdown(mut site: Site, relay: &Relay, terminate: fn(&Site, SocketAddr)) {
     let seed = load::seed_from_env(1);
-    let (mut site, relay) =
-        Site::builder().gateway_args(&["--drain-timeout", "2m"]).start_behind_relay(2, "");
     let answers = site.create_resource("answers", InteractiveTarget::new().address);
     let echo = site.create_resource("echo", target::echo());
     let interactive = InteractiveLoad::start(answers, 20, REQUEST_INTERVAL, seed);
     let tunnels = relay.connections();
-    site.gateway.terminate();
-    eventually("new sessions are rejected", TIMEOUT, || caller::open_echo(echo).is_err().then_some(()));
+    terminate(&site, echo);
     wait_for_progress(&interactive);
     tunnels[0].cut(CloseMode::Reset);
     wait_for_progress(&interactive);

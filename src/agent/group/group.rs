@@ -1,6 +1,12 @@
 //! [`Group`], the public API of this crate.
 
-use std::{io, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io,
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use tokio::{
@@ -29,7 +35,7 @@ use crate::{
     options::{Options, PeerDialer, Tuning},
     peer_pool::PeerPool,
     peer_trust::TrustUpdate,
-    route_to_leader,
+    ping, route_to_leader,
     store::{self, LogLocation},
     supervisor::Supervisor,
     view_publisher::ViewPublisher,
@@ -232,6 +238,18 @@ impl Group {
         self.submit_change(request, None, timeout).await
     }
 
+    /// Tells the peers that this agent is shutting down. Returns those that respond within a second and are not
+    /// shutting down themselves. Of two agents that call this at the same time, at least one excludes the other.
+    pub fn announce_shutdown(&self) -> BoxFuture<'_, BTreeSet<AgentId>> {
+        Box::pin(async move {
+            self.context.shutting_down.store(true, Ordering::SeqCst);
+            match self.member() {
+                Ok(member) => ping::find_running_peers(&member).await,
+                Err(_) => BTreeSet::new(),
+            }
+        })
+    }
+
     /// Permanently removes this member. An ordinary shutdown does not need this: a stopped agent stays a
     /// member.
     ///
@@ -360,7 +378,7 @@ impl Group {
 
     #[cfg(test)]
     pub(crate) fn elections_started(&self) -> u64 {
-        self.member().map_or(0, |member| member.elections_started.load(std::sync::atomic::Ordering::Relaxed))
+        self.member().map_or(0, |member| member.elections_started.load(Ordering::Relaxed))
     }
 
     async fn submit_change(

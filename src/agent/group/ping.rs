@@ -1,7 +1,8 @@
 //! Pings every peer periodically and records the results in the peer table.
 
-use std::{error::Error, io, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, error::Error, io, sync::Arc, time::Duration};
 
+use futures_util::future::join_all;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Status};
@@ -81,6 +82,16 @@ pub(crate) async fn confirm_later_epoch(member: Arc<LocalMember>) {
             }
         }
     }
+}
+
+/// Pings all peers now, and returns those that respond and are not shutting down.
+pub(crate) async fn find_running_peers(member: &LocalMember) -> BTreeSet<AgentId> {
+    let mut nodes = member.membership().nodes;
+    nodes.remove(&member.me());
+    let pings = nodes.iter().map(|(peer, node)| ping_peer(member, *peer, node, PING_TIMEOUT));
+    let responses = join_all(pings).await;
+    let is_running = |response: Option<v1::PingResponse>| response.is_some_and(|it| !it.shutting_down);
+    nodes.keys().zip(responses).filter_map(|(peer, response)| is_running(response).then_some(*peer)).collect()
 }
 
 /// Returns what a ping tells `peer` about this member's log, if this member is the leader.

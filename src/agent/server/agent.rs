@@ -14,7 +14,7 @@ use warren_core::{
     trace::Tracer,
 };
 use warren_group::Group;
-use warren_net::conditions::ProcessConditions;
+use warren_net::{conditions::ProcessConditions, drain::serve_until_replaceable};
 use warren_secrets::VaultClient;
 
 use crate::{
@@ -210,12 +210,29 @@ impl Agent {
                 Some(()) = reload.recv() => reload_config(&config, &reloadable_config),
             }
         }
+        // A request to leave expires, so it is read before any waiting.
+        let leaving = self_decommission::reason_to_leave(&decommission.data_dir, config.kubernetes.as_ref());
+        let leave_reason = stop.run_until_cancelled(leaving).await.flatten();
+        let drain_timeout = reloadable_config.borrow().drain_timeout;
+        let has_successor = || async {
+            let peers = group.announce_shutdown().await;
+            current_view(&group).can_hand_over_to(&peers)
+        };
+        let is_idle = || *sessions.watch_open_count().borrow() == 0;
+        let replacement_is_blocked = || async {
+            let Some(kubernetes) = &config.kubernetes else { return std::future::pending().await };
+            Box::pin(wait_until_drain_blocks_service(kubernetes, || current_view(&group))).await;
+        };
+        let deadline = tokio::select! {
+            remaining = serve_until_replaceable(drain_timeout, has_successor, is_idle) => remaining,
+            () = replacement_is_blocked() => Duration::ZERO,
+            () = stop.cancelled() => Duration::ZERO,
+        };
         conditions.raise(ConditionKind::ShuttingDown, "draining");
         dialing.cancel();
         sessions.start_draining();
-        let (mut terminated, mut cut_short, mut leave_reason) = (0, 0, None);
+        let (mut terminated, mut cut_short) = (0, 0);
         if !stop.is_cancelled() {
-            let deadline = reloadable_config.borrow().drain_timeout;
             tracing::info!(timeout = %message_formatting::display_duration(deadline), sessions = *sessions.watch_open_count().borrow(), "draining");
             let finish = async {
                 terminated = tunnels.drain(deadline, "agent is draining").await;
@@ -223,8 +240,7 @@ impl Agent {
                 sessions.wait_until_idle().await;
             };
             let yield_to_replacement = async {
-                let Some(kubernetes) = &config.kubernetes else { return std::future::pending().await };
-                Box::pin(wait_until_drain_blocks_service(kubernetes, || current_view(&group))).await;
+                replacement_is_blocked().await;
                 tracing::warn!("ending the drain early, because no other agent takes new sessions");
                 tunnels.drain(Duration::ZERO, "agent is restarting").await
             };
@@ -239,9 +255,7 @@ impl Agent {
             // Transfer leadership while sessions drain, so that config changes do not have to wait, and so
             // that this member can still vote for its successor.
             let resigned = stop.run_until_cancelled(group.transfer_leadership());
-            let leaving =
-                self_decommission::reason_to_leave(&decommission.data_dir, config.kubernetes.as_ref());
-            (_, _, leave_reason) = tokio::join!(finished, resigned, leaving);
+            tokio::join!(finished, resigned);
         }
         let still_open = *sessions.watch_open_count().borrow();
         match terminated.max(cut_short).max(still_open) {

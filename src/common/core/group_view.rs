@@ -5,7 +5,12 @@ use std::{
     sync::Arc,
 };
 
-use crate::{epoch_grant::RaftReport, id::AgentId, state::GroupState, status::ConditionSet};
+use crate::{
+    epoch_grant::RaftReport,
+    id::AgentId,
+    state::{GroupState, HealthState, MemberAdminState},
+    status::ConditionSet,
+};
 
 /// A member's role in the Raft membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -82,5 +87,18 @@ impl GroupView {
 
     pub fn is_leader(&self) -> bool {
         self.leader == Some(self.me)
+    }
+
+    /// Returns whether every resource that this member serves can also be served by one of `peers`.
+    pub fn can_hand_over_to(&self, peers: &BTreeSet<AgentId>) -> bool {
+        self.state.config.resources.keys().all(|name| {
+            let serves = |id: &AgentId| {
+                let member = self.state.members.get(id);
+                member.is_some_and(|member| member.admin_state == MemberAdminState::Enabled)
+                    && self.state.selects(*id, name)
+                    && self.state.resource_status(*id, name) != HealthState::Down
+            };
+            !serves(&self.me) || peers.iter().any(serves)
+        })
     }
 }

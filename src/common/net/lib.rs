@@ -4,6 +4,7 @@
 
 pub mod conditions;
 pub mod dial;
+pub mod drain;
 pub mod http_client;
 pub mod keepalive;
 pub mod keyed_limiter;

@@ -46,7 +46,7 @@ use warren_identity::{
     TlsError,
     tls::{self, GatewayCertResolver},
 };
-use warren_net::preauth_pool::Pool;
+use warren_net::{drain::serve_until_replaceable, preauth_pool::Pool};
 use warren_proxy::{
     agent_monitor::AgentMonitor,
     callers::{Callers, CallersConfig},
@@ -305,12 +305,16 @@ impl Gateway {
             () = drain.cancelled() => {}
             () = stop.cancelled() => {}
         }
+        let has_successor = || std::future::ready(!components.peers.available().is_empty());
+        let is_idle = || components.sessions.open_session_count() == 0;
+        let serving = serve_until_replaceable(config.drain_timeout, has_successor, is_idle);
+        let drain_timeout = stop.run_until_cancelled(serving).await.unwrap_or_default();
         registry.gateway_conditions().raise(ConditionKind::NotAccepting, "the gateway is shutting down");
         readiness.send_replace(false);
         shutdown.drain.cancel();
         components.sessions.stop_persisting_failures();
         components.ingress.wait_for_accept_loops().await;
-        let terminated = components.drain(config.drain_timeout, &stop).await;
+        let terminated = components.drain(drain_timeout, &stop).await;
         // Both tasks began to stop when the drain started, but may be blocked on an unavailable store.
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, heartbeat_task).await);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, notifier_task).await);

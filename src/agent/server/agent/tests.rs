@@ -57,11 +57,14 @@ async fn agent_enrolls_serves_drains_and_restarts() {
     let site = Arc::new(TestSite::new());
     let mut gateway = FakeGateway::start(site.clone(), 1).await;
     let target = start_echo_server().await;
-    let mut settings = overrides(&gateway, &site, "db", Some(VALID_TOKEN));
-    settings.app_host = Some(target.ip().to_string());
-    settings.app_port = Some(target.port().to_string());
-    // Longer than `TEST_TIMEOUT`, so that the drain must end with the last session.
-    settings.drain_timeout = Some("5m".into());
+    let [settings, successor_settings] = ["db", "successor"].map(|dir| ConfigOverrides {
+        data_dir: Some(site.path(dir)),
+        app_host: Some(target.ip().to_string()),
+        app_port: Some(target.port().to_string()),
+        // Longer than `TEST_TIMEOUT`, so that the drain must end with the last session.
+        drain_timeout: Some("5m".into()),
+        ..overrides(&gateway, &site, "db", Some(VALID_TOKEN))
+    });
     // `start` waits for a verified tunnel, so the gateway must verify concurrently.
     let (running, (tunnel, _second)) = tokio::join!(start_agent(settings), async {
         (gateway.next_tunnel().await, gateway.next_tunnel().await)
@@ -74,7 +77,11 @@ async fn agent_enrolls_serves_drains_and_restarts() {
     let mut bytes = [0; 6];
     session.read_exact(&mut bytes).await.unwrap();
 
+    // The drain starts only once another agent serves the resource.
     running.drain.cancel();
+    let (successor, _tunnels) = tokio::join!(start_agent(successor_settings), async {
+        (gateway.next_tunnel().await, gateway.next_tunnel().await)
+    });
     let mut status = tunnel.status();
     timeout(TEST_TIMEOUT, status.wait_for(|status| status.peer_drain.is_some())).await.unwrap().unwrap();
     assert!(!running.readiness.borrow().is_ready());
@@ -89,9 +96,11 @@ async fn agent_enrolls_serves_drains_and_restarts() {
     let settings = overrides(&gateway, &site, "db", Some("spent"));
     let (restarted, _tunnel) = tokio::join!(start_agent(settings), gateway.next_tunnel());
     assert_eq!(restarted.ready, running.ready, "same id, same peer port");
-    assert_eq!(gateway.enrollment_count(), 1, "the token is used once");
-    restarted.stop.cancel();
-    timeout(TEST_TIMEOUT, restarted.task).await.unwrap().unwrap();
+    assert_eq!(gateway.enrollment_count(), 2, "each agent uses the token once");
+    for agent in [restarted, successor] {
+        agent.stop.cancel();
+        timeout(TEST_TIMEOUT, agent.task).await.unwrap().unwrap();
+    }
 }
 
 /// Opens a session, retrying until the resource has been declared.

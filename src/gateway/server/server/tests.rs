@@ -282,12 +282,12 @@ async fn drain_waits_for_sessions_then_terminates_the_rest() {
     let address = gateway.add_resource(&enrolled, "db").await;
     let (mut finishing, mut lingering) = (open_echo_session(address).await, open_echo_session(address).await);
     gateway.drain.cancel();
-    wait_until("the agent is notified of the drain", || handle.status().borrow().peer_drain.is_some()).await;
-    assert!(TcpStream::connect(address).await.is_err(), "new callers are refused");
     finishing.write_all(b"y").await.unwrap();
     assert_eq!(finishing.read_u8().await.unwrap(), b'y');
     finishing.shutdown().await.unwrap();
     assert_eq!(finishing.read(&mut [0]).await.unwrap(), 0);
+    wait_until("the agent is notified of the drain", || handle.status().borrow().peer_drain.is_some()).await;
+    assert!(TcpStream::connect(address).await.is_err(), "new callers are refused");
     // Shorter than the default drain timeout.
     let reset = timeout(Duration::from_secs(20), lingering.read_u8()).await.unwrap();
     assert_eq!(reset.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
