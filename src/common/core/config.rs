@@ -1,6 +1,12 @@
 //! The configuration that the members of a group share: resources, allowed destinations and bandwidth.
 
-use std::{collections::BTreeMap, fmt, net::IpAddr, num::NonZeroU32, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::IpAddr,
+    num::NonZeroU32,
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
@@ -161,8 +167,9 @@ impl GroupConfig {
             allow.chain(deny).chain(bandwidth.map(|limit| format!("bandwidth {limit}"))).collect::<Vec<_>>()
         };
         let (old, new) = (rules(self), rules(newer));
-        lines.extend(old.iter().filter(|line| !new.contains(line)).map(|line| format!("- {line}")));
-        lines.extend(new.iter().filter(|line| !old.contains(line)).map(|line| format!("+ {line}")));
+        let (old_set, new_set) = (BTreeSet::from_iter(&old), BTreeSet::from_iter(&new));
+        lines.extend(old.iter().filter(|line| !new_set.contains(line)).map(|line| format!("- {line}")));
+        lines.extend(new.iter().filter(|line| !old_set.contains(line)).map(|line| format!("+ {line}")));
         lines
     }
 }
@@ -328,7 +335,7 @@ fn read_section(
         root.report("resources", message);
     }
     let mut resources = BTreeMap::new();
-    for (name, value) in entries {
+    for (name, value) in entries.into_iter().take(MAX_RESOURCES) {
         resources.extend(read_resource(&name, value, listen.as_deref_mut(), read_extra_keys, &root));
     }
     let mut destinations = root.section("destinations");

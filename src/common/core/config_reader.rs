@@ -4,7 +4,14 @@
 //! [`SectionReader::finish`] records unknown keys. [`ProblemCollector::into_result`] then returns all errors,
 //! with suggestions for the unknown keys, and [`ConfigError::with_line_numbers`] adds line numbers.
 
-use std::{cell::RefCell, fmt, ops::RangeInclusive, str::FromStr, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    collections::HashSet,
+    fmt,
+    ops::RangeInclusive,
+    str::FromStr,
+    time::Duration,
+};
 
 use serde_json::{Map, Value};
 use thiserror::Error;
@@ -15,6 +22,15 @@ mod yaml;
 
 use line_index::{LineIndex, with_ancestors};
 use suggest::{SectionKeys, UnknownKey};
+
+use crate::message_formatting::truncate;
+
+/// Maximum number of errors that are listed for one document. The rest are only counted.
+const MAX_PROBLEMS: usize = 1_000;
+/// Maximum length of an error's message, in bytes. It may quote a value of any length.
+const MAX_MESSAGE_BYTES: usize = 1_024;
+/// Maximum number of valid sections that are remembered for "did you mean" hints.
+const MAX_HINT_SECTIONS: usize = 10_000;
 
 /// One configuration error.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +81,9 @@ impl ConfigError {
     /// first) and from flags that set the `overridden` paths. Replaces any earlier line numbers.
     #[must_use]
     pub fn with_line_numbers_in(mut self, files: &[(&str, &str)], overridden: &[String]) -> Self {
-        let files: Vec<_> = files.iter().map(|(name, text)| (*name, LineIndex::new(text))).collect();
+        let paths: HashSet<_> =
+            self.problems.iter().flat_map(|problem| with_ancestors(&problem.path)).collect();
+        let files: Vec<_> = files.iter().map(|(name, text)| (*name, LineIndex::new(text, &paths))).collect();
         let find = |path: &str| {
             let (file, line) = files.iter().find_map(|(name, index)| Some((*name, index.line(path)?)))?;
             Some(ProblemLocation::Line { file: file.to_owned(), line })
@@ -112,6 +130,8 @@ impl fmt::Display for ConfigError {
 #[derive(Debug, Default)]
 pub struct ProblemCollector {
     found: RefCell<Vec<ConfigProblem>>,
+    /// The number of errors beyond [`MAX_PROBLEMS`].
+    omitted: Cell<usize>,
     sections: RefCell<Vec<SectionKeys>>,
     unknown: RefCell<Vec<UnknownKey>>,
     overridden: RefCell<Vec<String>>,
@@ -119,10 +139,20 @@ pub struct ProblemCollector {
 
 impl ProblemCollector {
     pub fn report(&self, path: impl Into<String>, message: impl fmt::Display) {
+        if self.is_full() {
+            self.omitted.set(self.omitted.get() + 1);
+            return;
+        }
         let path = path.into();
+        let message = truncate(&message.to_string(), MAX_MESSAGE_BYTES).into_owned();
         let overridden = is_overridden(&path, &self.overridden.borrow());
         let location = if overridden { ProblemLocation::Override } else { ProblemLocation::Unknown };
-        self.found.borrow_mut().push(ConfigProblem { path, message: message.to_string(), location });
+        self.found.borrow_mut().push(ConfigProblem { path, message, location });
+    }
+
+    /// Whether further errors are only counted.
+    pub fn is_full(&self) -> bool {
+        self.found.borrow().len() >= MAX_PROBLEMS
     }
 
     /// Attributes later errors about `path` to a flag or environment variable instead of the file.
@@ -133,12 +163,16 @@ impl ProblemCollector {
     /// Returns `value` if there are no errors.
     ///
     /// # Errors
-    /// All recorded errors in the order of reading, without line numbers: see [`ConfigError::with_line_numbers`].
+    /// The first 1,000 errors in the order of reading, without line numbers: see [`ConfigError::with_line_numbers`].
     pub fn into_result<T>(self, origin: &str, value: T) -> Result<T, ConfigError> {
         let mut problems = self.found.into_inner();
         let (unknown, sections) = (self.unknown.into_inner(), self.sections.into_inner());
         for (index, hint) in suggest::hints_for_unknown_keys(&unknown, &sections) {
             problems[index].message += &hint;
+        }
+        let omitted = self.omitted.get();
+        if omitted > 0 {
+            problems.extend(ConfigError::for_document(origin, format_args!("and {omitted} more")).problems);
         }
         if problems.is_empty() { Ok(value) } else { Err(ConfigError { origin: origin.to_owned(), problems }) }
     }
@@ -178,8 +212,8 @@ pub(crate) fn is_blank(text: &str) -> bool {
 ///
 /// # Errors
 ///
-/// Fails on a syntax error, a duplicate key or an unknown tag. The message omits the source lines, which may
-/// contain secrets.
+/// Fails on a syntax error, a duplicate key, an unknown tag, a key of more than 256 bytes, more than 250,000
+/// nodes, or aliases that add more than 4 MiB. The message omits the source lines, which may contain secrets.
 pub fn parse_yaml(origin: &str, text: &str) -> Result<Value, ConfigError> {
     if is_blank(text) {
         return Ok(Value::Object(Map::new()));
@@ -187,7 +221,10 @@ pub fn parse_yaml(origin: &str, text: &str) -> Result<Value, ConfigError> {
     yaml::parse(text).map_err(|error| {
         // Omit the surrounding lines: they may contain a token or a password.
         let message = error.without_snippet().render_with_formatter(&serde_saphyr::UserMessageFormatter);
-        ConfigError::for_document(origin, format_args!("invalid YAML: {message}"))
+        ConfigError::for_document(
+            origin,
+            format_args!("invalid YAML: {}", truncate(&message, MAX_MESSAGE_BYTES)),
+        )
     })
 }
 
@@ -249,8 +286,10 @@ impl<'p> SectionReader<'p> {
         read: impl FnOnce(Self) -> Option<T>,
     ) -> Option<T> {
         let (is_present, error_count) = (self.has(key), self.problems.found.borrow().len());
+        let omitted = self.problems.omitted.get();
         let value = read(self.section(key));
         if !is_present {
+            self.problems.omitted.set(omitted);
             self.problems.found.borrow_mut().truncate(error_count);
         }
         value.filter(|_| is_present)
@@ -418,13 +457,18 @@ impl<'p> SectionReader<'p> {
         keys.sort_unstable();
         keys.dedup();
         let section = problems.sections.borrow().len();
+        let unknown_before = problems.unknown.borrow().len();
         for (key, value) in map {
             let problem = problems.found.borrow().len();
             problems.report(join_path(&path, &key), "unknown key");
-            let children = value.as_object().map(|map| map.keys().cloned().collect()).unwrap_or_default();
-            problems.unknown.borrow_mut().push(UnknownKey { problem, section, key, children });
+            if problem < MAX_PROBLEMS {
+                let children = value.as_object().map(|map| map.keys().cloned().collect()).unwrap_or_default();
+                problems.unknown.borrow_mut().push(UnknownKey { problem, section, key, children });
+            }
         }
-        problems.sections.borrow_mut().push(SectionKeys { path, keys });
+        if section < MAX_HINT_SECTIONS || problems.unknown.borrow().len() > unknown_before {
+            problems.sections.borrow_mut().push(SectionKeys { path, keys });
+        }
     }
 
     /// Returns the text of the scalar `value`. Records an error at `path` for any other value.
@@ -557,6 +601,15 @@ mod tests {
              line 5: drain_timeout: invalid duration `soon`: expected a value such as 500ms, 30s, 5m, 1h or 7d\n  \
              line 6: metricz: unknown key, did you mean `metrics`?",
         );
+    }
+
+    #[test]
+    fn number_and_length_of_errors_are_limited() {
+        let keys: String = (0..MAX_PROBLEMS + 50).map(|number| format!("k{number}: 1\n")).collect();
+        let problems = parse_errors(&format!("drain_timeout: {}\n{keys}", "x".repeat(100_000))).problems;
+        assert_eq!(problems.len(), MAX_PROBLEMS + 1);
+        assert_eq!(problems[0].message.len(), MAX_MESSAGE_BYTES);
+        assert_eq!(problems[MAX_PROBLEMS].message, "and 51 more");
     }
 
     #[test]

@@ -19,6 +19,7 @@ mod audit;
 mod auth;
 pub mod console;
 mod context;
+mod document_workers;
 mod enroll;
 mod error;
 mod framing;

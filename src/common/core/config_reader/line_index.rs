@@ -1,10 +1,10 @@
 //! Maps dotted paths to line numbers, using the YAML parser's spans.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use serde_saphyr::granit_parser::{Event, Parser};
 
-/// The 1-based line of every key and list item in a document.
+/// The 1-based lines of some keys and list items in a document.
 pub(super) struct LineIndex(HashMap<String, usize>);
 
 /// A mapping or sequence whose end has not been reached yet.
@@ -24,8 +24,8 @@ enum Container {
 const MAX_PATH_LEN: usize = 512;
 
 impl LineIndex {
-    /// Indexes `text` up to its first syntax error.
-    pub(super) fn new(text: &str) -> Self {
+    /// Finds `paths` in `text`, up to its first syntax error.
+    pub(super) fn new(text: &str, paths: &HashSet<&str>) -> Self {
         let mut lines = HashMap::new();
         let mut stack: Vec<Container> = Vec::new();
         for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
@@ -51,7 +51,7 @@ impl LineIndex {
             };
             if path.len() > MAX_PATH_LEN {
                 path = "...".to_owned();
-            } else if !path.is_empty() {
+            } else if !path.is_empty() && paths.contains(path.as_str()) {
                 // A key comes before its value, so the key's line wins.
                 lines.entry(path.clone()).or_insert(span.start.line());
             }

@@ -7,10 +7,20 @@ use std::fmt;
 
 use serde::de::{Deserialize, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
-use serde_saphyr::{Error, NonFiniteFloatPolicy, Options};
+use serde_saphyr::{Budget, Error, NonFiniteFloatPolicy, Options};
+
+/// Maximum length of a mapping key, in bytes. The path of every nested key repeats it.
+const MAX_KEY_BYTES: usize = 256;
+/// How many bytes of text the aliases of a document may add to it.
+const MAX_ALIASED_BYTES: usize = 4 << 20;
 
 pub(super) fn parse(text: &str) -> Result<Value, Error> {
+    // The default budget also limits a document to 250,000 nodes and 64 levels.
+    let mut budget = Budget::default();
+    budget.max_total_scalar_bytes = text.len() + MAX_ALIASED_BYTES;
+    budget.max_recorded_anchor_bytes = text.len() + MAX_ALIASED_BYTES;
     let mut options = Options::default();
+    options.budget = Some(budget);
     // An unknown tag would be dropped, which turns `!important note` into `note`.
     options.reject_unsupported_tags = true;
     options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
@@ -58,6 +68,11 @@ impl<'de> Visitor<'de> for AsWritten<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
+            if key.len() > MAX_KEY_BYTES {
+                return Err(serde::de::Error::custom(format_args!(
+                    "mapping key is longer than {MAX_KEY_BYTES} bytes"
+                )));
+            }
             let value = entries.next_value_seed(Self(&self.0[&key]))?;
             // The parser's own check treats `1` and `"1"` as different keys.
             if map.insert(key.clone(), value).is_some() {
@@ -113,6 +128,18 @@ mod tests {
         {
             assert!(parse(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn documents_that_would_be_amplified_are_refused() {
+        let with_key_of = |bytes| parse(&format!("? {}\n: 1", "a".repeat(bytes)));
+        assert!(with_key_of(MAX_KEY_BYTES).is_ok());
+        let error = with_key_of(MAX_KEY_BYTES + 1).unwrap_err();
+        assert!(error.to_string().contains("longer than 256 bytes"), "{error}");
+
+        let with_copies = |count| parse(&format!("[&a {}{}]", "a".repeat(100 << 10), ", *a".repeat(count)));
+        assert!(with_copies(10).is_ok());
+        assert!(with_copies(50).is_err());
     }
 
     proptest! {

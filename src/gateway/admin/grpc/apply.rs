@@ -51,15 +51,16 @@ use plan::{CurrentState, GroupSetup, Operation, Planner, SetupPlan, Step};
 const COMMIT_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// A plan with its bound ports, or all of the document's errors.
+type PlanResult = Result<(SetupPlan, BTreeMap<GroupId, Vec<PreparedPort>>), ConfigError>;
+
 /// Returns the changes that [`run`] would make, or all of the document's errors.
 pub(super) async fn dry_run(
     state: &ApiState,
     actor: &Actor,
     request: &ApplyRequest,
 ) -> Result<ApplyResponse, Problem> {
-    let api = ScopedApi::new(&state.context, actor);
-    let current = api.load_current_state().await?;
-    match api.plan_document(actor, &current, "document", request).map(|(plan, _)| plan) {
+    match load_and_plan(state, actor, "document", request).await?.1.map(|(plan, _)| plan) {
         Ok(SetupPlan { steps, groups, .. }) => {
             let pending_groups = list_pending_groups(&state.context.store, groups).await?;
             Ok(ApplyResponse { changes: merge_changes(steps), errors: Vec::new(), pending_groups })
@@ -78,13 +79,11 @@ pub(crate) async fn run(
     origin: &str,
     request: &ApplyRequest,
 ) -> Result<ApplyResponse, Problem> {
-    let api = ScopedApi::new(&state.context, actor);
-    let current = api.load_current_state().await?;
-    let (SetupPlan { mut steps, ports, groups }, mut held) = api
-        .plan_document(actor, &current, origin, request)
-        .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
+    let (current, planned) = load_and_plan(state, actor, origin, request).await?;
+    let (SetupPlan { mut steps, ports, groups }, mut held) =
+        planned.map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
     for (group, resource) in ports.into_iter().filter_map(|claim| claim.previous_owner) {
-        api.context.ingress.close_before_deletion(group, &resource).await;
+        state.context.ingress.close_before_deletion(group, &resource).await;
     }
     let first_generated =
         steps.partition_point(|step| !matches!(step.operation, Operation::CreateCaller(_, None)));
@@ -102,6 +101,23 @@ pub(crate) async fn run(
     let pending_groups = list_pending_groups(&state.context.store, groups).await?;
     create_callers_or_none(state, actor, generated).await?;
     Ok(ApplyResponse { changes: merge_changes(steps), errors: Vec::new(), pending_groups })
+}
+
+/// Reads the current state, and plans the document against it on a worker thread.
+async fn load_and_plan(
+    state: &ApiState,
+    actor: &Actor,
+    origin: &str,
+    request: &ApplyRequest,
+) -> Result<(CurrentState, PlanResult), Problem> {
+    let api = ScopedApi::new(&state.context, actor);
+    let current = api.load_current_state().await?;
+    let (user, origin, request) = (actor.clone(), origin.to_owned(), request.clone());
+    let plan = move || {
+        let planned = api.plan_document(&user, &current, &origin, &request);
+        (current, planned)
+    };
+    state.documents.run(&actor.0.scope, plan).await
 }
 
 /// Carries out a step and writes its audit entry.
@@ -263,7 +279,7 @@ impl ScopedApi {
         current: &CurrentState,
         origin: &str,
         request: &ApplyRequest,
-    ) -> Result<(SetupPlan, BTreeMap<GroupId, Vec<PreparedPort>>), ConfigError> {
+    ) -> PlanResult {
         let tree = parse_yaml(origin, &request.document)?;
         // With `prune`, a truncated file would otherwise delete everything.
         if tree.is_null()
@@ -281,6 +297,9 @@ impl ScopedApi {
             Planner { current, user, config, prune: request.prune, now_s: now_s(), problems: &problems };
         let plan = planner.plan(&document);
         let mut held = BTreeMap::<_, Vec<_>>::new();
+        let mut own_groups: BTreeSet<_> = current.groups.iter().map(|group| group.record.id).collect();
+        // Each reservation in a new group counts only that group's ports.
+        let last_in_new_group = plan.ports.iter().rfind(|claim| !own_groups.contains(&claim.group.id));
         for claim in &plan.ports {
             let address = claim.address.to_string();
             let checked = match claim.previous_owner {
@@ -292,15 +311,20 @@ impl ScopedApi {
             if let Err(problem) = checked {
                 problems.report(&claim.path, problem.message.trim_start_matches("listen: "));
             }
-        }
-        // Each reservation in a new group has counted only that group's ports.
-        let existing: BTreeSet<_> = current.groups.iter().map(|group| group.record.id).collect();
-        if user.scope != Scope::All
-            && let Some(claim) = plan.ports.iter().rfind(|claim| !existing.contains(&claim.group.id))
-            && !self.context.ingress.is_within_quota(&existing.iter().chain(held.keys()).copied().collect())
-        {
-            problems
-                .report(&claim.path, "the declared ports exceed the customer's port quota on this gateway");
+            own_groups.insert(claim.group.id);
+            if user.scope != Scope::All
+                && let Some(last) = last_in_new_group
+                && !self.context.ingress.is_within_quota(&own_groups)
+            {
+                problems.report(
+                    &last.path,
+                    "the declared ports exceed the customer's port quota on this gateway",
+                );
+                break;
+            }
+            if problems.is_full() {
+                break;
+            }
         }
         problems.into_result(origin, (plan, held)).map_err(|error| error.with_line_numbers(&request.document))
     }

@@ -32,26 +32,34 @@ impl Config for AdminServices {
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
         let view = api.config_snapshot(&group).await?;
+        let (workers, scope) = (&self.state.documents, api.store.scope().clone());
         let document = match params.revision.filter(|revision| *revision != view.revision) {
             None => {
-                ConfigDocument { revision: view.revision, document: api.render_config_yaml(&group, &view) }
+                let revision = view.revision;
+                let document = workers.run(&scope, move || api.render_config_yaml(&group, &view)).await?;
+                ConfigDocument { revision, document }
             }
             Some(revision) => {
                 let history =
                     api.context.registry.config_history(group.id, 0).await.map_err(Problem::from)?;
                 let entry = history.into_iter().find(|entry| entry.revision == revision);
                 let entry = entry.ok_or_else(|| Problem::not_found("revision", &revision.to_string()))?;
-                ConfigDocument { revision, document: strip_listen_addresses(entry.document) }
+                let document = workers.run(&scope, move || strip_listen_addresses(entry.document)).await?;
+                ConfigDocument { revision, document }
             }
         };
         Ok(Response::new(document))
     }
 
     async fn set(&self, request: Request<SetConfigRequest>) -> RpcResult<ChangeResponse> {
+        let workers = self.state.documents.clone();
         let apply = |api: ScopedApi, actor, params: SetConfigRequest| async move {
             let group = api.find_group(&params.group).await?;
             // Parse it here too, so that all errors are reported at once, even if the group is unreachable.
-            let document = GroupDocument::parse("config", &params.document)
+            let text = params.document;
+            let parsed =
+                workers.run(api.store.scope(), move || GroupDocument::parse("config", &text)).await?;
+            let document = parsed
                 .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
             if let Some((path, problem)) =
                 api.find_exposed_resources(&group, &document).await.into_iter().next()
@@ -82,7 +90,9 @@ impl Config for AdminServices {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
-        let error = match GroupDocument::parse("config", &params.document) {
+        let (workers, scope) = (&self.state.documents, api.store.scope());
+        let text = params.document.clone();
+        let error = match workers.run(scope, move || GroupDocument::parse("config", &text)).await? {
             Ok(document) => {
                 let exposed = api.find_exposed_resources(&group, &document).await.into_iter();
                 let problems = exposed.map(|(path, problem)| ConfigProblem {
@@ -90,8 +100,8 @@ impl Config for AdminServices {
                     message: problem.message,
                     location: ProblemLocation::Unknown,
                 });
-                ConfigError { origin: "config".into(), problems: problems.collect() }
-                    .with_line_numbers(&params.document)
+                let error = ConfigError { origin: "config".into(), problems: problems.collect() };
+                workers.run(scope, move || error.with_line_numbers(&params.document)).await?
             }
             Err(error) => error,
         };
@@ -110,7 +120,9 @@ impl Config for AdminServices {
             Err(error) => return Err(api.refine_no_agent_error(&group, error.into()).await.into()),
         };
         for entry in &mut entries {
-            entry.document = strip_listen_addresses(std::mem::take(&mut entry.document));
+            let document = std::mem::take(&mut entry.document);
+            let strip = move || strip_listen_addresses(document);
+            entry.document = self.state.documents.run(api.store.scope(), strip).await?;
         }
         Ok(Response::new(ConfigHistory { entries }))
     }

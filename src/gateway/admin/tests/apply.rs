@@ -137,3 +137,32 @@ async fn failed_run_leaves_no_caller_whose_token_nobody_knows() {
     let changes = apply(&admin, document).await.unwrap().changes;
     assert_eq!(changes.iter().filter(|change| change.token.starts_with("wrn_")).count(), 2, "{changes:?}");
 }
+
+#[tokio::test]
+async fn oversized_documents_get_a_short_error() {
+    let gateway = TestGateway::new().await;
+    let admin = gateway.admin();
+    let request = |document| ApplyRequest { document, ..Default::default() };
+    let groups: String = (0..20_001).map(|number| format!(" g{number}:\n")).collect();
+    assert_eq!(list_errors(&admin, request(format!("groups:\n{groups}"))).await, ["groups"]);
+
+    // Every caller gets its own copy of the value.
+    let callers: String = (0..40).map(|number| format!(" c{number}: {{token: {{env: T}}}}\n")).collect();
+    let value = ExternalValue { source: "env:T".into(), value: "a".repeat(1 << 20), ..Default::default() };
+    let copies =
+        ApplyRequest { values: vec![value], dry_run: true, ..request(format!("callers:\n{callers}")) };
+    let errors = admin.config().apply(copies).await.unwrap().into_inner().errors;
+    assert_eq!(errors.iter().filter(|error| error.message.contains("exceed 32 MiB")).count(), 8);
+
+    // The path of each unknown key repeats the resource's name.
+    apply(&admin, "groups: {site: {}}").await.unwrap();
+    let keys: String = (0..100).map(|number| format!("k{number}: 1, ")).collect();
+    let document = format!("resources:\n ? {}\n : {{{keys}}}", "a".repeat(10_000));
+    let validate = warren_api::v1::ValidateConfigRequest { group: "site".into(), document };
+    let errors = admin.config().validate(validate).await.unwrap().into_inner().errors;
+    assert!(
+        errors.len() == 1 && errors[0].message.contains("longer than 256 bytes"),
+        "{} errors",
+        errors.len()
+    );
+}

@@ -1,6 +1,6 @@
 //! Reads a declarative setup document. `docs/reference/apply.schema.json` describes the same keys.
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{cell::Cell, collections::BTreeMap, fmt, str::FromStr};
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -28,6 +28,17 @@ const DEFAULT_AUDIENCE: &str = "warren";
 const MAX_SERVICE_ACCOUNTS: usize = 16;
 /// Length of a declared token after its prefix. The store keeps only an unsalted hash, so it must be random.
 const TOKEN_LENGTH: std::ops::RangeInclusive<usize> = 32..=200;
+
+/// Maximum number of customers, of groups and of callers in one document.
+const MAX_OBJECTS: usize = 20_000;
+/// Maximum total size of the values that a document refers to, in bytes. Each reference counts.
+const MAX_RESOLVED_BYTES: usize = 32 << 20;
+
+/// The files and variables that came with a document.
+struct ExternalValues<'a> {
+    by_source: BTreeMap<&'a str, &'a ExternalValue>,
+    resolved_bytes: Cell<usize>,
+}
 
 /// `NAME` or `CUSTOMER/NAME`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,6 +94,22 @@ pub(super) struct DeclaredCaller {
 impl SetupDocument {
     /// Reads `tree`, and reports every error that does not depend on the gateway's state to `problems`.
     pub(super) fn read(tree: Value, values: &[ExternalValue], problems: &ProblemCollector) -> Self {
+        for key in ["customers", "groups", "callers"] {
+            let count = match &tree[key] {
+                Value::Object(entries) => entries.len(),
+                Value::Array(entries) => entries.len(),
+                _ => 0,
+            };
+            if count > MAX_OBJECTS {
+                problems.report(
+                    key,
+                    format!("too many entries: {count} (the limit is {MAX_OBJECTS} per document)"),
+                );
+                return Self::default();
+            }
+        }
+        let by_source = values.iter().map(|value| (value.source.as_str(), value)).collect();
+        let values = &ExternalValues { by_source, resolved_bytes: Cell::new(0) };
         let mut root = SectionReader::root(tree, problems);
         let customers = read_customers(&mut root);
         let groups = root.section("groups").entries().into_iter();
@@ -92,6 +119,15 @@ impl SetupDocument {
             callers.filter_map(|(name, value)| read_caller(&name, value, values, problems)).collect();
         root.finish();
         Self { customers, groups, callers }
+    }
+}
+
+impl ExternalValues<'_> {
+    /// Counts one use of `value`, and returns whether the total is within the limit.
+    fn try_charge(&self, value: &ExternalValue) -> bool {
+        self.resolved_bytes
+            .set(self.resolved_bytes.get().saturating_add(value.value.len() + value.error.len()));
+        self.resolved_bytes.get() <= MAX_RESOLVED_BYTES
     }
 }
 
@@ -153,7 +189,7 @@ fn read_customers(root: &mut SectionReader<'_>) -> Vec<DeclaredCustomer> {
 fn read_group(
     name: &str,
     value: Value,
-    values: &[ExternalValue],
+    values: &ExternalValues<'_>,
     problems: &ProblemCollector,
 ) -> Option<DeclaredGroup> {
     let path = format!("groups.{name}");
@@ -210,7 +246,7 @@ fn read_group(
 
 fn read_service_account(
     mut fields: SectionReader<'_>,
-    values: &[ExternalValue],
+    values: &ExternalValues<'_>,
 ) -> Option<ServiceAccountRule> {
     let [namespace, name] = ["namespace", "name"].map(|key| {
         let text = fields.string(key).filter(|text| is_object_name(text));
@@ -243,7 +279,7 @@ fn read_service_account(
     Some(ServiceAccountRule { account, audience, cluster: cluster?, allow_relay })
 }
 
-fn read_keys(fields: &SectionReader<'_>, keys: &Value, values: &[ExternalValue]) -> Option<String> {
+fn read_keys(fields: &SectionReader<'_>, keys: &Value, values: &ExternalValues<'_>) -> Option<String> {
     let text = match keys {
         Value::String(text) => text.trim().to_owned(),
         // A JWK set that was pasted without quotes.
@@ -256,7 +292,7 @@ fn read_keys(fields: &SectionReader<'_>, keys: &Value, values: &[ExternalValue])
 fn read_caller(
     name: &str,
     value: Value,
-    values: &[ExternalValue],
+    values: &ExternalValues<'_>,
     problems: &ProblemCollector,
 ) -> Option<DeclaredCaller> {
     let path = format!("callers.{name}");
@@ -302,11 +338,14 @@ fn resolve(
     fields: &SectionReader<'_>,
     key: &str,
     reference: &Value,
-    values: &[ExternalValue],
+    values: &ExternalValues<'_>,
 ) -> Option<String> {
     let error = match source_of(reference) {
         None => "expected {file: PATH} or {env: NAME}".to_owned(),
-        Some(source) => match values.iter().find(|value| value.source == source) {
+        Some(source) => match values.by_source.get(source.as_str()) {
+            Some(found) if !values.try_charge(found) => {
+                format!("the document's references exceed {} MiB in total", MAX_RESOLVED_BYTES >> 20)
+            }
             Some(found) if found.error.is_empty() => return Some(found.value.trim().to_owned()),
             Some(found) => format!("failed to read `{source}`: {}", found.error),
             None => format!("the request has no value for `{source}`"),

@@ -119,14 +119,35 @@ pub(super) struct Planner<'a> {
 
 /// The state after the steps so far.
 #[derive(Default)]
-struct Draft {
+struct Draft<'a> {
     plan: SetupPlan,
-    customers: Vec<CustomerRecord>,
+    /// The groups that exist, by label.
+    current_groups: BTreeMap<String, &'a GroupSetup>,
+    customers: BTreeMap<Name, CustomerRecord>,
     /// The customers that the document declares or refers to.
     used_customers: BTreeSet<CustomerId>,
     /// The groups that the document declares, and later also those that it leaves alone.
     groups: Vec<GroupSetup>,
-    callers: Vec<CallerRecord>,
+    /// The position in `groups` of each label.
+    group_positions: BTreeMap<String, usize>,
+    /// The label of each group that exists or is declared.
+    group_labels: BTreeMap<GroupId, String>,
+    /// By the label of their scope and their name.
+    callers: BTreeMap<(Option<String>, Name), Vec<CallerRecord>>,
+    token_hashes: BTreeSet<[u8; 32]>,
+}
+
+impl Draft<'_> {
+    fn add_group(&mut self, group: GroupSetup) {
+        self.group_positions.insert(group.record.label(), self.groups.len());
+        self.group_labels.insert(group.record.id, group.record.label());
+        self.groups.push(group);
+    }
+
+    fn add_caller(&mut self, caller: CallerRecord) {
+        self.token_hashes.insert(caller.token_hash);
+        self.callers.entry((caller.scope.label(), caller.name.clone())).or_default().push(caller);
+    }
 }
 
 impl Operation {
@@ -168,7 +189,13 @@ impl Operation {
 impl Planner<'_> {
     /// Returns the steps in order. They may be carried out only if no problem was reported.
     pub(super) fn plan(&self, document: &SetupDocument) -> SetupPlan {
-        let mut draft = Draft { customers: self.current.customers.clone(), ..Draft::default() };
+        let CurrentState { customers, groups, .. } = self.current;
+        let mut draft = Draft {
+            customers: customers.iter().map(|customer| (customer.name.clone(), customer.clone())).collect(),
+            current_groups: groups.iter().map(|group| (group.record.label(), group)).collect(),
+            group_labels: groups.iter().map(|group| (group.record.id, group.record.label())).collect(),
+            ..Draft::default()
+        };
         for customer in &document.customers {
             self.plan_customer(&mut draft, customer);
         }
@@ -199,7 +226,7 @@ impl Planner<'_> {
         draft.plan
     }
 
-    fn add_step(&self, draft: &mut Draft, path: &str, operation: Operation, changes: Vec<AppliedChange>) {
+    fn add_step(&self, draft: &mut Draft<'_>, path: &str, operation: Operation, changes: Vec<AppliedChange>) {
         if let Some(denial) =
             method_table::find_spec(operation.method()).and_then(|spec| spec.denial_reason(self.user))
         {
@@ -208,8 +235,12 @@ impl Planner<'_> {
         draft.plan.steps.push(Step { operation, changes });
     }
 
-    fn plan_customer(&self, draft: &mut Draft, DeclaredCustomer { path, name, metadata }: &DeclaredCustomer) {
-        let existing = draft.customers.iter().find(|customer| customer.name == *name).cloned();
+    fn plan_customer(
+        &self,
+        draft: &mut Draft<'_>,
+        DeclaredCustomer { path, name, metadata }: &DeclaredCustomer,
+    ) {
+        let existing = draft.customers.get(name).cloned();
         let old = existing.clone().unwrap_or_else(|| {
             CustomerRecord::new(CustomerId::from_random(rand::random()), name.clone(), self.now_s)
         });
@@ -219,7 +250,8 @@ impl Planner<'_> {
         // A customer's own users cannot change its metadata, so it is not theirs to prune.
         let metadata = metadata.apply_to(&old.metadata, self.prune && self.user.scope == Scope::All);
         let (diff, update) = (old.metadata.diff(&metadata), old.metadata.update_to(&metadata));
-        let others = self.current.customers.iter().chain(&draft.customers).filter(|other| other.id != old.id);
+        let others =
+            self.current.customers.iter().chain(draft.customers.values()).filter(|other| other.id != old.id);
         self.check_external_id(
             path,
             &metadata,
@@ -228,8 +260,7 @@ impl Planner<'_> {
         );
         let record = CustomerRecord { metadata, ..old };
         draft.used_customers.insert(record.id);
-        draft.customers.retain(|customer| customer.id != record.id);
-        draft.customers.push(record.clone());
+        draft.customers.insert(name.clone(), record.clone());
         let (action, operation) = match existing {
             Some(_) if diff.is_empty() => return,
             Some(_) => (ChangeAction::Update, Operation::UpdateCustomer(record, update)),
@@ -253,7 +284,7 @@ impl Planner<'_> {
         }
     }
 
-    fn plan_undeclared_customers(&self, draft: &mut Draft) {
+    fn plan_undeclared_customers(&self, draft: &mut Draft<'_>) {
         let is_pruning = self.prune && self.user.scope == Scope::All;
         for customer in self.current.customers.iter().filter(|_| is_pruning) {
             if !draft.used_customers.contains(&customer.id) {
@@ -267,7 +298,7 @@ impl Planner<'_> {
     /// Returns the owner of `name`, which defaults to the user's own customer. Returns `None` after an error.
     fn resolve_customer(
         &self,
-        draft: &mut Draft,
+        draft: &mut Draft<'_>,
         path: &str,
         name: &ScopedName,
     ) -> Option<Option<CustomerRef>> {
@@ -276,7 +307,7 @@ impl Planner<'_> {
             (None, Scope::Customer(own)) => &own.name,
             (None, _) => return Some(None),
         };
-        let Some(customer) = draft.customers.iter().find(|customer| customer.name == *wanted) else {
+        let Some(customer) = draft.customers.get(wanted) else {
             self.problems.report(path, format!("customer `{wanted}` not found; add it to `customers`"));
             return None;
         };
@@ -285,24 +316,22 @@ impl Planner<'_> {
     }
 
     /// Returns whether the group was added to the draft.
-    fn plan_group(&self, draft: &mut Draft, declared: &DeclaredGroup) -> bool {
+    fn plan_group(&self, draft: &mut Draft<'_>, declared: &DeclaredGroup) -> bool {
         let path = &declared.path;
         let Some(customer) = self.resolve_customer(draft, path, &declared.name) else { return false };
-        let is_same = |group: &&GroupSetup| {
-            group.record.name == declared.name.name && group.record.customer == customer
-        };
-        if draft.groups.iter().any(|group| is_same(&group)) {
+        let id = GroupId::from_random(rand::random());
+        let record = GroupRecord::new(id, declared.name.name.clone(), customer, self.now_s);
+        let label = record.label();
+        if draft.group_positions.contains_key(&label) {
             self.problems.report(path, "the group is declared twice");
             return false;
         }
-        let existing = self.current.groups.iter().find(is_same).cloned();
+        let existing = draft.current_groups.get(&label).copied().cloned();
         let is_new = existing.is_none();
         if is_new && declared.name.name.as_str().parse::<GroupId>().is_ok() {
             self.problems.report(path, NAME_IS_ID);
         }
         let mut group = existing.unwrap_or_else(|| {
-            let id = GroupId::from_random(rand::random());
-            let record = GroupRecord::new(id, declared.name.name.clone(), customer, self.now_s);
             let (config, committed, listen, service_accounts) = Default::default();
             GroupSetup {
                 record,
@@ -319,13 +348,13 @@ impl Planner<'_> {
         self.plan_config(draft, declared, &mut group);
         self.plan_resource_metadata(draft, declared, &group);
         self.plan_service_accounts(draft, declared, &mut group);
-        draft.groups.push(group);
+        draft.add_group(group);
         true
     }
 
     fn plan_group_record(
         &self,
-        draft: &mut Draft,
+        draft: &mut Draft<'_>,
         declared: &DeclaredGroup,
         record: &mut GroupRecord,
         is_new: bool,
@@ -360,7 +389,7 @@ impl Planner<'_> {
     }
 
     /// `group` has the planned config.
-    fn plan_resource_metadata(&self, draft: &mut Draft, declared: &DeclaredGroup, group: &GroupSetup) {
+    fn plan_resource_metadata(&self, draft: &mut Draft<'_>, declared: &DeclaredGroup, group: &GroupSetup) {
         let current = |name: &Name| self.current.resource_metadata.get(group.record.id, name);
         let names = resources_of(&group.config)
             .into_iter()
@@ -373,7 +402,7 @@ impl Planner<'_> {
             };
             (name, metadata)
         };
-        let planned: BTreeMap<_, _> = names.map(plan).collect();
+        let planned: BTreeMap<_, _> = names.take(MAX_RESOURCES).map(plan).collect();
         let (mut updates, mut changes) = (BTreeMap::new(), Vec::new());
         for (name, new) in planned.iter().filter(|(name, new)| current(name) != *new) {
             let others = planned.iter().filter(|(other, _)| *other != name);
@@ -392,7 +421,7 @@ impl Planner<'_> {
         }
     }
 
-    fn plan_config(&self, draft: &mut Draft, declared: &DeclaredGroup, group: &mut GroupSetup) {
+    fn plan_config(&self, draft: &mut Draft<'_>, declared: &DeclaredGroup, group: &mut GroupSetup) {
         let patch = ConfigPatch { config: declared.config.clone(), prune: self.prune };
         let (before, validity) = read_tree(group.config.clone());
         if validity.is_err() {
@@ -401,7 +430,7 @@ impl Planner<'_> {
         }
         group.config = patch.apply_to(std::mem::take(&mut group.config));
         let (before, after) = (before.config, read_tree(group.config.clone()).0.config);
-        if after.resources.len() > MAX_RESOURCES {
+        if resources_of(&group.config).is_some_and(|resources| resources.len() > MAX_RESOURCES) {
             self.problems
                 .report(&declared.path, format!("the group would have more than {MAX_RESOURCES} resources"));
         }
@@ -470,7 +499,7 @@ impl Planner<'_> {
         }
     }
 
-    fn plan_service_accounts(&self, draft: &mut Draft, declared: &DeclaredGroup, group: &mut GroupSetup) {
+    fn plan_service_accounts(&self, draft: &mut Draft<'_>, declared: &DeclaredGroup, group: &mut GroupSetup) {
         let rules: Vec<_> =
             declared.service_accounts.iter().flatten().map(|(_, rule)| rule.clone()).collect();
         let old = &group.service_accounts;
@@ -496,11 +525,11 @@ impl Planner<'_> {
         self.add_step(draft, &path, Operation::SetServiceAccounts(group.record.clone(), rules), changes);
     }
 
-    fn plan_undeclared_groups(&self, draft: &mut Draft) {
+    fn plan_undeclared_groups(&self, draft: &mut Draft<'_>) {
         let declared: BTreeSet<_> = draft.groups.iter().map(|group| group.record.id).collect();
         for group in self.current.groups.iter().filter(|group| !declared.contains(&group.record.id)) {
             if !self.prune {
-                draft.groups.push(group.clone());
+                draft.add_group(group.clone());
                 continue;
             }
             let label = group.record.label();
@@ -517,7 +546,7 @@ impl Planner<'_> {
     }
 
     /// `declared` is in the order of `draft.groups`.
-    fn check_service_accounts(&self, draft: &Draft, declared: &[&DeclaredGroup]) {
+    fn check_service_accounts(&self, draft: &Draft<'_>, declared: &[&DeclaredGroup]) {
         for (declared, group) in declared.iter().zip(&draft.groups) {
             for (path, rule) in declared.service_accounts.iter().flatten() {
                 if rule.cluster.is_none() && self.config.kubernetes.api_server.is_none() {
@@ -539,7 +568,7 @@ impl Planner<'_> {
     }
 
     /// `declared` is in the order of `draft.groups`.
-    fn claim_ports(&self, draft: &mut Draft, declared: &[&DeclaredGroup]) {
+    fn claim_ports(&self, draft: &mut Draft<'_>, declared: &[&DeclaredGroup]) {
         let (before, after) = (owners_by_port(&self.current.groups), owners_by_port(&draft.groups));
         for (declared, group) in declared.iter().zip(&draft.groups) {
             for name in declared.listen.keys() {
@@ -572,10 +601,11 @@ impl Planner<'_> {
         draft.plan.ports.sort_by_key(|claim| claim.address.port() == 0);
     }
 
-    fn plan_undeclared_callers(&self, draft: &mut Draft, declared: &[(&DeclaredCaller, Scope)]) {
+    fn plan_undeclared_callers(&self, draft: &mut Draft<'_>, declared: &[(&DeclaredCaller, Scope)]) {
+        let declared: BTreeMap<_, _> =
+            declared.iter().map(|(it, scope)| ((scope.label(), &it.name.name), scope)).collect();
         for caller in &self.current.callers {
-            let is_declared =
-                declared.iter().any(|(it, scope)| it.name.name == caller.name && *scope == caller.scope);
+            let is_declared = declared.get(&(caller.scope.label(), &caller.name)) == Some(&&caller.scope);
             // A document cannot declare a caller that belongs to a single group or has dedicated ports.
             let is_declarable = !matches!(caller.scope, Scope::Group(_)) && caller.dedicated_port.is_none();
             if self.prune && !is_declared && is_declarable {
@@ -583,15 +613,16 @@ impl Planner<'_> {
                     vec![change(ChangeAction::Delete, ObjectKind::Caller, caller.label(), Vec::new())];
                 self.add_step(draft, "callers", Operation::DeleteCaller(caller.clone()), changes);
             } else {
-                draft.callers.push(caller.clone());
+                draft.add_caller(caller.clone());
             }
         }
     }
 
-    fn plan_caller(&self, draft: &mut Draft, declared: &DeclaredCaller, scope: Scope) {
+    fn plan_caller(&self, draft: &mut Draft<'_>, declared: &DeclaredCaller, scope: Scope) {
         let (path, max) = (&declared.path, self.config.max_caller_lifetime);
-        let is_same = |caller: &&CallerRecord| caller.name == declared.name.name && caller.scope == scope;
-        let existing = draft.callers.iter().find(is_same).cloned();
+        // A customer and a group without a customer can have the same label.
+        let namesakes = draft.callers.get(&(scope.label(), declared.name.name.clone()));
+        let existing = namesakes.into_iter().flatten().find(|caller| caller.scope == scope).cloned();
         if existing.as_ref().is_some_and(|caller| caller.dedicated_port.is_some()) {
             return self
                 .problems
@@ -600,8 +631,7 @@ impl Planner<'_> {
         let hash = declared.token.as_deref().map(hash_secret);
         let new_hash = hash.filter(|hash| existing.as_ref().is_none_or(|caller| caller.token_hash != *hash));
         if let Some(hash) = new_hash
-            && (draft.callers.iter().any(|caller| caller.token_hash == hash)
-                || self.current.other_tokens.contains(&hash))
+            && (draft.token_hashes.contains(&hash) || self.current.other_tokens.contains(&hash))
         {
             self.problems.report(format!("{path}.token"), "another caller or user has the same token");
         }
@@ -632,9 +662,8 @@ impl Planner<'_> {
             dedicated_port: None,
         });
         let describe = |grant: &ResourceGrant| {
-            let mut groups = draft.groups.iter().chain(&self.current.groups);
-            let group = groups.find(|group| group.record.id == grant.group);
-            let group = group.map_or_else(|| grant.group.to_string(), |group| group.record.label());
+            let group =
+                draft.group_labels.get(&grant.group).cloned().unwrap_or_else(|| grant.group.to_string());
             format!("allow {group}/{}", grant.resource.as_ref().map_or("*", Name::as_str))
         };
         let mut diff = diff_lines(
@@ -657,7 +686,7 @@ impl Planner<'_> {
         if diff.is_empty() || (existing.is_none() && record.is_expired(self.now_s)) {
             return;
         }
-        draft.callers.push(record.clone());
+        draft.add_caller(record.clone());
         let (label, token) = (record.label(), declared.token.clone().filter(|_| new_hash.is_some()));
         let (action, operation) = match existing {
             Some(_) => (ChangeAction::Update, Operation::UpdateCaller(record, token)),
@@ -667,7 +696,13 @@ impl Planner<'_> {
     }
 
     /// Resolves `GROUP/RESOURCE`. A group's name without a customer means one of the caller's own customer.
-    fn resolve_grant(&self, draft: &Draft, path: &str, text: &str, scope: &Scope) -> Option<ResourceGrant> {
+    fn resolve_grant(
+        &self,
+        draft: &Draft<'_>,
+        path: &str,
+        text: &str,
+        scope: &Scope,
+    ) -> Option<ResourceGrant> {
         let fail = |message: String| {
             self.problems.report(path, message);
             None
@@ -679,7 +714,7 @@ impl Planner<'_> {
             Some(customer) if !group.contains('/') => format!("{customer}/{group}"),
             _ => group.to_owned(),
         };
-        let Some(group) = draft.groups.iter().find(|group| group.record.label() == label) else {
+        let Some(group) = draft.group_positions.get(&label).map(|position| &draft.groups[*position]) else {
             return fail(format!("group `{label}` not found; write a customer's group as CUSTOMER/GROUP"));
         };
         if !scope.contains_group(&group.record) {

@@ -1,0 +1,135 @@
+//! Parses and plans config documents away from the threads that carry traffic.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Mutex as AsyncMutex, Semaphore},
+    task::spawn_blocking,
+    time::timeout,
+};
+use tonic::Code;
+use warren_core::id::{CustomerId, GroupId};
+use warren_net::sampled;
+use warren_store::Scope;
+
+use crate::error::Problem;
+
+/// Maximum number of documents in progress. Each can take seconds of CPU time and 200 MiB.
+const WORKERS: usize = 2;
+/// How long a document waits for a worker.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A bounded pool in which each customer has at most one document in progress. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct DocumentWorkers {
+    workers: Arc<Semaphore>,
+    /// The queue of each tenant that has a document waiting or in progress.
+    queues: Arc<Mutex<BTreeMap<Tenant, Weak<AsyncMutex<()>>>>>,
+}
+
+/// The users that share one slot.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Tenant {
+    Global,
+    Customer(CustomerId),
+    /// A group that belongs to no customer.
+    Group(GroupId),
+}
+
+impl DocumentWorkers {
+    pub(crate) fn new() -> Self {
+        Self { workers: Arc::new(Semaphore::new(WORKERS)), queues: Arc::default() }
+    }
+
+    /// Runs `work` for a user with this `scope` on a blocking thread.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no worker becomes available in time, or if `work` panics.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        scope: &Scope,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        let (sender, result) = tokio::sync::oneshot::channel();
+        self.spawn(scope, Box::new(move || drop(sender.send(work())))).await?;
+        result.await.map_err(|_| Problem::new(Code::Internal, "internal", "failed to process the document"))
+    }
+
+    async fn spawn(&self, scope: &Scope, work: Box<dyn FnOnce() + Send>) -> Result<(), Problem> {
+        let queue = self.queue_of(Tenant::from(scope));
+        let acquire = async { (queue.lock_owned().await, self.workers.clone().acquire_owned().await) };
+        let Ok(permits) = timeout(QUEUE_TIMEOUT, acquire).await else {
+            sampled!(warn, scope = scope.label(), "config document timed out waiting for a worker");
+            let message = "too many config documents are being processed; try again";
+            return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
+        };
+        // The thread keeps the permits, because it continues if the client disconnects.
+        spawn_blocking(move || {
+            work();
+            drop(permits);
+        });
+        Ok(())
+    }
+
+    fn queue_of(&self, tenant: Tenant) -> Arc<AsyncMutex<()>> {
+        let mut queues = self.queues.lock();
+        if let Some(queue) = queues.get(&tenant).and_then(Weak::upgrade) {
+            return queue;
+        }
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        let queue = Arc::default();
+        queues.insert(tenant, Arc::downgrade(&queue));
+        queue
+    }
+}
+
+impl From<&Scope> for Tenant {
+    fn from(scope: &Scope) -> Self {
+        match scope {
+            Scope::All => Self::Global,
+            Scope::Customer(customer) => Self::Customer(customer.id),
+            Scope::Group(group) => match &group.customer {
+                Some(customer) => Self::Customer(customer.id),
+                None => Self::Group(group.id),
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use warren_store::CustomerRef;
+
+    use super::*;
+
+    fn customer(number: u64) -> Scope {
+        Scope::Customer(CustomerRef { id: CustomerId::from_random(number), name: "acme".parse().unwrap() })
+    }
+
+    /// The runtime has one thread, so this also shows that the work does not run on it.
+    #[tokio::test]
+    async fn documents_of_one_customer_do_not_delay_another() {
+        let workers = DocumentWorkers::new();
+        let (release, released) = mpsc::channel::<()>();
+        let released = Arc::new(Mutex::new(released));
+        let (slow, other) = (customer(1), customer(2));
+        let blocked = (0..2 * WORKERS).map(|_| {
+            let released = released.clone();
+            workers.run(&slow, move || released.lock().recv().is_err())
+        });
+        let unblock = async {
+            assert_eq!(workers.run(&other, || 7).await, Ok(7));
+            drop(release);
+        };
+        let (results, ()) = tokio::join!(biased; futures_util::future::join_all(blocked), unblock);
+        assert_eq!(results, vec![Ok(true); 2 * WORKERS]);
+    }
+}
