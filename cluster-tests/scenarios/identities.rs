@@ -350,6 +350,7 @@ fn run_store_command(site: &Site, flag: &str) {
 }
 
 fn export_store(site: &Site) {
+    drop(fs::remove_file(site.path("store.jsonl")));
     run_store_command(site, "--export");
 }
 

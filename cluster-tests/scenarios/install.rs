@@ -200,6 +200,64 @@ fn install_joins_group_and_uninstall_leaves_it() {
 }
 
 #[test]
+fn second_install_command_destroys_neither_the_site_key_nor_the_identity() {
+    let site = Site::builder().start();
+    site.run(&["groups", "create", "staging"]).assert_success();
+    let machine = FakeMachine::new(&site);
+    let (url, any) = (site.url(), format!("{}:0", site.listen_addr().ip()));
+    let install = |group: &str, key: &str, extra: &[&str]| {
+        let token = site.create_token_for(group, &[]);
+        let flags = ["--gateway", &url, "--peer-listen", &any, "--token", &token, "--site-key", key];
+        machine.run_agent_command("install", &[&flags[..], extra].concat())
+    };
+    let read = |path: &Path| fs::read_to_string(path).unwrap().trim().to_owned();
+    let backups_of = |name: &str| -> Vec<String> {
+        let dirs = fs::read_dir(machine.resolve("var/backups/warren")).into_iter().flatten();
+        let mut dirs: Vec<_> = dirs.map(|dir| dir.unwrap().path()).collect();
+        dirs.sort();
+        assert!(dirs.iter().all(|dir| fs::metadata(dir).unwrap().mode() & 0o777 == 0o700));
+        dirs.iter().map(|dir| dir.join(name)).filter(|path| path.exists()).map(|path| read(&path)).collect()
+    };
+    let [production_key, staging_key] = [(); 2].map(|()| warren_identity::SiteKey::generate().to_string());
+    install("site", &production_key, &[]).assert_success();
+    let key_file = machine.resolve("etc/warren/agent.site-key");
+    let identity = read(&machine.resolve("var/lib/warren/agent/agent.key"));
+    machine.take_system_commands();
+
+    for (group, key, extra, reason) in [
+        ("staging", &staging_key, &[][..], "the token is for group"),
+        ("staging", &production_key, &[], "the token is for group"),
+        ("staging", &staging_key, &["--force"], "the token is for group"),
+        ("staging", &staging_key, &["--re-enroll"], "a different site key"),
+        ("site", &staging_key, &[], "a different site key"),
+    ] {
+        let refused = install(group, key, extra);
+        assert_eq!(refused.code, 3, "{refused:?}");
+        assert!(refused.stderr.contains(reason) && refused.stderr.contains("--instance"), "{refused:?}");
+        assert_eq!(read(&key_file), production_key);
+    }
+    assert!(machine.take_system_commands().is_empty());
+
+    let replaced = install("staging", &staging_key, &["--re-enroll", "--force"]).assert_success();
+    assert_eq!(replaced.try_json().unwrap()["group"], "staging");
+    assert_eq!(read(&key_file), staging_key);
+    assert_eq!(backups_of("agent/agent.key"), [identity]);
+    machine.run_agent_command("uninstall", &["--purge"]).assert_success();
+    assert_eq!(backups_of("agent.site-key"), [production_key, staging_key]);
+    assert_eq!(backups_of("agent/agent.key").len(), 2);
+}
+
+#[test]
+fn export_never_overwrites_a_file() {
+    let site = Site::builder().start();
+    let (data, key) = (site.path("gateway/data"), site.site_key());
+    let before = fs::read(&key).unwrap();
+    let refused = site.run(&["gateway", "--data-dir", data.to_str().unwrap(), "--export", &key]);
+    assert!(refused.code == 3 && refused.stderr.contains("already exists"), "{refused:?}");
+    assert_eq!(fs::read(&key).unwrap(), before);
+}
+
+#[test]
 fn failed_install_prints_agent_log_and_can_be_repaired() {
     let site = Site::builder().start();
     let machine = FakeMachine::new(&site);

@@ -9,6 +9,7 @@
 //! | `paths` | File, unit and user names of an installation |
 //! | `settings` | Merges new settings into the existing config file |
 //! | `detect` | Inspects the host |
+//! | `existing_agent` | Refuses a command that is meant for another agent |
 //! | `plan`, `uninstall` | Compute the steps to install and to uninstall |
 //! | `describe`, `apply` | Print a plan, or apply it through `machine` |
 //! | `systemd_unit`, `launchd` | Render service definitions |
@@ -30,6 +31,7 @@ mod apply;
 mod describe;
 mod detect;
 mod egress;
+mod existing_agent;
 mod flags;
 mod gateway;
 mod hide_argv_secrets;

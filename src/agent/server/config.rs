@@ -488,6 +488,11 @@ impl RegistrationToken {
         self.0.strip_prefix('@').map(Path::new)
     }
 
+    /// Returns the group that the text of a token is for, without verifying it. A ServiceAccount token names none.
+    pub fn claimed_group(text: &str) -> Option<warren_core::id::GroupId> {
+        crate::enroll::decode_claims(text)?["sub"].as_str()?.parse().ok()
+    }
+
     /// Returns the token, reading its file if it was given as `@FILE`. The file is not read earlier, because
     /// an enrolled agent may no longer have it.
     ///

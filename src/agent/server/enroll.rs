@@ -171,7 +171,7 @@ pub(crate) fn claimed_expiry(token: &str) -> Option<u64> {
     decode_claims(token)?.get("exp")?.as_u64()
 }
 
-fn decode_claims(token: &str) -> Option<serde_json::Value> {
+pub(crate) fn decode_claims(token: &str) -> Option<serde_json::Value> {
     let body = token.split('.').nth(1)?;
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(body).ok()?).ok()
 }

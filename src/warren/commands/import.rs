@@ -17,7 +17,7 @@ use self::{
 };
 use crate::{
     exit::{CliError, Exit},
-    output::{OutputFormat, TextPage, View},
+    output::{OutputFormat, TextPage, View, print_stderr},
 };
 
 mod credentials;
@@ -94,11 +94,23 @@ pub(crate) fn run(args: &ImportArgs, format: OutputFormat) -> anyhow::Result<()>
     }
     fs::create_dir_all(&args.dir).with_context(|| format!("failed to create `{}`", args.dir.display()))?;
     for (path, text) in files {
-        let file = if args.force { File::create(path) } else { File::create_new(path) };
-        file.and_then(|mut file| file.write_all(text.as_bytes()))
+        if path.symlink_metadata().is_ok() {
+            move_to_backup(path)?;
+        }
+        File::create_new(path)
+            .and_then(|mut file| file.write_all(text.as_bytes()))
             .with_context(|| format!("failed to write `{}`", path.display()))?;
     }
     format.show(&output)
+}
+
+/// Renames `path`, which may have been edited since an earlier import, to the first unused `PATH.N.bak`.
+fn move_to_backup(path: &Path) -> anyhow::Result<()> {
+    let mut backups = (1..u32::MAX).map(|number| path.with_added_extension(format!("{number}.bak")));
+    let backup = backups.find(|backup| backup.symlink_metadata().is_err()).context("too many backups")?;
+    fs::rename(path, &backup).with_context(|| format!("failed to back up `{}`", path.display()))?;
+    print_stderr(format_args!("Moved {} to {}", path.display(), backup.display()));
+    Ok(())
 }
 
 fn read_text(path: &Path) -> io::Result<String> {

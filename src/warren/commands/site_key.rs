@@ -22,7 +22,7 @@ pub(crate) struct SiteKeyArgs {
 #[derive(Debug, Subcommand)]
 enum SiteKeyCommand {
     /// Generate and print a site key, which you then copy to every agent at the site
-    #[command(after_help = "Example:\n  umask 077; warren site-key new > site.key")]
+    #[command(after_help = "Example:\n  (umask 077; set -o noclobber; warren site-key new > site.key)")]
     New,
     /// Show a site key's public key and fingerprint
     Show {

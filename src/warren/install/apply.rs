@@ -82,6 +82,7 @@ impl PlanExecutor<'_> {
                 machine.write_file(path, *mode, *owner, content).await
             }
             InstallStep::Touch(path) => machine.touch_as_service_user(path).await,
+            InstallStep::BackUp { path, to } => machine.back_up(path, to).await,
             InstallStep::Remove(path) => Ok(machine.remove_file(path)?),
             InstallStep::RemoveDirAll(path) => Ok(machine.remove_dir_all(path)?),
             InstallStep::RemoveIfEmpty(path) => match fs::remove_dir(machine.resolve_path(path)) {

@@ -39,6 +39,7 @@ pub(super) fn describe_step(step: &InstallStep) -> String {
             format!("write {} ({what}mode {mode:04o}, {})", path.display(), describe_owner(*owner))
         }
         InstallStep::Touch(path) => format!("create empty file {} as the service user", path.display()),
+        InstallStep::BackUp { path, to } => format!("copy {} to {}", path.display(), to.display()),
         InstallStep::Remove(path) => format!("remove {}", path.display()),
         InstallStep::RemoveDirAll(path) => format!("remove {} and its contents", path.display()),
         InstallStep::RemoveIfEmpty(path) => format!("remove {} if it is empty", path.display()),

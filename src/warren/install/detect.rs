@@ -11,9 +11,10 @@ use std::{
 
 use anyhow::Context;
 use rustix::fs::OFlags;
-use serde::Deserialize;
+use warren_core::id::GroupId;
 
 use super::{
+    existing_agent::{AgentIdFile, backup_timestamp},
     host_ops::{FileOwner, Machine, ServiceIds},
     paths::{
         BINARY_PATH, CONFIG_DIR, InstallPaths, LEFT_GROUP_MARKER, PACKAGED_SYSUSERS, PACKAGED_UNIT_DIRS,
@@ -62,14 +63,12 @@ pub(super) struct HostState {
     pub(super) has_left: bool,
     /// The agent's ID, if it is enrolled.
     pub(super) agent: Option<String>,
+    /// The agent's group, if it is enrolled.
+    pub(super) group: Option<GroupId>,
+    /// A new directory for copies of what this command replaces or deletes.
+    pub(super) backup_dir: PathBuf,
     /// Whether other agents or a gateway are installed.
     pub(super) has_other_units: bool,
-}
-
-/// The part of an agent's `agent.json` that the installer needs.
-#[derive(Debug, Deserialize)]
-struct AgentIdFile {
-    agent: String,
 }
 
 impl HostState {
@@ -91,6 +90,7 @@ impl HostState {
             service_ids,
             is_login_account: service_ids.is_some_and(|ids| machine.is_login_account(ids)),
             has_other_units: other_units_exist(machine, paths)?,
+            backup_dir: paths.backup_dir(&backup_timestamp()),
             ..Self::default()
         };
         let files = [
@@ -117,7 +117,10 @@ impl HostState {
             read_file(&machine.resolve_path(&data_dir.join("agent.json")))?.filter(|_| !host.has_left)
         {
             host.enrolled = true;
-            host.agent = serde_json::from_slice(&file.content).ok().map(|id_file: AgentIdFile| id_file.agent);
+            if let Ok(AgentIdFile { agent, group }) = serde_json::from_slice(&file.content) {
+                host.agent = Some(agent);
+                host.group = Some(group);
+            }
         }
         if machine.has_systemd() {
             let unit = paths.unit();

@@ -53,10 +53,10 @@ pub(crate) struct AgentInstallArgs {
     /// How long to wait for the service to become ready [default: 60s]
     #[arg(long, value_name = "DURATION", default_value = "60s", hide_default_value = true, value_parser = parse_timeout)]
     pub(super) wait: Duration,
-    /// Overwrite a conflicting installation; settings that you do not specify are kept
+    /// Overwrite a conflicting installation; settings that you do not specify are kept, and a replaced site key is backed up
     #[arg(long)]
     pub(super) force: bool,
-    /// Discard the agent's identity and enroll as a new agent, for example after a revocation; requires --token
+    /// Back up and discard the agent's identity, and enroll as a new agent, for example after a revocation; requires --token
     #[arg(long)]
     pub(super) re_enroll: bool,
     #[command(flatten)]
@@ -81,7 +81,7 @@ pub(crate) struct AgentUninstallArgs {
     /// Permanently remove the agent from its group; if removal fails, the agent keeps running
     #[arg(long)]
     pub(super) leave: bool,
-    /// Also delete the agent's identity, data, config file, system user and binary
+    /// Also delete the agent's identity, data, config file, system user and binary; keys and data are backed up first
     #[arg(long)]
     pub(super) purge: bool,
     #[command(flatten)]

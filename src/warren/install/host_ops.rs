@@ -259,6 +259,17 @@ impl Machine {
         Ok(())
     }
 
+    /// Durably copies a file or directory into `dir`, which only root can read. Does not follow symlinks, which
+    /// the service user may have placed.
+    pub(super) async fn back_up(&self, path: &Path, dir: &Path) -> anyhow::Result<()> {
+        self.create_dir(dir, 0o700, FileOwner::Root).await?;
+        let dir = self.resolve_path(dir);
+        ensure_success(
+            output(Command::new("cp").args(["-a", "--"]).arg(self.resolve_path(path)).arg(&dir)).await?,
+        )?;
+        ensure_success(output(Command::new("sync").arg("-f").arg(&dir)).await?)
+    }
+
     /// Removes a file. Succeeds if it does not exist.
     pub(super) fn remove_file(&self, path: &Path) -> io::Result<()> {
         ignore_not_found(fs::remove_file(self.resolve_path(path)))

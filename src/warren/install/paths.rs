@@ -10,6 +10,8 @@ pub(super) const CONFIG_DIR: &str = "/etc/warren";
 pub(super) const UNIT_DIR: &str = "/etc/systemd/system";
 /// The state directory, to which the packaged systemd units grant write access.
 pub(super) const STATE_DIR: &str = "/var/lib/warren";
+/// Where keys and data are copied to before a command replaces or deletes them.
+const BACKUP_DIR: &str = "/var/backups/warren";
 const SYSUSERS_DIR: &str = "/etc/sysusers.d";
 /// The directories that system packages install units in, the newer convention first.
 pub(super) const PACKAGED_UNIT_DIRS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
@@ -70,6 +72,10 @@ impl InstallPaths {
     /// Returns the path of the backup that is made before the config file changes.
     pub(super) fn config_backup(&self) -> PathBuf {
         self.file_with_extension("yaml.bak")
+    }
+
+    pub(super) fn backup_dir(&self, timestamp: &str) -> PathBuf {
+        Path::new(BACKUP_DIR).join(format!("{}-{timestamp}", self.label()))
     }
 
     pub(super) fn token(&self) -> PathBuf {

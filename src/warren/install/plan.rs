@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::{
     detect::{ExistingFile, HostState},
+    existing_agent::{check_token_group, replaces_site_key, site_key_conflict},
     host_ops::{FileContent, FileOwner},
     paths::{BINARY_PATH, CONFIG_DIR, InstallPaths, PACKAGED_BINARY_PATH, PACKAGED_SYSUSERS, STATE_DIR},
     settings::MergedSettings,
@@ -27,6 +28,11 @@ pub(super) enum InstallStep {
     /// Creates an empty file as the service user, because root must not write to a directory that another
     /// user controls.
     Touch(PathBuf),
+    /// Copies a file or directory into the directory `to`, which only root can read.
+    BackUp {
+        path: PathBuf,
+        to: PathBuf,
+    },
     Remove(PathBuf),
     /// Removes a directory and its contents.
     RemoveDirAll(PathBuf),
@@ -43,6 +49,14 @@ pub(super) enum InstallStep {
 pub(super) struct InstallPlan {
     pub(super) steps: Vec<InstallStep>,
     pub(super) changes: Vec<String>,
+}
+
+impl InstallPlan {
+    /// Adds a step that saves a copy of `path`, which a later step replaces or deletes.
+    pub(super) fn back_up(&mut self, path: &Path, host: &HostState) {
+        self.steps.push(InstallStep::BackUp { path: path.to_owned(), to: host.backup_dir.clone() });
+        self.changes.push(format!("backed up {} to {}", path.display(), host.backup_dir.display()));
+    }
 }
 
 /// What the user asked `install` to do.
@@ -124,13 +138,14 @@ fn plan_discard_identity(
     if host.active {
         plan.steps.push(systemctl(&["stop", &paths.unit()]));
     }
-    plan.steps.push(InstallStep::RemoveDirAll(dir.clone()));
     plan.changes.push(match &host.agent {
         Some(id) => format!(
             "discarded the identity of {id}; if that agent is still in the group, run `warren agents revoke {id}`"
         ),
         None => "discarded the previous agent data".to_owned(),
     });
+    plan.back_up(dir, host);
+    plan.steps.push(InstallStep::RemoveDirAll(dir.clone()));
     let mut host = host.clone();
     host.dirs.remove(dir);
     (host.active, host.ready, host.enrolled, host.agent) = (false, false, false, None);
@@ -175,8 +190,14 @@ fn check_preconditions(
             "this agent is not enrolled yet; create a token with `warren tokens create --group GROUP` and pass it with --token @FILE",
         ));
     }
+    if !options.re_enroll {
+        check_token_group(options.token.as_deref(), host.group)?;
+    }
     if options.force {
         return Ok(());
+    }
+    if has_other_site_key(paths, options, host) {
+        return Err(site_key_conflict());
     }
     let refused = |message: String| {
         Err(CliError::new(Exit::Refused, format!("{message}; use --force to install anyway")))
@@ -208,6 +229,11 @@ fn check_preconditions(
             refused(format!("{what} is already installed with different settings ({})", changes.join("; ")))
         }
     }
+}
+
+fn has_other_site_key(paths: &InstallPaths, options: &InstallOptions, host: &HostState) -> bool {
+    let installed = host.files.get(&paths.site_key()).map(|file| file.content.as_slice());
+    replaces_site_key(options.settings.site_key.as_deref().map(String::as_str), installed)
 }
 
 /// Returns whether the settings have a token other than the installer's temporary token file.
@@ -253,6 +279,9 @@ fn plan_config_files(
         if plan_write(host, plan, &paths.ca(), 0o644, FileOwner::Root, text) {
             plan.changes.push(format!("wrote CA certificate {}", paths.ca().display()));
         }
+    }
+    if has_other_site_key(paths, options, host) {
+        plan.back_up(&paths.site_key(), host);
     }
     if let Some(key) = &options.settings.site_key {
         let key = FileContent::Secret(key.to_string());

@@ -38,7 +38,11 @@ fn args(line: &str) -> AgentInstallArgs {
 }
 
 fn fresh_host() -> HostState {
-    HostState { current_exe: "/media/usb/warren".into(), ..HostState::default() }
+    HostState {
+        current_exe: "/media/usb/warren".into(),
+        backup_dir: paths().backup_dir("now"),
+        ..HostState::default()
+    }
 }
 
 fn plan(line: &str, host: &HostState) -> Result<InstallPlan, (Exit, String)> {
@@ -85,6 +89,7 @@ fn simulate(plan: &InstallPlan, mut host: HostState) -> HostState {
                 host.files.remove(path);
             }
             InstallStep::Touch(_)
+            | InstallStep::BackUp { .. }
             | InstallStep::RemoveDirAll(_)
             | InstallStep::RemoveIfEmpty(_)
             | InstallStep::Run(_)
@@ -454,7 +459,9 @@ fn agent_leaves_group_before_purge() {
             "run systemctl disable --now warren-agent.service",
             "remove /etc/systemd/system/warren-agent.service",
             "run systemctl daemon-reload",
+            "copy /var/lib/warren/agent to /var/backups/warren/agent-now",
             "remove /var/lib/warren/agent and its contents",
+            "copy /etc/warren/agent.yaml to /var/backups/warren/agent-now",
             "remove /etc/warren/agent.yaml",
             "remove /etc/warren if it is empty",
             "remove /var/lib/warren if it is empty",
@@ -562,6 +569,7 @@ fn re_enroll_discards_previous_identity() {
         lines(&re_enroll),
         [
             "run systemctl stop warren-agent.service",
+            "copy /var/lib/warren/agent to /var/backups/warren/agent-now",
             "remove /var/lib/warren/agent and its contents",
             "write /etc/warren/agent.token (contents redacted; mode 0600, owned by the service user)",
             "run systemctl restart warren-agent.service",

@@ -89,11 +89,13 @@ fn plan_purge(
             );
             return Err(CliError::new(Exit::Refused, message));
         }
+        plan.back_up(&options.data_dir, host);
         plan.steps.push(InstallStep::RemoveDirAll(options.data_dir.clone()));
         plan.changes.push(format!("removed {}, including the agent's identity", options.data_dir.display()));
     }
     for path in [paths.config(), paths.config_backup(), paths.site_key(), paths.ca()] {
         if host.files.contains_key(&path) {
+            plan.back_up(&path, host);
             plan.changes.push(format!("removed {}", path.display()));
             plan.steps.push(InstallStep::Remove(path));
         }

@@ -2,15 +2,18 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `flags`, `egress`, `settings` | Shared with the Unix installer |
+//! | `flags`, `egress`, `settings`, `existing_agent` | Shared with the Unix installer |
 //! | `paths` | File and service names of an installation |
 //! | `step` | Describes and applies installation steps |
 //! | `manager` | Calls the Service Control Manager |
 
-use std::{io, path::Path};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 use anyhow::Context;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use warren_agent::{LEAVE_REQUEST_FILE, RegistrationToken};
 
 use crate::{
@@ -19,6 +22,7 @@ use crate::{
 };
 
 mod egress;
+mod existing_agent;
 mod flags;
 #[path = "windows/manager.rs"]
 mod manager;
@@ -28,6 +32,7 @@ mod settings;
 #[path = "windows/step.rs"]
 mod step;
 
+use existing_agent::AgentIdFile;
 use flags::{AgentInstallArgs, AgentUninstallArgs, ServiceSelector};
 use paths::{BINARY_PATH, InstallPaths, STATE_DIR};
 use step::{WindowsStep, WindowsStepExecutor};
@@ -40,12 +45,6 @@ struct WindowsInstallOutput {
     service: String,
     agent: Option<String>,
     group: Option<String>,
-}
-
-/// The part of an agent's `agent.json` that the installer needs.
-#[derive(Debug, Deserialize)]
-struct WindowsAgentIdFile {
-    agent: String,
 }
 
 /// Does nothing: on Windows, only the same user and administrators can read a process's command line.
@@ -73,6 +72,19 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
         let message = "--re-enroll is not supported on Windows; run `warren agent uninstall --purge`, then install again";
         return Err(CliError::usage(message).into());
     }
+    let token = args.site.token.clone().filter(|token| !token.is_empty());
+    let token = token.map(|token| RegistrationToken::from(token).read()).transpose();
+    let token = token.context("failed to read the token")?;
+    let enrolled =
+        read_agent_ids(&settings.data_dir)?.filter(|_| !settings.data_dir.join("left-group").exists());
+    existing_agent::check_token_group(token.as_deref(), enrolled.map(|ids| ids.group))?;
+    let installed_key = read_text(&paths.site_key())?;
+    let new_key = settings.site_key.as_deref().map(String::as_str);
+    let replaces_key =
+        existing_agent::replaces_site_key(new_key, installed_key.as_deref().map(str::as_bytes));
+    if replaces_key && !args.force {
+        return Err(existing_agent::site_key_conflict().into());
+    }
     if !settings.conflicts.is_empty() && !args.force {
         let message = format!(
             "an agent is already installed with different settings ({}); use --force to install anyway",
@@ -93,11 +105,11 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
     // Registration creates the service account. Restrict the directories before writing any secret.
     steps.extend([STATE_DIR.into(), settings.data_dir.clone()].map(WindowsStep::RestrictAccess));
     steps.extend(settings.ca.map(|ca| WindowsStep::Write(paths.ca(), ca)));
-    steps.extend(settings.site_key.map(|key| WindowsStep::Write(paths.site_key(), key.as_bytes().to_vec())));
-    if let Some(token) = args.site.token.filter(|token| !token.is_empty()) {
-        let text = RegistrationToken::from(token).read().context("failed to read the token")?;
-        steps.push(WindowsStep::Write(paths.token(), text.into_bytes()));
+    if replaces_key {
+        steps.push(move_to_backup(paths.site_key()));
     }
+    steps.extend(settings.site_key.map(|key| WindowsStep::Write(paths.site_key(), key.as_bytes().to_vec())));
+    steps.extend(token.map(|text| WindowsStep::Write(paths.token(), text.into_bytes())));
     steps.push(WindowsStep::Write(paths.config(), settings.text.into_bytes()));
     if !args.no_start {
         steps.extend([WindowsStep::Start, WindowsStep::AwaitReady, WindowsStep::Remove(paths.token())]);
@@ -118,10 +130,7 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     let paths = resolve_paths(&args.selector)?;
     let settings = read_text(&paths.config())?.unwrap_or_default();
     let data_dir = settings::data_dir(&paths, &settings)?;
-    let id_file = read_text(&data_dir.join("agent.json"))?;
-    let agent = id_file
-        .and_then(|text| serde_json::from_str(&text).ok())
-        .map(|id_file: WindowsAgentIdFile| id_file.agent);
+    let agent = read_agent_ids(&data_dir)?.map(|ids| ids.agent);
     let mut steps = Vec::new();
     if let Some(id) = agent.clone().filter(|_| args.leave) {
         steps.push(WindowsStep::Write(data_dir.join(LEAVE_REQUEST_FILE), Vec::new()));
@@ -130,8 +139,14 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     }
     steps.extend([WindowsStep::Stop, WindowsStep::Unregister, WindowsStep::Remove(paths.ready_file())]);
     if args.purge {
+        anyhow::ensure!(
+            warren_agent::contains_only_agent_files(&data_dir)?,
+            "`{}` contains files that do not belong to an agent",
+            data_dir.display()
+        );
+        let kept = [data_dir, paths.site_key(), paths.config()];
+        steps.extend(kept.into_iter().filter(|path| path.exists()).map(move_to_backup));
         steps.extend(paths.files().map(WindowsStep::Remove));
-        steps.push(WindowsStep::RemoveDataDir(data_dir));
     }
     if args.selector.dry_run {
         return print_dry_run(&steps, &paths);
@@ -144,6 +159,16 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
         None => "Uninstalled.".to_owned(),
     };
     format.show_result(&WindowsInstallOutput { service: paths.service(), agent, group: None }, message)
+}
+
+fn read_agent_ids(data_dir: &Path) -> anyhow::Result<Option<AgentIdFile>> {
+    Ok(read_text(&data_dir.join("agent.json"))?.and_then(|text| serde_json::from_str(&text).ok()))
+}
+
+/// Returns the step that renames `path` within its directory, where it keeps its access control list.
+fn move_to_backup(path: PathBuf) -> WindowsStep {
+    let to = path.with_added_extension(format!("{}.bak", existing_agent::backup_timestamp()));
+    WindowsStep::Rename { from: path, to }
 }
 
 fn resolve_paths(selector: &ServiceSelector) -> anyhow::Result<InstallPaths> {

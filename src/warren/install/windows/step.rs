@@ -50,8 +50,10 @@ pub(super) enum WindowsStep {
     },
     Unregister,
     Remove(PathBuf),
-    /// Removes a data directory if it holds only an agent's files.
-    RemoveDataDir(PathBuf),
+    Rename {
+        from: PathBuf,
+        to: PathBuf,
+    },
 }
 
 /// The ready file of a running agent.
@@ -78,7 +80,8 @@ impl WindowsStep {
             Self::AwaitReady => "wait for the service to become ready".to_owned(),
             Self::VerifyLeftGroup { .. } => "verify that the agent has left its group".to_owned(),
             Self::Unregister => format!("remove service {service}"),
-            Self::Remove(path) | Self::RemoveDataDir(path) => format!("remove {}", path.display()),
+            Self::Remove(path) => format!("remove {}", path.display()),
+            Self::Rename { from, to } => format!("rename {} to {}", from.display(), to.display()),
         }
     }
 }
@@ -130,7 +133,7 @@ impl WindowsStepExecutor<'_> {
             WindowsStep::VerifyLeftGroup { marker, id } => self.verify_left_group(marker, id),
             WindowsStep::Unregister => manager::unregister(paths),
             WindowsStep::Remove(path) => Ok(ignore_not_found(fs::remove_file(path))?),
-            WindowsStep::RemoveDataDir(path) => remove_data_dir(path),
+            WindowsStep::Rename { from, to } => Ok(fs::rename(from, to)?),
             WindowsStep::AwaitReady => unreachable!("wait steps are handled by the caller"),
         }
     }
@@ -188,16 +191,6 @@ impl WindowsStepExecutor<'_> {
         let lines: String = lines.iter().rev().map(|line| format!("\n  {line}")).collect();
         format!("{message}; last lines of {}:{lines}", log.display())
     }
-}
-
-/// Removes `dir` only if it holds nothing but an agent's files, so that a mistyped path never deletes other
-/// data.
-fn remove_data_dir(dir: &Path) -> anyhow::Result<()> {
-    anyhow::ensure!(
-        warren_agent::contains_only_agent_files(dir)?,
-        "the directory contains files that do not belong to an agent"
-    );
-    Ok(ignore_not_found(fs::remove_dir_all(dir))?)
 }
 
 fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
