@@ -17,7 +17,9 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
-use warren_testkit::{LaunchEnv, assert_holds, caller, eventually, target, uninterrupted, warren, warren_in};
+use warren_testkit::{
+    LaunchEnv, assert_holds, caller, eventually, target, uninterrupted, warren, warren_binary, warren_in,
+};
 
 use super::console::browser_test_command;
 
@@ -25,8 +27,8 @@ use super::console::browser_test_command;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[test]
-fn demo_fails_over_without_failed_sessions() {
-    let output = warren().args(["demo", "--once", "--json"]).output().unwrap();
+fn demo_fails_over_without_failed_sessions_and_exits() {
+    let output = warren().args(["demo", "--json"]).output().unwrap();
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{stdout}{stderr}");
     let report: Value = serde_json::from_str(stdout.lines().last().unwrap()).unwrap();
@@ -40,8 +42,44 @@ fn demo_fails_over_without_failed_sessions() {
 }
 
 #[test]
+#[ignore = "needs script from util-linux"]
+fn demo_on_a_terminal_offers_to_keep_running_unless_a_command_is_waiting() {
+    let directory = tempfile::tempdir().unwrap();
+    let start = |name: &str| {
+        let path = directory.path().join(name);
+        let line = format!(
+            "{} demo --sessions 30 && read -r next && echo \"next: $next\"",
+            warren_binary().display()
+        );
+        let mut script = Command::new("env");
+        script.args(["--default-signal=INT,HUP", "script"]);
+        script.args(["--quiet", "--return", "--command", &line, "/dev/null"]).stdin(Stdio::piped());
+        let script = script.stdout(fs::File::create(&path).unwrap()).spawn().unwrap();
+        (script, move |text: &str| {
+            eventually(text, TIMEOUT, || fs::read_to_string(&path).ok().filter(|all| all.contains(text))).0
+        })
+    };
+    let type_into =
+        |script: &mut Child, keys: &str| script.stdin.as_mut().unwrap().write_all(keys.as_bytes()).unwrap();
+
+    let (mut pasted, wait_for) = start("pasted");
+    type_into(&mut pasted, "cargo test\n");
+    assert!(!wait_for("next: cargo test").contains("Press Enter"));
+    assert!(pasted.wait().unwrap().success());
+
+    let (mut asked, wait_for) = start("asked");
+    wait_for("Press Enter");
+    type_into(&mut asked, "\n");
+    wait_for("until you press Ctrl-C");
+    type_into(&mut asked, "\u{3}");
+    // A shell may continue with its next command after Ctrl-C.
+    let _ = asked.stdin.as_mut().unwrap().write_all(b"\n");
+    eventually("the demo exits", TIMEOUT, || asked.try_wait().unwrap());
+}
+
+#[test]
 fn demo_survives_frozen_gateway_and_output_fits_one_screen() {
-    let mut demo = Demo::start(&["--sessions", "60"]);
+    let mut demo = Demo::start(&["--sessions", "60", "--keep-running"]);
     demo.wait_for_output("Started a gateway");
     let gateway = demo.child_pid("gateway");
     signal(gateway, Signal::STOP);

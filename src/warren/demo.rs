@@ -9,7 +9,7 @@
 
 use std::{convert::Infallible, net::SocketAddr, time::Duration};
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use serde::Serialize;
@@ -33,6 +33,7 @@ mod report;
 mod sample_clients;
 mod sample_services;
 mod session_stats;
+mod stay_prompt;
 
 use cluster::{DemoCluster, DemoEndpoint, GATEWAY};
 use guide::DemoGuide;
@@ -46,8 +47,10 @@ const RESTART_DELAY: Duration = Duration::from_secs(15);
 /// Run a gateway and three agents on this machine.
 ///
 /// Without --target, the demo opens connections to two sample services, kills the busiest agent, and reports the
-/// impact on clients. With --target, it publishes your own service instead and sends it no test data. Either way, it
-/// keeps running until you press Ctrl-C, then stops its processes and deletes its temporary files.
+/// impact on clients. It then exits, with code 1 if a connection failed. On a terminal, it first offers to keep running.
+///
+/// With --target, it publishes your own service instead, sends it no test data, and runs until you press Ctrl-C. On
+/// exit, the demo stops its processes and deletes its temporary files.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
     /// Publish your own TCP service (such as localhost:5432) instead of running the failover test
@@ -56,9 +59,12 @@ pub(crate) struct DemoArgs {
     /// Print the result to stdout as one line of JSON and send all other output to stderr
     #[arg(long)]
     json: bool,
-    /// Exit after the failover test. With --target, check that the target is reachable and exit
+    /// Exit after the failover test without offering to keep running. With --target, check that the target is reachable and exit
     #[arg(long)]
     once: bool,
+    /// Keep running after the failover test until you press Ctrl-C
+    #[arg(long, conflicts_with = "once")]
+    keep_running: bool,
     /// Number of connections to open before killing an agent
     #[arg(
         long,
@@ -69,11 +75,11 @@ pub(crate) struct DemoArgs {
     )]
     sessions: u32,
     /// Run only the sample web server, on this address. The warren-demo Helm chart uses it as a target
-    #[arg(long, value_name = "ADDR", conflicts_with_all = ["target", "json", "once"])]
+    #[arg(long, value_name = "ADDR", conflicts_with_all = ["target", "json", "once", "keep_running"])]
     sample_server: Option<SocketAddr>,
 }
 
-/// The `--json` output. With `--once`, the usage guide is omitted, because the demo has already stopped.
+/// The `--json` output. The usage guide is omitted unless the demo keeps running.
 #[derive(Serialize)]
 struct DemoOutput<'a, R> {
     #[serde(flatten)]
@@ -118,40 +124,43 @@ async fn run_demo(
     display: &ProgressOutput,
     is_ready: &mut bool,
 ) -> anyhow::Result<()> {
-    let setup = async {
+    let run_to_result = async {
         let demo = DemoCluster::start(processes, display).await?;
-        let samples = if let Some(target) = &args.target {
+        if let Some(target) = &args.target {
             let (endpoint, report) = custom_target::publish(&demo, target).await?;
-            print_result(args, &demo, vec![endpoint], report)?;
-            None
-        } else {
-            let samples = SampleServices::start().await?;
-            let (endpoints, report) = failover::run(&demo, &samples, args.sessions).await?;
-            display.print_lines(&report.summary());
-            print_result(args, &demo, endpoints, report)?;
-            Some(samples)
-        };
-        anyhow::Ok((demo, samples))
+            print_result(args, &demo, (!args.once).then(|| vec![endpoint]), report)?;
+            *is_ready = true;
+            return anyhow::Ok((!args.once).then_some((demo, None)));
+        }
+        let samples = SampleServices::start().await?;
+        let (endpoints, report) = failover::run(&demo, &samples, args.sessions).await?;
+        display.print_lines(&report.summary());
+        let has_passed = report.sessions.failed_open == 0 && report.unexpected_failures.is_empty();
+        *is_ready = has_passed;
+        let may_ask = !args.once && !args.json;
+        let keeps_running = args.keep_running || (may_ask && stay_prompt::ask_to_keep_running(display).await);
+        print_result(args, &demo, keeps_running.then_some(endpoints), report)?;
+        ensure!(keeps_running || has_passed, "connections failed during the failover test");
+        *is_ready = true;
+        Ok(keeps_running.then_some((demo, Some(samples))))
     };
-    let (demo, _samples) = tokio::select! {
-        result = setup => result?,
+    let running = tokio::select! {
+        result = run_to_result => result?,
         exited = processes.next_exit() => bail!("{}", exited?),
     };
-    *is_ready = true;
-    if args.once {
-        return Ok(());
-    }
+    let Some((demo, _samples)) = running else { return Ok(()) };
     match restart_killed_agents(&demo).await? {}
 }
 
+/// Prints the JSON result if it was requested. `endpoints` is set if the demo keeps running, and adds the guide.
 fn print_result(
     args: &DemoArgs,
     demo: &DemoCluster<'_>,
-    endpoints: Vec<DemoEndpoint>,
+    endpoints: Option<Vec<DemoEndpoint>>,
     report: impl Serialize,
 ) -> anyhow::Result<()> {
     demo.display.end_step();
-    let guide = if args.once { None } else { Some(DemoGuide::create(demo, endpoints)?) };
+    let guide = endpoints.map(|endpoints| DemoGuide::create(demo, endpoints)).transpose()?;
     if let Some(guide) = &guide {
         demo.display.print_lines(&guide.lines(args.target.as_ref()));
     }
