@@ -47,7 +47,7 @@ ci:
 [group("check")]
 lint:
     cargo fmt --all --check
-    cargo clippy --workspace --all-targets -- -D warnings
+    cargo clippy --workspace --all-targets --all-features -- -D warnings
 
 # Run ShellCheck and actionlint
 [group("check")]
@@ -128,7 +128,7 @@ fuzz *targets:
 # Run load, fault or chaos tests, such as `just e2e postgres` or `just e2e chaos --seed 7`
 [group("end-to-end")]
 e2e *args:
-    cargo run --release -p warren-cluster-tests --bin e2e -- "$@"
+    cargo run --release -p warren-cluster-tests -F tools --bin e2e -- "$@"
 
 # Install, upgrade and purge the Debian package on this machine (root)
 [group("end-to-end")]
@@ -164,7 +164,7 @@ test-release +roots:
 # Compare Warren's performance with other tunnels
 [group("measure")]
 bench *args:
-    cargo run --release -p warren-cluster-tests --bin bench -- "$@"
+    cargo run --release -p warren-cluster-tests -F tools --bin bench -- "$@"
 
 # Compare build and test times between commits
 [group("measure")]

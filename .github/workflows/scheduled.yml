@@ -66,17 +66,17 @@ jobs:
       matrix:
         include:
           - name: chaos
-            run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m
+            run: cargo run --locked --release -p warren-cluster-tests -F tools --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m
           - name: chaos-two-agents
-            run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m --agents 2
+            run: cargo run --locked --release -p warren-cluster-tests -F tools --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m --agents 2
           - name: chaos-packet-loss
-            run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m --loss 0.5
+            run: cargo run --locked --release -p warren-cluster-tests -F tools --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m --loss 0.5
           - name: chaos-packet-loss-without-bbr
-            run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m --loss 0.5 --no-bbr
+            run: cargo run --locked --release -p warren-cluster-tests -F tools --bin e2e -- chaos --seed "$GITHUB_RUN_NUMBER" --duration 30m --loss 0.5 --no-bbr
           - name: faults
-            run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- faults --rounds 3
+            run: cargo run --locked --release -p warren-cluster-tests -F tools --bin e2e -- faults --rounds 3
           - name: load
-            run: cargo run --locked --release -p warren-cluster-tests --bin e2e -- postgres resume slow_reader black_hole
+            run: cargo run --locked --release -p warren-cluster-tests -F tools --bin e2e -- postgres resume slow_reader black_hole
           - name: slow simulation
             run: 'cargo test --locked -p warren-core -p warren-admin -- --ignored manual::'
           - name: slow scenarios

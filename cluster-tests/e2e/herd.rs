@@ -112,7 +112,7 @@ fn herd_binary() -> PathBuf {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let release = !cfg!(debug_assertions);
     let mut cargo = warren_testkit::cargo();
-    cargo.args(["build", "--quiet", "--package", "warren-agent", "--example", "herd"]);
+    cargo.args(["build", "--quiet", "--package", "warren-agent", "--example", "herd", "--features", "herd"]);
     if release {
         cargo.arg("--release");
     }

@@ -71,13 +71,13 @@ pub fn cargo() -> Command {
 }
 
 /// Builds the binary. `cargo test` builds a package's binary only for the tests of that package, so this
-/// package must do it. The test target `world` makes cargo choose the same features as
-/// `cargo test --workspace`; otherwise all dependent crates would be built twice.
+/// package must do it.
 fn build_warren() -> PathBuf {
-    let release = !cfg!(debug_assertions);
     let mut cargo = cargo();
-    cargo.args(["build", "--quiet", "--workspace", "--bin", "warren"]);
-    cargo.args(if release { ["--release"; 1].as_slice() } else { &["--profile=test", "--test", "world"] });
+    cargo.args(["build", "--quiet"]);
+    if !cfg!(debug_assertions) {
+        cargo.args(["--release", "--package", "warren"]);
+    }
     let status = cargo.status().expect("run cargo");
     assert!(status.success(), "cargo build of the warren binary failed");
     // Test binaries are in <target>/<profile>/deps. This package's other binaries are in <target>/<profile>.
