@@ -9,7 +9,7 @@ use std::{
 use warren_testkit::{
     Site,
     requirements::{Requirement, require},
-    target,
+    target, warren_binary,
 };
 
 #[test]
@@ -64,16 +64,10 @@ pub(super) fn browser_test_command(script: &str) -> Command {
     node
 }
 
-mod manual {
-    use warren_testkit::warren_binary;
-
-    use super::browser_test_command;
-
-    #[test]
-    #[ignore = "needs Node.js, Chromium and PostgreSQL"]
-    fn console_names_the_cause_of_each_staged_incident() {
-        let mut stage = browser_test_command("stage.mjs");
-        let output = stage.arg("--check").env("WARREN", warren_binary()).output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    }
+#[test]
+#[ignore = "needs Node.js, Chromium and PostgreSQL"]
+fn console_names_the_cause_of_each_staged_incident() {
+    let mut stage = browser_test_command("stage.mjs");
+    let output = stage.arg("--check").env("WARREN", warren_binary()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

@@ -85,32 +85,22 @@ fn status_metrics_and_doctor_describe_a_lossy_link() {
     });
 }
 
-mod manual {
-    use super::*;
+#[test]
+#[ignore = "needs root and network namespaces"]
+fn doctor_measures_throughput_and_finds_an_mtu_black_hole() {
+    require(&[Requirement::Namespaces]);
+    run_isolated(|| {
+        let wan = Wan::new("20/10/0".parse().unwrap(), Bbr::Available);
+        let (site, [data_dir, _]) = start_site(&wan);
+        let not_enrolled = format!("--data-dir={}", site.path("new").display());
+        assert_check(&run_doctor(&site, &wan, &[&data_dir, "--throughput"]), "throughput", "ok", "Mbit/s");
+        let report = run_doctor(&site, &wan, &[&not_enrolled, "--throughput"]);
+        assert_check(&report, "mtu", "ok", "full-size");
+        assert_check(&report, "throughput", "skipped", "not enrolled");
 
-    #[test]
-    #[ignore = "needs root and network namespaces"]
-    fn doctor_measures_throughput_and_finds_an_mtu_black_hole() {
-        require(&[Requirement::Namespaces]);
-        run_isolated(|| {
-            let wan = Wan::new("20/10/0".parse().unwrap(), Bbr::Available);
-            let (site, [data_dir, _]) = start_site(&wan);
-            let not_enrolled = format!("--data-dir={}", site.path("new").display());
-            assert_check(
-                &run_doctor(&site, &wan, &[&data_dir, "--throughput"]),
-                "throughput",
-                "ok",
-                "Mbit/s",
-            );
-            let report = run_doctor(&site, &wan, &[&not_enrolled, "--throughput"]);
-            assert_check(&report, "mtu", "ok", "full-size");
-            assert_check(&report, "throughput", "skipped", "not enrolled");
-
-            for (limit, flag, found) in [(1492, &data_dir, "1492 bytes"), (1400, &not_enrolled, "1360 bytes")]
-            {
-                wan.drop_packets_larger_than(limit);
-                assert_check(&run_doctor(&site, &wan, &[flag]), "mtu", "failed", found);
-            }
-        });
-    }
+        for (limit, flag, found) in [(1492, &data_dir, "1492 bytes"), (1400, &not_enrolled, "1360 bytes")] {
+            wan.drop_packets_larger_than(limit);
+            assert_check(&run_doctor(&site, &wan, &[flag]), "mtu", "failed", found);
+        }
+    });
 }

@@ -7,9 +7,17 @@ use std::{
 };
 
 use warren_testkit::{
-    ExtraGateway, LaunchEnv, Postgres, Process, Site, assert_holds, caller, eventually,
+    ExtraGateway, LaunchEnv, Postgres, Process, Site, assert_holds, caller, eventually, http,
     load_balancer::{LoadBalancer, Program},
     ports, target,
+};
+
+use crate::{
+    middleboxes::{
+        CLIENT_ADDRESS, GATEWAY_FLAGS, assert_client_address_is_recorded, terminating_config,
+        write_certificates,
+    },
+    trusted_proxies::connect_from,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -191,105 +199,87 @@ fn resumed_session_at_the_previous_gateway_survives_a_token_change() {
     });
 }
 
-mod manual {
-    use warren_testkit::http;
+#[test]
+#[ignore = "needs PostgreSQL and HAProxy"]
+fn no_session_is_lost_in_twenty_reloads_and_tunnels_spread() {
+    let mut replicas = Replicas::start(&[]);
+    let gateways = replicas.addresses("listen");
+    let balancer = replicas.start_haproxy(&gateways);
+    let mut clients = replicas.start_clients();
+    for reload in 1..=20 {
+        clients.survive(&format!("reload {reload}"), || balancer.reload(&replicas.haproxy_config(&gateways)));
+    }
+    clients.sessions.clear();
+    let metrics = replicas.addresses("metrics");
+    eventually("two tunnels remain, at different gateways", Duration::from_secs(300), || {
+        let count =
+            |address: &SocketAddr| http::sum_samples(&http::metrics(*address), "warren_gateway_tunnels", "");
+        let mut tunnels: Vec<_> = metrics.iter().map(count).collect();
+        tunnels.sort_by(f64::total_cmp);
+        (tunnels == [0.0, 1.0, 1.0]).then_some(())
+    });
+}
 
-    use super::*;
-    use crate::{
-        middleboxes::{
-            CLIENT_ADDRESS, GATEWAY_FLAGS, assert_client_address_is_recorded, terminating_config,
-            write_certificates,
-        },
-        trusted_proxies::connect_from,
-    };
-
-    #[test]
-    #[ignore = "needs PostgreSQL and HAProxy"]
-    fn no_session_is_lost_in_twenty_reloads_and_tunnels_spread() {
-        let mut replicas = Replicas::start(&[]);
-        let gateways = replicas.addresses("listen");
-        let balancer = replicas.start_haproxy(&gateways);
+#[test]
+#[ignore = "needs PostgreSQL, HAProxy, nginx and Traefik"]
+fn documented_passthrough_configs_keep_sessions_and_addresses() {
+    for (heading, program) in
+        [("HAProxy", Program::Haproxy), ("nginx", Program::Nginx), ("Traefik", Program::Traefik)]
+    {
+        let mut replicas = Replicas::start(&["--trusted-proxy", "127.0.0.1"]);
+        let (listen, metrics) = (replicas.addresses("listen"), replicas.addresses("metrics"));
+        let (front, orders, port) = (replicas.front, ports::reserve(), ports::reserve().port());
+        let mut config = documented_config(heading).replace("10.0.2.5:443", &front.to_string());
+        config = config.replace("10.0.2.5:20001", &orders.to_string());
+        for (number, (listen, metrics)) in (1..).zip(listen.iter().zip(&metrics)) {
+            config = config
+                .replace(&format!("10.0.1.1{number}:8443"), &listen.to_string())
+                .replace(&format!("10.0.1.1{number}:20001"), &format!("127.0.0.{number}:{port}"))
+                .replacen("port 9100", &format!("port {}", metrics.port()), 1);
+        }
+        let args = (program == Program::Traefik).then(|| format!("--entrypoints.orders.address={orders}"));
+        let dir = replicas.site.path("balancer");
+        let mut balancer = LoadBalancer::start_with_args(program, &dir, &config, front, args.as_slice());
         let mut clients = replicas.start_clients();
-        for reload in 1..=20 {
-            clients.survive(&format!("reload {reload}"), || {
-                balancer.reload(&replicas.haproxy_config(&gateways))
-            });
+        clients.survive(heading, || balancer.restart());
+
+        let (site, listen) = (&replicas.site, port.to_string());
+        let create = ["resources", "create", "orders", "--group", "site", "--listen", &listen, "--target"];
+        let greeter = target::greeter("hello").to_string();
+        site.run_json(&[&create[..], &[greeter.as_str(), "--callers", "127.0.0.77"]].concat());
+        let greeting =
+            |source: &str| std::io::read_to_string(connect_from(source, orders)).unwrap_or_default();
+        for _ in 0..6 {
+            eventually(heading, TIMEOUT, || greeting("127.0.0.77").starts_with("hello").then_some(()));
+            assert_eq!(greeting("127.0.0.78"), "", "{heading}");
         }
-        clients.sessions.clear();
-        let metrics = replicas.addresses("metrics");
-        eventually("two tunnels remain, at different gateways", Duration::from_secs(300), || {
-            let count = |address: &SocketAddr| {
-                http::sum_samples(&http::metrics(*address), "warren_gateway_tunnels", "")
-            };
-            let mut tunnels: Vec<_> = metrics.iter().map(count).collect();
-            tunnels.sort_by(f64::total_cmp);
-            (tunnels == [0.0, 1.0, 1.0]).then_some(())
-        });
+        eventually(heading, TIMEOUT, || caller::verify_echo(clients.ports[3], 1 << 20).ok());
     }
+}
 
-    #[test]
-    #[ignore = "needs PostgreSQL, HAProxy, nginx and Traefik"]
-    fn documented_passthrough_configs_keep_sessions_and_addresses() {
-        for (heading, program) in
-            [("HAProxy", Program::Haproxy), ("nginx", Program::Nginx), ("Traefik", Program::Traefik)]
-        {
-            let mut replicas = Replicas::start(&["--trusted-proxy", "127.0.0.1"]);
-            let (listen, metrics) = (replicas.addresses("listen"), replicas.addresses("metrics"));
-            let (front, orders, port) = (replicas.front, ports::reserve(), ports::reserve().port());
-            let mut config = documented_config(heading).replace("10.0.2.5:443", &front.to_string());
-            config = config.replace("10.0.2.5:20001", &orders.to_string());
-            for (number, (listen, metrics)) in (1..).zip(listen.iter().zip(&metrics)) {
-                config = config
-                    .replace(&format!("10.0.1.1{number}:8443"), &listen.to_string())
-                    .replace(&format!("10.0.1.1{number}:20001"), &format!("127.0.0.{number}:{port}"))
-                    .replacen("port 9100", &format!("port {}", metrics.port()), 1);
-            }
-            let args =
-                (program == Program::Traefik).then(|| format!("--entrypoints.orders.address={orders}"));
-            let dir = replicas.site.path("balancer");
-            let mut balancer = LoadBalancer::start_with_args(program, &dir, &config, front, args.as_slice());
-            let mut clients = replicas.start_clients();
-            clients.survive(heading, || balancer.restart());
-
-            let (site, listen) = (&replicas.site, port.to_string());
-            let create =
-                ["resources", "create", "orders", "--group", "site", "--listen", &listen, "--target"];
-            let greeter = target::greeter("hello").to_string();
-            site.run_json(&[&create[..], &[greeter.as_str(), "--callers", "127.0.0.77"]].concat());
-            let greeting =
-                |source: &str| std::io::read_to_string(connect_from(source, orders)).unwrap_or_default();
-            for _ in 0..6 {
-                eventually(heading, TIMEOUT, || greeting("127.0.0.77").starts_with("hello").then_some(()));
-                assert_eq!(greeting("127.0.0.78"), "", "{heading}");
-            }
-            eventually(heading, TIMEOUT, || caller::verify_echo(clients.ports[3], 1 << 20).ok());
+#[test]
+#[ignore = "needs PostgreSQL, HAProxy, nginx, Traefik and Caddy"]
+fn documented_terminating_configs_keep_sessions_and_addresses() {
+    for (name, program) in [
+        ("HAProxy", Program::Haproxy),
+        ("nginx", Program::Nginx),
+        ("Traefik", Program::Traefik),
+        ("Caddy", Program::Caddy),
+    ] {
+        let mut replicas = Replicas::start(GATEWAY_FLAGS);
+        let (gateways, front, nat) = (replicas.addresses("listen"), replicas.front, ports::reserve());
+        let ca = write_certificates(&replicas.site);
+        let config = terminating_config(&replicas.site, name, front, &gateways);
+        let mut balancer = LoadBalancer::start(program, &replicas.site.path("balancer"), &config, front);
+        // Gives the clients an address that differs from the load balancer's.
+        let config = format!("listen nat\n bind {nat}\n server front {front} source {CLIENT_ADDRESS}\n");
+        let _nat = LoadBalancer::start(Program::Haproxy, &replicas.site.path("nat"), &config, nat);
+        let url = format!("wss://{nat}");
+        let mut clients = replicas.start_clients_at(url.clone(), ca.clone());
+        for _ in 0..3 {
+            clients.survive(name, || balancer.restart());
         }
-    }
-
-    #[test]
-    #[ignore = "needs PostgreSQL, HAProxy, nginx, Traefik and Caddy"]
-    fn documented_terminating_configs_keep_sessions_and_addresses() {
-        for (name, program) in [
-            ("HAProxy", Program::Haproxy),
-            ("nginx", Program::Nginx),
-            ("Traefik", Program::Traefik),
-            ("Caddy", Program::Caddy),
-        ] {
-            let mut replicas = Replicas::start(GATEWAY_FLAGS);
-            let (gateways, front, nat) = (replicas.addresses("listen"), replicas.front, ports::reserve());
-            let ca = write_certificates(&replicas.site);
-            let config = terminating_config(&replicas.site, name, front, &gateways);
-            let mut balancer = LoadBalancer::start(program, &replicas.site.path("balancer"), &config, front);
-            // Gives the clients an address that differs from the load balancer's.
-            let config = format!("listen nat\n bind {nat}\n server front {front} source {CLIENT_ADDRESS}\n");
-            let _nat = LoadBalancer::start(Program::Haproxy, &replicas.site.path("nat"), &config, nat);
-            let url = format!("wss://{nat}");
-            let mut clients = replicas.start_clients_at(url.clone(), ca.clone());
-            for _ in 0..3 {
-                clients.survive(name, || balancer.restart());
-            }
-            caller::verify_echo(clients.ports[3], 16 << 20).unwrap();
-            assert_client_address_is_recorded(&replicas.site, &[("WARREN_API", &url), ("WARREN_CA", &ca)]);
-        }
+        caller::verify_echo(clients.ports[3], 16 << 20).unwrap();
+        assert_client_address_is_recorded(&replicas.site, &[("WARREN_API", &url), ("WARREN_CA", &ca)]);
     }
 }

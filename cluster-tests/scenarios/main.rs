@@ -120,7 +120,7 @@ mod upgrade_baseline;
 mod vault;
 mod webhooks;
 
-/// `.ci/run` skips these tests by the module's name. The scheduled workflow runs them.
+/// These tests need an earlier build, so `.ci/run` skips them by the module's name. `just release-check` runs them.
 mod manual {
     mod mixed_versions;
 }

@@ -4,41 +4,36 @@
 use std::time::Duration;
 
 use warren_testkit::{
-    Site,
+    Site, caller,
     disk::FsyncFault,
     eventually, http,
     requirements::{Requirement, require},
+    target,
 };
+
+use crate::two_agents::ConfigWriter;
 
 /// The delay that is added to each fsync. A Raft log write takes two.
 const SYNC_DELAY: Duration = Duration::from_millis(150);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-mod manual {
-    use warren_testkit::{caller, target};
-
-    use super::*;
-    use crate::two_agents::ConfigWriter;
-
-    #[test]
-    #[ignore = "needs root and strace"]
-    fn hung_disk_does_not_block_a_group_of_two() {
-        require(&[Requirement::Root, Requirement::Program("strace")]);
-        let (mut site, mut writer) = (Site::with_agents(2), ConfigWriter::default());
-        let echo = site.create_resource("echo", target::echo());
-        for victim_is_leader in [false, true] {
-            let victim = if victim_is_leader { site.leader_index() } else { 1 - site.leader_index() };
-            let hang = FsyncFault::delayed(&site.agents[victim].process, Duration::from_secs(600));
-            writer.wait_until_writable(&site);
-            let (status, body) =
-                http::get(site.agents[victim].process.address("metrics"), "/readyz").unwrap();
-            assert!(status == 200 && body.contains("[raft_stopped]"), "{status} {body}");
-            for _ in 0..6 {
-                caller::open_echo(echo).unwrap();
-            }
-            drop(hang);
-            writer.assert_healed(&site, 2);
+#[test]
+#[ignore = "needs root and strace"]
+fn hung_disk_does_not_block_a_group_of_two() {
+    require(&[Requirement::Root, Requirement::Program("strace")]);
+    let (mut site, mut writer) = (Site::with_agents(2), ConfigWriter::default());
+    let echo = site.create_resource("echo", target::echo());
+    for victim_is_leader in [false, true] {
+        let victim = if victim_is_leader { site.leader_index() } else { 1 - site.leader_index() };
+        let hang = FsyncFault::delayed(&site.agents[victim].process, Duration::from_secs(600));
+        writer.wait_until_writable(&site);
+        let (status, body) = http::get(site.agents[victim].process.address("metrics"), "/readyz").unwrap();
+        assert!(status == 200 && body.contains("[raft_stopped]"), "{status} {body}");
+        for _ in 0..6 {
+            caller::open_echo(echo).unwrap();
         }
+        drop(hang);
+        writer.assert_healed(&site, 2);
     }
 }
 

@@ -291,15 +291,10 @@ fn tie_is_broken_only_when_no_gateway_reaches_the_other_agent() {
     eprintln!("config was writable {:?} after the failure", failed_at.elapsed());
 }
 
-/// `.ci/run` skips these tests by the module's name. The scheduled workflow runs them.
-mod manual {
-    use super::{OBSERVATION, Partition, assert_survives};
-
-    #[test]
-    #[ignore = "takes about four minutes"]
-    fn every_combination_of_cut_links_has_at_most_one_writer() {
-        let partition =
-            |bits: u8| Partition { peer_link: bits & 1 != 0, uplinks: [bits & 2 != 0, bits & 4 != 0] };
-        assert_survives((0..8).map(partition), OBSERVATION);
-    }
+#[test]
+#[ignore = "takes about four minutes"]
+fn every_combination_of_cut_links_has_at_most_one_writer() {
+    let partition =
+        |bits: u8| Partition { peer_link: bits & 1 != 0, uplinks: [bits & 2 != 0, bits & 4 != 0] };
+    assert_survives((0..8).map(partition), OBSERVATION);
 }

@@ -3,7 +3,9 @@
 use std::{net::TcpListener, time::Duration};
 
 use serde_json::Value;
-use warren_testkit::{GROUP, Site, alert_receivers::WebhookReceiver, eventually, target};
+use warren_testkit::{
+    ExtraGateway, GROUP, Postgres, Site, alert_receivers::WebhookReceiver, assert_holds, eventually, target,
+};
 
 /// Longer than the grace period that agents get after a gateway has stalled or restarted.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -122,84 +124,72 @@ fn events_survive_a_gateway_crash_and_reach_only_their_customer() {
     assert_eq!((received(&namesake).len(), received(&zulu).len()), (1, 0));
 }
 
-mod manual {
-    use warren_testkit::{ExtraGateway, Postgres, assert_holds};
+#[test]
+#[ignore = "takes over a minute"]
+fn agent_that_died_while_the_gateway_was_down_is_reported() {
+    let hook = WebhookReceiver::start(&[]);
+    let mut site = Site::builder().gateway_config(CONFIG).start();
+    create_webhook(&site, &hook.url(), &[]);
+    site.add_agent("agent-1", &[]);
+    site.wait_for_members(1);
+    site.create_resource("typo", target::refusing());
+    wait_for_event(&hook, "resource.down", "down");
+    site.kill_gateway();
+    site.agents[0].process.kill();
+    site.restart_gateway();
+    wait_for_event(&hook, "group.state_changed", "down");
+    assert_eq!(received_types(&hook), ["agent.connected", "resource.down", "agent.disconnected"]);
+}
 
-    use super::*;
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn two_gateways_report_each_change_once_and_fail_over() {
+    let (postgres, hook) = (Postgres::start(&[]), WebhookReceiver::start(&[]));
+    let (store, key) =
+        (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
+    let file = postgres.data_dir().with_file_name("gateway.yaml");
+    std::fs::write(&file, CONFIG).unwrap();
+    let shared =
+        ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--config", file.to_str().unwrap()];
+    let mut site = Site::builder().gateway_args(&shared).start();
+    create_webhook(&site, &hook.url(), &[]);
+    // The first gateway has the lease, and the first agent has tunnels only to the second.
+    let mut other = ExtraGateway::start(&site, 2, &shared);
+    let data = site.path("remote").join("data").display().to_string();
+    let (token, ca) = (site.create_token(&[]), site.ca_path());
+    let args = ["agent", "--name", "remote", "--peer-listen", "127.0.0.1:0", "--data-dir", &data];
+    let args = args.into_iter().chain(["--gateway", &other.url, "--token", &token, "--ca", &ca]);
+    let mut agent = site.launch_agent("remote", args.map(String::from).collect(), &[]);
+    wait_for_event(&hook, "agent.connected", "connected");
+    // A port that is free at one gateway may be taken by another test at the other.
+    let target = target::echo().to_string();
+    site.run_json(&[
+        "resources",
+        "create",
+        "db",
+        "--group",
+        GROUP,
+        "--target",
+        &target,
+        "--callers",
+        "token",
+    ]);
+    wait_for_event(&hook, "resource.up", "up");
+    wait_for_event(&hook, "group.state_changed", "at_risk");
 
-    #[test]
-    #[ignore = "takes over a minute"]
-    fn agent_that_died_while_the_gateway_was_down_is_reported() {
-        let hook = WebhookReceiver::start(&[]);
-        let mut site = Site::builder().gateway_config(CONFIG).start();
-        create_webhook(&site, &hook.url(), &[]);
-        site.add_agent("agent-1", &[]);
-        site.wait_for_members(1);
-        site.create_resource("typo", target::refusing());
-        wait_for_event(&hook, "resource.down", "down");
-        site.kill_gateway();
-        site.agents[0].process.kill();
-        site.restart_gateway();
-        wait_for_event(&hook, "group.state_changed", "down");
-        assert_eq!(received_types(&hook), ["agent.connected", "resource.down", "agent.disconnected"]);
-    }
-
-    #[test]
-    #[ignore = "needs PostgreSQL"]
-    fn two_gateways_report_each_change_once_and_fail_over() {
-        let (postgres, hook) = (Postgres::start(&[]), WebhookReceiver::start(&[]));
-        let (store, key) =
-            (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
-        let file = postgres.data_dir().with_file_name("gateway.yaml");
-        std::fs::write(&file, CONFIG).unwrap();
-        let shared = [
-            "--store",
-            &store,
-            "--operator-key-file",
-            key.to_str().unwrap(),
-            "--config",
-            file.to_str().unwrap(),
-        ];
-        let mut site = Site::builder().gateway_args(&shared).start();
-        create_webhook(&site, &hook.url(), &[]);
-        // The first gateway has the lease, and the first agent has tunnels only to the second.
-        let mut other = ExtraGateway::start(&site, 2, &shared);
-        let data = site.path("remote").join("data").display().to_string();
-        let (token, ca) = (site.create_token(&[]), site.ca_path());
-        let args = ["agent", "--name", "remote", "--peer-listen", "127.0.0.1:0", "--data-dir", &data];
-        let args = args.into_iter().chain(["--gateway", &other.url, "--token", &token, "--ca", &ca]);
-        let mut agent = site.launch_agent("remote", args.map(String::from).collect(), &[]);
-        wait_for_event(&hook, "agent.connected", "connected");
-        // A port that is free at one gateway may be taken by another test at the other.
-        let target = target::echo().to_string();
-        site.run_json(&[
-            "resources",
-            "create",
-            "db",
-            "--group",
-            GROUP,
-            "--target",
-            &target,
-            "--callers",
-            "token",
-        ]);
-        wait_for_event(&hook, "resource.up", "up");
-        wait_for_event(&hook, "group.state_changed", "at_risk");
-
-        let before = received(&hook);
-        other.process.kill();
-        assert_holds("the agent may still reconnect", Duration::from_secs(20), || received(&hook) == before);
-        other.restart(&site);
-        let delete = ["resources", "delete", "db", "--group", GROUP];
-        eventually("the resource is deleted", TIMEOUT, || (site.run(&delete).code == 0).then_some(()));
-        // The lease holder crashes before it can report the deletion.
-        site.kill_gateway();
-        wait_for_event(&hook, "resource.deleted", "deleted");
-        agent.process.kill();
-        wait_for_event(&hook, "group.state_changed", "down");
-        assert_eq!(
-            received_types(&hook),
-            ["agent.connected", "resource.up", "resource.deleted", "agent.disconnected"]
-        );
-    }
+    let before = received(&hook);
+    other.process.kill();
+    assert_holds("the agent may still reconnect", Duration::from_secs(20), || received(&hook) == before);
+    other.restart(&site);
+    let delete = ["resources", "delete", "db", "--group", GROUP];
+    eventually("the resource is deleted", TIMEOUT, || (site.run(&delete).code == 0).then_some(()));
+    // The lease holder crashes before it can report the deletion.
+    site.kill_gateway();
+    wait_for_event(&hook, "resource.deleted", "deleted");
+    agent.process.kill();
+    wait_for_event(&hook, "group.state_changed", "down");
+    assert_eq!(
+        received_types(&hook),
+        ["agent.connected", "resource.up", "resource.deleted", "agent.disconnected"]
+    );
 }
