@@ -43,6 +43,11 @@ install-tools:
 ci:
     .ci/run
 
+# Run the checks that are too slow for every change, or the named ones, and print a table (root, Debian)
+[group("check")]
+release-check *checks:
+    .ci/release-check "$@"
+
 # Check formatting and run Clippy
 [group("check")]
 lint:
@@ -87,7 +92,7 @@ test *filter:
 # Run the tests as CI does, including those that need other programs or root
 [group("test")]
 test-all *filter:
-    cargo test --workspace -- --include-ignored --skip manual:: "$@"
+    cargo test --workspace --features warren-cluster-tests/tools -- --include-ignored --skip manual:: "$@"
 
 # Test the Python and TypeScript SDKs and their examples (needs PostgreSQL)
 [group("test")]

@@ -55,7 +55,7 @@ fn long_outage_causes_no_thundering_herd() {
     );
 }
 
-/// Tests that `.ci/run` skips by this module's name. The scheduled workflow runs them.
+/// Tests that `.ci/run` skips by this module's name. `just release-check` runs them.
 mod manual {
     use super::*;
 
