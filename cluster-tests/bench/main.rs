@@ -105,6 +105,7 @@ enum HelperCommand {
 }
 
 fn main() -> ExitCode {
+    warren_testkit::measure_in_real_time();
     let cli = Cli::parse();
     let result = match cli.command {
         None => bench(cli.bench),

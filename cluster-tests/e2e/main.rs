@@ -59,6 +59,7 @@ const TESTS: [(&str, fn()); 15] = [
 ];
 
 fn main() -> ExitCode {
+    warren_testkit::measure_in_real_time();
     let mut args = std::env::args().skip(1).peekable();
     if args.next_if_eq("chaos").is_some() {
         return chaos::run_command(args);

@@ -8,8 +8,8 @@ use std::{
 use serde_json::Value;
 use warren_testkit::{Site, assert_holds, caller, eventually, target};
 
-/// The shortest lifetime that the gateway accepts.
-const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(60);
+/// The shortest lifetime that the gateway accepts with short timers.
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(20);
 
 fn certificate_expiries(status: &Value) -> Vec<String> {
     let members = status["members"].as_array().unwrap();
@@ -20,7 +20,7 @@ fn certificate_expiries(status: &Value) -> Vec<String> {
 fn certificate_renewal_does_not_interrupt_sessions() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("gateway.yaml");
-    fs::write(&file, "certificate_lifetime: 1m\n").unwrap();
+    fs::write(&file, "certificate_lifetime: 20s\n").unwrap();
     let mut site = Site::builder().gateway_args(&["--config", file.to_str().unwrap()]).start();
     for name in ["agent-1", "agent-2"] {
         site.add_agent(name, &[]);

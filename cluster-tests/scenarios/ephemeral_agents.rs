@@ -72,7 +72,7 @@ fn ephemeral_site(count: usize, timeout: &str) -> (Site, String) {
 /// Waits until the site's agents are active, and the group has no others.
 fn wait_until_only_members(site: &mut Site) {
     for agent in &mut site.agents {
-        // A replacement waits 45 s if the gateway was too busy to see its predecessor leave.
+        // A replacement waits longer if the gateway was too busy to see its predecessor leave.
         eventually("the agent is ready or has exited", 2 * TIMEOUT, || {
             (agent.process.is_ready() || agent.process.exit_status().is_some()).then_some(())
         });

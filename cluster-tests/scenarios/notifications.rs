@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use warren_testkit::{
-    ExtraGateway, GROUP, Postgres, Site,
+    ExtraGateway, GROUP, LaunchEnv, Postgres, Site,
     alert_receivers::{SmtpReceiver, WebhookReceiver, WebhookRequest},
     assert_holds, eventually, target,
 };
@@ -164,7 +164,8 @@ fn two_gateways_notify_once_and_fail_over() {
 fn deleting_an_unreachable_resource_is_reported_as_a_deletion() {
     let hook = WebhookReceiver::start(&[]);
     let file = format!("notify: [{{name: ops, webhook: {{url: '{}'}}}}]\n", hook.url());
-    let mut site = Site::builder().gateway_config(&file).start();
+    let real_timers = LaunchEnv::default().with_real_timers();
+    let mut site = Site::builder().gateway_config(&file).gateway_in(real_timers).start();
     site.add_agent("agent-1", &[]);
     site.wait_for_members(1);
     site.create_resource("typo", target::refusing());

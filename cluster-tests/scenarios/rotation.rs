@@ -8,12 +8,12 @@ use std::{
 use serde_json::Value;
 use warren_testkit::{Site, caller, eventually, target};
 
-/// The shortest lifetime that the gateway accepts.
-const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(60);
+/// The shortest lifetime that the gateway accepts with short timers.
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(20);
 
 #[test]
 fn ca_rotation_does_not_interrupt_sessions() {
-    let mut site = Site::builder().gateway_config("certificate_lifetime: 1m\n").start();
+    let mut site = Site::builder().gateway_config("certificate_lifetime: 20s\n").start();
     for name in ["agent-1", "agent-2"] {
         site.add_agent(name, &[]);
     }

@@ -106,7 +106,7 @@ fn kill(site: &mut Site, agent: usize) {
 
 #[test]
 fn follower_takes_over_and_the_killed_leader_votes_again() {
-    let mut site = Site::with_agents(2);
+    let mut site = Site::with_real_timers(2);
     let leader = site.leader_index();
     let (mut writer, _) = fail_under_load(&mut site, leader, kill);
     site.agents[leader].restart();

@@ -4,7 +4,8 @@ use std::{net::TcpListener, time::Duration};
 
 use serde_json::Value;
 use warren_testkit::{
-    ExtraGateway, GROUP, Postgres, Site, alert_receivers::WebhookReceiver, assert_holds, eventually, target,
+    ExtraGateway, GROUP, LaunchEnv, Postgres, Site, alert_receivers::WebhookReceiver, assert_holds,
+    eventually, target,
 };
 
 /// Longer than the grace period that agents get after a gateway has stalled or restarted.
@@ -151,7 +152,8 @@ fn two_gateways_report_each_change_once_and_fail_over() {
     std::fs::write(&file, CONFIG).unwrap();
     let shared =
         ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--config", file.to_str().unwrap()];
-    let mut site = Site::builder().gateway_args(&shared).start();
+    let real_timers = LaunchEnv::default().with_real_timers();
+    let mut site = Site::builder().gateway_args(&shared).gateway_in(real_timers).start();
     create_webhook(&site, &hook.url(), &[]);
     // The first gateway has the lease, and the first agent has tunnels only to the second.
     let mut other = ExtraGateway::start(&site, 2, &shared);

@@ -7,7 +7,10 @@ use std::{
     sync::OnceLock,
 };
 
-use crate::LaunchEnv;
+use crate::{
+    LaunchEnv,
+    timers::{SHORT_TIMERS_VARIABLE, is_measuring},
+};
 
 /// Environment variables that the binary reads besides `WARREN_*`.
 const UNPREFIXED_ENV_VARS: [&str; 10] = [
@@ -50,6 +53,9 @@ pub fn warren_in(launch_env: &LaunchEnv) -> Command {
         if name.starts_with("WARREN_") || UNPREFIXED_ENV_VARS.contains(&&*name) {
             command.env_remove(&*name);
         }
+    }
+    if !is_measuring() {
+        command.env(SHORT_TIMERS_VARIABLE, "1");
     }
     command.envs(launch_env.env.iter().cloned());
     command

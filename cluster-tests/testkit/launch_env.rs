@@ -5,6 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use crate::timers::SHORT_TIMERS_VARIABLE;
+
 /// How to launch a process: a wrapper command such as `nsenter`, environment variables, the listen address,
 /// and the binary.
 #[derive(Debug, Clone)]
@@ -55,6 +57,12 @@ impl LaunchEnv {
     pub fn background_job() -> Self {
         let prefix = ["env", "--ignore-signal=INT,QUIT,HUP"];
         Self { prefix: prefix.map(str::to_owned).to_vec(), ..Self::default() }
+    }
+
+    /// Makes the process wait as long as in production.
+    #[must_use]
+    pub fn with_real_timers(self) -> Self {
+        self.with_env(SHORT_TIMERS_VARIABLE, "0")
     }
 
     /// Adds a variable to the environment.

@@ -42,6 +42,7 @@ mod site;
 mod sqlserver;
 pub mod target;
 pub mod thread_group;
+mod timers;
 pub mod tls;
 pub mod tunnel;
 pub mod wait;
@@ -61,4 +62,5 @@ pub use relay::Relay;
 #[cfg(feature = "cluster")]
 pub use site::{AgentProcess, CliOutput, GROUP, Site, SiteBuilder};
 pub use sqlserver::{SqlClient, SqlLogin, SqlServer, SqlServerOptions, SqlSession};
+pub use timers::measure_in_real_time;
 pub use wait::{assert_holds, eventually, poll_until, uninterrupted};

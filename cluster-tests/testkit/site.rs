@@ -146,6 +146,17 @@ impl Site {
         site
     }
 
+    /// Like [`Site::with_agents`], with the timers of production instead of short ones.
+    pub fn with_real_timers(count: usize) -> Self {
+        let launch_env = local_env().with_real_timers();
+        let mut site = Self::builder().gateway_in(launch_env.clone()).start();
+        for number in 1..=count {
+            site.add_agent_in(&launch_env, &format!("agent-{number}"), &[]);
+        }
+        site.wait_for_members(count);
+        site
+    }
+
     /// Waits until the first agent has `count` verified tunnels, and the relay has no other connections.
     pub fn wait_for_tunnels(&self, relay: &Relay, count: usize) {
         eventually(&format!("{count} tunnels through the relay"), Duration::from_secs(40), || {

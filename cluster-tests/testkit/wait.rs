@@ -5,7 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+use crate::timers::is_measuring;
+
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Polls `probe` until it returns a value, and returns that with the elapsed time. Panics with `description`
 /// after `timeout`.
@@ -21,13 +24,14 @@ pub fn eventually<T>(
 pub fn poll_until<T>(timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<(T, Duration)> {
     let start = Instant::now();
     loop {
+        let probed_at = Instant::now();
         if let Some(value) = probe() {
             return Some((value, start.elapsed()));
         }
         if start.elapsed() >= timeout {
             return None;
         }
-        sleep_poll_interval();
+        sleep_poll_interval(start.elapsed(), probed_at.elapsed());
     }
 }
 
@@ -35,8 +39,9 @@ pub fn poll_until<T>(timeout: Duration, mut probe: impl FnMut() -> Option<T>) ->
 pub fn assert_holds(description: &str, duration: Duration, mut probe: impl FnMut() -> bool) {
     let start = Instant::now();
     while start.elapsed() < duration {
+        let probed_at = Instant::now();
         assert!(probe(), "did not hold for {duration:?} (failed after {:?}): {description}", start.elapsed());
-        sleep_poll_interval();
+        sleep_poll_interval(start.elapsed(), probed_at.elapsed());
     }
 }
 
@@ -59,8 +64,11 @@ pub fn sleep_until(due: Instant) {
     sleep(due.saturating_duration_since(Instant::now()));
 }
 
-fn sleep_poll_interval() {
-    sleep(POLL_INTERVAL);
+/// Most probes start a process. Polling slows down if they are slow, and as a wait goes on, to leave the CPU to the
+/// processes under test.
+fn sleep_poll_interval(waited: Duration, probe_time: Duration) {
+    let interval = if is_measuring() { Duration::ZERO } else { (waited / 4).max(2 * probe_time) };
+    sleep(interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
 }
 
 #[expect(clippy::disallowed_methods, reason = "the blocking harness sleeps between polls")]

@@ -19,6 +19,7 @@ use clap::{
     builder::{NonEmptyStringValueParser, Resettable},
     error::ErrorKind,
 };
+use warren_core::timing::Timing;
 
 use crate::{cli::Cli, exit::Exit};
 
@@ -59,6 +60,9 @@ fn main() -> ExitCode {
     if let Some(input) = find_non_utf8_input() {
         output::print_stderr(format_args!("error: {input} is not valid UTF-8"));
         return Exit::Usage.into();
+    }
+    if env::var_os("WARREN_TEST_SHORT_TIMERS").is_some_and(|value| value == "1") {
+        Timing::SHORT.install();
     }
     let cli = match parse_args(env::args_os()) {
         Ok(cli) => cli,

@@ -13,7 +13,7 @@ use tracing_subscriber::{
     EnvFilter, Layer, Registry, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt,
 };
 use warren_agent::LogBuffer;
-use warren_core::log_format::LogFormat;
+use warren_core::{log_format::LogFormat, timing::Timing};
 
 use crate::{exit::CliError, metrics_catalog, output::supports_color};
 use log_buffer_layer::LogBufferFilter;
@@ -78,6 +78,9 @@ impl Telemetry {
         };
         let layer = layer.with_filter(filter);
         tracing_subscriber::registry().with(layer).with(buffer).try_init().map_err(already_initialized)?;
+        if *Timing::current() != Timing::DEFAULT {
+            tracing::warn!("WARREN_TEST_SHORT_TIMERS is set, which is only for Warren's own tests");
+        }
         let prometheus = gauges.map(install_recorder).transpose()?;
         let (data_dir, log_writer) = (data_dir.to_owned(), Some(Arc::new(lines)));
         Ok(Self { filter: handle, buffer_filter, prometheus, data_dir, log_writer })

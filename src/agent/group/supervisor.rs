@@ -26,9 +26,9 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use warren_core::{
-    arbiter::GRANT_DELAY_MS,
     backoff::Backoff,
     epoch_grant::{GrantDeclined, SignedGrant},
+    timing::Timing,
 };
 
 use crate::{
@@ -66,9 +66,6 @@ const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(4);
 const STABLE_UPTIME: Duration = Duration::from_secs(60);
 /// A member that crashes this often without reaching [`STABLE_UPTIME`] is in a crash loop.
 const CRASH_LOOP_THRESHOLD: u32 = 3;
-/// Delay before a member in a crash loop is restarted. Each restart resets the gateway's timer for a
-/// tie-break, so the member must stay down for longer than that.
-const CRASH_LOOP_DELAY: Duration = Duration::from_millis(2 * GRANT_DELAY_MS);
 /// Why Raft does not run on a suspended member.
 const SUSPENDED_MESSAGE: &str = "another process holds this agent's identity";
 
@@ -163,7 +160,8 @@ impl Supervisor {
                     }
                     crashes = crashes.saturating_add(u32::from(matches!(reason, StopReason::Failed(_))));
                     if crashes >= CRASH_LOOP_THRESHOLD {
-                        min_delay = CRASH_LOOP_DELAY;
+                        // Each restart resets the gateway's timer for a tie-break, so stay down for longer.
+                        min_delay = 2 * Timing::current().grant_delay;
                     }
                     reason
                 }

@@ -14,17 +14,12 @@ use thiserror::Error;
 use crate::{
     epoch_grant::{EPOCHS_PER_RECOVERY, EpochGrant, GrantLedger, GrantReason, RaftReport, SignedGrant},
     id::{AgentId, GroupId},
+    timing::{Timing, millis},
 };
 
 #[cfg(test)]
 mod tests;
 
-/// How long the same survivor must qualify before it gets a grant, in milliseconds. An election or the restart
-/// of an agent takes less.
-pub const GRANT_DELAY_MS: u64 = 5_000;
-/// How long a survivor must have been connected, in milliseconds. If it has only just arrived, the outage may
-/// have been the gateway's, and the other voter is about to reconnect too.
-pub const RECONNECT_GRACE_MS: u64 = 12_000;
 /// How long a connected survivor may take to start its epoch, in milliseconds.
 pub const PENDING_TIMEOUT_MS: u64 = 30_000;
 /// Maximum number of offline recoveries that a member may be ahead of the store by.
@@ -167,8 +162,9 @@ impl Arbiter {
         self.candidate = Some((survivor, since_ms));
         // Nobody needs time to reconnect if every voter is accounted for.
         let had_time = evidence.unreachable_voters().next().is_none()
-            || evidence.contacts.get(&survivor)?.connected_ms >= RECONNECT_GRACE_MS;
-        if !had_time || now_ms.saturating_sub(since_ms) < GRANT_DELAY_MS {
+            || evidence.contacts.get(&survivor)?.connected_ms
+                >= millis(Timing::current().grant_reconnect_grace);
+        if !had_time || now_ms.saturating_sub(since_ms) < millis(Timing::current().grant_delay) {
             return None;
         }
         evidence.grant_for(group, survivor, reason, 0, unix_ms).map(GrantAction::Issue)
@@ -269,7 +265,7 @@ impl GroupEvidence {
             Some(WithdrawReason::Declined)
         } else if grant.reason != GrantReason::Rollback && self.has_quorum() && !self.has_stranded_member() {
             Some(WithdrawReason::QuorumRestored)
-        } else if report.is_none() && self.is_complete && age_ms >= GRANT_DELAY_MS {
+        } else if report.is_none() && self.is_complete && age_ms >= millis(Timing::current().grant_delay) {
             Some(WithdrawReason::SurvivorLost)
         } else {
             (age_ms >= PENDING_TIMEOUT_MS).then_some(WithdrawReason::TimedOut)

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use crate::timing::Timing;
+
 /// The settings and attempt counter of an exponential backoff.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
@@ -48,9 +50,9 @@ impl Backoff {
 }
 
 impl Default for Backoff {
-    /// Starts at 0.5 s, doubles up to 30 s, and resets after 15 s of uptime.
+    /// The backoff for dialing a gateway. Starts at 0.5 s, and resets after 15 s of uptime.
     fn default() -> Self {
-        Self::new(Duration::from_millis(500), Duration::from_secs(30), Duration::from_secs(15))
+        Self::new(Duration::from_millis(500), Timing::current().max_redial_delay, Duration::from_secs(15))
     }
 }
 

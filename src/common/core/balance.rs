@@ -52,8 +52,6 @@ use path_breakers::PathBreakers;
 pub use retry_budget::RetryBudget;
 pub use sticky::{MAX_LOAD_FACTOR, MIN_SESSION_ALLOWANCE, caller_key};
 
-/// Time constant of the latency average's exponential decay.
-pub const LATENCY_DECAY: Duration = Duration::from_secs(10);
 /// The assumed time to open a session, until one has been measured.
 pub const INITIAL_LATENCY: Duration = Duration::from_millis(30);
 /// The latency recorded for a failed open, so that failing fast does not attract sessions.
@@ -64,8 +62,6 @@ pub const MAX_CONSECUTIVE_FAILURES: u32 = 5;
 pub const BASE_EJECTION_TIME: Duration = Duration::from_secs(10);
 /// Maximum duration of an ejection.
 pub const MAX_EJECTION_TIME: Duration = Duration::from_secs(300);
-/// Time over which a member that joins a running group ramps up to its full weight.
-pub const SLOW_START_WINDOW: Duration = Duration::from_secs(30);
 /// The fraction of its weight that a member has at the beginning of slow start.
 pub const SLOW_START_MIN_SHARE: f64 = 0.1;
 

@@ -35,6 +35,7 @@ pub mod target_usage;
 pub mod tcp_stats;
 pub mod text_file;
 pub mod threads;
+pub mod timing;
 mod tls_verifier_macro;
 pub mod trace;
 pub mod trusted_proxies;

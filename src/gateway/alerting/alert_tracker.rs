@@ -10,11 +10,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use warren_core::timing::{Timing, millis};
 
 use crate::{Alert, alert::AlertResolution};
 
-/// How long a condition must be absent before its alert resolves. Doubles with each recurrence.
-const RESOLVE_DELAY_MS: u64 = 10_000;
 const MAX_RESOLVE_DELAY_DOUBLINGS: u32 = 6;
 /// An alert that fires again within this time of resolving counts as flapping.
 const FLAP_WINDOW_MS: u64 = 1_800_000;
@@ -181,7 +180,7 @@ impl AlertTracker {
 
 impl FiredAlert {
     fn resolve_delay_ms(&self) -> u64 {
-        RESOLVE_DELAY_MS << self.recurrences.min(MAX_RESOLVE_DELAY_DOUBLINGS)
+        millis(Timing::current().alert_resolve_delay) << self.recurrences.min(MAX_RESOLVE_DELAY_DOUBLINGS)
     }
 }
 

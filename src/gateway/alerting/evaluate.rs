@@ -12,13 +12,11 @@ use warren_core::{
     message_formatting::truncate,
     state::MemberAdminState,
     status::{Condition, ConditionKind, MemberAssessment, MemberStatus, Severity},
+    timing::{Timing, millis},
 };
 use warren_proxy::registry::{GroupHealthReport, GroupObservation, PortErrors};
 
 use crate::{Alert, AlertKind, alert::AlertResolution};
-
-/// How long after gateway startup agents have to reconnect before their group is evaluated.
-const STARTUP_GRACE_MS: u64 = 60_000;
 
 const MAX_REASON_BYTES: usize = 200;
 
@@ -72,7 +70,8 @@ impl AlertEvaluator {
         self.seen_agents.extend(report.evaluation.remote_agents.keys());
         let members = || group.view.iter().flat_map(|view| &view.members).filter(|(id, _)| !is_revoked(**id));
         let mut enabled = members().filter(|(_, member)| member.admin_state == MemberAdminState::Enabled);
-        let in_grace_period = now_ms.saturating_sub(self.started_ms) < STARTUP_GRACE_MS
+        let in_grace_period = now_ms.saturating_sub(self.started_ms)
+            < millis(Timing::current().reconnect_grace)
             && !enabled.all(|(id, _)| self.seen_agents.contains(id));
         let is_connected = group.members.keys().any(has_tunnel);
         if in_grace_period || members().next().is_none() && !is_connected {

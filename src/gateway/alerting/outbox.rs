@@ -13,11 +13,10 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use warren_core::timing::{Timing, millis};
 
 use crate::alert_tracker::{AlertChanges, FiredAlert};
 
-/// How long to wait for more changes before a batch is sent, like Alertmanager's `group_wait`.
-const BATCH_DELAY_MS: u64 = 4_000;
 /// Maximum number of notifications per [`RATE_WINDOW_MS`]. Further changes are batched until one is allowed.
 const MAX_NOTIFICATIONS_PER_WINDOW: usize = 6;
 const RATE_WINDOW_MS: u64 = 300_000;
@@ -118,7 +117,8 @@ impl Outbox {
         // `abs_diff`, because the clock may move backward.
         self.sent_ms.retain(|sent| now_ms.abs_diff(*sent) < RATE_WINDOW_MS);
         let is_empty = self.queued.is_empty() && self.omitted_groups == 0;
-        let is_batch_due = now_ms.abs_diff(self.queued_since_ms) >= BATCH_DELAY_MS;
+        let is_batch_due =
+            now_ms.abs_diff(self.queued_since_ms) >= millis(Timing::current().alert_batch_delay);
         if is_empty
             || !is_batch_due
             || self.in_flight.is_some()

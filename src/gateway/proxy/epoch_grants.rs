@@ -18,9 +18,10 @@ use thiserror::Error;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{info, warn};
 use warren_core::{
-    arbiter::{Arbiter, GRANT_DELAY_MS, GrantAction, GroupEvidence},
+    arbiter::{Arbiter, GrantAction, GroupEvidence},
     epoch_grant::{EpochGrant, GrantReason},
     id::{AgentId, GatewayId, GroupId},
+    timing::Timing,
 };
 use warren_identity::gateway_request_signing::is_valid_grant;
 use warren_store::{Store, StoreError, audit_writer, clock::now_ms, repository::epoch_grants::GrantRecord};
@@ -229,7 +230,7 @@ impl ArbiterTask {
         let peers = PeerContacts::read(store, self.me).await?;
         peers.publish(registry, store, self.me, &troubled).await?;
         // After a stall of this process or of the store, the other gateways only seem to be dead.
-        let was_stalled = self.last_round.elapsed() > Duration::from_millis(GRANT_DELAY_MS);
+        let was_stalled = self.last_round.elapsed() > Timing::current().grant_delay;
         self.arbiters.retain(|group, _| !was_stalled && troubled.contains(group));
         for group in troubled {
             let case = GrantCase::with_peers(registry, store, &peers, group).await?;

@@ -2,6 +2,8 @@
 
 use super::*;
 
+const GRANT_DELAY_MS: u64 = millis(Timing::DEFAULT.grant_delay);
+const RECONNECT_GRACE_MS: u64 = millis(Timing::DEFAULT.grant_reconnect_grace);
 const GROUP: GroupId = GroupId::from_random(9);
 const LATER: u64 = 1_000_007;
 const APPLIED: u64 = 50;

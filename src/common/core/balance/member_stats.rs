@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use super::{
-    FAILURE_LATENCY, LATENCY_DECAY, MAX_CONSECUTIVE_FAILURES, SLOW_START_MIN_SHARE, SLOW_START_WINDOW,
-    circuit_breaker::CircuitBreaker,
+    FAILURE_LATENCY, MAX_CONSECUTIVE_FAILURES, SLOW_START_MIN_SHARE, circuit_breaker::CircuitBreaker,
 };
+use crate::timing::Timing;
 
 /// Minimum weight of a new sample in the latency average, however soon it follows the previous one.
 const MIN_SAMPLE_WEIGHT: f64 = 0.2;
@@ -34,7 +34,7 @@ impl MemberStats {
     }
 
     pub(super) fn is_past_slow_start(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.connected_at) >= SLOW_START_WINDOW
+        now.saturating_duration_since(self.connected_at) >= Timing::current().slow_start_window
     }
 
     pub(super) fn breaker(&self) -> &CircuitBreaker {
@@ -56,7 +56,8 @@ impl MemberStats {
     /// The fraction of the member's weight that applies, from [`SLOW_START_MIN_SHARE`] to 1.
     pub(super) fn slow_start_factor(&self, now: Instant) -> f64 {
         let Some(since) = self.slow_start_since else { return 1.0 };
-        let progress = now.saturating_duration_since(since).as_secs_f64() / SLOW_START_WINDOW.as_secs_f64();
+        let progress = now.saturating_duration_since(since).as_secs_f64()
+            / Timing::current().slow_start_window.as_secs_f64();
         SLOW_START_MIN_SHARE + (1.0 - SLOW_START_MIN_SHARE) * progress.min(1.0)
     }
 
@@ -116,6 +117,7 @@ impl PeakEwma {
     }
 
     fn decay_factor(&self, now: Instant) -> f64 {
-        (-now.saturating_duration_since(self.updated_at).as_secs_f64() / LATENCY_DECAY.as_secs_f64()).exp()
+        let age = now.saturating_duration_since(self.updated_at);
+        (-age.div_duration_f64(Timing::current().latency_decay)).exp()
     }
 }

@@ -1,7 +1,10 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::{HealthState, MemberAdminState};
+use crate::{
+    state::{HealthState, MemberAdminState},
+    timing::Timing,
+};
 
 fn agent(number: u64) -> AgentId {
     AgentId::from_random(number)
@@ -165,7 +168,7 @@ fn busy_and_slow_members_are_avoided() {
     let mut fixture = Fixture::with_members(2);
     fixture.balancer.record_open(agent(1), OpenOutcome::Ok(Duration::from_millis(900)), fixture.now);
     assert_eq!(fixture.count_first_choices(Policy::P2c, &[candidate(1), candidate(2)], 100), [0, 100]);
-    fixture.now += LATENCY_DECAY * 8;
+    fixture.now += Timing::DEFAULT.latency_decay * 8;
     let counts = fixture.count_first_choices(Policy::P2c, &[candidate(1), candidate(2)], 100);
     assert!(counts[0] > 20, "it is tried again: {counts:?}");
 }
@@ -261,7 +264,7 @@ fn sticky_caller_runs_the_trial_of_its_ejected_member() {
     assert_eq!(first(&mut fixture), agent(own), "nobody else would ever do it");
     assert_ne!(first(&mut fixture), agent(own), "once");
     fixture.balancer.record_open(agent(own), OpenOutcome::Ok(Duration::from_millis(1)), fixture.now);
-    fixture.now += SLOW_START_WINDOW;
+    fixture.now += Timing::DEFAULT.slow_start_window;
     assert_eq!(first(&mut fixture), agent(own));
 }
 
@@ -325,7 +328,7 @@ fn flapping_member_is_suppressed() {
     assert_eq!(exclusion_of(&fixture.rank(Policy::P2c, &members, &[]), 2), None, "half of the group stays");
     fixture.now += Duration::from_secs(61);
     assert_eq!(exclusion_of(&fixture.rank(Policy::P2c, &members, &[]), 1), None);
-    fixture.now += SLOW_START_WINDOW;
+    fixture.now += Timing::DEFAULT.slow_start_window;
     fixture.reconnect(1);
     assert_eq!(exclusion_of(&fixture.rank(Policy::P2c, &members, &[]), 1), None, "and is forgiven");
 }
@@ -365,12 +368,12 @@ fn reconnecting_member_gets_slow_start() {
     let counts = cold.count_first_choices(Policy::RoundRobin, &members, 100);
     assert_eq!(counts, [50, 50], "a group that comes together starts together");
     let mut fixture = Fixture::with_members(2);
-    fixture.now += SLOW_START_WINDOW;
+    fixture.now += Timing::DEFAULT.slow_start_window;
     fixture.balancer.on_disconnect(agent(2), fixture.now);
     fixture.balancer.on_connect(agent(2), fixture.now);
     let counts = fixture.count_first_choices(Policy::RoundRobin, &members, 220);
     assert!((15..30).contains(&counts[1]), "about a tenth: {counts:?}");
-    fixture.now += SLOW_START_WINDOW;
+    fixture.now += Timing::DEFAULT.slow_start_window;
     let counts = fixture.count_first_choices(Policy::RoundRobin, &members, 100);
     assert!((45..55).contains(&counts[1]), "{counts:?}");
 }

@@ -11,7 +11,10 @@ use rcgen::{
     PublicKeyData, SanType, SerialNumber,
 };
 use rustls_pki_types::{CertificateDer, ServerName};
-use warren_core::id::{AgentId, GatewayId, GroupId};
+use warren_core::{
+    id::{AgentId, GatewayId, GroupId},
+    timing::Timing,
+};
 
 use super::{AgentCsr, CLOCK_SKEW_ALLOWANCE, CaError, CertificateAuthority, serial};
 use crate::{
@@ -22,7 +25,6 @@ use crate::{
 const AGENT_DOMAIN: &str = "agent.warren.internal";
 const GATEWAY_DOMAIN: &str = "gateway.warren.internal";
 const ASCII_ONLY: &str = "only ASCII characters are allowed";
-const MIN_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A newly issued certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -148,7 +150,7 @@ fn sign(
     now: SystemTime,
     lifetime: Duration,
 ) -> Result<IssuedCertificate, CaError> {
-    if lifetime < MIN_LIFETIME {
+    if lifetime < Timing::current().min_certificate_lifetime {
         return Err(CaError::LifetimeTooShort);
     }
     let root_expiry = authority.validity.not_after;

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use tonic::Code;
 use warren_api::v1::RenewRequest;
-use warren_core::{instance::AgentInstance, message_formatting::display_duration};
+use warren_core::{instance::AgentInstance, message_formatting::display_duration, timing::Timing};
 use warren_identity::{AgentCsr, PeerIdentity, UnverifiedCertificate, ca::serial_sequence};
 use warren_proxy::clone_detection::{IdentityAccess, IdentityEvent};
 use warren_store::{
@@ -21,10 +21,6 @@ use super::{
     unknown_agent_error,
 };
 use crate::error::Problem;
-
-/// How long a forgotten agent waits for the known agents of its group to connect, in seconds. They know
-/// whether it is a member, or was revoked. This exceeds an agent's longest redial delay.
-const WITNESS_WAIT_S: u64 = 40;
 
 fn is_expired_ephemeral(certificate: &UnverifiedCertificate) -> bool {
     unix_seconds(certificate.identity.validity.not_after) < now_s()
@@ -185,7 +181,8 @@ impl EnrollmentService {
                 connected.contains(&other.id) || self.registry.is_agent_connected(group.id, other.id);
             is_connected && is_member(other.id) && !other.history.is_adopted
         };
-        let is_abandoned = now_s() >= agent.enrolled_s + WITNESS_WAIT_S && !others.iter().any(is_witness);
+        let has_waited = now_s() >= agent.enrolled_s + Timing::current().witness_wait.as_secs();
+        let is_abandoned = has_waited && !others.iter().any(is_witness);
         Ok(others.is_empty() || is_abandoned)
     }
 }

@@ -5,7 +5,7 @@
 
 use prost::Message;
 use warren_api::v1::GroupSnapshot;
-use warren_core::id::AgentId;
+use warren_core::{id::AgentId, timing::Timing};
 use warren_proxy::{
     checkpoint_store,
     registry::{CheckpointStatus, Registry},
@@ -15,9 +15,6 @@ use warren_store::{
     AgentRecord, Result, Store,
     clock::{now_ms, now_s},
 };
-
-/// How long an agent whose record was recreated may take to connect and report, in seconds.
-const ADOPTION_TIMEOUT_S: u64 = 60;
 
 /// What an agent without a Raft log should do.
 #[derive(Debug, Default)]
@@ -97,7 +94,10 @@ fn adopted_log_holders(
         Some(report) => !report.raft.voters.is_empty(),
         // It cannot report before it is approved. Ephemeral agents must be replaced without an admin.
         None if other.awaits_approval() && !other.ephemeral => true,
-        None => now_s() < other.enrolled_s.max(other.approved_s.unwrap_or(0)) + ADOPTION_TIMEOUT_S,
+        None => {
+            let admitted_s = other.enrolled_s.max(other.approved_s.unwrap_or(0));
+            now_s() < admitted_s + Timing::current().adoption_timeout.as_secs()
+        }
     };
     let others = agents.iter().filter(|other| other.id != agent.id && other.revoked_s.is_none());
     others.filter(|other| other.history.is_adopted).filter(may_have_log).map(|other| other.id).collect()

@@ -12,13 +12,15 @@ use std::{
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 use warren_api::v1::{RemoveMember, change_request::Command};
-use warren_core::id::{AgentId, GroupId};
+use warren_core::{
+    id::{AgentId, GroupId},
+    timing::Timing,
+};
 use warren_proxy::registry::Registry;
 use warren_store::{Store, audit_writer};
 
 use crate::api::propose::{PROPOSE_TIMEOUT, propose};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait after a removal was rejected or failed.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The author of removals in the config history and the audit log.
@@ -40,7 +42,7 @@ impl RevokedMemberRemover {
 
     /// Runs until the future is dropped.
     pub async fn run(mut self) {
-        let mut ticks = interval(POLL_INTERVAL);
+        let mut ticks = interval(Timing::current().revoked_member_check_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;

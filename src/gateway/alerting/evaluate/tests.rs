@@ -11,7 +11,7 @@ use warren_api::convert::SnapshotMember;
 
 use super::*;
 
-const AFTER_GRACE_MS: u64 = STARTUP_GRACE_MS * 2;
+const AFTER_GRACE_MS: u64 = millis(Timing::DEFAULT.reconnect_grace) * 2;
 
 /// An evaluator and a group of three agents, some of which are connected to this gateway.
 struct EvaluatorFixture {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use warren_core::{
     id::{AgentId, Name},
     status::GroupHealth,
+    timing::{Timing, millis},
 };
 
 use super::{
@@ -21,9 +22,6 @@ use super::{
 
 /// How long an agent must be disconnected, a resource down, or a group in another state.
 const OUTAGE_DELAY_MS: u64 = 5_000;
-/// Replaces [`OUTAGE_DELAY_MS`] for an agent after a gateway has started or disappeared. Agents wait up to 30 s
-/// between two connection attempts.
-const RECONNECT_GRACE_MS: u64 = 60_000;
 /// A new resource's metadata is saved just after the resource itself.
 const UP_DELAY_MS: u64 = 500;
 /// A gateway that has just taken over may not have the latest config yet.
@@ -159,7 +157,8 @@ impl ReportedState {
                 let cause = Cause::new("no_tunnel", "the agent has no tunnel to any gateway");
                 let change = agent_change(*id, Some(true), false, cause);
                 let has_grace = changes.since_ms(&change) <= clock.disrupted_ms;
-                let delay_ms = if has_grace { RECONNECT_GRACE_MS } else { OUTAGE_DELAY_MS };
+                let delay_ms =
+                    if has_grace { millis(Timing::current().reconnect_grace) } else { OUTAGE_DELAY_MS };
                 *is_connected = !changes.observe(change, delay_ms);
                 is_in_grace |= has_grace && *is_connected;
             }

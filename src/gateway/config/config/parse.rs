@@ -7,6 +7,7 @@ use warren_core::{
     config_reader::{
         ConfigError, ProblemCollector, SectionReader, format_duration, parse_duration, parse_yaml,
     },
+    timing::Timing,
     trace::OtlpConfig,
 };
 use warren_identity::{OperatorKey, tls::roots_from_pem};
@@ -66,7 +67,8 @@ pub(super) fn parse_config(
     set_if_some(&mut config.drain_timeout, drain_override.or(drain));
     config.threads = root.parse_with_override("threads", overrides.threads.as_deref());
     set_duration(&mut root, "agent_wait_timeout", &mut config.agent_wait_timeout, Duration::ZERO..=MINUTE);
-    set_duration(&mut root, "certificate_lifetime", &mut config.certificate_lifetime, MINUTE..=90 * DAY);
+    let lifetimes = Timing::current().min_certificate_lifetime..=90 * DAY;
+    set_duration(&mut root, "certificate_lifetime", &mut config.certificate_lifetime, lifetimes);
     let grace_period = &mut config.certificate_grace_period;
     set_duration(&mut root, "certificate_grace_period", grace_period, Duration::ZERO..=3_650 * DAY);
     set_duration(&mut root, "ephemeral_timeout", &mut config.ephemeral_timeout, MINUTE / 6..=30 * DAY);

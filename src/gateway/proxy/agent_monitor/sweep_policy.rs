@@ -5,17 +5,13 @@
 
 use std::{fmt, time::Duration};
 
-use warren_core::{id::AgentId, message_formatting::display_duration};
+use warren_core::{id::AgentId, message_formatting::display_duration, timing::Timing};
 use warren_store::AgentRecord;
 
 /// How long a replacement waits for an agent that announced its shutdown, or whose peers saw it exit.
 const WAIT_AFTER_EXIT: Duration = Duration::from_secs(3);
 /// For this long after losing its tunnels, a running agent redials at least every four seconds.
 const FAST_REDIAL_PERIOD: Duration = Duration::from_secs(30);
-/// How long a replacement waits during [`FAST_REDIAL_PERIOD`].
-const WAIT_WHILE_REDIALING: Duration = Duration::from_secs(10);
-/// How long a replacement waits otherwise. This exceeds an agent's longest redial delay.
-const WAIT_AFTER_OUTAGE: Duration = Duration::from_secs(45);
 /// An agent that ran beside its namesake for longer than this is a sibling, not a replacement.
 const MAX_OVERLAP: Duration = Duration::from_secs(30);
 
@@ -69,9 +65,9 @@ pub(super) fn sweep_reason(
     let wait = if offline.has_exited {
         WAIT_AFTER_EXIT
     } else if offline.was_seen_leaving && offline.offline_for <= FAST_REDIAL_PERIOD {
-        WAIT_WHILE_REDIALING
+        Timing::current().sweep_wait_while_redialing
     } else {
-        WAIT_AFTER_OUTAGE
+        Timing::current().sweep_wait_after_outage
     };
     let witnessed = |other: &OnlineAgent<'_>| other.online_for.min(offline.offline_for);
     let is_replacement = |other: &&OnlineAgent<'_>| {

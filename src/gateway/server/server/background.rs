@@ -12,7 +12,7 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval, sleep},
 };
 use tracing::{debug, info, warn};
-use warren_core::id::GroupId;
+use warren_core::{id::GroupId, timing::Timing};
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
 use warren_proxy::{
     group_metrics::{self, GaugeSeries},
@@ -31,8 +31,6 @@ const GROUP_STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// from the store directly.
 const ENROLLED_AGENTS_INTERVAL: Duration = Duration::from_secs(10);
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum delay before a change to the CA takes effect.
-const CA_RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum delay before a renewed caller-facing certificate is used.
 const CALLER_CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of groups to process before yielding to other tasks.
@@ -77,7 +75,7 @@ pub(super) async fn sample_traffic(components: GatewayComponents) {
 pub(super) async fn watch_ca(components: GatewayComponents) {
     let (store, authority) = (&components.state.store, &components.state.ca);
     let (mut changes, mut ticker, mut failed) =
-        (store.changes().subscribe(), new_ticker(CA_RELOAD_INTERVAL), false);
+        (store.changes().subscribe(), new_ticker(Timing::current().ca_reload_interval), false);
     loop {
         tokio::select! {
             // This fails only when the store is being closed during shutdown.

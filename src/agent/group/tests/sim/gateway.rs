@@ -16,15 +16,14 @@ use warren_api::{
     v1::{self, change_request::Command},
 };
 use warren_core::{
-    arbiter::{
-        AgentContact, AgreedMembership, Arbiter, GrantAction, GroupEvidence, MemberReport, RECONNECT_GRACE_MS,
-    },
+    arbiter::{AgentContact, AgreedMembership, Arbiter, GrantAction, GroupEvidence, MemberReport},
     config_checkpoint::{ConfigCheckpoint, LogRollback, VoterProgress, detect_rollback},
     epoch_grant::{GrantReason, SignedGrant},
     group_view::{GroupView, MembershipRole},
     id::{AgentId, GroupId},
     quorum_view::{AgentReport, QuorumView, VoterSet},
     state::{ConfigLineage, ConfigVersion, GroupState, RequestId, Revision},
+    timing::Timing,
 };
 use warren_identity::TokenKey;
 
@@ -179,7 +178,7 @@ impl SimGateway {
     pub(super) fn poll(&self, now: Duration, views: &[Arc<GroupView>]) {
         let model = &mut *self.state.lock();
         // The first members count as having been connected for a while.
-        let now_ms = now.as_millis() as u64 + RECONNECT_GRACE_MS;
+        let now_ms = (now + Timing::DEFAULT.grant_reconnect_grace).as_millis() as u64;
         model.reports = views.iter().filter(|view| !model.cut_off.contains(&view.me)).cloned().collect();
         model.tally_reports();
         model.save_checkpoint();
