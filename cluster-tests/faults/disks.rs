@@ -44,8 +44,9 @@ pub(super) fn disk_fills_up(recorder: &mut Recorder) {
         write_until_acknowledged(&site, &format!("one-{number}"));
         scrape_raft_status(metrics_addr).filter(|raft| raft.stopped)
     });
-    let log = site.agents[0].process.log();
-    assert!(log.contains("pausing Raft until disk space is available"), "no warning was logged: {log}");
+    eventually("the member logs a warning", WAIT_TIMEOUT, || {
+        site.agents[0].process.log().contains("pausing Raft until disk space is available").then_some(())
+    });
     recorder.record_count("writes until the disk was full", number);
     recorder.record_duration("fault detected", start.elapsed());
     let start = Instant::now();

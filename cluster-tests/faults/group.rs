@@ -10,7 +10,7 @@ use warren_testkit::{GROUP, Site, caller, connect_load::ConnectLoad, eventually,
 use super::{
     Recorder,
     config_writes::{ConfigWriter, writes_resumed_at},
-    members::check_failed_opens,
+    members::{Crash, check_failed_opens},
     support::{
         HeldSessions, Timestamp, WAIT_TIMEOUT, WRITE_RECOVERY_LIMIT, metrics_addresses, resource_names,
         scrape_raft_status, wait_for_no_quorum_error, write_until_acknowledged,
@@ -122,12 +122,12 @@ pub(super) fn quorum_lost(recorder: &mut Recorder) {
     let opens = ConnectLoad::start(echo, 4, Duration::from_millis(40));
     eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > 50).then_some(()));
     let victims: Vec<_> = (0..3).filter(|index| *index != survivor).collect();
-    let mut crashes = Vec::new();
-    for index in &victims {
-        crashes.push((site.agents[*index].id.clone(), Instant::now()));
-        site.agents[*index].process.kill();
-    }
+    let crashed_at = Instant::now();
+    victims.iter().for_each(|index| site.agents[*index].process.kill());
     let lost = Instant::now();
+    let wait_until_noticed =
+        |index: &usize| Crash::wait_until_noticed(&site, &site.agents[*index].id, crashed_at);
+    let crashes: Vec<_> = victims.iter().map(wait_until_noticed).collect();
     recorder.record_duration("write rejected with a reason", wait_for_no_quorum_error(&site, "meanwhile"));
     eventually("the outage has elapsed", outage + WAIT_TIMEOUT, || (lost.elapsed() >= outage).then_some(()));
     let results = opens.finish();

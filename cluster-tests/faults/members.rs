@@ -17,9 +17,6 @@ use super::{
 
 const OPEN_INTERVAL: Duration = Duration::from_millis(20);
 const NEXT_OPEN_LIMIT: Duration = Duration::from_millis(100);
-/// How long after a crash an open may still be routed to the crashed agent. Its connections close
-/// immediately, but on two busy cores the gateway takes tens of milliseconds to notice.
-const CRASH_DETECTION_GRACE: Duration = Duration::from_millis(200);
 /// Number of sessions that are open when the agent crashes.
 const HELD_SESSIONS: usize = 300;
 
@@ -27,6 +24,7 @@ const HELD_SESSIONS: usize = 300;
 pub(super) fn agent_killed(recorder: &mut Recorder) {
     let mut site = Site::with_agents(3);
     let echo = site.create_resource("echo", target::echo());
+    let greeter = site.create_resource("greeter", target::greeter("hello"));
     let mut held = HeldSessions::open(&site, "echo", echo, HELD_SESSIONS);
     let victim = (0..3).max_by_key(|index| held.count_on(&site.agents[*index].id)).expect("three members");
     let others: Vec<_> =
@@ -38,8 +36,9 @@ pub(super) fn agent_killed(recorder: &mut Recorder) {
     site.agents[victim].process.kill();
     let killed_at = Instant::now();
     // Measure with a new caller, because each background caller may be blocked on an open to the crashed
-    // agent.
-    let next = caller::open_echo(echo).map(|_| killed_at.elapsed());
+    // agent. This caller sends nothing, so the gateway can retry it if it has not noticed the crash yet.
+    let next = caller::read_text(greeter).map(|_| killed_at.elapsed());
+    let crash = Crash::wait_until_noticed(&site, &id, kill_started);
     eventually("sessions are opened", WAIT_TIMEOUT, || (opens.count() > 450).then_some(()));
     let results = opens.finish();
     let after = |opened: &&ConnectAttempt| opened.started >= killed_at;
@@ -48,13 +47,13 @@ pub(super) fn agent_killed(recorder: &mut Recorder) {
         "next open",
         next.expect("session on a surviving agent"),
         NEXT_OPEN_LIMIT,
-        Duration::from_secs(3),
+        WAIT_TIMEOUT,
     );
     recorder.record_duration(
         "slowest of the next 400 opens",
         answered.map(|opened| opened.elapsed).max().unwrap_or_default(),
     );
-    check_failed_opens(recorder, &site, &results, &[(id.clone(), kill_started)]);
+    check_failed_opens(recorder, &site, &results, &[crash]);
     recorder.check_count("sessions lost on other agents", held.count_lost_except(&id), 0);
     // Replace the crashed agent's sessions and check how evenly the survivors are loaded.
     let more = HeldSessions::open(&site, "echo", echo, held.count_on(&id));
@@ -77,9 +76,10 @@ pub(super) fn rapid_rolling_restart(recorder: &mut Recorder) {
     let mut crashes = Vec::new();
     for agent in &mut site.agents {
         // Restarts like an orchestrator that only waits for readiness.
-        crashes.push((agent.id.clone(), Instant::now()));
+        let crashed_at = Instant::now();
         agent.restart();
         agent.process.wait_ready();
+        crashes.push(Crash { agent: agent.id.clone(), crashed_at, noticed_at: Instant::now() });
     }
     let all = Instant::now();
     write_until_acknowledged(&site, "after");
@@ -217,13 +217,30 @@ pub(super) fn count_failures(opens: &[ConnectAttempt]) -> usize {
     opens.iter().filter(|opened| opened.outcome.is_err()).count()
 }
 
+/// An agent's crash.
+pub(super) struct Crash {
+    agent: String,
+    crashed_at: Instant,
+    /// From this time on, the gateway is known not to route sessions to the crashed process.
+    noticed_at: Instant,
+}
+
+impl Crash {
+    pub(super) fn wait_until_noticed(site: &Site, agent: &str, crashed_at: Instant) -> Self {
+        eventually("the gateway notices the crash", WAIT_TIMEOUT, || {
+            (site.member(agent)["tunnels"] == 0).then_some(())
+        });
+        Self { agent: agent.to_owned(), crashed_at, noticed_at: Instant::now() }
+    }
+}
+
 /// Asserts that the only failed opens are those interrupted by a crash. These cannot be retried on another
-/// agent, because their data may have reached the target. `crashes` lists agent IDs and crash times.
+/// agent, because their data may have reached the target.
 pub(super) fn check_failed_opens(
     recorder: &mut Recorder,
     site: &Site,
     opens: &[ConnectAttempt],
-    crashes: &[(String, Instant)],
+    crashes: &[Crash],
 ) {
     let records = site.sessions("echo");
     let member = |opened: &ConnectAttempt| {
@@ -240,11 +257,11 @@ pub(super) fn check_failed_opens(
 }
 
 /// Returns whether the open was in flight on `member` when it crashed.
-fn was_interrupted_by_crash(opened: &ConnectAttempt, member: &str, crashes: &[(String, Instant)]) -> bool {
-    crashes.iter().any(|(id, crashed_at)| {
-        id == member
-            && opened.started < *crashed_at + CRASH_DETECTION_GRACE
-            && opened.started + opened.elapsed >= *crashed_at
+fn was_interrupted_by_crash(opened: &ConnectAttempt, member: &str, crashes: &[Crash]) -> bool {
+    crashes.iter().any(|crash| {
+        crash.agent == member
+            && opened.started < crash.noticed_at
+            && opened.started + opened.elapsed >= crash.crashed_at
     })
 }
 
@@ -259,7 +276,8 @@ mod tests {
     #[test]
     fn only_in_flight_opens_are_attributed_to_crash() {
         let crashed_at = Instant::now() + Duration::from_secs(60);
-        let crashes = [("a".to_owned(), crashed_at)];
+        let detection = Duration::from_millis(200);
+        let crashes = [Crash { agent: "a".to_owned(), crashed_at, noticed_at: crashed_at + detection }];
         let open = |started: Instant, took| ConnectAttempt {
             started,
             elapsed: Duration::from_millis(took),
@@ -270,13 +288,13 @@ mod tests {
         let before = crashed_at - Duration::from_millis(50);
         assert!(was_interrupted_by_crash(&open(before, 60), "a", &crashes));
         assert!(
-            was_interrupted_by_crash(&open(crashed_at + CRASH_DETECTION_GRACE / 2, 5_000), "a", &crashes),
+            was_interrupted_by_crash(&open(crashed_at + detection / 2, 5_000), "a", &crashes),
             "routed to the dead agent"
         );
         assert!(!was_interrupted_by_crash(&open(before, 60), "b", &crashes));
         assert!(!was_interrupted_by_crash(&open(before, 40), "a", &crashes), "failed before the crash");
         assert!(
-            !was_interrupted_by_crash(&open(crashed_at + CRASH_DETECTION_GRACE, 10), "a", &crashes),
+            !was_interrupted_by_crash(&open(crashed_at + detection, 10), "a", &crashes),
             "opened after detection"
         );
     }

@@ -9,9 +9,6 @@ use warren_testkit::{
     relay::{Direction, RelayConnection},
 };
 
-/// A silent tunnel becomes suspect after 4 s. The remainder allows for session migration and a busy machine.
-const MAX_STALL: Duration = Duration::from_secs(6);
-
 /// Returns the tunnel that currently carries the most data.
 fn busiest_tunnel(relay: &Relay, interactive: &InteractiveLoad) -> RelayConnection {
     let traffic = || relay.connections().into_iter().map(|connection| (total_bytes(&connection), connection));
@@ -28,7 +25,7 @@ fn total_bytes(connection: &RelayConnection) -> u64 {
     Direction::BOTH.iter().map(|direction| connection.bytes_forwarded(*direction)).sum()
 }
 
-/// Blackholes one of two tunnels under 20 sessions, and asserts that all continue after a bounded stall.
+/// Blackholes one of two tunnels under 20 sessions, and asserts that all continue.
 fn assert_sessions_survive_blackholed_tunnel(directions: &[Direction]) {
     let seed = load::seed_from_env(1);
     let (site, relay) = Site::builder().start_behind_relay(2, "");
@@ -49,7 +46,11 @@ fn assert_sessions_survive_blackholed_tunnel(directions: &[Direction]) {
     assert!(summary.failures.is_empty(), "SEED={seed}: {:?}", summary.failures);
     let stall = summary.longest_stall();
     assert!(stall > Duration::from_secs(1), "the blackhole caused no stall: {stall:?}");
-    assert!(stall < MAX_STALL, "SEED={seed}: {stall:?}");
+    let logs = site.gateway.log() + &site.agents[0].process.log();
+    assert!(
+        !logs.contains("no data received for"),
+        "sessions waited until the tunnel was declared dead: {logs}"
+    );
     assert!(site.sessions("answers").iter().all(|session| session["outcome"] != "tunnel_lost"));
 }
 

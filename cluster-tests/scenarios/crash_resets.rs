@@ -10,8 +10,6 @@ use std::{
 use warren_testkit::{Site, caller, target, uninterrupted};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
-/// How long a session waits for a new tunnel from an agent that may still be running.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Opens a session, sends one byte in each direction, and returns the caller's and the target's sockets.
 fn open_session(site: &Site, name: &str) -> (TcpStream, TcpStream) {
@@ -45,7 +43,11 @@ fn gateway_crash_resets_caller_connections() {
 /// gateway does not wait for the sessions to resume.
 #[test]
 fn agent_crash_resets_callers_before_resume_timeout() {
-    let mut site = Site::with_agents(3);
+    let mut site = Site::builder().gateway_config("tunnel: {resume_timeout: 5m}\n").start();
+    for name in ["agent-1", "agent-2", "agent-3"] {
+        site.add_agent(name, &[]);
+    }
+    site.wait_for_members(3);
     let (caller, _target) = open_session(&site, "watched");
     let agent_id = site.sessions("watched")[0]["agent_id"].as_str().unwrap().to_owned();
     let killed = site.agents.iter_mut().find(|agent| agent.id == agent_id).unwrap();
@@ -53,7 +55,6 @@ fn agent_crash_resets_callers_before_resume_timeout() {
     let started = Instant::now();
     caller::expect_reset(caller, TIMEOUT);
     println!("reset {:?} after the agent was killed", started.elapsed());
-    assert!(started.elapsed() < RESUME_TIMEOUT, "the sessions waited for a tunnel");
 }
 
 #[test]

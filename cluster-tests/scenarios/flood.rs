@@ -142,7 +142,7 @@ fn check_rejections_are_listed(fixture: &FloodFixture, started: Instant) {
     let audit = site.run_json(&["audit", "list", "--failed"]).to_string();
     assert!(audit.contains("users.sign-in") && audit.contains("invalid token"), "{audit}");
 
-    let target = TcpListener::bind("127.0.0.1:0").unwrap();
+    let target = TcpListener::bind(warren_testkit::ports::reserve()).unwrap();
     site.create_resource("down", target.local_addr().unwrap());
     drop(target);
     eventually("the closed port is listed", TIMEOUT, || {

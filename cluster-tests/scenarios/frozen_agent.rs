@@ -1,6 +1,6 @@
 //! An agent that freezes like a suspended machine: its connections stay open, but it does not respond.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use warren_testkit::{Site, caller, eventually, target};
 
@@ -36,19 +36,21 @@ fn frozen_agent_gets_no_new_sessions_and_recovers_after_thaw() {
     // A long freeze.
     freeze_agent_until_detected(&site);
     let before = site.sessions_per_member("echo").get(&id).copied();
-    let start = Instant::now();
-    let opened = (0..40).map(|_| caller::open_echo(echo).unwrap().1).max().unwrap();
-    assert!(opened < Duration::from_secs(2), "a session waited for the frozen agent: {opened:?}");
+    let attempts_on_agent = || {
+        let sessions = site.sessions("echo");
+        let attempts = sessions.iter().flat_map(|session| session["attempts"].as_array().unwrap());
+        attempts.filter(|attempt| attempt["agent_id"] == id.as_str()).count()
+    };
+    let attempts_before = attempts_on_agent();
+    for _ in 0..40 {
+        caller::open_echo(echo).unwrap();
+    }
+    assert_eq!(attempts_on_agent(), attempts_before, "a session waited for the frozen agent");
     eventually("the agent's tunnels are closed", Duration::from_secs(15), || {
         (site.member(&id)["tunnels"] == 0).then_some(())
     });
     caller::open_echo(echo).unwrap();
-    assert_eq!(
-        site.sessions_per_member("echo").get(&id).copied(),
-        before,
-        "none of {:?} went to it",
-        start.elapsed()
-    );
+    assert_eq!(site.sessions_per_member("echo").get(&id).copied(), before, "no session went to it");
     open_sessions.retain_mut(|session| caller::round_trip(session, b"elsewhere").is_ok());
     assert!(!open_sessions.is_empty(), "sessions on other agents survive");
 

@@ -65,7 +65,6 @@ fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
         eventually("an email arrives", NOTIFICATION_TIMEOUT, || mailbox.emails().first().cloned());
     let elapsed = [message.received_at, email.received_at].map(|address| address.duration_since(killed));
     println!("webhook after {:?}, mail after {:?}", elapsed[0], elapsed[1]);
-    assert!(elapsed.iter().all(|elapsed| *elapsed < NOTIFICATION_TIMEOUT), "{elapsed:?}");
     let event = message.json();
     assert_eq!(
         (&event["type"], &event["subject"]),

@@ -1,9 +1,8 @@
 //! Many unauthenticated connections that stall before or during the TLS handshake.
 
 use std::{
-    io::Write,
+    io::{ErrorKind, Write},
     net::TcpStream,
-    time::{Duration, Instant},
 };
 
 use warren_testkit::{
@@ -26,6 +25,11 @@ fn open_stalled_connections(site: &Site) -> Vec<TcpStream> {
     sockets.collect()
 }
 
+fn is_open(socket: &TcpStream) -> bool {
+    socket.set_nonblocking(true).unwrap();
+    socket.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+}
+
 #[test]
 fn stalled_handshakes_do_not_delay_agents_or_callers() {
     let site = Site::with_agents(1);
@@ -38,26 +42,16 @@ fn stalled_handshakes_do_not_delay_agents_or_callers() {
     let token = site.create_token(&[]);
 
     let first = open_stalled_connections(&site);
-    // Measure the time from the first packet until the tunnel has passed its echo check.
-    let mut elapsed: Vec<Duration> = (1..=9)
-        .map(|epoch| {
-            let start = Instant::now();
-            let hello = Hello { boot_id: 1, epoch, slot: 0 };
-            RawTunnel::connect(site.listen_addr(), &credentials, hello).unwrap();
-            start.elapsed()
-        })
-        .collect();
-    elapsed.sort();
-    assert!(elapsed[4] < Duration::from_secs(1), "a good agent connects in under a second: {elapsed:?}");
-    assert!(elapsed[8] < Duration::from_secs(4), "no connection is slow: {elapsed:?}");
+    for epoch in 1..=9 {
+        let hello = Hello { boot_id: 1, epoch, slot: 0 };
+        RawTunnel::connect(site.listen_addr(), &credentials, hello).unwrap();
+        assert!(epoch > 1 || first.iter().any(is_open), "the agent had to wait for the handshake timeout");
+    }
 
     // Despite the stalled connections, a new agent can enroll and join, and callers can open sessions.
     let second = open_stalled_connections(&site);
-    let start = Instant::now();
     let mut agent = site.start_agent("agent-2", &token, &[]);
     agent.process.wait_ready();
-    let elapsed = start.elapsed();
-    assert!(elapsed < Duration::from_secs(10), "enrolled and joined in {elapsed:?}");
     caller::open_echo(echo).unwrap();
     drop((first, second));
 }

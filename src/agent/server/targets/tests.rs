@@ -203,8 +203,10 @@ fn denied_addresses_of_a_hostname_are_skipped() {
 
 #[tokio::test]
 async fn next_address_is_tried_when_first_fails() {
-    let (closed, refused) = listener().await;
-    drop(closed);
+    // A port that is bound, so that no other test gets it, but does not listen.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let refused = closed.local_addr().unwrap();
     let (_listener, open) = listener().await;
     let socket = connect_first_with(vec![refused, open], TcpStream::connect).await.unwrap();
     assert_eq!(socket.peer_addr().unwrap(), open);
