@@ -2,13 +2,16 @@
 
 use std::sync::Arc;
 
+use futures_util::{TryFutureExt, future::BoxFuture};
+use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, service::Routes};
 use tracing::error;
 use warren_api::v1;
 use warren_store::audit_writer::{MAYBE_APPLIED_LINE, client_address, with_client_address};
 
 use crate::{
-    api::ScopedApi, auth::Actor, error::Problem, framing::MAX_REQUEST_BYTES, preauth_limits::ApiState,
+    api::ScopedApi, audit::AuditRecorder, auth::Actor, error::Problem, framing::MAX_REQUEST_BYTES,
+    preauth_limits::ApiState,
 };
 
 mod agents;
@@ -91,17 +94,32 @@ impl AdminServices {
     {
         let (api, actor) = (self.scoped_api(&request)?, Actor::from_request(&request)?);
         let params = request.into_inner();
-        let (state, recorder, subject) = (self.state.clone(), api.audit.clone(), subject(&params));
-        let apply = apply(api, actor.clone(), params);
+        let (recorder, subject) = (api.audit.clone(), subject(&params));
+        let (sender, response) = oneshot::channel();
+        let change = apply(api, actor.clone(), params).map_ok(move |response| drop(sender.send(response)));
+        self.spawn_and_audit(Box::pin(change), actor, recorder, action, subject).await?;
+        response.await.map(Response::new).map_err(|_| internal_error())
+    }
+
+    /// The part of [`Self::run_audited_change`] that is not generic, so that it is compiled only once.
+    async fn spawn_and_audit(
+        &self,
+        change: BoxFuture<'static, Result<(), Problem>>,
+        actor: Actor,
+        recorder: AuditRecorder,
+        action: &'static str,
+        subject: String,
+    ) -> Result<(), Status> {
+        let state = self.state.clone();
         let task = async move {
-            let result = apply.await;
+            let result = change.await;
             if result.as_ref().is_err_and(|problem| problem.maybe_applied) {
                 recorder.record_line(MAYBE_APPLIED_LINE.to_owned());
             }
             // A step that fails after a commit does not undo it.
             let result =
                 if recorder.has_commit() { result.map_err(Problem::after_possible_change) } else { result };
-            let outcome = result.as_ref().map(drop).map_err(|problem| problem.message.as_str());
+            let outcome = result.as_ref().copied().map_err(|problem| problem.message.as_str());
             state.audit_user_action(&actor.0, recorder.take(), action, &subject, outcome).await;
             result
         };
@@ -110,11 +128,15 @@ impl AdminServices {
             None => tokio::spawn(task),
         };
         match task.await {
-            Ok(result) => Ok(Response::new(result?)),
+            Ok(result) => Ok(result?),
             Err(error) => {
                 error!(%error, action, "request handler panicked");
-                Err(Status::internal("internal error; see the gateway log for details"))
+                Err(internal_error())
             }
         }
     }
+}
+
+fn internal_error() -> Status {
+    Status::internal("internal error; see the gateway log for details")
 }
