@@ -171,6 +171,11 @@ test-release +roots:
 bench *args:
     cargo run --release -p warren-cluster-tests -F tools --bin bench -- "$@"
 
+# Measure a release build, and rewrite the tables in README.md and docs/performance.md (root, idle machine)
+[group("measure")]
+publish-benchmarks *args:
+    cluster-tests/bench/publish "$@"
+
 # Compare build and test times between commits
 [group("measure")]
 build-times rounds +commits:

@@ -216,7 +216,7 @@ pub const FAULT_CASES: [FaultCase; 46] = [
         expected: "All agents retry with backoff and reconnect within 10 s.",
         coverage: Measured(
             e2e_only(NO_REQUIREMENTS, tunnels::gateway_killed),
-            "`e2e thundering_herd` (1,000 agents); `core`: `reconnect_time_is_bounded_by_handshake_capacity`; [performance](../docs/performance.md)",
+            "`e2e thundering_herd` (1,000 agents); `core`: `reconnect_time_is_bounded_by_handshake_capacity`; [simulation](reconnect-simulation.md)",
         ),
     },
     FaultCase {

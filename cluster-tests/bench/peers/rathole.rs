@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use super::{BenchEnv, Peer, PeerBinaries, RunningPeer, free_address, wait_for_listener};
 use crate::{
     child::ChildProcess,
-    tools::{self, ToolFinder, program_version},
+    tools::{self, ToolFinder},
 };
 
 const VERSION: &str = "0.5.0";
@@ -27,7 +27,9 @@ fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
         cargo
     })?;
     tools.find("openssl")?;
-    let version = program_version(&program, &["--version"])?;
+    let output = String::from_utf8(Command::new(&program).arg("--version").output()?.stdout)?;
+    let version = output.lines().find_map(|line| line.strip_prefix("Build Version:")).unwrap_or("unknown");
+    let version = format!("rathole {}", version.trim());
     Ok(PeerBinaries { programs: vec![program], version })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Each agent is a real [`Uplink`](warren_core::uplink::Uplink) with two tunnels. The gateway is a queue in
 //! front of a few cores, and each handshake costs the measured CPU time. The results are in
-//! `docs/performance.md`.
+//! `cluster-tests/reconnect-simulation.md`.
 
 mod fleet;
 mod listener;
@@ -59,10 +59,10 @@ fn long_outage_causes_no_thundering_herd() {
 mod manual {
     use super::*;
 
-    /// Checks the table in `docs/performance.md`; `UPDATE=1` rewrites it.
+    /// Checks the table in `cluster-tests/reconnect-simulation.md`; `UPDATE=1` rewrites it.
     #[test]
     #[ignore = "takes a minute; run `just test-slow` when the reconnect delays or the measured costs change"]
-    fn performance_table_matches_the_simulation() {
+    fn published_table_matches_the_simulation() {
         let mut rows = String::new();
         for (agents, cores) in [(1_000, 2), (10_000, 2), (10_000, 8), (100_000, 8), (100_000, 32)] {
             for away in [0, 60] {
@@ -78,7 +78,8 @@ mod manual {
                 );
             }
         }
-        let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/performance.md");
+        let page = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("../../../cluster-tests/reconnect-simulation.md");
         let text = std::fs::read_to_string(&page).unwrap();
         let (before, rest) = text.split_once("<!-- begin: storms -->\n").unwrap();
         let (_, after) = rest.split_once("<!-- end: storms -->").unwrap();

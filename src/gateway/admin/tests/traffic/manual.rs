@@ -1,4 +1,4 @@
-//! Measures the traffic history of 1,000 busy groups after a simulated day, for `docs/performance.md`.
+//! Measures the traffic history of 1,000 busy groups after a simulated day.
 //!
 //! `cargo test --release -p warren-admin -- --ignored --nocapture traffic::manual`
 
