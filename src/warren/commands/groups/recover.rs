@@ -14,7 +14,7 @@ use crate::{
 pub(crate) struct RecoverGroupArgs {
     /// Group name or ID
     group: String,
-    /// Agent to continue from (name or ID) [default: the connected agent with the newest Raft log]
+    /// Agent whose config the group keeps (name or ID) [default: the connected agent with the newest Raft log]
     #[arg(long, value_name = "AGENT")]
     agent: Option<String>,
     /// Show the plan without carrying it out
