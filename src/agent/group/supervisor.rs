@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use openraft::{Config, SnapshotPolicy};
 use tokio::{
     sync::{Mutex, RwLock, Semaphore, watch},
@@ -378,12 +379,16 @@ impl Supervisor {
             stop: CancellationToken::new(),
         });
         let mut tasks = JoinSet::new();
-        tasks.spawn(pre_vote::run(member.clone()));
-        tasks.spawn(ping::run(member.clone()));
-        tasks.spawn(ping::confirm_later_epoch(member.clone()));
-        tasks.spawn(autopilot::run(member.clone()));
-        tasks.spawn(join::announce_while_cut_off(member.clone()));
-        tasks.spawn(metadata_persistence::run(member.clone()));
+        for task in [
+            pre_vote::run(member.clone()).boxed(),
+            ping::run(member.clone()).boxed(),
+            ping::confirm_later_epoch(member.clone()).boxed(),
+            autopilot::run(member.clone()).boxed(),
+            join::announce_while_cut_off(member.clone()).boxed(),
+            metadata_persistence::run(member.clone()).boxed(),
+        ] {
+            tasks.spawn(task);
+        }
         self.publish_running(&member);
         drop(self.current.send_replace(Ok(member.clone())));
         Ok(RunningMember { member, writer, tasks })

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
     sync::{mpsc, watch},
     time::sleep,
@@ -191,18 +191,22 @@ impl Agent {
         } = self;
         let (serving, dialing, tasks) =
             (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
-        tasks.spawn(background.bandwidth.run(serving.clone()));
-        tasks.spawn(background.listener.run(group.clone(), serving.clone()));
-        tasks.spawn(background.peer_paths.report(group.watch_view(), conditions.clone(), serving.clone()));
-        tasks.spawn(background.uplink.run(background.renewed, dialing.clone()));
-        tasks.spawn(background.health_checker.run(dialing.clone()));
-        tasks.spawn(background.usage_monitor.run(serving.clone()));
-        tasks.spawn(background.disk_monitor.run(serving.clone()));
-        tasks.spawn(background.membership.run(dialing.clone()));
-        tasks.spawn(background.declaration.run(dialing.clone()));
-        tasks.spawn(background.renewal.run(serving.clone()));
-        tasks.spawn(background.vault_client.run(serving.clone()));
-        tasks.spawn(background.condition_task.run(serving.clone()));
+        for task in [
+            background.bandwidth.run(serving.clone()).boxed(),
+            background.listener.run(group.clone(), serving.clone()).boxed(),
+            background.peer_paths.report(group.watch_view(), conditions.clone(), serving.clone()).boxed(),
+            background.uplink.run(background.renewed, dialing.clone()).boxed(),
+            background.health_checker.run(dialing.clone()).boxed(),
+            background.usage_monitor.run(serving.clone()).boxed(),
+            background.disk_monitor.run(serving.clone()).boxed(),
+            background.membership.run(dialing.clone()).boxed(),
+            background.declaration.run(dialing.clone()).boxed(),
+            background.renewal.run(serving.clone()).boxed(),
+            background.vault_client.run(serving.clone()).boxed(),
+            background.condition_task.run(serving.clone()).boxed(),
+        ] {
+            tasks.spawn(task);
+        }
         loop {
             tokio::select! {
                 () = drain.cancelled() => break,

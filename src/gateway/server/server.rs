@@ -14,7 +14,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, future::BoxFuture};
 use rustls::{ServerConfig, client::verify_server_name, pki_types::ServerName, server::ParsedCertificate};
 use thiserror::Error;
 use tokio::{
@@ -261,39 +261,34 @@ impl Gateway {
         let arbiter_drain = shutdown.drain.clone();
         let (admin, (applying, first_apply)) = (components.admin_context(&config), oneshot::channel());
         let background_tasks = [
-            tokio::spawn(apply_file::run(admin.clone(), applying)),
-            tokio::spawn(pending_config::run(admin.clone())),
-            tokio::spawn(publish_ca::run(admin)),
-            tokio::spawn(background::run_maintenance(components.clone())),
-            tokio::spawn(background::sample_traffic(components.clone())),
-            tokio::spawn(background::poll_enrolled_agents(components.clone())),
-            tokio::spawn(background::watch_ca(components.clone())),
-            tokio::spawn(background::watch_caller_certificate(components.caller_certificate.clone())),
-            tokio::spawn(store_sync.run()),
-            tokio::spawn(components.ingress.clone().run_dedicated_ports()),
-            tokio::spawn(
-                AgentMonitor::new(registry.clone(), store.clone(), info.id, config.ephemeral_timeout).run(),
-            ),
-            tokio::spawn(monitor.run()),
-            tokio::spawn(degraded::watch_conditions(
-                registry.clone(),
-                store.clone(),
-                config.data_dir.clone(),
-            )),
-            tokio::spawn(async move { callers.revalidate_tokens_forever().await }),
-            tokio::spawn(view_store::save_on_change(registry.clone(), store.clone())),
+            apply_file::run(admin.clone(), applying).boxed(),
+            pending_config::run(admin.clone()).boxed(),
+            publish_ca::run(admin).boxed(),
+            background::run_maintenance(components.clone()).boxed(),
+            background::sample_traffic(components.clone()).boxed(),
+            background::poll_enrolled_agents(components.clone()).boxed(),
+            background::watch_ca(components.clone()).boxed(),
+            background::watch_caller_certificate(components.caller_certificate.clone()).boxed(),
+            store_sync.run().boxed(),
+            components.ingress.clone().run_dedicated_ports().boxed(),
+            AgentMonitor::new(registry.clone(), store.clone(), info.id, config.ephemeral_timeout)
+                .run()
+                .boxed(),
+            monitor.run().boxed(),
+            degraded::watch_conditions(registry.clone(), store.clone(), config.data_dir.clone()).boxed(),
+            async move { callers.revalidate_tokens_forever().await }.boxed(),
+            view_store::save_on_change(registry.clone(), store.clone()).boxed(),
             // A gateway that drains is losing its tunnels, and must not conclude that the agents are lost.
-            tokio::spawn(async move {
+            async move {
                 arbiter_drain.run_until_cancelled(arbitrate).await;
-            }),
-            tokio::spawn(unaudited_changes::run(registry.clone(), store.clone())),
-            tokio::spawn(RevokedMemberRemover::new(registry.clone(), store.clone()).run()),
-            tokio::spawn(restore_config::run(registry.clone(), store.clone())),
-            tokio::spawn(warren_store::audit_writer::enforce_retention(
-                store.clone(),
-                config.audit_retention,
-            )),
-        ];
+            }
+            .boxed(),
+            unaudited_changes::run(registry.clone(), store.clone()).boxed(),
+            RevokedMemberRemover::new(registry.clone(), store.clone()).run().boxed(),
+            restore_config::run(registry.clone(), store.clone()).boxed(),
+            warren_store::audit_writer::enforce_retention(store.clone(), config.audit_retention).boxed(),
+        ]
+        .map(tokio::spawn);
         // Only a shared store has other gateways.
         let peering_task = store.is_shared().then(|| tokio::spawn(connector.run(shutdown.drain.clone())));
         let _ = timeout(FIRST_APPLY_TIMEOUT, first_apply).await;
