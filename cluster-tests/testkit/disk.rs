@@ -10,10 +10,12 @@ use std::{
 
 use rustix::{
     fs::statvfs,
-    process::{Pid, Signal, kill_process},
+    process::{Pid, Signal, kill_process, setpriority_process},
 };
 
 use crate::{LaunchEnv, Process, netns::Namespaces};
+
+const TRACED_NICENESS: i32 = -15;
 
 /// A small tmpfs that is visible only to processes in its [`launch_env`](Self::launch_env). Its contents survive
 /// process restarts and are discarded on drop.
@@ -119,7 +121,16 @@ impl FsyncFault {
 
     fn inject(process: &Process, action: &str) -> Self {
         let inject = format!("inject=fsync,fdatasync:{action}");
-        let mut tracer = Command::new("strace");
+        // strace stops the process at every system call. On a busy machine, waiting for a CPU after each stop would
+        // slow the whole process far more than the fault that is being tested.
+        let threads = fs::read_dir(format!("/proc/{}/task", process.pid())).expect("the process is running");
+        for thread in threads.flatten() {
+            let id = thread.file_name().to_str().and_then(|id| id.parse().ok()).and_then(Pid::from_raw);
+            // The thread may have exited.
+            let _ = setpriority_process(Some(id.expect("a thread ID")), TRACED_NICENESS);
+        }
+        let mut tracer = Command::new("nice");
+        tracer.args(["-n", &TRACED_NICENESS.to_string(), "strace"]);
         tracer.args(["-f", "-e", "trace=fsync,fdatasync", "-e", &inject, "-o", "/dev/null", "-p"]);
         tracer.arg(process.pid().to_string()).stdin(Stdio::null()).stderr(Stdio::piped());
         let mut tracer = tracer.spawn().expect("strace is installed");
