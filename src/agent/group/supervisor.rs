@@ -247,7 +247,8 @@ impl Supervisor {
             StopReason::Shutdown => drop(self.current.send_replace(Err("shutting down".into()))),
             StopReason::Failed(cause) | StopReason::NeedsUpgrade(cause) => self.publish_stopped(Some(cause)),
             StopReason::Suspended => self.publish_stopped(Some(SUSPENDED_MESSAGE)),
-            StopReason::Rewrite(_) => self.publish_stopped(None),
+            // A rewrite is no failure, but it does not repair a disk that has failed.
+            StopReason::Rewrite(_) => self.publish_stopped(member.log.write_failure().as_deref()),
         }
         running.stop().await;
         reason
