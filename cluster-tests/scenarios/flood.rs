@@ -13,7 +13,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto::aws_lc_rs};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::Value;
@@ -152,8 +151,6 @@ fn check_rejections_are_listed(fixture: &FloodFixture, started: Instant) {
 
 /// Returns once all idle connections have been opened. A closed one reconnects when it gets a permit.
 async fn open_idle_connections(fixture: &FloodFixture) -> Arc<Semaphore> {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let ports = [fixture.site.listen_addr(), fixture.web_port, fixture.postgres_port, fixture.mysql_port];
     let reconnects = Arc::new(Semaphore::new(0));
     for number in 0..IDLE_CONNECTIONS {

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -100,6 +101,7 @@ impl SiteBuilder {
 
     /// Starts the gateway and creates the group, without agents.
     pub fn start(self) -> Site {
+        raise_open_file_limit();
         let dir = tempfile::Builder::new().prefix("warren-test-").tempdir().expect("a temporary directory");
         let home = dir.path().join("gateway");
         let launch_env = self.gateway_env.unwrap_or_else(local_env);
@@ -528,6 +530,14 @@ impl Drop for Site {
             }
         }
     }
+}
+
+/// Concurrent tests hold thousands of sockets in this process, and a user's soft limit is usually 1,024.
+fn raise_open_file_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // macOS refuses an unlimited soft limit.
+    let current = maximum.or(Some(10_240));
+    setrlimit(Resource::Nofile, Rlimit { current, maximum }).expect("the soft limit can be raised");
 }
 
 /// Returns the launch environment that matches this thread's network namespace.
