@@ -78,9 +78,9 @@ fn overwrite_unprivileged(root: &Path, method: &str, name: &str) -> (StatusCode,
     std::thread::scope(|scope| scope.spawn(run).join().unwrap())
 }
 
-/// Encodes an ACL in which the owner and `AGENT_ID` can write, the group has `group`, and others can read.
-fn encode_acl(group: u16) -> Vec<u8> {
-    let entries = [(1_u16, 6), (2, 6), (4, group), (0x10, 6), (0x20, 4)].map(|(tag, permissions)| {
+/// Encodes an ACL in which the owner has `owner`, `AGENT_ID` can write, the group has `group`, and others can read.
+fn encode_acl(owner: u16, group: u16) -> Vec<u8> {
+    let entries = [(1_u16, owner), (2, 6), (4, group), (0x10, 6), (0x20, 4)].map(|(tag, permissions)| {
         let id = if tag == 2 { AGENT_ID } else { u32::MAX };
         [&tag.to_le_bytes()[..], &permissions.to_le_bytes(), &id.to_le_bytes()].concat()
     });
@@ -116,8 +116,9 @@ async fn overwrite_keeps_owner_group_acl_and_extended_attributes() {
             chown(&file, Some(OTHER_ID), Some(SHARED_GROUP)).unwrap();
         }
         setxattr(&file, "user.origin", b"scanner", XattrFlags::empty()).unwrap();
-        setxattr(&file, POSIX_ACL, &encode_acl(0), XattrFlags::empty()).unwrap();
-        setxattr(root.path(), "system.posix_acl_default", &encode_acl(6), XattrFlags::empty()).unwrap();
+        setxattr(&file, POSIX_ACL, &encode_acl(6, 0), XattrFlags::empty()).unwrap();
+        // A multipart upload creates a directory, which its owner must be able to enter.
+        setxattr(root.path(), "system.posix_acl_default", &encode_acl(7, 6), XattrFlags::empty()).unwrap();
         for (name, path) in [("a", &file), ("plain", &plain)] {
             let describe = || {
                 let info = path.metadata().unwrap();
@@ -172,7 +173,7 @@ fn unprivileged_overwrite_keeps_the_groups_permissions_or_is_refused() {
             chown(&file, Some(OTHER_ID), Some(group)).unwrap();
             set_mode(&file, mode);
             if let Some(permissions) = acl_group {
-                setxattr(&file, POSIX_ACL, &encode_acl(permissions), XattrFlags::empty()).unwrap();
+                setxattr(&file, POSIX_ACL, &encode_acl(6, permissions), XattrFlags::empty()).unwrap();
             }
             let (status, text) = overwrite_unprivileged(root.path(), method, "a");
             let case = format!("{method} {mode:o} {acl_group:?}: {status} {text}");
