@@ -1,4 +1,9 @@
 //! Bandwidth limits of a group, a resource and an agent.
+//!
+//! This is a test binary of its own, so that no other test runs at the same time. A process that waits for a CPU
+//! for longer than the limiter's burst cannot reach its limit.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::{
     fs,

@@ -9,7 +9,6 @@ mod admin_state;
 mod agent_ports;
 mod agent_selection;
 mod bad_input;
-mod bandwidth_limits;
 mod black_hole;
 mod bulk_connections;
 mod callers;
