@@ -43,7 +43,7 @@ pub(super) fn terminate_without_successor(process: &Process) {
     eventually("the process keeps serving", TIMEOUT, || (count() > before).then_some(()));
 }
 
-/// Checks that a process that was told to stop is still ready, and that new sessions open.
+/// Checks that a process that got SIGTERM is still ready, and that new sessions open.
 fn assert_serves(process: &mut Process, echo: SocketAddr) {
     for _ in 0..20 {
         caller::open_echo(echo).unwrap();
@@ -121,7 +121,7 @@ fn draining_gateway_finishes_sessions_and_rejects_new_ones() {
     assert_gateway_exits_after_session(&mut site, session);
 }
 
-/// Checks that a gateway that was told to stop waits for `session`, exits, and serves again after a restart.
+/// Checks that a gateway that got SIGTERM waits for `session`, exits, and serves again after a restart.
 fn assert_gateway_exits_after_session(site: &mut Site, mut session: TcpStream) {
     let echo = session.peer_addr().unwrap();
     for _ in 0..20 {
