@@ -6,9 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_testkit::{ExtraGateway, Postgres, Process, Site, caller, eventually, http, target};
+use rustix::process::Signal;
+use warren_testkit::{
+    ExtraGateway, Postgres, Process, Relay, Site, caller, eventually, http, relay::CloseMode, target,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Starts a site with one agent and the given gateway drain timeout, and opens a session.
 fn site_with_session(drain_timeout: &str) -> (Site, TcpStream) {
@@ -100,6 +104,74 @@ fn only_agent_of_a_resource_accepts_sessions_until_its_last_one_ends() {
     drop(session);
     assert!(site.agents[0].process.wait(TIMEOUT).success());
     assert!(site.agents[0].process.log().contains("without interrupting any sessions"));
+}
+
+#[test]
+fn only_agent_of_a_resource_serves_when_its_target_recovers_during_shutdown() {
+    let mut site = Site::builder().start();
+    site.add_agent("agent-1", &["--drain-timeout", "10m"]);
+    // An open session counts as a health check, so this one goes to another target.
+    let (_session, _) = caller::open_echo(site.create_resource("held", target::echo())).unwrap();
+    site.add_agent("agent-2", &[]);
+    site.wait_for_members(2);
+    let target = Relay::start(target::echo());
+    target.refuse_connections();
+    let echo =
+        site.create_resource_with("echo", target.address(), &["--agents", "agent-1", "--health-check", "1s"]);
+    eventually("the port closes because the target is down", RECOVERY_TIMEOUT, || {
+        caller::connect(echo).err()
+    });
+    terminate_without_successor(&site.agents[0].process);
+    target.heal();
+    eventually("a new session opens", RECOVERY_TIMEOUT, || caller::open_echo(echo).ok());
+}
+
+#[test]
+fn agent_does_not_hand_over_to_a_peer_without_a_tunnel() {
+    let mut site = Site::builder().start();
+    site.add_agent("agent-1", &["--drain-timeout", "10m"]);
+    let echo = site.create_resource("echo", target::echo());
+    let (session, _) = caller::open_echo(echo).unwrap();
+    let relay = Relay::start(site.listen_addr());
+    let peer_metrics = site.add_agent_through(&relay, "agent-2", &[]).process.address("metrics");
+    site.wait_for_members(2);
+    relay.refuse_connections();
+    relay.cut(CloseMode::Reset);
+    eventually("the peer has no tunnel", TIMEOUT, || {
+        (http::sum_samples(&http::metrics(peer_metrics), "warren_agent_tunnels", "") == 0.0).then_some(())
+    });
+    terminate_without_successor(&site.agents[0].process);
+    assert_serves(&mut site.agents[0].process, echo);
+
+    relay.heal();
+    let first = site.agents[0].id.clone();
+    eventually("the agent drains once its peer is back", RECOVERY_TIMEOUT, || {
+        (site.member_status(&first) == "draining").then_some(())
+    });
+    drop(session);
+    assert!(site.agents[0].process.wait(TIMEOUT).success());
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn gateway_does_not_hand_over_to_a_peer_that_is_stopping() {
+    let postgres = Postgres::start(&[]);
+    let (mut site, peer) = site_with_peer_gateway(&postgres, "10m");
+    site.add_agent("agent-1", &["--gateway", &peer.url]);
+    let echo = site.create_resource("echo", target::echo());
+    let endpoints = [echo, SocketAddr::from(([127, 0, 0, 2], echo.port()))];
+    let _sessions = endpoints
+        .map(|endpoint| eventually("the gateway serves", TIMEOUT, || caller::open_echo(endpoint).ok()));
+
+    // Both signals are pending before either gateway can tell the other.
+    let gateways = [&site.gateway, &peer.process];
+    for signal in [Signal::STOP, Signal::TERM, Signal::CONT] {
+        gateways.iter().for_each(|gateway| gateway.signal(signal));
+    }
+    let (last, _) = eventually("one gateway keeps serving", TIMEOUT, || {
+        gateways.iter().position(|gateway| gateway.log().contains("no peer can take over"))
+    });
+    eventually("a new session opens", TIMEOUT, || caller::open_echo(endpoints[last]).ok());
 }
 
 #[test]

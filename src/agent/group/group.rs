@@ -164,6 +164,11 @@ impl Group {
         self.context.suspended.send_replace(is_suspended);
     }
 
+    /// Records whether this agent has a tunnel to a gateway, which a peer asks before it drains.
+    pub fn set_has_tunnel(&self, has_tunnel: bool) {
+        self.context.has_tunnel.store(has_tunnel, Ordering::Relaxed);
+    }
+
     /// Sets the addresses at which to look for peers while this member hears no leader, besides those in its
     /// log.
     pub fn set_peer_hints(&self, peers: &[(AgentId, String)]) {
@@ -238,13 +243,14 @@ impl Group {
         self.submit_change(request, None, timeout).await
     }
 
-    /// Tells the peers that this agent is shutting down. Returns those that respond within a second and are not
-    /// shutting down themselves. Of two agents that call this at the same time, at least one excludes the other.
+    /// Tells the peers that this agent is shutting down. Returns those that respond within a second, have a
+    /// tunnel, and are not shutting down themselves. Of two agents that call this at the same time, at least one
+    /// excludes the other.
     pub fn announce_shutdown(&self) -> BoxFuture<'_, BTreeSet<AgentId>> {
         Box::pin(async move {
             self.context.shutting_down.store(true, Ordering::SeqCst);
             match self.member() {
-                Ok(member) => ping::find_running_peers(&member).await,
+                Ok(member) => ping::find_serving_peers(&member).await,
                 Err(_) => BTreeSet::new(),
             }
         })

@@ -53,6 +53,8 @@ pub(crate) struct MemberContext {
     /// Set before a planned shutdown. Peers do not transfer leadership to this member, and it campaigns only
     /// if no other voter does.
     pub(crate) shutting_down: AtomicBool,
+    /// Whether the agent has a tunnel to a gateway. Peers do not hand over their sessions to it otherwise.
+    pub(crate) has_tunnel: AtomicBool,
     /// Set while another process holds this member's identity. Raft does not run meanwhile.
     pub(crate) suspended: watch::Sender<bool>,
 }
@@ -67,6 +69,7 @@ impl MemberContext {
             peer_demands: watch::Sender::default(),
             trust: Arc::default(),
             shutting_down: AtomicBool::new(false),
+            has_tunnel: AtomicBool::new(false),
             suspended: watch::Sender::new(false),
         }
     }

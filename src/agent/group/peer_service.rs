@@ -509,6 +509,7 @@ impl Peer for PeerService {
             reachable_peers: self.member.peers.reachable_peers(now).iter().map(ToString::to_string).collect(),
             last_log: last_log.unwrap_or_default(),
             shutting_down: self.member.context.shutting_down.load(Relaxed),
+            disconnected: !self.member.context.has_tunnel.load(Relaxed),
             feature_level: self.member.tuning.level.number(),
             leadership_confirmed: match self.member.status() {
                 RaftStatus::Leader => Some(true),

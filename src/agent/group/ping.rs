@@ -84,14 +84,19 @@ pub(crate) async fn confirm_later_epoch(member: Arc<LocalMember>) {
     }
 }
 
-/// Pings all peers now, and returns those that respond and are not shutting down.
-pub(crate) async fn find_running_peers(member: &LocalMember) -> BTreeSet<AgentId> {
+/// Pings all peers now, and returns those that respond, have a tunnel, and are not shutting down.
+pub(crate) async fn find_serving_peers(member: &LocalMember) -> BTreeSet<AgentId> {
     let mut nodes = member.membership().nodes;
     nodes.remove(&member.me());
     let pings = nodes.iter().map(|(peer, node)| ping_peer(member, *peer, node, PING_TIMEOUT));
     let responses = join_all(pings).await;
-    let is_running = |response: Option<v1::PingResponse>| response.is_some_and(|it| !it.shutting_down);
-    nodes.keys().zip(responses).filter_map(|(peer, response)| is_running(response).then_some(*peer)).collect()
+    let mut serving = BTreeSet::new();
+    for (peer, response) in nodes.keys().zip(responses) {
+        if response.is_some_and(|response| !response.shutting_down && !response.disconnected) {
+            serving.insert(*peer);
+        }
+    }
+    serving
 }
 
 /// Returns what a ping tells `peer` about this member's log, if this member is the leader.

@@ -68,7 +68,7 @@ const NO_CHECKPOINTS: &str = "this agent does not keep config checkpoints";
 /// The agent state that the Control services of all tunnels share. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct ControlContext {
-    group: Group,
+    pub(crate) group: Group,
     identity: Arc<AgentIdentity>,
     sessions: watch::Receiver<usize>,
     usage: watch::Receiver<HostUsage>,

@@ -266,6 +266,7 @@ impl Uplink {
         let changed = self.status.send_if_modified(|current| std::mem::replace(current, status) != status);
         if changed {
             ::metrics::gauge!(metrics::TUNNELS).set(status.verified as f64);
+            self.context.control.group.set_has_tunnel(status.verified > 0);
             self.outage.send_modify(|outage| match status.verified {
                 0 => drop(outage.get_or_insert_with(GatewayOutage::starting_now)),
                 _ => *outage = None,

@@ -2919,6 +2919,9 @@ pub struct PingResponse {
     /// Random ID of the recipient's process.
     #[prost(uint64, tag = "9")]
     pub process_id: u64,
+    /// Whether the recipient has no tunnel to a gateway, in which case it cannot take over sessions.
+    #[prost(bool, tag = "10")]
+    pub disconnected: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportBandwidthRequest {

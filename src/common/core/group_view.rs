@@ -89,16 +89,19 @@ impl GroupView {
         self.leader == Some(self.me)
     }
 
-    /// Returns whether every resource that this member serves can also be served by one of `peers`.
+    /// Returns whether one of `peers` can take over each resource that this member is assigned to.
+    ///
+    /// A target that is down for this member still needs a peer, because it can recover during the drain.
     pub fn can_hand_over_to(&self, peers: &BTreeSet<AgentId>) -> bool {
         self.state.config.resources.keys().all(|name| {
-            let serves = |id: &AgentId| {
-                let member = self.state.members.get(id);
+            let is_assigned = |id: AgentId| {
+                let member = self.state.members.get(&id);
                 member.is_some_and(|member| member.admin_state == MemberAdminState::Enabled)
-                    && self.state.selects(*id, name)
-                    && self.state.resource_status(*id, name) != HealthState::Down
+                    && self.state.selects(id, name)
             };
-            !serves(&self.me) || peers.iter().any(serves)
+            let is_down = |id: AgentId| self.state.resource_status(id, name) == HealthState::Down;
+            let can_take_over = |peer: &AgentId| is_assigned(*peer) && (!is_down(*peer) || is_down(self.me));
+            !is_assigned(self.me) || peers.iter().any(can_take_over)
         })
     }
 }

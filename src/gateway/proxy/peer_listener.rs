@@ -39,6 +39,7 @@ use crate::{
     peering::{
         PeerGateways, forwarded_api, parse_forwarded_name,
         port_sync::{LEASE_LIST, PORT_SYNC},
+        successor::TAKE_OVER,
     },
     registry::Registry,
     sessions::ResourceKey,
@@ -283,6 +284,9 @@ impl PeerListenerInner {
             }
             SessionKind::Control if incoming.request().name == LEASE_LIST => {
                 self.tasks.spawn(self.dispatcher.peers().clone().serve_lease_list(incoming));
+            }
+            SessionKind::Control if incoming.request().name == TAKE_OVER => {
+                self.tasks.spawn(self.dispatcher.peers().clone().serve_take_over(incoming));
             }
             SessionKind::Control => {
                 drop(self.tasks.spawn(forwarded_api::serve_request(incoming, api.clone())))

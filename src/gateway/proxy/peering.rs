@@ -33,6 +33,7 @@ mod forward_throttle;
 pub mod forwarded_api;
 pub(crate) mod forwarded_tunnel;
 pub(crate) mod port_sync;
+pub(crate) mod successor;
 
 pub use dialer::PeerConnector;
 use forward_throttle::ForwardThrottle;
@@ -68,6 +69,8 @@ struct PeerGatewaysInner {
     bbr: AtomicBool,
     /// Whether peer gateways may exist.
     enabled: AtomicBool,
+    /// Whether this gateway has been told to stop, even if it still accepts sessions.
+    is_shutting_down: AtomicBool,
     /// Limits concurrent API requests that fan out to all peers.
     fanout: FanoutLimit,
     port_sync: port_sync::PortSync,

@@ -300,7 +300,7 @@ impl Gateway {
             () = drain.cancelled() => {}
             () = stop.cancelled() => {}
         }
-        let has_successor = || std::future::ready(!components.peers.available().is_empty());
+        let has_successor = || components.peers.find_successor();
         let is_idle = || components.sessions.open_session_count() == 0;
         let serving = serve_until_replaceable(config.drain_timeout, has_successor, is_idle);
         let drain_timeout = stop.run_until_cancelled(serving).await.unwrap_or_default();
