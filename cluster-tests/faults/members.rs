@@ -243,16 +243,17 @@ pub(super) fn check_failed_opens(
     crashes: &[Crash],
 ) {
     let records = site.sessions("echo");
-    let member = |opened: &ConnectAttempt| {
-        let from = opened.local_addr?.to_string();
-        let record = records.iter().find(|record| record["caller_address"] == from.as_str())?;
-        record["agent_id"].as_str().map(str::to_owned)
+    // The kernel reuses source ports, so an address can have several records.
+    let members = |opened: &ConnectAttempt| -> Vec<&str> {
+        let from = opened.local_addr.map(|from| from.to_string()).unwrap_or_default();
+        let own = records.iter().filter(|record| record["caller_address"] == from.as_str());
+        own.filter_map(|record| record["agent_id"].as_str()).collect()
     };
     let failures = opens.iter().filter(|opened| opened.outcome.is_err());
     let (interrupted, others): (Vec<_>, Vec<_>) = failures
-        .partition(|opened| member(opened).is_some_and(|id| was_interrupted_by_crash(opened, &id, crashes)));
+        .partition(|opened| members(opened).iter().any(|id| was_interrupted_by_crash(opened, id, crashes)));
     recorder.record_count("opens interrupted by the crash", interrupted.len());
-    let others: Vec<_> = others.into_iter().map(|opened| (opened, member(opened))).collect();
+    let others: Vec<_> = others.into_iter().map(|opened| (opened, members(opened))).collect();
     recorder.check_empty("other failed opens", &others);
 }
 

@@ -76,7 +76,7 @@ fn run_blackhole(recorder: &mut Recorder, directions: &[Direction]) {
         opens.finish().into_iter().filter(|opened| opened.started > blackholed_at).collect();
     let tried = callers_routed_to(&site, &agent_id);
     let routed_to_agent = |opened: &&ConnectAttempt| {
-        opened.local_addr.is_some_and(|from| tried.contains_key(&from.to_string()))
+        opened.local_addr.is_some_and(|from| tried.get(&from.to_string()) == Some(&true))
     };
     let last = results
         .iter()
@@ -106,15 +106,18 @@ fn run_blackhole(recorder: &mut Recorder, directions: &[Direction]) {
     recorder.check_count("sessions lost on the agent", held.count_lost(), 0);
 }
 
-/// Returns the addresses of callers whose session was attempted on `member`.
-fn callers_routed_to(site: &Site, member: &str) -> BTreeMap<String, ()> {
-    let records = site.sessions("echo");
-    let tried = records.iter().filter(|record| {
-        let attempts = record["attempts"].as_array().into_iter().flatten();
+/// Returns, for each caller's address, whether its session was attempted on `member`. The kernel reuses source
+/// ports, and an address with several sessions counts only if all of them were.
+fn callers_routed_to(site: &Site, member: &str) -> BTreeMap<String, bool> {
+    let mut tried = BTreeMap::new();
+    for record in site.sessions("echo") {
+        let mut attempts = record["attempts"].as_array().into_iter().flatten();
         // A session that is being opened has a member, but no attempt yet.
-        record["agent_id"] == member || attempts.into_iter().any(|attempt| attempt["agent_id"] == member)
-    });
-    tried.filter_map(|record| Some((record["caller_address"].as_str()?.to_owned(), ()))).collect()
+        let was_tried = record["agent_id"] == member || attempts.any(|attempt| attempt["agent_id"] == member);
+        let address = record["caller_address"].as_str().unwrap_or_default().to_owned();
+        *tried.entry(address).or_insert(true) &= was_tried;
+    }
+    tried
 }
 
 /// Fault 19: idle tunnels send keepalives often enough to survive a middlebox's idle timeout.
