@@ -35,6 +35,8 @@ pub(crate) struct Tuning {
     pub(crate) snapshot_interval: u64,
     /// Number of entries that stay in the log after a snapshot, for followers that lag slightly.
     pub(crate) retained_entries: u64,
+    /// The log is also compacted when its applied entries are larger than this, in encoded bytes.
+    pub(crate) max_log_bytes: usize,
     /// A voter that has been down for this long may be demoted.
     pub(crate) dead_voter_timeout: Duration,
     /// The highest feature level that this member supports.
@@ -43,11 +45,12 @@ pub(crate) struct Tuning {
 
 impl Default for Tuning {
     /// Returns the production settings. A snapshot is taken every 1,000 entries, so that replaying the log at
-    /// startup takes well under a second.
+    /// startup takes well under a second. The log is kept in memory, at several times its encoded size.
     fn default() -> Self {
         Self {
             snapshot_interval: 1_000,
             retained_entries: 100,
+            max_log_bytes: 2 << 20,
             dead_voter_timeout: Duration::from_secs(15),
             level: FeatureLevel::NEWEST,
         }

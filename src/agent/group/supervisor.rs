@@ -234,6 +234,7 @@ impl Supervisor {
                 break reason;
             }
             self.publish_running(&member);
+            compact_log(&member).await;
             sleep(MIN_UPDATE_INTERVAL).await;
             tokio::select! {
                 () = self.shutdown.cancelled() => break StopReason::Shutdown,
@@ -438,6 +439,25 @@ impl RunningMember {
     }
 }
 
+/// Purges the log, and takes a snapshot when it is too large. openraft counts only entries, and one entry can hold
+/// a whole config.
+async fn compact_log(member: &LocalMember) {
+    let applied = member.applied_state.borrow().applied.map_or(0, |id| id.index);
+    let in_snapshot = member.raft.metrics().borrow().snapshot.map(|id| id.index);
+    let purged = member.raft.metrics().borrow().purged.map(|id| id.index);
+    let by_size = member.log.purge_point(applied, member.tuning.max_log_bytes);
+    let by_count = in_snapshot.and_then(|index| index.checked_sub(member.tuning.retained_entries));
+    // These calls only queue a command, and fail only after Raft has stopped, which the supervisor detects.
+    if let Some(index) = by_size.max(by_count).min(in_snapshot)
+        && Some(index) > purged
+    {
+        drop(member.raft.trigger().purge_log(index).await);
+    }
+    if by_size > in_snapshot {
+        drop(member.raft.trigger().snapshot().await);
+    }
+}
+
 fn raft_config(options: &Options, timing: RaftTiming, tuning: Tuning) -> Config {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     Config {
@@ -447,7 +467,8 @@ fn raft_config(options: &Options, timing: RaftTiming, tuning: Tuning) -> Config 
         election_timeout_max: millis(timing.election_max),
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(tuning.snapshot_interval.max(1)),
-        max_in_snapshot_log_to_keep: tuning.retained_entries,
+        // `compact_log` purges. openraft's own policy does not expect a purge that is ahead of it.
+        max_in_snapshot_log_to_keep: u64::MAX,
         // The `pre_vote` module starts elections.
         enable_elect: false,
         ..Config::default()

@@ -199,6 +199,23 @@ impl LogStore {
         self.cache.lock().committed.map_or(0, |id| id.index)
     }
 
+    /// If the entries up to `applied` take more than `max_bytes`, returns the last one to purge. A quarter of the
+    /// limit remains, for followers that lag slightly.
+    pub(crate) fn purge_point(&self, applied: u64, max_bytes: usize) -> Option<u64> {
+        let mut bytes = 0;
+        let mut last_to_purge = None;
+        for (index, (_, length)) in self.cache.lock().entries.range(..=applied).rev() {
+            bytes += length;
+            if bytes > max_bytes / 4 {
+                last_to_purge.get_or_insert(*index);
+            }
+            if bytes > max_bytes {
+                return last_to_purge;
+            }
+        }
+        None
+    }
+
     /// Returns how long the current write has been running, or zero if there is none.
     pub(crate) fn current_write_duration(&self) -> Duration {
         self.writer.current_write_duration()

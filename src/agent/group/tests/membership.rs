@@ -1,6 +1,9 @@
 //! Tests for bootstrapping, joining, restarting, moving and removing members.
 
-use tokio::time::Instant;
+use std::time::Duration;
+
+use openraft::RaftLogReader;
+use tokio::time::{Instant, sleep, timeout};
 use warren_core::{
     group_view::{GroupView, MembershipRole},
     state::{AppliedProposal, RequestId},
@@ -79,6 +82,34 @@ async fn group_of_three_survives_leader_failure() {
         })
         .await;
     assert_eq!(cluster.put_resource(dead, 3, "app").await, Ok(Ok(AppliedProposal { revision: 3 })));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn log_is_compacted_by_size_while_a_voter_is_cut_off() {
+    const EDITS: u64 = 30;
+    let mut cluster = TestCluster::new();
+    cluster.tuning = Tuning { max_log_bytes: 2_000, ..Tuning::default() };
+    cluster.start(1).await.bootstrap().await.unwrap();
+    cluster.join(2).await;
+    cluster.join(3).await;
+    cluster.wait_for_view(1, "all vote", |view| voter_count(view) == 3).await;
+    cluster.isolate(3);
+    for edit in 1..=EDITS {
+        cluster.put_resource(1, edit.into(), &format!("r{edit}")).await.unwrap().unwrap();
+    }
+    for number in [1, 2] {
+        let mut log = cluster.group(number).member().unwrap().log.clone();
+        let compacted = async {
+            // Each entry has more than 100 bytes.
+            while log.try_get_log_entries(..).await.unwrap().len() > 20 {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(TEST_TIMEOUT, compacted).await.expect("the log is compacted");
+    }
+    cluster.reconnect(3);
+    cluster.wait_for_view(3, "up to date", |view| view.state.revision == EDITS).await;
     cluster.shutdown().await;
 }
 

@@ -140,7 +140,8 @@ impl SimHost {
             profile: RaftProfile::Lan,
         };
         // Snapshot often, so that returning members need one.
-        let tuning = Tuning { snapshot_interval: 25, retained_entries: 5, ..Tuning::default() };
+        let tuning =
+            Tuning { snapshot_interval: 25, retained_entries: 5, max_log_bytes: 5_000, ..Tuning::default() };
         let location = LogLocation::Memory(self.disk.lock().clone());
         let dialer = SimDialer { me: self.agent(), host: self.name(), relayed: self.site.relayed.clone() };
         let group = Group::open_at(location, options, Arc::new(dialer), tuning).await?;
