@@ -286,10 +286,7 @@ impl Control for ControlService {
             limit => limit as usize,
         };
         let view = current_view(&self.context.group);
-        let newest_first = view.state.history.iter().rev().take(limit);
-        Ok(Response::new(v1::HistoryResponse {
-            entries: newest_first.map(convert::history_entry_to_proto).collect(),
-        }))
+        Ok(Response::new(v1::HistoryResponse { entries: convert::history_to_proto(&view.state, limit) }))
     }
 
     async fn update_trust(

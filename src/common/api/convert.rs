@@ -1,7 +1,5 @@
 //! Conversions between protobuf messages and core's types. Decoding is strict, with one error for each cause.
 
-use std::sync::Arc;
-
 use thiserror::Error;
 use warren_core::{
     config::{GroupConfig, spec::SpecError},
@@ -10,7 +8,10 @@ use warren_core::{
     epoch_grant::MalformedGrant,
     group_view::MembershipRole,
     id::{AgentId, IdError, NameError},
-    state::{HealthRecord, HealthState, HistoryEntry, MemberAdminState, PortableConfigError, RequestIdError},
+    state::{
+        GroupState, HealthRecord, HealthState, HistoryEntry, MemberAdminState, PortableConfigError,
+        RequestIdError,
+    },
 };
 
 use crate::{time, v1};
@@ -90,15 +91,17 @@ pub fn parse_optional_agent_id(text: &str) -> Result<Option<AgentId>, ConvertErr
     if text.is_empty() { Ok(None) } else { Ok(Some(text.parse()?)) }
 }
 
-pub fn history_entry_to_proto(entry: &Arc<HistoryEntry>) -> v1::HistoryEntry {
-    v1::HistoryEntry {
+/// Converts the latest `limit` revisions, newest first.
+pub fn history_to_proto(state: &GroupState, limit: usize) -> Vec<v1::HistoryEntry> {
+    let convert = |(entry, config): (&HistoryEntry, GroupConfig)| v1::HistoryEntry {
         revision: entry.revision,
         author: entry.author.clone(),
         create_time: time::from_millis(entry.at_ms),
         diff: entry.diff.clone(),
-        document: entry.config.to_yaml(),
+        document: config.to_yaml(),
         via_agent: entry.via_agent.map(|member| member.to_string()).unwrap_or_default(),
-    }
+    };
+    state.history_with_configs().take(limit).map(convert).collect()
 }
 
 /// Parses a group config (YAML) received from a peer.

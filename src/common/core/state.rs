@@ -18,6 +18,7 @@ use crate::{
 mod apply;
 mod declaration;
 mod feature_level;
+mod history;
 mod lineage;
 mod proposal;
 mod restore;
@@ -25,6 +26,7 @@ mod stored_secret;
 
 pub use declaration::QuickStartStatus;
 pub use feature_level::{FeatureLevel, FeatureLevelError};
+pub use history::{HistoryEntry, MAX_HISTORY_ENTRIES};
 pub use lineage::{ConfigLineage, ConfigVersion, MAX_REPORTED_VERSIONS};
 pub use proposal::{
     AppliedProposal, ConfigEdit, GroupCommand, HealthChange, Proposal, ProposalRejection, ProposalResult,
@@ -38,8 +40,6 @@ pub use stored_secret::{MAX_SECRETS, StoredSecret};
 /// Number of the last committed config change; 0 before the first.
 pub type Revision = u64;
 
-/// How many config revisions are kept for history and rollback.
-pub const MAX_HISTORY_ENTRIES: usize = 100;
 /// How many proposal results are cached, so that a repeated request is applied only once.
 pub const MAX_CACHED_RESULTS: usize = 1_024;
 /// Maximum number of members in a group. It limits what a leaked registration token can enroll.
@@ -73,8 +73,7 @@ pub struct GroupState {
     /// The health of each resource as seen from each member. A missing entry means up.
     #[serde(rename = "resource_verdicts")]
     pub resource_health: BTreeMap<AgentId, BTreeMap<Name, HealthRecord>>,
-    /// The latest [`MAX_HISTORY_ENTRIES`] revisions, oldest first. Entries are shared, to make cloning the
-    /// state cheap.
+    /// The latest revisions, oldest first. Entries are shared, to make cloning the state cheap.
     pub history: VecDeque<Arc<HistoryEntry>>,
     /// Sealed secrets. Gateways keep them in config checkpoints, but cannot decrypt them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -168,35 +167,12 @@ pub struct HealthRecord {
     pub detail: String,
 }
 
-/// One committed config change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct HistoryEntry {
-    pub revision: Revision,
-    pub author: String,
-    /// The member that forwarded the change from a gateway. `None` if the change originated at a member, or
-    /// if the group's feature level was below [`FeatureLevel::VIA_AGENT`].
-    #[serde(default, skip_serializing_if = "Option::is_none", rename = "through")]
-    pub via_agent: Option<AgentId>,
-    /// When the change was made, in Unix milliseconds by the leader's clock.
-    pub at_ms: u64,
-    /// The differences from the previous revision, one line each.
-    pub diff: Vec<String>,
-    /// The whole config at this revision.
-    pub config: GroupConfig,
-}
-
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 const fn is_first_tier(tier: &u8) -> bool {
     *tier == 0
 }
 
 impl GroupState {
-    /// The config at an earlier revision, if history still has it.
-    pub fn config_at(&self, revision: Revision) -> Option<&GroupConfig> {
-        self.history.iter().find(|entry| entry.revision == revision).map(|entry| &entry.config)
-    }
-
     /// Whether `resource` exists and its agent selector matches `agent`.
     pub fn selects(&self, agent: AgentId, resource: &Name) -> bool {
         let Some(selector) = self.config.resources.get(resource).map(|known| &known.agents) else {

@@ -1,12 +1,9 @@
 //! Applies one committed proposal.
 
-use std::sync::Arc;
-
 use super::{
     AppliedProposal, ConfigEdit, DEFAULT_WEIGHT, FeatureLevel, GroupCommand, GroupState, HealthChange,
-    HealthRecord, HealthState, HistoryEntry, MAX_CACHED_RESULTS, MAX_DEPARTED_AGENTS, MAX_HISTORY_ENTRIES,
-    MAX_TIER, MAX_WEIGHT, MemberAdminState, MemberRecord, Proposal, ProposalRejection, ProposalResult,
-    Revision,
+    HealthRecord, HealthState, MAX_CACHED_RESULTS, MAX_DEPARTED_AGENTS, MAX_TIER, MAX_WEIGHT,
+    MemberAdminState, MemberRecord, Proposal, ProposalRejection, ProposalResult, Revision,
 };
 use crate::{
     config::{AgentAttributes, GroupConfig, MAX_RESOURCES},
@@ -149,7 +146,7 @@ impl GroupState {
             }
             ConfigEdit::Replace { config: newer } => config = newer.clone(),
             ConfigEdit::Rollback { to } => {
-                config = self.config_at(*to).ok_or(ProposalRejection::UnknownRevision(*to))?.clone();
+                config = self.config_at(*to).ok_or(ProposalRejection::UnknownRevision(*to))?;
             }
         }
         if config.resources.len() > MAX_RESOURCES {
@@ -159,7 +156,6 @@ impl GroupState {
     }
 
     pub(super) fn append_revision(&mut self, config: GroupConfig, proposal: &Proposal) {
-        let diff = self.config.diff(&config);
         self.revision += 1;
         let revision: Revision = self.revision;
         for (name, resource) in &config.resources {
@@ -173,12 +169,7 @@ impl GroupState {
         for health in self.resource_health.values_mut() {
             health.retain(|name, _| config.resources.contains_key(name));
         }
-        self.config = config.clone();
-        if self.history.len() == MAX_HISTORY_ENTRIES {
-            self.history.pop_front();
-        }
-        let (author, via_agent, at_ms) = (proposal.author.clone(), proposal.via_agent, proposal.at_ms);
-        self.history.push_back(Arc::new(HistoryEntry { revision, author, via_agent, at_ms, diff, config }));
+        self.replace_config(config, proposal);
     }
 
     /// Removes an agent and bars it from rejoining. An agent that never joined is barred too, because its

@@ -252,6 +252,6 @@ mod tests {
         let member = ["intent", "name", "peer_address", "verdict", "version", "weight"];
         assert_eq!(keys(&written["members"]["agt-0000000001"]), member);
         assert_eq!(keys(&written["config"]["resources"]["db"]), ["policy", "target", "type"]);
-        assert_eq!(keys(&written["history"][0]), ["at_ms", "author", "config", "diff", "revision"]);
+        assert_eq!(keys(&written["history"][0]), ["at_ms", "author", "diff", "replaced", "revision"]);
     }
 }

@@ -224,7 +224,7 @@ impl Control for FakeAgent {
 
     async fn history(&self, _request: Request<HistoryRequest>) -> Result<Response<HistoryResponse>, Status> {
         let state = self.view.borrow().state.clone();
-        let entries = state.history.iter().rev().map(convert::history_entry_to_proto).collect();
+        let entries = convert::history_to_proto(&state, usize::MAX);
         Ok(Response::new(HistoryResponse { entries }))
     }
 
