@@ -202,8 +202,10 @@ fn read_group(
         resource.retain(|key, _| !is_metadata(key));
     }
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
+    // Deleting the last entry of a YAML list leaves a null.
+    let is_emptied = fields.has_empty_list("service_accounts");
     let service_accounts = match fields.take("service_accounts") {
-        None => None,
+        None => is_emptied.then(Vec::new),
         Some(Value::Array(rules)) if rules.len() <= MAX_SERVICE_ACCOUNTS => {
             let rules = rules.into_iter().enumerate().filter_map(|(index, rule)| {
                 let path = format!("{path}.service_accounts[{index}]");
@@ -442,6 +444,17 @@ mod tests {
         let mut mismatches = Vec::new();
         compare(&schema, &schema, &[], &mut mismatches);
         assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
+    }
+
+    #[test]
+    fn service_accounts_without_entries_are_an_empty_list() {
+        let count_rules = |group: Value| {
+            let document =
+                SetupDocument::read(json!({"groups": {"site": group}}), &[], &ProblemCollector::default());
+            document.groups[0].service_accounts.as_ref().map(Vec::len)
+        };
+        assert_eq!(count_rules(json!({"service_accounts": null})), Some(0));
+        assert_eq!(count_rules(json!({})), None);
     }
 
     #[test]
