@@ -324,7 +324,8 @@ fn restored_lease_does_not_receive_the_clients_of_a_later_one() {
     assert_eq!(caller::read_text(address).unwrap(), "second");
 
     site.kill_gateway();
-    for name in ["gateway.db", "gateway.db-wal", "gateway.db-shm"] {
+    // With its journal, the gateway would delete the first lease again.
+    for name in ["gateway.db", "gateway.db-wal", "gateway.db-shm", "revocations.journal"] {
         drop(fs::remove_file(data.join(name)));
     }
     run_store_command(&site, "--import");

@@ -354,9 +354,10 @@ fn export_store(site: &Site) {
     run_store_command(site, "--export");
 }
 
+/// Restores the store on a gateway that has also lost its revocation journal.
 fn import_store(site: &mut Site) {
     site.kill_gateway();
-    for name in ["gateway.db", "gateway.db-wal", "gateway.db-shm"] {
+    for name in ["gateway.db", "gateway.db-wal", "gateway.db-shm", "revocations.journal"] {
         drop(fs::remove_file(site.path("gateway/data").join(name)));
     }
     run_store_command(site, "--import");

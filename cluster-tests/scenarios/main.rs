@@ -91,6 +91,7 @@ mod remote_logs;
 mod resource_limits;
 mod resource_ports;
 mod rest_api;
+mod revocations;
 mod rogue_agent;
 mod rotation;
 mod routine_events;

@@ -97,13 +97,35 @@ impl Postgres {
         }
     }
 
-    /// Restarts the server as a hot standby that has no primary. `SELECT pg_promote()` ends that.
+    /// Restarts the server as a hot standby that has no primary. [`Self::promote`] ends that.
     pub fn restart_as_standby(&self) {
         self.stop();
         let signal = self.data_dir().join("standby.signal");
         fs::write(&signal, "").expect("write temporary file");
         self.chown_to_server_user(&signal);
         self.launch();
+    }
+
+    /// Makes a standby that stops replicating at this point. See [`Self::fail_over`].
+    pub fn create_lagging_replica(&self) {
+        let mut backup = Command::new(self.bin.join("pg_basebackup"));
+        backup.args(["--checkpoint=fast", "--no-sync", "-U", USER, "-p", &self.port.to_string(), "-h"]);
+        let output = backup.arg(self.socket_dir()).arg("-D").arg(self.replica_dir()).output();
+        let output = output.expect("pg_basebackup runs");
+        assert!(output.status.success(), "{output:?}");
+        self.chown_to_server_user(&self.replica_dir());
+    }
+
+    /// Replaces the server with its lagging replica, which stays read-only until [`Self::promote`].
+    pub fn fail_over(&self) {
+        self.stop();
+        fs::remove_dir_all(self.data_dir()).expect("remove temporary directory");
+        fs::rename(self.replica_dir(), self.data_dir()).expect("rename temporary directory");
+        self.restart_as_standby();
+    }
+
+    pub fn promote(&self) {
+        self.sql("SELECT pg_promote()");
     }
 
     /// Creates a database and returns its URL.
@@ -166,9 +188,13 @@ impl Postgres {
     /// Makes the server's user the owner of a file or directory.
     pub fn chown_to_server_user(&self, path: &Path) {
         if is_root() {
-            let status = Command::new("chown").arg("postgres:").arg(path).status();
+            let status = Command::new("chown").args(["-R", "postgres:"]).arg(path).status();
             assert!(status.expect("chown runs").success());
         }
+    }
+
+    fn replica_dir(&self) -> PathBuf {
+        self.dir.path().join("replica")
     }
 
     fn socket_dir(&self) -> PathBuf {

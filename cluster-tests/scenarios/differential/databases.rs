@@ -204,7 +204,7 @@ impl DatabaseUnderTest for PostgresFixture {
     }
 
     fn set_standby(&self, is_standby: bool) {
-        if is_standby { self.database.restart_as_standby() } else { self.sql("SELECT pg_promote()") }
+        if is_standby { self.database.restart_as_standby() } else { self.database.promote() }
     }
 
     fn secret_file(&self) -> PathBuf {

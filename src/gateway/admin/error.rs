@@ -158,6 +158,7 @@ impl From<StoreError> for Problem {
             StoreError::TooManyWebhooks { .. } => {
                 Self::new(Code::FailedPrecondition, "too_many_webhooks", message)
             }
+            StoreError::TokenRevoked => Self::invalid_field("token", message),
             StoreError::LastAdmin { .. } => Self::new(Code::FailedPrecondition, "last_admin", message),
             failed if failed.is_read_only() => {
                 sampled!(error, error = error_chain(&failed), "store is read-only");

@@ -34,12 +34,8 @@ impl ServiceAccountRule {
     }
 
     /// Encodes a group's rules for the store.
-    pub(crate) fn encode_all(rules: &[Self]) -> Result<String, Problem> {
-        if rules.is_empty() {
-            Ok(String::new())
-        } else {
-            serde_json::to_string(rules).map_err(Problem::invalid)
-        }
+    pub(crate) fn encode_all(rules: &[Self]) -> Result<Vec<serde_json::Value>, Problem> {
+        rules.iter().map(|rule| serde_json::to_value(rule).map_err(Problem::invalid)).collect()
     }
 
     /// Returns whether a token can match both rules.

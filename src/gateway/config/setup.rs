@@ -40,6 +40,7 @@ pub use caller_facing_certificate::{CallerCertificate, CallerCertificateError};
 pub use operator_key_rotation::{add_operator_key, drop_other_operator_keys};
 
 const GATEWAY_ID_KEY: &str = "gateway_id";
+const REVOCATION_JOURNAL_FILE: &str = "revocations.journal";
 const TOKEN_KEY_SETTING: &str = "token_key";
 
 /// Why a gateway's persistent state could not be opened or changed.
@@ -126,6 +127,9 @@ impl GatewayState {
     pub async fn open(config: &GatewayConfig, now: SystemTime) -> Result<Self, SetupError> {
         create_data_dir(&config.data_dir)?;
         let store = Store::open_with_cache(&config.store, &config.store_cache()).await?;
+        let path = config.data_dir.join(REVOCATION_JOURNAL_FILE);
+        let opened = store.revocations().journal().open_file(&path).await;
+        opened.map_err(|source| SetupError::Io { action: "read", path, source })?;
         with_cached_reads(Box::pin(Self::load(store, config, now))).await
     }
 

@@ -48,7 +48,7 @@ pub enum IdentityEvent {
     AgentAdopted,
     /// The store did not know the agent's group.
     GroupAdopted,
-    /// The store did not know that the agent was revoked.
+    /// The store did not know that the agent, or another credential, was revoked.
     RevocationRelearned,
     /// An expired or untrusted certificate was renewed.
     RenewedLate,
@@ -69,7 +69,11 @@ impl IdentityEvent {
             Self::RenewedLate,
             Self::Swept,
         ];
-        all.into_iter().for_each(|event| metrics::count_identity_events(event.names().0, 0));
+        all.into_iter().for_each(|event| event.count(0));
+    }
+
+    pub(crate) fn count(self, times: u64) {
+        metrics::count_identity_events(self.names().0, times);
     }
 
     /// Returns the metric label and the audit log action.
@@ -168,7 +172,7 @@ impl IdentityTracker {
     /// Logs, counts and audits an event. `detail` says what was observed.
     pub async fn report(&self, event: IdentityEvent, agent: &AgentRecord, detail: &str) {
         let (label, action) = event.names();
-        metrics::count_identity_events(label, 1);
+        event.count(1);
         warn!(agent = %agent.id, group = %agent.group, name = %agent.name, event = label, "{detail}");
         if event.shows_store_rollback() {
             let detail = format!("agent {}: {detail}", agent.id);

@@ -2,17 +2,24 @@
 //!
 //! Users, tokens and agents are read from the store on every use. Revocations, group names and listen
 //! addresses are cached, and are reloaded when the store's change counter moves. PostgreSQL sends a
-//! notification for each change, and the counter is also polled twice a second.
+//! notification for each change, and the counter is also polled twice a second. Each round also compares the
+//! store with this gateway's revocation journal.
 
 use std::{collections::BTreeSet, error::Error, time::Duration};
 
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
-use warren_core::id::GroupId;
-use warren_store::{GroupRecord, Revocation, Store, StoreError};
+use warren_core::{id::GroupId, status::ConditionKind};
+use warren_net::sampled;
+use warren_store::{
+    AgentRevocation, GroupRecord, Store, StoreError, audit_writer,
+    repository::revocations::ReappliedRevocations,
+};
 use warren_tunnel::CloseReason;
 
-use crate::{checkpoint_store, ingress::Ingress, registry::Registry, view_store};
+use crate::{
+    checkpoint_store, clone_detection::IdentityEvent, ingress::Ingress, registry::Registry, view_store,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -23,7 +30,7 @@ pub struct StoreSync {
     registry: Registry,
     ingress: Ingress,
     /// The last revocation that was read.
-    last_revocation: Option<Revocation>,
+    last_revocation: Option<AgentRevocation>,
     change_counter: Option<u64>,
     counter_without_snapshots: Option<u64>,
     /// The last read failed. Used to log an outage only once.
@@ -80,6 +87,10 @@ impl StoreSync {
     pub async fn sync_once(&mut self) -> Result<(), StoreError> {
         // Read the counter first, so that changes made during the reload trigger another one.
         let change_counter = self.store.changes().counter().await?;
+        // A store that is read-only must not hold up the rest. The journal rejects revoked tokens meanwhile.
+        if let Err(error) = Box::pin(self.sync_revocation_journal()).await {
+            sampled!(warn, error = &error as &dyn Error, "failed to sync the revocation journal, retrying");
+        }
         if self.change_counter == Some(change_counter) {
             return Ok(());
         }
@@ -87,7 +98,7 @@ impl StoreSync {
         let others = self.store.changes().counter_without_snapshots().await?;
         let only_snapshots_changed = self.counter_without_snapshots == Some(others);
         if !only_snapshots_changed {
-            self.apply_revocations().await?;
+            self.disconnect_revoked_agents().await?;
             self.sync_groups().await?;
         }
         checkpoint_store::load_into_registry(&self.registry, &self.store).await?;
@@ -98,7 +109,37 @@ impl StoreSync {
         Ok(())
     }
 
-    async fn apply_revocations(&mut self) -> Result<(), StoreError> {
+    /// Copies new revocations to the journal, and applies those that the store has lost.
+    async fn sync_revocation_journal(&self) -> Result<(), StoreError> {
+        let detail = "revoking credentials again, because the store has forgotten their revocation";
+        let mut is_first_batch = true;
+        loop {
+            let ReappliedRevocations { count, changes } = self.store.revocations().sync().await?;
+            if count == 0 {
+                return Ok(());
+            }
+            IdentityEvent::RevocationRelearned.count(count as u64);
+            if is_first_batch {
+                warn!("{detail}");
+                self.registry.gateway_conditions().raise(ConditionKind::StoreRolledBack, detail);
+            }
+            if is_first_batch || !changes.is_empty() {
+                let action = "revocations.reapply";
+                audit_writer::write_entry_with_changes(
+                    &self.store,
+                    "gateway",
+                    action,
+                    "store",
+                    "ok",
+                    changes,
+                )
+                .await;
+            }
+            is_first_batch = false;
+        }
+    }
+
+    async fn disconnect_revoked_agents(&mut self) -> Result<(), StoreError> {
         let after = self.last_revocation.map_or(0, |last| last.number.saturating_sub(1));
         let mut revocations = self.store.agents().revocations_after(after).await?;
         if self.last_revocation.is_some() && revocations.first() != self.last_revocation.as_ref() {
@@ -106,7 +147,9 @@ impl StoreSync {
             revocations = self.store.agents().revocations_after(0).await?;
         }
         let known = std::mem::replace(&mut self.last_revocation, revocations.last().copied());
-        for Revocation { group, agent, .. } in revocations.into_iter().filter(|read| Some(*read) != known) {
+        for AgentRevocation { group, agent, .. } in
+            revocations.into_iter().filter(|read| Some(*read) != known)
+        {
             let closed = self.registry.disconnect_agent(group, agent, CloseReason::Revoked);
             if closed > 0 {
                 info!(%group, %agent, tunnels = closed, "agent was revoked; closing its tunnels");

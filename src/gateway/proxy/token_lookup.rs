@@ -13,7 +13,8 @@
 //! The load that invalid and expired tokens put on the store does not depend on their rate. Tokens have 256
 //! random bits, so no limit is needed against guessing.
 //!
-//! While the store is unavailable, its local copy answers instead.
+//! While the store is unavailable, its local copy answers instead. Either can be out of date, so the
+//! revocation journal has the last word.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -23,7 +24,9 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use warren_core::{id::Name, keyed_rate_limit::RateLimit};
-use warren_store::{CallerRecord, Store, StoreError, UserRecord, clock::now_s, with_cached_reads};
+use warren_store::{
+    CallerRecord, Credential, Store, StoreError, UserRecord, clock::now_s, with_cached_reads,
+};
 
 /// Maximum number of store lookups per second for tokens that are not valid in the in-memory snapshot.
 const DIRECT_LOOKUPS_PER_SECOND: u32 = 20;
@@ -92,7 +95,9 @@ impl TokenLookup {
             }
             store.users().get_by_token(hash).await.map(|user| user.map(TokenOwner::User))
         };
-        self.look_up(|_| Some(*hash), in_store).await
+        let owner = self.look_up(|_| Some(*hash), in_store).await?;
+        // An expired token keeps its owner, so that the error can say why it no longer works.
+        Ok(owner.filter(|owner| !owner.has_unexpired_token(hash) || !self.is_revoked(*hash)))
     }
 
     /// Finds the caller with this name that `is_proven` accepts. Each scope can have a caller of the same
@@ -116,9 +121,13 @@ impl TokenLookup {
             callers.map(|callers| callers.into_iter().find(&is_proven).map(TokenOwner::Caller))
         };
         Ok(match self.look_up(in_snapshot, in_store).await? {
-            Some(TokenOwner::Caller(caller)) => Some(caller),
-            Some(TokenOwner::User(_)) | None => None,
+            Some(TokenOwner::Caller(caller)) if !self.is_revoked(caller.token_hash) => Some(caller),
+            Some(_) | None => None,
         })
+    }
+
+    fn is_revoked(&self, hash: TokenHash) -> bool {
+        self.0.store.revocations().journal().is_revoked(&Credential::Token(hash), now_s())
     }
 
     /// Finds a token's owner in the store or, if direct lookups are over their rate limit, in a freshly
@@ -246,6 +255,7 @@ mod tests {
             allow: vec![ResourceGrant { group: test_group_id(), resource: None }],
             created_s: 1,
             token_hash: [number; 32],
+            is_token_declared: false,
             scram_verifier: None,
             creator: None,
             dedicated_port: None,
@@ -289,6 +299,17 @@ mod tests {
         lookup.0.store.callers().delete(revoked.id).await.unwrap();
         assert!(lookup.find(&[1; 32]).await.unwrap().is_none(), "revocation is immediate");
         assert_eq!([1, 2, 3, 4].map(|number| is_direct(&lookup, [number; 32])), [false, true, false, false]);
+    }
+
+    #[tokio::test]
+    async fn revoked_token_is_rejected_although_the_store_has_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let lookup = without_budget(&dir).await;
+        let caller = create_caller(&lookup, 1, None).await;
+        lookup.0.store.callers().delete(caller.id).await.unwrap();
+        create_caller(&lookup, 1, None).await;
+        assert!(lookup.find(&[1; 32]).await.unwrap().is_none());
+        assert_eq!(lookup.find_caller(&caller.name, |_| true).await.unwrap(), None);
     }
 
     #[tokio::test]

@@ -26,7 +26,9 @@ use tokio::time::timeout;
 use tracing::debug;
 use warren_identity::owner_only_file;
 
-use crate::{Result, StoreError, StoreLocation, clock::now_s, location::PostgresUrl};
+use crate::{
+    Result, Revocation, RevocationJournal, StoreError, StoreLocation, clock::now_s, location::PostgresUrl,
+};
 
 mod batched_fsync;
 mod list_cache;
@@ -88,6 +90,7 @@ pub fn with_cached_reads<F: Future>(future: F) -> impl Future<Output = F::Output
 pub(crate) struct Database {
     pool: DatabasePool,
     fallback: Arc<OutageFallback>,
+    journal: RevocationJournal,
 }
 
 #[derive(Debug, Clone)]
@@ -124,6 +127,7 @@ pub(crate) struct Transaction {
     guard: ConnectionGuard,
     database: Database,
     operation: &'static str,
+    revocations: Vec<Revocation>,
 }
 
 impl StoreError {
@@ -144,13 +148,13 @@ impl Database {
                 DatabasePool::Postgres(pool, Arc::new(url.clone()))
             }
         };
-        Ok(Self { pool, fallback: Arc::default() })
+        Ok(Self { pool, fallback: Arc::default(), journal: RevocationJournal::default() })
     }
 
     /// Returns a handle that reads a SQLite file without writing to its directory.
     pub(crate) fn for_unwritable_sqlite(path: &Path) -> Self {
         let pool = DatabasePool::Sqlite(sqlite::read_only_pool(path), Wal::for_database(path));
-        Self { pool, fallback: Arc::default() }
+        Self { pool, fallback: Arc::default(), journal: RevocationJournal::default() }
     }
 
     /// Checks that the database accepts connections. Creates a SQLite file if there is none.
@@ -187,7 +191,11 @@ impl Database {
 
     /// Returns a handle to the same pool that always tries the database.
     pub(crate) fn without_fallback(&self) -> Self {
-        Self { pool: self.pool.clone(), fallback: Arc::default() }
+        Self { fallback: Arc::default(), ..self.clone() }
+    }
+
+    pub(crate) const fn journal(&self) -> &RevocationJournal {
+        &self.journal
     }
 
     /// While the database is marked as down, statements fail at once instead of waiting for a timeout.
@@ -346,14 +354,27 @@ impl Transaction {
         let mut guard = database.acquire(operation).await?;
         guard.in_transaction = true;
         guard.execute_raw(operation, begin).await?;
-        Ok(Self { guard, database, operation })
+        Ok(Self { guard, database, operation, revocations: Vec::new() })
     }
 
-    pub(crate) async fn commit(self) -> Result<()> {
+    pub(crate) async fn commit(mut self) -> Result<()> {
         let (database, operation) = (self.database.clone(), self.operation);
+        let revocations = std::mem::take(&mut self.revocations);
         // Release the connection first, so that others can write while this change waits for the disk.
         self.finish("COMMIT").await?;
+        if !revocations.is_empty() {
+            database.journal.add_committed(revocations);
+            Box::pin(database.journal.save()).await;
+        }
         database.sync_to_disk(operation).await
+    }
+
+    pub(crate) fn add_to_journal_on_commit(&mut self, revocation: Revocation) {
+        self.revocations.push(revocation);
+    }
+
+    pub(crate) const fn journal(&self) -> &RevocationJournal {
+        &self.database.journal
     }
 
     /// Commits a change to data that gateways cache, and notifies them.

@@ -19,6 +19,8 @@ pub enum StoreError {
     CustomerInUse { name: String },
     #[error("`{name}` is the last admin; create another admin first")]
     LastAdmin { name: String },
+    #[error("the token has been revoked and cannot be used again; generate a new one")]
+    TokenRevoked,
     #[error("too many webhooks: the limit is {limit} per customer, and {limit} for all groups")]
     TooManyWebhooks { limit: u32 },
     /// The database was unreachable, read-only or full. After a timeout, the statement may still have run.

@@ -80,7 +80,7 @@ const fn auto_increment_table(
     TableSchema { name, order: "number", columns, has_sequence: true }
 }
 
-static TABLES: [TableSchema; 21] = [
+static TABLES: [TableSchema; 22] = [
     table("settings", "key", &[("key", Text), ("value", Text)]),
     table(
         "customers",
@@ -180,6 +180,17 @@ static TABLES: [TableSchema; 21] = [
         ],
     ),
     auto_increment_table("revocations", &[("number", Number), ("agent", Text), ("at_s", Number)]),
+    auto_increment_table(
+        "revoked_credentials",
+        &[
+            ("number", Number),
+            ("nonce", Number),
+            ("credential", Text),
+            ("created_ms", Number),
+            ("effective_s", Number),
+            ("expires_s", Number),
+        ],
+    ),
     table(
         "group_checkpoints",
         "group_id",
@@ -257,6 +268,7 @@ static TABLES: [TableSchema; 21] = [
             ("created_s", Number),
             ("token_hash", Bytes),
             ("expires_s", Number),
+            ("token_declared", Number),
             ("scram_verifier", Text),
             ("dedicated_port", Text),
             ("creator_id", Text),
@@ -369,8 +381,15 @@ static CACHED_GATEWAYS: TableSchema = table(
 
 /// The tables in a gateway's local copy of the store.
 fn cached_tables() -> Vec<&'static TableSchema> {
-    const OMITTED: [&str; 6] =
-        ["audit", "notifier_state", "webhooks", "lifecycle_states", "lifecycle_events", "webhook_deliveries"];
+    const OMITTED: [&str; 7] = [
+        "audit",
+        "revoked_credentials",
+        "notifier_state",
+        "webhooks",
+        "lifecycle_states",
+        "lifecycle_events",
+        "webhook_deliveries",
+    ];
     let needed = TABLES.iter().filter(|table| !OMITTED.contains(&table.name));
     needed.chain([&CACHED_GATEWAYS]).collect()
 }

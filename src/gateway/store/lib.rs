@@ -22,6 +22,7 @@ mod location;
 mod model;
 mod monitor;
 pub mod repository;
+mod revocation_journal;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
@@ -34,6 +35,7 @@ pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
 pub use model::*;
 pub use monitor::{StoreHealth, StoreMonitor};
 pub use repository::leases::LeasedTask;
+pub use revocation_journal::RevocationJournal;
 
 /// A handle to the store. Clones share one connection pool.
 #[derive(Debug, Clone)]

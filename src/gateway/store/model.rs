@@ -17,6 +17,7 @@ mod caller;
 mod dedicated_port;
 mod idempotency;
 mod lifecycle_event;
+mod revocation;
 mod scope;
 mod user;
 mod webhook;
@@ -29,6 +30,7 @@ pub use lifecycle_event::{
     EventFilter, EventId, EventIdError, EventRecord, EventSubject, GroupSubjects, LifecycleChange,
     LifecycleState, NewEvent,
 };
+pub use revocation::{Credential, Revocation};
 pub use scope::{GroupRef, Scope, ScopeLevel};
 pub use user::{Creator, PreviousToken, UserRecord, UserRole, UserRoleError, UserToken};
 pub use webhook::{AttemptRecord, DeliveryRecord, DeliveryState, DueDelivery, WebhookChange, WebhookRecord};
@@ -284,7 +286,7 @@ pub enum EnrollRejection {
 
 /// An entry in the list of revoked agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Revocation {
+pub struct AgentRevocation {
     /// A sequence number that increases with each revocation.
     pub number: u64,
     pub group: GroupId,

@@ -27,6 +27,7 @@ mod metadata;
 pub mod notifier;
 pub mod registration_tokens;
 pub mod resource_metadata;
+pub mod revocations;
 pub mod settings;
 pub mod users;
 pub mod webhook_deliveries;
@@ -69,6 +70,11 @@ impl Store {
     /// Enrolled agents and their revocations.
     pub fn agents(&self) -> agents::AgentRepository<'_> {
         agents::AgentRepository { db: &self.database, cache: &self.list_caches.agents }
+    }
+
+    /// The record of every credential that was deleted, rotated or revoked.
+    pub fn revocations(&self) -> revocations::RevocationRepository<'_> {
+        revocations::RevocationRepository { db: &self.database }
     }
 
     /// Registration tokens.

@@ -20,6 +20,7 @@ mod epoch_grants;
 mod export_import;
 mod metadata;
 mod outage;
+mod revocations;
 mod tls;
 mod webhooks;
 
@@ -30,6 +31,10 @@ use epoch_grants::{contacts_are_listed_for_each_live_peer, one_of_rival_grants_w
 use metadata::{
     agents_start_with_the_metadata_of_their_token, external_ids_are_unique_per_owner,
     resource_metadata_is_per_group,
+};
+use revocations::{
+    every_revocation_is_applied_again_after_a_restore, journal_keeps_agents_out_before_the_store_is_repaired,
+    revoked_token_cannot_be_declared_again,
 };
 use webhooks::{
     deliveries_are_ordered_per_group_and_pruned, event_is_recorded_once_and_only_by_the_lease_holder,
@@ -117,6 +122,9 @@ on_each_store![
     each_invalid_token_has_distinct_rejection,
     exactly_one_agent_bootstraps_group,
     revocations_are_permanent_and_ordered,
+    every_revocation_is_applied_again_after_a_restore,
+    journal_keeps_agents_out_before_the_store_is_repaired,
+    revoked_token_cannot_be_declared_again,
     only_swept_agents_are_purged,
     listeners_keep_address_across_restart,
     external_ids_are_unique_per_owner,
@@ -600,6 +608,7 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
         ],
         created_s: NOW,
         token_hash: [number; 32],
+        is_token_declared: false,
         scram_verifier: Some(format!("of {number}")),
         expires_s,
         creator: Some(Creator { id: UserId::from_random(7), name: "ann".to_owned() }),

@@ -127,7 +127,7 @@ async fn run_step(state: &ApiState, actor: &Actor, step: &mut Step) -> Result<()
     let action = method_table::find_spec(step.operation.method()).map(method_table::MethodSpec::audit_action);
     let subject = match &step.operation {
         Operation::SetConfig { group, .. } | Operation::UpdateResourceMetadata(group, _) => group.label(),
-        Operation::DeleteCaller(caller) => caller.label(),
+        Operation::DeleteCaller(caller) | Operation::DeleteRenamedCaller(caller) => caller.label(),
         _ => step.changes.first().map(|change| change.name.clone()).unwrap_or_default(),
     };
     let outcome = result.as_ref().copied().map_err(|problem| problem.message.as_str());
@@ -269,7 +269,8 @@ impl ScopedApi {
         let mut other_tokens: BTreeSet<_> =
             self.store.users().await?.iter().map(|user| user.token.hash).collect();
         other_tokens.extend(other_callers.iter().map(|caller| caller.token_hash));
-        Ok(CurrentState { customers, groups, callers, other_tokens, resource_metadata })
+        let revocations = store.revocations().journal().clone();
+        Ok(CurrentState { customers, groups, callers, other_tokens, revocations, resource_metadata })
     }
 
     /// Also returns the plan's ports, bound, so that nothing takes them before their step.
@@ -342,7 +343,8 @@ impl ScopedApi {
             | Operation::DeleteGroup(group) => Scope::from(group),
             Operation::CreateCaller(caller, _)
             | Operation::UpdateCaller(caller, _)
-            | Operation::DeleteCaller(caller) => caller.scope.clone(),
+            | Operation::DeleteCaller(caller)
+            | Operation::DeleteRenamedCaller(caller) => caller.scope.clone(),
         };
         let store = self.store.checked_for_scope(&scope)?;
         self.audit.set_scope(scope);
@@ -393,6 +395,7 @@ impl ScopedApi {
                 }
             }
             Operation::DeleteCaller(caller) => store.callers().delete(caller.id).await?,
+            Operation::DeleteRenamedCaller(caller) => store.callers().delete_for_rename(caller).await?,
             Operation::DeleteGroup(group) => {
                 self.delete_group(DeleteGroupRequest { group: group.id.to_string(), force: false }).await?;
             }

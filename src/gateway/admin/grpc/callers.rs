@@ -64,6 +64,7 @@ impl Callers for AdminServices {
                 allow,
                 created_s,
                 token_hash: bearer_secret::hash_secret(&token),
+                is_token_declared: false,
                 scram_verifier,
                 expires_s: api.caller_token_expiry(params.ttl, None, created_s)?,
                 creator: Some(Creator::from(&actor.0)),
@@ -126,6 +127,7 @@ impl Callers for AdminServices {
             caller.expires_s = api.caller_token_expiry(params.ttl, previous_ttl_s, now_s)?;
             caller.creator = Some(Creator::from(&actor.0));
             (caller.token_hash, caller.created_s) = (bearer_secret::hash_secret(&token), now_s);
+            caller.is_token_declared = false;
             caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
             let ports = api.save_caller(Some(&previous), &caller).await?;
             api.audit.record_new_value(describe_expiry(caller.expires_s));

@@ -5,7 +5,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use warren_api::v1::{
-    ApplyRequest, ApplyResponse, CreateCallerRequest, CreateUserRequest, ExternalValue, UserRole,
+    ApplyRequest, ApplyResponse, CreateCallerRequest, CreateUserRequest, DeleteCallerRequest, ExternalValue,
+    UserRole,
 };
 
 use super::gateway::{TestClient, TestGateway};
@@ -71,6 +72,30 @@ async fn dry_run_reports_what_would_fail_halfway() {
     ] {
         assert_eq!(list_errors(&tenant, request(document)).await, expected, "{document}");
     }
+}
+
+#[tokio::test]
+async fn declared_token_survives_a_rename_but_not_a_deletion() {
+    let gateway = TestGateway::new().await;
+    let admin = gateway.admin();
+    let token = ExternalValue {
+        source: "env:T".into(),
+        value: format!("wrn_{}", "a".repeat(32)),
+        ..Default::default()
+    };
+    let request = |name: &str| ApplyRequest {
+        document: format!(
+            "{{groups: {{site: {{}}}}, callers: {{{name}: {{allow: ['site/*'], token: {{env: T}}}}}}}}"
+        ),
+        values: vec![token.clone()],
+        prune: true,
+        dry_run: false,
+    };
+    for name in ["old", "new", "old"] {
+        admin.config().apply(request(name)).await.unwrap();
+    }
+    admin.callers().delete(DeleteCallerRequest { caller: "old".into() }).await.unwrap();
+    assert_eq!(list_errors(&admin, request("new")).await, ["callers.new.token"]);
 }
 
 #[tokio::test]

@@ -43,7 +43,8 @@ pub(super) async fn create_initial_admin(store: &Store, token_path: &Path) -> Re
     Ok(())
 }
 
-/// Gives the user `admin` the token in `path`, unless a user has it already. The previous token stops working.
+/// Gives the user `admin` the token in `path`, unless a user has it already or it was revoked. The previous token
+/// stops working.
 pub(super) async fn set_admin_token(store: &Store, path: &Path) -> Result<(), SetupError> {
     let text = text_file::read(path).map_err(|source| SetupError::Io {
         action: "read admin token file",
@@ -69,6 +70,9 @@ pub(super) async fn set_admin_token(store: &Store, path: &Path) -> Result<(), Se
         }
         // Another gateway on the same store has just done this.
         Err(StoreError::AlreadyExists { .. }) => {}
+        Err(StoreError::TokenRevoked) => {
+            warn!(path = %path.display(), "ignoring the admin token file because its token has been revoked; put a new token in it");
+        }
         // Sessions do not depend on the token.
         Err(error @ StoreError::Unavailable { .. }) => {
             warn!(%error, "failed to set the admin user's token; restart the gateway when the store is writable");

@@ -52,8 +52,15 @@ async fn admin_token_follows_its_file() {
     let config =
         GatewayConfig { admin_token_file: Some(path.clone()), ..test_config(&dir.path().join("data")) };
     let [first, second] = ["a", "b"].map(|letter| format!("wrn_{}", letter.repeat(32)));
-    for (current, other) in [(&first, &second), (&first, &second), (&second, &first)] {
-        fs::write(&path, format!("{current}\n")).unwrap();
+    // A token that was replaced does not come back with an old file.
+    let starts = [
+        (&first, &first, &second),
+        (&first, &first, &second),
+        (&second, &second, &first),
+        (&first, &second, &first),
+    ];
+    for (in_file, current, other) in starts {
+        fs::write(&path, format!("{in_file}\n")).unwrap();
         let state = GatewayState::open(&config, SystemTime::now()).await.unwrap();
         assert_eq!(state.token_path, path);
         for (token, is_valid) in [(current, true), (other, false)] {

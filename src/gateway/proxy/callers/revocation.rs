@@ -25,7 +25,7 @@ const REVALIDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a caller tunnel outlives a rotated token. The new token does not exist before the old one becomes
 /// invalid, so the client needs this time to present it.
 const ROTATION_GRACE: Duration = Duration::from_secs(2);
-/// How long an expired caller stays in the store, in seconds.
+/// How long an expired caller or revocation stays in the store, in seconds.
 const EXPIRED_RETENTION_S: u64 = 86_400;
 const PURGE_INTERVAL: Duration = Duration::from_secs(3_600);
 
@@ -153,7 +153,7 @@ impl RevocationTracker {
         (caller.revocation.strong_count() > 0).then(|| caller.principal.clone())
     }
 
-    /// Revalidates tokens and deletes expired callers from the store. Never returns.
+    /// Revalidates tokens and deletes expired callers and revocations from the store. Never returns.
     pub(super) async fn run(&self, store: &Store) {
         let (mut revalidations, mut purges) = (interval(REVALIDATE_INTERVAL), interval(PURGE_INTERVAL));
         revalidations.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -162,8 +162,12 @@ impl RevocationTracker {
             tokio::select! {
                 _ = revalidations.tick() => self.revalidate(store).await,
                 _ = purges.tick() => {
-                    if let Err(error) = store.callers().delete_expired(now_s().saturating_sub(EXPIRED_RETENTION_S)).await {
+                    let before_s = now_s().saturating_sub(EXPIRED_RETENTION_S);
+                    if let Err(error) = store.callers().delete_expired(before_s).await {
                         debug!(error = &error as &dyn Error, "failed to delete expired callers");
+                    }
+                    if let Err(error) = store.revocations().delete_expired(before_s).await {
+                        debug!(error = &error as &dyn Error, "failed to delete expired revocations");
                     }
                 }
             }
@@ -232,10 +236,7 @@ impl RevocationTracker {
         else {
             return false;
         };
-        let covers = |new: &ResourceGrant, old: &ResourceGrant| {
-            new.group == old.group && (new.resource.is_none() || new.resource == old.resource)
-        };
-        let is_reduced = grants.iter().any(|old| !current.iter().any(|new| covers(new, old)));
+        let is_reduced = grants.iter().any(|old| !current.iter().any(|new| new.includes(old)));
         if **grants != *current {
             *grants = current.into();
         }

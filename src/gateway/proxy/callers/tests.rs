@@ -60,6 +60,7 @@ async fn create_caller(
         allow,
         created_s: 1,
         token_hash: bearer_secret::hash_secret(&token),
+        is_token_declared: false,
         scram_verifier: None,
         expires_s,
         creator: None,

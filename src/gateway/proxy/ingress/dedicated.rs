@@ -219,6 +219,7 @@ mod tests {
             allow: Vec::new(),
             created_s: 1,
             token_hash: [token; 32],
+            is_token_declared: false,
             scram_verifier: None,
             expires_s: None,
             creator: None,

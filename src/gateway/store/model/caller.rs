@@ -17,12 +17,14 @@ pub struct CallerRecord {
     pub name: Name,
     /// The scope that owns the caller.
     pub scope: Scope,
-    /// The caller's grants. Never empty.
+    /// The caller's grants. Empty only if a restored store had none but revoked ones.
     pub allow: Vec<ResourceGrant>,
     /// When its current token was issued.
     pub created_s: u64,
     /// SHA-256 of the token, which itself is not stored.
     pub token_hash: [u8; 32],
+    /// Whether the token came from a setup file, instead of being generated.
+    pub is_token_declared: bool,
     /// The token's SCRAM verifier, for logins that do not send the token itself.
     pub scram_verifier: Option<String>,
     /// When the caller's token expires, in Unix seconds. `None` means never.
@@ -35,7 +37,7 @@ pub struct CallerRecord {
 
 /// Permission to use one resource, or all present and future resources of a group. Written as
 /// `grp-0123456789/orders` or `grp-0123456789/*`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ResourceGrant {
     pub group: GroupId,
     /// The granted resource. `None` means all of the group's resources.
@@ -59,6 +61,11 @@ impl CallerRecord {
 impl ResourceGrant {
     pub fn covers(&self, group: GroupId, resource: &Name) -> bool {
         self.group == group && self.resource.as_ref().is_none_or(|granted| granted == resource)
+    }
+
+    /// Whether this grant allows everything that `other` does.
+    pub fn includes(&self, other: &Self) -> bool {
+        self.group == other.group && (self.resource.is_none() || self.resource == other.resource)
     }
 }
 

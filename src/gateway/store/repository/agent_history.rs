@@ -4,8 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use warren_core::id::{AgentId, GatewayId};
 
-use super::agents::{AgentRepository, revoke_in_transaction};
-use crate::{AgentRecord, ForgottenAgent, GatewayRecord, Result, db::sql};
+use super::{
+    agents::{AgentRepository, mark_revoked, record_revocation},
+    revocations,
+};
+use crate::{AgentRecord, Credential, ForgottenAgent, GatewayRecord, Result, db::sql};
 
 /// Maximum number of agents that one statement updates.
 const MAX_BATCH: usize = 500;
@@ -113,15 +116,17 @@ impl AgentRepository<'_> {
         Ok(sql("approve a renewal", text).bind(id).bind(now_s).execute(self.db).await? > 0)
     }
 
-    /// Recreates the record of an agent that the store has forgotten, as awaiting approval. Returns `false`
-    /// if the record exists.
+    /// Recreates the record of an agent that the store has forgotten, as awaiting approval, or as revoked if
+    /// a gateway remembers that. Returns `false` if the record exists.
     ///
     /// # Errors
     ///
     /// Fails if the group has never existed or the database operation fails.
     pub async fn adopt(self, agent: &ForgottenAgent, now_s: u64) -> Result<bool> {
+        let op = "recreate an agent record";
+        let mut tx = self.db.begin(op).await?;
         let inserted = sql(
-            "recreate an agent record",
+            op,
             "INSERT INTO agents (id, group_id, name, key_hash, version, enrolled_s, approved_s, ephemeral, \
              allow_relay) VALUES ($1, $2, $3, $4, '', $5, 0, $6, $7) ON CONFLICT (id) DO NOTHING",
         )
@@ -132,8 +137,15 @@ impl AgentRepository<'_> {
         .bind(now_s)
         .bind(u32::from(agent.ephemeral))
         .bind(u32::from(agent.allow_relay))
-        .execute(self.db)
+        .execute(&mut tx)
         .await?;
+        if revocations::exists(&mut tx, &Credential::Agent(agent.id)).await?
+            && mark_revoked(&mut tx, agent.id, now_s).await?
+        {
+            tx.commit_and_notify().await?;
+        } else {
+            tx.commit().await?;
+        }
         Ok(inserted > 0)
     }
 
@@ -146,9 +158,11 @@ impl AgentRepository<'_> {
     pub async fn revoke_automatically(self, id: AgentId, is_swept: bool, now_s: u64) -> Result<bool> {
         let op = "revoke an agent";
         let mut tx = self.db.begin(op).await?;
-        let revoked = revoke_in_transaction(&mut tx, id, now_s).await?;
+        let revoked = mark_revoked(&mut tx, id, now_s).await?;
         if revoked && is_swept {
             sql(op, "UPDATE agents SET swept = 1 WHERE id = $1").bind(id).execute(&mut tx).await?;
+        } else if revoked {
+            record_revocation(&mut tx, id).await?;
         }
         tx.commit_and_notify_if(revoked).await?;
         Ok(revoked)

@@ -7,9 +7,13 @@ use warren_core::{
     metadata::{Metadata, MetadataUpdate},
 };
 
-use super::metadata::{SET_METADATA, metadata_from_row};
+use super::{
+    metadata::{SET_METADATA, metadata_from_row},
+    revocations,
+};
 use crate::{
-    AgentHistory, AgentRecord, Result, Revocation, Updated,
+    AgentHistory, AgentRecord, AgentRevocation, Credential, Result, Revocation, Updated,
+    clock::{now_ms, now_s},
     db::{Database, DbRow, ListCache, Transaction, not_found, sql},
 };
 
@@ -25,16 +29,18 @@ pub struct AgentRepository<'a> {
 }
 
 impl AgentRepository<'_> {
-    /// Returns an agent, even a revoked one.
+    /// Returns an agent, even a revoked one. A revocation that only the journal has counts too.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
     pub async fn get(self, id: AgentId) -> Result<Option<AgentRecord>> {
-        sql("read an agent record", "SELECT * FROM agents WHERE id = $1")
-            .bind(id)
-            .fetch_optional(self.db, agent_from_row)
-            .await
+        let query = sql("read an agent record", "SELECT * FROM agents WHERE id = $1").bind(id);
+        let Some(mut agent) = query.fetch_optional(self.db, agent_from_row).await? else { return Ok(None) };
+        if agent.revoked_s.is_none() && self.db.journal().contains(&Credential::Agent(id)) {
+            agent.revoked_s = Some(now_s());
+        }
+        Ok(Some(agent))
     }
 
     /// Lists the agents of all existing groups in order of enrollment, including revoked agents.
@@ -188,15 +194,18 @@ impl AgentRepository<'_> {
     /// Returns [`NotFound`](crate::StoreError::NotFound) if the agent does not exist, or a database error.
     pub async fn revoke(self, id: AgentId, now_s: u64) -> Result<bool> {
         let mut tx = self.db.begin(REVOKE).await?;
-        let revoked = revoke_in_transaction(&mut tx, id, now_s).await?;
-        // An ephemeral agent that was already swept may no longer enroll again by itself.
-        let found =
-            sql(REVOKE, "UPDATE agents SET swept = 0 WHERE id = $1").bind(id).execute(&mut tx).await?;
-        match revoked {
-            true => tx.commit_and_notify().await?,
-            false => tx.commit().await?,
+        let query = sql(REVOKE, "SELECT * FROM agents WHERE id = $1").bind(id);
+        let agent =
+            query.fetch_optional(&mut tx, agent_from_row).await?.ok_or_else(|| not_found("agent", id));
+        let (mut tx, agent) = tx.continue_if_ok(agent).await?;
+        if mark_revoked_permanently(&mut tx, id, now_s).await? {
+            record_revocation(&mut tx, id).await?;
         }
-        if found > 0 { Ok(revoked) } else { Err(not_found("agent", id)) }
+        match agent.revoked_s {
+            None => tx.commit_and_notify().await?,
+            Some(_) => tx.commit().await?,
+        }
+        Ok(agent.revoked_s.is_none())
     }
 
     /// Lists the revocations whose sequence number is greater than `after` (0 for all), in order.
@@ -204,10 +213,10 @@ impl AgentRepository<'_> {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn revocations_after(self, after: u64) -> Result<Vec<Revocation>> {
+    pub async fn revocations_after(self, after: u64) -> Result<Vec<AgentRevocation>> {
         let read = |row: &DbRow| {
             let (number, group, agent) = (row.number("number")?, row.parse("group_id")?, row.parse("agent")?);
-            Ok(Revocation { number, group, agent })
+            Ok(AgentRevocation { number, group, agent })
         };
         sql(
             "list revocations",
@@ -220,8 +229,21 @@ impl AgentRepository<'_> {
     }
 }
 
-/// Revokes an agent within a transaction. Returns `false` if it is unknown or already revoked.
-pub(super) async fn revoke_in_transaction(tx: &mut Transaction, id: AgentId, now_s: u64) -> Result<bool> {
+/// The record does not expire with the agent's certificate, because an expired one can still be renewed.
+pub(super) async fn record_revocation(tx: &mut Transaction, id: AgentId) -> Result<()> {
+    revocations::record(tx, [Revocation::new(Credential::Agent(id), None, now_ms())]).await
+}
+
+/// Like [`mark_revoked`], but also changes an agent that was swept, which could enroll again by itself.
+pub(super) async fn mark_revoked_permanently(tx: &mut Transaction, id: AgentId, now_s: u64) -> Result<bool> {
+    let was_active = mark_revoked(tx, id, now_s).await?;
+    let update = sql(REVOKE, "UPDATE agents SET swept = 0 WHERE id = $1 AND swept = 1");
+    let was_swept = update.bind(id).execute(tx).await? > 0;
+    Ok(was_active || was_swept)
+}
+
+/// Marks an agent as revoked. Returns `false` if it is unknown or already revoked.
+pub(super) async fn mark_revoked(tx: &mut Transaction, id: AgentId, now_s: u64) -> Result<bool> {
     let revoked = sql(REVOKE, "UPDATE agents SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL")
         .bind(now_s)
         .bind(id)

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use warren_core::id::{CallerId, Name};
 
-use super::users;
+use super::{revocations, users};
 use crate::{
-    CallerRecord, ResourceGrant, Result, StoreError,
-    db::{Database, DbRow, Transaction, map_unique_violation, not_found, sql},
+    CallerRecord, Credential, PortRecord, ResourceGrant, Result, Revocation, StoreError,
+    clock::now_ms,
+    db::{Database, DbRow, Statement, Transaction, map_unique_violation, not_found, sql},
 };
 
 pub mod dedicated_ports;
@@ -32,7 +33,8 @@ impl CallerRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the name is in use, the scope does not exist or the database operation fails.
+    /// Fails if the name is in use, a declared token was revoked, the scope does not exist or the database
+    /// operation fails.
     pub async fn create(self, caller: &CallerRecord) -> Result<()> {
         let mut tx = self.db.begin("create a caller").await?;
         insert(&mut tx, caller).await?;
@@ -79,7 +81,8 @@ impl CallerRepository<'_> {
         sql("find callers", query).bind(name).fetch_all(self.db, caller_from_row).await
     }
 
-    /// Saves a caller's grants and, unless its token was rotated meanwhile, its expiration time.
+    /// Saves a caller's grants and, unless its token was rotated meanwhile, its expiration time and that its
+    /// token is declared.
     ///
     /// # Errors
     ///
@@ -87,35 +90,38 @@ impl CallerRepository<'_> {
     pub async fn update(self, caller: &CallerRecord) -> Result<()> {
         // If the token was rotated meanwhile, the new token keeps its own expiration time.
         let query = "UPDATE callers SET allowed_resources = $1, \
-                   expires_s = CASE WHEN token_hash = $3 THEN $4 ELSE expires_s END WHERE id = $2";
-        let updated = sql("update a caller's allowed resources", query)
+                   expires_s = CASE WHEN token_hash = $3 THEN $4 ELSE expires_s END, \
+                   token_declared = CASE WHEN token_hash = $3 AND $5 = 1 THEN 1 ELSE token_declared END WHERE id = $2";
+        let update = sql("update a caller's allowed resources", query)
             .bind(encode_grants(&caller.allow))
             .bind(caller.id)
             .bind(&caller.token_hash)
             .bind(caller.expires_s)
-            .execute(self.db)
-            .await?;
-        if updated == 0 { Err(not_found("caller", caller.id)) } else { Ok(()) }
+            .bind(u32::from(caller.is_token_declared));
+        let tx = self.db.begin(update.operation()).await?;
+        commit_update(tx, caller.id, update).await
     }
 
     /// Saves a caller's new token and expiration time. The old token becomes invalid at once.
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError::NotFound`] if the caller does not exist, or a database error.
+    /// Returns [`StoreError::NotFound`] if the caller does not exist, [`StoreError::TokenRevoked`] if the new
+    /// token was revoked earlier, or a database error.
     pub async fn rotate_token(self, caller: &CallerRecord) -> Result<()> {
         let query = "UPDATE callers SET token_hash = $1, expires_s = $2, created_s = $3, scram_verifier = $4, \
-                   creator_id = $6, creator_name = $7 WHERE id = $5";
-        let rotated = sql("rotate a caller's token", query)
+                   creator_id = $6, creator_name = $7, token_declared = $8 WHERE id = $5";
+        let update = sql("rotate a caller's token", query)
             .bind(&caller.token_hash)
             .bind(caller.expires_s)
             .bind(caller.created_s)
             .bind(caller.scram_verifier.clone())
             .bind(caller.id)
             .bind_creator(caller.creator.as_ref())
-            .execute(self.db)
-            .await?;
-        if rotated == 0 { Err(not_found("caller", caller.id)) } else { Ok(()) }
+            .bind(u32::from(caller.is_token_declared));
+        let mut tx = self.db.begin(update.operation()).await?;
+        revocations::reject_revoked_token(&mut tx, caller.token_hash).await?;
+        commit_update(tx, caller.id, update).await
     }
 
     /// Deletes a caller, and releases its dedicated ports.
@@ -124,11 +130,21 @@ impl CallerRepository<'_> {
     ///
     /// Returns [`StoreError::NotFound`] if the caller does not exist, or a database error.
     pub async fn delete(self, id: CallerId) -> Result<()> {
-        let query = "DELETE FROM callers WHERE id = $1 AND dedicated_port IS NULL";
-        if sql("delete a caller", query).bind(id).execute(self.db).await? > 0 {
-            return Ok(());
-        }
         DedicatedPortRepository { db: self.db }.delete_caller(id).await.map(drop)
+    }
+
+    /// Deletes a caller whose token passes to another caller, and therefore is not revoked.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn delete_for_rename(self, caller: &CallerRecord) -> Result<()> {
+        let mut tx = self.db.begin("delete a caller").await?;
+        if delete_row(&mut tx, caller.id).await?.is_some() {
+            let revocation = Revocation::new(Credential::Caller(caller.id), caller.expires_s, now_ms());
+            revocations::record(&mut tx, [revocation]).await?;
+        }
+        tx.commit().await
     }
 
     /// Deletes the callers without dedicated ports that expired before `before_s`, and returns how many.
@@ -174,12 +190,79 @@ impl CallerRepository<'_> {
                 query.fetch_all(self.db, |row| Ok((row.hash("token_hash")?, grants_from_row(row)?))).await?,
             );
         }
+        valid.retain(|hash, _| !self.db.journal().is_revoked(&Credential::Token(*hash), now_s));
         Ok(valid)
     }
 }
 
+async fn fetch(tx: &mut Transaction, id: CallerId) -> Result<Option<CallerRecord>> {
+    let query = sql("read a caller", format!("{SELECT} WHERE u.id = $1"));
+    query.bind(id).fetch_optional(tx, caller_from_row).await
+}
+
+/// Runs `update`, and records what it takes away from the caller.
+async fn commit_update(mut tx: Transaction, id: CallerId, update: Statement) -> Result<()> {
+    let before = fetch(&mut tx, id).await?.ok_or_else(|| not_found("caller", id));
+    let (mut tx, before) = tx.continue_if_ok(before).await?;
+    update.execute(&mut tx).await?;
+    let after = fetch(&mut tx, id).await?;
+    revocations::record(&mut tx, Revocation::of_caller(&before, after.as_ref(), now_ms())).await?;
+    tx.commit().await
+}
+
+/// Deletes and revokes the callers of the customer or group with this ID. Does not release their ports.
+pub(super) async fn delete_in_scope(tx: &mut Transaction, scope_id: &str) -> Result<()> {
+    let op = "delete callers";
+    let query = sql(op, format!("{SELECT} WHERE u.customer = $1 OR u.group_id = $1"));
+    let callers = query.bind(scope_id).fetch_all(&mut *tx, caller_from_row).await?;
+    for caller in &callers {
+        revocations::record(tx, Revocation::of_caller(caller, None, now_ms())).await?;
+    }
+    let delete = sql(op, "DELETE FROM callers WHERE customer = $1 OR group_id = $1");
+    delete.bind(scope_id).execute(tx).await.map(drop)
+}
+
+/// Deletes a caller without recording a revocation. Returns the released ports, or `None` if it does not exist.
+pub(super) async fn delete_row(tx: &mut Transaction, id: CallerId) -> Result<Option<Vec<PortRecord>>> {
+    if sql("delete a caller", "DELETE FROM callers WHERE id = $1").bind(id).execute(&mut *tx).await? == 0 {
+        return Ok(None);
+    }
+    dedicated_ports::release_all_of(tx, id).await.map(Some)
+}
+
+/// Leaves the caller that has this token without a token or ports, until it is rotated. Returns its ID.
+pub(super) async fn discard_token(tx: &mut Transaction, hash: [u8; 32]) -> Result<Option<CallerId>> {
+    let text = "UPDATE callers SET token_hash = $2, scram_verifier = NULL WHERE token_hash = $1 RETURNING id";
+    let update = sql("revoke a caller's token", text).bind(&hash).bind(&revocations::unusable_hash());
+    let id = update.fetch_optional(&mut *tx, |row| row.parse("id")).await?;
+    if let Some(id) = id {
+        dedicated_ports::release_all_of(tx, id).await?;
+    }
+    Ok(id)
+}
+
+/// Removes the grants that `grant` includes, with their dedicated ports. Returns whether there were any.
+pub(super) async fn remove_grant(tx: &mut Transaction, id: CallerId, grant: &ResourceGrant) -> Result<bool> {
+    let Some(before) = fetch(tx, id).await? else { return Ok(false) };
+    let mut after = before.clone();
+    after.allow.retain(|held| !grant.includes(held));
+    Ok(after != before && dedicated_ports::replace_caller(tx, &before, &after).await?.is_some())
+}
+
+/// Makes a caller expire by `expires_s`. Returns whether that is earlier than before.
+pub(super) async fn limit_lifetime(tx: &mut Transaction, id: CallerId, expires_s: u64) -> Result<bool> {
+    let Some(before) = fetch(tx, id).await?.filter(|caller| !caller.is_expired(expires_s)) else {
+        return Ok(false);
+    };
+    let after = CallerRecord { expires_s: Some(expires_s), ..before.clone() };
+    Ok(dedicated_ports::replace_caller(tx, &before, &after).await?.is_some())
+}
+
 async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
     let op = "create a caller";
+    if caller.is_token_declared {
+        revocations::reject_revoked_token(tx, caller.token_hash).await?;
+    }
     let (customer, group) = users::scope_columns(&caller.scope);
     let owner_id = group.clone().or_else(|| customer.clone()).unwrap_or_default();
     // An expired caller gives up its name.
@@ -196,7 +279,8 @@ async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
         dedicated_ports::release_invalid(tx).await?;
     }
     let insert = "INSERT INTO callers (id, name, customer, group_id, allowed_resources, created_s, token_hash, expires_s, scram_verifier, \
-                  creator_id, creator_name, dedicated_port) SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12 \
+                  creator_id, creator_name, dedicated_port, token_declared) \
+                  SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13 \
                   WHERE ($3 IS NULL OR EXISTS (SELECT 1 FROM customers WHERE id = $3 AND deleted_s IS NULL)) \
                   AND ($4 IS NULL OR EXISTS (SELECT 1 FROM groups WHERE id = $4 AND deleted_s IS NULL))";
     let created = sql(op, insert)
@@ -211,6 +295,7 @@ async fn insert(tx: &mut Transaction, caller: &CallerRecord) -> Result<()> {
         .bind(caller.scram_verifier.clone())
         .bind_creator(caller.creator.as_ref())
         .bind(caller.dedicated_port.as_ref().map(ToString::to_string))
+        .bind(u32::from(caller.is_token_declared))
         .execute(&mut *tx)
         .await;
     if created.map_err(|error| map_unique_violation(error, "caller", &caller.name))? == 0 {
@@ -237,6 +322,7 @@ fn caller_from_row(row: &DbRow) -> Result<CallerRecord> {
         allow: grants_from_row(row)?,
         created_s: row.number("created_s")?,
         token_hash: row.hash("token_hash")?,
+        is_token_declared: row.number::<u32>("token_declared")? > 0,
         scram_verifier: row.get("scram_verifier")?,
         expires_s: row.number_optional("expires_s")?,
         creator: users::creator_from_row(row)?,

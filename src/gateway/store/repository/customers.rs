@@ -2,7 +2,11 @@
 
 use warren_core::{id::CustomerId, metadata::MetadataUpdate};
 
-use super::metadata::{SET_METADATA, ensure_external_id_is_free, metadata_from_row};
+use super::{
+    callers,
+    metadata::{SET_METADATA, ensure_external_id_is_free, metadata_from_row},
+    users, webhooks,
+};
 use crate::{
     CustomerRecord, Result, StoreError, Updated,
     db::{Database, DbRow, SqlExecutor, Transaction, map_unique_violation, not_found, sql},
@@ -97,11 +101,12 @@ impl CustomerRepository<'_> {
         .execute(&mut tx)
         .await?;
         if deleted > 0 {
-            sql(op, "DELETE FROM users WHERE customer = $1").bind(id).execute(&mut tx).await?;
-            sql(op, "DELETE FROM callers WHERE customer = $1").bind(id).execute(&mut tx).await?;
-            let deliveries = "DELETE FROM webhook_deliveries WHERE webhook IN (SELECT id FROM webhooks WHERE customer = $1)";
-            sql(op, deliveries).bind(id).execute(&mut tx).await?;
-            sql(op, "DELETE FROM webhooks WHERE customer = $1").bind(id).execute(&mut tx).await?;
+            users::delete_in_scope(&mut tx, &id.to_string()).await?;
+            callers::delete_in_scope(&mut tx, &id.to_string()).await?;
+            let query = sql(op, "SELECT id FROM webhooks WHERE customer = $1").bind(id);
+            for webhook in query.fetch_all(&mut tx, |row| row.parse("id")).await? {
+                webhooks::delete_and_revoke(&mut tx, webhook).await?;
+            }
             super::dedicated_ports::release_invalid(&mut tx).await?;
             return tx.commit().await;
         }

@@ -4,7 +4,7 @@ use warren_core::id::{AgentId, GroupId, TokenId};
 
 use super::{agents::AgentRepository, groups, registration_tokens};
 use crate::{
-    EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Result, StoreError, TokenState,
+    Credential, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Result, StoreError, TokenState,
     db::{DbRow, Transaction, sql},
 };
 
@@ -100,7 +100,10 @@ async fn enroll_in_transaction(
     let Some(group) = groups::fetch(&mut *tx, agent.group).await? else {
         return Ok(Err(EnrollRejection::GroupDeleted));
     };
-    let state = record.state(group.generation, now_s);
+    let mut state = record.state(group.generation, now_s);
+    if state != TokenState::Rotated && tx.journal().contains(&Credential::RegistrationToken(token)) {
+        state = TokenState::Revoked;
+    }
     let existing = find_by_key(tx, agent).await?;
     let pending = existing.as_ref().filter(|existing| existing.is_in_approval_flow(token));
     match (state, pending) {

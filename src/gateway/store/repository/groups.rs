@@ -2,17 +2,21 @@
 
 use std::collections::BTreeMap;
 
+use serde_json::Value;
 use warren_core::{
     id::{AgentId, GroupId},
     metadata::MetadataUpdate,
 };
+use warren_identity::bearer_secret::hash_secret;
 
 use super::{
-    agents, lifecycle_events,
+    agents, callers, lifecycle_events,
     metadata::{SET_METADATA, ensure_external_id_is_free, metadata_from_row},
+    registration_tokens, revocations, users,
 };
 use crate::{
-    CustomerRef, GroupRecord, Result, Updated,
+    Credential, CustomerRef, GroupRecord, Result, Revocation, StoreError, Updated,
+    clock::now_ms,
     db::{Database, DbRow, ListCache, SqlExecutor, Transaction, map_unique_violation, not_found, sql},
 };
 
@@ -151,7 +155,7 @@ impl GroupRepository<'_> {
         Ok(swapped > 0)
     }
 
-    /// Returns the ServiceAccount rules of each group that has some. The store does not interpret the text.
+    /// Returns the ServiceAccount rules of each group that has some, as a JSON array.
     ///
     /// # Errors
     ///
@@ -160,16 +164,14 @@ impl GroupRepository<'_> {
         self.list_nonempty("list service accounts", "service_accounts").await
     }
 
-    /// Replaces a group's ServiceAccount rules. An empty string removes them.
+    /// Replaces a group's ServiceAccount rules. The store does not interpret them.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn set_service_accounts(self, id: GroupId, rules: &str) -> Result<()> {
-        let op = "save service accounts";
-        let mut tx = self.db.begin(op).await?;
-        let query = sql(op, "UPDATE groups SET service_accounts = $2 WHERE id = $1");
-        query.bind(id).bind(rules).execute(&mut tx).await?;
+    pub async fn set_service_accounts(self, id: GroupId, rules: &[Value]) -> Result<()> {
+        let mut tx = self.db.begin("save service accounts").await?;
+        replace_service_accounts(&mut tx, id, rules).await?;
         tx.commit_and_notify().await
     }
 
@@ -210,8 +212,11 @@ impl GroupRepository<'_> {
         .fetch_all(&mut tx, |row| row.parse("id"))
         .await?;
         for &agent in &agents {
-            agents::revoke_in_transaction(&mut tx, agent, now_s).await?;
+            agents::mark_revoked(&mut tx, agent, now_s).await?;
+            agents::record_revocation(&mut tx, agent).await?;
         }
+        registration_tokens::record_all_revoked(&mut tx, id).await?;
+        replace_service_accounts(&mut tx, id, &[]).await?;
         sql(op, "UPDATE tokens SET revoked_s = $1 WHERE group_id = $2 AND revoked_s IS NULL")
             .bind(now_s)
             .bind(id)
@@ -222,13 +227,55 @@ impl GroupRepository<'_> {
         sql(op, "DELETE FROM group_checkpoints WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         sql(op, "DELETE FROM group_snapshots WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         sql(op, "DELETE FROM epoch_grants WHERE group_id = $1").bind(id).execute(&mut tx).await?;
-        sql(op, "DELETE FROM users WHERE group_id = $1").bind(id).execute(&mut tx).await?;
-        sql(op, "DELETE FROM callers WHERE group_id = $1").bind(id).execute(&mut tx).await?;
+        users::delete_in_scope(&mut tx, &id.to_string()).await?;
+        callers::delete_in_scope(&mut tx, &id.to_string()).await?;
         lifecycle_events::ensure_state(&mut tx, id).await?;
         super::dedicated_ports::release_invalid(&mut tx).await?;
         tx.commit_and_notify().await?;
         Ok(agents)
     }
+}
+
+/// Saves a group's rules, and records the revocation of those that it no longer has.
+async fn replace_service_accounts(tx: &mut Transaction, id: GroupId, rules: &[Value]) -> Result<()> {
+    let mut removed = read_service_accounts(tx, id).await?;
+    removed.retain(|rule| !rules.contains(rule));
+    for rule in &removed {
+        let credential = Credential::ServiceAccount(id, hash_secret(&rule.to_string()));
+        revocations::record(tx, [Revocation::new(credential, None, now_ms())]).await?;
+    }
+    write_service_accounts(tx, id, rules).await
+}
+
+/// Removes the rule with this hash, without recording a revocation. Returns whether the group had it.
+pub(super) async fn remove_service_account(
+    tx: &mut Transaction,
+    id: GroupId,
+    hash: [u8; 32],
+) -> Result<bool> {
+    let mut rules = read_service_accounts(tx, id).await?;
+    let Some(position) = rules.iter().position(|rule| hash_secret(&rule.to_string()) == hash) else {
+        return Ok(false);
+    };
+    rules.remove(position);
+    write_service_accounts(tx, id, &rules).await?;
+    Ok(true)
+}
+
+async fn read_service_accounts(tx: &mut Transaction, id: GroupId) -> Result<Vec<Value>> {
+    let text = "SELECT service_accounts FROM groups WHERE id = $1 AND service_accounts <> ''";
+    let query = sql("read service accounts", text).bind(id);
+    let Some(found) = query.fetch_optional(tx, |row| row.text("service_accounts")).await? else {
+        return Ok(Vec::new());
+    };
+    serde_json::from_str(&found)
+        .map_err(|_| StoreError::Corrupt { what: "service_accounts", found: found.clone() })
+}
+
+async fn write_service_accounts(tx: &mut Transaction, id: GroupId, rules: &[Value]) -> Result<()> {
+    let text = if rules.is_empty() { String::new() } else { Value::from(rules).to_string() };
+    let update = sql("save service accounts", "UPDATE groups SET service_accounts = $2 WHERE id = $1");
+    update.bind(id).bind(text).execute(tx).await.map(drop)
 }
 
 /// Ignores a group of the same name, so that a repeated creation fails for its name.

@@ -2,11 +2,14 @@
 
 use warren_core::id::{GroupId, TokenId};
 
-use super::{metadata::metadata_from_row, users};
+use super::{metadata::metadata_from_row, revocations, users};
 use crate::{
-    Result, TokenRecord,
-    db::{Database, DbRow, SqlExecutor, not_found, sql},
+    Credential, Result, Revocation, TokenRecord,
+    clock::now_ms,
+    db::{Database, DbRow, SqlExecutor, Transaction, not_found, sql},
 };
+
+const REVOKE: &str = "revoke a token";
 
 /// Repository returned by [`Store::tokens`](crate::Store::tokens).
 #[derive(Debug, Clone, Copy)]
@@ -84,6 +87,7 @@ impl TokenRepository<'_> {
     pub async fn invalidate_all(self, group: GroupId) -> Result<u32> {
         let op = "rotate tokens";
         let mut tx = self.db.begin(op).await?;
+        record_all_revoked(&mut tx, group).await?;
         let generation = sql(
             op,
             "UPDATE groups SET generation = generation + 1 WHERE id = $1 AND deleted_s IS NULL RETURNING generation",
@@ -107,23 +111,37 @@ impl TokenRepository<'_> {
     ///
     /// Returns [`NotFound`](crate::StoreError::NotFound) if the token does not exist, or a database error.
     pub async fn revoke(self, id: TokenId, now_s: u64) -> Result<bool> {
-        let op = "revoke a token";
-        let mut tx = self.db.begin(op).await?;
-        let revoked = sql(op, "UPDATE tokens SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL")
-            .bind(now_s)
-            .bind(id)
-            .execute(&mut tx)
-            .await?;
+        let mut tx = self.db.begin(REVOKE).await?;
+        let token = fetch(&mut tx, id).await?.ok_or_else(|| not_found("token", id));
+        let (mut tx, token) = tx.continue_if_ok(token).await?;
+        let is_new = mark_revoked(&mut tx, id, now_s).await?;
         // These agents have no certificate yet, so gateways need no notification.
-        sql(op, "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL")
-            .bind(now_s)
-            .bind(id)
-            .execute(&mut tx)
-            .await?;
-        let record = fetch(&mut tx, id).await?;
+        let pending =
+            "UPDATE agents SET revoked_s = $1 WHERE token = $2 AND approved_s = 0 AND revoked_s IS NULL";
+        sql(REVOKE, pending).bind(now_s).bind(id).execute(&mut tx).await?;
+        revocations::record(&mut tx, is_new.then(|| revocation_of(&token))).await?;
         tx.commit().await?;
-        record.map(|_| revoked > 0).ok_or_else(|| not_found("token", id))
+        Ok(is_new)
     }
+}
+
+/// Revokes only the token, without recording a revocation. Returns `false` if it is unknown or already revoked.
+pub(super) async fn mark_revoked(tx: &mut Transaction, id: TokenId, now_s: u64) -> Result<bool> {
+    let update = sql(REVOKE, "UPDATE tokens SET revoked_s = $1 WHERE id = $2 AND revoked_s IS NULL");
+    Ok(update.bind(now_s).bind(id).execute(tx).await? > 0)
+}
+
+/// Records a revocation for each of the group's tokens that has none yet.
+pub(super) async fn record_all_revoked(tx: &mut Transaction, group: GroupId) -> Result<()> {
+    let text = "SELECT t.* FROM tokens t JOIN groups g ON g.id = t.group_id AND g.generation = t.generation \
+                WHERE t.group_id = $1 AND t.revoked_s IS NULL";
+    let read = |row: &DbRow| Ok(revocation_of(&token_from_row(row)?));
+    let revoked = sql(REVOKE, text).bind(group).fetch_all(&mut *tx, read).await?;
+    revocations::record(tx, revoked).await
+}
+
+fn revocation_of(token: &TokenRecord) -> Revocation {
+    Revocation::new(Credential::RegistrationToken(token.id), Some(token.expires_s), now_ms())
 }
 
 pub(super) async fn fetch(executor: impl Into<SqlExecutor<'_>>, id: TokenId) -> Result<Option<TokenRecord>> {

@@ -2,9 +2,12 @@
 
 use warren_core::id::UserId;
 
+use super::revocations;
 use crate::{
-    Creator, CustomerRef, GroupRef, PreviousToken, Result, Scope, StoreError, UserRecord, UserToken,
-    db::{Database, DbRow, SqlExecutor, Statement, Transaction, map_unique_violation, not_found, sql},
+    Creator, CustomerRef, GroupRef, PreviousToken, Result, Revocation, Scope, StoreError, UserRecord,
+    UserToken,
+    clock::now_ms,
+    db::{Database, DbRow, Statement, Transaction, map_unique_violation, not_found, sql},
 };
 
 pub mod console_sessions;
@@ -46,21 +49,22 @@ impl UserRepository<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the scope does not exist or the database operation fails.
+    /// Fails if the token was revoked, the scope does not exist or the database operation fails.
     pub async fn upsert(self, user: &UserRecord) -> Result<()> {
         let op = "replace a user";
         let mut tx = self.db.begin(op).await?;
-        let query = "UPDATE users SET role = $1, token_hash = $2, token_created_s = $3, expires_s = $4, previous_token_hash = $5, \
-                   previous_expires_s = $6 WHERE name = $7 AND coalesce(group_id, customer, '') = $8";
+        revocations::reject_revoked_token(&mut tx, user.token.hash).await?;
         let (customer, group) = scope_columns(&user.scope);
-        let replaced = bind_token(sql(op, query).bind(user.role.as_str()), user)
-            .bind(&user.name)
-            .bind(group.or(customer).unwrap_or_default())
-            .execute(&mut tx)
-            .await?;
-        if replaced == 0 {
+        let namesake = select(op, "u.name = $1 AND coalesce(u.group_id, u.customer, '') = $2");
+        let namesake = namesake.bind(&user.name).bind(group.or(customer).unwrap_or_default());
+        let Some(before) = namesake.fetch_optional(&mut tx, user_from_row).await? else {
             insert(&mut tx, op, user).await?;
-        }
+            return tx.commit().await;
+        };
+        record_revocations(&mut tx, &before, Some(user)).await?;
+        let query = "UPDATE users SET role = $1, token_hash = $2, token_created_s = $3, expires_s = $4, previous_token_hash = $5, \
+                   previous_expires_s = $6 WHERE id = $7";
+        bind_token(sql(op, query).bind(user.role.as_str()), user).bind(before.id).execute(&mut tx).await?;
         tx.commit().await
     }
 
@@ -70,11 +74,16 @@ impl UserRepository<'_> {
     ///
     /// Returns [`StoreError::NotFound`] if the user does not exist, or a database error.
     pub async fn update_token(self, user: &UserRecord) -> Result<()> {
+        let op = "renew a user's token";
+        let mut tx = self.db.begin(op).await?;
+        let before = fetch(&mut tx, user.id).await?.ok_or_else(|| not_found("user", user.id));
+        let (mut tx, before) = tx.continue_if_ok(before).await?;
+        record_revocations(&mut tx, &before, Some(user)).await?;
         let query = "UPDATE users SET token_hash = $1, token_created_s = $2, expires_s = $3, previous_token_hash = $4, \
                    previous_expires_s = $5, creator_id = $7, creator_name = $8 WHERE id = $6";
-        let statement = bind_token(sql("renew a user's token", query), user).bind(user.id);
-        let renewed = statement.bind_creator(user.creator.as_ref()).execute(self.db).await?;
-        if renewed == 0 { Err(not_found("user", user.id)) } else { Ok(()) }
+        let update = bind_token(sql(op, query), user).bind(user.id).bind_creator(user.creator.as_ref());
+        update.execute(&mut tx).await?;
+        tx.commit().await
     }
 
     /// Lists users by scope and name.
@@ -83,7 +92,10 @@ impl UserRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<UserRecord>> {
-        fetch_all(self.db).await
+        let order = "ORDER BY coalesce(c.name, o.name, ''), coalesce(g.name, ''), u.name";
+        sql("list users", format!("SELECT {USER_COLUMNS} FROM {USER_TABLES} {order}"))
+            .fetch_all(self.db, user_from_row)
+            .await
     }
 
     /// Returns the user whose current token, previous token or console session has this hash, even if it has
@@ -93,10 +105,8 @@ impl UserRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
-        let query = format!(
-            "SELECT {USER_COLUMNS} FROM {USER_TABLES} WHERE u.token_hash = $1 OR u.previous_token_hash = $1"
-        );
-        let find_user = sql("find a user", query).bind(token_hash).fetch_optional(self.db, user_from_row);
+        let query = select("find a user", "u.token_hash = $1 OR u.previous_token_hash = $1");
+        let find_user = query.bind(token_hash).fetch_optional(self.db, user_from_row);
         if let Some(user) = Box::pin(find_user).await? {
             return Ok(Some(user));
         }
@@ -112,27 +122,77 @@ impl UserRepository<'_> {
     pub async fn delete(self, id: UserId, now_s: u64) -> Result<()> {
         let op = "delete a user";
         let mut tx = self.db.begin(op).await?;
+        let user = fetch(&mut tx, id).await?.ok_or_else(|| not_found("user", id));
+        let (mut tx, user) = tx.continue_if_ok(user).await?;
+        record_revocations(&mut tx, &user, None).await?;
         let delete = format!(
             "DELETE FROM users WHERE id = $1 AND (NOT {IS_GLOBAL_ADMIN} OR (SELECT count(*) FROM users WHERE {IS_GLOBAL_ADMIN}) > 1)"
         );
-        let deleted = sql(op, delete).bind(id).bind(now_s).execute(&mut tx).await?;
-        if deleted > 0 {
-            return tx.commit().await;
+        if sql(op, delete).bind(id).bind(now_s).execute(&mut tx).await? == 0 {
+            tx.rollback().await?;
+            return Err(StoreError::LastAdmin { name: user.name.to_string() });
         }
-        let existing = fetch_all(&mut tx).await?.into_iter().find(|user| user.id == id);
-        tx.rollback().await?;
-        Err(existing.map_or_else(
-            || not_found("user", id),
-            |user| StoreError::LastAdmin { name: user.name.to_string() },
-        ))
+        tx.commit().await
     }
 }
 
-async fn fetch_all(executor: impl Into<SqlExecutor<'_>>) -> Result<Vec<UserRecord>> {
-    let order = "ORDER BY coalesce(c.name, o.name, ''), coalesce(g.name, ''), u.name";
-    sql("list users", format!("SELECT {USER_COLUMNS} FROM {USER_TABLES} {order}"))
-        .fetch_all(executor, user_from_row)
-        .await
+/// Records what a user loses in a change. Call this first, because a deletion also deletes the console sessions.
+async fn record_revocations(
+    tx: &mut Transaction,
+    before: &UserRecord,
+    after: Option<&UserRecord>,
+) -> Result<()> {
+    let lost = Revocation::of_user(before, after, now_ms());
+    let sessions = console_sessions::list_revocations(tx, before.id, after.map(|_| &lost[..])).await?;
+    revocations::record(tx, [lost, sessions].concat()).await
+}
+
+/// Deletes and revokes the users of the customer or group with this ID.
+pub(super) async fn delete_in_scope(tx: &mut Transaction, scope_id: &str) -> Result<()> {
+    let query = select("delete users", "u.customer = $1 OR u.group_id = $1").bind(scope_id);
+    let users = query.fetch_all(&mut *tx, user_from_row).await?;
+    for user in &users {
+        record_revocations(tx, user, None).await?;
+        delete_row(tx, user.id).await?;
+    }
+    Ok(())
+}
+
+/// Deletes a user without recording a revocation. Returns whether it existed.
+pub(super) async fn delete_row(tx: &mut Transaction, id: UserId) -> Result<bool> {
+    Ok(sql("delete a user", "DELETE FROM users WHERE id = $1").bind(id).execute(tx).await? > 0)
+}
+
+/// Makes an API token or console session expire by `effective_s`. Returns its user, if that is earlier than
+/// before.
+pub(super) async fn discard_token(
+    tx: &mut Transaction,
+    hash: [u8; 32],
+    effective_s: u64,
+) -> Result<Option<UserId>> {
+    let op = "revoke a user's token";
+    let current = "UPDATE users SET previous_token_hash = $1, previous_expires_s = $2, token_hash = $3 \
+                   WHERE token_hash = $1 RETURNING id";
+    let previous = "UPDATE users SET previous_expires_s = $2 \
+                    WHERE previous_token_hash = $1 AND previous_expires_s > $2 RETURNING id";
+    let session = "UPDATE console_sessions SET expires_s = $2 \
+                   WHERE token_hash = $1 AND expires_s > $2 RETURNING user_id AS id";
+    let [current, previous, session] =
+        [current, previous, session].map(|text| sql(op, text).bind(&hash).bind(effective_s));
+    for update in [current.bind(&revocations::unusable_hash()), previous, session] {
+        if let Some(id) = update.fetch_optional(&mut *tx, |row| row.parse("id")).await? {
+            return Ok(Some(id));
+        }
+    }
+    Ok(None)
+}
+
+fn select(op: &'static str, condition: &str) -> Statement {
+    sql(op, format!("SELECT {USER_COLUMNS} FROM {USER_TABLES} WHERE {condition}"))
+}
+
+async fn fetch(tx: &mut Transaction, id: UserId) -> Result<Option<UserRecord>> {
+    select("read a user", "u.id = $1").bind(id).fetch_optional(tx, user_from_row).await
 }
 
 /// Inserts a user, unless its customer or group was just soft-deleted, which the foreign key would not catch.

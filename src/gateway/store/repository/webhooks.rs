@@ -2,10 +2,11 @@
 
 use warren_core::id::WebhookId;
 
-use super::users::creator_from_row;
+use super::{revocations, users::creator_from_row};
 use crate::{
-    CustomerRef, Result, StoreError, WebhookChange, WebhookRecord,
-    db::{Database, DbRow, not_found, sql},
+    Credential, CustomerRef, Result, Revocation, StoreError, WebhookChange, WebhookRecord,
+    clock::now_ms,
+    db::{Database, DbRow, Transaction, not_found, sql},
 };
 
 /// Maximum number of webhooks per customer, and of webhooks for all groups.
@@ -14,6 +15,7 @@ pub const MAX_WEBHOOKS: u32 = 16;
 const SELECT: &str = "SELECT w.id, w.customer, c.name AS customer_name, w.url, w.event_types, w.description, \
     w.paused, w.created_s, w.secret, w.previous_secret, w.previous_expires_s, w.creator_id, w.creator_name \
     FROM webhooks w LEFT JOIN customers c ON c.id = w.customer";
+const DELETE: &str = "delete a webhook";
 
 /// Repository returned by [`Store::webhooks`](crate::Store::webhooks).
 #[derive(Debug, Clone, Copy)]
@@ -128,12 +130,21 @@ impl WebhookRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn delete(self, id: WebhookId) -> Result<()> {
-        let op = "delete a webhook";
-        let mut tx = self.db.begin(op).await?;
-        sql(op, "DELETE FROM webhook_deliveries WHERE webhook = $1").bind(id).execute(&mut tx).await?;
-        sql(op, "DELETE FROM webhooks WHERE id = $1").bind(id).execute(&mut tx).await?;
+        let mut tx = self.db.begin(DELETE).await?;
+        delete_and_revoke(&mut tx, id).await?;
         tx.commit().await
     }
+}
+
+pub(super) async fn delete_and_revoke(tx: &mut Transaction, id: WebhookId) -> Result<()> {
+    let existed = delete_row(tx, id).await?;
+    revocations::record(tx, existed.then(|| Revocation::new(Credential::Webhook(id), None, now_ms()))).await
+}
+
+/// Deletes a webhook with its deliveries, without recording a revocation. Returns whether it existed.
+pub(super) async fn delete_row(tx: &mut Transaction, id: WebhookId) -> Result<bool> {
+    sql(DELETE, "DELETE FROM webhook_deliveries WHERE webhook = $1").bind(id).execute(&mut *tx).await?;
+    Ok(sql(DELETE, "DELETE FROM webhooks WHERE id = $1").bind(id).execute(tx).await? > 0)
 }
 
 fn webhook_from_row(row: &DbRow) -> Result<WebhookRecord> {

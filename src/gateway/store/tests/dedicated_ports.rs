@@ -15,6 +15,7 @@ fn caller(number: u8, group: &GroupRecord, resources: &[&str]) -> CallerRecord {
         allow: resources.iter().map(grant).collect(),
         created_s: 1,
         token_hash: [number; 32],
+        is_token_declared: false,
         scram_verifier: None,
         expires_s: None,
         creator: None,

@@ -50,6 +50,7 @@ async fn populate(store: &Store) {
         allow: vec![ResourceGrant { group: site.id, resource: None }],
         created_s: NOW,
         token_hash: [7; 32],
+        is_token_declared: false,
         scram_verifier: Some("of 7".to_owned()),
         expires_s: None,
         creator: None,

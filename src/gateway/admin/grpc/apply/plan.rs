@@ -15,8 +15,8 @@ use warren_core::{
 use warren_gateway_config::config::GatewayConfig;
 use warren_identity::bearer_secret::hash_secret;
 use warren_store::{
-    CallerRecord, Creator, CustomerRecord, CustomerRef, GroupRecord, ResourceGrant, Scope, UserRecord,
-    UserRole,
+    CallerRecord, Creator, Credential, CustomerRecord, CustomerRef, GroupRecord, ResourceGrant,
+    RevocationJournal, Scope, StoreError, UserRecord, UserRole,
 };
 
 use super::document::{DeclaredCaller, DeclaredCustomer, DeclaredGroup, ScopedName, SetupDocument};
@@ -40,6 +40,7 @@ pub(super) struct CurrentState {
     pub(super) callers: Vec<CallerRecord>,
     /// The hashes of the tokens of users, and of those declared tokens that a caller outside the scope has.
     pub(super) other_tokens: BTreeSet<[u8; 32]>,
+    pub(super) revocations: RevocationJournal,
     pub(super) resource_metadata: ResourceMetadata,
 }
 
@@ -80,6 +81,8 @@ pub(super) enum Operation {
     /// Saves a caller, with its token if that has changed.
     UpdateCaller(CallerRecord, Option<String>),
     DeleteCaller(CallerRecord),
+    /// Deletes a caller whose token the document gives to another one.
+    DeleteRenamedCaller(CallerRecord),
     DeleteGroup(GroupRecord),
     DeleteCustomer(CustomerRecord),
 }
@@ -163,7 +166,7 @@ impl Operation {
             Self::SetConfig { .. } => "Config/Set",
             Self::CreateCaller(..) => "Callers/Create",
             Self::UpdateCaller(..) => "Callers/Update",
-            Self::DeleteCaller(_) => "Callers/Delete",
+            Self::DeleteCaller(_) | Self::DeleteRenamedCaller(_) => "Callers/Delete",
             Self::DeleteGroup(_) => "Groups/Delete",
             Self::DeleteCustomer(_) => "Customers/Delete",
         }
@@ -175,7 +178,7 @@ impl Operation {
         match self {
             Self::CreateCustomer(_) | Self::UpdateCustomer(..) => 0,
             Self::CreateGroup(_) | Self::UpdateGroup(..) => 1,
-            Self::DeleteCaller(_) => 2,
+            Self::DeleteCaller(_) | Self::DeleteRenamedCaller(_) => 2,
             Self::SetConfig { .. } => 3,
             Self::UpdateResourceMetadata(..) | Self::CreateCaller(_, Some(_)) | Self::UpdateCaller(..) => 4,
             Self::DeleteGroup(_) => 5,
@@ -602,6 +605,9 @@ impl Planner<'_> {
     }
 
     fn plan_undeclared_callers(&self, draft: &mut Draft<'_>, declared: &[(&DeclaredCaller, Scope)]) {
+        let unexpired = declared.iter().filter(|(it, _)| it.expires_s.is_none_or(|at_s| at_s > self.now_s));
+        let declared_tokens: BTreeSet<_> =
+            unexpired.filter_map(|(it, _)| it.token.as_deref().map(hash_secret)).collect();
         let declared: BTreeMap<_, _> =
             declared.iter().map(|(it, scope)| ((scope.label(), &it.name.name), scope)).collect();
         for caller in &self.current.callers {
@@ -611,7 +617,11 @@ impl Planner<'_> {
             if self.prune && !is_declared && is_declarable {
                 let changes =
                     vec![change(ChangeAction::Delete, ObjectKind::Caller, caller.label(), Vec::new())];
-                self.add_step(draft, "callers", Operation::DeleteCaller(caller.clone()), changes);
+                let operation = match declared_tokens.contains(&caller.token_hash) {
+                    true => Operation::DeleteRenamedCaller(caller.clone()),
+                    false => Operation::DeleteCaller(caller.clone()),
+                };
+                self.add_step(draft, "callers", operation, changes);
             } else {
                 draft.add_caller(caller.clone());
             }
@@ -635,6 +645,9 @@ impl Planner<'_> {
         {
             self.problems.report(format!("{path}.token"), "another caller or user has the same token");
         }
+        if new_hash.is_some_and(|hash| self.current.revocations.contains(&Credential::Token(hash))) {
+            self.problems.report(format!("{path}.token"), StoreError::TokenRevoked);
+        }
         if let Some(max) = max.filter(|max| declared.expires_s > Some(self.now_s + max.as_secs())) {
             let message =
                 format!("must be within {}, this gateway's maximum caller lifetime", format_duration(max));
@@ -656,6 +669,7 @@ impl Planner<'_> {
             allow: Vec::new(),
             created_s: self.now_s,
             token_hash: [0; 32],
+            is_token_declared: false,
             scram_verifier: None,
             expires_s,
             creator: Some(Creator::from(self.user)),
@@ -682,6 +696,10 @@ impl Planner<'_> {
             (record.token_hash, record.created_s, record.creator) =
                 (hash, self.now_s, Some(Creator::from(self.user)));
         }
+        if hash.is_some() && new_hash.is_none() && !record.is_token_declared {
+            diff.push("+ declared token".to_owned());
+        }
+        record.is_token_declared |= hash.is_some();
         // An expired caller is deleted after a while, and must not come back then.
         if diff.is_empty() || (existing.is_none() && record.is_expired(self.now_s)) {
             return;

@@ -133,6 +133,20 @@ CREATE TABLE revocations (
     at_s INTEGER NOT NULL
 ) STRICT;
 
+-- What operators have taken away. Each gateway keeps a copy, and restores the rows that the database loses.
+CREATE TABLE revoked_credentials (
+    number INTEGER PRIMARY KEY AUTOINCREMENT,
+    -- Random, because a restored database uses numbers again.
+    nonce INTEGER NOT NULL,
+    credential TEXT NOT NULL,
+    created_ms INTEGER NOT NULL,
+    -- When the credential stops working, or 0 for at once.
+    effective_s INTEGER NOT NULL,
+    -- When the credential would have expired, after which the row can be deleted.
+    expires_s INTEGER,
+    UNIQUE (credential, created_ms, effective_s)
+) STRICT;
+
 -- The metadata of the resources that have any. The resources themselves are in their group's config.
 CREATE TABLE resource_metadata (
     group_id TEXT NOT NULL REFERENCES groups (id),
@@ -234,6 +248,8 @@ CREATE TABLE callers (
     token_hash BLOB NOT NULL UNIQUE,
     -- NULL if the token does not expire.
     expires_s INTEGER,
+    -- 1 if the token came from a setup file.
+    token_declared INTEGER NOT NULL DEFAULT 0,
     -- SCRAM verifier of the token (RFC 5802, section 3).
     scram_verifier TEXT,
     -- Who may connect to the caller's dedicated ports: `open`, or CIDR ranges. NULL if it has none.

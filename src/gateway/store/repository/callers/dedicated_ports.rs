@@ -7,10 +7,11 @@
 
 use warren_core::id::{CallerId, GroupId, Name};
 
-use super::{caller_from_row, encode_grants, insert};
+use super::{caller_from_row, delete_row, encode_grants, fetch, insert, revocations};
 use crate::{
     CallerRecord, DedicatedPort, PortActivity, PortChanges, PortHolder, PortRecord, PortSaveOutcome, Result,
-    StoreError,
+    Revocation, StoreError,
+    clock::now_ms,
     db::{Database, DbRow, Statement, Transaction, not_found, sql},
 };
 
@@ -59,13 +60,11 @@ impl DedicatedPortRepository<'_> {
     ///
     /// Returns [`NotFound`](crate::StoreError::NotFound) if the caller does not exist, or a database error.
     pub async fn delete_caller(self, id: CallerId) -> Result<Vec<PortRecord>> {
-        let op = "delete a caller";
-        let mut tx = self.db.begin(op).await?;
-        if sql(op, "DELETE FROM callers WHERE id = $1").bind(id).execute(&mut tx).await? == 0 {
-            tx.rollback().await?;
-            return Err(not_found("caller", id));
-        }
-        let released = release(&tx, "caller = $1").bind(id).fetch_all(&mut tx, released_from_row).await?;
+        let mut tx = self.db.begin("delete a caller").await?;
+        let caller = fetch(&mut tx, id).await?.ok_or_else(|| not_found("caller", id));
+        let (mut tx, caller) = tx.continue_if_ok(caller).await?;
+        let released = delete_row(&mut tx, id).await?.unwrap_or_default();
+        revocations::record(&mut tx, Revocation::of_caller(&caller, None, now_ms())).await?;
         tx.commit().await?;
         Ok(released)
     }
@@ -211,6 +210,10 @@ pub(crate) async fn release_invalid(tx: &mut Transaction) -> Result<u64> {
     Ok(release(tx, &condition).fetch_rows(tx).await?.len() as u64)
 }
 
+pub(super) async fn release_all_of(tx: &mut Transaction, caller: CallerId) -> Result<Vec<PortRecord>> {
+    release(tx, "caller = $1").bind(caller).fetch_all(tx, released_from_row).await
+}
+
 async fn save_in_transaction(
     tx: &mut Transaction,
     previous: Option<&CallerRecord>,
@@ -221,10 +224,13 @@ async fn save_in_transaction(
     let mut changed = Vec::new();
     match previous {
         None => insert(tx, caller).await?,
-        Some(previous) => match replace_caller(tx, previous, caller).await? {
-            Some(records) => changed = records,
-            None => return Ok(PortSaveOutcome::CallerChanged),
-        },
+        Some(previous) => {
+            let Some(records) = replace_caller(tx, previous, caller).await? else {
+                return Ok(PortSaveOutcome::CallerChanged);
+            };
+            revocations::record(tx, Revocation::of_caller(previous, Some(caller), now_ms())).await?;
+            changed = records;
+        }
     }
     let (now, version) = (tx.unix_time_sql(), next_version(tx));
     let claim = format!(
@@ -253,7 +259,7 @@ async fn save_in_transaction(
 }
 
 /// Returns the ports that the caller keeps or has lost, or `None` if the stored caller is not `previous`.
-async fn replace_caller(
+pub(super) async fn replace_caller(
     tx: &mut Transaction,
     previous: &CallerRecord,
     caller: &CallerRecord,

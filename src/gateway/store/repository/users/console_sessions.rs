@@ -3,9 +3,13 @@
 
 use warren_core::id::UserId;
 
-use super::{USER_COLUMNS, USER_TABLES, scope_columns, user_from_row};
+use super::{
+    USER_COLUMNS, USER_TABLES, delete_row, fetch, record_revocations, revocations, scope_columns,
+    user_from_row,
+};
 use crate::{
-    Result, UserRecord, UserToken,
+    Credential, Result, Revocation, UserRecord, UserToken,
+    clock::now_ms,
     db::{Database, DbRow, Statement, Transaction, sql},
 };
 
@@ -28,22 +32,21 @@ impl ConsoleSessionRepository<'_> {
     pub async fn start_with_sso(self, user: &UserRecord) -> Result<()> {
         let op = "complete a user's sign-in";
         let mut tx = self.db.begin(op).await?;
-        let delete = "DELETE FROM users WHERE sso_subject IS NOT NULL AND (expires_s <= $1 \
-                      OR (id = $2 AND (role <> $3 OR coalesce(group_id, customer, '') <> $4)))";
-        let (customer, group) = scope_columns(&user.scope);
-        sql(op, delete)
-            .bind(user.token.created_s)
-            .bind(user.id)
-            .bind(user.role.as_str())
-            .bind(group.or(customer).unwrap_or_default())
-            .execute(&mut tx)
-            .await?;
+        let delete_expired = sql(op, "DELETE FROM users WHERE sso_subject IS NOT NULL AND expires_s <= $1");
+        delete_expired.bind(user.token.created_s).execute(&mut tx).await?;
+        if let Some(before) = fetch(&mut tx, user.id).await?
+            && before.sso_name.is_some()
+            && (before.role != user.role || scope_columns(&before.scope) != scope_columns(&user.scope))
+        {
+            record_revocations(&mut tx, &before, None).await?;
+            delete_row(&mut tx, before.id).await?;
+        }
         let extend =
             "UPDATE users SET sso_subject = $2, expires_s = $3 WHERE id = $1 AND sso_subject IS NOT NULL";
         let extend = sql(op, extend).bind(user.id).bind(user.sso_name.clone()).bind(user.token.expires_s);
         if extend.execute(&mut tx).await? == 0 {
-            // An SSO user has no API token, so its row gets a unique hash that belongs to no known token.
-            let token = UserToken { hash: user.token.hash.map(|byte| !byte), ..user.token };
+            // An SSO user has no API token, so its row gets a hash that belongs to none.
+            let token = UserToken { hash: revocations::unusable_hash(), ..user.token };
             super::insert(&mut tx, op, &UserRecord { token, ..user.clone() }).await?;
         }
         insert(&mut tx, op, user.id, &user.token, &[]).await?;
@@ -103,14 +106,40 @@ impl ConsoleSessionRepository<'_> {
     pub async fn end(self, token_hash: &[u8; 32]) -> Result<()> {
         let op = "sign out a user";
         let mut tx = self.db.begin(op).await?;
-        sql(op, "DELETE FROM console_sessions WHERE token_hash = $1")
-            .bind(token_hash)
-            .execute(&mut tx)
-            .await?;
+        let delete = sql(op, "DELETE FROM console_sessions WHERE token_hash = $1 RETURNING *");
+        let ended = delete.bind(token_hash).fetch_optional(&mut tx, revocation_from_row).await?;
+        revocations::record(&mut tx, ended).await?;
         let delete_users = "DELETE FROM users WHERE sso_subject IS NOT NULL AND id NOT IN (SELECT user_id FROM console_sessions)";
         sql(op, delete_users).execute(&mut tx).await?;
         tx.commit().await
     }
+}
+
+/// Returns the revocations of the sessions that began with one of the `parents`, or of all the user's sessions.
+pub(super) async fn list_revocations(
+    tx: &mut Transaction,
+    user: UserId,
+    parents: Option<&[Revocation]>,
+) -> Result<Vec<Revocation>> {
+    let query = sql("list console sessions", "SELECT * FROM console_sessions WHERE user_id = $1");
+    let mut sessions = Vec::new();
+    for row in query.bind(user).fetch_rows(tx).await? {
+        let session = revocation_from_row(&row)?;
+        let Some(parents) = parents else {
+            sessions.push(session);
+            continue;
+        };
+        // A session from SSO has no parent.
+        let own_parent = row.hash("parent_hash").ok().map(Credential::Token);
+        if let Some(parent) = parents.iter().find(|parent| Some(&parent.credential) == own_parent.as_ref()) {
+            sessions.push(Revocation { effective_s: parent.effective_s, ..session });
+        }
+    }
+    Ok(sessions)
+}
+
+fn revocation_from_row(row: &DbRow) -> Result<Revocation> {
+    Ok(Revocation::new(Credential::Token(row.hash("token_hash")?), Some(row.number("expires_s")?), now_ms()))
 }
 
 /// Inserts a session, after deleting all expired ones and making room among the user's own.
@@ -122,13 +151,16 @@ async fn insert(
     parent_hash: &[u8],
 ) -> Result<()> {
     let delete = "DELETE FROM console_sessions WHERE expires_s <= $1 OR (user_id = $2 AND token_hash NOT IN \
-                  (SELECT token_hash FROM console_sessions WHERE user_id = $2 ORDER BY created_s DESC LIMIT $3))";
-    sql(op, delete)
+                  (SELECT token_hash FROM console_sessions WHERE user_id = $2 ORDER BY created_s DESC LIMIT $3)) \
+                  RETURNING *";
+    let mut ended = sql(op, delete)
         .bind(session.created_s)
         .bind(user)
         .bind(MAX_SESSIONS_PER_USER - 1)
-        .execute(&mut *tx)
+        .fetch_all(&mut *tx, revocation_from_row)
         .await?;
+    ended.retain(|ended| !ended.is_expired(session.created_s));
+    revocations::record(tx, ended).await?;
     let insert = "INSERT INTO console_sessions (token_hash, user_id, parent_hash, created_s, expires_s) \
                   VALUES ($1, $2, $3, $4, $5)";
     sql(op, insert)

@@ -1,0 +1,170 @@
+//! Revocations, and which of them follow from a change to a caller or user.
+
+use std::{cmp::Ordering, fmt, str::FromStr};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use warren_core::id::{AgentId, CallerId, GroupId, TokenId, UserId, WebhookId};
+
+use super::{CallerRecord, ResourceGrant, UserRecord};
+
+/// Something that gives access, and that an operator can take away.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Credential {
+    /// The token of a caller, a user or a console session, by its SHA-256 hash.
+    Token([u8; 32]),
+    RegistrationToken(TokenId),
+    Agent(AgentId),
+    /// A rule that lets pods enroll in a group, by its SHA-256 hash.
+    ServiceAccount(GroupId, [u8; 32]),
+    User(UserId),
+    /// A caller, with its dedicated ports.
+    Caller(CallerId),
+    Grant(CallerId, ResourceGrant),
+    /// The part of a caller's lifetime that begins when the revocation takes effect.
+    Lifetime(CallerId),
+    Webhook(WebhookId),
+}
+
+/// The record that a credential was taken away. Like rows of the store, records are equal if they differ only in
+/// `expires_s`.
+#[derive(Debug, Clone)]
+pub struct Revocation {
+    pub credential: Credential,
+    /// Distinguishes the revocations of something that can be given again, such as a grant.
+    pub created_ms: u64,
+    /// When the credential stops working, or 0 for at once. A gateway whose clock is behind would not honor the
+    /// current time.
+    pub effective_s: u64,
+    /// When the credential would have expired anyway, after which the record is not needed. `None` means never.
+    pub expires_s: Option<u64>,
+}
+
+impl Revocation {
+    /// Creates a revocation that takes effect at once.
+    pub(crate) const fn new(credential: Credential, expires_s: Option<u64>, now_ms: u64) -> Self {
+        Self { credential, created_ms: now_ms, effective_s: 0, expires_s }
+    }
+
+    pub(crate) fn is_expired(&self, now_s: u64) -> bool {
+        self.expires_s.is_some_and(|expires_s| expires_s <= now_s)
+    }
+
+    /// Returns what a caller loses in a change. `after` is `None` if the caller is deleted.
+    pub(crate) fn of_caller(before: &CallerRecord, after: Option<&CallerRecord>, now_ms: u64) -> Vec<Self> {
+        let revoke = |credential| Self::new(credential, before.expires_s, now_ms);
+        let mut lost = Vec::new();
+        if after.is_none_or(|after| after.token_hash != before.token_hash) {
+            // A setup file can declare the same token again, with a new expiration time.
+            let expires_s = before.expires_s.filter(|_| !before.is_token_declared);
+            lost.push(Self::new(Credential::Token(before.token_hash), expires_s, now_ms));
+        }
+        let Some(after) = after else {
+            lost.push(revoke(Credential::Caller(before.id)));
+            return lost;
+        };
+        for grant in &before.allow {
+            if !after.allow.iter().any(|kept| kept.includes(grant)) {
+                lost.push(revoke(Credential::Grant(before.id, grant.clone())));
+            }
+        }
+        if let Some(effective_s) = after.expires_s
+            && before.expires_s.is_none_or(|before_s| effective_s < before_s)
+        {
+            lost.push(Self { effective_s, ..revoke(Credential::Lifetime(before.id)) });
+        }
+        lost
+    }
+
+    /// Returns what a user loses in a change. `after` is `None` if the user is deleted.
+    pub(crate) fn of_user(before: &UserRecord, after: Option<&UserRecord>, now_ms: u64) -> Vec<Self> {
+        if before.sso_name.is_some() {
+            // An SSO user has only console sessions, and gets the same ID again at the next sign-in.
+            return Vec::new();
+        }
+        let current = (before.token.hash, before.token.expires_s);
+        let previous = before.previous_token.map(|token| (token.hash, Some(token.expires_s)));
+        let mut lost = Vec::new();
+        for (hash, expires_s) in [current].into_iter().chain(previous) {
+            if after.is_some_and(|after| after.token.hash == hash) {
+                continue;
+            }
+            let mut revocation = Self::new(Credential::Token(hash), expires_s, now_ms);
+            if let Some(after) = after
+                && let Some(kept) = after.previous_token
+                && kept.hash == hash
+                && kept.expires_s > after.token.created_s
+            {
+                revocation.effective_s = kept.expires_s;
+            }
+            lost.push(revocation);
+        }
+        if after.is_none() {
+            lost.push(Self::new(Credential::User(before.id), before.token.expires_s, now_ms));
+        }
+        lost
+    }
+}
+
+impl Ord for Revocation {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let own = (&self.credential, self.created_ms, self.effective_s);
+        own.cmp(&(&other.credential, other.created_ms, other.effective_s))
+    }
+}
+
+impl PartialOrd for Revocation {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Revocation {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Revocation {}
+
+/// The stored form: the kind and its values, separated by spaces.
+impl fmt::Display for Credential {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Token(hash) => write!(f, "token {}", STANDARD.encode(hash)),
+            Self::RegistrationToken(id) => write!(f, "registration_token {id}"),
+            Self::Agent(id) => write!(f, "agent {id}"),
+            Self::ServiceAccount(id, hash) => write!(f, "service_account {id} {}", STANDARD.encode(hash)),
+            Self::User(id) => write!(f, "user {id}"),
+            Self::Caller(id) => write!(f, "caller {id}"),
+            Self::Grant(id, grant) => write!(f, "grant {id} {grant}"),
+            Self::Lifetime(id) => write!(f, "lifetime {id}"),
+            Self::Webhook(id) => write!(f, "webhook {id}"),
+        }
+    }
+}
+
+impl FromStr for Credential {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        fn parse<T: FromStr>(text: &str) -> Result<T, ()> {
+            text.parse().map_err(drop)
+        }
+        fn parse_hash(text: &str) -> Result<[u8; 32], ()> {
+            STANDARD.decode(text).map_err(drop)?.try_into().map_err(drop)
+        }
+        let words: Vec<&str> = text.split(' ').collect();
+        Ok(match words[..] {
+            ["token", hash] => Self::Token(parse_hash(hash)?),
+            ["registration_token", id] => Self::RegistrationToken(parse(id)?),
+            ["agent", id] => Self::Agent(parse(id)?),
+            ["service_account", id, hash] => Self::ServiceAccount(parse(id)?, parse_hash(hash)?),
+            ["user", id] => Self::User(parse(id)?),
+            ["caller", id] => Self::Caller(parse(id)?),
+            ["grant", id, grant] => Self::Grant(parse(id)?, parse(grant)?),
+            ["lifetime", id] => Self::Lifetime(parse(id)?),
+            ["webhook", id] => Self::Webhook(parse(id)?),
+            _ => return Err(()),
+        })
+    }
+}

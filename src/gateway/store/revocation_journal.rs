@@ -1,0 +1,293 @@
+//! A gateway's own record of all revocations, in memory and in its data directory.
+//!
+//! The database can go back in time, through a restore or a failover to a lagging replica. The journal does
+//! not. It rejects a revoked token whatever the database says, and it knows which revocations the database
+//! lacks, so that [`RevocationRepository`](crate::repository::revocations::RevocationRepository) can apply them
+//! again.
+//!
+//! The file has one line per revocation: `CREATED_MS EFFECTIVE_S EXPIRES_S CREDENTIAL`, with `-` for no expiry.
+
+use std::{
+    collections::BTreeSet,
+    error::Error,
+    fs::{self, OpenOptions},
+    io::{self, Write},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::{task::spawn_blocking, time::timeout};
+use tracing::warn;
+use warren_identity::owner_only_file::{KeyFileError, write_private};
+use warren_net::sampled;
+
+use crate::{Credential, Revocation};
+
+/// How long a change waits for the file. The database already has the revocation.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The revocations that this process has made or read. Clones share one journal.
+#[derive(Debug, Clone, Default)]
+pub struct RevocationJournal {
+    state: Arc<Mutex<JournalState>>,
+    /// Locked during a write. `None` if the journal is only in memory.
+    file: Arc<tokio::sync::Mutex<Option<JournalFile>>>,
+}
+
+#[derive(Debug, Default)]
+struct JournalState {
+    records: BTreeSet<Revocation>,
+    /// The records that no read has found in the database.
+    unconfirmed: BTreeSet<Revocation>,
+    /// The records that are not in the file.
+    unsaved: Vec<Revocation>,
+    last_read: Option<RowPosition>,
+}
+
+/// Identifies a row of the database. A database that has gone back in time uses the numbers again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RowPosition {
+    pub(crate) number: u64,
+    pub(crate) nonce: u64,
+}
+
+#[derive(Debug)]
+struct JournalFile {
+    path: PathBuf,
+    /// `None` if the file must be rewritten, because it may end in half a line.
+    line_count: Option<usize>,
+}
+
+impl RevocationJournal {
+    /// Reads the file at `path` if it exists, and saves later revocations there.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file exists but cannot be read. Invalid lines are only logged.
+    pub async fn open_file(&self, path: &Path) -> io::Result<()> {
+        let bytes = match fs::read(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            result => result?,
+        };
+        let text = String::from_utf8_lossy(&bytes);
+        let lines: Vec<_> = text.split_inclusive('\n').map(parse_line).collect();
+        let invalid = lines.iter().filter(|line| line.is_none()).count();
+        if invalid > 0 {
+            warn!(path = %path.display(), lines = invalid, "ignoring invalid lines in the revocation journal");
+        }
+        let line_count = (invalid == 0).then_some(lines.len());
+        *self.file.lock().await = Some(JournalFile { path: path.to_owned(), line_count });
+        let mut state = self.state.lock();
+        state.records.extend(lines.into_iter().flatten());
+        state.unconfirmed = state.records.clone();
+        Ok(())
+    }
+
+    /// Returns whether the credential no longer works at `now_s`.
+    pub fn is_revoked(&self, credential: &Credential, now_s: u64) -> bool {
+        let first = Revocation::new(credential.clone(), None, 0);
+        let state = self.state.lock();
+        let mut own = state.records.range(first..).take_while(|record| record.credential == *credential);
+        own.any(|record| record.effective_s <= now_s)
+    }
+
+    /// Returns whether the credential has a revocation, even one that takes effect later.
+    pub fn contains(&self, credential: &Credential) -> bool {
+        self.is_revoked(credential, u64::MAX)
+    }
+
+    /// Adds revocations that this process has just committed. They are unconfirmed until they are read back,
+    /// because the database can lose them in between.
+    pub(crate) fn add_committed(&self, revocations: Vec<Revocation>) {
+        let mut state = self.state.lock();
+        for revocation in revocations {
+            if state.insert(&revocation) {
+                state.unconfirmed.insert(revocation);
+            }
+        }
+    }
+
+    /// Returns the row at which the next read must start.
+    pub(crate) fn last_read(&self) -> Option<RowPosition> {
+        self.state.lock().last_read
+    }
+
+    /// Adds the rows of a read that started at [`Self::last_read`]. A row from a newer version has no revocation.
+    ///
+    /// Returns `false` if the database no longer has that row, in which case reading must start over.
+    pub(crate) fn add_rows(&self, rows: Vec<(RowPosition, Option<Revocation>)>) -> bool {
+        let mut state = self.state.lock();
+        if state.last_read.is_some() && state.last_read != rows.first().map(|(position, _)| *position) {
+            state.last_read = None;
+            state.unconfirmed = state.records.clone();
+            return false;
+        }
+        for (position, revocation) in rows {
+            state.last_read = Some(position);
+            if let Some(revocation) = revocation {
+                state.insert(&revocation);
+                state.unconfirmed.remove(&revocation);
+            }
+        }
+        true
+    }
+
+    /// Returns up to `limit` revocations that still matter and that the database did not have at the last read.
+    pub(crate) fn list_missing(&self, now_s: u64, limit: usize) -> Vec<Revocation> {
+        let state = self.state.lock();
+        state.unconfirmed.iter().filter(|record| !record.is_expired(now_s)).take(limit).cloned().collect()
+    }
+
+    pub(crate) fn forget_expired(&self, before_s: u64) {
+        let mut state = self.state.lock();
+        state.records.retain(|record| !record.is_expired(before_s));
+        state.unconfirmed.retain(|record| !record.is_expired(before_s));
+        state.unsaved.retain(|record| !record.is_expired(before_s));
+    }
+
+    /// Waits until the file has all revocations. A failure is logged, and the next call tries again.
+    pub(crate) async fn save(&self) {
+        let write = async {
+            let mut file = self.file.clone().lock_owned().await;
+            if file.is_none() || self.state.lock().unsaved.is_empty() {
+                return Ok(Ok(()));
+            }
+            let state = self.state.clone();
+            spawn_blocking(move || file.as_mut().map_or(Ok(()), |file| file.write(&state))).await
+        };
+        let error: Box<dyn Error> = match timeout(SAVE_TIMEOUT, write).await {
+            Ok(Ok(Ok(()))) => return,
+            Ok(Ok(Err(error))) => error.into(),
+            Ok(Err(error)) => error.into(),
+            Err(error) => error.into(),
+        };
+        sampled!(warn, error = &*error, "failed to save the revocation journal, retrying");
+    }
+}
+
+impl JournalState {
+    /// Returns whether the revocation is new.
+    fn insert(&mut self, revocation: &Revocation) -> bool {
+        let is_new = self.records.insert(revocation.clone());
+        if is_new {
+            self.unsaved.push(revocation.clone());
+        }
+        is_new
+    }
+}
+
+impl JournalFile {
+    /// Appends the unsaved records. Rewrites the file instead if that fails, or if most lines have expired.
+    fn write(&mut self, state: &Mutex<JournalState>) -> Result<(), KeyFileError> {
+        let unsaved = std::mem::take(&mut state.lock().unsaved);
+        let needed = state.lock().records.len();
+        if let Some(line_count) = self.line_count.take().filter(|count| *count <= 2 * needed)
+            && self.append(&unsaved).is_ok()
+        {
+            self.line_count = Some(line_count + unsaved.len());
+            return Ok(());
+        }
+        let records: Vec<_> = state.lock().records.iter().cloned().collect();
+        if let Err(error) = write_private(&self.path, format_lines(&records).as_bytes()) {
+            state.lock().unsaved.extend(unsaved);
+            return Err(error);
+        }
+        self.line_count = Some(records.len());
+        Ok(())
+    }
+
+    fn append(&self, records: &[Revocation]) -> io::Result<()> {
+        let mut file = OpenOptions::new().append(true).open(&self.path)?;
+        file.write_all(format_lines(records).as_bytes())?;
+        file.sync_data()
+    }
+}
+
+fn format_lines(records: &[Revocation]) -> String {
+    records.iter().map(format_line).collect()
+}
+
+fn format_line(Revocation { credential, created_ms, effective_s, expires_s }: &Revocation) -> String {
+    let expires_s = expires_s.map_or_else(|| "-".to_owned(), |at_s| at_s.to_string());
+    format!("{created_ms} {effective_s} {expires_s} {credential}\n")
+}
+
+fn parse_line(line: &str) -> Option<Revocation> {
+    let mut fields = line.strip_suffix('\n')?.splitn(4, ' ');
+    let created_ms = fields.next()?.parse().ok()?;
+    let effective_s = fields.next()?.parse().ok()?;
+    let expires_s = match fields.next()? {
+        "-" => None,
+        number => Some(number.parse().ok()?),
+    };
+    Some(Revocation { credential: fields.next()?.parse().ok()?, created_ms, effective_s, expires_s })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn revocation(byte: u8, expires_s: Option<u64>) -> Revocation {
+        Revocation::new(Credential::Token([byte; 32]), expires_s, 1)
+    }
+
+    async fn open(path: &Path) -> RevocationJournal {
+        let journal = RevocationJournal::default();
+        journal.open_file(path).await.unwrap();
+        journal
+    }
+
+    async fn add(journal: &RevocationJournal, revocations: &[Revocation]) {
+        journal.add_committed(revocations.to_vec());
+        journal.save().await;
+    }
+
+    #[tokio::test]
+    async fn torn_line_loses_neither_earlier_nor_later_records() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("journal");
+        let records = [revocation(1, None), revocation(2, Some(9)), revocation(3, None)];
+        add(&open(&path).await, &records[..2]).await;
+        let text = fs::read_to_string(&path).unwrap();
+        fs::write(&path, text.trim_end()).unwrap();
+        add(&open(&path).await, &records[2..]).await;
+        assert_eq!(open(&path).await.list_missing(0, 9), [records[0].clone(), records[2].clone()]);
+    }
+
+    #[tokio::test]
+    async fn failed_write_is_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("later/journal");
+        let journal = open(&path).await;
+        add(&journal, &[revocation(1, None)]).await;
+        fs::create_dir(dir.path().join("later")).unwrap();
+        journal.save().await;
+        assert_eq!(open(&path).await.list_missing(0, 9), [revocation(1, None)]);
+    }
+
+    #[tokio::test]
+    async fn expired_records_leave_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("journal");
+        let journal = open(&path).await;
+        add(&journal, &(1..=9).map(|byte| revocation(byte, Some(5))).collect::<Vec<_>>()).await;
+        journal.forget_expired(5);
+        add(&journal, &[revocation(10, None)]).await;
+        assert_eq!(open(&path).await.list_missing(0, 99), [revocation(10, None)]);
+    }
+
+    #[test]
+    fn row_with_a_reused_number_restarts_the_read() {
+        let journal = RevocationJournal::default();
+        let row = |number, nonce, byte| (RowPosition { number, nonce }, Some(revocation(byte, None)));
+        assert!(journal.add_rows(vec![row(1, 10, 1), row(2, 20, 2)]));
+        assert!(journal.add_rows(vec![row(2, 20, 2)]));
+        assert_eq!(journal.list_missing(0, 9), []);
+        // The database lost both rows. It got a new one, and the second from another gateway.
+        assert!(!journal.add_rows(vec![row(2, 40, 2)]));
+        assert!(journal.add_rows(vec![row(1, 30, 3), row(2, 40, 2)]));
+        assert_eq!(journal.list_missing(0, 9), [revocation(1, None)]);
+    }
+}
