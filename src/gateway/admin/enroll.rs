@@ -315,7 +315,7 @@ impl EnrollmentService {
         }
         let other_agents =
             self.store.agents().list_in_group(agent.group).await?.into_iter().filter(|other| {
-                other.id != agent.id && other.revoked_s.is_none() && !other.peer_address.is_empty()
+                other.id != agent.id && !other.is_revoked() && !other.peer_address.is_empty()
             });
         let peers = other_agents.map(|other| Peer { id: other.id.to_string(), address: other.peer_address });
         Ok(DiscoverResponse {
@@ -371,11 +371,11 @@ impl EnrollmentService {
     }
 
     fn require_unrevoked(&self, agent: &AgentRecord) -> Result<(), Problem> {
-        if agent.history.is_swept {
+        if agent.is_swept() {
             return Err(swept_error(agent.id));
         }
         // The registry remembers revocations that a restored store has lost.
-        match agent.revoked_s.is_some() || self.registry.is_revoked(agent.id) {
+        match agent.is_revoked() || self.registry.is_revoked(agent.id) {
             true => Err(revoked_error(agent.id)),
             false => Ok(()),
         }

@@ -126,7 +126,7 @@ async fn send_trust_updates(
             match with_cached_reads(store.agents().list_in_group(tunnel.group)).await {
                 Ok(found) => {
                     (revocations_read, agents) = (Some(revocations), found);
-                    agents.retain(|agent| agent.revoked_s.is_some());
+                    agents.retain(|agent| agent.is_revoked());
                     proofs = revocation_proofs::sign(registry, &agents, &proofs);
                 }
                 Err(error) => log_update_failure_and_wait(tunnel, &error).await,

@@ -107,8 +107,7 @@ fn is_peer_address(address: &str) -> bool {
 }
 
 fn is_swept_and_expired(agent: &AgentRecord, now_s: u64) -> bool {
-    agent.history.is_swept
-        && now_s > agent.not_after_s.max(agent.revoked_s.unwrap_or(now_s)) + SWEPT_RETENTION_S
+    agent.is_swept() && now_s > agent.not_after_s.max(agent.revoked_s().unwrap_or(now_s)) + SWEPT_RETENTION_S
 }
 
 impl AgentMonitor {
@@ -193,7 +192,7 @@ impl AgentMonitor {
     async fn reload(&mut self) -> Result<()> {
         let agents = self.store.agents().list().await?;
         self.groups.clear();
-        for agent in agents.iter().filter(|agent| agent.revoked_s.is_none()) {
+        for agent in agents.iter().filter(|agent| !agent.is_revoked()) {
             self.groups.entry(agent.group).or_default().insert(agent.id, agent.clone());
             if let Some(restored_s) = agent.history.restored_s {
                 let detail = format!("detected at {}", format_timestamp(restored_s));
@@ -204,7 +203,7 @@ impl AgentMonitor {
         }
         // The store was restored while this gateway was running.
         for agent in agents.iter() {
-            if agent.revoked_s.is_none()
+            if !agent.is_revoked()
                 && self.registry.is_revoked(agent.id)
                 && self.store.agents().revoke_automatically(agent.id, false, now_s()).await?
             {
@@ -406,7 +405,10 @@ impl AgentMonitor {
 
 #[cfg(test)]
 mod tests {
-    use warren_store::testing::{test_agent_id, test_agent_record};
+    use warren_store::{
+        AgentState,
+        testing::{test_agent_id, test_agent_record},
+    };
 
     use super::*;
     use crate::testing::{connect_agent, echo_handler, open_test_store};
@@ -447,10 +449,13 @@ mod tests {
 
     #[test]
     fn swept_agent_is_kept_until_a_day_after_its_certificate_expires() {
-        let mut agent =
-            AgentRecord { revoked_s: Some(5), not_after_s: 9, ..test_agent_record(test_agent_id(1)) };
+        let mut agent = AgentRecord {
+            state: AgentState::Revoked { at_s: 5 },
+            not_after_s: 9,
+            ..test_agent_record(test_agent_id(1))
+        };
         assert!(!is_swept_and_expired(&agent, u64::MAX), "an admin revoked it");
-        agent.history.is_swept = true;
+        agent.state = AgentState::Swept { at_s: 5 };
         assert_eq!([9, 10].map(|at_s| is_swept_and_expired(&agent, at_s + SWEPT_RETENTION_S)), [false, true]);
     }
 

@@ -71,7 +71,7 @@ pub async fn record_log_holder(registry: &Registry, store: &Store, agent: &Agent
 #[cfg(test)]
 mod tests {
     use warren_store::{
-        AgentHistory,
+        AgentHistory, AgentState, Approval,
         testing::{test_agent_id, test_agent_record},
     };
 
@@ -80,7 +80,11 @@ mod tests {
     #[test]
     fn replacement_needs_the_consent_of_an_admin() {
         let history = AgentHistory { last_seen_s: Some(100), ..AgentHistory::default() };
-        let old = AgentRecord { revoked_s: Some(200), history, ..test_agent_record(test_agent_id(1)) };
+        let old = AgentRecord {
+            state: AgentState::Revoked { at_s: 200 },
+            history,
+            ..test_agent_record(test_agent_id(1))
+        };
         let new = || test_agent_record(test_agent_id(2));
         let with_token_from = |token_s| AgentRecord {
             history: AgentHistory { replacement_token_s: Some(token_s), ..AgentHistory::default() },
@@ -93,7 +97,7 @@ mod tests {
             (with_token_from(50), false),
             (AgentRecord { ephemeral: true, ..new() }, true),
             (AgentRecord { allow_relay: true, ..new() }, true),
-            (AgentRecord { approved_s: Some(1), ..new() }, true),
+            (AgentRecord { approval: Approval::Approved { at_s: 1 }, ..new() }, true),
         ];
         let (members, agents) = (BTreeSet::from([old.id]), [old]);
         for (agent, expected) in table {

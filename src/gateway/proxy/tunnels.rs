@@ -247,9 +247,7 @@ impl AgentTunnelsInner {
             return Err(AgentTunnelRejection::Revoked(identity.agent));
         }
         match with_cached_reads(self.store.agents().get(identity.agent)).await {
-            Ok(Some(record)) if record.revoked_s.is_some() => {
-                Err(AgentTunnelRejection::Revoked(identity.agent))
-            }
+            Ok(Some(record)) if record.is_revoked() => Err(AgentTunnelRejection::Revoked(identity.agent)),
             Ok(Some(record)) if record.group == identity.group && record.is_admitted() => Ok(record),
             // The local copy may not have the agent yet, so only the database can call it unknown.
             Ok(_) => match self.store.changes().counter().await {

@@ -155,16 +155,14 @@ pub struct AgentRecord {
     pub peer_address: String,
     pub version: String,
     pub enrolled_s: u64,
-    pub revoked_s: Option<u64>,
+    pub state: AgentState,
     /// Serial of the certificate that the agent last presented, or the ID of its registration token until it
     /// has presented one.
     pub last_credential: String,
     pub last_credential_s: u64,
     /// When the agent's identity was found to be cloned, in Unix seconds.
     pub cloned_s: Option<u64>,
-    /// When the agent was approved, in Unix seconds. 0 while it awaits approval, and `None` if it enrolled
-    /// without one and has not been approved since.
-    pub approved_s: Option<u64>,
+    pub approval: Approval,
     /// The CA generation that the agent is known to trust, judging by the certificate it presented.
     pub ca_generation: u64,
     /// Whether the agent is revoked automatically when it stays offline.
@@ -173,6 +171,27 @@ pub struct AgentRecord {
     pub allow_relay: bool,
     pub metadata: Metadata,
     pub history: AgentHistory,
+}
+
+/// Whether an agent's identity is still valid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AgentState {
+    Enrolled,
+    /// Revoked only because it is ephemeral and stayed offline. It may enroll again by itself.
+    Swept {
+        at_s: u64,
+    },
+    Revoked {
+        at_s: u64,
+    },
+}
+
+/// Whether an admin has admitted an agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Approval {
+    NotRequired,
+    Pending,
+    Approved { at_s: u64 },
 }
 
 /// What gateways have observed of an agent's processes and certificates. A boot ID of 0 means none.
@@ -196,8 +215,6 @@ pub struct AgentHistory {
     pub last_seen_s: Option<u64>,
     /// Whether an admin has approved one renewal after the grace period.
     pub is_renewal_approved: bool,
-    /// Whether the agent was revoked only because it is ephemeral and stayed offline.
-    pub is_swept: bool,
     /// Whether the store had forgotten the agent, and this record was rebuilt from its certificate.
     pub is_adopted: bool,
     /// When its registration token was created, if all of the group's members were offline then.
@@ -217,20 +234,37 @@ pub struct ForgottenAgent {
 }
 
 impl AgentRecord {
+    /// When the agent was revoked or swept.
+    pub const fn revoked_s(&self) -> Option<u64> {
+        match self.state {
+            AgentState::Enrolled => None,
+            AgentState::Swept { at_s } | AgentState::Revoked { at_s } => Some(at_s),
+        }
+    }
+
+    /// Whether the agent was revoked or swept.
+    pub fn is_revoked(&self) -> bool {
+        self.state != AgentState::Enrolled
+    }
+
+    pub const fn is_swept(&self) -> bool {
+        matches!(self.state, AgentState::Swept { .. })
+    }
+
     /// Whether the agent awaits approval. Until then it has no certificate and cannot join its group.
     pub fn awaits_approval(&self) -> bool {
-        self.approved_s == Some(0) && self.revoked_s.is_none()
+        self.approval == Approval::Pending && !self.is_revoked()
     }
 
     /// Whether the agent may use the gateway's relay before it is a member of its group, because its token
     /// allows that or an admin has approved it.
     pub fn may_join_by_relay(&self) -> bool {
-        self.is_admitted() && (self.allow_relay || self.approved_s.is_some())
+        self.is_admitted() && (self.allow_relay || matches!(self.approval, Approval::Approved { .. }))
     }
 
     /// Whether the agent is neither revoked nor awaiting approval.
     pub fn is_admitted(&self) -> bool {
-        self.revoked_s.is_none() && self.approved_s != Some(0)
+        !self.is_revoked() && self.approval != Approval::Pending
     }
 }
 

@@ -3,7 +3,9 @@
 
 use warren_core::id::{AgentId, GroupId, Name, TokenId};
 
-use crate::{AgentHistory, AgentRecord, GroupRecord, NewAgent, Store, StoreLocation, TokenRecord};
+use crate::{
+    AgentHistory, AgentRecord, AgentState, Approval, GroupRecord, NewAgent, Store, StoreLocation, TokenRecord,
+};
 
 pub fn test_group_id() -> GroupId {
     GroupId::from_random(1)
@@ -28,11 +30,11 @@ pub fn test_agent_record(id: AgentId) -> AgentRecord {
         peer_address: String::new(),
         version: String::new(),
         enrolled_s: 1,
-        revoked_s: None,
+        state: AgentState::Enrolled,
         last_credential: String::new(),
         last_credential_s: 0,
         cloned_s: None,
-        approved_s: None,
+        approval: Approval::NotRequired,
         ca_generation: 0,
         ephemeral: false,
         allow_relay: false,

@@ -361,7 +361,7 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
     assert!(enroll(1, other, NOW).await.unwrap().awaits_approval);
     assert!(store.agents().approve(one, late).await.unwrap());
     assert!(!store.agents().approve(one, late + 1).await.unwrap());
-    assert_eq!(store.agents().get(one).await.unwrap().unwrap().approved_s, Some(late));
+    assert_eq!(store.agents().get(one).await.unwrap().unwrap().approval, Approval::Approved { at_s: late });
     // This key was approved: until it has its certificate, the state of the token does not matter.
     store.tokens().revoke(token_id, late).await.unwrap();
     assert!(!enroll(1, token_id, late).await.unwrap().awaits_approval);
@@ -482,7 +482,7 @@ async fn revocations_are_permanent_and_ordered(fixture: TestStore) {
     assert!(!store.agents().revoke(one, NOW + 1).await.unwrap());
     assert!(!store.agents().record_issued_certificate(one, "cd", NOW + 99, 1).await.unwrap());
     let stored = store.agents().get(one).await.unwrap().unwrap();
-    assert_eq!((stored.serial.as_str(), stored.not_after_s, stored.revoked_s), ("ab", NOW + 9, Some(NOW)));
+    assert_eq!((stored.serial.as_str(), stored.not_after_s, stored.revoked_s()), ("ab", NOW + 9, Some(NOW)));
     let first = store.agents().revocations_after(0).await.unwrap();
     assert_eq!(
         first.iter().map(|reported| (reported.group, reported.agent)).collect::<Vec<_>>(),

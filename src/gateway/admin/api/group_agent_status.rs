@@ -139,7 +139,7 @@ impl GroupOverview {
 
     /// Returns an agent's status. Revocation and pending approval take precedence over its health.
     pub(crate) fn agent_status(&self, agent: &AgentRecord) -> AgentStatus {
-        if agent.revoked_s.is_some() {
+        if agent.is_revoked() {
             return AgentStatus::Revoked;
         }
         if agent.awaits_approval() {
@@ -151,7 +151,7 @@ impl GroupOverview {
     /// Returns an agent's conditions. Revocation and pending approval take precedence over all others.
     pub(crate) fn agent_conditions(&self, id: AgentId, record: Option<&AgentRecord>) -> Vec<v1::Condition> {
         let kind = match record {
-            Some(record) if record.revoked_s.is_some() => ConditionKind::Revoked,
+            Some(record) if record.is_revoked() => ConditionKind::Revoked,
             Some(record) if record.awaits_approval() => ConditionKind::AwaitingApproval,
             _ => {
                 let health = self.agent_health(id);
@@ -265,7 +265,7 @@ impl GroupOverview {
     /// Returns the group's members and the agents that may still join. A revoked agent is included until the
     /// group has removed it.
     fn member_and_enrolled_ids(&self) -> BTreeSet<AgentId> {
-        let enrolled = self.agents.iter().filter(|agent| agent.revoked_s.is_none()).map(|agent| agent.id);
+        let enrolled = self.agents.iter().filter(|agent| !agent.is_revoked()).map(|agent| agent.id);
         let members = self.snapshot().into_iter().flat_map(|view| view.members.keys().copied());
         enrolled.chain(members).collect()
     }

@@ -35,7 +35,7 @@ impl ScopedApi {
             return Ok(self.load_overviews(groups).await?.iter().map(GroupSummary::from).collect());
         }
         let (all_agents, mut counts) = (self.store.agents().await?, BTreeMap::<_, (u32, usize)>::new());
-        for agent in all_agents.iter().filter(|agent| agent.revoked_s.is_none()) {
+        for agent in all_agents.iter().filter(|agent| !agent.is_revoked()) {
             let (agents, enrolled) = counts.entry(agent.group).or_default();
             *agents += 1;
             *enrolled += usize::from(agent.is_admitted());
@@ -55,7 +55,7 @@ impl ScopedApi {
 
 impl From<&GroupOverview> for GroupSummary {
     fn from(overview: &GroupOverview) -> Self {
-        let agents = count_u32(overview.agents.iter().filter(|agent| agent.revoked_s.is_none()));
+        let agents = count_u32(overview.agents.iter().filter(|agent| !agent.is_revoked()));
         Self { group: overview.group.clone(), health: overview.health.evaluation.summary(), agents }
     }
 }

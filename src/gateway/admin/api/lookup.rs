@@ -90,7 +90,7 @@ impl ScopedApi {
         let agents = self.store.agents().await?;
         // Normalize the name as enrollment does, so that a host name in upper case matches.
         let name = Name::slugify(text).ok();
-        let is_named = |agent: &&AgentRecord| Some(&agent.name) == name.as_ref() && agent.revoked_s.is_none();
+        let is_named = |agent: &&AgentRecord| Some(&agent.name) == name.as_ref() && !agent.is_revoked();
         let mut agents: Vec<_> = agents.iter().filter(is_named).cloned().collect();
         match agents.len() {
             0 => Err(Problem::not_found("agent", text)),

@@ -12,7 +12,7 @@ use warren_proxy::{
     replacement::{last_members, may_replace},
 };
 use warren_store::{
-    AgentRecord, Result, Store,
+    AgentRecord, Approval, Result, Store,
     clock::{now_ms, now_s},
 };
 
@@ -58,7 +58,7 @@ pub(super) async fn plan_first_join(
             }
         };
         let active: Vec<_> =
-            agents.iter().filter(|other| other.revoked_s.is_none()).map(|other| other.id).collect();
+            agents.iter().filter(|other| !other.is_revoked()).map(|other| other.id).collect();
         former.extend(&members);
         // If the store was restored, its view may predate the members that the checkpoint names.
         let log_holders: Vec<_> =
@@ -95,10 +95,13 @@ fn adopted_log_holders(
         // It cannot report before it is approved. Ephemeral agents must be replaced without an admin.
         None if other.awaits_approval() && !other.ephemeral => true,
         None => {
-            let admitted_s = other.enrolled_s.max(other.approved_s.unwrap_or(0));
+            let admitted_s = match other.approval {
+                Approval::Approved { at_s } => at_s.max(other.enrolled_s),
+                Approval::NotRequired | Approval::Pending => other.enrolled_s,
+            };
             now_s() < admitted_s + Timing::current().adoption_timeout.as_secs()
         }
     };
-    let others = agents.iter().filter(|other| other.id != agent.id && other.revoked_s.is_none());
+    let others = agents.iter().filter(|other| other.id != agent.id && !other.is_revoked());
     others.filter(|other| other.history.is_adopted).filter(may_have_log).map(|other| other.id).collect()
 }

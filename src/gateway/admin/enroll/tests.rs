@@ -322,7 +322,7 @@ async fn leaving_revokes_agent_and_reenrollment_needs_new_key() {
     let gone = enrolled_identity(&gateway.enroll_with_token(&token, "a", &own).await.unwrap());
     gateway.agent(gone.clone()).leave(LeaveRequest {}).await.unwrap();
     let record = gateway.context.store.agents().get(gone.agent).await.unwrap().unwrap();
-    assert!(record.revoked_s.is_some());
+    assert!(record.is_revoked());
     assert!(gateway.context.registry.is_revoked(gone.agent), "its tunnels are rejected immediately");
     let again = gateway.agent(gone.clone()).leave(LeaveRequest {}).await.unwrap_err();
     assert_eq!(code_and_reason(&again), (Code::PermissionDenied, "revoked"));

@@ -168,7 +168,7 @@ impl Agents for AdminServices {
             }
             // Reload the record, which another admin may have changed meanwhile.
             let current = api.store.agent(agent.id).await?.unwrap_or(agent);
-            if current.revoked_s.is_some() {
+            if current.is_revoked() {
                 let message = format!("agent {} has been revoked", current.id);
                 return Err(Problem::new(Code::FailedPrecondition, "revoked", message));
             }
@@ -302,7 +302,7 @@ impl ScopedApi {
     ) -> Result<(AgentRecord, GroupRecord), Problem> {
         let agent = self.find_agent(text).await?;
         let group = self.load_agent_group(&agent).await?;
-        if agent.revoked_s.is_some() {
+        if agent.is_revoked() {
             let message = format!("agent {} has been revoked", agent.id);
             return Err(Problem::new(Code::FailedPrecondition, "revoked", message));
         }

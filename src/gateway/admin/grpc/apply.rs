@@ -241,8 +241,7 @@ impl ScopedApi {
             let listen = names
                 .filter_map(|name| Some((name.clone(), self.context.ingress.address(record.id, &name)?)));
             let listen = listen.collect();
-            let own: Vec<_> =
-                agents.iter().filter(|it| it.group == record.id && it.revoked_s.is_none()).collect();
+            let own: Vec<_> = agents.iter().filter(|it| it.group == record.id && !it.is_revoked()).collect();
             let is_at_peer = !self.context.registry.can_serve_locally(record.id)
                 && own.iter().any(|agent| connected.contains(&agent.id));
             let is_writable = self.writable_snapshot(&record).is_some();

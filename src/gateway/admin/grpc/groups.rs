@@ -142,7 +142,7 @@ impl ScopedApi {
         let group = self.find_group_by_scoped_name(&request.group).await?;
         let store = self.store.checked_for_group(&group)?;
         let agents = store.agents().list_in_group(group.id).await?;
-        let active_agents = agents.iter().filter(|agent| agent.revoked_s.is_none()).count();
+        let active_agents = agents.iter().filter(|agent| !agent.is_revoked()).count();
         if active_agents > 0 && !request.force {
             let message = format!(
                 "group `{}` still has agents ({active_agents}); deleting the group would permanently revoke its agents",

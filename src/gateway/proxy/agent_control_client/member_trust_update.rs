@@ -9,7 +9,7 @@ use warren_core::{
     id::AgentId,
     quorum_view::VoterSet,
 };
-use warren_store::AgentRecord;
+use warren_store::{AgentRecord, Approval};
 
 /// Maximum number of revoked agents per update. Members remember those from earlier updates.
 pub(super) const MAX_REVOKED: usize = 1_024;
@@ -35,7 +35,7 @@ pub(super) fn build_trust_update(
     let has_quorum = view.is_some_and(|view| view.quorum);
     let (mut revoked, mut recheck_after) = (Vec::new(), None::<u64>);
     for agent in agents {
-        let Some(revoked_s) = agent.revoked_s else { continue };
+        let Some(revoked_s) = agent.revoked_s() else { continue };
         let announce_s = if has_quorum { revoked_s + REVOCATION_DELAY_S } else { revoked_s };
         if announce_s > now_s {
             let wait = announce_s - now_s;
@@ -48,7 +48,7 @@ pub(super) fn build_trust_update(
     // the list by enrolling agents that then get revoked.
     let is_member = |agent: &AgentRecord| view.is_some_and(|view| view.members.contains_key(&agent.id));
     revoked.sort_by_key(|agent| {
-        (!is_member(agent), agent.history.is_swept, std::cmp::Reverse(agent.revoked_s), agent.id)
+        (!is_member(agent), agent.is_swept(), std::cmp::Reverse(agent.revoked_s()), agent.id)
     });
     let update = UpdateTrustRequest {
         revocation_proofs: Vec::new(),
@@ -72,12 +72,15 @@ pub(super) fn add_grants(update: &mut UpdateTrustRequest, grants: &GrantLedger, 
 /// Returns whether a revocation matters even after the certificate has expired, because a gateway whose store
 /// has forgotten the revocation would renew it.
 pub(super) fn is_permanently_listed(agent: &AgentRecord) -> bool {
-    !agent.history.is_swept && (agent.approved_s != Some(0) || agent.history.is_adopted)
+    !agent.is_swept() && (agent.approval != Approval::Pending || agent.history.is_adopted)
 }
 
 #[cfg(test)]
 mod tests {
-    use warren_store::testing::{test_agent_id, test_agent_record};
+    use warren_store::{
+        AgentState,
+        testing::{test_agent_id, test_agent_record},
+    };
 
     use super::*;
     use crate::testing::snapshot;
@@ -85,9 +88,8 @@ mod tests {
     const NOW_S: u64 = 1_000_000;
 
     fn agent_record(number: u64, revoked_s: Option<u64>, not_after_s: u64) -> AgentRecord {
-        let mut agent = AgentRecord { revoked_s, not_after_s, ..test_agent_record(test_agent_id(number)) };
-        agent.history.is_swept = true;
-        agent
+        let state = revoked_s.map_or(AgentState::Enrolled, |at_s| AgentState::Swept { at_s });
+        AgentRecord { state, not_after_s, ..test_agent_record(test_agent_id(number)) }
     }
 
     fn ids(numbers: &[u64]) -> Vec<String> {
@@ -115,7 +117,8 @@ mod tests {
 
     #[test]
     fn admins_revocation_outlives_the_certificate() {
-        let agents = [AgentRecord { revoked_s: Some(1), ..test_agent_record(test_agent_id(1)) }];
+        let agents =
+            [AgentRecord { state: AgentState::Revoked { at_s: 1 }, ..test_agent_record(test_agent_id(1)) }];
         assert_eq!(build_trust_update(&agents, None, &VoterSet::default(), None, NOW_S).0.revoked, ids(&[1]));
     }
 

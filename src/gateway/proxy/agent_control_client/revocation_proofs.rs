@@ -21,7 +21,7 @@ use crate::{
 pub(super) fn sign(registry: &Registry, revoked: &[AgentRecord], earlier: &[Bytes]) -> Vec<Bytes> {
     let Some(key) = registry.revocation_signer() else { return Vec::new() };
     let mut listed: Vec<_> = revoked.iter().filter(|agent| is_permanently_listed(agent)).collect();
-    listed.sort_by_key(|agent| Reverse(agent.revoked_s));
+    listed.sort_by_key(|agent| Reverse(agent.revoked_s()));
     let earlier: BTreeMap<AgentId, &Bytes> =
         earlier.iter().filter_map(|proof| Some((claimed_agent(proof)?, proof))).collect();
     let proofs = listed.iter().take(MAX_REVOKED).map(|agent| match earlier.get(&agent.id) {

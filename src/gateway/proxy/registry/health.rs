@@ -84,7 +84,7 @@ impl GroupFacts {
         self.awaiting_approval.clear();
         self.revoked.clear();
         for record in records {
-            if record.revoked_s.is_some() {
+            if record.is_revoked() {
                 self.revoked.insert(record.id);
             } else if record.awaits_approval() {
                 self.awaiting_approval.insert(record.id, record.name.clone());

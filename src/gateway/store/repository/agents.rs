@@ -12,7 +12,8 @@ use super::{
     revocations,
 };
 use crate::{
-    AgentHistory, AgentRecord, AgentRevocation, Credential, Result, Revocation, Updated,
+    AgentHistory, AgentRecord, AgentRevocation, AgentState, Approval, Credential, Result, Revocation,
+    Updated,
     clock::{now_ms, now_s},
     db::{Database, DbRow, ListCache, Transaction, not_found, sql},
 };
@@ -37,8 +38,8 @@ impl AgentRepository<'_> {
     pub async fn get(self, id: AgentId) -> Result<Option<AgentRecord>> {
         let query = sql("read an agent record", "SELECT * FROM agents WHERE id = $1").bind(id);
         let Some(mut agent) = query.fetch_optional(self.db, agent_from_row).await? else { return Ok(None) };
-        if agent.revoked_s.is_none() && self.db.journal().contains(&Credential::Agent(id)) {
-            agent.revoked_s = Some(now_s());
+        if !agent.is_revoked() && self.db.journal().contains(&Credential::Agent(id)) {
+            agent.state = AgentState::Revoked { at_s: now_s() };
         }
         Ok(Some(agent))
     }
@@ -201,11 +202,11 @@ impl AgentRepository<'_> {
         if mark_revoked_permanently(&mut tx, id, now_s).await? {
             record_revocation(&mut tx, id).await?;
         }
-        match agent.revoked_s {
-            None => tx.commit_and_notify().await?,
-            Some(_) => tx.commit().await?,
+        match agent.state {
+            AgentState::Enrolled => tx.commit_and_notify().await?,
+            AgentState::Swept { .. } | AgentState::Revoked { .. } => tx.commit().await?,
         }
-        Ok(agent.revoked_s.is_none())
+        Ok(!agent.is_revoked())
     }
 
     /// Lists the revocations whose sequence number is greater than `after` (0 for all), in order.
@@ -265,6 +266,22 @@ pub(super) async fn mark_revoked(tx: &mut Transaction, id: AgentId, now_s: u64) 
     Ok(true)
 }
 
+fn state_from_row(row: &DbRow) -> Result<AgentState> {
+    Ok(match row.number_optional("revoked_s")? {
+        None => AgentState::Enrolled,
+        Some(at_s) if row.number::<u32>("swept")? > 0 => AgentState::Swept { at_s },
+        Some(at_s) => AgentState::Revoked { at_s },
+    })
+}
+
+pub(super) fn approval_from_row(row: &DbRow) -> Result<Approval> {
+    Ok(match row.number_optional("approved_s")? {
+        None => Approval::NotRequired,
+        Some(0) => Approval::Pending,
+        Some(at_s) => Approval::Approved { at_s },
+    })
+}
+
 fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
     Ok(AgentRecord {
         id: row.parse("id")?,
@@ -275,11 +292,11 @@ fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
         peer_address: row.text("peer_address")?,
         version: row.text("version")?,
         enrolled_s: row.number("enrolled_s")?,
-        revoked_s: row.number_optional("revoked_s")?,
+        state: state_from_row(row)?,
         last_credential: row.text("last_credential")?,
         last_credential_s: row.number("last_credential_s")?,
         cloned_s: row.number_optional("cloned_s")?,
-        approved_s: row.number_optional("approved_s")?,
+        approval: approval_from_row(row)?,
         ca_generation: row.number("confirmed_generation")?,
         ephemeral: row.number::<u32>("ephemeral")? > 0,
         allow_relay: row.number::<u32>("allow_relay")? > 0,
@@ -294,7 +311,6 @@ fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
             restored_s: row.number_optional("restored_s")?,
             last_seen_s: row.number_optional("last_seen_s")?,
             is_renewal_approved: row.number::<u32>("renewal_approval")? == 2,
-            is_swept: row.number::<u32>("swept")? > 0,
             is_adopted: row.parse_optional::<TokenId>("token")?.is_none()
                 && row.parse_optional::<String>("service_account")?.is_none(),
             replacement_token_s: row.number_optional("replacement_token_s")?,

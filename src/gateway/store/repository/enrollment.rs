@@ -2,9 +2,13 @@
 
 use warren_core::id::{AgentId, GroupId, TokenId};
 
-use super::{agents::AgentRepository, groups, registration_tokens};
+use super::{
+    agents::{AgentRepository, approval_from_row},
+    groups, registration_tokens,
+};
 use crate::{
-    Credential, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Result, StoreError, TokenState,
+    Approval, Credential, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Result, StoreError,
+    TokenState,
     db::{DbRow, Transaction, sql},
 };
 
@@ -108,7 +112,7 @@ async fn enroll_in_transaction(
     let pending = existing.as_ref().filter(|existing| existing.is_in_approval_flow(token));
     match (state, pending) {
         // This key was approved, so the state of the token no longer matters.
-        (_, Some(pending)) if !pending.awaits_approval => {}
+        (_, Some(pending)) if pending.approval != Approval::Pending => {}
         (TokenState::Revoked, _) => return Ok(Err(EnrollRejection::Revoked)),
         (TokenState::Rotated, _) => return Ok(Err(EnrollRejection::Rotated)),
         (TokenState::Expired, None) => return Ok(Err(EnrollRejection::Expired)),
@@ -170,7 +174,8 @@ async fn reenroll(
     credential: &str,
     now_s: u64,
 ) -> Result<Result<EnrollmentResult, EnrollRejection>> {
-    let ExistingAgent { id, revoked, cloned, awaits_approval, .. } = existing;
+    let ExistingAgent { id, revoked, cloned, approval, .. } = existing;
+    let awaits_approval = approval == Approval::Pending;
     if revoked {
         return Ok(Err(EnrollRejection::AgentRevoked));
     }
@@ -206,15 +211,14 @@ struct ExistingAgent {
     /// The serial of the certificate that the agent last presented, or its registration token's ID if it has
     /// presented none.
     last_credential: String,
-    approved_s: Option<u64>,
-    awaits_approval: bool,
+    approval: Approval,
 }
 
 impl ExistingAgent {
     /// Whether the agent enrolled with this token, needed approval and has not presented a certificate yet.
     fn is_in_approval_flow(&self, token: TokenId) -> bool {
         let has_connected = self.last_credential != token.to_string();
-        self.token == Some(token) && self.approved_s.is_some() && !has_connected && !self.revoked
+        self.token == Some(token) && self.approval != Approval::NotRequired && !has_connected && !self.revoked
     }
 }
 
@@ -223,15 +227,13 @@ impl ExistingAgent {
 async fn find_by_key(tx: &mut Transaction, agent: &NewAgent) -> Result<Option<ExistingAgent>> {
     let read = |row: &DbRow| {
         let is_set = |column| Ok::<_, StoreError>(row.number_optional::<u64>(column)?.is_some());
-        let approved_s = row.number_optional("approved_s")?;
         Ok(ExistingAgent {
             id: row.parse("id")?,
             token: row.parse_optional("token")?,
             revoked: is_set("revoked_s")?,
             cloned: is_set("cloned_s")?,
             last_credential: row.text("last_credential")?,
-            approved_s,
-            awaits_approval: approved_s == Some(0),
+            approval: approval_from_row(row)?,
         })
     };
     sql(OPERATION, "SELECT * FROM agents WHERE group_id = $1 AND key_hash = $2")

@@ -226,7 +226,7 @@ pub(super) async fn journal_keeps_agents_out_before_the_store_is_repaired(fixtur
     // The commits have written the journal, and it applies before any sync.
     let restored = restore(&fixture, &backup, &path).await;
     let agents = restored.store.agents();
-    assert!(agents.get(known).await.unwrap().unwrap().revoked_s.is_some());
+    assert!(agents.get(known).await.unwrap().unwrap().is_revoked());
     assert_eq!(agents.enroll(&new_agent(2, &site), token, NOW).await.unwrap(), Err(EnrollRejection::Revoked));
     let forgotten = ForgottenAgent {
         id,
@@ -237,7 +237,7 @@ pub(super) async fn journal_keeps_agents_out_before_the_store_is_repaired(fixtur
         allow_relay: false,
     };
     agents.adopt(&forgotten, NOW).await.unwrap();
-    assert_eq!(agents.get(id).await.unwrap().unwrap().revoked_s, Some(NOW));
+    assert_eq!(agents.get(id).await.unwrap().unwrap().revoked_s(), Some(NOW));
 }
 
 pub(super) async fn revoked_token_cannot_be_declared_again(fixture: TestStore) {

@@ -38,7 +38,7 @@ impl ScopedApi {
         let listed: BTreeSet<_> = groups.iter().map(|group| group.id).collect();
         let is_match = |agent: &&AgentRecord| {
             listed.contains(&agent.group)
-                && !(request.exclude_revoked && agent.revoked_s.is_some())
+                && !(request.exclude_revoked && agent.is_revoked())
                 && filter.matches(agent.name.as_str(), &agent.metadata)
         };
         let (matching, mut counts) =

@@ -111,7 +111,7 @@ fn describe_agent(agent: &AgentRecord, evidence: &GroupEvidence) -> RecoveryCand
         id: agent.id.to_string(),
         name: agent.name.to_string(),
         voter: evidence.voters().contains(&agent.id),
-        revoked: agent.revoked_s.is_some(),
+        revoked: agent.is_revoked(),
         connected,
         revision: report.revision,
         epoch: report.epoch,
