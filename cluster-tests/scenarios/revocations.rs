@@ -115,7 +115,8 @@ fn revocations_survive_a_restore() {
     let mut site = start_site(&[]);
     let kept = Tokens::create(&site, "kept");
     let revoked = ["deleted", "rotated"].map(|name| Tokens::create(&site, name));
-    let (data, backup) = (site.path("gateway/data"), site.path("store.jsonl"));
+    let data = site.path("gateway/data");
+    let backup = site.path("store.jsonl");
     let run_store_command = |site: &Site, flag: &str| {
         site.run(&["gateway", "--data-dir", data.to_str().unwrap(), flag, backup.to_str().unwrap()])
             .assert_success();

@@ -148,7 +148,8 @@ async fn revoke_credentials(store: &Store) {
     let without_db = |caller: CallerRecord| CallerRecord { allow: caller.allow[1..].to_vec(), ..caller };
     let with_new_token =
         |caller: CallerRecord| CallerRecord { token_hash: [caller.token_hash[0] + 100; 32], ..caller };
-    let (callers, ports) = (store.callers(), store.dedicated_ports());
+    let callers = store.callers();
+    let ports = store.dedicated_ports();
     callers.delete(CallerId::from_random(2)).await.unwrap();
     callers.rotate_token(&with_new_token(caller(3, Scope::All))).await.unwrap();
     callers.update(&without_db(caller(4, Scope::All))).await.unwrap();
