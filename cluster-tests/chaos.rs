@@ -36,6 +36,8 @@ mod usage;
 
 pub use report::Report;
 
+/// A fault that an admin causes is recorded once the command has returned, at most this much later.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the load runs before the first fault.
 const WARMUP: Duration = Duration::from_secs(4);
 
@@ -115,7 +117,6 @@ fn run_schedule(options: &Options, mut log: impl FnMut(&str)) -> Report {
     let callers = callers::Callers::start(&cluster, options, start);
     let editors = cluster.start_editors(options, start);
     warren_testkit::wait::sleep_until(Instant::now() + WARMUP);
-    editors.stop_peer_writes_at(Instant::now() + schedule::peer_write_phase(options));
     cluster.back_up_all();
     let before = usage::ClusterUsage::measure(&mut cluster);
     let mut injector = injector::FaultInjector::new(&mut cluster, start, &mut log);
@@ -124,8 +125,12 @@ fn run_schedule(options: &Options, mut log: impl FnMut(&str)) -> Report {
     let recovered = recovery::wait_for_recovery(&mut cluster, &poller, start, &mut log);
     let after = recovered.is_ok().then(|| usage::wait_for_baseline(&mut cluster, &before));
     let mut history = editors.finish(&cluster.site);
-    for entry in ledger.entries().filter(|entry| entry.fault.rolls_back()) {
-        history.allow_restore_from(entry.from);
+    // Taking an agent out of service is a revision, and so is enabling it again.
+    for entry in ledger
+        .entries()
+        .filter(|entry| matches!(entry.fault, fault::Fault::Drain(_) | fault::Fault::Disable(_)))
+    {
+        (0..2).for_each(|_| history.allow_other_change_from(entry.from.saturating_sub(ADMIN_TIMEOUT)));
     }
     let sessions = callers.finish();
     violations.extend(recovered.err().map(|reason| format!("not recovered: {reason}")));

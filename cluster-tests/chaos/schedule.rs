@@ -11,8 +11,6 @@ use super::{
 
 /// The lifetime of agents' certificates, which is the shortest that a gateway accepts.
 pub(super) const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(60);
-/// Longer than a write through the peer API and its replay can take.
-const PEER_WRITE_TIME: Duration = Duration::from_secs(25);
 /// Kept short, because all callers depend on the single gateway.
 const MAX_GATEWAY_OUTAGE_SECS: f64 = 3.0;
 
@@ -22,12 +20,6 @@ pub(super) struct ScheduledFault {
     pub(super) at: Duration,
     pub(super) fault: Fault,
     pub(super) duration: Duration,
-}
-
-/// Returns for how long one editor writes through the peer API, bypassing the gateway. Only the members hold
-/// those writes, so no part is rolled back until later.
-pub(super) fn peer_write_phase(options: &Options) -> Duration {
-    options.duration / 3
 }
 
 /// Returns the faults in time order. The injector skips those that conflict with active faults.
@@ -44,9 +36,6 @@ pub(super) fn generate(options: &Options) -> Vec<ScheduledFault> {
             return plan;
         }
         let (fault, duration) = random_fault(&mut random, options.members);
-        if fault.rolls_back() && at < (peer_write_phase(options) + PEER_WRITE_TIME).as_secs_f64() {
-            continue;
-        }
         let duration = Duration::from_secs_f64(duration).min(options.max_fault_duration);
         plan.push(ScheduledFault { at: Duration::from_secs_f64(at), fault, duration });
     }

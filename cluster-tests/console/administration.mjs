@@ -285,7 +285,7 @@ async function searchAuditLog() {
   assert.equal(await weight.count(), 0);
   await filter('Search').fill('AGENT-1');
   await weight.locator('summary').click();
-  await weight.getByText('- weight 100').waitFor();
+  await weight.getByText(/- agent \S+ weight 100/).waitFor();
   await checkAccessibility(page, 'audit');
   await filter('Search').fill('closed-down');
   await row('admin deleted group closed-down').waitFor();

@@ -26,10 +26,12 @@ pub(super) fn write_until_acknowledged(site: &Site, name: &str) -> Duration {
 
 /// Retries a write until it is rejected for lack of a quorum, and returns the elapsed time.
 pub(super) fn wait_for_no_quorum_error(site: &Site, name: &str) -> Duration {
-    let create = ["resources", "create", name, "--group", GROUP, "--target", "127.0.0.1:9"];
+    let mut attempts = 0;
     let (refused, elapsed) = eventually("writes are rejected", WAIT_TIMEOUT, || {
-        let output = site.run(&create);
-        // Early attempts may report an unknown outcome instead.
+        attempts += 1;
+        let name = format!("{name}-{attempts}");
+        let output = site.run(&["resources", "create", &name, "--group", GROUP, "--target", "127.0.0.1:9"]);
+        // Early attempts may be committed, and are not confirmed.
         (output.code == 3).then_some(output)
     });
     assert!(refused.stderr.contains("quorum"), "{refused:?}");

@@ -31,7 +31,7 @@ fn unprotected_port_on_the_network_takes_a_choice() {
     fs::write(&file, format!("groups: {{{GROUP}: {config}}}")).unwrap();
     assert_rejected(&["apply", "-f", file.to_str().unwrap()]);
 
-    site.create_resource("db", &echo);
+    let loopback = site.create_resource("db", &echo);
     let without_choice = site.status()["revision"].to_string();
     let update = ["resources", "update", "db", "--group", GROUP, "--listen", "0.0.0.0:0"];
     assert_rejected(&update);
@@ -41,9 +41,9 @@ fn unprotected_port_on_the_network_takes_a_choice() {
     let address = SocketAddr::from(([127, 0, 0, 1], listen.port()));
     eventually("the port is open", TIMEOUT, || caller::open_echo(address).ok());
 
-    // A rollback is not checked, like an agent's quick start.
+    // The address goes back with the access rule.
     site.run(&["config", "rollback", &without_choice, "--group", GROUP]).assert_success();
     eventually("the port is closed", TIMEOUT, || caller::connect(address).err());
     let shown = site.run_json(&["resources", "show", "db", "--group", GROUP]);
-    assert!(shown["warnings"].to_string().contains("the port is closed"), "{shown}");
+    assert_eq!(shown["listen"], loopback.to_string());
 }

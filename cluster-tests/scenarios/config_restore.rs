@@ -2,13 +2,18 @@
 
 use std::{
     fs,
-    net::SocketAddr,
+    io::Read,
+    net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use serde_json::Value;
-use warren_testkit::{GROUP, Site, assert_holds, caller, eventually, poll_until, ports, target};
+use warren_api::v1;
+use warren_testkit::{
+    AgentProcess, GROUP, Site, assert_holds, caller, connect_load::ConnectLoad, eventually, poll_until,
+    ports, target,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -33,7 +38,7 @@ fn only_agent_restored_from_a_snapshot_gets_its_config_back() {
         restore_agents(&mut site, &[(0, &backup)]);
         wait_until_restored(&site, &acknowledged, &[old, new]);
         eventually("the restore is audited", TIMEOUT, || (count_restores(&site) == round).then_some(()));
-        assert!(revision(&read_config(&site)) > revision(&acknowledged));
+        assert_eq!(revision(&read_config(&site)), revision(&acknowledged));
         assert_writable(&site, &format!("after-{round}"));
     }
 }
@@ -57,7 +62,7 @@ fn all_agents_restored_from_different_moments_get_their_config_back() {
     wait_until_restored(&site, &acknowledged, &ports);
 
     restore_agents(&mut site, &[(1, &backups[1]), (2, &backups[2])]);
-    wait_until_in_sync(&site, revision(&acknowledged) + 1);
+    wait_until_in_sync(&site, revision(&acknowledged));
     wait_until_restored(&site, &acknowledged, &ports);
     eventually("the agent is still disabled", TIMEOUT, || {
         (site.member_status(&disabled) == "disabled").then_some(())
@@ -77,8 +82,9 @@ fn agent_restored_from_when_it_was_alone_does_not_count_as_a_quorum() {
     site.agents.iter_mut().for_each(|agent| agent.process.kill());
     restore_agents(&mut site, &[(0, &backup)]);
     wait_until_restored(&site, &acknowledged, &[port]);
-    assert_eq!(site.status()["quorum"], false);
-    site.run(&["groups", "recover", GROUP, "--yes", "--accept-loss"]).assert_success();
+    // It elects itself in the old epoch. The gateway does not count that, and gives it a new one.
+    let has_new_epoch = || site.run_json(&["audit", "list"]).to_string().contains("groups.start-epoch");
+    eventually("the group has a new epoch", TIMEOUT, || has_new_epoch().then_some(()));
     eventually("the restore is audited", TIMEOUT, || (count_restores(&site) > 0).then_some(()));
     wait_until_restored(&site, &acknowledged, &[port]);
     assert_writable(&site, "after");
@@ -98,7 +104,7 @@ fn restored_majority_does_not_overrule_the_untouched_agent() {
     restore_agents(&mut site, &[(0, &backups[0]), (1, &backups[1])]);
     eventually("the restore is audited", TIMEOUT, || (count_restores(&site) > 0).then_some(()));
     site.agents[2].restart();
-    wait_until_in_sync(&site, revision(&acknowledged) + 1);
+    wait_until_in_sync(&site, revision(&acknowledged));
     wait_until_restored(&site, &acknowledged, &[port]);
     assert_writable(&site, "after");
 }
@@ -111,7 +117,7 @@ fn restored_store_gets_the_config_and_ports_back_from_an_agent() {
     site.run(&["resources", "delete", "deleted", "--group", GROUP]).assert_success();
     let port = site.create_resource("new", target::echo());
     let acknowledged = read_config(&site);
-    wait_for_checkpoint_on_agent(&site, 0, port);
+    wait_for_port_in_agents_file(&site, 0, port);
 
     site.kill_gateway();
     copy_dir(&backup, &site.path("gateway/data"));
@@ -119,7 +125,7 @@ fn restored_store_gets_the_config_and_ports_back_from_an_agent() {
     wait_until_restored(&site, &acknowledged, &[port]);
     assert_eq!(revision(&read_config(&site)), revision(&acknowledged), "the group has lost nothing");
     eventually("the recovery is audited", TIMEOUT, || {
-        site.run_json(&["audit", "list"]).to_string().contains("config.recover_checkpoint").then_some(())
+        site.run_json(&["audit", "list"]).to_string().contains("config.recover").then_some(())
     });
     assert_writable(&site, "after");
 }
@@ -131,7 +137,7 @@ fn changes_on_both_sides_survive_when_the_store_and_a_majority_are_restored() {
     let backups = [back_up_agent(&site, 0), back_up_agent(&site, 1)];
     let lost = site.create_resource("lost", target::echo());
     describe(&site, "lost", "last edit");
-    wait_for_text_in_checkpoint(&site, 2, "last edit");
+    wait_for_text_in_agents_file(&site, 2, "last edit");
 
     site.kill_gateway();
     site.agents[2].process.kill();
@@ -152,22 +158,132 @@ fn changes_on_both_sides_survive_when_the_store_and_a_majority_are_restored() {
 }
 
 #[test]
-fn acknowledged_change_is_in_the_checkpoint_of_every_agent() {
-    let site = Site::with_agents(3);
+fn change_survives_a_power_loss_right_after_it_is_acknowledged_and_a_restore_of_the_store() {
+    let mut site = Site::with_agents(3);
     site.create_resource("echo", target::echo());
-    let assert_saved = |text: &str| {
-        let is_saved = (0..3).all(|index| is_in_checkpoint(&site, index, text));
-        // On an overloaded host the gateway stops waiting, and must say so.
-        assert!(is_saved || site.gateway.log().contains("checkpoint in time"), "an agent lacks {text:?}");
-    };
-    for round in 1..=5 {
-        let text = format!("edit {round}");
-        describe(&site, "echo", &text);
-        assert_saved(&text);
-        let address = ports::reserve();
-        let update = ["resources", "update", "echo", "--group", GROUP, "--listen", &address.to_string()];
-        site.run(&update).assert_success();
-        assert_saved(&format!(":{}\n", address.port()));
+    let backup = back_up_store(&mut site);
+    let address = ports::reserve();
+    site.run(&["resources", "update", "echo", "--group", GROUP, "--listen", &address.to_string()])
+        .assert_success();
+    site.agents.iter_mut().for_each(|agent| agent.process.kill());
+    site.kill_gateway();
+
+    copy_dir(&backup, &site.path("gateway/data"));
+    site.restart_gateway();
+    site.agents.iter_mut().for_each(AgentProcess::restart);
+    eventually("the resource serves on its new port", TIMEOUT, || caller::open_echo(address).ok());
+}
+
+#[test]
+fn merge_has_no_window_and_reports_its_conflicts() {
+    let mut site = Site::with_agents(1);
+    site.create_resource("shared", target::echo());
+    site.create_resource("deleted", target::echo());
+    let store = back_up_store(&mut site);
+    let agent = back_up_agent(&site, 0);
+    site.run(&["resources", "delete", "deleted", "--group", GROUP]).assert_success();
+    let admin = site.admin_client();
+    // More revisions than the history or the head of a config lists.
+    for number in 0..120 {
+        let request = v1::CreateResourceRequest {
+            group: GROUP.into(),
+            name: format!("old-{number}"),
+            target: "db:1".into(),
+            ..Default::default()
+        };
+        admin.call::<_, v1::ResourceView>("Resources/Create", request, TIMEOUT).unwrap();
+    }
+    describe(&site, "shared", "before the restore");
+    site.agents[0].process.kill();
+    let newest = site.path("newest");
+    copy_dir(&site.agents[0].data_dir(), &newest);
+
+    site.kill_gateway();
+    copy_dir(&store, &site.path("gateway/data"));
+    site.restart_gateway();
+    restore_agents(&mut site, &[(0, &agent)]);
+    site.wait_for_members(1);
+    let port = site.create_resource("new", target::echo());
+    describe(&site, "shared", "after the restore");
+
+    restore_agents(&mut site, &[(0, &newest)]);
+    let has_conflict = || site.status().to_string().contains("config_conflict");
+    eventually("the conflict is a condition", TIMEOUT, || has_conflict().then_some(()));
+    let config = read_config(&site)["config"].to_string();
+    assert!(
+        ["\"new\"", "old-119", "after the restore"].iter().all(|text| config.contains(text))
+            && !config.contains("deleted"),
+        "{config}"
+    );
+    eventually("the new resource serves on its port", TIMEOUT, || caller::open_echo(port).ok());
+    let audit = site.run_json(&["audit", "list", "--action", "config.conflict"]).to_string();
+    assert!(audit.contains("before the restore"), "{audit}");
+    describe(&site, "shared", "after the restore");
+    eventually("setting the value again resolves the conflict", TIMEOUT, || (!has_conflict()).then_some(()));
+}
+
+#[test]
+fn closed_port_admits_nobody_after_the_store_is_restored() {
+    let mut site = Site::with_agents(1);
+    let port = site.create_resource("echo", target::echo());
+    let backup = back_up_store(&mut site);
+    site.run(&["resources", "update", "echo", "--group", GROUP, "--callers", "token"]).assert_success();
+    let closed = revision(&read_config(&site));
+    site.kill_gateway();
+    copy_dir(&backup, &site.path("gateway/data"));
+
+    let load = ConnectLoad::start(port, 4, Duration::from_millis(10));
+    site.restart_gateway();
+    wait_until_in_sync(&site, closed);
+    assert!(load.finish().iter().all(|attempt| attempt.outcome.is_err()));
+}
+
+#[test]
+fn agent_that_returns_with_a_later_config_gets_no_sessions_under_the_old_rule() {
+    let mut site = Site::with_agents(1);
+    let port = site.create_resource("db", target::echo());
+    let store = back_up_store(&mut site);
+    let old = back_up_agent(&site, 0);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let private = listener.local_addr().unwrap().to_string();
+    site.run(&["resources", "update", "db", "--group", GROUP, "--target", &private, "--callers", "token"])
+        .assert_success();
+    site.agents[0].process.kill();
+    let newest = site.path("newest");
+    copy_dir(&site.agents[0].data_dir(), &newest);
+    site.kill_gateway();
+    copy_dir(&store, &site.path("gateway/data"));
+    site.restart_gateway();
+    restore_agents(&mut site, &[(0, &old)]);
+    eventually("the old target serves", TIMEOUT, || caller::open_echo(port).ok());
+
+    restore_agents(&mut site, &[(0, &newest)]);
+    let callers = ConnectLoad::start(port, 4, Duration::from_millis(10));
+    wait_until_in_sync(&site, 2);
+    callers.finish();
+    // Health checks connect too, but send nothing.
+    site.agents[0].process.kill();
+    listener.set_nonblocking(true).unwrap();
+    for mut connection in listener.incoming().map_while(Result::ok) {
+        assert_eq!(
+            connection.read(&mut [0]).unwrap_or(0),
+            0,
+            "a caller without a token has reached the new target"
+        );
+    }
+}
+
+#[test]
+fn rollback_brings_resources_back_on_their_ports() {
+    let site = Site::with_agents(1);
+    let ports = ["one", "two"].map(|name| site.create_resource(name, target::echo()));
+    let before = revision(&read_config(&site)).to_string();
+    for name in ["one", "two"] {
+        site.run(&["resources", "delete", name, "--group", GROUP]).assert_success();
+    }
+    site.run(&["config", "rollback", &before, "--group", GROUP]).assert_success();
+    for port in ports {
+        caller::open_echo(port).unwrap();
     }
 }
 
@@ -198,7 +314,7 @@ pub(super) fn restore_agents(site: &mut Site, backups: &[(usize, &Path)]) {
 }
 
 /// Replaces `to` with a copy of `from`.
-fn copy_dir(from: &Path, to: &Path) {
+pub(super) fn copy_dir(from: &Path, to: &Path) {
     if to.exists() {
         fs::remove_dir_all(to).unwrap();
     }
@@ -223,20 +339,16 @@ pub(super) fn count_restores(site: &Site) -> usize {
     site.run_json(&["audit", "list"]).to_string().matches("config.restore").count()
 }
 
-/// Waits until the agent's checkpoint lists the port.
-pub(super) fn wait_for_checkpoint_on_agent(site: &Site, index: usize, port: SocketAddr) {
-    wait_for_text_in_checkpoint(site, index, &format!(":{}\n", port.port()));
+/// Waits until the agent's config file lists the port.
+pub(super) fn wait_for_port_in_agents_file(site: &Site, index: usize, port: SocketAddr) {
+    wait_for_text_in_agents_file(site, index, &format!(r#"{}\""#, port.port()));
 }
 
-fn wait_for_text_in_checkpoint(site: &Site, index: usize, text: &str) {
-    eventually("the agent has saved the checkpoint", TIMEOUT, || {
-        is_in_checkpoint(site, index, text).then_some(())
+fn wait_for_text_in_agents_file(site: &Site, index: usize, text: &str) {
+    let file = site.agents[index].data_dir().join("group.config");
+    eventually("the agent has saved the config", TIMEOUT, || {
+        fs::read_to_string(&file).ok().filter(|saved| saved.contains(text))
     });
-}
-
-fn is_in_checkpoint(site: &Site, index: usize, text: &str) -> bool {
-    let file = site.agents[index].data_dir().join("agent.checkpoint");
-    fs::read(file).is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains(text))
 }
 
 /// Waits until every port serves, and checks that the config is the acknowledged one.

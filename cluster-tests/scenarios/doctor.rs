@@ -5,7 +5,7 @@ use std::{fs, path::Path, time::Duration};
 use serde_json::Value;
 use warren_testkit::{CliOutput, Site, caller, eventually, target, warren};
 
-use super::config_restore::wait_for_checkpoint_on_agent;
+use super::config_restore::wait_for_port_in_agents_file;
 
 /// Runs `warren doctor` with the first agent's data directory and the given gateway URLs, CA and extra flags.
 fn run_doctor(site: &mut Site, gateways: &[&str], ca: &str, extra: &[&str]) -> CliOutput {
@@ -40,8 +40,8 @@ fn doctor_passes_without_disturbing_running_agent() {
     let mut site = Site::with_agents(1);
     let echo = site.create_resource("echo", target::echo());
     let open = caller::open_echo(echo).unwrap();
-    // Saving the checkpoint changes the list of files.
-    wait_for_checkpoint_on_agent(&site, 0, echo);
+    // Saving the config changes the list of files.
+    wait_for_port_in_agents_file(&site, 0, echo);
     let (url, ca) = (site.url(), site.ca_path());
     let (before, log) = (list_files(&site.agents[0].data_dir()), site.agents[0].process.log());
     // The target is in the report only after the agent has probed the resource.

@@ -15,7 +15,7 @@ use tokio::{runtime::Runtime, time::timeout};
 use warren_testkit::{
     AgentProcess, GROUP, OpenBao, Site, eventually, http,
     requirements::{Requirement, require},
-    rpc::signer::RequestSigner,
+    rpc::signer::gateway_key,
 };
 
 mod attack;
@@ -75,10 +75,10 @@ fn hostile_gateway_obtains_no_secret_outside_its_policy() {
     let mut outputs =
         attack_as_operator(&plan, &servers, &mut site, &plan.cases_with_triggers(&[Trigger::RealGateway]));
 
-    let signer = RequestSigner::from_gateway(&site);
+    let key = gateway_key(&site);
     site.kill_gateway();
     runtime.block_on(async {
-        let gateway = listener.connect(signer, group_id.clone()).await;
+        let gateway = listener.connect(key, group_id.clone()).await;
         for index in (0..plan.secrets.len()).filter(|&index| plan.secrets[index].is_forged) {
             let forged = secrets::seal_with_forged_policy(&plan, &servers, &site, &group_id, index);
             gateway.set_secret(secrets::secret_name(index), forged).await;

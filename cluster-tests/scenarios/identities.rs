@@ -5,7 +5,7 @@ use std::{fs, net::SocketAddr, path::Path, time::Duration};
 use serde_json::Value;
 use warren_testkit::{FakeClock, GROUP, Site, caller, eventually, http, poll_until, target};
 
-use crate::{config_restore::wait_for_checkpoint_on_agent, two_agents::ConfigWriter};
+use crate::{config_restore::wait_for_port_in_agents_file, two_agents::ConfigWriter};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const DAY_S: i64 = 86_400;
@@ -64,7 +64,7 @@ fn store_that_predates_both_agents_lets_the_survivor_continue() {
     eventually("the first agent is removed", TIMEOUT, || site.member(&first).is_null().then_some(()));
     writer.assert_healed(&site, 2);
     let echo = site.create_resource("echo", target::echo());
-    wait_for_checkpoint_on_agent(&site, 0, echo);
+    wait_for_port_in_agents_file(&site, 0, echo);
     let proofs = site.agents[0].data_dir().join("agent.revocations");
     eventually("the survivor has the proof of the revocation", TIMEOUT, || proofs.exists().then_some(()));
 
@@ -73,7 +73,7 @@ fn store_that_predates_both_agents_lets_the_survivor_continue() {
     import_store(&mut site);
     wait_for_status(&site, &survivor, "awaiting_approval");
     site.run(&["agents", "approve", &survivor]).assert_success();
-    wait_for_audit(&site, "config.recover_checkpoint");
+    wait_for_audit(&site, "config.recover");
     wait_for_status(&site, &first, "revoked");
     // Every member that the store knows is revoked, but this agent must not start a second Raft log.
     let _newcomer = site.start_agent("agent-4", &site.create_token(&["--allow-relay"]), &[]);
@@ -90,7 +90,7 @@ fn agent_from_before_a_second_bootstrap_joins_with_its_config() {
     export_store(&site);
     let old = site.add_agent("old", &[]).id.clone();
     let first = site.create_resource("first", target::echo());
-    wait_for_checkpoint_on_agent(&site, 0, first);
+    wait_for_port_in_agents_file(&site, 0, first);
 
     // Nothing that is running knows that the group has a Raft log.
     site.agents[0].process.kill();

@@ -14,7 +14,7 @@ use warren_testkit::{
 };
 
 use crate::{
-    config_restore::{back_up_agent, count_restores, restore_agents, wait_for_checkpoint_on_agent},
+    config_restore::{back_up_agent, count_restores, restore_agents},
     two_agents::ConfigWriter,
 };
 
@@ -22,16 +22,16 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer than a gateway needs to drain and stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
 
-struct GatewayCluster {
-    postgres: Postgres,
-    site: Site,
+pub(super) struct GatewayCluster {
+    pub(super) postgres: Postgres,
+    pub(super) site: Site,
     /// All gateways except the first. Each binds its resource ports to a different loopback address.
-    others: Vec<ExtraGateway>,
+    pub(super) others: Vec<ExtraGateway>,
 }
 
 impl GatewayCluster {
     /// Starts the gateways, and agents that are configured with all of their URLs.
-    fn new(postgres: Postgres, gateways: u8, agents: usize) -> Self {
+    pub(super) fn new(postgres: Postgres, gateways: u8, agents: usize) -> Self {
         let mut cluster = Self::without_agents(postgres, gateways);
         let urls: Vec<_> = cluster.others.iter().map(|other| other.url.clone()).collect();
         let extra: Vec<&str> = urls.iter().flat_map(|url| ["--gateway", url]).collect();
@@ -96,7 +96,7 @@ impl GatewayCluster {
 }
 
 /// Maps a resource's address at the first gateway to its address at gateway `number`.
-fn address_at_gateway(number: u8, first_gateway: SocketAddr) -> SocketAddr {
+pub(super) fn address_at_gateway(number: u8, first_gateway: SocketAddr) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, number], first_gateway.port()))
 }
 
@@ -196,7 +196,6 @@ fn assert_split_group_is_restored(at_first: usize) {
     site.wait_for_members(at_first + 1);
     let backups: Vec<_> = (0..=at_first).map(|index| back_up_agent(site, index)).collect();
     let port = site.create_resource("new", target::echo());
-    wait_for_checkpoint_on_agent(site, 0, port);
 
     restore_agents(site, &backups.iter().map(AsRef::as_ref).enumerate().collect::<Vec<_>>());
     eventually("the restore is audited", 2 * TIMEOUT, || (count_restores(site) > 0).then_some(()));
@@ -432,7 +431,8 @@ fn gateway_without_tunnels_forwards_admin_requests_to_peer() {
     cluster.run_at_second_gateway(&["agents", "enable", "agent-1"]).assert_success();
 
     cluster.site.kill_gateway();
-    let unreachable = cluster.run_at_second_gateway(&["config", "get", "--group", GROUP]);
+    cluster.run_at_second_gateway(&["config", "get", "--group", GROUP]).assert_success();
+    let unreachable = cluster.run_at_second_gateway(&["agents", "drain", "agent-1"]);
     assert!(
         unreachable.code == 4 && unreachable.stderr.contains("or to a reachable peer gateway"),
         "{unreachable:?}"

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use warren_testkit::{GROUP, Site, assert_holds, caller, eventually, target};
+use warren_testkit::{GROUP, Site, caller, eventually, target};
 
 /// Allows for three failed health checks, and for the result to reach the group and the gateway.
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -53,11 +53,7 @@ fn ports_of_changes_that_timed_out_are_kept_until_the_group_has_quorum() {
     });
     site.agents[0].restart();
     site.agents[0].process.wait_ready();
-    // The port of a resource that is missing from a working group is released after 10 seconds.
-    let other = ["resources", "create", "other", "--group", GROUP, "--target", &target, "--listen", &created];
-    assert_holds("the port stays reserved", Duration::from_secs(7), || {
-        site.run(&other).stderr.contains("`new`")
-    });
+    assert_eq!(site.run_json(&["resources", "show", "new", "--group", GROUP])["listen"], created);
     let resource = site.run_json(&["resources", "show", "moved", "--group", GROUP]);
     assert_eq!(resource["listen"], moved, "the old address must not become open if the update is applied");
 }

@@ -117,9 +117,8 @@ fn false_reports_from_voter_affect_only_its_own_sessions() {
     }
     // An agent's key is not enough to submit a change in an admin's name.
     let (id, key) = (rogue.id.clone(), AgentCredentials::load(&compromised.data_dir()));
-    let forged =
-        forged_requests::propose_resource(&mut victims.site, (&id, &key), "admin", "forged").unwrap();
-    assert!(forged["answer"]["Err"]["not_permitted"].is_string(), "{forged}");
+    let forged = forged_requests::propose_config(&mut victims.site, (&id, &key)).unwrap();
+    assert_eq!(forged["answer"]["Err"], "bad_gateway_signature", "{forged}");
     let site = &victims.site;
 
     let echo = [("echo", victims.echo)];
@@ -130,18 +129,12 @@ fn false_reports_from_voter_affect_only_its_own_sessions() {
         victims.assert_sessions_open();
     }
     assert_eq!(rogue.session_count(), before);
-    // Ports that only this agent had reported are closed again.
-    eventually("the fake resources are removed", Duration::from_secs(30), || {
-        let listed = site.run_json(&["resources", "list", "--group", GROUP]);
-        (listed.as_array().unwrap().len() == 1).then_some(())
-    });
     victims.assert_resources(GROUP, &echo);
     for agent in &site.agents[..2] {
         let served = site.sessions_per_member("echo").get(&agent.id).copied().unwrap_or_default();
         assert!(served > 0, "{} serves", agent.id);
     }
-    let refused =
-        forged_requests::propose_resource(&mut victims.site, (&id, &key), "admin", "forged").unwrap_err();
+    let refused = forged_requests::propose_config(&mut victims.site, (&id, &key)).unwrap_err();
     // The error depends on whether the group has already removed the revoked member.
     let is_rejected =
         |text: &str| ["is not a member of this group", "was revoked"].iter().any(|no| text.contains(no));

@@ -8,14 +8,14 @@ use std::{
     time::Duration,
 };
 
-use prost::Message;
 use serde_json::{Value, json};
 use warren_api::v1;
+use warren_core::signed_config::{RevisionInput, Setting, SignedConfig, StoredSecret, testing};
 use warren_identity::SiteKey;
 use warren_testkit::{
     GROUP, Site, eventually,
     requirements::{Requirement, require},
-    rpc::{RpcClient, RpcError, peer, signer::RequestSigner},
+    rpc::{RpcClient, RpcError, peer, signer::gateway_key},
     tls::AgentCredentials,
 };
 
@@ -184,18 +184,13 @@ fn put_by_rest(site: &Site, sealed_value: &str) -> String {
 
 /// Sends the leader a plaintext value with a valid gateway signature, as a modified gateway could.
 fn propose_as_gateway(site: &mut Site, group_id: &str) -> String {
-    let set = v1::SetSecret { name: "db".to_owned(), sealed: PLAINTEXT.to_owned() };
-    let request = v1::ChangeRequest {
-        request_id: "1".repeat(32),
-        author: "mallory".to_owned(),
-        group: group_id.to_owned(),
-        known_index: u64::MAX,
-        epoch: 0,
-        acknowledged: None,
-        command: Some(v1::change_request::Command::Secret(set)),
-    };
-    let ask = request.encode_to_vec();
-    let signature = RequestSigner::from_gateway(site).sign(&ask);
+    let secret = StoredSecret { text: PLAINTEXT.to_owned(), author: "mallory".to_owned(), at_ms: 1 };
+    let key = gateway_key(site);
+    let input = RevisionInput { group: group_id.parse().unwrap(), key: &key, ..testing::input_at(1) };
+    let config = SignedConfig::default()
+        .edit(vec![Setting::Secret("db".parse().unwrap(), Some(secret.into()))], input);
+    let command = json!({ "install": { "update": config } });
+    let ask = json!({ "propose": { "request": "1".repeat(32), "at_ms": 0, "command": command } }).to_string();
     let (answer, _) = eventually("the leader answers", TIMEOUT, || {
         let leader = site.leader_index();
         let address = site.agents[leader].process.address("peer");
@@ -208,9 +203,7 @@ fn propose_as_gateway(site: &mut Site, group_id: &str) -> String {
                 to: to.id.clone(),
             }),
             timeout_ms: 5_000,
-            signed_request: ask.clone(),
-            signature: signature.clone(),
-            ..Default::default()
+            proposal: ask.clone().into(),
         };
         let rpc = RpcClient::to_peer(address, &to.id, &AgentCredentials::load(&from.data_dir()));
         match rpc.call::<_, peer::ProposeResponse>("Peer/Propose", proposal, TIMEOUT).ok()?.outcome? {

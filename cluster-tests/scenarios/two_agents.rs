@@ -140,7 +140,7 @@ fn frozen_leader_is_fenced_and_votes_again() {
 }
 
 #[test]
-fn agent_that_missed_an_epoch_takes_over_only_if_an_admin_accepts_the_loss() {
+fn agent_that_missed_an_epoch_takes_over_and_loses_nothing() {
     let mut site = Site::with_agents(2);
     let (echo, mut writer) = (site.create_resource("echo", target::echo()), ConfigWriter::default());
     site.agents[1].process.terminate();
@@ -149,15 +149,6 @@ fn agent_that_missed_an_epoch_takes_over_only_if_an_admin_accepts_the_loss() {
     kill(&mut site, 0);
     site.agents[1].restart();
     eventually("the outdated agent serves sessions", TIMEOUT, || caller::open_echo(echo).ok());
-    assert!(!writer.try_write(&site));
-    let status = site.status();
-    assert_eq!(status["reason"], "no_quorum", "{status}");
-
-    let refused = site.run(&["groups", "recover", GROUP, "--yes"]);
-    assert!(refused.code == 3 && refused.stderr.contains("--accept-loss"), "{refused:?}");
-    let recovered = site.run_json(&["groups", "recover", GROUP, "--yes", "--accept-loss"]);
-    assert_eq!((&recovered["recovered"], &recovered["behind"]), (&true.into(), &true.into()), "{recovered}");
-    // The gateway's checkpoint brings back what the agent had missed.
     writer.assert_healed(&site, 1);
     site.agents[0].restart();
     writer.assert_healed(&site, 2);
@@ -183,7 +174,8 @@ fn store_from_before_a_tie_break_adopts_the_grant() {
     site.restart_gateway();
     site.agents[1].restart();
     writer.assert_healed(&site, 2);
-    assert!(site.gateway.log().contains("adopted an epoch grant"), "{}", site.gateway.log());
+    let log = site.gateway.log();
+    assert!(log.contains("learned the group's voters from an agent"), "{log}");
 }
 
 /// The network paths of one agent.

@@ -5,8 +5,8 @@
 //! explains all responses, with each call taking effect between its invocation and its response
 //! ([`RecordedHistory::check`]). An indeterminate write may take effect at any time after its invocation, or never.
 //!
-//! This implies that no acknowledged write is lost, no write is applied twice (a retried request is one
-//! write), and no rejected write is ever visible.
+//! This implies that no acknowledged write is lost, no write is applied twice, no rejected write is ever
+//! visible, and no read is stale.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -15,7 +15,6 @@ use std::{
 
 mod client;
 mod linearize;
-mod peer_client;
 mod register;
 #[cfg(test)]
 mod tests;
@@ -48,10 +47,10 @@ pub struct CallRecord {
 pub enum Op {
     /// Replaces the config, if the config has the expected revision.
     Write { expected: Option<Revision>, document: DocumentId },
-    /// Reads the config from any member.
+    /// Reads the config.
     Read,
-    /// The gateway writes the current document again, after the group was rolled back.
-    Restore,
+    /// A change to something other than the document, such as an agent's state.
+    OtherChange,
 }
 
 /// The outcome of a call, as the client observed it.
@@ -65,7 +64,7 @@ pub enum CallOutcome {
     Rejected,
     /// The write may have been applied, or may be applied later.
     Unknown,
-    /// A successful read. It may be stale, but never returns an uncommitted write.
+    /// A successful read.
     Read { revision: Revision, document: DocumentId },
     /// A failed read.
     ReadFailed,
@@ -77,9 +76,6 @@ pub struct RecordedHistory {
     /// The config before the first call.
     pub initial: (Revision, DocumentId),
     pub calls: Vec<CallRecord>,
-    /// Errors that clients detected themselves: a replayed request got a different response, or no request
-    /// got any.
-    pub contradictions: Vec<String>,
 }
 
 /// Collects finished calls from many threads.
@@ -90,11 +86,16 @@ pub struct HistoryRecorder {
 }
 
 impl RecordedHistory {
-    /// Allows one revision that repeats the previous document, at or after `from`. The gateway creates such a
-    /// revision when it restores the config of a group that was rolled back.
-    pub fn allow_restore_from(&mut self, from: Duration) {
-        let (op, outcome) = (Op::Restore, CallOutcome::Unknown);
-        self.calls.push(CallRecord { client: FINAL_READER, op, outcome, invoked: from, returned: from });
+    /// Allows one revision that repeats the previous document, at or after `from`.
+    pub fn allow_other_change_from(&mut self, from: Duration) {
+        let outcome = CallOutcome::Unknown;
+        self.calls.push(CallRecord {
+            client: FINAL_READER,
+            op: Op::OtherChange,
+            outcome,
+            invoked: from,
+            returned: from,
+        });
     }
 
     /// Checks that the history is linearizable.
@@ -103,9 +104,6 @@ impl RecordedHistory {
     ///
     /// Returns the first inconsistency found.
     pub fn check(&self) -> Result<HistoryStats, Inconsistency> {
-        if let Some(contradiction) = self.contradictions.first() {
-            return Err(Inconsistency(contradiction.clone()));
-        }
         let (revision, document) = self.initial;
         check(revision, document, &self.calls)
     }

@@ -26,9 +26,6 @@ pub mod admin;
 pub mod peer;
 pub mod signer;
 
-/// The reason of a member's rejection of an earlier epoch. The message is the member's own epoch.
-pub const STALE_EPOCH: &str = "stale_epoch";
-
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A client for one server. It connects on the first call, and reconnects when needed.
@@ -152,9 +149,6 @@ fn tls_config_with_ca(ca: &Path) -> ClientConfig {
 
 fn classify_status(status: &Status) -> RpcError {
     let metadata = |key| status.metadata().get(key).and_then(|value| value.to_str().ok());
-    if let Some(epoch) = metadata("warren-epoch") {
-        return RpcError::Status { reason: STALE_EPOCH.to_owned(), message: epoch.to_owned() };
-    }
     match (metadata("warren-reason"), status.source()) {
         (Some(reason), _) => {
             RpcError::Status { reason: reason.to_owned(), message: status.message().to_owned() }

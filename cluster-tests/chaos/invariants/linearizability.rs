@@ -9,14 +9,8 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
     match evidence.history.check() {
         Ok(stats) => {
             let summary = format!(
-                "{} edits applied, {} stale, {} rejected, {} unknown ({} applied); {} reads, at most {} revisions behind",
-                stats.written,
-                stats.stale,
-                stats.rejected,
-                stats.unknown,
-                stats.unknown_applied,
-                stats.reads,
-                stats.max_read_lag
+                "{} edits applied, {} stale, {} rejected, {} unknown ({} applied); {} reads",
+                stats.written, stats.stale, stats.rejected, stats.unknown, stats.unknown_applied, stats.reads
             );
             InvariantResult::new(INVARIANT, summary, Vec::new())
         }

@@ -14,11 +14,12 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tonic::transport::{Channel, Endpoint};
-use warren_api::v1::{
-    self, change_request::Command, config_change::Change, control_client::ControlClient,
-    propose_response::Outcome,
+use warren_api::v1::{self, control_client::ControlClient, propose_response::Outcome};
+use warren_core::{
+    config::GroupConfig,
+    signed_config::{RevisionInput, Setting, SignedConfig, StoredSecret, testing},
 };
-use warren_testkit::rpc::signer::RequestSigner;
+use warren_identity::TokenKey;
 use warren_tunnel::{
     Budget, Config, Hello, OpenRequest, PendingOpen, SessionStream, TunnelHandle, TunnelRole,
     accept_websocket, echo::check_echo,
@@ -36,7 +37,7 @@ pub(super) struct Listener {
 pub(super) struct Gateway {
     tunnel: TunnelHandle,
     control: ControlClient<Channel>,
-    signer: RequestSigner,
+    key: TokenKey,
     group_id: String,
 }
 
@@ -54,7 +55,7 @@ impl Listener {
     }
 
     /// Waits for a tunnel and opens a control session on it.
-    pub(super) async fn connect(&mut self, signer: RequestSigner, group_id: String) -> Gateway {
+    pub(super) async fn connect(&mut self, key: TokenKey, group_id: String) -> Gateway {
         let (tunnel, session) = loop {
             let tunnel =
                 timeout(TIMEOUT, self.tunnels.recv()).await.expect("the agent opens a tunnel").unwrap();
@@ -67,7 +68,12 @@ impl Listener {
             std::future::ready(session.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
         });
         let channel = Endpoint::from_static("http://agent").connect_with_connector(connector).await.unwrap();
-        Gateway { tunnel, control: ControlClient::new(channel), signer, group_id }
+        Gateway {
+            tunnel,
+            control: ControlClient::new(channel).max_decoding_message_size(usize::MAX),
+            key,
+            group_id,
+        }
     }
 }
 
@@ -102,29 +108,43 @@ async fn run_tunnel(upgrading: accept_websocket::PendingUpgrade, tunnels: mpsc::
 impl Gateway {
     /// Replaces the group's config with a YAML or JSON document.
     pub(super) async fn replace_config(&self, document: String) {
-        let change = v1::ConfigChange { expected_revision: None, change: Some(Change::Replace(document)) };
-        self.propose(Command::Config(change)).await;
+        let config = GroupConfig::parse("attack", &document).unwrap();
+        let base = self.export_config().await;
+        let deleted =
+            base.resources().map(|(name, _)| name).filter(|name| !config.resources.contains_key(name));
+        let mut settings: Vec<_> = deleted.map(|name| Setting::Resource(name.clone(), None)).collect();
+        settings
+            .extend(config.resources.into_iter().map(|(name, resource)| testing::resource(name, resource)));
+        settings.push(Setting::Destinations(config.destinations));
+        self.install(&base, settings).await;
     }
 
     pub(super) async fn set_secret(&self, name: String, sealed: String) {
-        self.propose(Command::Secret(v1::SetSecret { name, sealed })).await;
+        let secret = StoredSecret { text: sealed, author: "attacker".to_owned(), at_ms: 1 };
+        let setting = Setting::Secret(name.parse().unwrap(), Some(secret.into()));
+        self.install(&self.export_config().await, vec![setting]).await;
     }
 
-    async fn propose(&self, command: Command) {
-        let request = v1::ChangeRequest {
-            request_id: format!("{:032x}", rand::random::<u128>()),
-            author: "attacker".to_owned(),
-            group: self.group_id.clone(),
-            known_index: u64::MAX,
-            epoch: 0,
-            acknowledged: None,
-            command: Some(command),
+    async fn export_config(&self) -> SignedConfig {
+        let response = self.control.clone().export_config(v1::ExportConfigRequest::default()).await;
+        serde_json::from_slice(&response.unwrap().into_inner().config).unwrap()
+    }
+
+    /// Returns once the agent serves from the new config.
+    async fn install(&self, base: &SignedConfig, settings: Vec<Setting>) {
+        let input = RevisionInput {
+            group: self.group_id.parse().unwrap(),
+            key: &self.key,
+            ..testing::input_at(base.revision())
         };
-        let request = request.encode_to_vec();
-        let signature = self.signer.sign(&request).into();
-        let request = v1::ProposeRequest { change_request: request.into(), signature, timeout_ms: 30_000 };
-        let outcome = self.control.clone().propose(request).await.unwrap().into_inner().outcome;
-        assert!(matches!(outcome, Some(Outcome::Revision(_))), "{outcome:?}");
+        let Some(next) = base.edit(settings, input) else { return };
+        let update = serde_json::to_vec(&next.update_since(base.revision())).unwrap().into();
+        let mut control = self.control.clone();
+        let response = control.install_config(v1::InstallConfigRequest { update, is_catch_up: false }).await;
+        let outcome = response.unwrap().into_inner().outcome;
+        assert!(matches!(outcome, Some(Outcome::Applied(_))), "{outcome:?}");
+        let mut snapshots = control.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
+        while snapshots.message().await.unwrap().unwrap().config.unwrap().revision < next.revision() {}
     }
 
     /// Requests a session. The agent does not answer until it has received `preface_length` bytes.
@@ -150,12 +170,11 @@ impl Gateway {
         self.control.clone().log(request).await.unwrap().into_inner().lines.join("\n")
     }
 
-    /// Returns the group's state and config history as the agent reports them.
+    /// Returns the group's state and config as the agent reports them.
     pub(super) async fn group_state(&self) -> Vec<u8> {
         let mut control = self.control.clone();
         let mut snapshots = control.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
         let snapshot = snapshots.message().await.unwrap().unwrap();
-        let history = control.history(v1::HistoryRequest::default()).await.unwrap().into_inner();
-        [snapshot.encode_to_vec(), history.encode_to_vec()].concat()
+        [snapshot.encode_to_vec(), serde_json::to_vec(&self.export_config().await).unwrap()].concat()
     }
 }

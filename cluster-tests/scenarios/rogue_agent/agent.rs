@@ -76,6 +76,7 @@ impl RogueAgent {
         let key = SwappableKey::new(&identity.certificate, identity.key).unwrap();
         let tls = tls::agent_client_config(roots, Some(key), &["http/1.1"]).unwrap();
         let (url, count) = (site.url(), sessions.clone());
+        let group = super::forged_requests::group_id(site);
         let handle = runtime.block_on(async move {
             let dialed = dial(&url, tls, &Direct).await.unwrap();
             // Higher than any real boot number, so the gateway prefers this tunnel to the real agent's.
@@ -91,7 +92,7 @@ impl RogueAgent {
             tokio::spawn(driver);
             tokio::spawn(serve_sessions(
                 handle.clone(),
-                FakeControlService(Arc::new(receiver.into())),
+                FakeControlService(Arc::new(receiver.into()), group),
                 count,
             ));
             handle
@@ -120,9 +121,9 @@ impl RogueAgent {
 
 type SnapshotReceiver = Arc<tokio::sync::Mutex<mpsc::Receiver<GroupSnapshot>>>;
 
-/// A control service that streams the queued snapshots and returns bogus responses.
+/// A control service that streams the queued snapshots and returns bogus responses about the group with this ID.
 #[derive(Clone)]
-struct FakeControlService(SnapshotReceiver);
+struct FakeControlService(SnapshotReceiver, String);
 
 #[tonic::async_trait]
 impl Control for FakeControlService {
@@ -142,9 +143,18 @@ impl Control for FakeControlService {
     }
 
     /// Reports success without applying the change.
-    async fn propose(&self, _: Request<v1::ProposeRequest>) -> Result<Response<v1::ProposeResponse>, Status> {
-        let outcome = Some(v1::propose_response::Outcome::Revision(u64::MAX));
-        Ok(Response::new(v1::ProposeResponse { outcome }))
+    async fn install_config(
+        &self,
+        _: Request<v1::InstallConfigRequest>,
+    ) -> Result<Response<v1::ProposeResponse>, Status> {
+        Ok(false_success())
+    }
+
+    async fn remove_member(
+        &self,
+        _: Request<v1::RemoveMemberRequest>,
+    ) -> Result<Response<v1::ProposeResponse>, Status> {
+        Ok(false_success())
     }
 
     async fn update_trust(
@@ -158,14 +168,9 @@ impl Control for FakeControlService {
         &self,
         _: Request<v1::ExportConfigRequest>,
     ) -> Result<Response<v1::ExportConfigResponse>, Status> {
-        Ok(Response::new(v1::ExportConfigResponse { config: "{}".into(), ..Default::default() }))
-    }
-
-    async fn save_checkpoint(
-        &self,
-        _: Request<v1::SaveCheckpointRequest>,
-    ) -> Result<Response<v1::SaveCheckpointResponse>, Status> {
-        Ok(Response::new(v1::SaveCheckpointResponse {}))
+        Ok(Response::new(v1::ExportConfigResponse {
+            config: serde_json::to_vec(&super::forged_requests::forged_config(&self.1)).unwrap().into(),
+        }))
     }
 
     async fn update_busy_targets(
@@ -184,10 +189,12 @@ impl Control for FakeControlService {
         let (result, detail) = ("\u{1b}[2Jok".to_owned(), "x".repeat(1 << 20));
         Ok(Response::new(v1::ProbeResponse { result, detail, duration_us: u64::MAX }))
     }
+}
 
-    async fn history(&self, _: Request<v1::HistoryRequest>) -> Result<Response<v1::HistoryResponse>, Status> {
-        Ok(Response::new(v1::HistoryResponse::default()))
-    }
+fn false_success() -> Response<v1::ProposeResponse> {
+    let applied =
+        v1::Applied { config: Some(v1::ConfigVersion { revision: u64::MAX, id: 1 }), previous_revision: 0 };
+    Response::new(v1::ProposeResponse { outcome: Some(v1::propose_response::Outcome::Applied(applied)) })
 }
 
 async fn serve_sessions(handle: TunnelHandle, control: FakeControlService, sessions: Arc<AtomicUsize>) {

@@ -55,12 +55,9 @@ impl SnapshotGenerator {
             id,
             name: "a".into(),
             peer_address: "127.0.0.1:9".into(),
-            admin_state: self.rng.random_range(1..=3),
-            weight: self.rng.random_range(1..=1_000),
             health: self.random_health(),
             role: self.rng.random_range(0..=2),
             version: "9.9.9".into(),
-            tier: self.rng.random_range(0..=9),
             ..Default::default()
         });
         let members = members.collect();
@@ -70,13 +67,6 @@ impl SnapshotGenerator {
         if self.rng.random_bool(0.3) {
             names.push(format!("extra-{}", self.rng.random_range(0..50)));
         }
-        let resources = names.iter().map(|name| v1::Resource {
-            name: name.clone(),
-            target: "127.0.0.1:9".into(),
-            revision: self.boundary_number(),
-            ..Default::default()
-        });
-        let resources = resources.collect();
         let reports = agents.iter().flat_map(|member| names.iter().map(move |name| (member, name)));
         let reports = reports.map(|(member, resource)| v1::ResourceHealth {
             agent_id: member.clone(),
@@ -86,16 +76,15 @@ impl SnapshotGenerator {
         let health = reports.collect();
         let leader = if self.rng.random_bool(0.8) { self.choose(&agents).clone() } else { String::new() };
         GroupSnapshot {
-            revision: self.boundary_number(),
+            config: Some(v1::ConfigVersion { revision: self.boundary_number(), id: 1 }),
+            replicated_config: Some(v1::ConfigVersion { revision: self.boundary_number(), id: 1 }),
             leader,
             term: self.boundary_number(),
             quorum: self.rng.random_bool(0.7),
             applied: self.boundary_number(),
             epoch: self.boundary_number(),
-            resources,
             members,
             health,
-            document: "resources: {}\n".into(),
             reachability: Some(v1::Reachability {
                 reachable_peers: vec![own_id.to_owned()],
                 exited_peers: self.random_subset(&agents),

@@ -3,6 +3,10 @@
 use std::{net::SocketAddr, time::Duration};
 
 use serde_json::{Value, json};
+use warren_core::{
+    config::Resource,
+    signed_config::{RevisionInput, SignedConfig, testing},
+};
 use warren_testkit::{
     GROUP, Site,
     rpc::{
@@ -14,26 +18,33 @@ use warren_testkit::{
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sends the leader a forged proposal to create a resource as `author`, and returns the leader's response.
-pub(super) fn propose_resource(
+pub(super) fn group_id(site: &Site) -> String {
+    as_string(&site.run_json(&["groups", "show", GROUP])["id"])
+}
+
+/// Returns a config in an admin's name, with a signature that is not a gateway's.
+pub(super) fn forged_config(group: &str) -> Option<SignedConfig> {
+    let resource =
+        testing::resource("forged".parse().unwrap(), Resource::new("127.0.0.1:9".parse().unwrap()));
+    let input = RevisionInput { group: group.parse().unwrap(), author: "admin", ..testing::input_at(1) };
+    SignedConfig::default().edit(vec![resource], input)
+}
+
+/// Sends the leader a forged config, and returns the leader's response.
+pub(super) fn propose_config(
     site: &mut Site,
     (from, key): (&str, &AgentCredentials),
-    author: &str,
-    name: &str,
 ) -> Result<Value, RpcError> {
-    let group = as_string(&site.run_json(&["groups", "show", GROUP])["id"]);
+    let group = group_id(site);
+    let command = json!({"install": {"update": forged_config(&group)}});
     let leader = site.leader_index();
     let leader = &mut site.agents[leader];
     let peer_address = parse_address(&leader.process.wait_ready()["peer"]);
     let envelope = Envelope { group, from: from.to_owned(), to: leader.id.clone(), epoch: 1 };
-    let resource = json!({"target": "127.0.0.1:9", "policy": "p2c", "description": ""});
-    let change = json!({"put_resource": {"name": name, "resource": resource}});
-    let command = json!({"config": {"expected": null, "change": change}});
     let request = format!("{:032x}", rand::random::<u128>());
-    let body = json!({"propose": {"request": request, "author": author, "at_ms": 0, "command": command}});
+    let body = json!({"propose": {"request": request, "at_ms": 0, "command": command}});
     let proposal = body.to_string().into_bytes();
-    let message =
-        ProposeRequest { envelope: Some(envelope), proposal, timeout_ms: 5_000, ..Default::default() };
+    let message = ProposeRequest { envelope: Some(envelope), proposal, timeout_ms: 5_000 };
     RpcClient::to_peer(peer_address, &leader.id, key)
         .call("Peer/Propose", message, TIMEOUT)
         .map(parse_response)

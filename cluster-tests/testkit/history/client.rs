@@ -1,9 +1,8 @@
-//! Clients that write and read the config at the same time: several through the gateway's admin API, and one
-//! on the site.
+//! Clients that write and read the config at the same time, through the gateways' admin API.
 
 use std::{
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicU64, Ordering::SeqCst},
     },
     time::{Duration, Instant},
@@ -11,7 +10,6 @@ use std::{
 
 use super::{
     CallOutcome, CallRecord, DocumentId, FINAL_READER, HistoryRecorder, Op, RecordedHistory, Revision,
-    peer_client::PeerClient,
 };
 use crate::{
     GROUP, Site,
@@ -28,15 +26,14 @@ use crate::{
 };
 
 /// Name of the resource whose description holds the document ID.
-pub(super) const MARKER_RESOURCE: &str = "mark";
+const MARKER_RESOURCE: &str = "mark";
 /// Longer than the gateway's own timeout for requests to the group.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A revision that no group reaches. A write that expects it is always rejected, and the error reports the
 /// current revision.
 const IMPOSSIBLE_REVISION: Revision = 1 << 60;
 
-/// The number of clients that use the admin API, and the interval between each client's calls. One more
-/// client calls the members directly.
+/// The number of clients that use the admin API, and the interval between each client's calls.
 #[derive(Debug, Clone, Copy)]
 pub struct EditorLoad {
     pub clients: usize,
@@ -47,10 +44,7 @@ pub struct EditorLoad {
 #[derive(Debug)]
 pub struct ConfigEditors {
     history: Arc<HistoryRecorder>,
-    /// Each client returns the contradictions that it found.
-    clients: ThreadGroup<Vec<String>>,
-    /// When the client that bypasses the gateway stops.
-    peer_writes_end: Arc<OnceLock<Instant>>,
+    clients: ThreadGroup<()>,
     template: DocumentTemplate,
     /// The config at the history's start.
     initial: (Revision, DocumentId),
@@ -97,30 +91,10 @@ impl ConfigEditors {
             let (mut client, admin, template) = (client(number), site.admin_client(), template.clone());
             clients.spawn(move |stop| {
                 load.run_at_interval(number, stop, || client.call_gateway(&admin, &template));
-                Vec::new()
             });
         }
-        let mut client = client(load.clients);
-        let mut members = PeerClient::new(site, &target, seed);
-        let peer_writes_end = Arc::new(OnceLock::new());
-        let end = peer_writes_end.clone();
-        clients.spawn(move |stop| {
-            let mut contradictions = Vec::new();
-            load.run_at_interval(load.clients, stop, || {
-                if end.get().is_none_or(|end| Instant::now() < *end) {
-                    contradictions.extend(client.write_via_members(&mut members));
-                }
-            });
-            contradictions.extend(members.error_if_never_answered());
-            contradictions
-        });
         let initial = (initial.revision, 0);
-        Self { history, clients, peer_writes_end, template, initial }
-    }
-
-    /// Sets the time after which the client that bypasses the gateway starts no more writes.
-    pub fn stop_peer_writes_at(&self, end: Instant) {
-        self.peer_writes_end.get_or_init(|| end);
+        Self { history, clients, template, initial }
     }
 
     /// All calls that have finished so far.
@@ -130,8 +104,7 @@ impl ConfigEditors {
 
     /// Stops the clients and returns all calls, followed by reads of the group's revision history.
     pub fn finish(self, site: &Site) -> RecordedHistory {
-        let results = self.clients.stop_and_join().into_iter();
-        let contradictions = results.flat_map(|client| client.expect("a client does not panic")).collect();
+        self.clients.stop_and_join().into_iter().for_each(|client| client.expect("a client does not panic"));
         let admin = site.admin_client();
         // The rejection reports the latest committed revision.
         let op = Op::Write { expected: Some(IMPOSSIBLE_REVISION), document: IMPOSSIBLE_REVISION };
@@ -146,14 +119,14 @@ impl ConfigEditors {
                 .map(|document| CallOutcome::Read { revision: revision.revision, document });
             self.history.record(FINAL_READER, Op::Read, || seen.unwrap_or(CallOutcome::ReadFailed));
         }
-        RecordedHistory { initial: self.initial, calls: self.history.calls(), contradictions }
+        RecordedHistory { initial: self.initial, calls: self.history.calls() }
     }
 }
 
 impl EditorLoad {
     /// Runs `call` at the interval until stopped. Start times are staggered across clients.
     fn run_at_interval(self, number: usize, stop: &StopFlag, mut call: impl FnMut()) {
-        let mut due = Instant::now() + self.interval.mul_f64(number as f64 / (self.clients + 1) as f64);
+        let mut due = Instant::now() + self.interval.mul_f64(number as f64 / self.clients as f64);
         while !stop.is_set() {
             wait::sleep_until(due);
             call();
@@ -183,21 +156,6 @@ impl EditorClient {
             }
         };
         self.update_known_revision(outcome);
-    }
-
-    /// Writes directly through the members. Returns a contradiction if one is detected.
-    fn write_via_members(&mut self, members: &mut PeerClient) -> Option<String> {
-        let expected = self.choose_operation().unwrap_or(Some(self.known_revision));
-        let document = self.next_document.fetch_add(1, SeqCst);
-        let mut contradiction = None;
-        let outcome = self.history.record(self.number, Op::Write { expected, document }, || {
-            members.write(expected, document).unwrap_or_else(|reason| {
-                contradiction = Some(reason);
-                CallOutcome::Unknown
-            })
-        });
-        self.update_known_revision(outcome);
-        contradiction
     }
 
     /// Picks the next operation: `None` for a read (20%), or the revision that a write expects: the known one
@@ -257,10 +215,10 @@ fn classify_failure(failure: &RpcError) -> CallOutcome {
     }
 }
 
-/// Parses an error of the form `revision is 7, not 5 as expected: …`.
+/// Parses an error of the form `… the current revision is 7; …`.
 fn parse_actual_revision(message: &str) -> Option<Revision> {
     let rest = message.split_once("revision is ")?.1;
-    rest.split(',').next()?.parse().ok()
+    rest.split(';').next()?.parse().ok()
 }
 
 impl DocumentTemplate {

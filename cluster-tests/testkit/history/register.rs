@@ -18,8 +18,6 @@ pub struct HistoryStats {
     /// Number of indeterminate writes that the linearization applies.
     pub unknown_applied: usize,
     pub reads: usize,
-    /// The most revisions by which a read lagged behind the last write acknowledged before the read began.
-    pub max_read_lag: u64,
 }
 
 /// Why a history is not linearizable.
@@ -62,7 +60,6 @@ pub(super) fn check(
         unknown: count(|outcome| matches!(outcome, CallOutcome::Unknown)),
         unknown_applied: applied.filter(|outcome| matches!(outcome, CallOutcome::Unknown)).count(),
         reads: count(|outcome| matches!(outcome, CallOutcome::Read { .. })),
-        max_read_lag: max_read_lag(revision, entries),
     })
 }
 
@@ -123,7 +120,7 @@ fn apply(
         (Op::Write { expected: Some(expected), .. }, CallOutcome::Stale { actual }) => {
             (expected != revision && actual == revision).then_some(state)
         }
-        (Op::Restore, CallOutcome::Unknown) => documents
+        (Op::OtherChange, CallOutcome::Unknown) => documents
             .get(&(revision + 1))
             .is_none_or(|next| *next == current)
             .then_some((revision + 1, current)),
@@ -134,8 +131,8 @@ fn apply(
     }
 }
 
-/// Returns the calls that must be linearized. Reads may be stale, so a read's interval starts when its
-/// document was written.
+/// Returns the calls that must be linearized. The final reads are of earlier revisions, so their intervals
+/// start when their documents were written.
 fn calls_to_linearize(
     initial: DocumentId,
     entries: &[CallRecord],
@@ -149,8 +146,6 @@ fn calls_to_linearize(
         }
     }
     let mut calls = Vec::new();
-    // Of several reads with the same result, the first to return is enough.
-    let mut seen: BTreeMap<(Revision, DocumentId), CallRecord> = BTreeMap::new();
     for entry in entries {
         let call = |returned| Call { op: *entry, invoked: micros(entry.invoked), returned };
         match entry.outcome {
@@ -158,50 +153,18 @@ fn calls_to_linearize(
                 calls.push(call(Some(micros(entry.returned))))
             }
             CallOutcome::Unknown => calls.push(call(None)),
-            CallOutcome::Read { revision, document } => {
-                let first = seen.entry((revision, document)).or_insert(*entry);
-                if entry.returned < first.returned {
-                    *first = *entry;
-                }
+            CallOutcome::Read { document, .. } => {
+                let since = written.get(&document).copied().filter(|since| *since <= entry.returned);
+                let since = since.ok_or_else(|| {
+                    Inconsistency(format!("a read returned a document that was not yet written: {entry:?}"))
+                })?;
+                let invoked = micros(if entry.client == FINAL_READER { since } else { entry.invoked });
+                calls.push(Call { invoked, ..call(Some(micros(entry.returned))) });
             }
             CallOutcome::Rejected | CallOutcome::ReadFailed => {}
         }
     }
-    for ((_, document), entry) in seen {
-        let since = written.get(&document).copied();
-        let invoked = since.filter(|since| *since <= entry.returned).ok_or_else(|| {
-            Inconsistency(format!("a read returned a document that was not yet written: {entry:?}"))
-        })?;
-        calls.push(Call { op: entry, invoked: micros(invoked), returned: Some(micros(entry.returned)) });
-    }
     Ok(calls)
-}
-
-fn max_read_lag(initial: Revision, entries: &[CallRecord]) -> u64 {
-    let mut acknowledged: Vec<_> = entries
-        .iter()
-        .filter_map(|entry| match entry.outcome {
-            CallOutcome::Written { revision } => Some((entry.returned, revision)),
-            _ => None,
-        })
-        .collect();
-    acknowledged.sort_unstable();
-    let mut newest = initial;
-    for (_, revision) in &mut acknowledged {
-        newest = newest.max(*revision);
-        *revision = newest;
-    }
-    let before = |moment: Duration| {
-        let count = acknowledged.partition_point(|(returned, _)| *returned < moment);
-        count.checked_sub(1).map_or(initial, |last| acknowledged[last].1)
-    };
-    let lags = entries.iter().filter_map(|entry| match entry.outcome {
-        CallOutcome::Read { revision, .. } if entry.client != FINAL_READER => {
-            Some(before(entry.invoked).saturating_sub(revision))
-        }
-        _ => None,
-    });
-    lags.max().unwrap_or(0)
 }
 
 fn micros(time: Duration) -> u64 {

@@ -39,19 +39,16 @@ fn sequential_history_is_consistent() {
         entry(6, 7, write(None, 3), written(2)),
         entry(8, 9, write(Some(2), 4), CallOutcome::Rejected),
     ]);
-    assert_eq!(
-        (stats.last_revision, stats.written, stats.stale, stats.rejected, stats.max_read_lag),
-        (2, 2, 1, 1, 0)
-    );
+    assert_eq!((stats.last_revision, stats.written, stats.stale, stats.rejected), (2, 2, 1, 1));
 }
 
 #[test]
-fn restore_must_repeat_latest_document() {
+fn other_change_must_repeat_latest_document() {
     let history = |restored| {
         [
             entry(0, 1, write(None, 1), written(1)),
             entry(2, 3, write(None, 2), written(2)),
-            entry(4, 4, Op::Restore, CallOutcome::Unknown),
+            entry(4, 4, Op::OtherChange, CallOutcome::Unknown),
             entry(5, 6, Op::Read, seen(3, restored)),
         ]
     };
@@ -84,14 +81,12 @@ fn lost_acknowledged_write_is_detected() {
 }
 
 #[test]
-fn stale_read_is_allowed_and_future_read_is_detected() {
-    let old = assert_consistent(&[
+fn stale_and_future_reads_are_detected() {
+    assert_inconsistent(&[
         entry(0, 1, write(None, 1), written(1)),
         entry(2, 3, write(None, 2), written(2)),
         entry(4, 5, Op::Read, seen(1, 1)),
-        entry(6, 7, Op::Read, seen(0, 0)),
     ]);
-    assert_eq!(old.max_read_lag, 2);
     let future = [entry(0, 1, Op::Read, seen(1, 1)), entry(2, 3, write(None, 1), written(1))];
     assert!(assert_inconsistent(&future).contains("not yet written"));
     // The read returned an uncommitted write: the write that precedes it in the order had not been invoked
@@ -221,7 +216,7 @@ fn random_history(random: &mut SeededRng) -> Vec<CallRecord> {
             _ => write(Some(random.below(3)), document),
         };
         let outcome = match (op, random.below(5)) {
-            (Op::Read | Op::Restore, _) => seen(random.below(3), random.below(count)),
+            (Op::Read | Op::OtherChange, _) => seen(random.below(3), random.below(count)),
             (_, 0) => CallOutcome::Unknown,
             (Op::Write { expected: Some(_), .. }, 1) => CallOutcome::Stale { actual: random.below(3) },
             (Op::Write { expected: Some(expected), .. }, _) => written(expected + 1),
@@ -242,11 +237,10 @@ fn brute_force_check(entries: &[CallRecord]) -> bool {
         }
         remaining.iter().any(|&index| {
             let entry = &entries[index];
-            // Calls that returned before this one began must already be ordered. Reads are exempt, because
-            // they may be stale.
+            // Calls that returned before this one began must already be ordered.
             let waits = |other: &&usize| {
                 let earlier = &entries[**other];
-                needed(earlier) && entry.op != Op::Read && earlier.returned < entry.invoked
+                needed(earlier) && earlier.returned < entry.invoked
             };
             if remaining.iter().any(|other| waits(&other)) {
                 return false;

@@ -24,46 +24,6 @@ pub struct ProposeRequest {
     pub proposal: Vec<u8>,
     #[prost(uint32, tag = "3")]
     pub timeout_ms: u32,
-    /// An encoded [`GatewayRequest`], in place of the proposal.
-    #[prost(bytes = "vec", tag = "4")]
-    pub signed_request: Vec<u8>,
-    #[prost(bytes = "vec", tag = "5")]
-    pub signature: Vec<u8>,
-}
-
-/// A gateway's request to a group, as in `proto/control.proto`.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct GatewayRequest {
-    #[prost(string, tag = "1")]
-    pub request_id: String,
-    #[prost(string, tag = "2")]
-    pub author: String,
-    #[prost(string, tag = "3")]
-    pub group: String,
-    #[prost(uint64, tag = "4")]
-    pub seen_index: u64,
-    #[prost(message, optional, tag = "5")]
-    pub config: Option<ConfigChange>,
-    #[prost(uint64, tag = "15")]
-    pub epoch: u64,
-}
-
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct ConfigChange {
-    #[prost(uint64, optional, tag = "1")]
-    pub expected_revision: Option<u64>,
-    #[prost(message, optional, tag = "3")]
-    pub put: Option<Resource>,
-}
-
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct Resource {
-    #[prost(string, tag = "1")]
-    pub name: String,
-    #[prost(string, tag = "2")]
-    pub target: String,
-    #[prost(string, tag = "4")]
-    pub description: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -1,4 +1,4 @@
-//! Signs requests with the gateway's key, which it extracts from the store with the operator key.
+//! Extracts the gateway's signing key from the store, with the operator key.
 
 use std::fs;
 
@@ -7,25 +7,15 @@ use warren_identity::{OperatorKey, TokenKey};
 
 use crate::Site;
 
-/// Signs requests that a gateway might send to a group.
-#[derive(Debug)]
-pub struct RequestSigner(TokenKey);
-
-impl RequestSigner {
-    /// Loads the key of a gateway that keeps its store and operator key in its data directory.
-    pub fn from_gateway(site: &Site) -> Self {
-        let data = site.path("gateway").join("data");
-        let store = site.run(&["gateway", "--data-dir", data.to_str().expect("a path"), "--export", "-"]);
-        let rows = store.stdout.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        let key = rows.map(|line| line["row"].clone()).find(|row| row["key"] == "token_key");
-        let key = key.expect("a gateway has a key for its tokens");
-        let operator = fs::read_to_string(data.join("operator.key")).expect("an operator key");
-        let operator = OperatorKey::from_text(&operator).expect("an operator key");
-        let sealed = key["value"].as_str().expect("a sealed key is text");
-        Self(TokenKey::import(sealed, &operator).expect("the key opens"))
-    }
-
-    pub fn sign(&self, request: &[u8]) -> Vec<u8> {
-        self.0.sign_request(request)
-    }
+/// Loads the signing key of a gateway that keeps its store and operator key in its data directory.
+pub fn gateway_key(site: &Site) -> TokenKey {
+    let data = site.path("gateway").join("data");
+    let store = site.run(&["gateway", "--data-dir", data.to_str().expect("a path"), "--export", "-"]);
+    let rows = store.stdout.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let key = rows.map(|line| line["row"].clone()).find(|row| row["key"] == "token_key");
+    let key = key.expect("a gateway has a key for its tokens");
+    let operator = fs::read_to_string(data.join("operator.key")).expect("an operator key");
+    let operator = OperatorKey::from_text(&operator).expect("an operator key");
+    let sealed = key["value"].as_str().expect("a sealed key is text");
+    TokenKey::import(sealed, &operator).expect("the key opens")
 }

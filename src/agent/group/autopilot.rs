@@ -300,9 +300,7 @@ mod tests {
                 version: String::new(),
             };
             let request = RequestId(u128::from(*number));
-            state
-                .apply(&Proposal { request, author: "t".into(), via_agent: None, at_ms: 1, command })
-                .unwrap();
+            state.apply(&Proposal { request, at_ms: 1, command }).unwrap();
         }
         state
     }
@@ -365,8 +363,7 @@ mod tests {
     fn removed_member_is_not_recorded_again() {
         let mut state = state(&[1, 2]);
         let leave = GroupCommand::Leave { member: id(2) };
-        let proposal =
-            Proposal { request: RequestId(9), author: "t".into(), via_agent: None, at_ms: 2, command: leave };
+        let proposal = Proposal { request: RequestId(9), at_ms: 2, command: leave };
         state.apply(&proposal).unwrap();
         assert_eq!(
             task_for(&membership_of(&[1, 2], &[1]), &state, &[id(2)], &[]),
@@ -378,9 +375,7 @@ mod tests {
         let request = RequestId(10);
         let (name, peer_address) = ("a3".to_owned(), "h:1".to_owned());
         let join = GroupCommand::Join { member: id(3), name, peer_address, version: String::new() };
-        state
-            .apply(&Proposal { request, author: "t".into(), via_agent: None, at_ms: 3, command: join })
-            .unwrap();
+        state.apply(&Proposal { request, at_ms: 3, command: join }).unwrap();
         assert_eq!(task_for(&three, &state, &[id(3)], &[]), Some(MaintenanceTask::Promote(id(3))));
         assert_eq!(task_for(&three, &state, &[], &[]), Some(MaintenanceTask::RemoveNode(id(2))));
     }

@@ -10,7 +10,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use warren_core::state::{GroupCommand, Proposal, ProposalResult, RequestId};
 
 use crate::{
-    authorize_proposal,
     error::ProposeError,
     leader_message_types::LeaderError,
     local_member_state::{LocalMember, RaftStatus},
@@ -38,9 +37,7 @@ pub(crate) async fn commit_own_command(
     command: GroupCommand,
     deadline: Instant,
 ) -> Result<ProposalResult, LeaderError> {
-    let author = authorize_proposal::agent_author(member.me());
-    let proposal =
-        Proposal { request: RequestId(rand::random()), author, via_agent: None, at_ms: 0, command };
+    let proposal = Proposal { request: RequestId(rand::random()), at_ms: 0, command };
     commit_proposal(member, proposal, deadline).await
 }
 

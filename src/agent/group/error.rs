@@ -86,10 +86,6 @@ pub enum ProposeError {
     Timeout,
     #[error("this agent has not joined its group yet")]
     NotReady,
-    #[error(
-        "the group is being recovered (this agent is at epoch {own}, not {requested}); try again shortly"
-    )]
-    WrongEpoch { own: u64, requested: u64 },
     #[error("too many changes in progress; try again shortly")]
     Busy,
     #[error(
@@ -114,7 +110,6 @@ impl ProposeError {
             Self::NoLeader => "no_leader",
             Self::Timeout => "timeout",
             Self::NotReady => "not_ready",
-            Self::WrongEpoch { .. } => "wrong_epoch",
             Self::Busy => "busy",
             Self::WouldLoseQuorum { .. } => "would_lose_quorum",
             Self::Stopped(_) => "stopped",
@@ -128,11 +123,7 @@ impl ProposeError {
             Self::NoQuorum { sent, .. } => *sent,
             // The member may have replicated the entry before it stopped.
             Self::Timeout | Self::Transport { .. } | Self::Stopped(_) => true,
-            Self::NoLeader
-            | Self::NotReady
-            | Self::WrongEpoch { .. }
-            | Self::Busy
-            | Self::WouldLoseQuorum { .. } => false,
+            Self::NoLeader | Self::NotReady | Self::Busy | Self::WouldLoseQuorum { .. } => false,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    io,
+    fs, io,
     path::Path,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -11,6 +11,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use tokio::{
     sync::watch,
+    task::spawn_blocking,
     time::{self, Instant, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -18,14 +19,16 @@ use warren_core::{
     bandwidth::DemandReport,
     group_view::GroupView,
     id::{AgentId, GroupId},
-    state::{GroupCommand, GroupState, Proposal, ProposalResult, RequestId},
+    membership::MemberRemoval,
+    signed::Signed,
+    signed_config::ConfigUpdate,
+    state::{GroupCommand, GroupState, Proposal, ProposalRejection, ProposalResult, RequestId},
 };
 
 use crate::{
-    authorize_proposal,
     bandwidth_exchange::{self, PeerDemands},
+    config_file,
     error::{JoinError, OpenLogError, ProposeError},
-    gateway_signed_request::SignedRequest,
     join,
     leader_message_types::{LeaderRequest, LeaderResponse},
     leader_transfer,
@@ -93,6 +96,11 @@ impl Group {
     ) -> BoxFuture<'static, Result<Self, OpenLogError>> {
         let (id, me) = (options.group, options.me);
         let context = Arc::new(MemberContext::new(options.peer_address.clone()));
+        let directory = match &location {
+            LogLocation::Directory(directory) => Some(directory.clone()),
+            #[cfg(test)]
+            _ => None,
+        };
         let mut supervisor = Supervisor {
             options,
             tuning,
@@ -104,10 +112,18 @@ impl Group {
             shutdown: CancellationToken::new(),
         };
         Box::pin(async move {
+            if let Some(directory) = directory.clone() {
+                let saved = spawn_blocking(move || config_file::read(&directory, me)).await;
+                context.offer_config(&Arc::new(saved.unwrap_or_default()));
+            }
+            let configs = context.config.subscribe();
             let started = supervisor.start().await?;
             let (current, view) = (supervisor.current.subscribe(), supervisor.view.subscribe());
             let (shutdown, tasks) = (supervisor.shutdown.clone(), TaskTracker::new());
             tasks.spawn(supervisor.run(started));
+            if let Some(directory) = directory {
+                tasks.spawn(config_file::write_on_change(directory, me, configs, shutdown.clone()));
+            }
             tasks.close();
             Ok(Self { id, me, context, current, view, shutdown, tasks })
         })
@@ -196,8 +212,7 @@ impl Group {
     /// Proposes a change. Followers forward it to the leader, and a repeated request ID returns the original
     /// result (Raft thesis, section 6.3).
     ///
-    /// If `author` is this agent (`agent agt-…`), the leader accepts only changes that a member may make
-    /// about itself. Requests from a gateway go through [`Self::propose_signed`].
+    /// The leader accepts only configs that a gateway has signed, and changes that a member may make about itself.
     ///
     /// # Errors
     ///
@@ -206,41 +221,38 @@ impl Group {
     pub async fn propose(
         &self,
         request: RequestId,
-        author: &str,
         command: GroupCommand,
         timeout: Duration,
     ) -> Result<ProposalResult, ProposeError> {
-        let proposal = Proposal { request, author: author.to_owned(), via_agent: None, at_ms: 0, command };
-        self.submit_change(LeaderRequest::Propose(proposal), None, timeout).await
+        self.submit_change(LeaderRequest::Propose(Proposal { request, at_ms: 0, command }), timeout).await
     }
 
-    /// Proposes a change that a gateway has signed. A repeated request ID returns the original result.
+    /// Serves from a config that the group has replicated before, without waiting for a quorum to get it from.
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::propose`], or if the request is meant for another epoch.
-    pub async fn propose_signed(
-        &self,
-        signed: &SignedRequest,
-        timeout: Duration,
-    ) -> Result<ProposalResult, ProposeError> {
-        self.submit_change(signed.to_leader_request(), Some(signed), timeout).await
+    /// Fails if no gateway has signed the config, or if it does not include the present one.
+    pub fn catch_up(&self, update: &ConfigUpdate) -> Result<(), ProposalRejection> {
+        if !update.head.is_valid(self.id, &*self.context.trust) {
+            return Err(ProposalRejection::BadGatewaySignature);
+        }
+        let held = self.context.config.borrow().clone();
+        let config = held.with_update(update).map_err(|_| ProposalRejection::ConfigMismatch)?;
+        self.context.offer_config(&Arc::new(config));
+        Ok(())
     }
 
-    /// Permanently removes an agent from the group. Its ID is banned, even if the agent has not joined yet.
+    /// Permanently removes an agent at a gateway's request. Its ID is banned, even if the agent has not joined yet.
     ///
     /// # Errors
     ///
     /// Fails like [`Self::propose`], or if the remaining voters would have no quorum.
     pub async fn remove_member(
         &self,
-        request: RequestId,
-        author: &str,
-        member: AgentId,
+        removal: Signed<MemberRemoval>,
         timeout: Duration,
     ) -> Result<ProposalResult, ProposeError> {
-        let request = LeaderRequest::Remove { request, author: author.to_owned(), member };
-        self.submit_change(request, None, timeout).await
+        self.submit_change(LeaderRequest::Remove(removal), timeout).await
     }
 
     /// Tells the peers that this agent is shutting down. Returns those that respond within a second, have a
@@ -263,9 +275,12 @@ impl Group {
     ///
     /// Fails like [`Self::remove_member`].
     pub async fn leave(&self, timeout: Duration) -> Result<ProposalResult, ProposeError> {
-        let me = self.me;
-        self.remove_member(RequestId(rand::random()), &authorize_proposal::agent_author(me), me, timeout)
-            .await
+        self.submit_change(LeaderRequest::Leave, timeout).await
+    }
+
+    /// Sets the keys (Ed25519) that verify what gateways sign. Call this before joining.
+    pub fn set_gateway_keys(&self, keys: &[[u8; 32]]) {
+        self.context.trust.set_signers(keys);
     }
 
     /// Applies a trust update from a gateway. It takes effect immediately and needs no quorum. The
@@ -289,14 +304,17 @@ impl Group {
         saved.map_err(|error| ProposeError::Stopped(error.to_string()))
     }
 
-    /// Deletes the Raft log of a member that was permanently removed, if it exists. No process may have it
-    /// open.
+    /// Deletes the Raft log and the config of a member that was permanently removed, if they exist. No process may
+    /// have the log open.
     ///
     /// # Errors
     ///
     /// Fails if the file exists and cannot be deleted.
     pub fn delete_log(data_dir: &Path) -> io::Result<()> {
-        store::delete_database(data_dir)
+        match fs::remove_file(data_dir.join(config_file::CONFIG_FILE)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => store::delete_database(data_dir),
+        }
     }
 
     /// Subscribes to this member's view of the group. The view may be stale while `quorum` is false.
@@ -325,7 +343,7 @@ impl Group {
     pub async fn read_linearizable(&self, timeout: Duration) -> Result<Arc<GroupState>, ProposeError> {
         let deadline = Instant::now() + timeout;
         let member = self.member().map_err(ProposeError::Stopped)?;
-        let index = match submit_to_leader(&member, LeaderRequest::ReadIndex, None, deadline).await? {
+        let index = match submit_to_leader(&member, LeaderRequest::ReadIndex, deadline).await? {
             LeaderResponse::ReadIndex { index } => index,
             LeaderResponse::Answer(_) => return Err(ProposeError::NoLeader),
         };
@@ -390,14 +408,12 @@ impl Group {
     async fn submit_change(
         &self,
         request: LeaderRequest,
-        signed: Option<&SignedRequest>,
         timeout: Duration,
     ) -> Result<ProposalResult, ProposeError> {
         let deadline = Instant::now() + timeout;
         let submit = async {
             let member = self.member().map_err(ProposeError::Stopped)?;
-            signed.map_or(Ok(()), |signed| signed.check_epoch(member.log.identity().epoch))?;
-            submit_to_leader(&member, request, signed, deadline).await
+            submit_to_leader(&member, request, deadline).await
         };
         let response = submit.await;
         let result = response.and_then(|response| match response {
@@ -413,8 +429,7 @@ impl Group {
 fn submit_to_leader<'a>(
     member: &'a Arc<LocalMember>,
     request: LeaderRequest,
-    signed: Option<&'a SignedRequest>,
     deadline: Instant,
 ) -> BoxFuture<'a, Result<LeaderResponse, ProposeError>> {
-    Box::pin(route_to_leader::submit(member, request, signed, deadline))
+    Box::pin(route_to_leader::submit(member, request, deadline))
 }

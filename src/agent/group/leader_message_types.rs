@@ -3,8 +3,9 @@
 use serde::{Deserialize, Serialize};
 use warren_api::v1::{ProposalFailure, proposal_failure::Reason};
 use warren_core::{
-    id::AgentId,
-    state::{Proposal, ProposalResult, RequestId},
+    membership::MemberRemoval,
+    signed::Signed,
+    state::{Proposal, ProposalResult},
 };
 
 use crate::error::ProposeError;
@@ -12,15 +13,12 @@ use crate::error::ProposeError;
 /// A request from a member to the leader. Sent as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 pub(crate) enum LeaderRequest {
     Propose(Proposal),
-    /// Permanently removes a member.
-    Remove {
-        request: RequestId,
-        author: String,
-        member: AgentId,
-    },
+    /// Permanently removes the member that a gateway names.
+    Remove(Signed<MemberRemoval>),
+    /// Permanently removes the sender.
+    Leave,
     /// Asks for the log index that a member must apply before it serves a linearizable read.
     ReadIndex,
 }
@@ -45,15 +43,6 @@ pub(crate) enum LeaderError {
     Unreachable(ProposeError),
     #[error(transparent)]
     Failed(ProposeError),
-}
-
-/// The member that sent a request to the leader.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RequestOrigin {
-    pub(crate) agent: AgentId,
-    /// The request originates from a gateway, as proved by its signature or by arriving on the leader's own
-    /// tunnel.
-    pub(crate) from_gateway: bool,
 }
 
 impl From<&LeaderError> for ProposalFailure {
@@ -96,6 +85,8 @@ impl From<ProposalFailure> for LeaderError {
 
 #[cfg(test)]
 mod tests {
+    use warren_core::{id::AgentId, state::RequestId};
+
     use warren_core::state::GroupCommand;
 
     use super::*;
@@ -122,8 +113,7 @@ mod tests {
     #[test]
     fn requests_round_trip_through_json() {
         let command = GroupCommand::Leave { member: AgentId::from_random(3) };
-        let proposal =
-            Proposal { request: RequestId(1), author: "ann".into(), via_agent: None, at_ms: 2, command };
+        let proposal = Proposal { request: RequestId(1), at_ms: 2, command };
         let json = serde_json::to_string(&LeaderRequest::Propose(proposal.clone())).unwrap();
         assert!(
             matches!(serde_json::from_str(&json).unwrap(), LeaderRequest::Propose(read) if read == proposal)

@@ -17,7 +17,7 @@ use tokio::{
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
-use warren_core::{epoch_grant::RaftReport, id::AgentId, state::GroupState};
+use warren_core::{epoch_grant::RaftReport, id::AgentId, signed_config::SignedConfig, state::GroupState};
 
 use crate::{
     bandwidth_exchange::PeerDemands,
@@ -48,6 +48,8 @@ pub(crate) struct MemberContext {
     pub(crate) peer_hints: Mutex<Vec<(AgentId, String)>>,
     /// The state to serve until the log has caught up.
     pub(crate) fallback: Mutex<Option<Arc<GroupState>>>,
+    /// The config to serve from. It is only ever replaced by one that includes it.
+    pub(crate) config: watch::Sender<Arc<SignedConfig>>,
     pub(crate) peer_demands: watch::Sender<PeerDemands>,
     pub(crate) trust: Arc<PeerTrust>,
     /// Set before a planned shutdown. Peers do not transfer leadership to this member, and it campaigns only
@@ -66,12 +68,24 @@ impl MemberContext {
             address: Mutex::new(address),
             peer_hints: Mutex::default(),
             fallback: Mutex::default(),
+            config: watch::Sender::default(),
             peer_demands: watch::Sender::default(),
             trust: Arc::default(),
             shutting_down: AtomicBool::new(false),
             has_tunnel: AtomicBool::new(false),
             suspended: watch::Sender::new(false),
         }
+    }
+
+    /// Serves from `offered` if it includes the present config.
+    pub(crate) fn offer_config(&self, offered: &Arc<SignedConfig>) {
+        self.config.send_if_modified(|held| {
+            let is_later = offered.version() != held.version() && offered.includes(held);
+            if is_later {
+                *held = offered.clone();
+            }
+            is_later
+        });
     }
 }
 

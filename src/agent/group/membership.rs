@@ -17,13 +17,12 @@ use tokio::{
 use warren_core::{
     id::AgentId,
     state::{
-        AppliedProposal, FeatureLevel, GroupCommand, MAX_GROUP_MEMBERS, Proposal, ProposalRejection,
-        ProposalResult, RequestId,
+        AppliedProposal, FeatureLevel, GroupCommand, MAX_GROUP_MEMBERS, ProposalRejection, ProposalResult,
     },
 };
 
 use crate::{
-    commit::{await_while_leader, commit_own_command, commit_proposal, map_write_error},
+    commit::{await_while_leader, commit_own_command, map_write_error},
     error::ProposeError,
     leader_message_types::LeaderError,
     local_member_state::LocalMember,
@@ -125,11 +124,9 @@ pub(crate) async fn write_member_record(
     commit_own_command(member, command, deadline).await
 }
 
-/// Permanently removes an agent, even one that has not joined yet. `author` is recorded as the requester.
+/// Permanently removes an agent, even one that has not joined yet.
 pub(crate) async fn remove_member(
     member: &Arc<LocalMember>,
-    request: RequestId,
-    author: &str,
     leaver: AgentId,
     deadline: Instant,
 ) -> Result<ProposalResult, LeaderError> {
@@ -138,14 +135,12 @@ pub(crate) async fn remove_member(
     check_removal_keeps_quorum(member, &membership, leaver)?;
     let state = member.state();
     let result = if state.departed.contains(&leaver) {
-        Ok(AppliedProposal { revision: state.revision })
+        Ok(AppliedProposal { config: state.signed_config.version(), previous_revision: state.revision })
     } else {
-        let (author, command) = (author.to_owned(), GroupCommand::Leave { member: leaver });
-        commit_proposal(member, Proposal { request, author, via_agent: None, at_ms: 0, command }, deadline)
-            .await?
+        commit_own_command(member, GroupCommand::Leave { member: leaver }, deadline).await?
     };
     if result.is_ok() {
-        tracing::info!(agent = %leaver, author, "agent permanently removed from the group");
+        tracing::info!(agent = %leaver, "agent permanently removed from the group");
         remove_raft_node(member, &membership, leaver, deadline).await?;
     }
     Ok(result)

@@ -19,6 +19,7 @@ use tonic::{
     server::NamedService,
 };
 use warren_api::v1::peer_server::PeerServer;
+use warren_core::signed_config::MAX_CONFIG_BYTES;
 
 use crate::{
     authorize_raft_rpc::may_act_as_leader,
@@ -31,7 +32,7 @@ use crate::{
 /// Maximum request size for an agent that is not a member, in bytes.
 const MAX_NON_MEMBER_BYTES: usize = 64 << 10;
 /// Maximum request size for a learner, in bytes. Enough for one proposal.
-const MAX_LEARNER_BYTES: usize = 9 << 20;
+const MAX_LEARNER_BYTES: usize = MAX_CONFIG_BYTES + (2 << 20);
 
 /// The `Peer` gRPC service with request size limits, to be mounted on the agent's peer listener.
 #[derive(Debug, Clone)]

@@ -6,21 +6,25 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
+use openraft::{
+    EntryPayload,
+    raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest},
+};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, interval, timeout};
 use tonic::{Request, Response, Status, Streaming};
 use warren_api::v1::{self, peer_server::Peer};
 use warren_core::{
     id::AgentId,
-    state::{FeatureLevel, ProposalRejection},
+    signed::Signed,
+    signed_config::{ConfigHead, MAX_CONFIG_BYTES},
+    state::{FeatureLevel, GroupCommand, Proposal, ProposalRejection},
 };
 
 use crate::{
     authorize_raft_rpc, bandwidth_exchange,
     error::ProposeError,
-    gateway_signed_request::{self, SignedRequest},
-    leader_message_types::{LeaderError, LeaderRequest, LeaderResponse, RequestOrigin},
+    leader_message_types::{LeaderError, LeaderRequest},
     leader_transfer,
     local_member_state::{LocalMember, RaftStatus},
     membership::{self, JoiningMember},
@@ -32,7 +36,7 @@ use crate::{
     raft_types::{LogId, RaftNode, RaftSnapshot, Types, Vote},
     route_to_leader,
     rpc_epoch_fence::{self, FenceError, IncomingRpc, LogIdentity},
-    store::sha256,
+    store::{decode_state, sha256},
     term_check,
 };
 
@@ -49,7 +53,7 @@ const MAX_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of the name, address and version in a join request, in bytes.
 const MAX_JOIN_FIELD_BYTES: usize = 256;
 /// Maximum size of a member's proposal, in bytes. Gateways' requests are limited to half of this.
-const MAX_PROPOSAL_BYTES: usize = 8 << 20;
+const MAX_PROPOSAL_BYTES: usize = MAX_CONFIG_BYTES + (1 << 20);
 
 /// Handles RPCs from other members. Each RPC must carry a [`PeerCaller`] from the same group, and an envelope
 /// (header) that names the caller as the sender and this member as the recipient.
@@ -235,29 +239,15 @@ impl PeerService {
         Err(message)
     }
 
-    /// Decodes a proposal and verifies its signature, if any. Also returns whether it originates from a
-    /// gateway.
-    fn decode_proposal(
-        &self,
-        caller: AgentId,
-        message: v1::PeerProposal,
-    ) -> Result<Result<(LeaderRequest, bool), ProposalRejection>, Status> {
-        let v1::PeerProposal { proposal, change_request, signature, .. } = message;
-        if change_request.is_empty() {
-            // Until a gateway has sent its public keys, members are trusted.
-            let from_gateway = self.member.trust.verify_gateway_signature(&[], &[]).is_none();
-            return Ok(Ok((decode_json(&proposal)?, from_gateway)));
+    /// Rejects a config that no gateway has signed, so that a modified leader cannot put one in this member's log.
+    fn check_signature(&self, caller: AgentId, head: &Signed<ConfigHead>) -> Result<(), Status> {
+        if head.is_valid(self.member.options.group, &*self.member.trust) {
+            return Ok(());
         }
-        let signed = SignedRequest::decode(change_request, signature)
-            .map_err(|e| Status::invalid_argument(e.to_string()))?;
-        if let Err(error) = signed.check_epoch(self.member.log.identity().epoch) {
-            return Err(Status::failed_precondition(error.to_string()));
-        }
-        let checked = gateway_signed_request::verify_signature_and_age(&self.member, &signed);
-        Ok(checked.map(|()| (signed.to_leader_request(), true)).inspect_err(|rejection| {
-            count_rejection(rejection.reason());
-            tracing::warn!(peer = %caller, reason = rejection.reason(), "rejected a request that a peer forwarded");
-        }))
+        let rejection = ProposalRejection::BadGatewaySignature;
+        count_rejection(rejection.reason());
+        tracing::warn!(peer = %caller, "leader sent a config that no gateway has signed");
+        Err(Status::permission_denied(rejection.to_string()))
     }
 
     fn parse_join_request(&self, request: v1::JoinRequest, agent: AgentId) -> Result<JoiningMember, Status> {
@@ -331,6 +321,13 @@ impl Peer for PeerService {
         let rpc: AppendEntriesRequest<Types> =
             self.decode_or_stop_raft(caller, &request.get_ref().payload).await?;
         self.check_vote_term_and_sender(caller, &rpc.vote)?;
+        for entry in &rpc.entries {
+            if let EntryPayload::Normal(Proposal { command: GroupCommand::Install { update }, .. }) =
+                &entry.payload
+            {
+                self.check_signature(caller, &update.head)?;
+            }
+        }
         let entries = rpc.entries.iter().map(|entry| entry.log_id);
         self.check_same_history(&rpc.vote, rpc.prev_log_id.into_iter().chain(entries))?;
         let from_current_leader = rpc.vote >= self.member.raft.metrics().borrow().vote;
@@ -379,6 +376,10 @@ impl Peer for PeerService {
         };
         tracing::info!(peer = %caller, bytes = first.size, "receiving Raft snapshot");
         let data = receive_snapshot(first, &mut chunks).await?;
+        // The state machine rejects a snapshot that cannot be decoded.
+        if let Some(head) = decode_state(&data).ok().and_then(|state| state.signed_config.head().cloned()) {
+            self.check_signature(caller, &head)?;
+        }
         self.member.election_timer.record_heartbeat(Instant::now());
         let snapshot = RaftSnapshot { meta: head.meta, snapshot: Box::new(data) };
         let response = with_raft_timeout(self.member.raft.install_full_snapshot(head.vote, snapshot)).await?;
@@ -397,14 +398,10 @@ impl Peer for PeerService {
         }
         let wait = Duration::from_millis(request.get_ref().timeout_ms.into()).min(MAX_PROPOSAL_TIMEOUT);
         let deadline = Instant::now() + wait;
-        let decoded = self.decode_proposal(caller, request.into_inner())?;
-        let response = match (decoded, self.member.proposal_permits.try_acquire()) {
-            (Err(rejection), _) => Ok(LeaderResponse::Answer(Err(rejection))),
-            (Ok((request, from_gateway)), Ok(_permit)) => {
-                let origin = RequestOrigin { agent: caller, from_gateway };
-                route_to_leader::execute_as_leader(&self.member, &request, origin, deadline).await
-            }
-            (Ok(_), Err(_)) => Err(LeaderError::Failed(ProposeError::Busy)),
+        let request: LeaderRequest = decode_json(&request.get_ref().proposal)?;
+        let response = match self.member.proposal_permits.try_acquire() {
+            Ok(_permit) => route_to_leader::execute_as_leader(&self.member, &request, caller, deadline).await,
+            Err(_) => Err(LeaderError::Failed(ProposeError::Busy)),
         };
         let outcome = match response {
             Ok(response) => Outcome::Answer(encode_json(&response)?),
@@ -525,7 +522,7 @@ fn reject_and_count(reason: &'static str, message: String) -> Status {
     Status::permission_denied(message)
 }
 
-fn count_rejection(reason: &'static str) {
+pub(crate) fn count_rejection(reason: &'static str) {
     metrics::counter!(GROUP_PEER_REQUESTS_REJECTED_TOTAL, "reason" => reason).increment(1);
 }
 

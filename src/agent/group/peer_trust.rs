@@ -9,8 +9,10 @@ use tonic::Status;
 use warren_core::{
     epoch_grant::SignedGrant,
     id::{AgentId, GroupId},
+    membership::VoterStatement,
+    signed::{Signed, VerifyingKey},
 };
-use warren_identity::gateway_request_signing::{is_valid_grant, is_valid_signature};
+use warren_identity::gateway_request_signing::GatewayKeys;
 
 use crate::{
     epoch_claims::EpochClaims, persisted_gateway_trust::PersistedTrust,
@@ -34,12 +36,12 @@ pub struct TrustUpdate {
     pub epoch: u64,
     /// The voters according to the gateway. An empty set changes nothing.
     pub voters: BTreeSet<AgentId>,
-    /// Public keys (Ed25519, 32 bytes) that verify gateways' requests. An empty list changes nothing.
+    /// Public keys (Ed25519, 32 bytes) that verify what gateways sign. An empty list changes nothing.
     pub signers: Vec<[u8; 32]>,
-    /// The last grant that a survivor is known to have started. Members of earlier epochs rejoin.
-    pub active_grant: Option<SignedGrant>,
+    /// The epoch and the voters, for a gateway that later forgets them.
+    pub signed_voters: Option<Signed<VoterStatement>>,
     /// A grant for this member to start a new epoch as the only voter.
-    pub pending_grant: Option<SignedGrant>,
+    pub grant: Option<SignedGrant>,
     /// A log index that a majority has applied in `epoch`, or 0 if unknown.
     pub committed_index: u64,
 }
@@ -59,7 +61,6 @@ struct TrustState {
     claims: EpochClaims,
     gateway_voters: BTreeSet<AgentId>,
     pending_grant: Option<SignedGrant>,
-    declined_epoch: u64,
     commit_floor: Option<CommitFloor>,
 }
 
@@ -86,25 +87,20 @@ impl PeerTrust {
         is_member: impl Fn(&AgentId) -> bool,
     ) {
         let others: Vec<_> = update.revoked.iter().copied().filter(|agent| *agent != me).collect();
+        self.set_signers(&update.signers);
         let mut state = self.state.write();
         let added = state.persisted.revoked.add(&others, is_member);
         if !update.voters.is_empty() {
             state.gateway_voters.clone_from(&update.voters);
         }
-        if !update.signers.is_empty() {
-            state.persisted.signers.clone_from(&update.signers);
-        }
-        let [active, pending] = [update.active_grant, update.pending_grant].map(|signed| {
-            let signers = &state.persisted.signers;
-            signed.filter(|signed| {
-                signed.grant.group == group && signers.iter().any(|signer| is_valid_grant(signed, signer))
-            })
-        });
-        if let Some(active) = active.filter(|active| active.grant.epoch > state.persisted.active_epoch()) {
-            state.persisted.active_grant = active.to_bytes();
-        }
-        state.pending_grant = pending;
-        state.claims.set_gateway_epoch(update.epoch.max(active.map_or(0, |active| active.grant.epoch)));
+        let signers = state.persisted.signers.clone();
+        let keys = GatewayKeys(&signers);
+        state
+            .persisted
+            .learn_voters(update.signed_voters.as_ref().filter(|signed| signed.is_valid(group, &keys)));
+        state.pending_grant =
+            update.grant.clone().filter(|grant| grant.seed == me && grant.is_valid(group, &keys));
+        state.claims.set_gateway_epoch(update.epoch);
         let (epoch, index) = (update.epoch, update.committed_index);
         if state.commit_floor.is_none_or(|floor| (floor.epoch, floor.index) < (epoch, index)) {
             state.commit_floor = Some(CommitFloor { epoch, index, received_at: Instant::now() });
@@ -129,12 +125,15 @@ impl PeerTrust {
         self.state.read().persisted.revoked.contains(agent)
     }
 
-    /// Returns whether a gateway signed these bytes, or `None` if no gateway has sent its keys yet.
-    pub(crate) fn verify_gateway_signature(&self, message: &[u8], signature: &[u8]) -> Option<bool> {
-        let state = self.state.read();
-        let signers = &state.persisted.signers;
-        let verifies = || signers.iter().any(|signer| is_valid_signature(message, signature, signer));
-        (!signers.is_empty()).then(verifies)
+    /// Sets the keys that verify what gateways sign. An empty list changes nothing.
+    pub(crate) fn set_signers(&self, signers: &[[u8; 32]]) {
+        if !signers.is_empty() {
+            self.state.write().persisted.signers = signers.to_vec();
+        }
+    }
+
+    pub(crate) fn known_voters(&self) -> Option<Signed<VoterStatement>> {
+        self.state.read().persisted.known_voters.clone()
     }
 
     /// Records the voters in this member's own log.
@@ -196,28 +195,17 @@ impl PeerTrust {
         voters.peek().is_some() && !voters.any(is_member)
     }
 
-    /// Removes and returns the pending grant, unless its epoch is known to have started. A survivor that was
+    /// Removes and returns the pending grant, unless its epoch is known to have started. A seed that was
     /// restored from a backup must not start the same epoch again. `own` is this member's epoch.
     pub(crate) fn take_pending_grant(&self, own: u64) -> Option<SignedGrant> {
         let mut state = self.state.write();
-        let (started, declined) = (state.claims.gateway_epoch(), state.declined_epoch);
-        let pending = state.pending_grant.take();
-        pending
-            .filter(|signed| signed.grant.epoch > started && ![own, declined].contains(&signed.grant.epoch))
+        let started = state.claims.gateway_epoch().max(own);
+        state.pending_grant.take().filter(|grant| grant.epoch > started)
     }
 
-    pub(crate) fn record_declined(&self, epoch: u64) {
-        self.state.write().declined_epoch = epoch;
-    }
-
-    /// Returns the epoch of the last grant that this member declined, or 0.
-    pub(crate) fn declined_epoch(&self) -> u64 {
-        self.state.read().declined_epoch
-    }
-
-    /// Returns the grant that started `epoch`, if this member has it.
+    /// Returns the grant with which this member started `epoch`, if it did.
     pub(crate) fn grant_for_epoch(&self, epoch: u64) -> Option<SignedGrant> {
-        self.state.read().persisted.grants().find(|signed| signed.grant.epoch == epoch)
+        self.state.read().persisted.started_grant.clone().filter(|grant| grant.epoch == epoch)
     }
 
     /// Returns whether a gateway has recently reported committed entries of `epoch` beyond `last_index`. A
@@ -228,5 +216,14 @@ impl PeerTrust {
                 && floor.index > last_index
                 && floor.received_at.elapsed() < COMMIT_FLOOR_TIMEOUT
         })
+    }
+}
+
+impl VerifyingKey for PeerTrust {
+    /// A member gets the keys before it joins. One that has lost them with its log, and has no gateway, accepts any
+    /// signature, because it could not catch up otherwise.
+    fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
+        let signers = &self.state.read().persisted.signers;
+        signers.is_empty() || GatewayKeys(signers).verify(message, signature)
     }
 }

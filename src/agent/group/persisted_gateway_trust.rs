@@ -1,7 +1,7 @@
-//! The trust data from gateways that a member persists: revoked agents, signing keys and epoch grants.
+//! The trust data from gateways that a member persists: revoked agents, signing keys, voters and its last grant.
 
 use serde::{Deserialize, Serialize};
-use warren_core::epoch_grant::SignedGrant;
+use warren_core::{epoch_grant::SignedGrant, membership::VoterStatement, signed::Signed};
 
 use crate::revocation_list::RevocationList;
 
@@ -12,22 +12,24 @@ pub(crate) type GatewayPublicKey = [u8; 32];
 pub(crate) struct PersistedTrust {
     pub(crate) revoked: RevocationList,
     pub(crate) signers: Vec<GatewayPublicKey>,
-    /// The last grant that this member started as the survivor, encoded. Empty if there is none.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) started_grant: Vec<u8>,
-    /// The highest grant that a gateway has reported as active, encoded. Empty if there is none.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) active_grant: Vec<u8>,
+    /// The last grant that this member started as the seed.
+    pub(crate) started_grant: Option<SignedGrant>,
+    /// The latest voters that a gateway has announced.
+    pub(crate) known_voters: Option<Signed<VoterStatement>>,
 }
 
 impl PersistedTrust {
-    pub(crate) fn grants(&self) -> impl Iterator<Item = SignedGrant> {
-        [&self.started_grant, &self.active_grant].map(|bytes| decode_grant(bytes)).into_iter().flatten()
+    /// Returns the latest epoch that a gateway has announced, or 0.
+    pub(crate) fn announced_epoch(&self) -> u64 {
+        self.known_voters.as_ref().map_or(0, |known| known.set.epoch)
     }
 
-    /// Returns the epoch of the active grant, or 0.
-    pub(crate) fn active_epoch(&self) -> u64 {
-        decode_grant(&self.active_grant).map_or(0, |signed| signed.grant.epoch)
+    /// Keeps `voters` if they are later than the known ones. Those of a gateway whose store was restored are not.
+    pub(crate) fn learn_voters(&mut self, voters: Option<&Signed<VoterStatement>>) {
+        let position = |voters: &Signed<VoterStatement>| voters.set.position();
+        if voters.map(position) > self.known_voters.as_ref().map(position) {
+            self.known_voters = voters.cloned();
+        }
     }
 
     /// Adds what was read from disk to this newer data.
@@ -39,13 +41,7 @@ impl PersistedTrust {
         if self.signers.is_empty() {
             self.signers.clone_from(&stored.signers);
         }
-        if self.active_epoch() < stored.active_epoch() {
-            self.active_grant.clone_from(&stored.active_grant);
-        }
+        self.learn_voters(stored.known_voters.as_ref());
         self.started_grant.clone_from(&stored.started_grant);
     }
-}
-
-fn decode_grant(bytes: &[u8]) -> Option<SignedGrant> {
-    SignedGrant::from_bytes(bytes).ok().flatten()
 }

@@ -81,14 +81,12 @@ pub(crate) fn describe_log(
     membership: &StoredMembership,
 ) -> RaftReport {
     let admitted = is_admitted(me, log_id, resync_term, last, membership);
-    let mut configs = membership.membership().get_joint_config().iter().rev().filter(|_| admitted);
-    let mut next_config = || configs.next().into_iter().flatten().copied().filter_map(agent_id).collect();
+    let newest = membership.membership().get_joint_config().last().filter(|_| admitted);
     RaftReport {
         log_id,
         last_log_term: last.map_or(0, |last| last.leader_id.term),
         last_log_index: last.map_or(0, |last| last.index),
-        voters: next_config(),
-        outgoing_voters: next_config(),
+        voters: newest.into_iter().flatten().copied().filter_map(agent_id).collect(),
         ..RaftReport::default()
     }
 }

@@ -96,7 +96,7 @@ impl Survivor {
         if stored.last.is_none() && stored.fallback.is_none() {
             return Err(OpenLogError::NoLog { path });
         }
-        let known_epoch = stored.trust.grants().map(|signed| signed.grant.epoch).max().unwrap_or(0);
+        let known_epoch = stored.trust.announced_epoch();
         let Some(next_epoch) = stored.identity.recovery_epoch(known_epoch) else {
             return Err(OpenLogError::ImplausibleEpoch {
                 path,
@@ -209,7 +209,7 @@ fn plan_recovery(
             voter: voters.contains(&agent),
         }
     });
-    let superseded_by = Some(stored.trust.active_epoch()).filter(|active| *active > stored.identity.epoch);
+    let superseded_by = Some(stored.trust.announced_epoch()).filter(|later| *later > stored.identity.epoch);
     let plan = RecoveryPlan {
         group,
         me,

@@ -16,17 +16,17 @@ use tonic::Request;
 use warren_api::v1::{PeerProposal, peer_proposal_response::Outcome};
 use warren_core::{
     id::AgentId,
-    state::{AppliedProposal, ProposalRejection, ProposalResult},
+    state::{AppliedProposal, GroupCommand, ProposalRejection, ProposalResult},
 };
 
 use crate::{
     authorize_proposal,
     commit::{await_while_leader, commit_proposal},
     error::ProposeError,
-    gateway_signed_request::SignedRequest,
-    leader_message_types::{LeaderError, LeaderRequest, LeaderResponse, RequestOrigin},
+    leader_message_types::{LeaderError, LeaderRequest, LeaderResponse},
     local_member_state::{LocalMember, RaftStatus},
     membership,
+    peer_service::count_rejection,
 };
 
 /// Delay before the next attempt.
@@ -36,15 +36,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 
 /// Submits a request to the current leader, retrying until the deadline. Gives up earlier if there is no
-/// quorum. `signed` is set if the request comes from a gateway.
+/// quorum.
 pub(crate) async fn submit(
     member: &Arc<LocalMember>,
     request: LeaderRequest,
-    signed: Option<&SignedRequest>,
     deadline: Instant,
 ) -> Result<LeaderResponse, ProposeError> {
     let Ok(_permit) = member.proposal_permits.try_acquire() else { return Err(ProposeError::Busy) };
-    let origin = RequestOrigin { agent: member.me(), from_gateway: true };
     let started = Instant::now();
     let (mut sent, mut transport_error) = (false, None);
     loop {
@@ -52,14 +50,9 @@ pub(crate) async fn submit(
             RaftStatus::Uninitialized => Err(LeaderError::Failed(ProposeError::NotReady)),
             RaftStatus::Stopped(cause) => Err(LeaderError::Failed(ProposeError::Stopped(cause))),
             RaftStatus::Leader | RaftStatus::LeaderWithoutQuorum => {
-                match signed.map_or(Ok(()), |signed| signed.check_acknowledged(&member.state())) {
-                    Ok(()) => execute_as_leader(member, &request, origin, deadline).await,
-                    Err(rejection) => Ok(LeaderResponse::Answer(Err(rejection))),
-                }
+                execute_as_leader(member, &request, member.me(), deadline).await
             }
-            RaftStatus::Follower(leader) => {
-                forward_to_leader(member, leader, &request, signed, deadline).await
-            }
+            RaftStatus::Follower(leader) => forward_to_leader(member, leader, &request, deadline).await,
             RaftStatus::Leaderless => Err(LeaderError::NotLeader { sent: false }),
         };
         let failure = match result {
@@ -117,7 +110,7 @@ pub(crate) async fn submit(
 pub(crate) async fn execute_as_leader(
     member: &Arc<LocalMember>,
     request: &LeaderRequest,
-    origin: RequestOrigin,
+    from: AgentId,
     deadline: Instant,
 ) -> Result<LeaderResponse, LeaderError> {
     match member.status() {
@@ -132,29 +125,44 @@ pub(crate) async fn execute_as_leader(
             return Err(LeaderError::NotLeader { sent: false });
         }
     }
-    let request = match authorize_proposal::authorize_request(request.clone(), origin, &member.state()) {
-        Ok(request) => request,
-        Err(rejection) => {
-            tracing::debug!(peer = %origin.agent, reason = rejection.reason(), "rejected a change proposed by a peer");
-            return Ok(LeaderResponse::Answer(Err(rejection)));
-        }
-    };
+    if let Err(rejection) =
+        authorize_proposal::authorize_request(request, from, member.options.group, &*member.trust)
+    {
+        count_rejection(rejection.reason());
+        tracing::warn!(peer = %from, reason = rejection.reason(), "rejected a change proposed by a peer");
+        return Ok(LeaderResponse::Answer(Err(rejection)));
+    }
     match request {
-        LeaderRequest::Propose(proposal) => {
-            let (needs, level) = (proposal.command.required_level(), member.state().level);
-            if needs > level {
-                return Ok(LeaderResponse::Answer(Err(ProposalRejection::Level { needs, level })));
-            }
-            commit_proposal(member, proposal, deadline).await.map(LeaderResponse::Answer)
+        LeaderRequest::Propose(proposal) => match answer_without_log_entry(member, &proposal.command) {
+            Some(result) => Ok(LeaderResponse::Answer(result)),
+            None => commit_proposal(member, proposal.clone(), deadline).await.map(LeaderResponse::Answer),
+        },
+        LeaderRequest::Remove(removal) => {
+            membership::remove_member(member, removal.member, deadline).await.map(LeaderResponse::Answer)
         }
-        LeaderRequest::Remove { request, author, member: leaver } => {
-            let result = membership::remove_member(member, request, &author, leaver, deadline).await;
-            result.map(LeaderResponse::Answer)
+        LeaderRequest::Leave => {
+            membership::remove_member(member, from, deadline).await.map(LeaderResponse::Answer)
         }
         LeaderRequest::ReadIndex => {
             read_index(member, deadline).await.map(|index| LeaderResponse::ReadIndex { index })
         }
     }
+}
+
+/// Returns the result of a command that must stay out of the log, or would change nothing. Every gateway installs
+/// every config, and one that cannot be installed is sent again and again.
+fn answer_without_log_entry(member: &LocalMember, command: &GroupCommand) -> Option<ProposalResult> {
+    let state = member.state();
+    let needs = command.required_level();
+    if needs > state.level {
+        return Some(Err(ProposalRejection::Level { needs, level: state.level }));
+    }
+    let GroupCommand::Install { update } = command else { return None };
+    let config = &state.signed_config;
+    if config.follows(update.head.version) {
+        return Some(Ok(AppliedProposal { config: config.version(), previous_revision: state.revision }));
+    }
+    config.with_update(update).is_err().then_some(Err(ProposalRejection::ConfigMismatch))
 }
 
 /// Confirms this member's leadership with a quorum, and returns the read index (Raft thesis, section 6.4).
@@ -172,27 +180,17 @@ async fn forward_to_leader(
     member: &LocalMember,
     leader: AgentId,
     request: &LeaderRequest,
-    signed: Option<&SignedRequest>,
     deadline: Instant,
 ) -> Result<LeaderResponse, LeaderError> {
     let reason = |reason: String| LeaderError::Unreachable(ProposeError::Transport { leader, reason });
     let Some(node) = member.membership().nodes.remove(&leader) else {
         return Err(LeaderError::NotLeader { sent: false });
     };
-    let message = match signed {
-        Some(signed) => {
-            let (change_request, signature) = (signed.encoded.clone(), signed.signature.clone());
-            PeerProposal { change_request, signature, ..Default::default() }
-        }
-        None => {
-            let proposal = serde_json::to_vec(request).map_err(|e| reason(e.to_string()))?.into();
-            PeerProposal { proposal, ..Default::default() }
-        }
-    };
+    let proposal = serde_json::to_vec(request).map_err(|e| reason(e.to_string()))?.into();
     let left = deadline.saturating_duration_since(Instant::now()).saturating_sub(RESPONSE_MARGIN);
     let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
     let envelope = member.pool.envelope(leader, member.log.identity(), node.log_id);
-    let mut request = Request::new(PeerProposal { envelope, timeout_ms, ..message });
+    let mut request = Request::new(PeerProposal { envelope, proposal, timeout_ms });
     request.set_timeout(left + RESPONSE_MARGIN);
     let mut client = member.pool.client(leader, &node.address);
     // Missing heartbeats reveal a dead leader long before the deadline.

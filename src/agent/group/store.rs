@@ -34,6 +34,7 @@ use warren_core::{
 };
 
 use self::database::RaftDatabase;
+pub(crate) use self::snapshot::decode_state;
 #[cfg(test)]
 pub(crate) use self::tests::crash::FaultyDisk;
 pub(crate) use self::{

@@ -28,7 +28,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use warren_core::{
     backoff::Backoff,
-    epoch_grant::{GrantDeclined, SignedGrant},
+    epoch_grant::{GrantReason, SignedGrant},
     timing::Timing,
 };
 
@@ -45,7 +45,7 @@ use crate::{
     persisted_gateway_trust::PersistedTrust,
     ping, pre_vote,
     raft_network::PeerNetwork,
-    raft_types::{Raft, RaftMembership, RaftNode, describe_log},
+    raft_types::{Raft, RaftMembership, RaftNode},
     recover,
     store::{LogLocation, LogWriter, RaftStore, STALL_TIMEOUT, STALLED_MESSAGE},
     view_publisher::ViewPublisher,
@@ -233,9 +233,18 @@ impl Supervisor {
             if let Some(reason) = running.failure().or_else(|| self.needed_rewrite(&member)) {
                 break reason;
             }
+            let published = member.state();
+            let revision = published.revision;
             self.publish_running(&member);
             compact_log(&member).await;
-            sleep(MIN_UPDATE_INTERVAL).await;
+            // An API request is waiting for the report of a new config.
+            let has_new_config = applied.wait_for(|applied| applied.state.revision != revision);
+            if timeout(MIN_UPDATE_INTERVAL, has_new_config).await.is_ok_and(|changed| changed.is_ok()) {
+                continue;
+            }
+            if !Arc::ptr_eq(&published, &member.state()) {
+                applied.mark_changed();
+            }
             tokio::select! {
                 () = self.shutdown.cancelled() => break StopReason::Shutdown,
                 // An error means that the Raft task has exited, which the next iteration detects.
@@ -257,11 +266,14 @@ impl Supervisor {
 
     fn needed_rewrite(&self, member: &LocalMember) -> Option<StopReason> {
         let (trust, epoch) = (&self.context.trust, member.log.identity().epoch);
-        if let Some(signed) = trust.take_pending_grant(epoch) {
-            match signed.grant.check(member.me(), epoch, member.has_quorum(), &member.describe_log()) {
-                Ok(()) => return Some(StopReason::Rewrite(LogRewrite::StartEpoch(signed))),
-                Err(reason) => self.decline(&signed, reason),
+        if let Some(grant) = trust.take_pending_grant(epoch) {
+            // The quorum may have returned while the grant was on its way.
+            let is_working = member.has_quorum() && member.membership().voters.len() > 1;
+            if grant.reason != GrantReason::QuorumLost || !is_working || trust.is_epoch_outdated(epoch) {
+                return Some(StopReason::Rewrite(LogRewrite::StartEpoch(grant)));
             }
+            count_repair("grant_declined");
+            tracing::warn!(epoch = grant.epoch, "declined an epoch grant because the group has quorum");
         }
         // A member without a log adopts whichever epoch it joins.
         let superseded = trust.confirmed_epoch().filter(|later| epoch > 0 && *later > epoch);
@@ -297,38 +309,20 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Checks the grant again, now that no more entries can arrive, and starts its epoch.
-    async fn start_epoch(&self, signed: SignedGrant, trust: PersistedTrust) -> Result<(), OpenLogError> {
-        let (group, me, grant) = (self.options.group, self.options.me, signed.grant);
+    async fn start_epoch(&self, grant: SignedGrant, trust: PersistedTrust) -> Result<(), OpenLogError> {
+        let (group, me, epoch) = (self.options.group, self.options.me, grant.epoch);
         let (name, address) = (self.options.name.clone(), self.context.address.lock().clone());
         let fallback = self.context.fallback.lock().clone();
+        let trust = PersistedTrust { started_grant: Some(grant.clone()), ..trust };
         let start = move |disk: &LogLocation| {
             let log = disk.open_offline(group, me)?;
-            let (stored, replayed) = (&log.stored, log.stored.replay(u64::MAX));
-            let log_id = stored.identity.log_id;
-            let report = describe_log(me, log_id, stored.resync_term, stored.last, &replayed.membership);
-            if let Err(reason) = grant.check(me, stored.identity.epoch, false, &report) {
-                return Ok(Err(reason));
-            }
-            let trust = PersistedTrust { started_grant: signed.to_bytes(), ..trust };
-            let own = (me, RaftNode { address, name, log_id });
-            recover::continue_alone(log, grant.epoch, own, fallback, &trust).map(Ok)
+            let own = (me, RaftNode { address, name, log_id: log.stored.identity.log_id });
+            recover::continue_alone(log, epoch, own, fallback, &trust)
         };
-        match self.location.run_blocking(start).await? {
-            Ok(()) => {
-                count_repair("epoch_started");
-                let reason = grant.reason.as_str();
-                tracing::warn!(epoch = grant.epoch, reason, "started a new epoch as the only voter");
-            }
-            Err(reason) => self.decline(&signed, reason),
-        }
+        self.location.run_blocking(start).await?;
+        count_repair("epoch_started");
+        tracing::warn!(epoch, reason = grant.reason.as_str(), "started a new epoch as the only voter");
         Ok(())
-    }
-
-    fn decline(&self, signed: &SignedGrant, reason: GrantDeclined) {
-        count_repair("grant_declined");
-        tracing::warn!(epoch = signed.grant.epoch, %reason, "declined an epoch grant");
-        self.context.trust.record_declined(signed.grant.epoch);
     }
 
     async fn start_member(&mut self) -> Result<RunningMember, OpenLogError> {

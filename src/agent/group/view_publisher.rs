@@ -7,7 +7,7 @@ use warren_core::{
     epoch_grant::RaftReport,
     group_view::{GroupView, MembershipRole},
     id::AgentId,
-    state::HealthState,
+    state::{GroupState, HealthState},
     status::ConditionKind,
 };
 
@@ -98,7 +98,7 @@ impl ViewPublisher {
     }
 
     /// Replaces the state of a log that has not caught up with the fallback state, if there is one. Such a
-    /// view has no epoch, so gateways do not count it as a vote on the group's config.
+    /// view has no epoch, so gateways do not count it as a vote on the group's members.
     fn hide_incomplete_log(&self, view: GroupView) -> GroupView {
         let Some(state) = self.context.fallback.lock().clone() else { return view };
         let raft = RaftReport { log_id: view.raft.log_id, failed: view.raft.failed, ..RaftReport::default() };
@@ -109,6 +109,7 @@ impl ViewPublisher {
             last_log: 0,
             committed: 0,
             applied: 0,
+            replicated_config: state.signed_config.clone(),
             state,
             raft,
             ..view
@@ -119,7 +120,15 @@ impl ViewPublisher {
 
     fn publish(&self, mut next: GroupView) {
         next.raft.grant = self.context.trust.grant_for_epoch(next.epoch);
-        next.raft.declined_epoch = self.context.trust.declined_epoch();
+        next.known_voters = self.context.trust.known_voters();
+        self.context.offer_config(&next.state.signed_config);
+        let config = self.context.config.borrow().clone();
+        if config.version() != next.state.signed_config.version() {
+            let mut state = GroupState::clone(&next.state);
+            state.set_config(config);
+            let published = self.current().state.clone();
+            next.state = if *published == state { published } else { Arc::new(state) };
+        }
         self.view.send_if_modified(|published| {
             let changed = views_differ(published, &next);
             if changed {
@@ -186,6 +195,8 @@ fn views_differ(one: &GroupView, two: &GroupView) -> bool {
         || one.roles != two.roles
         || one.error != two.error
         || one.raft != two.raft
+        || one.known_voters != two.known_voters
+        || one.replicated_config.version() != two.replicated_config.version()
         || one.conditions != two.conditions
         || one.reachable_peers != two.reachable_peers
         || one.exited_peers != two.exited_peers

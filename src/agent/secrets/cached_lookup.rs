@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use warren_core::{
     group_view::GroupView,
     id::{GroupId, Name},
-    state::StoredSecret,
+    signed_config::StoredSecret,
 };
 use warren_identity::{SiteKey, SiteKeyError, SitePublicKey};
 
@@ -205,7 +205,8 @@ mod tests {
     use warren_core::{
         id::AgentId,
         secret_policy::{AuthMethod, Recipient, SecretPolicy, SecretUse},
-        state::{GroupCommand, GroupState, Proposal, RequestId},
+        signed_config::{Setting, testing},
+        state::GroupState,
     };
 
     use super::*;
@@ -215,15 +216,17 @@ mod tests {
         let group = GroupId::from_random(7);
         let mut state = GroupState::default();
         if let Some(key) = key {
-            for (number, name, secret, server) in
-                [(1, "sealed", b"hunter2", "db.corp:5432"), (2, "bound", b"hunter3", "erp.corp:443")]
+            for (name, secret, server) in
+                [("sealed", b"hunter2", "db.corp:5432"), ("bound", b"hunter3", "erp.corp:443")]
             {
                 let policy = format!(r#"{{"for":["{server}"],"use":["database"]}}"#);
                 let policy = SecretPolicy::from_json(policy.as_bytes()).unwrap();
                 let sealed = key.public().seal(&format!("{group}/{name}"), secret, &policy).unwrap();
-                let command = GroupCommand::Secret { name: name.parse().unwrap(), sealed: Some(sealed) };
-                let (request, author) = (RequestId(number), "ann".to_owned());
-                state.apply(&Proposal { request, author, via_agent: None, at_ms: 1, command }).unwrap();
+                let stored = StoredSecret { text: sealed, author: "ann".to_owned(), at_ms: 1 };
+                testing::install(
+                    &mut state,
+                    vec![Setting::Secret(name.parse().unwrap(), Some(Arc::new(stored)))],
+                );
             }
         }
         let view = GroupView::new(AgentId::from_random(1), Arc::new(state));

@@ -12,7 +12,7 @@ use warren_core::{
         AuthMethod, IntendedUse, MinTls, PolicyRefusal, Recipient, SecretPolicy, SecretUse, Transport,
         ValueKind,
     },
-    state::StoredSecret,
+    signed_config::StoredSecret,
 };
 use warren_identity::SitePublicKey;
 use warren_net::tls::{CertVerification, ClientCertificate, ClientCertificateError, TlsPeer};

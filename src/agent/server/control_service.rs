@@ -1,5 +1,5 @@
 //! The Control gRPC service, which a gateway calls over a tunnel's control session to watch the group,
-//! propose config changes, read logs and run health checks.
+//! install configs, read logs and run health checks.
 
 use std::{
     sync::Arc,
@@ -9,7 +9,7 @@ use std::{
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::{Semaphore, mpsc, watch},
-    time::{interval_at, sleep_until, timeout},
+    time::{interval_at, sleep_until, timeout_at},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
@@ -24,19 +24,18 @@ use warren_api::{
     },
 };
 use warren_core::{
-    epoch_grant::SignedGrant,
     group_view::GroupView,
     host_usage::HostUsage,
     id::{AgentId, Name},
-    state::{MAX_PORTABLE_CONFIG_BYTES, ProposalResult},
+    signed_config::{ConfigUpdate, MAX_CONFIG_BYTES},
+    state::{AppliedProposal, GroupCommand, ProposalResult, RequestId},
     status::ConditionSet,
 };
-use warren_group::{Group, ProposeError, SignedRequest, TrustUpdate};
+use warren_group::{Group, ProposeError, TrustUpdate};
 use warren_tunnel::{Bundles, OpenResult};
 
 use crate::{
     config::ReloadableConfig,
-    config_checkpoint::ConfigCheckpoints,
     enrollment_client::error_chain,
     identity::AgentIdentity,
     log_buffer::LogBuffer,
@@ -49,21 +48,16 @@ use crate::{
     tunnel_verified_flag::TunnelVerification,
 };
 
-/// Minimum interval between snapshots. Changes within it are coalesced.
+/// Minimum interval between snapshots. Changes within it are coalesced, except for a new config.
 const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which a snapshot with a fresh self-report is sent even if nothing has changed.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// Timeout for a proposal whose request does not specify one.
-const DEFAULT_PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_PROPOSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for a committed change to be applied on this member before responding anyway.
-const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
-
+/// Timeout for a proposal. It leaves ample time for a leader election.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Maximum number of log lines in one response.
 const MAX_LOG_LINES: u32 = 1_000;
 /// Maximum number of concurrent on-demand health checks.
 const MAX_CONCURRENT_PROBES: usize = 16;
-const NO_CHECKPOINTS: &str = "this agent does not keep config checkpoints";
 
 /// The agent state that the Control services of all tunnels share. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -83,7 +77,6 @@ pub(crate) struct ControlContext {
     tunnels: Option<Bundles>,
     probe_permits: Arc<Semaphore>,
     log_buffer: Option<LogBuffer>,
-    checkpoints: Option<Arc<ConfigCheckpoints>>,
     conditions: watch::Receiver<ConditionSet>,
     peer_paths: PeerPaths,
 }
@@ -109,7 +102,6 @@ impl ControlContext {
             tunnels: None,
             probe_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)),
             log_buffer: None,
-            checkpoints: None,
             conditions: watch::channel(ConditionSet::default()).1,
             peer_paths: PeerPaths::default(),
         }
@@ -145,11 +137,6 @@ impl ControlContext {
         Self { tunnels: Some(tunnels), ..self }
     }
 
-    /// Enables config checkpoints.
-    pub(crate) fn with_checkpoints(self, checkpoints: Arc<ConfigCheckpoints>) -> Self {
-        Self { checkpoints: Some(checkpoints), ..self }
-    }
-
     /// Starts serving one gateway's control session. The tunnel is marked as verified when the gateway calls
     /// `Watch`, because it has then carried data in both directions.
     pub(crate) async fn serve<S>(self, session: S, verification: TunnelVerification)
@@ -158,7 +145,7 @@ impl ControlContext {
     {
         let other_agents = self.prober.as_ref().map(|prober| prober.targets.connections.remote_reports());
         let service = ControlServer::new(ControlService { context: self, verification, other_agents })
-            .max_decoding_message_size(MAX_PORTABLE_CONFIG_BYTES);
+            .max_decoding_message_size(MAX_CONFIG_BYTES + (1 << 20));
         // The server starts a task for each connection, and returns when there are no more connections.
         let sessions = tokio_stream::once(Ok::<_, std::io::Error>(session));
         if let Err(error) = Server::builder().add_service(service).serve_with_incoming(sessions).await {
@@ -191,14 +178,8 @@ impl ControlContext {
     }
 
     /// Streams snapshots until the gateway disconnects or the group shuts down.
-    async fn stream_snapshots(
-        mut self,
-        request: v1::WatchRequest,
-        snapshots: mpsc::Sender<Result<v1::GroupSnapshot, Status>>,
-    ) {
-        let (mut views, mut sent) = (self.group.watch_view(), convert::ConfigDeltaEncoder::default());
-        let mut saved =
-            self.checkpoints.as_ref().map_or_else(|| watch::channel(None).1, |all| all.watch_saved());
+    async fn stream_snapshots(mut self, snapshots: mpsc::Sender<Result<v1::GroupSnapshot, Status>>) {
+        let mut views = self.group.watch_view();
         let mut heartbeat = interval_at(tokio::time::Instant::now() + HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL);
         loop {
             // Reserve capacity first, so that a slow gateway gets the latest view rather than a backlog.
@@ -209,22 +190,19 @@ impl ControlContext {
             self.conditions.mark_unchanged();
             let mut snapshot = convert::snapshot_to_proto(&view, self.self_report());
             self.health.borrow().add_to_snapshot(&view, &mut snapshot);
-            if let Some(checkpoints) = &self.checkpoints {
-                checkpoints.add_to_snapshot(&view.state, &mut snapshot);
-            }
-            permit.send(Ok(if request.accept_deltas { sent.encode_delta(snapshot) } else { snapshot }));
+            permit.send(Ok(snapshot));
+            let revision = view.replicated_config.revision();
             drop(view);
             // Send the first change immediately, and coalesce the ones that follow closely.
             let next = tokio::time::Instant::now() + MIN_SNAPSHOT_INTERVAL;
             tokio::select! {
                 changed = views.changed() => match changed {
-                    Ok(()) => sleep_until(next).await,
+                    Ok(()) => drop(timeout_at(next, views.wait_for(|view| view.replicated_config.revision() != revision)).await),
                     Err(_) => return,
                 },
                 Ok(()) = self.health.changed() => sleep_until(next).await,
                 Ok(()) = self.config.changed() => sleep_until(next).await,
                 Ok(()) = self.conditions.changed() => sleep_until(next).await,
-                Ok(()) = saved.changed() => {}
                 _ = heartbeat.tick() => {}
                 () = snapshots.closed() => return,
             }
@@ -245,48 +223,63 @@ struct ControlService {
 impl Control for ControlService {
     type WatchStream = ReceiverStream<Result<v1::GroupSnapshot, Status>>;
 
-    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let (snapshots, receiver) = mpsc::channel(1);
-        tokio::spawn(self.context.clone().stream_snapshots(request.into_inner(), snapshots));
+        tokio::spawn(self.context.clone().stream_snapshots(snapshots));
         self.verification.mark_verified();
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
-    async fn propose(
+    async fn install_config(
         &self,
-        request: Request<v1::ProposeRequest>,
+        request: Request<v1::InstallConfigRequest>,
     ) -> Result<Response<v1::ProposeResponse>, Status> {
-        let v1::ProposeRequest { change_request, signature, timeout_ms } = request.into_inner();
-        let signed = SignedRequest::decode(change_request, signature)
-            .map_err(|error| Status::invalid_argument(error_chain(&error)))?;
-        let time_limit = match timeout_ms {
-            0 => DEFAULT_PROPOSE_TIMEOUT,
-            millis => Duration::from_millis(millis.into()).min(MAX_PROPOSE_TIMEOUT),
-        };
+        let v1::InstallConfigRequest { update, is_catch_up } = request.into_inner();
+        let update: ConfigUpdate =
+            serde_json::from_slice(&update).map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+        let head = update.head.clone();
         let group = &self.context.group;
-        let result = group.propose_signed(&signed, time_limit).await;
-        let change = signed.request();
-        tracing::info!(request_id = %change.id, actor = change.author, outcome = proposal_outcome_label(&result), "processed a config change requested by a gateway");
-        if let Ok(Ok(accepted)) = &result {
-            // Read-your-writes: the next request to this member should see the change.
-            let mut views = group.watch_view();
-            let applied = views.wait_for(|view| view.state.revision >= accepted.revision);
-            // A lagging member applies the change later. The response is valid either way.
-            let _ = timeout(APPLY_TIMEOUT, applied).await;
-        }
+        let result = if is_catch_up {
+            let applied = AppliedProposal { config: head.version, previous_revision: head.version.revision };
+            Ok(group.catch_up(&update).map(|()| applied))
+        } else {
+            group.propose(RequestId(rand::random()), GroupCommand::Install { update }, PROPOSE_TIMEOUT).await
+        };
+        tracing::info!(
+            revision = head.version.revision,
+            actor = head.author,
+            outcome = proposal_outcome_label(&result),
+            "processed a config from a gateway"
+        );
         Ok(Response::new(to_propose_response(result)))
     }
 
-    async fn history(
+    async fn export_config(
         &self,
-        request: Request<v1::HistoryRequest>,
-    ) -> Result<Response<v1::HistoryResponse>, Status> {
-        let limit = match request.get_ref().limit {
-            0 => usize::MAX,
-            limit => limit as usize,
-        };
+        request: Request<v1::ExportConfigRequest>,
+    ) -> Result<Response<v1::ExportConfigResponse>, Status> {
         let view = current_view(&self.context.group);
-        Ok(Response::new(v1::HistoryResponse { entries: convert::history_to_proto(&view.state, limit) }))
+        let wanted = convert::config_version_from_proto(request.get_ref().version);
+        let config = match view.replicated_config.version() == wanted {
+            true => &view.replicated_config,
+            false => &view.state.signed_config,
+        };
+        let config = serde_json::to_vec(config).map_err(|error| Status::internal(error_chain(&error)))?;
+        Ok(Response::new(v1::ExportConfigResponse { config: config.into() }))
+    }
+
+    async fn remove_member(
+        &self,
+        request: Request<v1::RemoveMemberRequest>,
+    ) -> Result<Response<v1::ProposeResponse>, Status> {
+        let removal = request
+            .get_ref()
+            .removal
+            .parse()
+            .map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+        Ok(Response::new(to_propose_response(
+            self.context.group.remove_member(removal, PROPOSE_TIMEOUT).await,
+        )))
     }
 
     async fn update_trust(
@@ -301,27 +294,6 @@ impl Control for ControlService {
         let exchanged =
             tokio::task::spawn_blocking(move || revocation_proofs::exchange(&path, &received)).await;
         Ok(Response::new(v1::UpdateTrustResponse { revocation_proofs: exchanged.unwrap_or_default() }))
-    }
-
-    async fn export_config(
-        &self,
-        request: Request<v1::ExportConfigRequest>,
-    ) -> Result<Response<v1::ExportConfigResponse>, Status> {
-        let checkpoints =
-            self.context.checkpoints.clone().ok_or_else(|| Status::unimplemented(NO_CHECKPOINTS))?;
-        let export = checkpoints.export(&request.get_ref().config_digest).await;
-        export.map(Response::new).map_err(|error| Status::failed_precondition(error_chain(&error)))
-    }
-
-    async fn save_checkpoint(
-        &self,
-        request: Request<v1::SaveCheckpointRequest>,
-    ) -> Result<Response<v1::SaveCheckpointResponse>, Status> {
-        let checkpoints =
-            self.context.checkpoints.clone().ok_or_else(|| Status::unimplemented(NO_CHECKPOINTS))?;
-        let saved = checkpoints.save(request.into_inner()).await;
-        saved.map_err(|error| Status::failed_precondition(error_chain(&error)))?;
-        Ok(Response::new(v1::SaveCheckpointResponse {}))
     }
 
     async fn update_busy_targets(
@@ -376,8 +348,8 @@ fn parse_trust_update(request: &v1::UpdateTrustRequest) -> TrustUpdate {
         epoch: request.epoch,
         voters: parse_ids(&request.voters).into_iter().collect(),
         signers: request.signers.iter().filter_map(|key| key[..].try_into().ok()).collect(),
-        active_grant: SignedGrant::from_bytes(&request.active_grant).ok().flatten(),
-        pending_grant: SignedGrant::from_bytes(&request.pending_grant).ok().flatten(),
+        signed_voters: request.signed_voters.parse().ok(),
+        grant: request.grant.parse().ok(),
         committed_index: request.committed_index,
     }
 }
@@ -385,16 +357,17 @@ fn parse_trust_update(request: &v1::UpdateTrustRequest) -> TrustUpdate {
 fn to_propose_response(result: Result<ProposalResult, ProposeError>) -> v1::ProposeResponse {
     use v1::propose_response::Outcome;
     let outcome = match result {
-        Ok(Ok(accepted)) => Outcome::Revision(accepted.revision),
+        Ok(Ok(applied)) => Outcome::Applied(v1::Applied {
+            config: Some(convert::config_version_to_proto(applied.config)),
+            previous_revision: applied.previous_revision,
+        }),
         Ok(Err(refusal)) => Outcome::Refused(v1::Refused {
             reason: refusal.reason().to_owned(),
             message: refusal.to_string(),
         }),
-        Err(error) => Outcome::Failed(v1::Failed {
-            reason: error.reason().to_owned(),
-            message: error.to_string(),
-            maybe_applied: error.may_still_be_applied(),
-        }),
+        Err(error) => {
+            Outcome::Failed(v1::Failed { reason: error.reason().to_owned(), message: error.to_string() })
+        }
     };
     v1::ProposeResponse { outcome: Some(outcome) }
 }

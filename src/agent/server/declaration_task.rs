@@ -6,9 +6,9 @@ use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 use warren_core::{
     backoff::Backoff,
-    config::{AgentAttributes, MAX_RESOURCES, QuickStartDeclaration},
+    config::{AgentAttributes, QuickStartDeclaration},
     group_view::GroupView,
-    state::{GroupCommand, GroupState, ProposalRejection, QuickStartStatus, RequestId, Revision},
+    state::{GroupCommand, GroupState, QuickStartStatus, RequestId},
     status::ConditionKind,
 };
 use warren_group::Group;
@@ -17,8 +17,6 @@ use warren_net::conditions::ProcessConditions;
 use crate::uplink::UplinkStatus;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The author of the revisions in which a gateway restores a group's config.
-const RESTORE_AUTHOR: &str = "gateway";
 
 /// The task that declares the agent's attributes to its group.
 #[derive(Debug)]
@@ -32,10 +30,9 @@ pub(crate) struct DeclarationTask {
 /// Decides when the agent must declare its attributes.
 #[derive(Debug, Default)]
 struct DeclarationTracker {
-    /// The latest revision that had the quick-start resource.
-    present_at: Option<Revision>,
-    /// An operator has deleted the quick-start resource. It stays deleted until the agent restarts.
-    is_deleted: bool,
+    /// The quick-start resource has existed while this process ran. If an operator deletes it then, it stays
+    /// deleted until the agent restarts.
+    has_seen_resource: bool,
 }
 
 impl DeclarationTask {
@@ -68,14 +65,9 @@ impl DeclarationTask {
                 }
                 continue;
             }
-            let (request, author) = (RequestId(rand::random()), format!("agent {}", view.me));
             let command = GroupCommand::Declare { member: view.me, attributes: self.attributes.clone() };
-            match self.group.propose(request, &author, command, PROPOSE_TIMEOUT).await {
+            match self.group.propose(RequestId(rand::random()), command, PROPOSE_TIMEOUT).await {
                 Ok(Ok(_)) => tracing::info!("labels and quick-start resource declared"),
-                Ok(Err(ProposalRejection::NotPermitted(_))) => {
-                    let detail = "the group has too many quick-start resources without agents; delete them";
-                    self.conditions.set(ConditionKind::QuickStartConflict, Some(detail));
-                }
                 Ok(Err(error)) => tracing::warn!(%error, "group rejected the agent's declaration, retrying"),
                 Err(error) => {
                     tracing::warn!(%error, "failed to declare labels and quick-start resource, retrying")
@@ -90,21 +82,10 @@ impl DeclarationTracker {
     fn must_declare(&mut self, view: &GroupView, attributes: &AgentAttributes) -> bool {
         let state = &view.state;
         let Some(member) = state.members.get(&view.me) else { return false };
-        let needs_resource = match attributes.quick_start.as_ref().map(|own| state.quick_start_status(own)) {
-            None => false,
-            Some(QuickStartStatus::Missing) => {
-                // A rollback or a restore may lose the resource too, and then it is declared again.
-                if let Some(present_at) = self.present_at.take() {
-                    self.is_deleted = state.revision > present_at
-                        && state.history.back().is_some_and(|entry| entry.author != RESTORE_AUTHOR);
-                }
-                !self.is_deleted && state.config.resources.len() < MAX_RESOURCES
-            }
-            Some(status) => {
-                self.present_at = Some(state.revision);
-                status == QuickStartStatus::Abandoned
-            }
-        };
+        let needs_resource = attributes.quick_start.as_ref().is_some_and(|own| {
+            self.has_seen_resource |= state.config.resources.contains_key(&own.resource);
+            !self.has_seen_resource && state.declarations().was_deleted_since(own, member.declared_at)
+        });
         needs_resource || member.attributes != *attributes
     }
 }
@@ -112,11 +93,13 @@ impl DeclarationTracker {
 /// Explains why the resource with the declared name does not lead to the declared target, if it does not.
 fn describe_conflict(state: &GroupState, declared: &QuickStartDeclaration) -> Option<String> {
     let QuickStartDeclaration { resource: name, target } = declared;
+    let status = state.declarations().status(declared);
     let Some(resource) = state.config.resources.get(name) else {
-        let is_full = state.config.resources.len() >= MAX_RESOURCES;
-        return is_full.then(|| "the group has reached its resource limit".to_owned());
+        let detail =
+            "the group has too many resources, or too many quick-start resources without agents; delete some";
+        return (status == QuickStartStatus::NoRoom).then(|| detail.to_owned());
     };
-    match (state.quick_start_status(declared), &resource.agents.quick_start) {
+    match (status, &resource.agents.quick_start) {
         (QuickStartStatus::Conflict, Some(other)) => {
             Some(format!("another agent declares resource `{name}` with target {other}, not {target}"))
         }
@@ -133,34 +116,43 @@ mod tests {
 
     use warren_core::{
         id::AgentId,
-        state::{ConfigEdit, Proposal},
+        signed_config::{Setting, testing},
+        state::Proposal,
     };
 
     use super::*;
 
     #[test]
-    fn resource_is_declared_again_unless_an_operator_deleted_it() {
+    fn deleted_resource_is_declared_again_only_after_a_restart() {
         let me = AgentId::from_random(1);
         let declared =
             QuickStartDeclaration { resource: "db".parse().unwrap(), target: "a:1".parse().unwrap() };
-        let attributes = AgentAttributes { quick_start: Some(declared), ..AgentAttributes::default() };
-        for (deleted_by, expected) in [("ann", false), (RESTORE_AUTHOR, true)] {
-            let (mut state, mut tracker) = (GroupState::default(), DeclarationTracker::default());
-            let mut must_declare_after = |author: &str, command| {
-                let (request, author) = (RequestId(rand::random()), author.to_owned());
-                state.apply(&Proposal { request, author, via_agent: None, at_ms: 1, command }).unwrap();
-                tracker.must_declare(&GroupView::new(me, Arc::new(state.clone())), &attributes)
-            };
-            let (name, peer_address, version) = Default::default();
-            assert!(must_declare_after(
-                "agent",
-                GroupCommand::Join { member: me, name, peer_address, version }
-            ));
-            let declare = GroupCommand::Declare { member: me, attributes: attributes.clone() };
-            assert!(!must_declare_after("agent", declare));
-            let change = ConfigEdit::DeleteResource { name: "db".parse().unwrap() };
-            let delete = GroupCommand::Config { expected: None, change };
-            assert_eq!(must_declare_after(deleted_by, delete), expected, "{deleted_by}");
-        }
+        let attributes =
+            AgentAttributes { quick_start: Some(declared.clone()), ..AgentAttributes::default() };
+        let apply = |state: &mut GroupState, command| {
+            state.apply(&Proposal { request: RequestId(rand::random()), at_ms: 1, command }).unwrap();
+        };
+        let must_declare = |tracker: &mut DeclarationTracker, state: &GroupState| {
+            tracker.must_declare(&GroupView::new(me, Arc::new(state.clone())), &attributes)
+        };
+        let declare = GroupCommand::Declare { member: me, attributes: attributes.clone() };
+        let mut state = GroupState::default();
+        let mut tracker = DeclarationTracker::default();
+        let (name, peer_address, version) = Default::default();
+        apply(&mut state, GroupCommand::Join { member: me, name, peer_address, version });
+        assert!(must_declare(&mut tracker, &state));
+        apply(&mut state, declare.clone());
+        assert!(!must_declare(&mut tracker, &state));
+
+        let create = state.declarations().setting_for(&declared, 0).unwrap();
+        testing::install(&mut state, vec![create]);
+        assert!(!must_declare(&mut tracker, &state));
+        testing::install(&mut state, vec![Setting::Resource(declared.resource, None)]);
+        assert!(!must_declare(&mut tracker, &state));
+
+        let mut restarted = DeclarationTracker::default();
+        assert!(must_declare(&mut restarted, &state));
+        apply(&mut state, declare);
+        assert!(!must_declare(&mut restarted, &state));
     }
 }

@@ -27,7 +27,6 @@ mod applications;
 mod bandwidth;
 mod cert_renewal;
 pub mod config;
-mod config_checkpoint;
 mod control_service;
 mod declaration_task;
 mod disk_monitor;

@@ -59,7 +59,7 @@ pub(crate) struct MembershipTask {
 #[derive(Debug, PartialEq, Eq)]
 struct Discovery {
     bootstrap: bool,
-    /// The epoch in which to bootstrap the group, or 0 for a new group.
+    /// The epoch in which to bootstrap the group.
     epoch: u64,
     peers: Vec<(AgentId, String)>,
     /// IDs of the other agents that have had the group's log.
@@ -231,7 +231,10 @@ impl MembershipTask {
             let request = request.clone();
             async move { client.discover(request).await }
         });
-        Ok(parse_discovery(response.await?, self.me))
+        let response = response.await?;
+        let keys: Vec<[u8; 32]> = response.signers.iter().filter_map(|key| key[..].try_into().ok()).collect();
+        self.group.set_gateway_keys(&keys);
+        Ok(parse_discovery(response, self.me))
     }
 }
 

@@ -34,7 +34,6 @@ use crate::{
     applications::ApplicationClient,
     config::ReloadableConfig,
     logins::{LoginClient, LoginFailure},
-    membership_task::current_view,
     metrics,
     targets::{BusyTargets, DialOutcome, TargetDialer},
     time::{now_ms, sleep_until_deadline},
@@ -363,16 +362,15 @@ async fn report_health_to_group(group: Group, mut results: watch::Receiver<Healt
         if changes.is_empty() {
             continue;
         }
-        let (request, author) = (RequestId(rand::random()), format!("agent {}", current_view(&group).me));
-        let error =
-            match group.propose(request, &author, GroupCommand::Health { changes }, REPORT_TIMEOUT).await {
-                Ok(Ok(_)) => {
-                    backoff.record_uptime(Duration::ZERO);
-                    continue;
-                }
-                Ok(Err(rejection)) => rejection.to_string(),
-                Err(error) => error.to_string(),
-            };
+        let request = RequestId(rand::random());
+        let error = match group.propose(request, GroupCommand::Health { changes }, REPORT_TIMEOUT).await {
+            Ok(Ok(_)) => {
+                backoff.record_uptime(Duration::ZERO);
+                continue;
+            }
+            Ok(Err(rejection)) => rejection.to_string(),
+            Err(error) => error.to_string(),
+        };
         tracing::debug!(error, "failed to report resource health to the group, retrying");
         sleep(backoff.next_delay(rand::random())).await;
     }

@@ -21,7 +21,6 @@ use crate::{
 /// Maximum number of resources, and of open sessions, on the page.
 const MAX_LISTED: usize = 500;
 const MAX_PEERS_PER_RESOURCE: usize = 20;
-const MAX_HISTORY_ENTRIES: usize = 20;
 
 /// The identity and peer address of a running agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -159,7 +158,7 @@ impl StatusReader {
                 status: status.as_str(),
                 message,
                 role: if view.leader == Some(*id) { "leader" } else { role },
-                weight: member.weight,
+                weight: member.settings.weight,
                 version: member.version.clone(),
             }
         });
@@ -184,7 +183,7 @@ impl StatusReader {
     /// Returns the group's config and its recent changes.
     pub fn config_status(&self) -> LocalConfigStatus {
         let state = self.view.borrow().state.clone();
-        let history = state.history.iter().rev().take(MAX_HISTORY_ENTRIES).map(|entry| LocalHistoryEntry {
+        let history = state.recent_changes.iter().rev().map(|entry| LocalHistoryEntry {
             revision: entry.revision,
             author: entry.author.clone(),
             create_time: entry.at_ms,
@@ -237,7 +236,7 @@ fn member_status(
     member: &MemberRecord,
 ) -> (MemberStatus, String) {
     let with_message = |status, reason: &str| (status, reason.to_owned());
-    match member.admin_state {
+    match member.settings.admin_state {
         MemberAdminState::Disabled => return with_message(MemberStatus::Disabled, "disabled by an operator"),
         MemberAdminState::Draining => return with_message(MemberStatus::Draining, "drained by an operator"),
         MemberAdminState::Enabled => {}
@@ -263,7 +262,7 @@ fn member_status(
 
 #[cfg(test)]
 mod tests {
-    use warren_core::state::{DEFAULT_WEIGHT, GroupState, HealthRecord};
+    use warren_core::state::{GroupState, HealthRecord};
 
     use super::*;
 
@@ -284,9 +283,8 @@ mod tests {
         let member = |admin_state, health| MemberRecord {
             name: "a".into(),
             peer_address: String::new(),
-            admin_state,
-            weight: DEFAULT_WEIGHT,
-            tier: 0,
+            settings: warren_core::signed_config::MemberSettings { admin_state, ..Default::default() },
+            declared_at: 0,
             health: HealthRecord { status: health, ..HealthRecord::default() },
             version: String::new(),
             attributes: Default::default(),

@@ -11,7 +11,8 @@ use tokio_util::sync::CancellationToken;
 use warren_core::{
     config::Resource,
     id::{AgentId, GroupId},
-    state::{ConfigEdit, GroupCommand, RequestId},
+    signed_config::{RevisionInput, testing},
+    state::{GroupCommand, RequestId},
 };
 use warren_group::{Group, Options, ProposeError, RaftProfile};
 use warren_identity::{AgentCsr, CertificateAuthority};
@@ -119,17 +120,21 @@ impl TestMember {
     }
 
     pub(crate) async fn put_resource(&self, name: &str, resource: Resource) -> u64 {
-        let change = ConfigEdit::PutResource { name: name.parse().unwrap(), resource };
-        let command = GroupCommand::Config { expected: None, change };
+        let config = self.group.watch_view().borrow().state.signed_config.clone();
+        let input =
+            RevisionInput { group: self.identity.ids.group, ..testing::input_at(config.revision() + 1) };
+        let edited = config.edit(vec![testing::resource(name.parse().unwrap(), resource)], input);
+        let Some(update) = edited.and_then(|edited| edited.update_since(0)) else { return config.revision() };
+        let command = GroupCommand::Install { update };
         let (request, deadline) = (RequestId(rand::random()), Instant::now() + TEST_TIMEOUT);
         let result = loop {
-            match self.group.propose(request, "test", command.clone(), TEST_TIMEOUT).await {
+            match self.group.propose(request, command.clone(), TEST_TIMEOUT).await {
                 // One slow fsync looks like a lost quorum. The group applies each request ID once.
                 Err(ProposeError::NoQuorum { .. }) if Instant::now() < deadline => {}
                 result => break result,
             }
         };
-        let revision = result.unwrap().unwrap().revision;
+        let revision = result.unwrap().unwrap().config.revision;
         let mut view = self.group.watch_view();
         let applied = view.wait_for(|view| view.state.revision >= revision);
         timeout(TEST_TIMEOUT, applied).await.unwrap().unwrap();

@@ -2,24 +2,18 @@
 
 use thiserror::Error;
 use warren_core::{
-    config::{GroupConfig, spec::SpecError},
-    config_reader::ConfigError,
+    config::spec::SpecError,
     destination::DestinationError,
-    epoch_grant::MalformedGrant,
     group_view::MembershipRole,
     id::{AgentId, IdError, NameError},
-    state::{
-        GroupState, HealthRecord, HealthState, HistoryEntry, MemberAdminState, PortableConfigError,
-        RequestIdError,
-    },
+    signed::MalformedStatement,
+    signed_config::ConfigVersion,
+    state::{HealthRecord, HealthState, MemberAdminState},
 };
 
 use crate::{time, v1};
 
-mod change_request_decoder;
 mod conditions;
-mod config_checkpoint;
-mod config_delta;
 mod group_view_snapshot;
 mod raft_report;
 mod resources;
@@ -27,19 +21,9 @@ mod secret_metadata;
 mod tcp_stats;
 mod usage;
 
-pub use change_request_decoder::{GroupChangeRequest, GroupOperation, decode_change_request};
 pub use conditions::{conditions_to_proto, reported_conditions_from_proto, reported_conditions_to_proto};
-pub use config_checkpoint::{ConfigReport, DecodedCheckpoint, config_version_to_proto};
-pub use config_delta::{ConfigDeltaDecoder, ConfigDeltaEncoder};
-pub use group_view_snapshot::{
-    MAX_MEMBERS, Snapshot, SnapshotMember, SnapshotResource, persistent_snapshot, snapshot_from_proto,
-    snapshot_to_proto,
-};
-pub use raft_report::{raft_report_from_proto, raft_report_to_proto};
-pub use resources::{
-    ResourceMessage, auth, callers, policy, read_resource, read_type, resource, resource_type, tls_mode,
-    when_down,
-};
+pub use group_view_snapshot::{MAX_MEMBERS, Snapshot, snapshot_from_proto, snapshot_to_proto};
+pub use resources::{ResourceMessage, auth, callers, policy, read_type, resource_type, tls_mode, when_down};
 pub use secret_metadata::secret_policy_to_proto;
 pub use tcp_stats::tcp_stats_to_proto;
 pub use usage::{set_usage, usage_from_proto, usage_to_proto};
@@ -48,12 +32,8 @@ pub use usage::{set_usage, usage_from_proto, usage_to_proto};
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ConvertError {
-    #[error("the incremental config update cannot be applied to the previous config")]
-    InvalidDelta,
     #[error("missing field `{0}`")]
     MissingField(&'static str),
-    #[error("failed to decode message")]
-    Decode(#[from] prost::DecodeError),
     #[error("unknown value {value} for field `{field}`")]
     UnknownEnumValue { field: &'static str, value: i32 },
     #[error(transparent)]
@@ -61,21 +41,11 @@ pub enum ConvertError {
     #[error(transparent)]
     Name(#[from] NameError),
     #[error(transparent)]
-    RequestId(#[from] RequestIdError),
-    #[error(transparent)]
     Resource(#[from] SpecError),
     #[error(transparent)]
     Destination(#[from] DestinationError),
     #[error(transparent)]
-    Config(#[from] ConfigError),
-    #[error(transparent)]
-    Grant(#[from] MalformedGrant),
-    #[error(transparent)]
-    PortableConfig(#[from] PortableConfigError),
-    #[error("invalid weight {0}: must be between 1 and 1000")]
-    Weight(u32),
-    #[error("invalid tier {0}: must be between 0 and 9")]
-    Tier(u32),
+    Statement(#[from] MalformedStatement),
     #[error("too many {what}: {found} exceeds the limit of {max}")]
     TooMany { what: &'static str, found: usize, max: usize },
     #[error("{what} exceeds the limit of {max} bytes")]
@@ -91,26 +61,14 @@ pub fn parse_optional_agent_id(text: &str) -> Result<Option<AgentId>, ConvertErr
     if text.is_empty() { Ok(None) } else { Ok(Some(text.parse()?)) }
 }
 
-/// Converts the latest `limit` revisions, newest first.
-pub fn history_to_proto(state: &GroupState, limit: usize) -> Vec<v1::HistoryEntry> {
-    let convert = |(entry, config): (&HistoryEntry, GroupConfig)| v1::HistoryEntry {
-        revision: entry.revision,
-        author: entry.author.clone(),
-        create_time: time::from_millis(entry.at_ms),
-        diff: entry.diff.clone(),
-        document: config.to_yaml(),
-        via_agent: entry.via_agent.map(|member| member.to_string()).unwrap_or_default(),
-    };
-    state.history_with_configs().take(limit).map(convert).collect()
+pub const fn config_version_to_proto(version: ConfigVersion) -> v1::ConfigVersion {
+    v1::ConfigVersion { revision: version.revision, id: version.id }
 }
 
-/// Parses a group config (YAML) received from a peer.
-///
-/// # Errors
-///
-/// Fails if the config is invalid.
-pub fn parse_config_document(text: &str) -> Result<GroupConfig, ConvertError> {
-    Ok(GroupConfig::parse("config", text)?)
+/// Decodes a version. An absent one is that of the empty config.
+pub fn config_version_from_proto(version: Option<v1::ConfigVersion>) -> ConfigVersion {
+    let v1::ConfigVersion { revision, id } = version.unwrap_or_default();
+    ConfigVersion { revision, id }
 }
 
 pub fn health_status_to_proto(status: HealthState) -> v1::HealthStatus {

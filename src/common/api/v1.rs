@@ -68,11 +68,6 @@ pub struct Member {
     /// Address (`HOST:PORT`) at which the other agents reach it.
     #[prost(string, tag = "3")]
     pub peer_address: ::prost::alloc::string::String,
-    #[prost(enumeration = "AdminState", tag = "4")]
-    pub admin_state: i32,
-    /// Relative share of new sessions, from 1 to 1000.
-    #[prost(uint32, tag = "5")]
-    pub weight: u32,
     /// Its health as observed by its peers.
     #[prost(message, optional, tag = "6")]
     pub health: ::core::option::Option<Health>,
@@ -81,9 +76,6 @@ pub struct Member {
     /// Warren version that the agent is running.
     #[prost(string, tag = "8")]
     pub version: ::prost::alloc::string::String,
-    /// Failover priority, from 0 (highest) to 9.
-    #[prost(uint32, tag = "9")]
-    pub tier: u32,
     /// The agent's labels, each as `KEY=VALUE`.
     #[prost(string, repeated, tag = "20")]
     pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -93,6 +85,9 @@ pub struct Member {
     /// The HOST:PORT with which the agent declares that resource.
     #[prost(string, tag = "22")]
     pub quick_start_target: ::prost::alloc::string::String,
+    /// The config revision that the group had when the agent made that declaration.
+    #[prost(uint64, tag = "23")]
+    pub declared_at: u64,
 }
 /// The health of one resource as seen from one agent.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -125,9 +120,6 @@ pub struct HistoryEntry {
     /// The complete config at this revision, as YAML.
     #[prost(string, tag = "5")]
     pub document: ::prost::alloc::string::String,
-    /// ID of the agent through which a gateway submitted the change. Empty if an agent made the change itself.
-    #[prost(string, tag = "6")]
-    pub via_agent: ::prost::alloc::string::String,
 }
 /// The sending kernel's statistics for one direction of a tunnel, since the tunnel was opened.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -345,808 +337,16 @@ impl Auth {
         }
     }
 }
-/// A reference to a secret. Secret values are never stored in the config.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SecretRef {
-    /// The name of the secret.
-    #[prost(string, tag = "1")]
-    pub secret: ::prost::alloc::string::String,
-}
-/// TLS between agents and the target.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TlsSettings {
-    /// Defaults to `verify` when `ca` or `pin` is set. `prefer` and `require` apply only to databases and do not verify the
-    /// certificate. With `verify`, databases need `ca` or `pin`, and HTTP falls back to the agent's system CA certificates.
-    #[prost(enumeration = "TlsMode", optional, tag = "1")]
-    pub mode: ::core::option::Option<i32>,
-    /// The secret that holds the trusted CA certificates, in PEM format.
-    #[prost(message, optional, tag = "2")]
-    pub ca: ::core::option::Option<SecretRef>,
-    /// The SHA-256 fingerprint of the server's certificate, in hexadecimal. Cannot be combined with `ca`.
-    #[prost(string, optional, tag = "3")]
-    pub pin: ::core::option::Option<::prost::alloc::string::String>,
-}
-/// The account that agents use to log in to the target.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LoginSettings {
-    /// The user name.
-    #[prost(string, tag = "1")]
-    pub user: ::prost::alloc::string::String,
-    /// The secret that holds the user's password. Required.
-    #[prost(message, optional, tag = "2")]
-    pub password: ::core::option::Option<SecretRef>,
-    /// The database to use when the caller does not specify one.
-    #[prost(string, optional, tag = "3")]
-    pub database: ::core::option::Option<::prost::alloc::string::String>,
-    /// Defaults to mode `prefer`.
-    #[prost(message, optional, tag = "4")]
-    pub tls: ::core::option::Option<TlsSettings>,
-    /// Whether agents start with a TLS handshake instead of negotiating TLS within the protocol. Only for protocols that
-    /// have separate ports for the two. By default, the target's port decides.
-    #[prost(bool, optional, tag = "5")]
-    pub implicit_tls: ::core::option::Option<bool>,
-}
-/// How agents connect to an HTTP application.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HttpSettings {
-    /// Defaults to mode `verify` on ports 443 and 8443, and to `disable` on other ports.
-    #[prost(message, optional, tag = "1")]
-    pub tls: ::core::option::Option<TlsSettings>,
-    /// The Host header and TLS server name to send. Defaults to the target's host.
-    #[prost(string, optional, tag = "2")]
-    pub host: ::core::option::Option<::prost::alloc::string::String>,
-    /// Forward the caller's Host header unchanged. Cannot be combined with `host`.
-    #[prost(bool, optional, tag = "3")]
-    pub preserve_host: ::core::option::Option<bool>,
-    /// The secret that holds the client certificate and private key for mTLS, in PEM format.
-    #[prost(message, optional, tag = "4")]
-    pub client_certificate: ::core::option::Option<SecretRef>,
-    /// The credentials that agents add to each request. Set exactly one method.
-    #[prost(message, optional, tag = "5")]
-    pub auth: ::core::option::Option<HttpAuth>,
-}
-/// How agents authenticate to an HTTP application.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HttpAuth {
-    #[prost(oneof = "http_auth::Method", tags = "1, 2, 3, 4, 5")]
-    pub method: ::core::option::Option<http_auth::Method>,
-}
-/// Nested message and enum types in `HttpAuth`.
-pub mod http_auth {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Method {
-        /// HTTP Basic authentication.
-        #[prost(message, tag = "1")]
-        Basic(super::PasswordAuth),
-        /// A static bearer token.
-        #[prost(message, tag = "2")]
-        Bearer(super::BearerAuth),
-        /// NTLM authentication.
-        #[prost(message, tag = "3")]
-        Ntlm(super::PasswordAuth),
-        /// A custom header, such as an API key.
-        #[prost(message, tag = "4")]
-        Header(super::HeaderAuth),
-        /// An access token obtained with the OAuth 2.0 client credentials grant.
-        #[prost(message, tag = "5")]
-        Oauth(super::OAuthClientCredentials),
-    }
-}
-/// A user name and password.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PasswordAuth {
-    /// The user name. For NTLM, it can include a domain.
-    #[prost(string, tag = "1")]
-    pub user: ::prost::alloc::string::String,
-    /// The secret that holds the password. Required.
-    #[prost(message, optional, tag = "2")]
-    pub password: ::core::option::Option<SecretRef>,
-}
-/// A static bearer token.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BearerAuth {
-    /// The secret that holds the token. Required.
-    #[prost(message, optional, tag = "1")]
-    pub token: ::core::option::Option<SecretRef>,
-}
-/// A custom authentication header.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HeaderAuth {
-    /// The header name, such as `x-api-key`.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The secret that holds the header value. Required.
-    #[prost(message, optional, tag = "2")]
-    pub value: ::core::option::Option<SecretRef>,
-}
-/// The OAuth 2.0 client credentials grant (RFC 6749, section 4.4).
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OAuthClientCredentials {
-    /// The URL of the token endpoint.
-    #[prost(string, tag = "1")]
-    pub token_url: ::prost::alloc::string::String,
-    /// The client ID.
-    #[prost(string, tag = "2")]
-    pub client_id: ::prost::alloc::string::String,
-    /// The secret that holds the client secret. Required.
-    #[prost(message, optional, tag = "3")]
-    pub client_secret: ::core::option::Option<SecretRef>,
-    /// The scopes to request.
-    #[prost(string, repeated, tag = "4")]
-    pub scopes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// A directory that agents serve.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FolderSettings {
-    /// The name of an entry under `folders` in the agents' config files.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
-/// A set of commands that agents run.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CommandsSettings {
-    /// The name of an entry under `commands` in the agents' config files.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
-/// How often agents check that the target is reachable.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HealthCheck {
-    /// Turn off health checks. Health is then based on the outcome of sessions.
-    #[prost(bool, optional, tag = "1")]
-    pub disabled: ::core::option::Option<bool>,
-    /// The time between checks, in whole seconds from 1 second to 1 day. Defaults to the interval in each agent's config file.
-    #[prost(message, optional, tag = "2")]
-    pub interval: ::core::option::Option<::prost_types::Duration>,
-}
-/// The agents that serve a resource. An agent must match every field that is set.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AgentSelector {
-    /// Agent names or IDs, in order of preference. A name matches every agent that has it.
-    #[prost(string, repeated, tag = "1")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Labels that an agent must have, each as `KEY=VALUE`.
-    #[prost(string, repeated, tag = "2")]
-    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The HOST:PORT with which an agent must have declared this resource in quick-start mode.
-    #[prost(string, optional, tag = "3")]
-    pub quick_start: ::core::option::Option<::prost::alloc::string::String>,
-}
-/// A service in the site's network that callers can reach through the gateway. The fields are documented in ResourceView.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Resource {
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub target: ::prost::alloc::string::String,
-    #[prost(enumeration = "ResourceType", tag = "3")]
-    pub r#type: i32,
-    #[prost(string, tag = "4")]
-    pub description: ::prost::alloc::string::String,
-    /// The config revision in which the resource last changed.
-    #[prost(uint64, tag = "5")]
-    pub revision: u64,
-    #[prost(enumeration = "BalancingPolicy", tag = "6")]
-    pub policy: i32,
-    #[prost(message, optional, tag = "7")]
-    pub health_check: ::core::option::Option<HealthCheck>,
-    #[prost(enumeration = "WhenDown", tag = "8")]
-    pub when_down: i32,
-    #[prost(bool, tag = "9")]
-    pub proxy_protocol: bool,
-    #[prost(enumeration = "CallerAccess", tag = "10")]
-    pub callers: i32,
-    #[prost(string, repeated, tag = "11")]
-    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(string, repeated, tag = "19")]
-    pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(message, optional, tag = "20")]
-    pub agents: ::core::option::Option<AgentSelector>,
-    #[prost(string, optional, tag = "21")]
-    pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(uint32, optional, tag = "22")]
-    pub max_sessions: ::core::option::Option<u32>,
-    #[prost(string, optional, tag = "60")]
-    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(oneof = "resource::Settings", tags = "12, 13, 14, 15, 16, 17, 18")]
-    pub settings: ::core::option::Option<resource::Settings>,
-}
-/// Nested message and enum types in `Resource`.
-pub mod resource {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Settings {
-        /// Settings for type `postgres`.
-        #[prost(message, tag = "12")]
-        Postgres(super::LoginSettings),
-        /// Settings for type `mysql`.
-        #[prost(message, tag = "13")]
-        Mysql(super::LoginSettings),
-        /// Settings for type `sqlserver`.
-        #[prost(message, tag = "14")]
-        Sqlserver(super::LoginSettings),
-        /// Settings for type `http`.
-        #[prost(message, tag = "15")]
-        Http(super::HttpSettings),
-        /// Settings for type `folder`.
-        #[prost(message, tag = "16")]
-        Folder(super::FolderSettings),
-        /// Settings for type `commands`.
-        #[prost(message, tag = "17")]
-        Commands(super::CommandsSettings),
-        /// Settings for type `ldap`.
-        #[prost(message, tag = "18")]
-        Ldap(super::LoginSettings),
-    }
-}
-/// A resource's settings and current health.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ResourceView {
-    /// The resource name, unique within its group.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The resource's group, as `GROUP` or `CUSTOMER/GROUP`.
-    #[prost(string, tag = "2")]
-    pub group: ::prost::alloc::string::String,
-    /// The kind of service that the resource exposes.
-    #[prost(enumeration = "ResourceType", tag = "3")]
-    pub r#type: i32,
-    /// The HOST:PORT that agents connect to. Empty for folders and commands.
-    #[prost(string, tag = "4")]
-    pub target: ::prost::alloc::string::String,
-    /// A free-form description.
-    #[prost(string, tag = "5")]
-    pub description: ::prost::alloc::string::String,
-    /// The address of the resource's port on the gateway.
-    #[prost(string, tag = "6")]
-    pub listen: ::prost::alloc::string::String,
-    /// The public HOST:PORT of the resource. Empty if the gateway has no domain or cannot route this resource by host name.
-    #[prost(string, tag = "7")]
-    pub host: ::prost::alloc::string::String,
-    /// How the resource's port is protected. `token` means that a caller token is required. Databases, folders, commands,
-    /// and HTTP applications with stored credentials always require one. Other resources require one only if `callers` is
-    /// `token`. Without a token, this is `source_network` if `allowed_networks` is set, and `none` otherwise.
-    #[prost(enumeration = "Auth", tag = "8")]
-    pub auth: i32,
-    /// Who can connect to the resource's port: any address (`open`), callers with a token (`token`), or addresses in
-    /// `allowed_networks` (`networks`). With `auto`, a port that needs no token is open only on a loopback address.
-    #[prost(enumeration = "CallerAccess", tag = "9")]
-    pub callers: i32,
-    /// The CIDR ranges that can connect to the resource's port. Empty if there is no restriction.
-    #[prost(string, repeated, tag = "10")]
-    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The load balancing policy.
-    #[prost(enumeration = "BalancingPolicy", tag = "11")]
-    pub policy: i32,
-    /// Health check settings. Omitted when the defaults apply.
-    #[prost(message, optional, tag = "12")]
-    pub health_check: ::core::option::Option<HealthCheck>,
-    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target.
-    #[prost(enumeration = "WhenDown", tag = "13")]
-    pub when_down: i32,
-    /// Whether agents send the client address to the target in a PROXY protocol v2 header.
-    #[prost(bool, tag = "14")]
-    pub proxy_protocol: bool,
-    /// The number of serving agents that can reach the resource.
-    #[prost(uint32, tag = "15")]
-    pub healthy_agents: u32,
-    /// The number of agents in the group that the resource selects.
-    #[prost(uint32, tag = "16")]
-    pub total_agents: u32,
-    /// The number of serving agents that have not checked the resource since it last changed.
-    #[prost(uint32, tag = "17")]
-    pub pending_agents: u32,
-    /// One message for each agent that cannot reach the resource, such as `agent-2: connection refused`.
-    #[prost(string, repeated, tag = "18")]
-    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The config revision in which the resource last changed.
-    #[prost(uint64, tag = "19")]
-    pub revision: u64,
-    /// The current revision of the group's config, for use as `expected_revision`.
-    #[prost(uint64, tag = "20")]
-    pub config_revision: u64,
-    /// Why callers cannot use the resource, including a group that has no serving agent.
-    #[prost(message, repeated, tag = "50")]
-    pub conditions: ::prost::alloc::vec::Vec<Condition>,
-    /// The targets that agents use while `target` fails, in order of preference.
-    #[prost(string, repeated, tag = "40")]
-    pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The agents that serve the resource. Omitted if all agents do.
-    #[prost(message, optional, tag = "41")]
-    pub agents: ::core::option::Option<AgentSelector>,
-    /// How long a session waits for a new tunnel after its own broke, such as `0s`. Omitted if the default applies.
-    #[prost(string, optional, tag = "42")]
-    pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
-    /// The maximum number of concurrent sessions in the whole group. Omitted if there is no limit.
-    #[prost(uint32, optional, tag = "43")]
-    pub max_sessions: ::core::option::Option<u32>,
-    /// The bandwidth limit of the resource in the whole group, such as `90Mbit`. Omitted if there is no limit.
-    #[prost(string, optional, tag = "60")]
-    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
-    /// Settings that are valid but probably not intended, such as a loopback target that several agents serve.
-    #[prost(string, repeated, tag = "44")]
-    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The IDs of the agents that the resource selects, most preferred first.
-    #[prost(string, repeated, tag = "45")]
-    pub selected_agent_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// A name to show to users. Empty if there is none.
-    #[prost(string, tag = "70")]
-    pub display_name: ::prost::alloc::string::String,
-    /// The ID of this object in your own system. Empty if there is none.
-    #[prost(string, tag = "71")]
-    pub external_id: ::prost::alloc::string::String,
-    /// Your own key-value pairs. They never affect routing.
-    #[prost(map = "string, string", tag = "72")]
-    pub labels: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    #[prost(oneof = "resource_view::Settings", tags = "21, 22, 23, 24, 25, 26, 27")]
-    pub settings: ::core::option::Option<resource_view::Settings>,
-}
-/// Nested message and enum types in `ResourceView`.
-pub mod resource_view {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Settings {
-        /// Settings for type `postgres`.
-        #[prost(message, tag = "21")]
-        Postgres(super::LoginSettings),
-        /// Settings for type `mysql`.
-        #[prost(message, tag = "22")]
-        Mysql(super::LoginSettings),
-        /// Settings for type `sqlserver`.
-        #[prost(message, tag = "23")]
-        Sqlserver(super::LoginSettings),
-        /// Settings for type `http`.
-        #[prost(message, tag = "24")]
-        Http(super::HttpSettings),
-        /// Settings for type `folder`.
-        #[prost(message, tag = "25")]
-        Folder(super::FolderSettings),
-        /// Settings for type `commands`.
-        #[prost(message, tag = "26")]
-        Commands(super::CommandsSettings),
-        /// Settings for type `ldap`.
-        #[prost(message, tag = "27")]
-        Ldap(super::LoginSettings),
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CreateResourceRequest {
-    /// The ID or name of the group.
-    #[prost(string, tag = "1")]
-    pub group: ::prost::alloc::string::String,
-    /// The resource name: 1 to 63 lowercase letters, digits, hyphens, underscores or periods, starting with a letter or digit.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// The HOST:PORT that agents connect to. Not allowed for folders and commands, and required for all other types.
-    #[prost(string, tag = "3")]
-    pub target: ::prost::alloc::string::String,
-    /// The kind of service to expose. Defaults to the type of the settings provided, or to `tcp` if there are none.
-    #[prost(enumeration = "ResourceType", tag = "4")]
-    pub r#type: i32,
-    /// A free-form description.
-    #[prost(string, tag = "5")]
-    pub description: ::prost::alloc::string::String,
-    /// The address to listen on at the gateway, as PORT or IP:PORT. If it is omitted or the port is 0, the gateway assigns a
-    /// free port and keeps it.
-    #[prost(string, tag = "6")]
-    pub listen: ::prost::alloc::string::String,
-    /// Reject the request unless the group's config is at this revision.
-    #[prost(uint64, optional, tag = "7")]
-    pub expected_revision: ::core::option::Option<u64>,
-    /// The load balancing policy. Defaults to `p2c`.
-    #[prost(enumeration = "BalancingPolicy", tag = "8")]
-    pub policy: i32,
-    /// Health check settings. By default, each agent uses the interval in its config file.
-    #[prost(message, optional, tag = "9")]
-    pub health_check: ::core::option::Option<HealthCheck>,
-    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target. Defaults to `refuse`.
-    #[prost(enumeration = "WhenDown", tag = "10")]
-    pub when_down: i32,
-    /// Send the client address to the target in a PROXY protocol v2 header. The target must be configured to expect it.
-    #[prost(bool, tag = "11")]
-    pub proxy_protocol: bool,
-    /// Who can connect to the resource's port. Defaults to `networks` if `allowed_networks` is set, and to `auto` otherwise.
-    /// A port that needs no token and is not on a loopback address requires another value than `auto`.
-    /// For a TCP resource, `token` closes the port, and callers connect through the gateway's main port instead.
-    #[prost(enumeration = "CallerAccess", tag = "12")]
-    pub callers: i32,
-    /// The IP addresses or CIDR ranges that can connect to the resource's port. Over REST, an empty list is an error unless
-    /// `callers` is set. Over gRPC, an empty list is the same as none, so set `callers` to `networks` to rule out an open port.
-    #[prost(string, repeated, tag = "13")]
-    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Up to 7 more HOST:PORT addresses that agents use while `target` fails, in order of preference.
-    #[prost(string, repeated, tag = "21")]
-    pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The agents that serve the resource. Defaults to all agents.
-    #[prost(message, optional, tag = "22")]
-    pub agents: ::core::option::Option<AgentSelector>,
-    /// How long a session waits for a new tunnel after its own broke, from `0s` to `3600s`. Defaults to the gateway's setting.
-    #[prost(string, optional, tag = "23")]
-    pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
-    /// The maximum number of concurrent sessions in the whole group. A limit implies the policy `active_standby`. Defaults to
-    /// 0, which means no limit.
-    #[prost(uint32, optional, tag = "24")]
-    pub max_sessions: ::core::option::Option<u32>,
-    /// The bandwidth limit of the resource in the whole group: one rate for each direction, such as `90Mbit`, or
-    /// `outbound=20Mbit,inbound=100Mbit`, where outbound is from the site. Defaults to `none`.
-    #[prost(string, optional, tag = "60")]
-    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
-    /// A name to show to users, up to 128 characters.
-    #[prost(string, tag = "70")]
-    pub display_name: ::prost::alloc::string::String,
-    /// The ID of this object in your own system, up to 255 characters. It must be unique within the group.
-    #[prost(string, tag = "71")]
-    pub external_id: ::prost::alloc::string::String,
-    /// Up to 32 key-value pairs of your own. They never affect routing.
-    #[prost(map = "string, string", tag = "72")]
-    pub labels: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    #[prost(
-        oneof = "create_resource_request::Settings",
-        tags = "14, 15, 16, 17, 18, 19, 20"
-    )]
-    pub settings: ::core::option::Option<create_resource_request::Settings>,
-}
-/// Nested message and enum types in `CreateResourceRequest`.
-pub mod create_resource_request {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Settings {
-        /// Settings for type `postgres`.
-        #[prost(message, tag = "14")]
-        Postgres(super::LoginSettings),
-        /// Settings for type `mysql`.
-        #[prost(message, tag = "15")]
-        Mysql(super::LoginSettings),
-        /// Settings for type `sqlserver`.
-        #[prost(message, tag = "16")]
-        Sqlserver(super::LoginSettings),
-        /// Settings for type `http`.
-        #[prost(message, tag = "17")]
-        Http(super::HttpSettings),
-        /// Settings for type `folder`.
-        #[prost(message, tag = "18")]
-        Folder(super::FolderSettings),
-        /// Settings for type `commands`.
-        #[prost(message, tag = "19")]
-        Commands(super::CommandsSettings),
-        /// Settings for type `ldap`.
-        #[prost(message, tag = "20")]
-        Ldap(super::LoginSettings),
-    }
-}
-/// Omitted fields keep their values. A settings object replaces all previous settings and sets the type.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct UpdateResourceRequest {
-    /// The ID or name of the group.
-    #[prost(string, tag = "1")]
-    pub group: ::prost::alloc::string::String,
-    /// The resource name.
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    /// The HOST:PORT that agents connect to. Setting it also replaces `fallback_targets`.
-    #[prost(string, optional, tag = "3")]
-    pub target: ::core::option::Option<::prost::alloc::string::String>,
-    /// Changing the type discards the settings of the previous type. Changing it to `folder` or `commands` also discards the target.
-    #[prost(enumeration = "ResourceType", tag = "4")]
-    pub r#type: i32,
-    /// A free-form description.
-    #[prost(string, optional, tag = "5")]
-    pub description: ::core::option::Option<::prost::alloc::string::String>,
-    /// The new address to listen on at the gateway, as PORT or IP:PORT. Open sessions are not interrupted.
-    #[prost(string, optional, tag = "6")]
-    pub listen: ::core::option::Option<::prost::alloc::string::String>,
-    /// Reject the request unless the group's config is at this revision.
-    #[prost(uint64, optional, tag = "7")]
-    pub expected_revision: ::core::option::Option<u64>,
-    /// The load balancing policy.
-    #[prost(enumeration = "BalancingPolicy", tag = "8")]
-    pub policy: i32,
-    /// Health check settings. An empty object restores the defaults.
-    #[prost(message, optional, tag = "9")]
-    pub health_check: ::core::option::Option<HealthCheck>,
-    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target.
-    #[prost(enumeration = "WhenDown", tag = "10")]
-    pub when_down: i32,
-    /// Send the client address to the target in a PROXY protocol v2 header.
-    #[prost(bool, optional, tag = "11")]
-    pub proxy_protocol: ::core::option::Option<bool>,
-    /// Who can connect to the resource's port. Setting `auto`, `open` or `token` clears `allowed_networks`.
-    #[prost(enumeration = "CallerAccess", tag = "12")]
-    pub callers: i32,
-    /// Replaces the allowed networks and sets `callers` to `networks`. Over REST, an empty list is an error unless
-    /// `callers` is set. Over gRPC, it changes nothing.
-    #[prost(string, repeated, tag = "13")]
-    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Replaces the targets that agents use while `target` fails. To remove them all, set only `target`.
-    #[prost(string, repeated, tag = "21")]
-    pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Replaces the agents that serve the resource. An empty object selects all agents.
-    #[prost(message, optional, tag = "22")]
-    pub agents: ::core::option::Option<AgentSelector>,
-    /// How long a session waits for a new tunnel after its own broke, from `0s` to `3600s`, or `default`.
-    #[prost(string, optional, tag = "23")]
-    pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
-    /// The maximum number of concurrent sessions in the whole group. 0 removes the limit.
-    #[prost(uint32, optional, tag = "24")]
-    pub max_sessions: ::core::option::Option<u32>,
-    /// The bandwidth limit of the resource in the whole group: one rate for each direction, such as `90Mbit`, or
-    /// `outbound=20Mbit,inbound=100Mbit`, where outbound is from the site. `none` removes the limit.
-    #[prost(string, optional, tag = "60")]
-    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
-    /// A name to show to users, up to 128 characters. An empty string removes it.
-    #[prost(string, optional, tag = "70")]
-    pub display_name: ::core::option::Option<::prost::alloc::string::String>,
-    /// The ID of this object in your own system, up to 255 characters. It must be unique within the group.
-    /// An empty string removes it.
-    #[prost(string, optional, tag = "71")]
-    pub external_id: ::core::option::Option<::prost::alloc::string::String>,
-    /// Labels to add or change. An empty value removes the label, and omitted labels are kept.
-    #[prost(map = "string, string", tag = "72")]
-    pub labels: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    #[prost(
-        oneof = "update_resource_request::Settings",
-        tags = "14, 15, 16, 17, 18, 19, 20"
-    )]
-    pub settings: ::core::option::Option<update_resource_request::Settings>,
-}
-/// Nested message and enum types in `UpdateResourceRequest`.
-pub mod update_resource_request {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Settings {
-        /// Settings for type `postgres`.
-        #[prost(message, tag = "14")]
-        Postgres(super::LoginSettings),
-        /// Settings for type `mysql`.
-        #[prost(message, tag = "15")]
-        Mysql(super::LoginSettings),
-        /// Settings for type `sqlserver`.
-        #[prost(message, tag = "16")]
-        Sqlserver(super::LoginSettings),
-        /// Settings for type `http`.
-        #[prost(message, tag = "17")]
-        Http(super::HttpSettings),
-        /// Settings for type `folder`.
-        #[prost(message, tag = "18")]
-        Folder(super::FolderSettings),
-        /// Settings for type `commands`.
-        #[prost(message, tag = "19")]
-        Commands(super::CommandsSettings),
-        /// Settings for type `ldap`.
-        #[prost(message, tag = "20")]
-        Ldap(super::LoginSettings),
-    }
-}
-/// The kind of service that a resource exposes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ResourceType {
-    Unspecified = 0,
-    /// Any TCP service. Bytes are forwarded without inspection.
-    Tcp = 1,
-    /// PostgreSQL. Callers log in with a token, and agents log in with the site's account.
-    Postgres = 2,
-    /// MySQL or MariaDB. Logins work as they do for PostgreSQL.
-    Mysql = 3,
-    /// Microsoft SQL Server. Logins work as they do for PostgreSQL.
-    Sqlserver = 4,
-    /// An HTTP application. Each request is load balanced separately.
-    Http = 5,
-    /// A directory that agents serve over WebDAV and S3.
-    Folder = 6,
-    /// A set of commands that agents run on request.
-    Commands = 7,
-    /// An LDAP directory. Callers bind with a token, and agents bind with the site's account.
-    Ldap = 8,
-}
-impl ResourceType {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "RESOURCE_TYPE_UNSPECIFIED",
-            Self::Tcp => "RESOURCE_TYPE_TCP",
-            Self::Postgres => "RESOURCE_TYPE_POSTGRES",
-            Self::Mysql => "RESOURCE_TYPE_MYSQL",
-            Self::Sqlserver => "RESOURCE_TYPE_SQLSERVER",
-            Self::Http => "RESOURCE_TYPE_HTTP",
-            Self::Folder => "RESOURCE_TYPE_FOLDER",
-            Self::Commands => "RESOURCE_TYPE_COMMANDS",
-            Self::Ldap => "RESOURCE_TYPE_LDAP",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "RESOURCE_TYPE_UNSPECIFIED" => Some(Self::Unspecified),
-            "RESOURCE_TYPE_TCP" => Some(Self::Tcp),
-            "RESOURCE_TYPE_POSTGRES" => Some(Self::Postgres),
-            "RESOURCE_TYPE_MYSQL" => Some(Self::Mysql),
-            "RESOURCE_TYPE_SQLSERVER" => Some(Self::Sqlserver),
-            "RESOURCE_TYPE_HTTP" => Some(Self::Http),
-            "RESOURCE_TYPE_FOLDER" => Some(Self::Folder),
-            "RESOURCE_TYPE_COMMANDS" => Some(Self::Commands),
-            "RESOURCE_TYPE_LDAP" => Some(Self::Ldap),
-            _ => None,
-        }
-    }
-}
-/// How sessions are distributed across agents.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum BalancingPolicy {
-    Unspecified = 0,
-    /// Power of two choices: pick two agents at random and use the better one.
-    P2c = 1,
-    RoundRobin = 2,
-    LeastSessions = 3,
-    /// Route the same caller to the same agent.
-    Sticky = 4,
-    /// Route all sessions to the most preferred agent that is available, so that the target sees one source address.
-    ActiveStandby = 5,
-}
-impl BalancingPolicy {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "BALANCING_POLICY_UNSPECIFIED",
-            Self::P2c => "BALANCING_POLICY_P2C",
-            Self::RoundRobin => "BALANCING_POLICY_ROUND_ROBIN",
-            Self::LeastSessions => "BALANCING_POLICY_LEAST_SESSIONS",
-            Self::Sticky => "BALANCING_POLICY_STICKY",
-            Self::ActiveStandby => "BALANCING_POLICY_ACTIVE_STANDBY",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "BALANCING_POLICY_UNSPECIFIED" => Some(Self::Unspecified),
-            "BALANCING_POLICY_P2C" => Some(Self::P2c),
-            "BALANCING_POLICY_ROUND_ROBIN" => Some(Self::RoundRobin),
-            "BALANCING_POLICY_LEAST_SESSIONS" => Some(Self::LeastSessions),
-            "BALANCING_POLICY_STICKY" => Some(Self::Sticky),
-            "BALANCING_POLICY_ACTIVE_STANDBY" => Some(Self::ActiveStandby),
-            _ => None,
-        }
-    }
-}
-/// What the port of a TCP resource does while no agent can reach the target.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum WhenDown {
-    Unspecified = 0,
-    /// Refuse connections, so that clients with several hosts try the next one.
-    Refuse = 1,
-    /// Accept connections, and try the target again for each one.
-    Accept = 2,
-}
-impl WhenDown {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "WHEN_DOWN_UNSPECIFIED",
-            Self::Refuse => "WHEN_DOWN_REFUSE",
-            Self::Accept => "WHEN_DOWN_ACCEPT",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "WHEN_DOWN_UNSPECIFIED" => Some(Self::Unspecified),
-            "WHEN_DOWN_REFUSE" => Some(Self::Refuse),
-            "WHEN_DOWN_ACCEPT" => Some(Self::Accept),
-            _ => None,
-        }
-    }
-}
-/// Who can connect to a resource's port on the gateway.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum CallerAccess {
-    Unspecified = 0,
-    /// Any address. The resource's type or settings may still require a token.
-    Open = 1,
-    /// Only callers with a token. For a TCP resource, this closes the port.
-    Token = 2,
-    /// Only addresses in `allowed_networks`.
-    Networks = 3,
-    /// Like `open` if the resource's type requires a token or its port is on a loopback address. Otherwise the port is
-    /// closed.
-    Auto = 4,
-}
-impl CallerAccess {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "CALLER_ACCESS_UNSPECIFIED",
-            Self::Open => "CALLER_ACCESS_OPEN",
-            Self::Token => "CALLER_ACCESS_TOKEN",
-            Self::Networks => "CALLER_ACCESS_NETWORKS",
-            Self::Auto => "CALLER_ACCESS_AUTO",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "CALLER_ACCESS_UNSPECIFIED" => Some(Self::Unspecified),
-            "CALLER_ACCESS_OPEN" => Some(Self::Open),
-            "CALLER_ACCESS_TOKEN" => Some(Self::Token),
-            "CALLER_ACCESS_NETWORKS" => Some(Self::Networks),
-            "CALLER_ACCESS_AUTO" => Some(Self::Auto),
-            _ => None,
-        }
-    }
-}
-/// Whether agents use TLS to connect to the target.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum TlsMode {
-    Unspecified = 0,
-    /// Do not use TLS.
-    Disable = 1,
-    /// Use TLS if the server supports it, without verifying the certificate. Databases only.
-    Prefer = 2,
-    /// Require TLS, without verifying the certificate. Databases only.
-    Require = 3,
-    /// Require TLS and verify the certificate.
-    Verify = 4,
-}
-impl TlsMode {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "TLS_MODE_UNSPECIFIED",
-            Self::Disable => "TLS_MODE_DISABLE",
-            Self::Prefer => "TLS_MODE_PREFER",
-            Self::Require => "TLS_MODE_REQUIRE",
-            Self::Verify => "TLS_MODE_VERIFY",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "TLS_MODE_UNSPECIFIED" => Some(Self::Unspecified),
-            "TLS_MODE_DISABLE" => Some(Self::Disable),
-            "TLS_MODE_PREFER" => Some(Self::Prefer),
-            "TLS_MODE_REQUIRE" => Some(Self::Require),
-            "TLS_MODE_VERIFY" => Some(Self::Verify),
-            _ => None,
-        }
-    }
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WatchRequest {
-    /// Whether the gateway accepts snapshots that contain a `delta`.
-    #[prost(bool, tag = "1")]
-    pub accept_deltas: bool,
-}
+pub struct WatchRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupSnapshot {
     /// ID of the reporting agent.
     #[prost(string, tag = "1")]
     pub member: ::prost::alloc::string::String,
-    /// Latest config revision that the agent has applied.
-    #[prost(uint64, tag = "2")]
-    pub revision: u64,
+    /// The config that the agent serves from.
+    #[prost(message, optional, tag = "2")]
+    pub config: ::core::option::Option<ConfigVersion>,
     /// Agent ID of the leader. Empty if no leader is known.
     #[prost(string, tag = "3")]
     pub leader: ::prost::alloc::string::String,
@@ -1158,15 +358,16 @@ pub struct GroupSnapshot {
     /// Index of the last Raft log entry that the agent has applied.
     #[prost(uint64, tag = "6")]
     pub applied: u64,
-    #[prost(message, repeated, tag = "7")]
-    pub resources: ::prost::alloc::vec::Vec<Resource>,
+    /// The config in the agent's Raft state machine. It differs from `config` while the log lacks changes.
+    #[prost(message, optional, tag = "7")]
+    pub replicated_config: ::core::option::Option<ConfigVersion>,
     #[prost(message, repeated, tag = "8")]
     pub members: ::prost::alloc::vec::Vec<Member>,
     #[prost(message, repeated, tag = "9")]
     pub health: ::prost::alloc::vec::Vec<ResourceHealth>,
-    /// The complete config, as YAML.
-    #[prost(string, tag = "10")]
-    pub document: ::prost::alloc::string::String,
+    /// The feature level that every member supports.
+    #[prost(uint32, tag = "10")]
+    pub feature_level: u32,
     #[prost(message, optional, tag = "11")]
     pub self_: ::core::option::Option<SelfReport>,
     /// Why the agent is not participating in its group. Empty if it is.
@@ -1179,24 +380,12 @@ pub struct GroupSnapshot {
     /// Which peers the agent can currently reach. Absent if not reported.
     #[prost(message, optional, tag = "14")]
     pub reachability: ::core::option::Option<Reachability>,
-    /// Secret metadata. Values are never included.
-    #[prost(message, repeated, tag = "15")]
-    pub secrets: ::prost::alloc::vec::Vec<SecretInfo>,
-    /// If present, `resources` and `document` contain only the changes since the previous snapshot on this stream.
-    #[prost(message, optional, tag = "16")]
-    pub delta: ::core::option::Option<Delta>,
+    /// The latest `signed_voters` that a gateway has sent. Empty if there is none.
+    #[prost(string, tag = "15")]
+    pub signed_voters: ::prost::alloc::string::String,
     /// The state of the agent's Raft log.
     #[prost(message, optional, tag = "17")]
     pub raft: ::core::option::Option<RaftReport>,
-    /// The latest changes that the agent's config includes.
-    #[prost(message, optional, tag = "18")]
-    pub lineage: ::core::option::Option<ConfigLineage>,
-    /// SHA-256 digest of the config that `ExportConfig` returns. Empty if not reported.
-    #[prost(bytes = "bytes", tag = "19")]
-    pub config_digest: ::prost::bytes::Bytes,
-    /// The checkpoint that the agent has saved. Absent if it has none.
-    #[prost(message, optional, tag = "20")]
-    pub checkpoint: ::core::option::Option<SignedCheckpoint>,
 }
 /// What a member reports about its Raft log, including entries that are not committed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1211,85 +400,12 @@ pub struct RaftReport {
     /// Agent IDs of the voters in the log's last membership. During joint consensus, those of the new configuration.
     #[prost(string, repeated, tag = "4")]
     pub voters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// During joint consensus, the voters of the old configuration.
-    #[prost(string, repeated, tag = "5")]
-    pub outgoing_voters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The member cannot vote or append entries, for example because its disk is full.
     #[prost(bool, tag = "6")]
     pub failed: bool,
-    /// The signed grant that started the member's epoch, if any.
-    #[prost(bytes = "bytes", tag = "7")]
-    pub grant: ::prost::bytes::Bytes,
-    /// The epoch of the last grant that the member declined.
-    #[prost(uint64, tag = "8")]
-    pub declined_epoch: u64,
-}
-/// The agents that one gateway can reach, for groups that may need an epoch grant. Gateways exchange this message
-/// through their shared store.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GatewayContacts {
-    #[prost(message, repeated, tag = "1")]
-    pub groups: ::prost::alloc::vec::Vec<GroupContacts>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GroupContacts {
-    #[prost(string, tag = "1")]
-    pub group: ::prost::alloc::string::String,
-    /// Asks the other gateways to publish their contacts for this group.
-    #[prost(bool, tag = "2")]
-    pub inquiring: bool,
-    #[prost(message, repeated, tag = "3")]
-    pub agents: ::prost::alloc::vec::Vec<AgentContact>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AgentContact {
-    #[prost(string, tag = "1")]
-    pub agent: ::prost::alloc::string::String,
-    /// How long the agent has been connected, in milliseconds.
-    #[prost(uint64, tag = "2")]
-    pub connected_ms: u64,
-    /// The agent has announced a shutdown.
-    #[prost(bool, tag = "3")]
-    pub stopping: bool,
-    /// Absent until the agent has sent a snapshot. The remaining fields come from that snapshot.
-    #[prost(message, optional, tag = "4")]
-    pub raft: ::core::option::Option<RaftReport>,
-    #[prost(uint64, tag = "5")]
-    pub epoch: u64,
-    #[prost(bool, tag = "6")]
-    pub quorum: bool,
-    #[prost(uint64, tag = "7")]
-    pub revision: u64,
-    /// Whether the agent has every change to the config, secrets and settings that a majority has agreed on.
-    #[prost(bool, tag = "8")]
-    pub has_agreed_state: bool,
-}
-/// Describes how to apply a snapshot to the previous one.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Delta {
-    /// Names of deleted resources. All others are kept, unless `resources` replaces them.
-    #[prost(string, repeated, tag = "1")]
-    pub removed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Number of unchanged bytes at the start and end of the previous document. `document` replaces the text between them.
-    #[prost(uint64, tag = "2")]
-    pub prefix_length: u64,
-    #[prost(uint64, tag = "3")]
-    pub suffix_length: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SecretInfo {
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub author: ::prost::alloc::string::String,
-    /// Milliseconds since the Unix epoch, according to the leader's clock.
-    #[prost(uint64, tag = "3")]
-    pub at_ms: u64,
-    /// Fingerprint of the site key that the secret is sealed with.
-    #[prost(string, tag = "4")]
-    pub sealed_for: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "5")]
-    pub policy: ::core::option::Option<SecretPolicy>,
+    /// The signed grant with which the member started its epoch, if any.
+    #[prost(string, tag = "7")]
+    pub grant: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Reachability {
@@ -1406,130 +522,20 @@ pub struct ReportedCondition {
     pub detail: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ProposeRequest {
-    /// A serialized `ChangeRequest`. It is forwarded to the leader unmodified.
+pub struct InstallConfigRequest {
+    /// The signed head and the entries that the agent lacks, as JSON.
     #[prost(bytes = "bytes", tag = "1")]
-    pub change_request: ::prost::bytes::Bytes,
-    /// The gateway's signature of `change_request` (64 bytes).
-    #[prost(bytes = "bytes", tag = "2")]
-    pub signature: ::prost::bytes::Bytes,
-    /// How long the gateway will wait for a response, in milliseconds.
-    #[prost(uint32, tag = "3")]
-    pub timeout_ms: u32,
+    pub update: ::prost::bytes::Bytes,
+    /// The group has replicated this config before, and the agent has no quorum to get it from. The agent only starts to
+    /// serve from it.
+    #[prost(bool, tag = "2")]
+    pub is_catch_up: bool,
 }
-/// A change that a gateway requests from a group.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ChangeRequest {
-    /// Idempotency key of 32 hexadecimal digits. A repeated request is applied only once.
+pub struct RemoveMemberRequest {
+    /// The gateway's signed request, which is forwarded to the leader unmodified.
     #[prost(string, tag = "1")]
-    pub request_id: ::prost::alloc::string::String,
-    /// Who requested the change, for the config history and the audit log.
-    #[prost(string, tag = "2")]
-    pub author: ::prost::alloc::string::String,
-    /// ID of the target group.
-    #[prost(string, tag = "3")]
-    pub group: ::prost::alloc::string::String,
-    /// Latest Raft log index known to the gateway. If the log has advanced too far past it to detect a duplicate
-    /// `request_id`, the request is rejected.
-    #[prost(uint64, tag = "4")]
-    pub known_index: u64,
-    /// The group's epoch as known to the gateway, or 0 if unknown. A leader in another epoch fails the request with
-    /// `wrong_epoch`.
-    #[prost(uint64, tag = "15")]
-    pub epoch: u64,
-    /// The latest change that a gateway has acknowledged. A leader that lacks it rejects the request.
-    #[prost(message, optional, tag = "13")]
-    pub acknowledged: ::core::option::Option<ConfigVersion>,
-    #[prost(oneof = "change_request::Command", tags = "5, 6, 7, 8, 9, 10, 12")]
-    pub command: ::core::option::Option<change_request::Command>,
-}
-/// Nested message and enum types in `ChangeRequest`.
-pub mod change_request {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Command {
-        #[prost(message, tag = "5")]
-        Config(super::ConfigChange),
-        #[prost(message, tag = "6")]
-        Intent(super::SetIntent),
-        #[prost(message, tag = "7")]
-        Weight(super::SetWeight),
-        /// Permanently removes an agent from the group and from the Raft membership.
-        #[prost(message, tag = "8")]
-        Remove(super::RemoveMember),
-        #[prost(message, tag = "9")]
-        Tier(super::SetTier),
-        #[prost(message, tag = "10")]
-        Secret(super::SetSecret),
-        /// Brings back changes that the group has lost. The value is a config as `ExportConfig` returns it.
-        #[prost(bytes, tag = "12")]
-        Restore(::prost::bytes::Bytes),
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConfigChange {
-    /// If set, the change is rejected unless this is the current revision.
-    #[prost(uint64, optional, tag = "1")]
-    pub expected_revision: ::core::option::Option<u64>,
-    #[prost(oneof = "config_change::Change", tags = "2, 3, 4, 5, 6")]
-    pub change: ::core::option::Option<config_change::Change>,
-}
-/// Nested message and enum types in `ConfigChange`.
-pub mod config_change {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Change {
-        /// Creates a resource. Fails if the name is already in use.
-        #[prost(message, tag = "2")]
-        Create(super::Resource),
-        /// Creates or replaces a resource.
-        #[prost(message, tag = "3")]
-        Put(super::Resource),
-        /// Name of the resource to delete.
-        #[prost(string, tag = "4")]
-        Delete(::prost::alloc::string::String),
-        /// Replaces the entire config with this YAML or JSON document.
-        #[prost(string, tag = "5")]
-        Replace(::prost::alloc::string::String),
-        /// Creates a new revision with the content of this earlier one.
-        #[prost(uint64, tag = "6")]
-        Rollback(u64),
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetIntent {
-    #[prost(string, tag = "1")]
-    pub member: ::prost::alloc::string::String,
-    #[prost(enumeration = "AdminState", tag = "2")]
-    pub intent: i32,
-    /// Apply the change even if this is the last healthy agent.
-    #[prost(bool, tag = "3")]
-    pub force: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetSecret {
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The value, sealed with the site key. An empty value deletes the secret.
-    #[prost(string, tag = "2")]
-    pub sealed: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetWeight {
-    #[prost(string, tag = "1")]
-    pub member: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "2")]
-    pub weight: u32,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetTier {
-    #[prost(string, tag = "1")]
-    pub member: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "2")]
-    pub tier: u32,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RemoveMember {
-    #[prost(string, tag = "1")]
-    pub member: ::prost::alloc::string::String,
+    pub removal: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeResponse {
@@ -1540,9 +546,8 @@ pub struct ProposeResponse {
 pub mod propose_response {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Outcome {
-        /// The config revision after the change.
-        #[prost(uint64, tag = "1")]
-        Revision(u64),
+        #[prost(message, tag = "1")]
+        Applied(super::Applied),
         /// The group rejected the change.
         #[prost(message, tag = "2")]
         Refused(super::Refused),
@@ -1551,9 +556,18 @@ pub mod propose_response {
         Failed(super::Failed),
     }
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Applied {
+    /// The group's config after the change.
+    #[prost(message, optional, tag = "1")]
+    pub config: ::core::option::Option<ConfigVersion>,
+    /// The config revision before the change.
+    #[prost(uint64, tag = "2")]
+    pub previous_revision: u64,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Refused {
-    /// Stable code, such as `revision_conflict` or `resource_exists`.
+    /// Stable code, such as `config_mismatch` or `feature_level_too_low`.
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
     /// Human-readable error message.
@@ -1567,21 +581,6 @@ pub struct Failed {
     pub reason: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
-    /// If true, a leader may have received the request and may still apply it. It is safe to retry with the same request
-    /// ID.
-    #[prost(bool, tag = "3")]
-    pub maybe_applied: bool,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HistoryRequest {
-    /// Maximum number of revisions to return. 0 returns all retained revisions.
-    #[prost(uint32, tag = "1")]
-    pub limit: u32,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct HistoryResponse {
-    #[prost(message, repeated, tag = "1")]
-    pub entries: ::prost::alloc::vec::Vec<HistoryEntry>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpdateTrustRequest {
@@ -1595,15 +594,15 @@ pub struct UpdateTrustRequest {
     /// Agent IDs of the voters as known to the gateway. Empty if unknown.
     #[prost(string, repeated, tag = "3")]
     pub voters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Ed25519 public keys (32 bytes each) that verify change requests from gateways. An empty list changes nothing.
+    /// Ed25519 public keys (32 bytes each) that verify what gateways sign. An empty list changes nothing.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub signers: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// The last signed epoch grant that a survivor has started, if any. A member of an earlier epoch must rejoin.
-    #[prost(bytes = "bytes", tag = "10")]
-    pub active_grant: ::prost::bytes::Bytes,
+    /// A signed statement of the epoch and the voters, which the agent stores. Empty if they are unknown.
+    #[prost(string, tag = "10")]
+    pub signed_voters: ::prost::alloc::string::String,
     /// A signed grant for the receiving agent to start a new epoch as the only voter, if any.
-    #[prost(bytes = "bytes", tag = "11")]
-    pub pending_grant: ::prost::bytes::Bytes,
+    #[prost(string, tag = "11")]
+    pub grant: ::prost::alloc::string::String,
     /// A log index that a majority has applied in `epoch`. A member with a shorter log has gone back in time.
     #[prost(uint64, tag = "12")]
     pub committed_index: u64,
@@ -1659,91 +658,27 @@ pub struct ProbeResponse {
     #[prost(uint64, tag = "3")]
     pub duration_us: u64,
 }
-/// Identifies one change to a group's config, secrets or member settings.
+/// Identifies one signed config. Both fields are 0 for the empty config.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfigVersion {
-    /// Greater than the number of every change that came before.
     #[prost(uint64, tag = "1")]
-    pub number: u64,
-    /// Tells changes with the same number apart.
-    #[prost(fixed64, tag = "2")]
-    pub stamp: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ConfigLineage {
-    /// Versions up to this number are no longer listed, and are assumed to be included.
-    #[prost(uint64, tag = "1")]
-    pub forgotten: u64,
-    /// Oldest first, at most 32.
-    #[prost(message, repeated, tag = "2")]
-    pub versions: ::prost::alloc::vec::Vec<ConfigVersion>,
-}
-/// A gateway's statement that a majority of a group's voters has agreed on a config.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Checkpoint {
-    /// Group ID.
-    #[prost(string, tag = "1")]
-    pub group: ::prost::alloc::string::String,
-    /// Milliseconds since the Unix epoch.
-    #[prost(uint64, tag = "2")]
-    pub issued_at_ms: u64,
-    #[prost(uint64, tag = "3")]
     pub revision: u64,
-    #[prost(message, optional, tag = "4")]
-    pub lineage: ::core::option::Option<ConfigLineage>,
-    /// The epoch, the applied log index and the agent IDs of the voters that agreed.
-    #[prost(uint64, tag = "5")]
-    pub epoch: u64,
-    #[prost(uint64, tag = "6")]
-    pub applied: u64,
-    #[prost(string, repeated, tag = "7")]
-    pub voters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// SHA-256 digests of the config and of the listen addresses.
-    #[prost(bytes = "bytes", tag = "8")]
-    pub config_digest: ::prost::bytes::Bytes,
-    #[prost(bytes = "bytes", tag = "9")]
-    pub listeners_digest: ::prost::bytes::Bytes,
+    /// Tells configs with the same revision apart.
+    #[prost(fixed64, tag = "2")]
+    pub id: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SignedCheckpoint {
-    /// A serialized `Checkpoint`.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub checkpoint: ::prost::bytes::Bytes,
-    /// The gateway's signature of `checkpoint` (64 bytes).
-    #[prost(bytes = "bytes", tag = "2")]
-    pub signature: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportConfigRequest {
-    /// Digest of one of the last few configs that the agent has reported. Empty to get its saved checkpoint.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub config_digest: ::prost::bytes::Bytes,
+    /// The reported config. If the agent no longer has it, it returns the config that it serves from.
+    #[prost(message, optional, tag = "1")]
+    pub version: ::core::option::Option<ConfigVersion>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportConfigResponse {
-    /// The config, sealed secrets and member settings, as JSON.
+    /// The signed head and all entries, as JSON.
     #[prost(bytes = "bytes", tag = "1")]
     pub config: ::prost::bytes::Bytes,
-    /// The remaining fields are set only for a saved checkpoint.
-    #[prost(message, optional, tag = "2")]
-    pub checkpoint: ::core::option::Option<SignedCheckpoint>,
-    /// The listen addresses of the group's resources. Agents do not interpret them.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub listeners: ::prost::bytes::Bytes,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SaveCheckpointRequest {
-    #[prost(message, optional, tag = "1")]
-    pub checkpoint: ::core::option::Option<SignedCheckpoint>,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub listeners: ::prost::bytes::Bytes,
-    /// The config. Empty if the agent has recently reported it. An agent without quorum serves sessions from this config
-    /// while its own lacks some of the changes.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub config: ::prost::bytes::Bytes,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SaveCheckpointResponse {}
 /// Generated client implementations.
 pub mod control_client {
     #![allow(
@@ -1857,10 +792,10 @@ pub mod control_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "Watch"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Proposes a change to the group. Any agent accepts the request, and a follower forwards it once to the leader.
-        pub async fn propose(
+        /// Has the group replicate a signed config. Any member accepts the request, and a follower forwards it to the leader.
+        pub async fn install_config(
             &mut self,
-            request: impl tonic::IntoRequest<super::ProposeRequest>,
+            request: impl tonic::IntoRequest<super::InstallConfigRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ProposeResponse>,
             tonic::Status,
@@ -1875,18 +810,19 @@ pub mod control_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/warren.v1.Control/Propose",
+                "/warren.v1.Control/InstallConfig",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "Propose"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Control", "InstallConfig"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns config revisions, newest first.
-        pub async fn history(
+        /// Returns a signed config that the agent has reported.
+        pub async fn export_config(
             &mut self,
-            request: impl tonic::IntoRequest<super::HistoryRequest>,
+            request: impl tonic::IntoRequest<super::ExportConfigRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::HistoryResponse>,
+            tonic::Response<super::ExportConfigResponse>,
             tonic::Status,
         > {
             self.inner
@@ -1899,10 +835,36 @@ pub mod control_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/warren.v1.Control/History",
+                "/warren.v1.Control/ExportConfig",
             );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "History"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Control", "ExportConfig"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Permanently removes an agent from the group and from the Raft membership.
+        pub async fn remove_member(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveMemberRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ProposeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Control/RemoveMember",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Control", "RemoveMember"));
             self.inner.unary(req, path, codec).await
         }
         /// Sends the gateway's trust data for the group, when the session starts and after each change. Returns once the agent
@@ -1994,56 +956,6 @@ pub mod control_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Control", "Log"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns a config with its sealed secrets and member settings: a recent one, or that of the agent's checkpoint.
-        pub async fn export_config(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ExportConfigRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ExportConfigResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/warren.v1.Control/ExportConfig",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("warren.v1.Control", "ExportConfig"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Saves a checkpoint with its config, outside the Raft log.
-        pub async fn save_checkpoint(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SaveCheckpointRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SaveCheckpointResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/warren.v1.Control/SaveCheckpoint",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("warren.v1.Control", "SaveCheckpoint"));
-            self.inner.unary(req, path, codec).await
-        }
     }
 }
 /// Generated server implementations.
@@ -2070,16 +982,24 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
-        /// Proposes a change to the group. Any agent accepts the request, and a follower forwards it once to the leader.
-        async fn propose(
+        /// Has the group replicate a signed config. Any member accepts the request, and a follower forwards it to the leader.
+        async fn install_config(
             &self,
-            request: tonic::Request<super::ProposeRequest>,
+            request: tonic::Request<super::InstallConfigRequest>,
         ) -> std::result::Result<tonic::Response<super::ProposeResponse>, tonic::Status>;
-        /// Returns config revisions, newest first.
-        async fn history(
+        /// Returns a signed config that the agent has reported.
+        async fn export_config(
             &self,
-            request: tonic::Request<super::HistoryRequest>,
-        ) -> std::result::Result<tonic::Response<super::HistoryResponse>, tonic::Status>;
+            request: tonic::Request<super::ExportConfigRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExportConfigResponse>,
+            tonic::Status,
+        >;
+        /// Permanently removes an agent from the group and from the Raft membership.
+        async fn remove_member(
+            &self,
+            request: tonic::Request<super::RemoveMemberRequest>,
+        ) -> std::result::Result<tonic::Response<super::ProposeResponse>, tonic::Status>;
         /// Sends the gateway's trust data for the group, when the session starts and after each change. Returns once the agent
         /// has persisted the revocations.
         async fn update_trust(
@@ -2107,22 +1027,6 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::LogRequest>,
         ) -> std::result::Result<tonic::Response<super::LogResponse>, tonic::Status>;
-        /// Returns a config with its sealed secrets and member settings: a recent one, or that of the agent's checkpoint.
-        async fn export_config(
-            &self,
-            request: tonic::Request<super::ExportConfigRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ExportConfigResponse>,
-            tonic::Status,
-        >;
-        /// Saves a checkpoint with its config, outside the Raft log.
-        async fn save_checkpoint(
-            &self,
-            request: tonic::Request<super::SaveCheckpointRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SaveCheckpointResponse>,
-            tonic::Status,
-        >;
     }
     #[derive(Debug)]
     pub struct ControlServer<T> {
@@ -2246,11 +1150,13 @@ pub mod control_server {
                     };
                     Box::pin(fut)
                 }
-                "/warren.v1.Control/Propose" => {
+                "/warren.v1.Control/InstallConfig" => {
                     #[allow(non_camel_case_types)]
-                    struct ProposeSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::ProposeRequest>
-                    for ProposeSvc<T> {
+                    struct InstallConfigSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::InstallConfigRequest>
+                    for InstallConfigSvc<T> {
                         type Response = super::ProposeResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
@@ -2258,11 +1164,11 @@ pub mod control_server {
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::ProposeRequest>,
+                            request: tonic::Request<super::InstallConfigRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Control>::propose(&inner, request).await
+                                <T as Control>::install_config(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -2273,7 +1179,7 @@ pub mod control_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = ProposeSvc(inner);
+                        let method = InstallConfigSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2289,23 +1195,25 @@ pub mod control_server {
                     };
                     Box::pin(fut)
                 }
-                "/warren.v1.Control/History" => {
+                "/warren.v1.Control/ExportConfig" => {
                     #[allow(non_camel_case_types)]
-                    struct HistorySvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::HistoryRequest>
-                    for HistorySvc<T> {
-                        type Response = super::HistoryResponse;
+                    struct ExportConfigSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::ExportConfigRequest>
+                    for ExportConfigSvc<T> {
+                        type Response = super::ExportConfigResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::HistoryRequest>,
+                            request: tonic::Request<super::ExportConfigRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Control>::history(&inner, request).await
+                                <T as Control>::export_config(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -2316,7 +1224,52 @@ pub mod control_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = HistorySvc(inner);
+                        let method = ExportConfigSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Control/RemoveMember" => {
+                    #[allow(non_camel_case_types)]
+                    struct RemoveMemberSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::RemoveMemberRequest>
+                    for RemoveMemberSvc<T> {
+                        type Response = super::ProposeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RemoveMemberRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::remove_member(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RemoveMemberSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2508,96 +1461,6 @@ pub mod control_server {
                     };
                     Box::pin(fut)
                 }
-                "/warren.v1.Control/ExportConfig" => {
-                    #[allow(non_camel_case_types)]
-                    struct ExportConfigSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::ExportConfigRequest>
-                    for ExportConfigSvc<T> {
-                        type Response = super::ExportConfigResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ExportConfigRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::export_config(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ExportConfigSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/warren.v1.Control/SaveCheckpoint" => {
-                    #[allow(non_camel_case_types)]
-                    struct SaveCheckpointSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::SaveCheckpointRequest>
-                    for SaveCheckpointSvc<T> {
-                        type Response = super::SaveCheckpointResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SaveCheckpointRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::save_checkpoint(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SaveCheckpointSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -2696,11 +1559,6 @@ pub struct PeerProposal {
     pub proposal: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "3")]
     pub timeout_ms: u32,
-    /// A gateway's request, sent instead of `proposal`. Both fields are copied from `ProposeRequest` in control.proto.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub change_request: ::prost::bytes::Bytes,
-    #[prost(bytes = "bytes", tag = "5")]
-    pub signature: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerProposalResponse {
@@ -3825,13 +2683,15 @@ pub struct DiscoverResponse {
     /// Other agents in the group that have registered a peer address.
     #[prost(message, repeated, tag = "2")]
     pub peers: ::prost::alloc::vec::Vec<discover_response::Peer>,
-    /// The epoch in which to bootstrap the group. It is above that of every earlier log of the group. 0 for a new
-    /// group.
+    /// The epoch in which to bootstrap the group. It is above that of every earlier log of the group.
     #[prost(uint64, tag = "10")]
     pub epoch: u64,
     /// IDs of the other agents that have held the group's log and are not revoked. Set only for an agent without a log.
     #[prost(string, repeated, tag = "11")]
     pub log_holders: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Ed25519 public keys (32 bytes each) that verify what gateways sign.
+    #[prost(bytes = "bytes", repeated, tag = "12")]
+    pub signers: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// Nested message and enum types in `DiscoverResponse`.
 pub mod discover_response {
@@ -4511,6 +3371,728 @@ pub mod enrollment_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// A reference to a secret. Secret values are never stored in the config.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SecretRef {
+    /// The name of the secret.
+    #[prost(string, tag = "1")]
+    pub secret: ::prost::alloc::string::String,
+}
+/// TLS between agents and the target.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TlsSettings {
+    /// Defaults to `verify` when `ca` or `pin` is set. `prefer` and `require` apply only to databases and do not verify the
+    /// certificate. With `verify`, databases need `ca` or `pin`, and HTTP falls back to the agent's system CA certificates.
+    #[prost(enumeration = "TlsMode", optional, tag = "1")]
+    pub mode: ::core::option::Option<i32>,
+    /// The secret that holds the trusted CA certificates, in PEM format.
+    #[prost(message, optional, tag = "2")]
+    pub ca: ::core::option::Option<SecretRef>,
+    /// The SHA-256 fingerprint of the server's certificate, in hexadecimal. Cannot be combined with `ca`.
+    #[prost(string, optional, tag = "3")]
+    pub pin: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// The account that agents use to log in to the target.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoginSettings {
+    /// The user name.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The secret that holds the user's password. Required.
+    #[prost(message, optional, tag = "2")]
+    pub password: ::core::option::Option<SecretRef>,
+    /// The database to use when the caller does not specify one.
+    #[prost(string, optional, tag = "3")]
+    pub database: ::core::option::Option<::prost::alloc::string::String>,
+    /// Defaults to mode `prefer`.
+    #[prost(message, optional, tag = "4")]
+    pub tls: ::core::option::Option<TlsSettings>,
+    /// Whether agents start with a TLS handshake instead of negotiating TLS within the protocol. Only for protocols that
+    /// have separate ports for the two. By default, the target's port decides.
+    #[prost(bool, optional, tag = "5")]
+    pub implicit_tls: ::core::option::Option<bool>,
+}
+/// How agents connect to an HTTP application.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HttpSettings {
+    /// Defaults to mode `verify` on ports 443 and 8443, and to `disable` on other ports.
+    #[prost(message, optional, tag = "1")]
+    pub tls: ::core::option::Option<TlsSettings>,
+    /// The Host header and TLS server name to send. Defaults to the target's host.
+    #[prost(string, optional, tag = "2")]
+    pub host: ::core::option::Option<::prost::alloc::string::String>,
+    /// Forward the caller's Host header unchanged. Cannot be combined with `host`.
+    #[prost(bool, optional, tag = "3")]
+    pub preserve_host: ::core::option::Option<bool>,
+    /// The secret that holds the client certificate and private key for mTLS, in PEM format.
+    #[prost(message, optional, tag = "4")]
+    pub client_certificate: ::core::option::Option<SecretRef>,
+    /// The credentials that agents add to each request. Set exactly one method.
+    #[prost(message, optional, tag = "5")]
+    pub auth: ::core::option::Option<HttpAuth>,
+}
+/// How agents authenticate to an HTTP application.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HttpAuth {
+    #[prost(oneof = "http_auth::Method", tags = "1, 2, 3, 4, 5")]
+    pub method: ::core::option::Option<http_auth::Method>,
+}
+/// Nested message and enum types in `HttpAuth`.
+pub mod http_auth {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Method {
+        /// HTTP Basic authentication.
+        #[prost(message, tag = "1")]
+        Basic(super::PasswordAuth),
+        /// A static bearer token.
+        #[prost(message, tag = "2")]
+        Bearer(super::BearerAuth),
+        /// NTLM authentication.
+        #[prost(message, tag = "3")]
+        Ntlm(super::PasswordAuth),
+        /// A custom header, such as an API key.
+        #[prost(message, tag = "4")]
+        Header(super::HeaderAuth),
+        /// An access token obtained with the OAuth 2.0 client credentials grant.
+        #[prost(message, tag = "5")]
+        Oauth(super::OAuthClientCredentials),
+    }
+}
+/// A user name and password.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PasswordAuth {
+    /// The user name. For NTLM, it can include a domain.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The secret that holds the password. Required.
+    #[prost(message, optional, tag = "2")]
+    pub password: ::core::option::Option<SecretRef>,
+}
+/// A static bearer token.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BearerAuth {
+    /// The secret that holds the token. Required.
+    #[prost(message, optional, tag = "1")]
+    pub token: ::core::option::Option<SecretRef>,
+}
+/// A custom authentication header.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeaderAuth {
+    /// The header name, such as `x-api-key`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The secret that holds the header value. Required.
+    #[prost(message, optional, tag = "2")]
+    pub value: ::core::option::Option<SecretRef>,
+}
+/// The OAuth 2.0 client credentials grant (RFC 6749, section 4.4).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OAuthClientCredentials {
+    /// The URL of the token endpoint.
+    #[prost(string, tag = "1")]
+    pub token_url: ::prost::alloc::string::String,
+    /// The client ID.
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+    /// The secret that holds the client secret. Required.
+    #[prost(message, optional, tag = "3")]
+    pub client_secret: ::core::option::Option<SecretRef>,
+    /// The scopes to request.
+    #[prost(string, repeated, tag = "4")]
+    pub scopes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A directory that agents serve.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FolderSettings {
+    /// The name of an entry under `folders` in the agents' config files.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+/// A set of commands that agents run.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommandsSettings {
+    /// The name of an entry under `commands` in the agents' config files.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+/// How often agents check that the target is reachable.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HealthCheck {
+    /// Turn off health checks. Health is then based on the outcome of sessions.
+    #[prost(bool, optional, tag = "1")]
+    pub disabled: ::core::option::Option<bool>,
+    /// The time between checks, in whole seconds from 1 second to 1 day. Defaults to the interval in each agent's config file.
+    #[prost(message, optional, tag = "2")]
+    pub interval: ::core::option::Option<::prost_types::Duration>,
+}
+/// The agents that serve a resource. An agent must match every field that is set.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentSelector {
+    /// Agent names or IDs, in order of preference. A name matches every agent that has it.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Labels that an agent must have, each as `KEY=VALUE`.
+    #[prost(string, repeated, tag = "2")]
+    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The HOST:PORT with which an agent must have declared this resource in quick-start mode.
+    #[prost(string, optional, tag = "3")]
+    pub quick_start: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// A resource's settings and current health.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ResourceView {
+    /// The resource name, unique within its group.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The resource's group, as `GROUP` or `CUSTOMER/GROUP`.
+    #[prost(string, tag = "2")]
+    pub group: ::prost::alloc::string::String,
+    /// The kind of service that the resource exposes.
+    #[prost(enumeration = "ResourceType", tag = "3")]
+    pub r#type: i32,
+    /// The HOST:PORT that agents connect to. Empty for folders and commands.
+    #[prost(string, tag = "4")]
+    pub target: ::prost::alloc::string::String,
+    /// A free-form description.
+    #[prost(string, tag = "5")]
+    pub description: ::prost::alloc::string::String,
+    /// The address of the resource's port on the gateway.
+    #[prost(string, tag = "6")]
+    pub listen: ::prost::alloc::string::String,
+    /// The public HOST:PORT of the resource. Empty if the gateway has no domain or cannot route this resource by host name.
+    #[prost(string, tag = "7")]
+    pub host: ::prost::alloc::string::String,
+    /// How the resource's port is protected. `token` means that a caller token is required. Databases, folders, commands,
+    /// and HTTP applications with stored credentials always require one. Other resources require one only if `callers` is
+    /// `token`. Without a token, this is `source_network` if `allowed_networks` is set, and `none` otherwise.
+    #[prost(enumeration = "Auth", tag = "8")]
+    pub auth: i32,
+    /// Who can connect to the resource's port: any address (`open`), callers with a token (`token`), or addresses in
+    /// `allowed_networks` (`networks`). With `auto`, a port that needs no token is open only on a loopback address.
+    #[prost(enumeration = "CallerAccess", tag = "9")]
+    pub callers: i32,
+    /// The CIDR ranges that can connect to the resource's port. Empty if there is no restriction.
+    #[prost(string, repeated, tag = "10")]
+    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The load balancing policy.
+    #[prost(enumeration = "BalancingPolicy", tag = "11")]
+    pub policy: i32,
+    /// Health check settings. Omitted when the defaults apply.
+    #[prost(message, optional, tag = "12")]
+    pub health_check: ::core::option::Option<HealthCheck>,
+    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target.
+    #[prost(enumeration = "WhenDown", tag = "13")]
+    pub when_down: i32,
+    /// Whether agents send the client address to the target in a PROXY protocol v2 header.
+    #[prost(bool, tag = "14")]
+    pub proxy_protocol: bool,
+    /// The number of serving agents that can reach the resource.
+    #[prost(uint32, tag = "15")]
+    pub healthy_agents: u32,
+    /// The number of agents in the group that the resource selects.
+    #[prost(uint32, tag = "16")]
+    pub total_agents: u32,
+    /// The number of serving agents that have not checked the resource since it last changed.
+    #[prost(uint32, tag = "17")]
+    pub pending_agents: u32,
+    /// One message for each agent that cannot reach the resource, such as `agent-2: connection refused`.
+    #[prost(string, repeated, tag = "18")]
+    pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The config revision in which the resource last changed.
+    #[prost(uint64, tag = "19")]
+    pub revision: u64,
+    /// The current revision of the group's config, for use as `expected_revision`.
+    #[prost(uint64, tag = "20")]
+    pub config_revision: u64,
+    /// Why callers cannot use the resource, including a group that has no serving agent.
+    #[prost(message, repeated, tag = "50")]
+    pub conditions: ::prost::alloc::vec::Vec<Condition>,
+    /// The targets that agents use while `target` fails, in order of preference.
+    #[prost(string, repeated, tag = "40")]
+    pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The agents that serve the resource. Omitted if all agents do.
+    #[prost(message, optional, tag = "41")]
+    pub agents: ::core::option::Option<AgentSelector>,
+    /// How long a session waits for a new tunnel after its own broke, such as `0s`. Omitted if the default applies.
+    #[prost(string, optional, tag = "42")]
+    pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
+    /// The maximum number of concurrent sessions in the whole group. Omitted if there is no limit.
+    #[prost(uint32, optional, tag = "43")]
+    pub max_sessions: ::core::option::Option<u32>,
+    /// The bandwidth limit of the resource in the whole group, such as `90Mbit`. Omitted if there is no limit.
+    #[prost(string, optional, tag = "60")]
+    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
+    /// Settings that are valid but probably not intended, such as a loopback target that several agents serve.
+    #[prost(string, repeated, tag = "44")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The IDs of the agents that the resource selects, most preferred first.
+    #[prost(string, repeated, tag = "45")]
+    pub selected_agent_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A name to show to users. Empty if there is none.
+    #[prost(string, tag = "70")]
+    pub display_name: ::prost::alloc::string::String,
+    /// The ID of this object in your own system. Empty if there is none.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Your own key-value pairs. They never affect routing.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(oneof = "resource_view::Settings", tags = "21, 22, 23, 24, 25, 26, 27")]
+    pub settings: ::core::option::Option<resource_view::Settings>,
+}
+/// Nested message and enum types in `ResourceView`.
+pub mod resource_view {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Settings {
+        /// Settings for type `postgres`.
+        #[prost(message, tag = "21")]
+        Postgres(super::LoginSettings),
+        /// Settings for type `mysql`.
+        #[prost(message, tag = "22")]
+        Mysql(super::LoginSettings),
+        /// Settings for type `sqlserver`.
+        #[prost(message, tag = "23")]
+        Sqlserver(super::LoginSettings),
+        /// Settings for type `http`.
+        #[prost(message, tag = "24")]
+        Http(super::HttpSettings),
+        /// Settings for type `folder`.
+        #[prost(message, tag = "25")]
+        Folder(super::FolderSettings),
+        /// Settings for type `commands`.
+        #[prost(message, tag = "26")]
+        Commands(super::CommandsSettings),
+        /// Settings for type `ldap`.
+        #[prost(message, tag = "27")]
+        Ldap(super::LoginSettings),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateResourceRequest {
+    /// The ID or name of the group.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// The resource name: 1 to 63 lowercase letters, digits, hyphens, underscores or periods, starting with a letter or digit.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The HOST:PORT that agents connect to. Not allowed for folders and commands, and required for all other types.
+    #[prost(string, tag = "3")]
+    pub target: ::prost::alloc::string::String,
+    /// The kind of service to expose. Defaults to the type of the settings provided, or to `tcp` if there are none.
+    #[prost(enumeration = "ResourceType", tag = "4")]
+    pub r#type: i32,
+    /// A free-form description.
+    #[prost(string, tag = "5")]
+    pub description: ::prost::alloc::string::String,
+    /// The address to listen on at the gateway, as PORT or IP:PORT. If it is omitted or the port is 0, the gateway assigns a
+    /// free port and keeps it.
+    #[prost(string, tag = "6")]
+    pub listen: ::prost::alloc::string::String,
+    /// Reject the request unless the group's config is at this revision.
+    #[prost(uint64, optional, tag = "7")]
+    pub expected_revision: ::core::option::Option<u64>,
+    /// The load balancing policy. Defaults to `p2c`.
+    #[prost(enumeration = "BalancingPolicy", tag = "8")]
+    pub policy: i32,
+    /// Health check settings. By default, each agent uses the interval in its config file.
+    #[prost(message, optional, tag = "9")]
+    pub health_check: ::core::option::Option<HealthCheck>,
+    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target. Defaults to `refuse`.
+    #[prost(enumeration = "WhenDown", tag = "10")]
+    pub when_down: i32,
+    /// Send the client address to the target in a PROXY protocol v2 header. The target must be configured to expect it.
+    #[prost(bool, tag = "11")]
+    pub proxy_protocol: bool,
+    /// Who can connect to the resource's port. Defaults to `networks` if `allowed_networks` is set, and to `auto` otherwise.
+    /// A port that needs no token and is not on a loopback address requires another value than `auto`.
+    /// For a TCP resource, `token` closes the port, and callers connect through the gateway's main port instead.
+    #[prost(enumeration = "CallerAccess", tag = "12")]
+    pub callers: i32,
+    /// The IP addresses or CIDR ranges that can connect to the resource's port. Over REST, an empty list is an error unless
+    /// `callers` is set. Over gRPC, an empty list is the same as none, so set `callers` to `networks` to rule out an open port.
+    #[prost(string, repeated, tag = "13")]
+    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Up to 7 more HOST:PORT addresses that agents use while `target` fails, in order of preference.
+    #[prost(string, repeated, tag = "21")]
+    pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The agents that serve the resource. Defaults to all agents.
+    #[prost(message, optional, tag = "22")]
+    pub agents: ::core::option::Option<AgentSelector>,
+    /// How long a session waits for a new tunnel after its own broke, from `0s` to `3600s`. Defaults to the gateway's setting.
+    #[prost(string, optional, tag = "23")]
+    pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
+    /// The maximum number of concurrent sessions in the whole group. A limit implies the policy `active_standby`. Defaults to
+    /// 0, which means no limit.
+    #[prost(uint32, optional, tag = "24")]
+    pub max_sessions: ::core::option::Option<u32>,
+    /// The bandwidth limit of the resource in the whole group: one rate for each direction, such as `90Mbit`, or
+    /// `outbound=20Mbit,inbound=100Mbit`, where outbound is from the site. Defaults to `none`.
+    #[prost(string, optional, tag = "60")]
+    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
+    /// A name to show to users, up to 128 characters.
+    #[prost(string, tag = "70")]
+    pub display_name: ::prost::alloc::string::String,
+    /// The ID of this object in your own system, up to 255 characters. It must be unique within the group.
+    #[prost(string, tag = "71")]
+    pub external_id: ::prost::alloc::string::String,
+    /// Up to 32 key-value pairs of your own. They never affect routing.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(
+        oneof = "create_resource_request::Settings",
+        tags = "14, 15, 16, 17, 18, 19, 20"
+    )]
+    pub settings: ::core::option::Option<create_resource_request::Settings>,
+}
+/// Nested message and enum types in `CreateResourceRequest`.
+pub mod create_resource_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Settings {
+        /// Settings for type `postgres`.
+        #[prost(message, tag = "14")]
+        Postgres(super::LoginSettings),
+        /// Settings for type `mysql`.
+        #[prost(message, tag = "15")]
+        Mysql(super::LoginSettings),
+        /// Settings for type `sqlserver`.
+        #[prost(message, tag = "16")]
+        Sqlserver(super::LoginSettings),
+        /// Settings for type `http`.
+        #[prost(message, tag = "17")]
+        Http(super::HttpSettings),
+        /// Settings for type `folder`.
+        #[prost(message, tag = "18")]
+        Folder(super::FolderSettings),
+        /// Settings for type `commands`.
+        #[prost(message, tag = "19")]
+        Commands(super::CommandsSettings),
+        /// Settings for type `ldap`.
+        #[prost(message, tag = "20")]
+        Ldap(super::LoginSettings),
+    }
+}
+/// Omitted fields keep their values. A settings object replaces all previous settings and sets the type.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateResourceRequest {
+    /// The ID or name of the group.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// The resource name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The HOST:PORT that agents connect to. Setting it also replaces `fallback_targets`.
+    #[prost(string, optional, tag = "3")]
+    pub target: ::core::option::Option<::prost::alloc::string::String>,
+    /// Changing the type discards the settings of the previous type. Changing it to `folder` or `commands` also discards the target.
+    #[prost(enumeration = "ResourceType", tag = "4")]
+    pub r#type: i32,
+    /// A free-form description.
+    #[prost(string, optional, tag = "5")]
+    pub description: ::core::option::Option<::prost::alloc::string::String>,
+    /// The new address to listen on at the gateway, as PORT or IP:PORT. Open sessions are not interrupted.
+    #[prost(string, optional, tag = "6")]
+    pub listen: ::core::option::Option<::prost::alloc::string::String>,
+    /// Reject the request unless the group's config is at this revision.
+    #[prost(uint64, optional, tag = "7")]
+    pub expected_revision: ::core::option::Option<u64>,
+    /// The load balancing policy.
+    #[prost(enumeration = "BalancingPolicy", tag = "8")]
+    pub policy: i32,
+    /// Health check settings. An empty object restores the defaults.
+    #[prost(message, optional, tag = "9")]
+    pub health_check: ::core::option::Option<HealthCheck>,
+    /// Whether the port of a TCP resource refuses or accepts connections while no agent can reach the target.
+    #[prost(enumeration = "WhenDown", tag = "10")]
+    pub when_down: i32,
+    /// Send the client address to the target in a PROXY protocol v2 header.
+    #[prost(bool, optional, tag = "11")]
+    pub proxy_protocol: ::core::option::Option<bool>,
+    /// Who can connect to the resource's port. Setting `auto`, `open` or `token` clears `allowed_networks`.
+    #[prost(enumeration = "CallerAccess", tag = "12")]
+    pub callers: i32,
+    /// Replaces the allowed networks and sets `callers` to `networks`. Over REST, an empty list is an error unless
+    /// `callers` is set. Over gRPC, it changes nothing.
+    #[prost(string, repeated, tag = "13")]
+    pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Replaces the targets that agents use while `target` fails. To remove them all, set only `target`.
+    #[prost(string, repeated, tag = "21")]
+    pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Replaces the agents that serve the resource. An empty object selects all agents.
+    #[prost(message, optional, tag = "22")]
+    pub agents: ::core::option::Option<AgentSelector>,
+    /// How long a session waits for a new tunnel after its own broke, from `0s` to `3600s`, or `default`.
+    #[prost(string, optional, tag = "23")]
+    pub resume_timeout: ::core::option::Option<::prost::alloc::string::String>,
+    /// The maximum number of concurrent sessions in the whole group. 0 removes the limit.
+    #[prost(uint32, optional, tag = "24")]
+    pub max_sessions: ::core::option::Option<u32>,
+    /// The bandwidth limit of the resource in the whole group: one rate for each direction, such as `90Mbit`, or
+    /// `outbound=20Mbit,inbound=100Mbit`, where outbound is from the site. `none` removes the limit.
+    #[prost(string, optional, tag = "60")]
+    pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
+    /// A name to show to users, up to 128 characters. An empty string removes it.
+    #[prost(string, optional, tag = "70")]
+    pub display_name: ::core::option::Option<::prost::alloc::string::String>,
+    /// The ID of this object in your own system, up to 255 characters. It must be unique within the group.
+    /// An empty string removes it.
+    #[prost(string, optional, tag = "71")]
+    pub external_id: ::core::option::Option<::prost::alloc::string::String>,
+    /// Labels to add or change. An empty value removes the label, and omitted labels are kept.
+    #[prost(map = "string, string", tag = "72")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(
+        oneof = "update_resource_request::Settings",
+        tags = "14, 15, 16, 17, 18, 19, 20"
+    )]
+    pub settings: ::core::option::Option<update_resource_request::Settings>,
+}
+/// Nested message and enum types in `UpdateResourceRequest`.
+pub mod update_resource_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Settings {
+        /// Settings for type `postgres`.
+        #[prost(message, tag = "14")]
+        Postgres(super::LoginSettings),
+        /// Settings for type `mysql`.
+        #[prost(message, tag = "15")]
+        Mysql(super::LoginSettings),
+        /// Settings for type `sqlserver`.
+        #[prost(message, tag = "16")]
+        Sqlserver(super::LoginSettings),
+        /// Settings for type `http`.
+        #[prost(message, tag = "17")]
+        Http(super::HttpSettings),
+        /// Settings for type `folder`.
+        #[prost(message, tag = "18")]
+        Folder(super::FolderSettings),
+        /// Settings for type `commands`.
+        #[prost(message, tag = "19")]
+        Commands(super::CommandsSettings),
+        /// Settings for type `ldap`.
+        #[prost(message, tag = "20")]
+        Ldap(super::LoginSettings),
+    }
+}
+/// The kind of service that a resource exposes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ResourceType {
+    Unspecified = 0,
+    /// Any TCP service. Bytes are forwarded without inspection.
+    Tcp = 1,
+    /// PostgreSQL. Callers log in with a token, and agents log in with the site's account.
+    Postgres = 2,
+    /// MySQL or MariaDB. Logins work as they do for PostgreSQL.
+    Mysql = 3,
+    /// Microsoft SQL Server. Logins work as they do for PostgreSQL.
+    Sqlserver = 4,
+    /// An HTTP application. Each request is load balanced separately.
+    Http = 5,
+    /// A directory that agents serve over WebDAV and S3.
+    Folder = 6,
+    /// A set of commands that agents run on request.
+    Commands = 7,
+    /// An LDAP directory. Callers bind with a token, and agents bind with the site's account.
+    Ldap = 8,
+}
+impl ResourceType {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RESOURCE_TYPE_UNSPECIFIED",
+            Self::Tcp => "RESOURCE_TYPE_TCP",
+            Self::Postgres => "RESOURCE_TYPE_POSTGRES",
+            Self::Mysql => "RESOURCE_TYPE_MYSQL",
+            Self::Sqlserver => "RESOURCE_TYPE_SQLSERVER",
+            Self::Http => "RESOURCE_TYPE_HTTP",
+            Self::Folder => "RESOURCE_TYPE_FOLDER",
+            Self::Commands => "RESOURCE_TYPE_COMMANDS",
+            Self::Ldap => "RESOURCE_TYPE_LDAP",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RESOURCE_TYPE_UNSPECIFIED" => Some(Self::Unspecified),
+            "RESOURCE_TYPE_TCP" => Some(Self::Tcp),
+            "RESOURCE_TYPE_POSTGRES" => Some(Self::Postgres),
+            "RESOURCE_TYPE_MYSQL" => Some(Self::Mysql),
+            "RESOURCE_TYPE_SQLSERVER" => Some(Self::Sqlserver),
+            "RESOURCE_TYPE_HTTP" => Some(Self::Http),
+            "RESOURCE_TYPE_FOLDER" => Some(Self::Folder),
+            "RESOURCE_TYPE_COMMANDS" => Some(Self::Commands),
+            "RESOURCE_TYPE_LDAP" => Some(Self::Ldap),
+            _ => None,
+        }
+    }
+}
+/// How sessions are distributed across agents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum BalancingPolicy {
+    Unspecified = 0,
+    /// Power of two choices: pick two agents at random and use the better one.
+    P2c = 1,
+    RoundRobin = 2,
+    LeastSessions = 3,
+    /// Route the same caller to the same agent.
+    Sticky = 4,
+    /// Route all sessions to the most preferred agent that is available, so that the target sees one source address.
+    ActiveStandby = 5,
+}
+impl BalancingPolicy {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "BALANCING_POLICY_UNSPECIFIED",
+            Self::P2c => "BALANCING_POLICY_P2C",
+            Self::RoundRobin => "BALANCING_POLICY_ROUND_ROBIN",
+            Self::LeastSessions => "BALANCING_POLICY_LEAST_SESSIONS",
+            Self::Sticky => "BALANCING_POLICY_STICKY",
+            Self::ActiveStandby => "BALANCING_POLICY_ACTIVE_STANDBY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "BALANCING_POLICY_UNSPECIFIED" => Some(Self::Unspecified),
+            "BALANCING_POLICY_P2C" => Some(Self::P2c),
+            "BALANCING_POLICY_ROUND_ROBIN" => Some(Self::RoundRobin),
+            "BALANCING_POLICY_LEAST_SESSIONS" => Some(Self::LeastSessions),
+            "BALANCING_POLICY_STICKY" => Some(Self::Sticky),
+            "BALANCING_POLICY_ACTIVE_STANDBY" => Some(Self::ActiveStandby),
+            _ => None,
+        }
+    }
+}
+/// What the port of a TCP resource does while no agent can reach the target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum WhenDown {
+    Unspecified = 0,
+    /// Refuse connections, so that clients with several hosts try the next one.
+    Refuse = 1,
+    /// Accept connections, and try the target again for each one.
+    Accept = 2,
+}
+impl WhenDown {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "WHEN_DOWN_UNSPECIFIED",
+            Self::Refuse => "WHEN_DOWN_REFUSE",
+            Self::Accept => "WHEN_DOWN_ACCEPT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "WHEN_DOWN_UNSPECIFIED" => Some(Self::Unspecified),
+            "WHEN_DOWN_REFUSE" => Some(Self::Refuse),
+            "WHEN_DOWN_ACCEPT" => Some(Self::Accept),
+            _ => None,
+        }
+    }
+}
+/// Who can connect to a resource's port on the gateway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum CallerAccess {
+    Unspecified = 0,
+    /// Any address. The resource's type or settings may still require a token.
+    Open = 1,
+    /// Only callers with a token. For a TCP resource, this closes the port.
+    Token = 2,
+    /// Only addresses in `allowed_networks`.
+    Networks = 3,
+    /// Like `open` if the resource's type requires a token or its port is on a loopback address. Otherwise the port is
+    /// closed.
+    Auto = 4,
+}
+impl CallerAccess {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CALLER_ACCESS_UNSPECIFIED",
+            Self::Open => "CALLER_ACCESS_OPEN",
+            Self::Token => "CALLER_ACCESS_TOKEN",
+            Self::Networks => "CALLER_ACCESS_NETWORKS",
+            Self::Auto => "CALLER_ACCESS_AUTO",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CALLER_ACCESS_UNSPECIFIED" => Some(Self::Unspecified),
+            "CALLER_ACCESS_OPEN" => Some(Self::Open),
+            "CALLER_ACCESS_TOKEN" => Some(Self::Token),
+            "CALLER_ACCESS_NETWORKS" => Some(Self::Networks),
+            "CALLER_ACCESS_AUTO" => Some(Self::Auto),
+            _ => None,
+        }
+    }
+}
+/// Whether agents use TLS to connect to the target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TlsMode {
+    Unspecified = 0,
+    /// Do not use TLS.
+    Disable = 1,
+    /// Use TLS if the server supports it, without verifying the certificate. Databases only.
+    Prefer = 2,
+    /// Require TLS, without verifying the certificate. Databases only.
+    Require = 3,
+    /// Require TLS and verify the certificate.
+    Verify = 4,
+}
+impl TlsMode {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "TLS_MODE_UNSPECIFIED",
+            Self::Disable => "TLS_MODE_DISABLE",
+            Self::Prefer => "TLS_MODE_PREFER",
+            Self::Require => "TLS_MODE_REQUIRE",
+            Self::Verify => "TLS_MODE_VERIFY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TLS_MODE_UNSPECIFIED" => Some(Self::Unspecified),
+            "TLS_MODE_DISABLE" => Some(Self::Disable),
+            "TLS_MODE_PREFER" => Some(Self::Prefer),
+            "TLS_MODE_REQUIRE" => Some(Self::Require),
+            "TLS_MODE_VERIFY" => Some(Self::Verify),
+            _ => None,
+        }
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Customer {
     /// Unique ID, prefixed with `cus-`.
@@ -4780,9 +4362,6 @@ pub struct RecoverGroupRequest {
     /// Return the plan without carrying it out.
     #[prost(bool, tag = "3")]
     pub dry_run: bool,
-    /// Recover the group even if the surviving agent lacks changes that were acknowledged.
-    #[prost(bool, tag = "4")]
-    pub accept_loss: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecoverGroupResponse {
@@ -4792,7 +4371,7 @@ pub struct RecoverGroupResponse {
     /// ID of the agent that continues as the only voter.
     #[prost(string, tag = "2")]
     pub survivor: ::prost::alloc::string::String,
-    /// Whether the surviving agent lacks changes that were acknowledged.
+    /// Whether the surviving agent lacks changes that were acknowledged. The gateway installs them after the recovery.
     #[prost(bool, tag = "3")]
     pub behind: bool,
     /// The newest config revision that is known to have been acknowledged.

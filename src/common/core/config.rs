@@ -129,18 +129,6 @@ impl GroupConfig {
         read(origin, text, None)
     }
 
-    /// Parses everything but the resources from the result of [`Self::to_yaml`]. Unlike [`Self::parse`], this
-    /// is fast even for a large config.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the settings are invalid.
-    pub fn parse_without_resources(yaml: &str) -> Result<Self, ConfigError> {
-        let mut lines = yaml.match_indices('\n').map(|(at, _)| &yaml[at + 1..]);
-        let settings = lines.find(|rest| rest.starts_with(|first: char| first.is_ascii_lowercase()));
-        Self::parse("config", settings.unwrap_or("{}"))
-    }
-
     /// Serializes the config in the form that [`Self::parse`] reads.
     pub fn to_yaml(&self) -> String {
         serde_saphyr::to_string(self)
@@ -399,7 +387,7 @@ mod tests {
         let config = GroupConfig::parse("t", text).unwrap();
         assert_eq!(GroupConfig::parse("t", &config.to_yaml()).unwrap(), config);
         assert_eq!(config.resources.values().next().unwrap().bandwidth.to_string(), "5Mbit");
-        let settings = GroupConfig::parse_without_resources(&config.to_yaml()).unwrap();
+        let settings = GroupConfig { resources: Default::default(), ..config };
         assert_eq!(GroupConfig::default().diff(&settings), ["+ bandwidth outbound=20Mbit,inbound=100Mbit"]);
     }
 

@@ -5,15 +5,21 @@ use std::{
     sync::Arc,
 };
 
+use serde::{Deserialize, Serialize};
+
 use crate::{
     epoch_grant::RaftReport,
     id::AgentId,
+    membership::VoterStatement,
+    signed::Signed,
+    signed_config::SignedConfig,
     state::{GroupState, HealthState, MemberAdminState},
     status::ConditionSet,
 };
 
 /// A member's role in the Raft membership.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum MembershipRole {
     Voter,
     /// Replicates the log but does not vote, because it is catching up or the group already has five voters.
@@ -37,7 +43,12 @@ pub struct GroupView {
     /// The group's epoch, which increases when the group is bootstrapped or recovered. 0 until this member
     /// has a log.
     pub epoch: u64,
+    /// The state that the member serves from. Its config never goes back in time, even if the Raft log does.
     pub state: Arc<GroupState>,
+    /// The config in the Raft state machine. It is that of `state`, unless the log lacks changes.
+    pub replicated_config: Arc<SignedConfig>,
+    /// The latest voters that a gateway has announced.
+    pub known_voters: Option<Signed<VoterStatement>>,
     /// Leader that this member knows of.
     pub leader: Option<AgentId>,
     pub term: u64,
@@ -69,6 +80,8 @@ impl GroupView {
         Self {
             me,
             epoch: 0,
+            replicated_config: state.signed_config.clone(),
+            known_voters: None,
             state,
             leader: None,
             term: 0,
@@ -96,7 +109,7 @@ impl GroupView {
         self.state.config.resources.keys().all(|name| {
             let is_assigned = |id: AgentId| {
                 let member = self.state.members.get(&id);
-                member.is_some_and(|member| member.admin_state == MemberAdminState::Enabled)
+                member.is_some_and(|member| member.settings.admin_state == MemberAdminState::Enabled)
                     && self.state.selects(id, name)
             };
             let is_down = |id: AgentId| self.state.resource_status(id, name) == HealthState::Down;

@@ -3,12 +3,10 @@
 //! Functions take the current time and random numbers as arguments, and return what should be done. Other
 //! crates perform the I/O, so everything here can be tested deterministically.
 
-pub mod arbiter;
 pub mod backoff;
 pub mod balance;
 pub mod bandwidth;
 pub mod config;
-pub mod config_checkpoint;
 pub mod config_dump;
 pub mod config_reader;
 pub mod destination;
@@ -20,14 +18,16 @@ pub mod id;
 pub mod instance;
 pub mod keyed_rate_limit;
 pub mod log_format;
+pub mod membership;
 pub mod message_formatting;
 pub mod metadata;
 pub mod metric_description;
 pub mod preauth_admission;
-pub mod quorum_view;
 pub mod resource_hostname;
 pub mod sealed_secret_format;
 pub mod secret_policy;
+pub mod signed;
+pub mod signed_config;
 pub mod state;
 pub mod status;
 pub mod target_health;

@@ -8,36 +8,27 @@ use std::{
     sync::Arc,
 };
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
     config::{AgentAttributes, GroupConfig},
     id::{AgentId, Name},
+    signed_config::{MemberSettings, SignedConfig, StoredSecret},
 };
 
 mod apply;
 mod declaration;
 mod feature_level;
-mod history;
-mod lineage;
 mod proposal;
-mod restore;
-mod stored_secret;
 
-pub use declaration::QuickStartStatus;
+pub use declaration::{Declarations, QuickStartStatus};
 pub use feature_level::{FeatureLevel, FeatureLevelError};
-pub use history::{HistoryEntry, MAX_HISTORY_ENTRIES};
-pub use lineage::{ConfigLineage, ConfigVersion, MAX_REPORTED_VERSIONS};
 pub use proposal::{
-    AppliedProposal, ConfigEdit, GroupCommand, HealthChange, Proposal, ProposalRejection, ProposalResult,
-    RequestId, RequestIdError,
+    AppliedProposal, GroupCommand, HealthChange, Proposal, ProposalRejection, ProposalResult, RequestId,
+    RequestIdError,
 };
-pub use restore::{
-    MAX_PORTABLE_CONFIG_BYTES, MemberSettings, PortableConfig, PortableConfigError, Versioned,
-};
-pub use stored_secret::{MAX_SECRETS, StoredSecret};
 
-/// Number of the last committed config change; 0 before the first.
+/// Numbers the changes to a group's config. 0 before the first.
 pub type Revision = u64;
 
 /// How many proposal results are cached, so that a repeated request is applied only once.
@@ -55,16 +46,19 @@ pub const MAX_TIER: u8 = 9;
 
 /// The state that the members of a group replicate with Raft.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, remote = "Self")]
 pub struct GroupState {
     /// The feature level that every member supports.
     #[serde(default, skip_serializing_if = "FeatureLevel::is_oldest")]
     pub level: FeatureLevel,
+    pub signed_config: Arc<SignedConfig>,
+    /// This and the next two fields are read from `signed_config`, so that no leader can forge them.
+    #[serde(skip)]
     pub revision: Revision,
-    pub config: GroupConfig,
-    /// The revision at which each resource last changed. A member can serve the resource once it has applied
-    /// that revision.
-    pub resource_revisions: BTreeMap<Name, Revision>,
+    #[serde(skip)]
+    pub config: Arc<GroupConfig>,
+    #[serde(skip)]
+    pub secrets: BTreeMap<Name, Arc<StoredSecret>>,
     pub members: BTreeMap<AgentId, MemberRecord>,
     /// Permanently removed agents, oldest first, at most [`MAX_DEPARTED_AGENTS`]. This keeps a revoked agent
     /// from joining through a member that has not received the revocation yet.
@@ -73,18 +67,22 @@ pub struct GroupState {
     /// The health of each resource as seen from each member. A missing entry means up.
     #[serde(rename = "resource_verdicts")]
     pub resource_health: BTreeMap<AgentId, BTreeMap<Name, HealthRecord>>,
-    /// The latest revisions, oldest first. Entries are shared, to make cloning the state cheap.
-    pub history: VecDeque<Arc<HistoryEntry>>,
-    /// Sealed secrets. Gateways keep them in config checkpoints, but cannot decrypt them.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub secrets: BTreeMap<Name, Arc<StoredSecret>>,
-    /// The latest changes to the config, the secrets and the member settings.
-    #[serde(default)]
-    pub lineage: ConfigLineage,
-    #[serde(default)]
-    entry_versions: restore::EntryVersions,
+    /// The latest installed revisions, oldest first, for the site's status page.
+    pub recent_changes: VecDeque<Arc<ConfigChange>>,
     /// The results of the latest [`MAX_CACHED_RESULTS`] requests, oldest first.
     requests: VecDeque<(RequestId, ProposalResult)>,
+}
+
+/// What an installed revision changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConfigChange {
+    pub revision: Revision,
+    pub author: String,
+    /// In Unix milliseconds, by the gateway's clock.
+    pub at_ms: u64,
+    /// The first lines of the diff.
+    pub diff: Vec<String>,
 }
 
 /// An agent's entry in the group's state.
@@ -94,13 +92,9 @@ pub struct MemberRecord {
     pub name: String,
     /// The `host:port` at which the other members reach this member.
     pub peer_address: String,
-    #[serde(default, rename = "intent")]
-    pub admin_state: MemberAdminState,
-    /// Share of new sessions, 1 ..= [`MAX_WEIGHT`].
-    pub weight: u16,
-    /// Sessions go to the first tier that has a usable member. 0 is the first tier, [`MAX_TIER`] the last.
-    #[serde(default, skip_serializing_if = "is_first_tier")]
-    pub tier: u8,
+    /// Read from the signed config.
+    #[serde(skip)]
+    pub settings: MemberSettings,
     /// The member's health as observed by its peers.
     #[serde(rename = "verdict")]
     pub health: HealthRecord,
@@ -110,6 +104,8 @@ pub struct MemberRecord {
     /// The labels and quick-start resource that the agent has declared.
     #[serde(default, skip_serializing_if = "AgentAttributes::is_empty")]
     pub attributes: AgentAttributes,
+    /// The config revision that the group had when the agent declared them.
+    pub declared_at: Revision,
 }
 
 /// The administrative state of a member, which operators set.
@@ -167,12 +163,32 @@ pub struct HealthRecord {
     pub detail: String,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-const fn is_first_tier(tier: &u8) -> bool {
-    *tier == 0
+impl Serialize for GroupState {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Self::serialize(self, serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for GroupState {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut state = Self::deserialize(deserializer)?;
+        state.set_config(state.signed_config.clone());
+        Ok(state)
+    }
 }
 
 impl GroupState {
+    /// Replaces the config, and the fields that are read from it.
+    pub fn set_config(&mut self, config: Arc<SignedConfig>) {
+        self.revision = config.revision();
+        self.config = Arc::new(config.to_document().config);
+        self.secrets = config.secrets().map(|(name, secret)| (name.clone(), secret.clone())).collect();
+        for (id, member) in &mut self.members {
+            member.settings = config.member_settings(*id);
+        }
+        self.signed_config = config;
+    }
+
     /// Whether `resource` exists and its agent selector matches `agent`.
     pub fn selects(&self, agent: AgentId, resource: &Name) -> bool {
         let Some(selector) = self.config.resources.get(resource).map(|known| &known.agents) else {

@@ -13,7 +13,6 @@
 //! | [`peer_identity`] | Identifies the peer of a connection |
 //! | [`tls`] | Builds client and server TLS configurations |
 //! | [`gateway_request_signing`] | Proves that a change request came from a gateway |
-//! | [`checkpoint_signing`] | Proves that a gateway acknowledged a config |
 //! | [`revocation_proof`] | Proves that a gateway revoked an agent |
 //! | [`oidc_token_validation`], [`cookie`] | Single sign-on and browser sessions |
 //! | [`s3_access_key`] | Derives S3 credentials from a token |
@@ -26,7 +25,6 @@
 
 pub mod bearer_secret;
 pub mod ca;
-pub mod checkpoint_signing;
 pub mod cookie;
 pub mod gateway_request_signing;
 pub mod gateway_store_encryption;

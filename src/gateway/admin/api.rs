@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use warren_alerting::{Receivers, lifecycle::WebhookSender};
+use warren_control::runtime::Control;
 use warren_core::id::GatewayId;
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::TokenKey;
@@ -11,13 +12,11 @@ use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry};
 use crate::{audit::AuditRecorder, auth::Actor, context::AdminContext};
 
 pub(crate) mod access_choice;
+pub(crate) mod config_editor;
 pub(crate) mod group_agent_status;
 pub(crate) mod group_summary;
-pub(crate) mod listen_ports;
 mod lookup;
 pub(crate) mod pagination;
-pub(crate) mod pending_config;
-pub(crate) mod propose;
 pub(crate) mod resource_metadata;
 pub(crate) mod revoke_issued_credentials;
 mod scoped_store;
@@ -40,6 +39,7 @@ pub(crate) struct ScopedApi {
 pub(crate) struct GatewayHandles {
     pub(crate) registry: Registry,
     pub(crate) ingress: Ingress,
+    pub(crate) control: Control,
     pub(crate) peers: PeerGateways,
     pub(crate) gateway: GatewayId,
     pub(crate) ca: Ca,
@@ -54,6 +54,7 @@ impl ScopedApi {
         let AdminContext {
             registry,
             ingress,
+            control,
             peers,
             gateway,
             ca,
@@ -67,6 +68,7 @@ impl ScopedApi {
             context: GatewayHandles {
                 registry,
                 ingress,
+                control,
                 peers,
                 gateway,
                 ca,

@@ -29,15 +29,11 @@ impl ApiState {
         let is_uncertain = details.changes.iter().any(|line| line == audit_writer::MAYBE_APPLIED_LINE);
         if outcome.is_err() && from.is_some_and(|from| !self.should_audit_failure(user.id, from)) {
             count_dropped_entries(AuditDropReason::RateLimited, 1);
-            if let Some(provisional) = details.provisional.filter(|_| !is_uncertain) {
-                provisional.replace(&self.context.store, None).await;
-            }
             return;
         }
         // An error is written for its user, and may name anything in that user's scope. So a narrower scope sees
         // a failed request only if it may have changed something there.
-        let has_effect =
-            outcome.is_ok() || details.provisional.is_some() || details.has_commit || is_uncertain;
+        let has_effect = outcome.is_ok() || details.has_commit || is_uncertain;
         let scope = details.scope.as_ref().filter(|_| has_effect).unwrap_or(&user.scope);
         let (customer, group) = audit_writer::scope_ids(Some(scope));
         let entry = AuditRecord {
@@ -49,7 +45,7 @@ impl ApiState {
             ..audit_writer::new_entry(&user.label(), action, subject, outcome.err().unwrap_or("ok"))
         };
         match details.provisional {
-            Some(provisional) => provisional.replace(&self.context.store, Some(entry)).await,
+            Some(provisional) => provisional.replace(&self.context.store, entry).await,
             None => audit_writer::append(&self.context.store, entry).await,
         }
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use warren_alerting::{Receivers, lifecycle::WebhookSender};
+use warren_control::runtime::Control;
 use warren_core::id::GatewayId;
 use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::TokenKey;
@@ -16,6 +17,7 @@ pub struct AdminContext {
     pub store: Store,
     pub registry: Registry,
     pub ingress: Ingress,
+    pub control: Control,
     pub sessions: SessionLog,
     /// Peer gateways, which serve requests for groups that have no tunnel here.
     pub peers: PeerGateways,

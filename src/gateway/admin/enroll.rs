@@ -21,6 +21,7 @@ use warren_api::v1::{
     discover_response::Peer,
     enrollment_server::{Enrollment, EnrollmentServer},
 };
+use warren_control::runtime::{Control, FirstJoin};
 use warren_core::{
     id::{AgentId, GroupId, Name},
     instance::{AgentInstance, INSTANCE_HEADER},
@@ -38,10 +39,8 @@ use warren_proxy::{
     clone_detection::{IdentityAccess, IdentityEvent, IdentityTracker, cloned_identity_message},
     metrics::{self, count_rejected_request},
     registry::Registry,
-    replacement,
     sessions::SessionLog,
     traffic::{FailureSource, RecentFailure},
-    view_store,
 };
 use warren_store::{
     AgentRecord, EnrollRejection, EnrollmentResult, GroupRecord, NewAgent, Store, audit_writer,
@@ -60,7 +59,6 @@ use crate::{
 mod audit_dedup;
 mod certificate_attributes;
 mod late_renewal;
-mod rebootstrap;
 mod service_accounts;
 
 use audit_dedup::AuditDeduplicator;
@@ -81,6 +79,7 @@ const MAX_ADDRESS_BYTES: usize = 270;
 pub(crate) struct EnrollmentService {
     store: Store,
     registry: Registry,
+    control: Control,
     sessions: SessionLog,
     ca: Ca,
     token_key: Arc<TokenKey>,
@@ -98,6 +97,7 @@ impl EnrollmentService {
         Self {
             store: context.store.clone(),
             registry: context.registry.clone(),
+            control: context.control.clone(),
             sessions: context.sessions.clone(),
             ca: context.ca.clone(),
             token_key: context.token_key.clone(),
@@ -281,26 +281,22 @@ impl EnrollmentService {
                 self.store.agents().rename(agent.id, &name).await?;
             }
         }
-        let first_join = if request.has_log {
-            // This also covers a group that was bootstrapped on site without a gateway. No other agent may
-            // bootstrap it again.
-            replacement::record_log_holder(&self.registry, &self.store, &agent).await?;
-            rebootstrap::FirstJoin::default()
-        } else {
-            rebootstrap::plan_first_join(&self.registry, &self.store, &agent).await?
+        let first_join = match request.has_log {
+            true => FirstJoin::Join(Vec::new()),
+            false => self.control.group(agent.group).plan_first_join(&agent).await?,
         };
-        if first_join.needs_approval {
-            let message = format!(
-                "an admin must approve agent {} before it can replace the group's revoked agents",
-                agent.id
-            );
-            return Err(Problem::new(Code::Unavailable, AWAITING_APPROVAL, message));
-        }
-        let bootstrap = first_join.bootstrap_epoch.is_some();
-        if self.registry.electorate(agent.group).voters.is_empty() {
-            // Refresh now, so that the first agent's reports are accepted before the next poll of the store.
-            view_store::load_into_registry(&self.registry, &self.store).await?;
-        }
+        let (epoch, log_holders) = match first_join {
+            FirstJoin::Bootstrap(epoch) => (epoch, Vec::new()),
+            FirstJoin::Join(log_holders) => (0, log_holders),
+            FirstJoin::AwaitApproval => {
+                let message = format!(
+                    "an admin must approve agent {} before it can replace the group's revoked agents",
+                    agent.id
+                );
+                return Err(Problem::new(Code::Unavailable, AWAITING_APPROVAL, message));
+            }
+        };
+        let bootstrap = epoch > 0;
         if bootstrap {
             info!(agent = %agent.id, group = %agent.group, "selected this agent as the first member of its group");
             let subject = format!("{} {}", agent.group, agent.id);
@@ -321,8 +317,9 @@ impl EnrollmentService {
         Ok(DiscoverResponse {
             bootstrap,
             peers: peers.collect(),
-            epoch: first_join.bootstrap_epoch.unwrap_or_default(),
-            log_holders: first_join.log_holders.iter().map(ToString::to_string).collect(),
+            epoch,
+            signers: vec![self.token_key.verifier().public_key().to_vec().into()],
+            log_holders: log_holders.iter().map(ToString::to_string).collect(),
         })
     }
 

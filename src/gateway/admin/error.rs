@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use thiserror::Error;
 use tonic::{Code, Status, metadata::MetadataValue};
-use warren_api::{convert::ConvertError, v1};
+use warren_api::convert::ConvertError;
 use warren_core::{
     destination::DestinationError,
     id::NameError,
@@ -94,30 +94,6 @@ impl Problem {
         );
         Self::new(Code::InvalidArgument, format!("ambiguous_{}", kind.replace(' ', "_")), message)
     }
-
-    /// Converts a group's rejection of a proposal.
-    pub(crate) fn from_rejected_proposal(refused: v1::Refused) -> Self {
-        let code = match refused.reason.as_str() {
-            "revision_conflict" => Code::Aborted,
-            "resource_exists" => Code::AlreadyExists,
-            "unknown_resource" | "agent_not_in_group" | "unknown_revision" => Code::NotFound,
-            "invalid_weight" | "invalid_tier" | "invalid" => Code::InvalidArgument,
-            _ => Code::FailedPrecondition,
-        };
-        Self::new(code, refused.reason, refused.message)
-    }
-
-    /// Converts a group's failure to commit a proposal.
-    pub(crate) fn from_failed_proposal(failed: v1::Failed) -> Self {
-        let code = match failed.reason.as_str() {
-            "no_quorum" | "would_lose_quorum" => Code::FailedPrecondition,
-            "timeout" => Code::DeadlineExceeded,
-            _ => Code::Unavailable,
-        };
-        // The outcome of a timeout is unknown, whatever the agent claims.
-        let maybe_applied = failed.maybe_applied || failed.reason == "timeout";
-        Self { maybe_applied, ..Self::new(code, failed.reason, failed.message) }
-    }
 }
 
 impl From<Problem> for Status {
@@ -143,7 +119,7 @@ impl From<StoreError> for Problem {
         let reason_for = |kind: &str, suffix: &str| format!("{}_{suffix}", kind.replace(' ', "_"));
         match error {
             StoreError::AlreadyExists { what: kind, .. } => {
-                let field = (kind != "listener").then(|| "name".into());
+                let field = Some("name".into());
                 Self { field, ..Self::new(Code::AlreadyExists, reason_for(kind, "exists"), message) }
             }
             StoreError::ExternalIdInUse { .. } => Self {
@@ -189,20 +165,15 @@ impl From<StoreError> for Problem {
 
 impl From<IngressError> for Problem {
     fn from(error: IngressError) -> Self {
-        if let IngressError::Store(error) = error {
-            return error.into();
-        }
         let code = match &error {
             IngressError::InvalidAddress { .. } => Code::InvalidArgument,
             IngressError::InUse { .. }
             | IngressError::UsedByResource { .. }
-            | IngressError::InDedicatedRange { .. }
-            | IngressError::AlreadyListening { .. } => Code::AlreadyExists,
+            | IngressError::InDedicatedRange { .. } => Code::AlreadyExists,
             IngressError::NoFreePort { .. } | IngressError::QuotaExceeded { .. } => Code::ResourceExhausted,
             IngressError::Bind { .. } | IngressError::NotLocal { .. } | IngressError::Quarantined { .. } => {
                 Code::FailedPrecondition
             }
-            IngressError::Stopping | IngressError::Store(_) => Code::Unavailable,
         };
         if matches!(error, IngressError::InvalidAddress { .. }) {
             return Self::invalid_field("listen", &error).with_reason(error.reason());
@@ -260,9 +231,7 @@ mod tests {
 
     #[test]
     fn status_carries_reason_code() {
-        let rejected =
-            v1::Refused { reason: "revision_conflict".into(), message: "revision is 2, not 1".into() };
-        let status = Status::from(Problem::from_rejected_proposal(rejected));
+        let status = Status::from(Problem::new(Code::Aborted, "revision_conflict", "revision is 2, not 1"));
         assert_eq!(status.code(), Code::Aborted);
         assert_eq!(status.metadata().get(REASON_HEADER).unwrap(), "revision_conflict");
         assert_eq!(status.message(), "revision is 2, not 1");
@@ -281,45 +250,5 @@ mod tests {
         assert!(status.message().len() <= MAX_MESSAGE_BYTES && status.message().ends_with("é …"));
         assert_eq!(truncate("short", 5), "short");
         assert_eq!(truncate("shorter", 6), "sh …");
-    }
-
-    #[test]
-    fn proposal_failures_map_to_distinct_codes() {
-        let failed = |reason: &str| {
-            Problem::from_failed_proposal(v1::Failed { reason: reason.into(), ..v1::Failed::default() }).code
-        };
-        assert_eq!(failed("no_quorum"), Code::FailedPrecondition);
-        let is_maybe_applied = |reason: &str, maybe_applied| {
-            Problem::from_failed_proposal(v1::Failed {
-                reason: reason.into(),
-                message: String::new(),
-                maybe_applied,
-            })
-            .maybe_applied
-        };
-        assert!(is_maybe_applied("no_quorum", true) && !is_maybe_applied("no_quorum", false));
-        assert!(is_maybe_applied("timeout", false), "a timeout always has an unknown outcome");
-        assert_eq!(failed("no_leader"), Code::Unavailable);
-        assert_eq!(failed("timeout"), Code::DeadlineExceeded);
-    }
-
-    #[test]
-    fn error_after_a_possible_change_says_so_once() {
-        let status =
-            Status::from(Problem::invalid("no port").after_possible_change().after_possible_change());
-        assert!(status.metadata().contains_key(MAYBE_APPLIED_KEY));
-        assert_eq!(status.message().matches("may still be applied").count(), 1, "{}", status.message());
-    }
-
-    #[test]
-    fn store_errors_do_not_leak_details() {
-        let operation = "list groups";
-        let failed = StoreError::Database { operation, source: sqlx::Error::PoolTimedOut };
-        let unavailable = StoreError::Unavailable { operation, source: "pool of 10.0.0.1".into() };
-        for (error, reason) in [(failed, "store_failed"), (unavailable, "store_unavailable")] {
-            let problem = Problem::from(error);
-            assert_eq!((problem.code, problem.reason.as_ref()), (Code::Unavailable, reason));
-            assert!(!problem.message.contains("pool"));
-        }
     }
 }

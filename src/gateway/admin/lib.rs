@@ -1,7 +1,7 @@
-//! The gateway's control plane: the admin API (gRPC and REST), the web console, SSO and agent enrollment.
+//! The gateway's APIs: the admin API (gRPC and REST), the web console, SSO and agent enrollment.
 //!
 //! ```text
-//! rest ─▶ auth ─▶ peers::forward ─▶ grpc ─▶ api ─▶ store, or the group's Raft log
+//! rest ─▶ auth ─▶ peers::forward ─▶ grpc ─▶ api ─▶ store, or the group's controller
 //! ```
 //! [`rest`] transcodes JSON requests to gRPC, so every request takes the same path. [`auth`] authenticates the
 //! user and checks the role that [`method_table`] requires. [`peers`] involves other gateways where needed. [`grpc`]

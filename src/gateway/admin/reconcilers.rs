@@ -1,8 +1,5 @@
 //! Background tasks that reconcile groups with the store. Every gateway runs all of them.
 
 pub mod apply_file;
-pub mod pending_config;
 pub mod publish_ca;
 pub mod remove_revoked;
-pub mod restore_config;
-pub mod unaudited_changes;

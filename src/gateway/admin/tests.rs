@@ -262,7 +262,7 @@ async fn group_without_agents_keeps_its_resources_until_one_joins() {
     let delete = DeleteResourceRequest { group: "site".into(), name: created.name, expected_revision: None };
     admin.resources().delete(delete).await.unwrap();
     assert!(admin.resources().list(list()).await.unwrap().into_inner().resources.is_empty());
-    assert_eq!(gateway.context.store.listeners().list().await.unwrap(), []);
+    assert_eq!(gateway.stored_resource_count().await, 0);
 }
 
 #[tokio::test]
@@ -299,7 +299,7 @@ async fn resource_can_be_created_updated_and_deleted() {
     assert_eq!(code_and_reason(&rejected), (Code::Aborted, "revision_conflict"));
     admin.resources().delete(DeleteResourceRequest { expected_revision: Some(2), ..stale }).await.unwrap();
     assert!(admin.resources().list(list).await.unwrap().into_inner().resources.is_empty());
-    assert!(gateway.context.store.listeners().list().await.unwrap().is_empty());
+    assert_eq!(gateway.stored_resource_count().await, 0);
     assert_eq!(site.authors(), ["admin"; 3]);
 }
 
@@ -338,7 +338,7 @@ async fn rejected_resource_releases_its_port() {
     let failed = admin.resources().create(create_resource_request("")).await.unwrap_err();
     assert_eq!(code_and_reason(&failed), (Code::FailedPrecondition, "no_quorum"));
     assert!(failed.message().contains("quorum"), "{}", failed.message());
-    assert!(gateway.context.store.listeners().list().await.unwrap().is_empty());
+    assert_eq!(gateway.stored_resource_count().await, 0);
     let name = "db".parse().unwrap();
     assert_eq!(gateway.context.ingress.address(site.group, &name), None);
     for bad in [
@@ -443,9 +443,10 @@ async fn blocked_store_does_not_delay_group_snapshots() {
     let token = gateway.create_registration_token("site", 1).await;
     let enrolled =
         gateway.enroll_with_token(&token, "first", &PrivateKey::generate().unwrap()).await.unwrap();
+    FakeSite::bootstrap(&gateway, &enrolled).await;
     let _locked = gateway.lock_store().await;
     let snapshot_arrives = async {
-        let site = FakeSite::start(&gateway, &enrolled).await;
+        let site = FakeSite::connect(&gateway, &enrolled).await;
         site.lose_quorum();
         let seen = || gateway.context.registry.group(site.group).and_then(|group| group.view.clone());
         wait_until("the next snapshot arrives", || seen().is_some_and(|view| !view.quorum)).await;
@@ -494,8 +495,8 @@ async fn request_for_remote_group_is_forwarded_to_peer() {
     // Once no gateway has a tunnel, the error says so, and the status falls back to local data.
     site.stop().await;
     wait_until("its tunnel is gone", || !remote.context.registry.has_tunnels(site.group)).await;
-    let config = GetConfigRequest { group: "site".into(), revision: None };
-    let unavailable = admin.config().get(config).await.unwrap_err();
+    let delete = DeleteResourceRequest { group: "site".into(), name: "db".into(), expected_revision: None };
+    let unavailable = admin.resources().delete(delete).await.unwrap_err();
     assert_eq!(code_and_reason(&unavailable), (Code::Unavailable, "no_agent_available"));
     assert!(unavailable.message().contains("or to a reachable peer gateway"), "{}", unavailable.message());
     let reported = admin.groups().get_status(status()).await.unwrap().into_inner();
@@ -597,7 +598,11 @@ async fn revoked_member_is_removed_once_group_has_quorum() {
     let revoke = RevokeAgentRequest { agent: second.to_string(), force: true };
     assert_ne!(admin.agents().revoke(revoke).await.unwrap().into_inner().removal_error, "");
     site.wait_for_revocation(&second.to_string()).await;
-    let mut remover = RevokedMemberRemover::new(registry.clone(), gateway.context.store.clone());
+    let mut remover = RevokedMemberRemover::new(
+        registry.clone(),
+        gateway.context.store.clone(),
+        gateway.context.token_key.clone(),
+    );
     let now = std::time::Instant::now();
     remover.remove_revoked_members(now).await;
     assert!(view().members.contains_key(&second), "no removal is proposed without a quorum");
@@ -624,7 +629,7 @@ async fn deleting_group_with_agents_needs_force_and_closes_tunnels_and_ports() {
     admin.groups().delete(delete(true)).await.unwrap();
     site.wait_until_closed().await;
     assert!(admin.groups().list(ListGroupsRequest::default()).await.unwrap().into_inner().groups.is_empty());
-    assert!(gateway.context.store.listeners().list().await.unwrap().is_empty());
+    assert_eq!(gateway.stored_resource_count().await, 0);
     let waited = tokio::time::timeout(std::time::Duration::from_secs(5), async {
         while tokio::net::TcpStream::connect(&listen).await.is_ok() {
             tokio::task::yield_now().await;

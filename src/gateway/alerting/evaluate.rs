@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use warren_api::convert::Snapshot;
 use warren_core::{
     id::{AgentId, GroupId, Name},
     message_formatting::truncate,
@@ -14,6 +13,7 @@ use warren_core::{
     status::{Condition, ConditionKind, MemberAssessment, MemberStatus, Severity},
     timing::{Timing, millis},
 };
+use warren_proxy::registry::RoutingTable;
 use warren_proxy::registry::{GroupHealthReport, GroupObservation, PortErrors};
 
 use crate::{Alert, AlertKind, alert::AlertResolution};
@@ -185,7 +185,7 @@ fn new_alert(kind: AlertKind, id: String, name: &str, cause: &Condition, reason:
 /// monitored, which must not be reported as a recovery.
 pub(crate) fn determine_resolution(
     alert: &Alert,
-    view: &Snapshot,
+    view: &RoutingTable,
     is_revoked: impl Fn(AgentId) -> bool,
 ) -> AlertResolution {
     match alert.kind {

@@ -16,8 +16,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use warren_api::convert::Snapshot;
 use warren_core::id::{GatewayId, GroupId, Name};
+use warren_proxy::registry::RoutingTable;
 use warren_proxy::{
     peering::PeerGateways,
     registry::{PortErrors, Registry, RemoteAgents},
@@ -96,7 +96,7 @@ struct LocalEvaluation {
     offline: BTreeMap<GroupId, GroupReport>,
     disconnected: BTreeMap<GroupId, Vec<Alert>>,
     labels: BTreeMap<GroupId, String>,
-    snapshots: BTreeMap<GroupId, Arc<Snapshot>>,
+    snapshots: BTreeMap<GroupId, Arc<RoutingTable>>,
 }
 
 impl Notifier {
@@ -252,9 +252,7 @@ impl Notifier {
     fn share_observation(&self, evaluation: &LocalEvaluation) {
         let peers = self.peer_reports.iter().map(|(id, (_, report))| (*id, &report.lifecycle));
         let reports = peers.chain([(self.gateway, &evaluation.observed.lifecycle)]).collect();
-        let agreed =
-            self.registry.agreed_views().into_iter().map(|(group, agreed)| (group, agreed.view)).collect();
-        let merged = ClusterObservation::merge(&reports, &evaluation.offline, &agreed, &evaluation.snapshots);
+        let merged = ClusterObservation::merge(&reports, &evaluation.offline, &evaluation.snapshots);
         self.observations.send_replace(Arc::new(merged));
     }
 

@@ -1,7 +1,7 @@
 //! The gateway's client for an agent's control service: gRPC over a session in the agent's tunnel.
 //!
 //! One tunnel per agent carries the control session, and another takes over if it fails. The agent streams
-//! snapshots of its group to the registry, and the registry uses the same channel to propose changes. The
+//! snapshots of its group to the registry, and the group's controller uses the same channel to install configs. The
 //! gateway sends back trust updates, so that members can reject revoked agents on their own.
 
 use std::{error::Error, io, sync::Arc, time::Duration};
@@ -26,7 +26,6 @@ use warren_tunnel::{OpenError, OpenRequest};
 use crate::registry::{AgentTunnel, Registry};
 
 mod busy_target_sender;
-mod checkpoint_sender;
 mod member_trust_update;
 mod revocation_proofs;
 mod snapshot_stream;
@@ -39,9 +38,8 @@ const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a trust update, which the agent writes to disk.
 const TRUST_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a snapshot message, in bytes. Enough for a thousand resources and their health on many
-/// members.
-const MAX_SNAPSHOT_BYTES: usize = 16 << 20;
+/// Maximum size of a message from an agent, in bytes. Enough for the largest config.
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 #[derive(Debug, Error)]
 enum ControlError {
@@ -90,10 +88,7 @@ pub(crate) async fn run_control_sessions(registry: Registry, store: Store, tunne
 
 async fn watch_group(registry: &Registry, store: &Store, tunnel: &AgentTunnel) -> Result<(), ControlError> {
     let mut client = connect_control_client(tunnel).await?;
-    let first = async {
-        SnapshotReader::start(client.watch(v1::WatchRequest { accept_deltas: true }).await?.into_inner())
-            .await
-    };
+    let first = async { SnapshotReader::start(client.watch(v1::WatchRequest {}).await?.into_inner()).await };
     let reader = timeout(FIRST_SNAPSHOT_TIMEOUT, first).await.map_err(|_| ControlError::Timeout)??;
     let group = registry.get_or_create_group(tunnel.group);
     group.set_control_client(tunnel, client.clone());
@@ -103,7 +98,6 @@ async fn watch_group(registry: &Registry, store: &Store, tunnel: &AgentTunnel) -
         // Ends only after `apply_snapshots`, which holds the sender.
         () = snapshot_stream::persist_agent_version(store, &group, tunnel, version_rx) => Ok(()),
         () = busy_target_sender::send_busy_targets(registry, store, tunnel, client.clone()) => Ok(()),
-        () = checkpoint_sender::send_checkpoints(registry, store, tunnel, client.clone()) => Ok(()),
         () = send_trust_updates(registry, store, tunnel, client) => Ok(()),
     }
 }
@@ -132,12 +126,19 @@ async fn send_trust_updates(
                 Err(error) => log_update_failure_and_wait(tunnel, &error).await,
             }
         }
-        let (view, voters, signer) = (group.view(), group.electorate(), registry.signer_public_key());
-        let (mut update, recheck_after) =
-            member_trust_update::build_trust_update(&agents, view.as_deref(), &voters, signer, now_s());
+        let (view, inputs, signer) = (group.view(), group.routing_inputs(), registry.signer_public_key());
+        let (mut update, recheck_after) = member_trust_update::build_trust_update(
+            &agents,
+            view.as_deref(),
+            &inputs.voters,
+            signer,
+            now_s(),
+        );
         update.revocation_proofs.clone_from(&proofs);
         update.expected_agents = registry.expected_agents(tunnel.group);
-        member_trust_update::add_grants(&mut update, &group.grants(), tunnel.agent);
+        update.signed_voters = inputs.signed_voters.as_ref().map(ToString::to_string).unwrap_or_default();
+        let grant = inputs.grant.as_ref().filter(|grant| grant.seed == tunnel.agent);
+        update.grant = grant.map(ToString::to_string).unwrap_or_default();
         // The index changes with every log entry. An agent needs it only to check its log when it connects.
         let is_same = |last: &v1::UpdateTrustRequest| {
             *last == v1::UpdateTrustRequest { committed_index: last.committed_index, ..update.clone() }
@@ -184,5 +185,5 @@ async fn connect_control_client(tunnel: &AgentTunnel) -> Result<ControlClient<Ch
     });
     let endpoint = Endpoint::from_static("http://control.warren.internal");
     let channel = endpoint.connect_with_connector(connector).await?;
-    Ok(ControlClient::new(channel).max_decoding_message_size(MAX_SNAPSHOT_BYTES))
+    Ok(ControlClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }

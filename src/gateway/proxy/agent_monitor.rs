@@ -17,7 +17,6 @@ use warren_core::{
     destination::Target,
     id::{AgentId, GatewayId, GroupId},
     instance::MAX_BOOT_ID,
-    quorum_view::VoterSet,
     status::ConditionKind,
 };
 use warren_store::{
@@ -29,7 +28,6 @@ use warren_tunnel::CloseReason;
 use crate::{
     clone_detection::{IdentityEvent, IdentityTracker},
     registry::{AgentTunnel, ConditionSubject, Registry},
-    replacement, view_store,
 };
 
 mod sweep_policy;
@@ -77,7 +75,7 @@ pub struct AgentMonitor {
     /// The agents of the groups that have ephemeral agents.
     presence: BTreeMap<AgentId, AgentPresence>,
     reloaded_at: Option<Instant>,
-    electorates_checked_at: Option<Instant>,
+    addresses_checked_at: Option<Instant>,
     last_seen_saved_at: Option<Instant>,
     rolled_back_at: Option<Instant>,
 }
@@ -124,7 +122,7 @@ impl AgentMonitor {
             seen: BTreeSet::new(),
             presence: BTreeMap::new(),
             reloaded_at: None,
-            electorates_checked_at: None,
+            addresses_checked_at: None,
             last_seen_saved_at: None,
             rolled_back_at: None,
         }
@@ -152,7 +150,7 @@ impl AgentMonitor {
     async fn tick(&mut self) -> Result<()> {
         // List the tunnels first, so that the store has a record of each agent unless it has lost one.
         let local: LocalAgents = self.registry.tunnels().into_iter().map(|it| (it.agent, it)).collect();
-        let counter = self.store.changes().counter_without_snapshots().await?;
+        let counter = self.store.changes().counter_without_group_states().await?;
         let has_unknown = local.values().any(|tunnel| self.admitted(tunnel).is_none());
         let is_due = take_if_due(&mut self.reloaded_at, RELOAD_INTERVAL);
         if is_due || has_unknown || counter != self.change_counter {
@@ -161,8 +159,8 @@ impl AgentMonitor {
             self.check_tunnels(&local).await?;
         }
         self.publish_presence(&local, is_due).await?;
-        if take_if_due(&mut self.electorates_checked_at, ELECTORATE_CHECK_INTERVAL) {
-            self.repair_groups(&local).await?;
+        if take_if_due(&mut self.addresses_checked_at, ELECTORATE_CHECK_INTERVAL) {
+            self.relearn_peer_addresses().await?;
         }
         self.sweep(&local).await?;
         if is_due {
@@ -176,7 +174,7 @@ impl AgentMonitor {
         let agents = self.store.agents().list().await?;
         let due = agents.iter().filter(|agent| {
             is_swept_and_expired(agent, now_s())
-                && !replacement::last_members(&self.registry, agent.group).contains(&agent.id)
+                && !self.registry.routing_table(agent.group).members.contains_key(&agent.id)
         });
         let due: Vec<AgentId> = due.map(|agent| agent.id).take(MAX_PURGES).collect();
         for id in due {
@@ -263,38 +261,16 @@ impl AgentMonitor {
         Ok(())
     }
 
-    /// Relearns what agents tell a gateway only when they start: that their group has a Raft log, and their
-    /// peer addresses.
-    async fn repair_groups(&mut self, local: &LocalAgents) -> Result<()> {
-        for (group, agents) in &mut self.groups {
-            let is_adopted = |agent: &&AgentRecord| agent.history.is_adopted && agent.is_admitted();
-            let adopted: BTreeSet<_> = agents.values().filter(is_adopted).map(|agent| agent.id).collect();
-            let electorate = self.registry.electorate(*group);
-            if adopted.is_empty() && !electorate.voters.is_empty() {
-                continue;
-            }
-            let Some(observed) = self.registry.group(*group) else { continue };
-            let mut voter = None;
-            for agent in agents.values_mut().filter(|agent| local.contains_key(&agent.id)) {
-                let report = observed.members.get(&agent.id).and_then(|member| member.snapshot.as_deref());
-                let Some(report) = report else { continue };
-                if report.voters().contains(&agent.id) {
-                    voter = Some(agent.id);
-                }
-                let address = report.members.get(&agent.id).map(|member| &member.peer_address);
-                if let Some(address) =
-                    address.filter(|address| agent.peer_address.is_empty() && is_peer_address(address))
-                {
-                    self.store.agents().set_peer_address(agent.id, address).await?;
-                    agent.peer_address.clone_from(address);
-                }
-            }
-            let Some(voter) = voter.filter(|_| electorate.voters.is_empty()) else { continue };
-            replacement::record_log_holder(&self.registry, &self.store, &agents[&voter]).await?;
-            view_store::load_into_registry(&self.registry, &self.store).await?;
-            if adopted.contains(&voter) && self.registry.electorate(*group).voters.is_empty() {
-                // Every voter that the store knows was replaced after the backup.
-                self.registry.restore_view(*group, VoterSet { voters: adopted, ..electorate }, None);
+    /// Relearns the peer addresses of the agents that a restored store had forgotten. They send them only rarely.
+    async fn relearn_peer_addresses(&mut self) -> Result<()> {
+        let agents = self.groups.values_mut().flat_map(BTreeMap::values_mut);
+        for agent in agents.filter(|agent| agent.history.is_adopted && agent.peer_address.is_empty()) {
+            let Some(observed) = self.registry.group(agent.group) else { continue };
+            let report = observed.members.get(&agent.id).and_then(|member| member.snapshot.as_deref());
+            let own = report.and_then(|report| report.members.get(&agent.id));
+            if let Some(own) = own.filter(|own| is_peer_address(&own.peer_address)) {
+                self.store.agents().set_peer_address(agent.id, &own.peer_address).await?;
+                agent.peer_address.clone_from(&own.peer_address);
             }
         }
         Ok(())

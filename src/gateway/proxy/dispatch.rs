@@ -495,6 +495,9 @@ impl DispatcherInner {
         // socket on open.
         tokio::task::yield_now().await;
         let group = self.registry.get_or_create_group(key.group);
+        let access_revision =
+            || group.view().and_then(|view| Some(view.resources.get(&key.resource)?.access_revision));
+        let admitted_at = access_revision();
         let resource_slot = if options.takes_resource_slot {
             let limit =
                 group.view().and_then(|view| view.resources.get(&key.resource)?.resource.max_sessions);
@@ -554,8 +557,17 @@ impl DispatcherInner {
                         });
                     }
                 };
-            // The resource may have been unknown when the caller connected, and appeared while it waited.
-            if options.port.is_some_and(|port| !self.allows_source(key, port, from.ip())) {
+            // The resource may have appeared, or its access rule changed, while the caller waited. After a restore of
+            // the store, the gateway learns the current rule only from the first agent that connects.
+            let is_denied = match options.port {
+                Some(port) => !self.allows_source(key, port, from.ip()),
+                None => {
+                    admitted_at.is_some()
+                        && admitted_at != access_revision()
+                        && recorder.caller_name().is_empty()
+                }
+            };
+            if is_denied {
                 return Err(DispatchError::new(SessionFailure::CallerDenied, SOURCE_DENIED_DETAIL));
             }
             let agent = lease.tunnel.agent;

@@ -152,12 +152,12 @@ mod tests {
     use super::*;
     use crate::{
         registry::{AgentObservation, TunnelObservation, evaluate_group},
-        testing::snapshot,
+        testing::group_at,
     };
 
     #[test]
     fn serving_gauge_covers_only_enrolled_enabled_agents() {
-        let mut view = snapshot(1, &[1, 2, 3, 4], &[]);
+        let mut view = group_at(1, &[1, 2, 3, 4], &[]).table();
         if let Some(member) = view.members.get_mut(&test_agent_id(3)) {
             member.admin_state = MemberAdminState::Disabled;
         }
@@ -188,7 +188,7 @@ mod tests {
         let many: BTreeMap<_, _> =
             (10..).map(|number| (test_agent_id(number), name(&format!("a{number}")))).take(1_000).collect();
         let mut observed = observed;
-        observed.view = Some(snapshot(10, &(10..1_010).collect::<Vec<_>>(), &[]).into());
+        observed.view = Some(group_at(10, &(10..1_010).collect::<Vec<_>>(), &[]).table().into());
         let report =
             GroupHealthReport { evaluation: evaluate_group(Some(&observed), &Default::default()), ..report };
         assert_eq!(serving(&observed, &report, &many).len(), MAX_AGENT_SERIES);

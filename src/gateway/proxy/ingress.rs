@@ -1,25 +1,17 @@
 //! The per-resource listeners that callers connect to.
 //!
-//! Creating a resource through this gateway reserves its port first ([`Ingress::reserve`]). A resource
-//! created any other way gets a port automatically. Addresses are saved in the store, so that restarted and
-//! peer gateways bind the same ones ([`Ingress::sync_from_store`]).
+//! Each resource's address is part of its group's config, and the listeners follow that ([`Ingress::open_ports`]).
+//! A new address is bound before it is committed ([`Ingress::reserve_ports`]).
 //!
 //! If no agent is connected, callers wait briefly and are then reset. If that lasts, or if every agent
 //! reports the target as down, the port refuses connections ([`availability`]).
-//!
-//! ```text
-//! address in the store ─▶ bind (retried while in use) ─▶ listening ─▶ closed if the resource is gone for
-//!                                                            ▲        10 s, or the store drops the address
-//! reservation ─────────────────── commit ────────────────────┘
-//! ```
 
 use std::{
-    collections::{BTreeMap, btree_map},
-    error::Error,
+    collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
     sync::{Arc, OnceLock},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -29,13 +21,13 @@ use tokio::{
     sync::watch,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tracing::{info, warn};
+use tracing::info;
 use warren_core::{
-    config::Protocol,
+    config::{ListenAddress, Protocol},
     id::{GroupId, Name},
 };
 use warren_gateway_config::config::{IngressConfig, PortRange};
-use warren_store::{Store, StoreError};
+use warren_store::Store;
 
 use crate::{
     callers::Callers,
@@ -50,19 +42,15 @@ pub(crate) mod accept;
 mod availability;
 pub mod bind;
 mod dedicated;
-mod local_changes;
+mod listeners;
 mod port_allocator;
-mod reconcile;
-mod relocate;
 mod reservation;
-mod store_sync;
 #[cfg(test)]
 mod tests;
 
 pub use dedicated::LeaseError;
-use port_allocator::{PortAllocator, PortQuota};
-pub use relocate::ListenerMove;
-pub use reservation::Reservation;
+use port_allocator::PortAllocator;
+pub use reservation::{PortPolicy, Reservation};
 
 /// Why a resource could not get a listen address.
 #[derive(Debug, Error)]
@@ -82,8 +70,6 @@ pub enum IngressError {
     InDedicatedRange { port: u16, range: PortRange },
     #[error("{ip} is not a local address on the gateway host")]
     NotLocal { ip: IpAddr },
-    #[error("resource `{resource}` is already listening on {address}")]
-    AlreadyListening { resource: Name, address: SocketAddr },
     #[error(
         "{address} was recently used by another resource and is quarantined until {until}; choose another \
          address, or ask a global admin to assign this one"
@@ -102,10 +88,6 @@ pub enum IngressError {
         #[source]
         source: io::Error,
     },
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error("gateway is shutting down")]
-    Stopping,
 }
 
 impl IngressError {
@@ -126,12 +108,9 @@ impl IngressError {
             Self::InUse { .. } | Self::UsedByResource { .. } | Self::InDedicatedRange { .. } => {
                 "address_in_use"
             }
-            Self::AlreadyListening { .. } => "listening",
             Self::Quarantined { .. } => "address_quarantined",
             Self::NoFreePort { .. } | Self::QuotaExceeded { .. } => "no_port_available",
             Self::Bind { .. } | Self::NotLocal { .. } => "listen_failed",
-            Self::Store(_) => "store_unavailable",
-            Self::Stopping => "stopping",
         }
     }
 }
@@ -145,9 +124,10 @@ pub struct Ingress {
 #[derive(Debug)]
 struct IngressInner {
     listeners: Mutex<BTreeMap<ResourceKey, ResourceListener>>,
-    /// Listeners that were removed while agents may still report their resource, and when.
-    being_removed: Mutex<BTreeMap<ResourceKey, Instant>>,
-    local_changes: local_changes::LocalChanges,
+    /// The sockets of each [`Reservation`].
+    reserved: Mutex<BTreeMap<SocketAddr, (GroupId, TcpListener)>>,
+    /// The `accepting` senders of stopped listeners, which close when their sockets have.
+    closing: Mutex<Vec<watch::Sender<bool>>>,
     /// Why each resource's port could not be bound at the last attempt.
     port_errors: Mutex<BTreeMap<ResourceKey, String>>,
     host: IpAddr,
@@ -167,26 +147,12 @@ struct IngressInner {
 
 #[derive(Debug)]
 struct ResourceListener {
-    /// The listen address, or `None` while the port is being chosen.
-    address: Option<SocketAddr>,
+    address: SocketAddr,
     /// Canceled to stop this listener's accept loop, or its attempts to bind.
     stop: CancellationToken,
-    /// Canceled to stop retrying an address that is in use. `None` once the address is bound.
-    bind_retry: Option<CancellationToken>,
-    /// A [`Reservation`] holds this listener.
-    reserved: bool,
-    /// The store had this listener when it was last read.
-    seen_in_store: bool,
+    is_bound: bool,
     /// Whether the port accepts connections. While this is false, they are refused.
     accepting: watch::Sender<bool>,
-}
-
-impl ResourceListener {
-    /// Creates an accepting listener that is neither reserved nor known to be in the store.
-    fn new(address: Option<SocketAddr>, stop: CancellationToken) -> Self {
-        let accepting = watch::Sender::new(true);
-        Self { address, stop, bind_retry: None, reserved: false, seen_in_store: false, accepting }
-    }
 }
 
 impl Ingress {
@@ -198,12 +164,11 @@ impl Ingress {
         dispatcher: Dispatcher,
         stop: CancellationToken,
     ) -> Self {
-        let (listeners, being_removed, tasks) = (Mutex::default(), Mutex::default(), TaskTracker::new());
         let IngressConfig { host, ports: range, dead_peer_timeout, .. } = *config;
         let inner = IngressInner {
-            listeners,
-            being_removed,
-            local_changes: local_changes::LocalChanges::default(),
+            listeners: Mutex::default(),
+            reserved: Mutex::default(),
+            closing: Mutex::default(),
             port_errors: Mutex::default(),
             host,
             range,
@@ -214,7 +179,7 @@ impl Ingress {
             registry,
             dispatcher,
             logins: OnceLock::new(),
-            tasks,
+            tasks: TaskTracker::new(),
             stop,
         };
         Self { inner: Arc::new(inner) }
@@ -226,100 +191,19 @@ impl Ingress {
         self
     }
 
-    /// Binds an address for a resource that is about to be created. No connection is accepted before
-    /// [`Reservation::commit`].
-    ///
-    /// `listen` is `IP:PORT`, where port 0 means any free port, or `None` to let the gateway choose. If an
-    /// earlier attempt left the resource a matching address, that address is reused.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the address is invalid or in use, no port is free, or the resource already listens elsewhere.
-    pub fn reserve(
-        &self,
-        group: GroupId,
-        resource: &Name,
-        listen: Option<&str>,
-    ) -> Result<Reservation, IngressError> {
-        self.reserve_address(&PortQuota::Unlimited, group, resource, listen)
-    }
-
-    /// Like [`Ingress::reserve`], for an admin whose scope is one customer or group.
-    ///
-    /// # Errors
-    ///
-    /// Also fails if the customer's port quota is used up, or if the port is quarantined for another group.
-    pub fn reserve_with_quota(
-        &self,
-        group: GroupId,
-        resource: &Name,
-        listen: Option<&str>,
-    ) -> Result<Reservation, IngressError> {
-        self.reserve_address(&self.inner.quota_for(group), group, resource, listen)
-    }
-
-    fn reserve_address(
-        &self,
-        quota: &PortQuota,
-        group: GroupId,
-        resource: &Name,
-        listen: Option<&str>,
-    ) -> Result<Reservation, IngressError> {
-        let requested = listen.filter(|text| !text.is_empty()).map(bind::parse_listen_address).transpose()?;
-        let key = ResourceKey { group, resource: resource.clone() };
-        if let Some(reservation) = self.inner.clone().reserve_matching_address(&key, requested)? {
-            return Ok(reservation);
-        }
-        let mut reservation = self.inner.clone().reserve_new(key)?;
-        reservation.bind(requested, quota)?;
-        Ok(reservation)
-    }
-
     /// Returns the resource's listen address, if it has one.
     pub fn address(&self, group: GroupId, resource: &Name) -> Option<SocketAddr> {
-        self.inner.listeners.lock().get(&ResourceKey { group, resource: resource.clone() })?.address
+        Some(self.inner.listeners.lock().get(&ResourceKey { group, resource: resource.clone() })?.address)
     }
 
-    /// Closes a deleted resource's listener and removes it from the store. Open sessions continue.
-    pub async fn close(&self, group: GroupId, resource: &Name) {
-        self.inner.close(&ResourceKey { group, resource: resource.clone() }).await;
+    /// Returns what a listen address in a config means on this gateway.
+    pub fn local_address(&self, listen: ListenAddress) -> SocketAddr {
+        listen.with_default_host(self.inner.host)
     }
 
-    /// Like [`Ingress::close`], for a resource that is still in its group's config. If it is still there ten
-    /// seconds later, it gets a port again.
-    pub async fn close_before_deletion(&self, group: GroupId, resource: &Name) {
-        let key = ResourceKey { group, resource: resource.clone() };
-        self.inner.expect_removal(&key);
-        self.inner.close(&key).await;
-    }
-
-    /// Like [`Ingress::close`], for every resource of a group.
-    pub async fn close_group(&self, group: GroupId) {
-        for key in self.inner.listener_keys_of_group(group) {
-            self.inner.close(&key).await;
-        }
-    }
-
-    /// Binds the addresses in the store, and closes listeners that are no longer there. An address that is in
-    /// use is retried in the background.
-    ///
-    /// Returns false if a reserved listener that conflicts with the store had to be skipped. Call this again
-    /// later in that case.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store cannot be read.
-    pub async fn sync_from_store(&self) -> Result<bool, StoreError> {
-        let read_started = Instant::now();
-        let stored = self.inner.store.listeners().list().await?;
-        self.inner.registry.set_all_listeners(&stored);
-        Ok(self.inner.apply_stored_listeners(stored, read_started))
-    }
-
-    /// Assigns ports to new resources, closes those of deleted ones, and pauses listeners whose target is
-    /// unavailable. Runs until `stop` is canceled.
+    /// Pauses listeners whose target is unavailable. Runs until `stop` is canceled.
     pub async fn run(&self) {
-        tokio::join!(reconcile::run(&self.inner), availability::run(&self.inner));
+        availability::run(&self.inner).await;
     }
 
     /// Waits for all accept loops to exit. Call this after canceling `stop`.
@@ -330,15 +214,6 @@ impl Ingress {
 }
 
 impl IngressInner {
-    /// Returns the quota that applies to the group. All groups of one customer share a quota.
-    fn quota_for(&self, group: GroupId) -> PortQuota {
-        PortQuota::Shared(self.registry.customer_groups(group))
-    }
-
-    fn listener_keys_of_group(&self, group: GroupId) -> Vec<ResourceKey> {
-        self.listeners.lock().keys().filter(|key| key.group == group).cloned().collect()
-    }
-
     fn spawn_accept_loop(self: Arc<Self>, key: ResourceKey, listener: TcpListener, stop: CancellationToken) {
         let open = self.listeners.lock().get(&key).map(|entry| entry.accepting.subscribe());
         // The listener may have been closed meanwhile.
@@ -360,7 +235,9 @@ impl IngressInner {
             };
             let pool = inner.logins.get().map(Callers::unauthenticated_pool);
             let on_listen = |error: Option<String>| inner.set_port_error(&key, error);
-            accept::pausable_accept_loop(listener, on_accept, on_listen, pool, &stop, open).await;
+            accept::pausable_accept_loop(listener, on_accept, on_listen, pool, &stop, open.clone()).await;
+            // The socket is closed now.
+            drop(open);
         });
     }
 
@@ -424,53 +301,12 @@ impl IngressInner {
     fn publish_port_errors(&self) {
         let (errors, mut published) = (self.port_errors.lock().clone(), PortErrors::new());
         for (key, error) in errors {
-            let view = self.registry.observe_group(key.group).and_then(|group| group.view.clone());
-            match view.as_ref().and_then(|view| view.resources.get(&key.resource)) {
+            match self.registry.routing_table(key.group).resources.get(&key.resource) {
                 Some(known) if known.resource.is_port_closed() => {}
                 Some(_) => _ = published.entry(key.group).or_default().insert(key.resource, error),
-                // The group's view may not have been loaded yet.
-                None if self.listeners.lock().contains_key(&key) => {}
                 None => self.set_port_error(&key, None),
             }
         }
         self.registry.set_port_errors(published);
-    }
-
-    async fn close(&self, key: &ResourceKey) {
-        let _change = self.local_changes.begin(key);
-        let entry = self.listeners.lock().remove(key);
-        self.stop_and_delete_listener(key, entry).await;
-    }
-
-    /// Like [`Self::close`], but does nothing while the listener is reserved.
-    async fn close_unless_reserved(&self, key: &ResourceKey) {
-        let _change = self.local_changes.begin(key);
-        let entry = match self.listeners.lock().entry(key.clone()) {
-            btree_map::Entry::Occupied(entry) if !entry.get().reserved => Some(entry.remove()),
-            _ => None,
-        };
-        self.stop_and_delete_listener(key, entry).await;
-    }
-
-    async fn stop_and_delete_listener(&self, key: &ResourceKey, entry: Option<ResourceListener>) {
-        let Some(entry) = entry else { return };
-        entry.stop.cancel();
-        self.quarantine_port(key, &entry);
-        let ResourceKey { group, resource } = key;
-        info!(%group, %resource, "resource listener stopped");
-        self.delete_from_store(key).await;
-    }
-
-    fn quarantine_port(&self, key: &ResourceKey, entry: &ResourceListener) {
-        if let Some(address) = entry.address {
-            self.ports.lock().quarantine(key.clone(), address, Instant::now());
-        }
-    }
-
-    async fn delete_from_store(&self, key: &ResourceKey) {
-        let ResourceKey { group, resource } = key;
-        if let Err(error) = self.store.listeners().delete(*group, resource).await {
-            warn!(%group, %resource, error = &error as &dyn Error, "failed to delete listener from the store");
-        }
     }
 }

@@ -5,22 +5,21 @@
 //! caller ─▶ ingress ─▶ dispatch ─▶ registry (tunnels and group state) ─▶ tunnel ─▶ agent ─▶ target
 //! agent ──▶ listener ─▶ tunnels ─▶ registry ◀─ control (streams the group's state over the tunnel)
 //! agent ──▶ tunnels ─▶ peer_relay ─▶ tunnel ─▶ another agent of its group
-//! peer gateways ─▶ store ─▶ store_sync ─▶ registry, ingress
+//! peer gateways ─▶ store ─▶ store_sync ─▶ registry
+//! warren_control ─▶ registry (the routing table), ingress (the ports)
 //! dispatch ─▶ peering ═▶ peer gateway's peer_listener ─▶ its dispatch (if the group has no local tunnel)
 //! ```
 //!
-//! Invariants: only [`agent_control_client`] and [`registry`] call the agents' control service, and only
-//! `warren_core::balance` decides which agent gets a session.
+//! Invariants: this crate decides nothing about a group's config or members, and only `warren_core::balance`
+//! decides which agent gets a session.
 
 pub mod agent_control_client;
 pub mod agent_monitor;
 pub mod callers;
-pub mod checkpoint_store;
 pub mod client_address;
 pub mod client_info;
 pub mod clone_detection;
 pub mod dispatch;
-pub mod epoch_grants;
 mod error_response;
 pub mod group_metrics;
 pub mod ingress;
@@ -31,7 +30,6 @@ pub mod peer_relay;
 pub mod peering;
 mod port_access;
 pub mod registry;
-pub mod replacement;
 pub mod sessions;
 pub mod store_sync;
 mod tcp_check;
@@ -41,4 +39,3 @@ pub mod token_lookup;
 pub mod traffic;
 mod tunnel_handshake_drain;
 pub mod tunnels;
-pub mod view_store;

@@ -70,10 +70,10 @@ pub const DEDICATED_PORTS: &str = "warren_gateway_dedicated_ports";
 pub const DEDICATED_PORT_EVENTS_TOTAL: &str = "warren_gateway_dedicated_port_events_total";
 /// The group's config revision.
 pub const CONFIG_REVISION: &str = "warren_gateway_config_revision";
-/// Configs that were restored from a checkpoint.
+/// Configs that were restored to the store or to a group.
 pub const CONFIG_RESTORES_TOTAL: &str = "warren_gateway_config_restores_total";
-/// Failures to save, send or restore a config checkpoint.
-pub const CHECKPOINT_FAILURES_TOTAL: &str = "warren_gateway_checkpoint_failures_total";
+/// Failures to load, save, fetch, install or confirm a config.
+pub const CONFIG_FAILURES_TOTAL: &str = "warren_gateway_config_failures_total";
 /// Expiration time of the CA and gateway certificates.
 pub const CERTIFICATE_EXPIRY: &str = "warren_gateway_certificate_expiry_timestamp_seconds";
 /// Whether the latest version of the declarative setup file was applied.
@@ -85,13 +85,13 @@ pub const CATALOG: &[MetricInfo] = &[
         CONFIG_RESTORES_TOTAL,
         Counter,
         &["target"],
-        "Number of times that a lost config was restored from a checkpoint, by what had lost it (group or store).",
+        "Number of times that lost config changes were restored, by what had lost them (group or store).",
     ),
     metric(
-        CHECKPOINT_FAILURES_TOTAL,
+        CONFIG_FAILURES_TOTAL,
         Counter,
         &["operation"],
-        "Number of failed attempts to save a config checkpoint in the store, confirm a change with it, send it to an agent or restore from it (save, confirm, send or restore).",
+        "Number of failed attempts to read or write a group in the store, get its config from an agent, send it to the group or confirm a change (load, save, fetch, install or confirm).",
     ),
     metric(
         DEDICATED_PORTS,
@@ -207,7 +207,7 @@ pub const CATALOG: &[MetricInfo] = &[
         EPOCH_GRANTS_TOTAL,
         Counter,
         &["event", "reason"],
-        "Number of steps taken to let one agent continue a group without quorum, by event: issued, activated, withdrawn, adopted (after the store was restored from a backup) or failed.",
+        "Number of steps taken to let one agent continue a group without quorum, by event (issued or started).",
     ),
     metric(PEERS, Gauge, &[], "Number of peer gateways available for session forwarding."),
     metric(RELAY_STREAMS, Gauge, &[], "Number of connections between agents that this gateway is relaying."),
@@ -381,7 +381,7 @@ pub fn count_enrollment_request(method: &'static str, result: &str) {
 }
 
 /// Counts a step in the life of an epoch grant.
-pub(crate) fn count_epoch_grant(event: &'static str, reason: &'static str) {
+pub fn count_epoch_grant(event: &'static str, reason: &'static str) {
     counter!(EPOCH_GRANTS_TOTAL, "event" => event, "reason" => reason).increment(1);
 }
 
@@ -469,7 +469,7 @@ pub fn count_config_restore(target: &'static str) {
     counter!(CONFIG_RESTORES_TOTAL, "target" => target).increment(1);
 }
 
-/// Counts a failed checkpoint `operation`: `save`, `confirm`, `send` or `restore`.
-pub fn count_checkpoint_failure(operation: &'static str) {
-    counter!(CHECKPOINT_FAILURES_TOTAL, "operation" => operation).increment(1);
+/// Counts a failed `operation` on a config: `load`, `save`, `fetch`, `install` or `confirm`.
+pub fn count_config_failure(operation: &'static str) {
+    counter!(CONFIG_FAILURES_TOTAL, "operation" => operation).increment(1);
 }

@@ -1,8 +1,9 @@
 //! The in-memory registry of agents' tunnels and of each group's reported state.
 //!
 //! [`Registry::admit_tunnel`] adds a tunnel after it has passed an echo check, and [`Registry::apply_snapshot`]
-//! records what its agent reports. The registry routes sessions ([`GroupEntry::route`]), sends requests to
-//! groups ([`Registry::propose`]) and provides their status ([`Registry::group`]).
+//! records what its agent reports. The group's controller decides on its config and members
+//! ([`Registry::set_routing_inputs`]). The registry routes sessions by them ([`GroupEntry::route`]), and provides the
+//! group's status ([`Registry::group`]).
 //!
 //! Each group has its own lock, which is never held across an await.
 
@@ -18,10 +19,10 @@ use std::{
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
-use warren_api::convert::Snapshot;
+use tonic::transport::Channel;
+use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
     id::{AgentId, GroupId, Name},
-    quorum_view::VoterSet,
     tcp_stats::TunnelTcpStats,
 };
 use warren_identity::{PeerIdentity, TokenKey};
@@ -34,27 +35,22 @@ use crate::{
     traffic::GroupStateSample,
 };
 
-mod checkpoints;
 mod conditions;
 mod drill;
 mod exit_detection;
-mod grant_evidence;
 mod group;
 mod health;
 mod hedged_group_requests;
 mod inbound_pacing;
-mod quorum_view;
 mod remote_agents;
-mod remote_votes;
 mod report_budget;
 mod routing;
+mod routing_table;
 mod state_copies;
 #[cfg(test)]
 mod tests;
 mod tunnel;
 
-pub use checkpoints::CheckpointStatus;
-pub(crate) use checkpoints::{decode_listeners, encode_listeners};
 pub use conditions::{ConditionSubject, ConditionsBySubject, PortErrors};
 pub use drill::DrillMode;
 pub(crate) use exit_detection::AgentLiveness;
@@ -63,10 +59,10 @@ pub use health::{
     EnrolledAgent, GroupFacts, GroupHealthReport, HealthEvaluation, HealthSummary, evaluate_group,
 };
 pub use hedged_group_requests::GroupRequestError;
-pub(crate) use quorum_view::AgreedView;
 pub use remote_agents::{RemoteAgent, RemoteAgents};
 pub(crate) use report_budget::ReportBudget;
 pub(crate) use routing::{AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult};
+pub use routing_table::{RoutedMember, RoutedResource, RoutingInputs, RoutingTable};
 pub use state_copies::{AgentObservation, GroupObservation, TunnelObservation};
 pub(crate) use tunnel::AgentTunnel;
 pub use tunnel::TunnelAdmissionError;
@@ -96,13 +92,13 @@ struct RegistryInner {
 }
 
 impl Registry {
-    /// Sets the key that signs this gateway's change requests. Only the first call has an effect.
+    /// Sets the key that signs this gateway's statements. Only the first call has an effect.
     pub fn set_signing_key(&self, key: Arc<TokenKey>) {
         // All gateways that share a store use the same key.
         let _ = self.inner.signer.set(key);
     }
 
-    /// Returns the Ed25519 public key that verifies gateways' change requests.
+    /// Returns the Ed25519 public key that verifies what gateways sign.
     pub(crate) fn signer_public_key(&self) -> Option<[u8; 32]> {
         self.inner.signer.get().map(|key| *key.verifier().public_key())
     }
@@ -135,14 +131,6 @@ impl Registry {
         self.get_or_create_group(group).with_health_tracker(|tracker| {
             tracker.facts.enrolled.iter().map(|(id, agent)| (*id, agent.name.clone())).collect()
         })
-    }
-
-    /// Returns whether the group has any connected or enrolled agents.
-    pub(crate) fn has_agents(&self, group: GroupId) -> bool {
-        self.has_tunnels(group)
-            || self
-                .get_or_create_group(group)
-                .with_health_tracker(|tracker| !tracker.facts.enrolled.is_empty())
     }
 
     /// Returns the group's last evaluated health, unless it is more than 2 s old or was based on a different
@@ -338,7 +326,7 @@ impl Registry {
     /// Records the snapshot that the tunnel's agent has reported, and updates the group's view.
     pub fn apply_snapshot(&self, tunnel: &AgentTunnel, snapshot: Snapshot) {
         if let Some(group) = self.get_group(tunnel.group) {
-            group.apply_snapshot(tunnel.agent, snapshot);
+            group.apply_snapshot(tunnel, snapshot);
         }
         self.notify_changed();
     }
@@ -352,36 +340,20 @@ impl Registry {
         self.notify_changed();
     }
 
-    /// Returns the current view of each group.
-    pub fn views(&self) -> Vec<(GroupId, Arc<Snapshot>)> {
+    /// Returns the routing table of each group that has had members.
+    pub fn views(&self) -> Vec<(GroupId, Arc<RoutingTable>)> {
         self.all_groups().iter().filter_map(|group| Some((group.id, group.view()?))).collect()
     }
 
-    /// Restores a group's voters and last agreed view, as read from the store.
-    pub fn restore_view(&self, group: GroupId, mut electorate: VoterSet, view: Option<Snapshot>) {
-        let mut revoked = view.as_ref().map(Snapshot::voters).unwrap_or_default();
-        revoked.extend(&electorate.voters);
-        revoked.retain(|voter| self.is_revoked(*voter));
-        electorate.voters.retain(|voter| !revoked.contains(voter));
-        let entry = self.get_or_create_group(group);
-        entry.state.lock().revoked.extend(revoked);
-        entry.restore_view(electorate, view);
+    /// Returns the group's routing table. Before its first agent joins, that has only the config.
+    pub fn routing_table(&self, group: GroupId) -> Arc<RoutingTable> {
+        self.get_group(group).map(|group| group.state.lock().table.clone()).unwrap_or_default()
+    }
+
+    /// Applies a decision of the group's controller.
+    pub fn set_routing_inputs(&self, group: GroupId, inputs: RoutingInputs) {
+        self.get_or_create_group(group).set_routing_inputs(inputs);
         self.notify_changed();
-    }
-
-    /// Returns the group's epoch, applied index and voters, as last agreed.
-    pub fn electorate(&self, group: GroupId) -> VoterSet {
-        self.get_or_create_group(group).electorate()
-    }
-
-    /// Returns each group's last view that a majority of its voters agreed on.
-    pub fn agreed_views(&self) -> Vec<(GroupId, AgreedView)> {
-        self.all_groups().iter().filter_map(|group| Some((group.id, group.agreed_view()?))).collect()
-    }
-
-    /// Returns whether a majority of the group's voters backs its current view.
-    pub fn is_view_agreed(&self, group: GroupId) -> bool {
-        self.get_group(group).is_some_and(|group| group.is_view_agreed())
     }
 
     /// Returns whether any agent of the group has a tunnel to this gateway.
@@ -432,6 +404,11 @@ impl Registry {
         let mut tunnels = self.get_group(group).map(|group| group.tunnels()).unwrap_or_default();
         tunnels.retain(|tunnel| tunnel.agent == agent);
         tunnels
+    }
+
+    /// Returns the client for an agent's control service, whether or not the agent is a member.
+    pub fn control_client(&self, group: GroupId, agent: AgentId) -> Option<ControlClient<Channel>> {
+        self.get_group(group)?.control_client(agent)
     }
 
     /// Returns the key that signs proofs of revocation.

@@ -1,7 +1,7 @@
 //! Keeps this gateway's in-memory state in sync with changes that other gateways make in the shared store.
 //!
-//! Users, tokens and agents are read from the store on every use. Revocations, group names and listen
-//! addresses are cached, and are reloaded when the store's change counter moves. PostgreSQL sends a
+//! Users, tokens and agents are read from the store on every use. Revocations and group names
+//! are cached, and are reloaded when the store's change counter moves. PostgreSQL sends a
 //! notification for each change, and the counter is also polled twice a second. Each round also compares the
 //! store with this gateway's revocation journal.
 
@@ -17,9 +17,7 @@ use warren_store::{
 };
 use warren_tunnel::CloseReason;
 
-use crate::{
-    checkpoint_store, clone_detection::IdentityEvent, ingress::Ingress, registry::Registry, view_store,
-};
+use crate::{clone_detection::IdentityEvent, registry::Registry};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -28,26 +26,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct StoreSync {
     store: Store,
     registry: Registry,
-    ingress: Ingress,
     /// The last revocation that was read.
     last_revocation: Option<AgentRevocation>,
     change_counter: Option<u64>,
-    counter_without_snapshots: Option<u64>,
     /// The last read failed. Used to log an outage only once.
     store_unavailable: bool,
 }
 
 impl StoreSync {
-    pub fn new(store: Store, registry: Registry, ingress: Ingress) -> Self {
-        Self {
-            store,
-            registry,
-            ingress,
-            last_revocation: None,
-            change_counter: None,
-            counter_without_snapshots: None,
-            store_unavailable: false,
-        }
+    pub fn new(store: Store, registry: Registry) -> Self {
+        Self { store, registry, last_revocation: None, change_counter: None, store_unavailable: false }
     }
 
     /// Syncs on every change notification and poll interval. Never returns.
@@ -86,7 +74,7 @@ impl StoreSync {
     /// Fails if the store cannot be read.
     pub async fn sync_once(&mut self) -> Result<(), StoreError> {
         // Read the counter first, so that changes made during the reload trigger another one.
-        let change_counter = self.store.changes().counter().await?;
+        let change_counter = self.store.changes().counter_without_group_states().await?;
         // A store that is read-only must not hold up the rest. The journal rejects revoked tokens meanwhile.
         if let Err(error) = Box::pin(self.sync_revocation_journal()).await {
             sampled!(warn, error = &error as &dyn Error, "failed to sync the revocation journal, retrying");
@@ -94,18 +82,9 @@ impl StoreSync {
         if self.change_counter == Some(change_counter) {
             return Ok(());
         }
-        // A config change in one group should not make every gateway reload the listeners of all groups.
-        let others = self.store.changes().counter_without_snapshots().await?;
-        let only_snapshots_changed = self.counter_without_snapshots == Some(others);
-        if !only_snapshots_changed {
-            self.disconnect_revoked_agents().await?;
-            self.sync_groups().await?;
-        }
-        checkpoint_store::load_into_registry(&self.registry, &self.store).await?;
-        view_store::load_into_registry(&self.registry, &self.store).await?;
-        let synced = only_snapshots_changed || self.ingress.sync_from_store().await?;
-        (self.change_counter, self.counter_without_snapshots) =
-            synced.then_some((change_counter, others)).unzip();
+        self.disconnect_revoked_agents().await?;
+        self.sync_groups().await?;
+        self.change_counter = Some(change_counter);
         Ok(())
     }
 

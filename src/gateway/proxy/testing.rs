@@ -11,13 +11,14 @@ use tokio::{
     io::duplex,
     net::{TcpListener, TcpStream},
 };
-use warren_api::convert::{Snapshot, SnapshotMember, SnapshotResource};
+use warren_api::convert::Snapshot;
 use warren_core::{
     config::Resource,
-    group_view::MembershipRole as RaftRole,
+    group_view::MembershipRole,
     id::AgentId,
-    quorum_view::VoterSet,
-    state::{DEFAULT_WEIGHT, HealthRecord, MemberAdminState},
+    membership::{MemberInfo, VoterSet, voters_of},
+    signed_config::{Setting, SignedConfig, testing},
+    state::HealthRecord,
 };
 use warren_identity::{PeerIdentity, Validity};
 pub use warren_store::testing::{enroll_agents, name, open_test_store, test_agent_id, test_group_id};
@@ -25,7 +26,7 @@ use warren_tunnel::{
     Budget, Config, Hello, IncomingSession, SessionKind, TunnelHandle, TunnelRole, echo::serve_echo,
 };
 
-use crate::registry::{AgentTunnel, Registry, TunnelAdmissionError};
+use crate::registry::{AgentTunnel, Registry, RoutingInputs, RoutingTable, TunnelAdmissionError};
 
 pub fn identity(agent: AgentId) -> PeerIdentity {
     let now = SystemTime::now();
@@ -72,10 +73,6 @@ pub async fn connect_agent_with_hello(
     let (near, agent_end) = tunnel_pair(hello);
     let hello = near.ready().await.unwrap();
     let tunnel = registry.admit_tunnel(&identity(test_agent_id(number)), hello, near)?;
-    if registry.electorate(test_group_id()).voters.is_empty() {
-        let bootstrap = VoterSet { voters: [test_agent_id(number)].into(), ..Default::default() };
-        registry.restore_view(test_group_id(), bootstrap, None);
-    }
     let handle = agent_end.clone();
     tokio::spawn(async move {
         while let Some(incoming) = handle.accept().await {
@@ -93,31 +90,28 @@ pub fn echo_handler(incoming: IncomingSession) {
     tokio::spawn(serve_echo(incoming.accept()));
 }
 
-/// Returns the snapshot that agent `member` would report for a healthy group with these members and
-/// resources.
-pub fn snapshot(member: u64, members: &[u64], resources: &[&str]) -> Snapshot {
-    let judged = HealthRecord::default;
-    let fact = |id: &u64| SnapshotMember {
+/// A group as one of its agents reports it, with the config that the group has.
+#[derive(Clone)]
+pub struct TestGroup {
+    pub snapshot: Snapshot,
+    pub config: SignedConfig,
+}
+
+/// Returns a healthy group with these members and resources, as agent `member` reports it.
+pub fn group_at(member: u64, members: &[u64], resources: &[&str]) -> TestGroup {
+    let info = |id: &u64| MemberInfo {
         name: format!("a{id}"),
-        peer_address: String::new(),
-        admin_state: MemberAdminState::Enabled,
-        weight: DEFAULT_WEIGHT,
-        tier: 0,
-        health: judged(),
-        role: Some(RaftRole::Voter),
-        version: String::new(),
-        attributes: Default::default(),
+        role: Some(MembershipRole::Voter),
+        ..MemberInfo::default()
     };
-    let resource = |text: &&str| {
-        let target = "db.corp:5432".parse().unwrap();
-        let resource = Resource::new(target);
-        (name(text), Arc::new(SnapshotResource { resource, revision: 1 }))
-    };
-    Snapshot {
-        secrets: Vec::new(),
-        config: Arc::default(),
+    let resource =
+        |text: &&str| testing::resource(name(text), Resource::new("db.corp:5432".parse().unwrap()));
+    let snapshot = Snapshot {
         member: test_agent_id(member),
-        revision: 1,
+        config: Default::default(),
+        replicated_config: Default::default(),
+        feature_level: Default::default(),
+        known_voters: None,
         leader: Some(test_agent_id(members[0])),
         term: 1,
         quorum: true,
@@ -125,14 +119,55 @@ pub fn snapshot(member: u64, members: &[u64], resources: &[&str]) -> Snapshot {
         error: String::new(),
         epoch: 1,
         raft: Default::default(),
-        resources: Arc::new(resources.iter().map(resource).collect()),
-        members: members.iter().map(|id| (test_agent_id(*id), fact(id))).collect(),
+        members: Arc::new(members.iter().map(|id| (test_agent_id(*id), info(id))).collect()),
+        member_health: members.iter().map(|id| (test_agent_id(*id), HealthRecord::default())).collect(),
         resource_health: BTreeMap::new(),
-        document: Arc::default(),
         self_report: Default::default(),
         usage: Default::default(),
         reachable_peers: None,
         exited_peers: Default::default(),
+    };
+    TestGroup { snapshot, config: SignedConfig::default() }.with(resources.iter().map(resource).collect())
+}
+
+impl TestGroup {
+    /// Returns the group after it has installed `settings`.
+    #[must_use]
+    pub fn with(mut self, settings: Vec<Setting>) -> Self {
+        self.config = testing::edited(&self.config, settings);
+        self.snapshot.config = self.config.version();
+        self.snapshot.replicated_config = self.config.version();
+        self
+    }
+
+    pub fn member_mut(&mut self, number: u64) -> &mut MemberInfo {
+        Arc::make_mut(&mut self.snapshot.members).get_mut(&test_agent_id(number)).unwrap()
+    }
+
+    /// Returns what a controller decides once all members have reported this.
+    pub fn inputs(&self) -> RoutingInputs {
+        let Snapshot { members, epoch, applied, .. } = self.snapshot.clone();
+        RoutingInputs {
+            config: Arc::new(self.config.clone()),
+            installed_revision: self.config.revision(),
+            voters: VoterSet { epoch, applied, voters: voters_of(&members) },
+            routable: members.keys().map(|id| (*id, u64::MAX)).collect(),
+            members,
+            epoch,
+            ..RoutingInputs::default()
+        }
+    }
+
+    /// Returns the routing table once all members have reported this.
+    pub fn table(&self) -> RoutingTable {
+        let reports = self.snapshot.members.keys().map(|id| (*id, &self.snapshot)).collect();
+        RoutingTable::default().rebuilt(&self.inputs(), &reports, std::iter::empty())
+    }
+
+    /// Reports the group over `tunnel`, and decides in place of its controller.
+    pub fn report(self, registry: &Registry, tunnel: &AgentTunnel) {
+        registry.set_routing_inputs(test_group_id(), self.inputs());
+        registry.apply_snapshot(tunnel, self.snapshot);
     }
 }
 

@@ -27,12 +27,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use warren_admin::{
     AdminContext,
-    reconcilers::{
-        apply_file, pending_config, publish_ca, remove_revoked::RevokedMemberRemover, restore_config,
-        unaudited_changes,
-    },
+    reconcilers::{apply_file, publish_ca, remove_revoked::RevokedMemberRemover},
 };
 use warren_alerting::{Receivers, lifecycle::WebhookSender};
+use warren_control::runtime::Control;
 use warren_core::{
     id::GatewayId,
     status::{ConditionKind, ConditionSet},
@@ -51,7 +49,6 @@ use warren_proxy::{
     agent_monitor::AgentMonitor,
     callers::{Callers, CallersConfig},
     dispatch::{DispatchLimits, Dispatcher, ShutdownPhases},
-    epoch_grants,
     ingress::{Ingress, IngressError, bind},
     main_listener::{ALPN, ListenerLimits, MainListener},
     peer_listener::PeerListener,
@@ -61,7 +58,6 @@ use warren_proxy::{
     sessions::{AccessLog, SessionLog, SessionTracer},
     store_sync::StoreSync,
     tunnels::{AgentTunnels, TunnelLimits},
-    view_store,
 };
 use warren_store::{GatewayRecord, StoreError, StoreMonitor, with_cached_reads};
 use warren_tunnel::Budget;
@@ -146,6 +142,7 @@ struct GatewayComponents {
     sessions: SessionLog,
     dispatcher: Dispatcher,
     ingress: Ingress,
+    control: Control,
     tunnels: AgentTunnels,
     peers: PeerGateways,
     inbound_peers: PeerListener,
@@ -212,6 +209,7 @@ impl Gateway {
         // Load the current state from the store before accepting any connection.
         let mut store_sync = components.build_store_sync();
         with_cached_reads(Box::pin(store_sync.sync_once())).await?;
+        with_cached_reads(Box::pin(components.control.load_all())).await?;
         components.ingress.load_dedicated_ports().await;
         if store.is_shared() {
             match store.gateways().heartbeat(&components.record).await {
@@ -257,12 +255,10 @@ impl Gateway {
         let heartbeat_task = tokio::spawn(background::send_heartbeats(components.clone()));
         let notifier_task = tokio::spawn(alerts::run_notifier(components.clone()));
         let (registry, store) = (&components.registry, &components.state.store);
-        let arbitrate = epoch_grants::run(registry.clone(), store.clone(), components.record.id);
-        let arbiter_drain = shutdown.drain.clone();
         let (admin, (applying, first_apply)) = (components.admin_context(&config), oneshot::channel());
         let background_tasks = [
             apply_file::run(admin.clone(), applying).boxed(),
-            pending_config::run(admin.clone()).boxed(),
+            components.control.clone().run().boxed(),
             publish_ca::run(admin).boxed(),
             background::run_maintenance(components.clone()).boxed(),
             background::sample_traffic(components.clone()).boxed(),
@@ -277,15 +273,9 @@ impl Gateway {
             monitor.run().boxed(),
             degraded::watch_conditions(registry.clone(), store.clone(), config.data_dir.clone()).boxed(),
             async move { callers.revalidate_tokens_forever().await }.boxed(),
-            view_store::save_on_change(registry.clone(), store.clone()).boxed(),
-            // A gateway that drains is losing its tunnels, and must not conclude that the agents are lost.
-            async move {
-                arbiter_drain.run_until_cancelled(arbitrate).await;
-            }
-            .boxed(),
-            unaudited_changes::run(registry.clone(), store.clone()).boxed(),
-            RevokedMemberRemover::new(registry.clone(), store.clone()).run().boxed(),
-            restore_config::run(registry.clone(), store.clone()).boxed(),
+            RevokedMemberRemover::new(registry.clone(), store.clone(), components.state.token_key.clone())
+                .run()
+                .boxed(),
             warren_store::audit_writer::enforce_retention(store.clone(), config.audit_retention).boxed(),
         ]
         .map(tokio::spawn);
@@ -442,6 +432,14 @@ impl GatewayComponents {
         let callers =
             Callers::new(callers_config, store.clone(), registry.clone(), dispatcher.clone(), drain.clone());
         let ingress = ingress.with_login_handler(callers.clone());
+        let control = Control::new(
+            store.clone(),
+            registry.clone(),
+            ingress.clone(),
+            state.token_key.clone(),
+            info.id,
+            drain.clone(),
+        );
         let limits = TunnelLimits {
             gateway: state.gateway_id,
             tunnel_config: tunnel,
@@ -461,6 +459,7 @@ impl GatewayComponents {
             sessions,
             dispatcher,
             ingress,
+            control,
             tunnels,
             peers,
             inbound_peers,
@@ -486,7 +485,7 @@ impl GatewayComponents {
     }
 
     fn build_store_sync(&self) -> StoreSync {
-        StoreSync::new(self.state.store.clone(), self.registry.clone(), self.ingress.clone())
+        StoreSync::new(self.state.store.clone(), self.registry.clone())
     }
 
     /// Fails if another live gateway has the same ID. Agents would treat the two as one gateway and lose
@@ -515,6 +514,7 @@ impl GatewayComponents {
             store: self.state.store.clone(),
             registry: self.registry.clone(),
             ingress: self.ingress.clone(),
+            control: self.control.clone(),
             sessions: self.sessions.clone(),
             peers: self.peers.clone(),
             gateway: self.record.id,

@@ -9,7 +9,7 @@ use warren_core::{
     message_formatting::{error_chain, truncate},
 };
 
-use crate::{AuditRecord, GroupRecord, Result, Scope, Store, StoreError, clock::now_ms};
+use crate::{AuditRecord, Scope, Store, StoreError, clock::now_ms};
 
 mod retention;
 
@@ -20,19 +20,13 @@ pub const AUDIT_ENTRIES_DROPPED_TOTAL: &str = "warren_gateway_audit_entries_drop
 /// Maximum length of an entry's field, in bytes. Subjects and outcomes contain user input.
 const MAX_FIELD_BYTES: usize = 1_024;
 const MAX_CHANGES_BYTES: usize = 4_096;
-const REVISION_PREFIX: &str = "+ revision ";
 
 /// The change line that marks a request whose outcome is unknown.
 pub const MAYBE_APPLIED_LINE: &str = "? may have been applied";
 
 /// Formats the change line that records a new config revision.
 pub fn revision_line(revision: u64) -> String {
-    format!("{REVISION_PREFIX}{revision}")
-}
-
-/// Parses a line produced by [`revision_line`].
-pub fn parse_revision_line(line: &str) -> Option<u64> {
-    line.strip_prefix(REVISION_PREFIX)?.parse().ok()
+    format!("+ revision {revision}")
 }
 
 tokio::task_local! {
@@ -127,38 +121,21 @@ pub async fn append(store: &Store, entry: AuditRecord) {
     }
 }
 
-/// An entry that records a config change before the change is proposed.
-///
-/// If its replacement cannot be written, because the store fails or the gateway dies, it stays in the log as
-/// a change that may have been applied. The change is then not mistaken for one that no gateway requested.
+/// The entry that a config change writes in its own transaction. The request's final entry replaces it, unless the
+/// store fails or the gateway dies first.
 #[derive(Debug, Clone, Copy)]
 pub struct ProvisionalEntry {
     number: u64,
 }
 
 impl ProvisionalEntry {
-    /// Records that `actor`, the author in the config history, is about to change the config of `group`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store cannot be written. The change must not be proposed then.
-    pub async fn write(store: &Store, actor: &str, actor_id: &str, group: &GroupRecord) -> Result<Self> {
-        let entry = AuditRecord {
-            actor_id: actor_id.to_owned(),
-            changes: vec![MAYBE_APPLIED_LINE.to_owned()],
-            customer: group.customer.as_ref().map(|customer| customer.id),
-            group: Some(group.id),
-            source: actor_id.to_owned(),
-            ..new_entry(actor, "config.write", &group.label(), "the outcome has not been recorded")
-        };
-        Ok(Self { number: store.audit_log().append_provisional(&entry).await? })
+    pub(crate) const fn new(number: u64) -> Self {
+        Self { number }
     }
 
-    /// Replaces this entry with the final one, or only deletes it. Errors are handled as in [`append`].
-    pub async fn replace(self, store: &Store, entry: Option<AuditRecord>) {
-        if let Err(error) = store.audit_log().replace(self.number, entry.as_ref()).await
-            && let Some(entry) = entry
-        {
+    /// Replaces this entry with the final one. Errors are handled as in [`append`].
+    pub async fn replace(self, store: &Store, entry: AuditRecord) {
+        if let Err(error) = store.audit_log().replace(self.number, &entry).await {
             log_dropped_entry(&entry, &error);
         }
     }

@@ -106,9 +106,6 @@ static TABLES: [TableSchema; 22] = [
             ("deleted_s", Number),
             ("adopted", Number),
             ("generation", Number),
-            ("bootstrap_agent", Text),
-            ("bootstrapped", Number),
-            ("pending_config", Text),
             ("service_accounts", Text),
             ("expected_agents", Number),
             ("display_name", Text),
@@ -192,25 +189,32 @@ static TABLES: [TableSchema; 22] = [
         ],
     ),
     table(
-        "group_checkpoints",
+        "group_states",
         "group_id",
         &[
             ("group_id", Text),
-            ("issued_at_ms", Number),
-            ("signed", Bytes),
-            ("config", Bytes),
-            ("listeners", Bytes),
+            ("head", Text),
+            ("site", Text),
+            ("site_version", Number),
+            ("change_id", Number),
         ],
     ),
     table(
-        "group_snapshots",
-        "group_id",
+        "config_entries",
+        "group_id, key",
+        &[("group_id", Text), ("key", Text), ("revision", Number), ("entry", Text)],
+    ),
+    table(
+        "config_history",
+        "group_id, revision",
         &[
             ("group_id", Text),
-            ("epoch", Number),
-            ("applied", Number),
-            ("snapshot", Bytes),
-            ("audited_revision", Number),
+            ("revision", Number),
+            ("author", Text),
+            ("at_ms", Number),
+            ("size", Number),
+            ("diff", Text),
+            ("replaced", Text),
         ],
     ),
     table(
@@ -286,20 +290,6 @@ static TABLES: [TableSchema; 22] = [
             ("caller", Text),
             ("released_s", Number),
             ("version", Number),
-        ],
-    ),
-    table(
-        "epoch_grants",
-        "group_id",
-        &[
-            ("group_id", Text),
-            ("highest_epoch", Number),
-            ("pending_epoch", Number),
-            ("pending_grant", Bytes),
-            ("active_epoch", Number),
-            ("active_grant", Bytes),
-            ("acknowledged_epoch", Number),
-            ("acknowledged_revision", Number),
         ],
     ),
     table("notifier_state", "key", &[("key", Text), ("value", Text)]),
@@ -381,8 +371,9 @@ static CACHED_GATEWAYS: TableSchema = table(
 
 /// The tables in a gateway's local copy of the store.
 fn cached_tables() -> Vec<&'static TableSchema> {
-    const OMITTED: [&str; 7] = [
+    const OMITTED: [&str; 8] = [
         "audit",
+        "config_history",
         "revoked_credentials",
         "notifier_state",
         "webhooks",

@@ -1,8 +1,7 @@
 //! The gateway's persistent store, on SQLite or PostgreSQL.
 //!
-//! It holds customers, groups, enrolled agents, registration tokens, users, callers, the audit log and the
-//! port of each resource. A site's own state (resources, admin states, health) lives in its group's Raft log,
-//! of which the store keeps the latest snapshot and a checkpoint to restore from.
+//! It holds customers, groups, enrolled agents, registration tokens, users, callers, the audit log and each group's
+//! signed config. Health is not stored: it lives in each group's Raft log.
 //!
 //! Several gateways may share one PostgreSQL store. Everything that may happen only once, such as using a
 //! token or bootstrapping a group, is therefore decided by a single statement.

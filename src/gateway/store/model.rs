@@ -1,11 +1,5 @@
 //! The record types in the store. Times are Unix seconds unless their name ends in `_ms`.
 
-use std::{
-    fmt,
-    net::{AddrParseError, IpAddr, SocketAddr},
-    str::FromStr,
-};
-
 use thiserror::Error;
 use warren_core::{
     id::{AgentId, CustomerId, GatewayId, GroupId, Name, TokenId},
@@ -115,30 +109,6 @@ impl GroupRecord {
     pub fn belongs_to(&self, customer: CustomerId) -> bool {
         self.customer.as_ref().is_some_and(|owner| owner.id == customer)
     }
-}
-
-/// A group's bootstrap state and the version of its stored snapshot.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SnapshotSummary {
-    pub group: GroupId,
-    /// The agent that was chosen to create the Raft log, if any.
-    pub bootstrap_agent: Option<AgentId>,
-    /// Whether the group's Raft log exists.
-    pub bootstrapped: bool,
-    /// The epoch of the stored snapshot, or 0 if there is none.
-    pub epoch: u64,
-    pub applied: u64,
-}
-
-/// A group's state as reported by a majority of its voters.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SnapshotRecord {
-    pub group: GroupId,
-    pub epoch: u64,
-    /// Index of the last Raft log entry that the snapshot includes.
-    pub applied: u64,
-    /// An encoded `warren.v1.GroupSnapshot`.
-    pub snapshot: Vec<u8>,
 }
 
 /// An enrolled agent.
@@ -381,67 +351,6 @@ impl TokenRecord {
     }
 }
 
-/// The address on which gateways accept callers for a resource.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListenerRecord {
-    pub group: GroupId,
-    pub resource: Name,
-    pub address: ListenerAddress,
-}
-
-/// A group's latest acknowledged config.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CheckpointRecord {
-    pub group: GroupId,
-    pub issued_at_ms: u64,
-    /// An encoded `warren.v1.SignedCheckpoint`.
-    pub signed: Vec<u8>,
-    /// The encoded config, sealed secrets and member settings.
-    pub config: Vec<u8>,
-    /// The encoded listen addresses of the group's resources.
-    pub listeners: Vec<u8>,
-}
-
-/// A listen address that all gateways share: `IP:PORT`, or `:PORT` for each gateway's default listen host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ListenerAddress {
-    pub host: Option<IpAddr>,
-    pub port: u16,
-}
-
-impl ListenerAddress {
-    /// Converts a local socket address. If its IP is the default `host`, the result refers to each gateway's
-    /// own default.
-    pub fn from_local(address: SocketAddr, host: IpAddr) -> Self {
-        Self { host: Some(address.ip()).filter(|ip| *ip != host), port: address.port() }
-    }
-
-    /// Returns the socket address on a gateway whose default listen host is `host`.
-    pub fn to_local(self, host: IpAddr) -> SocketAddr {
-        SocketAddr::new(self.host.unwrap_or(host), self.port)
-    }
-}
-
-impl FromStr for ListenerAddress {
-    type Err = AddrParseError;
-
-    fn from_str(text: &str) -> Result<Self, AddrParseError> {
-        match text.strip_prefix(':').and_then(|port| port.parse().ok()) {
-            Some(port) => Ok(Self { host: None, port }),
-            None => text.parse().map(|at: SocketAddr| Self { host: Some(at.ip()), port: at.port() }),
-        }
-    }
-}
-
-impl fmt::Display for ListenerAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host {
-            Some(host) => SocketAddr::new(host, self.port).fmt(f),
-            None => write!(f, ":{}", self.port),
-        }
-    }
-}
-
 /// A gateway that uses this store, as described by its heartbeats.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GatewayRecord {
@@ -500,28 +409,5 @@ mod tests {
         let revoked = TokenRecord { revoked_s: Some(1), ..token.clone() };
         assert_eq!(revoked.state(4, 100), TokenState::Revoked);
         assert_eq!(TokenRecord { uses: 2, ..token }.state(3, 99), TokenState::Exhausted);
-    }
-
-    #[test]
-    fn default_host_maps_to_each_gateways_own_host() {
-        let (local, remote) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([127, 0, 0, 2]));
-        let own = ListenerAddress::from_local(SocketAddr::new(local, 5000), local);
-        assert_eq!(
-            (own.to_string().as_str(), own.to_local(remote)),
-            (":5000", SocketAddr::new(remote, 5000))
-        );
-        let one = ListenerAddress::from_local(SocketAddr::new(remote, 5000), local);
-        assert_eq!(
-            (one.to_string().as_str(), one.to_local(local)),
-            ("127.0.0.2:5000", SocketAddr::new(remote, 5000))
-        );
-        for at in [own, one] {
-            assert_eq!(at.to_string().parse(), Ok(at));
-        }
-        assert_eq!(
-            "[::1]:9".parse(),
-            Ok(ListenerAddress { host: Some(IpAddr::from([0, 0, 0, 0, 0, 0, 0, 1])), port: 9 })
-        );
-        assert!(":".parse::<ListenerAddress>().is_err() && ":70000".parse::<ListenerAddress>().is_err());
     }
 }

@@ -9,20 +9,16 @@ mod agent_history;
 pub mod agents;
 pub mod alert_observations;
 pub mod audit_log;
-pub mod bootstrap;
 pub mod callers;
 pub mod changes;
-pub mod config_checkpoints;
 pub mod customers;
 mod enrollment;
-pub mod epoch_grants;
 pub mod gateways;
+pub mod group_states;
 pub mod groups;
 pub mod idempotency_keys;
 pub mod leases;
 pub mod lifecycle_events;
-pub mod listeners;
-pub mod majority_snapshots;
 mod metadata;
 pub mod notifier;
 pub mod registration_tokens;
@@ -52,19 +48,9 @@ impl Store {
         groups::GroupRepository { db: &self.database, cache: &self.list_caches.groups }
     }
 
-    /// Records which agent may create a group's Raft log, and the config to restore after the log was lost.
-    pub fn bootstrap(&self) -> bootstrap::BootstrapRepository<'_> {
-        bootstrap::BootstrapRepository { db: &self.database }
-    }
-
-    /// The last state that a majority of each group's voters reported.
-    pub fn snapshots(&self) -> majority_snapshots::SnapshotRepository<'_> {
-        majority_snapshots::SnapshotRepository { db: &self.database }
-    }
-
-    /// The grants with which gateways let one member of a group start a new epoch.
-    pub fn epoch_grants(&self) -> epoch_grants::EpochGrantRepository<'_> {
-        epoch_grants::EpochGrantRepository { db: &self.database }
+    /// Each group's signed config, its history, and the record of its site.
+    pub fn group_states(&self) -> group_states::GroupStateRepository<'_> {
+        group_states::GroupStateRepository { db: &self.database }
     }
 
     /// Enrolled agents and their revocations.
@@ -80,16 +66,6 @@ impl Store {
     /// Registration tokens.
     pub fn tokens(&self) -> registration_tokens::TokenRepository<'_> {
         registration_tokens::TokenRepository { db: &self.database }
-    }
-
-    /// The latest acknowledged config of each group.
-    pub fn checkpoints(&self) -> config_checkpoints::CheckpointRepository<'_> {
-        config_checkpoints::CheckpointRepository { db: &self.database }
-    }
-
-    /// The listen address of each resource, so that all gateways bind the same port, also after a restart.
-    pub fn listeners(&self) -> listeners::ListenerRepository<'_> {
-        listeners::ListenerRepository { db: &self.database }
     }
 
     /// The display name, external ID and labels of each resource.
@@ -117,7 +93,7 @@ impl Store {
         dedicated_ports::DedicatedPortRepository { db: &self.database }
     }
 
-    /// Detects changes to the data that gateways cache: revocations, groups, snapshots, listeners, settings
+    /// Detects changes to the data that gateways cache: revocations, groups, their configs, settings
     /// and the list of gateways.
     pub fn changes(&self) -> changes::ChangeFeed<'_> {
         changes::ChangeFeed { db: &self.database, listener: &self.change_listener }

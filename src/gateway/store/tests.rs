@@ -16,8 +16,8 @@ use warren_core::id::{AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, T
 use super::*;
 
 mod dedicated_ports;
-mod epoch_grants;
 mod export_import;
+mod group_states;
 mod metadata;
 mod outage;
 mod revocations;
@@ -27,7 +27,10 @@ mod webhooks;
 use dedicated_ports::{
     dedicated_port_has_one_caller_and_is_quarantined, dedicated_ports_follow_their_caller,
 };
-use epoch_grants::{contacts_are_listed_for_each_live_peer, one_of_rival_grants_wins_and_fences_changes};
+use group_states::{
+    commit, contacts_are_listed_for_each_live_peer, listen_address_has_one_resource_and_history_is_bounded,
+    one_of_rival_commits_wins, one_of_rival_site_records_wins,
+};
 use metadata::{
     agents_start_with_the_metadata_of_their_token, external_ids_are_unique_per_owner,
     resource_metadata_is_per_group,
@@ -120,13 +123,13 @@ on_each_store![
     same_key_gets_same_agent_with_any_token,
     agent_needs_approval_if_token_requires_it,
     each_invalid_token_has_distinct_rejection,
-    exactly_one_agent_bootstraps_group,
+    one_of_rival_commits_wins,
     revocations_are_permanent_and_ordered,
     every_revocation_is_applied_again_after_a_restore,
     journal_keeps_agents_out_before_the_store_is_repaired,
     revoked_token_cannot_be_declared_again,
     only_swept_agents_are_purged,
-    listeners_keep_address_across_restart,
+    listen_address_has_one_resource_and_history_is_bounded,
     external_ids_are_unique_per_owner,
     agents_start_with_the_metadata_of_their_token,
     resource_metadata_is_per_group,
@@ -140,7 +143,7 @@ on_each_store![
     audit_log_expires_by_age_then_evicts_largest_source,
     change_counter_tracks_only_cached_data,
     gateways_are_listed_until_deregistered,
-    one_of_rival_grants_wins_and_fences_changes,
+    one_of_rival_site_records_wins,
     contacts_are_listed_for_each_live_peer,
     notifier_lease_is_exclusive,
     events_reach_only_their_customers_webhooks,
@@ -416,61 +419,6 @@ async fn each_invalid_token_has_distinct_rejection(fixture: TestStore) {
     assert_eq!(rejection(new_agent(1, &site), token_id, NOW).await, EnrollRejection::GroupDeleted);
 }
 
-async fn exactly_one_agent_bootstraps_group(fixture: TestStore) {
-    let store = &fixture.store;
-    let site = create_group(store, 1).await;
-    let token_id = create_token(store, 1, &site, None).await;
-    let mut agents = Vec::new();
-    for number in 1..=8 {
-        agents.push(enroll_agent(store, number, &site, token_id).await);
-    }
-    let claims = agents.iter().map(|&agent| {
-        let (store, group) = (store.clone(), site.id);
-        tokio::spawn(async move { (agent, store.bootstrap().claim(group, agent).await.unwrap()) })
-    });
-    let mut founders = Vec::new();
-    for claim in claims.collect::<Vec<_>>() {
-        let (agent, granted) = claim.await.unwrap();
-        founders.extend(granted.then_some(agent));
-    }
-    let [founder] = founders[..] else { panic!("{founders:?}") };
-    assert!(store.bootstrap().claim(site.id, founder).await.unwrap(), "the claim is idempotent");
-    store.agents().revoke(founder, NOW).await.unwrap();
-    assert!(!store.bootstrap().claim(site.id, founder).await.unwrap(), "a revoked agent loses its claim");
-    let successor = *agents.iter().find(|&&agent| agent != founder).unwrap();
-    assert!(
-        store.bootstrap().claim(site.id, successor).await.unwrap(),
-        "another agent can claim the bootstrap"
-    );
-    let view =
-        |applied, text: &str| SnapshotRecord { group: site.id, epoch: 1, applied, snapshot: text.into() };
-    let changes = async || {
-        (store.changes().counter().await.unwrap(), store.changes().counter_without_snapshots().await.unwrap())
-    };
-    let (all, fanout) = changes().await;
-    assert!(store.snapshots().save(&view(5, "five")).await.unwrap());
-    assert_eq!(changes().await, (all + 1, fanout), "snapshots are counted separately");
-    assert_eq!(store.snapshots().version(view(5, "five").group).await.unwrap().1, 5);
-    assert!(!store.snapshots().save(&view(5, "other")).await.unwrap(), "the same version is not overwritten");
-    assert!(!store.snapshots().save(&view(4, "four")).await.unwrap(), "an older version is ignored");
-    assert_eq!(store.snapshots().get(site.id).await.unwrap(), Some(view(5, "five")));
-    let known = SnapshotSummary {
-        group: site.id,
-        bootstrap_agent: Some(successor),
-        bootstrapped: true,
-        epoch: 1,
-        applied: 5,
-    };
-    assert_eq!(store.snapshots().list_summaries().await.unwrap(), [known]);
-    store.agents().revoke(successor, NOW).await.unwrap();
-    for agent in agents {
-        assert!(
-            !store.bootstrap().claim(site.id, agent).await.unwrap(),
-            "a bootstrapped group cannot be claimed again"
-        );
-    }
-}
-
 async fn revocations_are_permanent_and_ordered(fixture: TestStore) {
     let store = &fixture.store;
     let site = create_group(store, 1).await;
@@ -500,42 +448,18 @@ async fn only_swept_agents_are_purged(fixture: TestStore) {
     let site = create_group(store, 1).await;
     let token_id = create_token(store, 1, &site, None).await;
     let mut ids = Vec::new();
-    for number in 1..=4 {
+    for number in 1..=3 {
         ids.push(enroll_agent(store, number, &site, token_id).await);
     }
-    let [first, swept, revoked, _active] = ids[..] else { panic!() };
-    store.bootstrap().mark_bootstrapped(site.id, first).await.unwrap();
-    for (id, is_swept) in [(first, true), (swept, true), (revoked, false)] {
+    let [swept, revoked, _active] = ids[..] else { panic!() };
+    for (id, is_swept) in [(swept, true), (revoked, false)] {
         store.agents().revoke_automatically(id, is_swept, NOW).await.unwrap();
     }
     for id in ids {
         store.agents().purge_swept(id).await.unwrap();
         assert_eq!(store.agents().get(id).await.unwrap().is_none(), id == swept);
     }
-    assert_eq!(store.agents().revocations_after(0).await.unwrap().len(), 2);
-}
-
-async fn listeners_keep_address_across_restart(fixture: TestStore) {
-    let store = &fixture.store;
-    let site = create_group(store, 1).await;
-    let listener = |resource: &str, port| ListenerRecord {
-        group: site.id,
-        resource: name(resource),
-        address: ListenerAddress { host: None, port },
-    };
-    assert_eq!(store.listeners().get_or_insert(&listener("db", 5002)).await.unwrap(), listener("db", 5002));
-    store.listeners().get_or_insert(&listener("web", 5001)).await.unwrap();
-    assert!(matches!(
-        store.listeners().get_or_insert(&listener("ssh", 5002)).await,
-        Err(StoreError::AlreadyExists { .. })
-    ));
-    let stored = store.listeners().get_or_insert(&listener("db", 5000)).await.unwrap();
-    assert_eq!(stored, listener("db", 5002), "the first stored address wins");
-    store.close().await;
-    let again = Store::open(&fixture.location).await.unwrap();
-    assert_eq!(again.listeners().list().await.unwrap(), [listener("db", 5002), listener("web", 5001)]);
-    assert_eq!(again.listeners().delete(site.id, &name("db")).await.unwrap().map(|at| at.port), Some(5002));
-    assert_eq!(again.listeners().delete(site.id, &name("db")).await.unwrap(), None);
+    assert_eq!(store.agents().revocations_after(0).await.unwrap().len(), 1);
 }
 
 async fn last_admin_cannot_be_deleted(fixture: TestStore) {
@@ -853,14 +777,10 @@ async fn change_counter_tracks_only_cached_data(fixture: TestStore) {
     assert!(changes().await, "a revocation");
     store.agents().revoke(agent, NOW).await.unwrap();
     assert!(!changes().await, "it was already revoked");
-    let address = ListenerAddress { host: None, port: 5000 };
-    let listener = ListenerRecord { group: site.id, resource: name("db"), address };
-    store.listeners().get_or_insert(&listener).await.unwrap();
-    assert!(changes().await, "a listener");
-    store.listeners().get_or_insert(&listener).await.unwrap();
-    assert!(!changes().await, "it was already stored");
-    store.listeners().delete(site.id, &name("db")).await.unwrap();
-    assert!(changes().await, "a deleted listener");
+    let others = store.changes().counter_without_group_states().await.unwrap();
+    commit(store, site.id, &Default::default(), "db", ":5000").await;
+    assert!(changes().await, "a config");
+    assert_eq!(store.changes().counter_without_group_states().await.unwrap(), others);
     store.groups().delete(site.id, NOW).await.unwrap();
     assert!(changes().await, "a deleted group");
 }

@@ -21,8 +21,6 @@ pub(crate) struct ConfigDocumentView {
 pub(crate) struct HistoryEntryView {
     revision: u64,
     author: String,
-    /// The agent that relayed the change from a gateway. Empty if an agent made the change itself.
-    via_agent: String,
     created: DisplayTime,
     diff: Vec<String>,
 }
@@ -49,8 +47,8 @@ impl View for ConfigDiffView {
 
 impl From<v1::HistoryEntry> for HistoryEntryView {
     fn from(entry: v1::HistoryEntry) -> Self {
-        let v1::HistoryEntry { revision, author, create_time, diff, document: _, via_agent } = entry;
-        Self { revision, author, via_agent, created: DisplayTime::from(create_time), diff }
+        let v1::HistoryEntry { revision, author, create_time, diff, document: _ } = entry;
+        Self { revision, author, created: DisplayTime::from(create_time), diff }
     }
 }
 

@@ -12,7 +12,7 @@ pub(crate) struct GroupRecoveryView {
     group: String,
     /// The ID of the agent that continues as the only voter.
     pub(crate) survivor: String,
-    pub(crate) behind: bool,
+    behind: bool,
     acknowledged_revision: u64,
     epoch: u64,
     agents: Vec<RecoveryCandidateView>,
@@ -55,29 +55,24 @@ impl GroupRecoveryView {
         }
     }
 
-    /// Explains what the recovery does and what it may lose.
+    /// Explains what the recovery does.
     pub(crate) fn explanation(&self) -> Vec<String> {
         let survivor = self.agents.iter().find(|agent| agent.id == self.survivor);
         let name = survivor.map_or("", |agent| agent.name.as_str());
         let revision = survivor.and_then(|agent| agent.revision).unwrap_or_default();
-        let loss = if self.behind {
-            format!(
-                "It LACKS ACKNOWLEDGED CHANGES: it has config revision {revision} of {}. Later changes to the config, \
-                 secrets and agent settings are lost unless a gateway or agent has a checkpoint of them.",
+        let config = match self.behind {
+            true => format!(
+                "It has config revision {revision} of {}. The gateway will install the rest.",
                 self.acknowledged_revision
-            )
-        } else {
-            format!(
-                "It has config revision {revision} and every change that is known to have been acknowledged. A change \
-                 that timed out may be applied or lost."
-            )
+            ),
+            false => format!("It has config revision {revision}, with every change that was acknowledged."),
         };
         vec![
             format!(
                 "Agent {name} ({}) will continue as the only voter of group {}.",
                 self.survivor, self.group
             ),
-            loss,
+            config,
             "Sessions are not interrupted. The other agents rejoin automatically when they can.".to_owned(),
         ]
     }

@@ -238,10 +238,8 @@ fn config_history_and_diff_render_as_text_and_json() {
         create_time: None,
         diff: diff.clone(),
         document: String::new(),
-        via_agent: "agt-0000000001".into(),
     });
-    let expected =
-        json!({"revision": 4, "author": "ann", "via_agent": "agt-0000000001", "created": null, "diff": diff});
+    let expected = json!({"revision": 4, "author": "ann", "created": null, "diff": diff});
     assert_eq!(to_json(&entry), expected);
     assert_eq!(
         render_table(entry),

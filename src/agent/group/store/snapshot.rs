@@ -75,7 +75,7 @@ impl VerifiedSnapshot {
     }
 }
 
-pub(super) fn decode_state(data: &[u8]) -> Result<GroupState, DiskError> {
+pub(crate) fn decode_state(data: &[u8]) -> Result<GroupState, DiskError> {
     from_json("state", data)
 }
 

@@ -52,13 +52,7 @@ fn entry(index: u64) -> LogEntry {
         peer_address: "h:1".into(),
         version: "1".into(),
     };
-    let proposal = Proposal {
-        request: RequestId(u128::from(index)),
-        author: "test".into(),
-        via_agent: None,
-        at_ms: index,
-        command,
-    };
+    let proposal = Proposal { request: RequestId(u128::from(index)), at_ms: index, command };
     LogEntry { log_id: log_id_at(index), payload: EntryPayload::Normal(proposal) }
 }
 

@@ -5,17 +5,17 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use warren_core::{
     group_view::GroupView,
-    state::{AppliedProposal, HealthState, RequestId},
+    state::{HealthState, RequestId},
     status::ConditionKind,
 };
 
-use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource, put_resource_command};
+use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource};
 use crate::ProposeError;
 
 /// Proposes a change that member `number` must reject without waiting for the request's deadline.
 async fn expect_early_rejection(cluster: &TestCluster, number: u64, request: u128) -> ProposeError {
-    let command = put_resource_command("web", "db:5432");
-    let proposal = cluster.group(number).propose(RequestId(request), "ann", command, 100 * TEST_TIMEOUT);
+    let command = cluster.commit_resource("web");
+    let proposal = cluster.group(number).propose(RequestId(request), command, 100 * TEST_TIMEOUT);
     timeout(TEST_TIMEOUT, proposal).await.expect("it waits for the deadline").unwrap_err()
 }
 
@@ -115,15 +115,15 @@ async fn partitioned_leader_rejects_changes_and_rejoins_as_follower() {
     })
     .await
     .unwrap();
-    assert_eq!(cluster.put_resource(other, 1, "db").await, Ok(Ok(AppliedProposal { revision: 1 })));
+    assert_eq!(cluster.put_resource(other, 1, "db").await, Ok(Ok(2)));
     let refused = cluster.put_resource_once(old, 6, "web").await.unwrap_err();
     assert!(matches!(refused, ProposeError::NoQuorum { sent: false, .. }), "{refused:?}");
     cluster.reconnect(old);
     cluster
         .wait_for_view(old, "following", |view| has_resource(view, "db") && view.quorum && !view.is_leader())
         .await;
-    // Retried with the same request ID, the uncertain change is applied once.
-    assert_eq!(cluster.put_resource(old, 5, "lost").await, Ok(Ok(AppliedProposal { revision: 2 })));
+    // The uncertain request never entered the log, so its ID is still unused.
+    assert_eq!(cluster.put_resource(old, 5, "lost").await, Ok(Ok(3)));
     cluster.shutdown().await;
 }
 

@@ -5,23 +5,23 @@ use tonic::Code;
 use warren_api::v1::{self, peer_client::PeerClient};
 use warren_core::{
     id::AgentId,
+    signed_config::{MemberSettings, Setting},
     state::{FeatureLevel, GroupCommand, Proposal, ProposalRejection, RequestId},
 };
 
 use super::{
-    harness::{PlaintextDialer, TEST_TIMEOUT, TestCluster, agent, put_resource_command},
+    harness::{PlaintextDialer, TEST_TIMEOUT, TestCluster, agent},
     rejections::envelope,
 };
 use crate::{
-    Group, JoinError, PeerDialer,
+    JoinError, PeerDialer,
     raft_types::{LogEntry, LogId, Types, Vote},
 };
 
 /// Returns an `AppendEntries` payload with a command that this version does not know.
 fn append_with_unknown_command(leader: AgentId) -> String {
-    let command = GroupCommand::Weight { member: leader, weight: 5 };
-    let proposal =
-        Proposal { request: RequestId(1), author: "ann".into(), via_agent: None, at_ms: 1, command };
+    let command = GroupCommand::Leave { member: leader };
+    let proposal = Proposal { request: RequestId(1), at_ms: 1, command };
     let log_id = LogId::new(CommittedLeaderId::new(9, leader.number()), 99);
     let request = AppendEntriesRequest::<Types> {
         vote: Vote::new_committed(9, leader.number()),
@@ -29,12 +29,13 @@ fn append_with_unknown_command(leader: AgentId) -> String {
         entries: vec![LogEntry { log_id, payload: EntryPayload::Normal(proposal) }],
         leader_commit: None,
     };
-    serde_json::to_string(&request).unwrap().replace("\"weight\":{", "\"colour\":{")
+    serde_json::to_string(&request).unwrap().replace("\"leave\":{", "\"colour\":{")
 }
 
-async fn set_tier(group: &Group, member: AgentId) -> Result<(), ProposalRejection> {
-    let tier = GroupCommand::Tier { member, tier: 1 };
-    group.propose(RequestId(rand::random()), "ann", tier, TEST_TIMEOUT).await.unwrap().map(drop)
+async fn set_tier(cluster: &TestCluster) -> Result<(), ProposalRejection> {
+    let tier =
+        cluster.commit(Setting::Agent(agent(1), MemberSettings { tier: 1, ..MemberSettings::default() }));
+    cluster.group(2).propose(RequestId(rand::random()), tier, TEST_TIMEOUT).await.unwrap().map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -44,20 +45,20 @@ async fn features_wait_until_all_members_support_them() {
     cluster.start(1).await.bootstrap().await.unwrap();
     cluster.tuning.level = FeatureLevel::NEWEST;
     cluster.join(2).await;
-    let refused = set_tier(cluster.group(2), agent(1)).await;
-    assert!(
-        matches!(refused, Err(ProposalRejection::Level { level: FeatureLevel::OLDEST, .. })),
-        "{refused:?}"
-    );
     assert!(
         cluster.put_resource(2, 1, "db").await.unwrap().is_ok(),
         "changes that both versions support succeed"
+    );
+    let refused = set_tier(&cluster).await;
+    assert!(
+        matches!(refused, Err(ProposalRejection::Level { level: FeatureLevel::OLDEST, .. })),
+        "{refused:?}"
     );
 
     let address = cluster.stop(1).await;
     cluster.start_at(1, address).await;
     cluster.wait_for_view(2, "at the newest level", |view| view.state.level == FeatureLevel::NEWEST).await;
-    assert_eq!(set_tier(cluster.group(2), agent(1)).await, Ok(()));
+    assert_eq!(set_tier(&cluster).await, Ok(()));
 
     // An agent that does not support the new level cannot join.
     cluster.tuning.level = FeatureLevel::OLDEST;
@@ -85,10 +86,7 @@ async fn member_stops_with_error_on_unknown_entry() {
         "{}",
         view.error
     );
-    let asked = cluster
-        .group(leader)
-        .propose(RequestId(5), "ann", put_resource_command("x", "x:1"), TEST_TIMEOUT)
-        .await;
+    let asked = cluster.group(leader).propose(RequestId(5), cluster.commit_resource("x"), TEST_TIMEOUT).await;
     assert!(asked.unwrap().is_ok(), "the other members keep working");
     cluster.shutdown().await;
 }

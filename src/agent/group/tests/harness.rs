@@ -25,8 +25,12 @@ use warren_core::{
     config::Resource,
     group_view::{GroupView, MembershipRole},
     id::{AgentId, GroupId, Name},
-    state::{ConfigEdit, GroupCommand, ProposalResult, RequestId},
+    membership::MemberRemoval,
+    signed::Signed,
+    signed_config::{RevisionInput, Setting, SignedConfig, testing},
+    state::{GroupCommand, ProposalRejection, ProposalResult, RequestId, Revision},
 };
+use warren_identity::TokenKey;
 
 use crate::{
     Group, Options, PeerCaller, PeerDialer, ProposeError, RaftProfile, options::Tuning, store::LogLocation,
@@ -45,6 +49,9 @@ pub(super) struct TestCluster {
     pub(super) id: GroupId,
     pub(super) running: BTreeMap<u64, RunningMember>,
     pub(super) tuning: Tuning,
+    /// The gateways' key, and the config in their store.
+    pub(super) key: TokenKey,
+    stored: Mutex<SignedConfig>,
     /// Members that are isolated in both directions.
     isolated: Arc<Mutex<BTreeSet<AgentId>>>,
     /// One-way partitions, as (from, to).
@@ -76,6 +83,8 @@ impl TestCluster {
             id: GroupId::from_random(rand::random()),
             running: BTreeMap::new(),
             tuning: Tuning::default(),
+            key: TokenKey::generate().unwrap(),
+            stored: Mutex::default(),
             isolated: Arc::default(),
             blocked_links: Arc::default(),
             reserved_ports: Vec::new(),
@@ -117,6 +126,7 @@ impl TestCluster {
         let group = Group::open_at(LogLocation::Directory(self.dir(number)), options, dialer, self.tuning)
             .await
             .unwrap();
+        group.set_gateway_keys(&[*self.key.verifier().public_key()]);
         let (cut, cut_ways, id) = (self.isolated.clone(), self.blocked_links.clone(), self.id);
         let admit = move |mut request: Request<()>| {
             let caller =
@@ -226,13 +236,28 @@ impl TestCluster {
         *self.running.keys().find(|number| **number != leader).unwrap()
     }
 
+    /// Commits a setting as a gateway would, and returns the command that installs the whole config.
+    pub(super) fn commit(&self, setting: Setting) -> GroupCommand {
+        let mut stored = self.stored.lock();
+        let input =
+            RevisionInput { group: self.id, key: &self.key, ..testing::input_at(stored.revision() + 1) };
+        if let Some(next) = stored.edit(vec![setting], input) {
+            *stored = next;
+        }
+        GroupCommand::Install { update: stored.update_since(0).unwrap() }
+    }
+
+    pub(super) fn commit_resource(&self, name: &str) -> GroupCommand {
+        self.commit(testing::resource(name.parse().unwrap(), Resource::new("db:5432".parse().unwrap())))
+    }
+
     /// Creates a resource through member `number`, and waits out a temporary loss of quorum.
     pub(super) async fn put_resource(
         &self,
         number: u64,
         request: u128,
         name: &str,
-    ) -> Result<ProposalResult, ProposeError> {
+    ) -> Result<Result<Revision, ProposalRejection>, ProposeError> {
         retry_without_quorum(|| self.put_resource_once(number, request, name)).await
     }
 
@@ -241,16 +266,16 @@ impl TestCluster {
         number: u64,
         request: u128,
         name: &str,
-    ) -> Result<ProposalResult, ProposeError> {
-        self.group(number)
-            .propose(RequestId(request), "ann", put_resource_command(name, "db:5432"), TEST_TIMEOUT)
-            .await
+    ) -> Result<Result<Revision, ProposalRejection>, ProposeError> {
+        let result =
+            self.group(number).propose(RequestId(request), self.commit_resource(name), TEST_TIMEOUT).await?;
+        Ok(result.map(|applied| applied.config.revision))
     }
 
     /// Asks member `number` to remove `leaver` permanently.
     pub(super) async fn remove(&self, number: u64, leaver: AgentId) -> Result<ProposalResult, ProposeError> {
-        let request = RequestId(rand::random());
-        retry_without_quorum(|| self.group(number).remove_member(request, "ann", leaver, TEST_TIMEOUT)).await
+        let removal = Signed::new(MemberRemoval { group: self.id, member: leaver }, &self.key);
+        retry_without_quorum(|| self.group(number).remove_member(removal.clone(), TEST_TIMEOUT)).await
     }
 
     pub(super) async fn shutdown(mut self) {
@@ -261,9 +286,9 @@ impl TestCluster {
 }
 
 /// Repeats a request while the group has no quorum, which is how a stall of two seconds looks to it.
-async fn retry_without_quorum<F>(request: impl Fn() -> F) -> Result<ProposalResult, ProposeError>
+async fn retry_without_quorum<T, F>(request: impl Fn() -> F) -> Result<T, ProposeError>
 where
-    F: Future<Output = Result<ProposalResult, ProposeError>>,
+    F: Future<Output = Result<T, ProposeError>>,
 {
     let deadline = time::Instant::now() + TEST_TIMEOUT;
     loop {
@@ -278,14 +303,6 @@ pub(super) fn caller_from_user_agent(request: &Request<()>, group: GroupId) -> O
     let name = request.metadata().get("user-agent")?.to_str().ok()?;
     let agent = name.split(' ').next()?.parse().ok()?;
     Some(PeerCaller { group, agent })
-}
-
-pub(super) fn put_resource_command(name: &str, target: &str) -> GroupCommand {
-    let resource: Resource = serde_json::from_value(serde_json::json!({ "target": target })).unwrap();
-    GroupCommand::Config {
-        expected: None,
-        change: ConfigEdit::PutResource { name: name.parse().unwrap(), resource },
-    }
 }
 
 pub(super) fn has_resource(view: &GroupView, name: &str) -> bool {

@@ -6,9 +6,9 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
 };
-use warren_core::state::{AppliedProposal, RequestId};
+use warren_core::state::RequestId;
 
-use super::harness::{TEST_TIMEOUT, TestCluster, agent, put_resource_command};
+use super::harness::{TEST_TIMEOUT, TestCluster, agent};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transfer_elects_successor_without_failing_changes() {
@@ -41,14 +41,10 @@ async fn transfer_without_successor_keeps_group_working() {
     let mut cluster = TestCluster::new();
     cluster.start(1).await.bootstrap().await.unwrap();
     cluster.group(1).transfer_leadership().await;
-    assert_eq!(
-        cluster.put_resource(1, 1, "db").await,
-        Ok(Ok(AppliedProposal { revision: 1 })),
-        "it stays the leader until it stops"
-    );
+    assert_eq!(cluster.put_resource(1, 1, "db").await, Ok(Ok(1)), "it stays the leader until it stops");
     let address = cluster.stop(1).await;
     cluster.start_at(1, address).await;
-    assert_eq!(cluster.put_resource(1, 2, "web").await, Ok(Ok(AppliedProposal { revision: 2 })));
+    assert_eq!(cluster.put_resource(1, 2, "web").await, Ok(Ok(2)));
     cluster.shutdown().await;
 
     let cluster = TestCluster::with_voters(3).await;
@@ -63,10 +59,7 @@ async fn transfer_without_successor_keeps_group_working() {
         cluster.reconnect(number);
     }
     let other = *cluster.running.keys().find(|number| **number != leader).unwrap();
-    let asked = cluster
-        .group(other)
-        .propose(RequestId(5), "ann", put_resource_command("x", "x:1"), TEST_TIMEOUT)
-        .await;
+    let asked = cluster.group(other).propose(RequestId(5), cluster.commit_resource("x"), TEST_TIMEOUT).await;
     assert!(asked.is_ok(), "{asked:?}");
     cluster.shutdown().await;
 }
@@ -125,16 +118,10 @@ async fn concurrent_changes_do_not_block_transfer() {
         let edits: JoinSet<_> = (0..60_u32)
             .map(|request| {
                 let group = cluster.group(old).clone();
+                let command = cluster.commit_resource(&format!("r{request}"));
                 async move {
                     sleep(Duration::from_micros(50) * request).await;
-                    group
-                        .propose(
-                            RequestId(request.into()),
-                            "ann",
-                            put_resource_command(&format!("r{request}"), "x:1"),
-                            TEST_TIMEOUT,
-                        )
-                        .await
+                    group.propose(RequestId(request.into()), command, TEST_TIMEOUT).await
                 }
             })
             .collect();

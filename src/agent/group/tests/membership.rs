@@ -6,10 +6,10 @@ use openraft::RaftLogReader;
 use tokio::time::{Instant, sleep, timeout};
 use warren_core::{
     group_view::{GroupView, MembershipRole},
-    state::{AppliedProposal, RequestId},
+    state::RequestId,
 };
 
-use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource, put_resource_command, voter_count};
+use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource, voter_count};
 use crate::{JoinError, ProposeError, options::Tuning};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -17,20 +17,20 @@ async fn single_member_group_keeps_state_across_restart() {
     let mut cluster = TestCluster::new();
     let group = cluster.start(1).await;
     assert!(!group.has_log());
-    let asked = group.propose(RequestId(1), "ann", put_resource_command("db", "db:1"), TEST_TIMEOUT).await;
+    let asked = group.propose(RequestId(1), cluster.commit_resource("db"), TEST_TIMEOUT).await;
     assert_eq!(asked, Err(ProposeError::NotReady));
     assert_eq!(group.join(&[], TEST_TIMEOUT).await, Err(JoinError::NoPeers));
     group.bootstrap().await.unwrap();
     group.bootstrap().await.unwrap();
     assert!(group.has_log());
     assert!(group.watch_view().borrow().state.members.contains_key(&agent(1)));
-    assert_eq!(cluster.put_resource(1, 2, "db").await, Ok(Ok(AppliedProposal { revision: 1 })));
+    assert_eq!(cluster.put_resource(1, 2, "db").await, Ok(Ok(1)));
     let view = cluster.wait_for_view(1, "leading", |view| view.is_leader() && view.quorum).await;
     assert_eq!(view.state.members[&agent(1)].name, "member-1");
 
     let address = cluster.stop(1).await;
     assert!(matches!(
-        group.propose(RequestId(3), "ann", put_resource_command("x", "x:1"), TEST_TIMEOUT).await,
+        group.propose(RequestId(3), cluster.commit_resource("db"), TEST_TIMEOUT).await,
         Err(ProposeError::Stopped(_))
     ));
 
@@ -42,8 +42,8 @@ async fn single_member_group_keeps_state_across_restart() {
     );
     cluster.wait_for_view(1, "leading", |view| view.is_leader() && view.quorum).await;
     // A request ID from before the restart returns its original result.
-    assert_eq!(cluster.put_resource(1, 2, "db").await, Ok(Ok(AppliedProposal { revision: 1 })));
-    assert_eq!(cluster.put_resource(1, 4, "web").await, Ok(Ok(AppliedProposal { revision: 2 })));
+    assert_eq!(cluster.put_resource(1, 2, "db").await, Ok(Ok(1)));
+    assert_eq!(cluster.put_resource(1, 4, "web").await, Ok(Ok(2)));
     cluster.shutdown().await;
 }
 
@@ -51,7 +51,7 @@ async fn single_member_group_keeps_state_across_restart() {
 async fn group_of_three_survives_leader_failure() {
     let mut cluster = TestCluster::with_voters(3).await;
     let follower = cluster.follower().await;
-    assert_eq!(cluster.put_resource(follower, 1, "db").await, Ok(Ok(AppliedProposal { revision: 1 })));
+    assert_eq!(cluster.put_resource(follower, 1, "db").await, Ok(Ok(1)));
     for number in 1..=3 {
         let view = cluster.wait_for_view(number, "up to date", |view| has_resource(view, "db")).await;
         assert_eq!(view.state.members.len(), 3);
@@ -63,10 +63,10 @@ async fn group_of_three_survives_leader_failure() {
     let before = Instant::now();
     let address = cluster.stop(dead).await;
     let survivor = *cluster.running.keys().next().unwrap();
-    assert_eq!(cluster.put_resource(survivor, 2, "web").await, Ok(Ok(AppliedProposal { revision: 2 })));
+    assert_eq!(cluster.put_resource(survivor, 2, "web").await, Ok(Ok(2)));
     println!("writable again after {:?}", before.elapsed());
-    // The new leader also recognizes the repeated request ID.
-    assert_eq!(cluster.put_resource(survivor, 1, "db").await, Ok(Ok(AppliedProposal { revision: 1 })));
+    // Installing the same config again changes nothing.
+    assert_eq!(cluster.put_resource(survivor, 1, "db").await, Ok(Ok(2)));
     let other = *cluster.running.keys().last().unwrap();
     cluster
         .wait_for_view(other, "marking the dead member down", |view| {
@@ -81,7 +81,7 @@ async fn group_of_three_survives_leader_failure() {
             view.state.members[&agent(dead)].health.status == warren_core::state::HealthState::Up
         })
         .await;
-    assert_eq!(cluster.put_resource(dead, 3, "app").await, Ok(Ok(AppliedProposal { revision: 3 })));
+    assert_eq!(cluster.put_resource(dead, 3, "app").await, Ok(Ok(3)));
     cluster.shutdown().await;
 }
 
@@ -122,21 +122,20 @@ async fn new_member_gets_snapshot_after_compaction() {
         let name = format!("r{index}");
         assert_eq!(
             cluster.put_resource(1, index + 1, &name).await,
-            Ok(Ok(AppliedProposal { revision: u64::try_from(index).unwrap() + 1 }))
+            Ok(Ok(u64::try_from(index).unwrap() + 1))
         );
     }
     let group = cluster.join(2).await;
     let view = cluster.wait_for_view(2, "up to date", |view| view.state.revision == 70).await;
     let original = cluster.wait_for_view(1, "up to date", |view| view.state.revision == 70).await;
     assert_eq!(view.state.config, original.state.config);
-    assert_eq!(view.state.history.len(), 70);
     drop(group);
     // Both start from their snapshots.
     cluster.wait_for_view(1, "both vote", |view| voter_count(view) == 2).await;
     let addresses = [cluster.stop(2).await, cluster.stop(1).await];
     cluster.start_at(2, addresses[0]).await;
     cluster.start_at(1, addresses[1]).await;
-    assert_eq!(cluster.put_resource(2, 100, "after").await, Ok(Ok(AppliedProposal { revision: 71 })));
+    assert_eq!(cluster.put_resource(2, 100, "after").await, Ok(Ok(71)));
     cluster
         .wait_for_view(1, "up to date", |view| has_resource(view, "after") && has_resource(view, "r0"))
         .await;
@@ -182,7 +181,7 @@ async fn group_reforms_after_all_addresses_change() {
         three.join(&peers, TEST_TIMEOUT)
     );
     assert_eq!(joined, (Ok(()), Ok(()), Ok(())));
-    assert_eq!(cluster.put_resource(2, 2, "web").await, Ok(Ok(AppliedProposal { revision: 2 })));
+    assert_eq!(cluster.put_resource(2, 2, "web").await, Ok(Ok(2)));
     cluster.shutdown().await;
 }
 

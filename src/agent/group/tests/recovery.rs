@@ -5,7 +5,7 @@ use std::{fs, net::SocketAddr, time::Duration};
 use warren_core::{
     epoch_grant::{EpochGrant, GrantReason, SignedGrant},
     group_view::GroupView,
-    state::AppliedProposal,
+    signed::Signed,
     status::ConditionKind,
 };
 use warren_identity::TokenKey;
@@ -19,21 +19,11 @@ fn open_survivor(cluster: &TestCluster, number: u64) -> Result<Survivor, OpenLog
     Survivor::open(&cluster.dir(number), cluster.id, agent(number))
 }
 
-fn sign_grant(cluster: &TestCluster, key: &TokenKey, survivor: u64, reason: GrantReason) -> SignedGrant {
-    let view = cluster.group(survivor).watch_view().borrow().clone();
-    key.sign_grant(EpochGrant {
-        group: cluster.id,
-        base_epoch: view.epoch,
-        epoch: LATER_EPOCH,
-        survivor: agent(survivor),
-        survivor_log_id: view.raft.log_id,
-        reason,
-        issued_at_ms: 1,
-    })
-}
-
-fn trust_in(key: &TokenKey) -> TrustUpdate {
-    TrustUpdate { signers: vec![*key.verifier().public_key()], ..TrustUpdate::default() }
+fn sign_grant(cluster: &TestCluster, key: &TokenKey, seed: u64, reason: GrantReason) -> SignedGrant {
+    Signed::new(
+        EpochGrant { group: cluster.id, epoch: LATER_EPOCH, seed: agent(seed), reason, issued_at_ms: 1 },
+        key,
+    )
 }
 
 /// Restarts a member, and returns a copy of its database from in between.
@@ -114,29 +104,37 @@ async fn diverged_member_adopts_leaders_log() {
     replicate(&cluster, 1, "db").await;
     cluster.start_at(3, addresses[2]).await;
     let view = cluster.wait_for_view(3, "caught up", |view| has_resource(view, "db") && view.quorum).await;
-    assert!(!has_resource(&view, "forgotten"), "{view:?}");
+    assert!(has_resource(&view, "forgotten"), "the gateway has installed it again: {view:?}");
+    let leader = cluster.group(cluster.leader().await).watch_view();
+    let has_same_log =
+        |view: &GroupView| view.state.request_digest() == leader.borrow().state.request_digest();
+    cluster.wait_for_view(3, "on the leader's log", has_same_log).await;
     cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn survivor_of_two_continues_and_other_rejoins() {
     let mut cluster = TestCluster::with_voters(2).await;
-    let key = TokenKey::generate().unwrap();
     replicate(&cluster, 1, "db").await;
     let address = cluster.stop(1).await;
     cluster.wait_for_view(2, "without quorum", |view| !view.quorum && view.raft.voters.len() == 2).await;
-    let grant = Some(sign_grant(&cluster, &key, 2, GrantReason::TieBreak));
+    let grant = Some(sign_grant(&cluster, &cluster.key, 2, GrantReason::QuorumLost));
     // Saving the update may race with the restart that it causes.
-    let _ = cluster.group(2).update_trust(&TrustUpdate { pending_grant: grant, ..trust_in(&key) }).await;
+    let _ =
+        cluster.group(2).update_trust(&TrustUpdate { grant: grant.clone(), ..TrustUpdate::default() }).await;
     let view = cluster.wait_for_view(2, "alone", |view| view.quorum && view.epoch == LATER_EPOCH).await;
-    assert_eq!((view.raft.grant, voter_count(&view), view.roles.len()), (grant, 1, 2));
+    assert_eq!((&view.raft.grant, voter_count(&view), view.roles.len()), (&grant, 1, 2));
     replicate(&cluster, 2, "web").await;
 
     // The other member discards its log, and keeps its config until it has a new one, even across a restart.
     cluster.block_link(2, 1);
     let returned = cluster.start_at(1, address).await;
     let _ = returned
-        .update_trust(&TrustUpdate { active_grant: grant, voters: [agent(2)].into(), ..trust_in(&key) })
+        .update_trust(&TrustUpdate {
+            epoch: LATER_EPOCH,
+            voters: [agent(2)].into(),
+            ..TrustUpdate::default()
+        })
         .await;
     let resyncing = |view: &GroupView| view.conditions.contains(ConditionKind::Resynchronizing);
     assert!(has_resource(&*cluster.wait_for_view(1, "resynchronizing", resyncing).await, "db"));
@@ -146,22 +144,22 @@ async fn survivor_of_two_continues_and_other_rejoins() {
     cluster.unblock_links();
     let votes = |view: &GroupView| voter_count(view) == 2 && view.epoch == LATER_EPOCH;
     let view = cluster.wait_for_view(1, "a voter again", votes).await;
-    assert!(has_resource(&view, "web") && !resyncing(&view) && view.raft.grant == grant, "{view:?}");
+    assert!(has_resource(&view, "web") && !resyncing(&view), "{view:?}");
     cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_three_voters_declines_tie_break() {
+async fn forged_grant_and_grant_for_another_seed_are_ignored() {
     let cluster = TestCluster::with_voters(3).await;
-    let key = TokenKey::generate().unwrap();
     cluster.isolate(3);
     cluster.wait_for_view(3, "without quorum", |view| !view.quorum).await;
     let forged = Some(sign_grant(&cluster, &TokenKey::generate().unwrap(), 3, GrantReason::Admin));
-    for pending_grant in [forged, Some(sign_grant(&cluster, &key, 3, GrantReason::TieBreak))] {
-        cluster.group(3).update_trust(&TrustUpdate { pending_grant, ..trust_in(&key) }).await.unwrap();
+    for grant in [forged, Some(sign_grant(&cluster, &cluster.key, 2, GrantReason::Admin))] {
+        cluster.group(3).update_trust(&TrustUpdate { grant, ..TrustUpdate::default() }).await.unwrap();
     }
-    let view = cluster.wait_for_view(3, "declining", |view| view.raft.declined_epoch == LATER_EPOCH).await;
-    assert_eq!(view.epoch, 1);
+    cluster.reconnect(3);
+    replicate(&cluster, 3, "db").await;
+    assert_eq!(cluster.group(3).watch_view().borrow().epoch, 1);
     cluster.shutdown().await;
 }
 
@@ -217,12 +215,8 @@ async fn recovery_keeps_state_and_fences_former_members() {
         |view: &GroupView| view.is_leader() && view.quorum && view.epoch == epoch && voter_count(view) == 1;
     let view = cluster.wait_for_view(1, "alone", alone).await;
     assert_eq!((view.state.members.len(), view.roles.len(), view.state.departed.len()), (3, 3, 0));
-    assert_eq!(
-        cluster.put_resource(1, 1, "db").await,
-        Ok(Ok(AppliedProposal { revision: 1 })),
-        "request IDs survive the recovery"
-    );
-    assert_eq!(cluster.put_resource(1, 2, "web").await, Ok(Ok(AppliedProposal { revision: 2 })));
+    assert_eq!(cluster.put_resource(1, 1, "db").await, Ok(Ok(1)), "request IDs survive the recovery");
+    assert_eq!(cluster.put_resource(1, 2, "web").await, Ok(Ok(2)));
 
     // The two other members form a majority of the old group. They give it up once they have contacted the
     // new group and the gateway confirms its epoch.

@@ -52,7 +52,6 @@ async fn raft_rpcs_from_non_members_are_rejected() {
         envelope: envelope(cluster.id, non_member, agent(1)),
         proposal: bytes::Bytes::from_static(b"\"read_index\""),
         timeout_ms: 1_000,
-        ..Default::default()
     };
     assert_eq!(client.propose(proposal).await.unwrap_err().code(), Code::PermissionDenied);
     assert_eq!(cluster.group(1).watch_view().borrow().term, term);

@@ -2,15 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use openraft::{CommittedLeaderId, Vote, raft::VoteRequest};
-use prost::Message;
+use openraft::{
+    CommittedLeaderId, EntryPayload, Vote,
+    raft::{AppendEntriesRequest, VoteRequest},
+};
 use tonic::{Code, Status, transport::Channel};
 use warren_api::v1::{self, peer_client::PeerClient, peer_proposal_response::Outcome};
 use warren_core::{
+    config::Resource,
     id::{AgentId, GroupId},
-    state::{
-        FeatureLevel, GroupCommand, HealthState, Proposal, ProposalRejection, ProposalResult, RequestId,
-    },
+    signed_config::{RevisionInput, SignedConfig, testing},
+    state::{GroupCommand, HealthState, Proposal, ProposalRejection, ProposalResult, RequestId},
 };
 use warren_identity::TokenKey;
 
@@ -19,9 +21,9 @@ use super::{
     rejections::envelope,
 };
 use crate::{
-    PeerDialer, SignedRequest, TrustUpdate,
+    PeerDialer, TrustUpdate,
     leader_message_types::{LeaderRequest, LeaderResponse},
-    raft_types::LogId,
+    raft_types::{LogEntry, LogId, Types},
 };
 
 fn client(cluster: &TestCluster, caller: u64, to: u64) -> PeerClient<Channel> {
@@ -48,16 +50,13 @@ async fn propose(
     cluster: &TestCluster,
     caller: u64,
     to: u64,
-    author: &str,
     command: GroupCommand,
 ) -> Result<ProposalResult, Status> {
-    let (request, author) = (RequestId(rand::random()), author.to_owned());
-    let ask = LeaderRequest::Propose(Proposal { request, author, via_agent: None, at_ms: 0, command });
+    let ask = LeaderRequest::Propose(Proposal { request: RequestId(rand::random()), at_ms: 0, command });
     let asked = v1::PeerProposal {
         envelope: envelope(cluster.id, agent(caller), agent(to)),
         proposal: serde_json::to_vec(&ask).unwrap().into(),
         timeout_ms: 5_000,
-        ..Default::default()
     };
     match client(cluster, caller, to).propose(asked).await?.into_inner().outcome {
         Some(Outcome::Answer(answer)) => match serde_json::from_slice(&answer).unwrap() {
@@ -89,8 +88,8 @@ async fn revoked_voter_of_two_is_rejected_across_restart() {
     for round in 0..2 {
         assert_denied(request_forged_vote(&cluster, 2, 1).await, "was revoked");
         assert_denied(ping(&cluster, 2, 1, 1).await, "was revoked");
-        let command = GroupCommand::Weight { member: agent(1), weight: 5 };
-        assert_denied(propose(&cluster, 2, 1, "ann", command).await, "was revoked");
+        let command = GroupCommand::Leave { member: agent(1) };
+        assert_denied(propose(&cluster, 2, 1, command).await, "was revoked");
         let join = v1::JoinRequest {
             envelope: envelope(cluster.id, agent(2), agent(1)),
             name: "x".into(),
@@ -166,17 +165,12 @@ async fn unconfirmed_epoch_claim_fences_no_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agents_cannot_act_for_other_agents() {
     let mut cluster = TestCluster::with_voters(2).await;
-    cluster.wait_for_view(1, "at the newest level", |view| view.state.level == FeatureLevel::NEWEST).await;
-    let weight = || GroupCommand::Weight { member: agent(1), weight: 5 };
+    let removal = || GroupCommand::Leave { member: agent(1) };
     let leader = cluster.leader().await;
     let other = 3 - leader;
-    // A member may forward this change for a gateway, and the log records that member. It may not make the
-    // change on its own behalf.
+    // A member may forward a gateway's change, but make none of its own.
     assert!(cluster.put_resource(other, 1, "db").await.unwrap().is_ok());
-    let view = cluster.wait_for_view(leader, "up to date", |view| has_resource(view, "db")).await;
-    let entry = view.state.history.back().unwrap();
-    assert_eq!((entry.author.as_str(), entry.via_agent), ("ann", Some(agent(other))));
-    let own = propose(&cluster, other, leader, &format!("agent {}", agent(leader)), weight()).await.unwrap();
+    let own = propose(&cluster, other, leader, removal()).await.unwrap();
     assert_eq!(own, Err(ProposalRejection::NotPermitted(agent(other))));
 
     // A non-member is rejected even by a member that is alone and may be stale.
@@ -185,53 +179,39 @@ async fn agents_cannot_act_for_other_agents() {
     cluster.wait_for_view(leader, "alone", |view| !view.quorum).await;
     assert_denied(request_forged_vote(&cluster, 9, leader).await, "is not a known voter");
     assert_denied(ping(&cluster, 9, leader, 0).await, "not a member");
-    assert_denied(propose(&cluster, 9, leader, "ann", weight()).await, "not a member");
+    assert_denied(propose(&cluster, 9, leader, removal()).await, "not a member");
     cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn forged_gateway_requests_are_rejected() {
+async fn neither_follower_nor_leader_can_forge_a_config() {
     let cluster = TestCluster::with_voters(2).await;
-    let key = TokenKey::generate().unwrap();
-    let signers = vec![*key.verifier().public_key()];
-    for number in [1, 2] {
-        cluster
-            .group(number)
-            .update_trust(&TrustUpdate { signers: signers.clone(), ..TrustUpdate::default() })
-            .await
-            .unwrap();
-    }
     let leader = cluster.leader().await;
-    let other = 3 - leader;
-    let weight = || GroupCommand::Weight { member: agent(1), weight: 5 };
-    let expected = Err(ProposalRejection::NotPermitted(agent(other)));
-    assert_eq!(propose(&cluster, other, leader, "ann", weight()).await.unwrap(), expected);
+    let follower = 3 - leader;
+    for (group, key) in
+        [(cluster.id, &TokenKey::generate().unwrap()), (GroupId::from_random(77), &cluster.key)]
+    {
+        let backdoor = testing::resource("backdoor".parse().unwrap(), Resource::new("db:1".parse().unwrap()));
+        let forged = SignedConfig::default()
+            .edit(vec![backdoor], RevisionInput { group, key, ..testing::input_at(1) });
+        let command = GroupCommand::Install { update: forged.unwrap().update_since(0).unwrap() };
+        let proposed = propose(&cluster, follower, leader, command.clone()).await.unwrap();
+        assert_eq!(proposed, Err(ProposalRejection::BadGatewaySignature));
 
-    let propose_signed = async |group: GroupId, key: &TokenKey| {
-        let set = v1::SetWeight { member: agent(1).to_string(), weight: 5 };
-        let ask = v1::ChangeRequest {
-            request_id: RequestId(rand::random()).to_string(),
-            author: "ann".into(),
-            group: group.to_string(),
-            known_index: 0,
-            epoch: 0,
-            acknowledged: None,
-            command: Some(v1::change_request::Command::Weight(set)),
+        let view = cluster.group(follower).watch_view().borrow().clone();
+        let log_id = |index| LogId::new(CommittedLeaderId::new(view.term, agent(leader).number()), index);
+        let payload = EntryPayload::Normal(Proposal { request: RequestId(1), at_ms: 0, command });
+        let append = AppendEntriesRequest::<Types> {
+            vote: Vote::new_committed(view.term, agent(leader).number()),
+            prev_log_id: Some(log_id(view.last_log)),
+            entries: vec![LogEntry { log_id: log_id(view.last_log + 1), payload }],
+            leader_commit: Some(log_id(view.last_log + 1)),
         };
-        let ask = ask.encode_to_vec();
-        let signature = key.sign_request(&ask);
-        let signed = SignedRequest::decode(ask.into(), signature.into()).unwrap();
-        cluster.group(other).propose_signed(&signed, TEST_TIMEOUT).await.unwrap().map(drop)
-    };
-    assert_eq!(propose_signed(cluster.id, &key).await, Ok(()));
-    assert_eq!(
-        propose_signed(cluster.id, &TokenKey::generate().unwrap()).await,
-        Err(ProposalRejection::BadGatewaySignature)
-    );
-    assert_eq!(
-        propose_signed(GroupId::from_random(77), &key).await,
-        Err(ProposalRejection::BadGatewaySignature)
-    );
+        let envelope = envelope(cluster.id, agent(leader), agent(follower));
+        let message = v1::RaftMessage { envelope, payload: serde_json::to_vec(&append).unwrap().into() };
+        assert_denied(client(&cluster, leader, follower).append(message).await, "gateway signature");
+    }
+    assert_eq!(cluster.put_resource(follower, 2, "db").await, Ok(Ok(1)));
     cluster.shutdown().await;
 }
 

@@ -4,17 +4,19 @@
 //!  faults ──▶ turmoil ──▶ host (Group, tonic server and client, disk in memory) × 2, 3 or 5
 //!                          │ edits, reads, views         ▲ grants, relay
 //!                          ├──────▶ oracle               │
-//!                          └──────▶ gateway (the real decisions, and a model of the I/O)
+//!                          └──────▶ gateway (the real controller, on a store in memory)
 //! ```
 //! The test runs `WARREN_SIM_SEEDS` seeds, starting at `WARREN_SIM_FROM`. A seed fixes the [`FaultPlan`], the
 //! faults and the network delays, but not the members' random timers or tokio's branch order. A failing seed
 //! may therefore need several runs to fail again.
 //!
-//! Under all faults, no two edits are acknowledged with one revision, and no acknowledged edit is lost unless
-//! every copy of it is rolled back. Raft's own guarantees are checked too, until a fault breaks its
+//! Under all faults, no two edits are acknowledged with one revision, and no acknowledged edit is lost.
+//! Raft's own guarantees are checked too, until a fault breaks its
 //! assumptions: all members or the only voter are rolled back, or a member is cloned.
 //!
 //! Other tests cover TLS, the writer thread and the real database file (`store/tests/crash.rs`).
+
+#![allow(clippy::unwrap_in_result, reason = "a simulation that cannot go on has failed")]
 
 mod faults;
 mod gateway;

@@ -15,10 +15,16 @@ use openraft::{
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use warren_core::{
-    id::AgentId,
+    id::{AgentId, GroupId},
+    membership::MemberRemoval,
+    signed::Signed,
+    signed_config::{
+        MemberSettings, Setting, SignedConfig, StoredSecret,
+        testing::{self, TestKey},
+    },
     state::{
-        ConfigEdit, FeatureLevel, GroupCommand, GroupState, HealthChange, HealthState, MemberAdminState,
-        Proposal, RequestId,
+        FeatureLevel, GroupCommand, GroupState, HealthChange, HealthState, MemberAdminState, Proposal,
+        RequestId,
     },
 };
 
@@ -82,8 +88,16 @@ fn samples() -> Vec<Sample> {
     let mut leader_responses: Vec<_> =
         proposals.iter().map(|proposal| LeaderResponse::Answer(state.apply(proposal))).collect();
     leader_responses.push(LeaderResponse::ReadIndex { index: 4 });
-    let remove = LeaderRequest::Remove { request: RequestId(5), author: "ann".into(), member: MEMBER };
-    let leader_requests = [LeaderRequest::Propose(proposals[0].clone()), remove, LeaderRequest::ReadIndex];
+    let remove = LeaderRequest::Remove(Signed::new(
+        MemberRemoval { group: GroupId::from_random(1), member: MEMBER },
+        &TestKey,
+    ));
+    let leader_requests = [
+        LeaderRequest::Propose(proposals[0].clone()),
+        remove,
+        LeaderRequest::Leave,
+        LeaderRequest::ReadIndex,
+    ];
 
     let last_membership = StoredMembership::new(last_log_id, membership);
     let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id: "1".into() };
@@ -109,33 +123,36 @@ fn proposals() -> Vec<Proposal> {
         peer_address: "10.0.0.1:7000".into(),
         version: "0.1.0".into(),
     };
-    let config = |change| GroupCommand::Config { expected: None, change };
+    let mut config = SignedConfig::default();
+    let mut install = |setting| {
+        config = testing::edited(&config, vec![setting]);
+        GroupCommand::Install { update: config.update_since(config.revision() - 1).unwrap() }
+    };
+    let secret = StoredSecret { text: "ciphertext".into(), author: "ann".into(), at_ms: 1 };
     let name = || "db".parse().unwrap();
     let resource = |target| serde_json::from_value(json!({ "target": target })).unwrap();
-    let document = json!({ "resources": { "wiki": { "target": "wiki.corp:80" } } });
     let health =
         HealthChange { member, resource: Some(name()), status: HealthState::Down, detail: "refused".into() };
     let commands = [
         join(member),
         join(departed),
-        config(ConfigEdit::CreateResource { name: name(), resource: resource("db.corp:5432") }),
-        config(ConfigEdit::PutResource { name: name(), resource: resource("db.corp:5433") }),
-        config(ConfigEdit::DeleteResource { name: name() }),
-        config(ConfigEdit::Replace { config: serde_json::from_value(document).unwrap() }),
-        config(ConfigEdit::Rollback { to: 2 }),
-        GroupCommand::Config { expected: Some(1), change: ConfigEdit::Rollback { to: 1 } },
-        GroupCommand::AdminState { member, admin_state: MemberAdminState::Draining, force: true },
-        GroupCommand::Weight { member, weight: 50 },
-        GroupCommand::Tier { member, tier: 1 },
+        install(Setting::resource(name(), resource("db.corp:5432"), ":5000".parse().unwrap())),
+        install(Setting::Resource(name(), None)),
+        install(testing::resource(name(), resource("db.corp:5433"))),
+        install(Setting::Agent(
+            member,
+            MemberSettings { admin_state: MemberAdminState::Draining, weight: 50, tier: 0 },
+        )),
+        install(Setting::Secret(name(), Some(secret.into()))),
+        install(Setting::Bandwidth("5Mbit".parse().unwrap())),
+        install(Setting::Destinations(serde_json::from_value(json!({ "deny": ["10.0.0.0/8"] })).unwrap())),
+        GroupCommand::Declare { member, attributes: Default::default() },
         GroupCommand::Health { changes: vec![health] },
         GroupCommand::Level { level: FeatureLevel::OLDEST },
-        GroupCommand::Secret { name: name(), sealed: Some("ciphertext".into()) },
         GroupCommand::Leave { member: departed },
     ];
     let proposal = |(command, number): (GroupCommand, u64)| Proposal {
         request: RequestId(number.into()),
-        author: "ann".into(),
-        via_agent: Some(member),
         at_ms: number,
         command,
     };

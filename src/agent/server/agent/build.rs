@@ -27,7 +27,6 @@ use crate::{
     bandwidth::BandwidthTask,
     cert_renewal::{LateRenewal, RenewalTask},
     config::{AgentConfig, RegistrationToken, ReloadableConfig},
-    config_checkpoint::ConfigCheckpoints,
     control_service::ControlContext,
     declaration_task::DeclarationTask,
     disk_monitor::DiskMonitor,
@@ -117,14 +116,12 @@ pub(super) async fn build(
     let dialer =
         TlsPeerDialer::new(&identity, egress.clone(), &info.peer_address)?.with_paths(peer_paths.clone());
     let group = open_group(&config, &info, dialer).await?;
-    let checkpoints = ConfigCheckpoints::open(&config.data_dir, info.id);
-    let serving_view = checkpoints.serving_view(group.watch_view());
     let listeners = config.metrics_bound.into_iter().chain(peer_bound);
-    let targets = TargetDialer::new(serving_view.clone(), egress)
+    let targets = TargetDialer::new(group.watch_view(), egress)
         .with_listeners(listeners)
         .with_declaration(config.name.clone(), config.attributes());
     let limits = SessionLimits { sessions: config.max_sessions, pending_dials: config.max_pending_dials };
-    let sealed_secrets = SealedSecrets { group: info.group, view: serving_view.clone() };
+    let sealed_secrets = SealedSecrets { group: info.group, view: group.watch_view() };
     let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.subscribe()), sealed_secrets);
     let vault_client = secrets.vault_client.clone();
     let logins = LoginClient::new(targets.clone(), secrets.clone());
@@ -141,7 +138,7 @@ pub(super) async fn build(
         targets,
         logins,
         applications,
-        serving_view.clone(),
+        group.watch_view(),
         live.subscribe(),
         limits,
         tracer,
@@ -149,7 +146,7 @@ pub(super) async fn build(
     let bandwidth = BandwidthTask {
         shapers: sessions.shapers(),
         group: group.clone(),
-        view: serving_view,
+        view: group.watch_view(),
         config: live.subscribe(),
     };
     let tls = |client_cert, alpn| {
@@ -201,7 +198,6 @@ pub(super) async fn build(
         .with_conditions(conditions.subscribe())
         .with_peer_paths(peer_paths.clone())
         .with_expected_agents(expected_agents_tx)
-        .with_checkpoints(checkpoints)
         .with_tcp_stats(bundles.clone())
         .with_diagnostics(live.subscribe(), health_checker.prober(), log_buffer),
         relay,

@@ -136,8 +136,8 @@ fn derive_conditions(view: &GroupView, uplink: UplinkStatus, tunnel_error: &str)
         }
     };
     let members = &view.state.members;
-    let own = members.get(&view.me).map(|member| member.admin_state);
-    let any_enabled = members.values().any(|member| member.admin_state == MemberAdminState::Enabled);
+    let own = members.get(&view.me).map(|member| member.settings.admin_state);
+    let any_enabled = members.values().any(|member| member.settings.admin_state == MemberAdminState::Enabled);
     raise_if(uplink.revoked, ConditionKind::Revoked, "");
     if let Some(refusal) = uplink.refusal {
         raise_if(uplink.verified == 0, refusal, tunnel_error);
@@ -163,8 +163,7 @@ mod tests {
     fn state_with(member: AgentId) -> GroupState {
         let command =
             GroupCommand::Join { member, name: "a".into(), peer_address: "a:1".into(), version: "1".into() };
-        let proposal =
-            Proposal { request: RequestId(1), author: "t".into(), via_agent: None, at_ms: 0, command };
+        let proposal = Proposal { request: RequestId(1), at_ms: 0, command };
         let mut state = GroupState::default();
         state.apply(&proposal).unwrap();
         state
@@ -207,7 +206,7 @@ mod tests {
         let member = AgentId::from_random(1);
         let (enrolled, mut state) = (GroupView::new(member, Arc::default()), state_with(member));
         let joined = GroupView::new(member, Arc::new(state.clone()));
-        state.members.get_mut(&member).unwrap().admin_state = MemberAdminState::Disabled;
+        state.members.get_mut(&member).unwrap().settings.admin_state = MemberAdminState::Disabled;
         let disabled = GroupView::new(member, Arc::new(state));
         let (offline, online) = (UplinkStatus::default(), UplinkStatus { verified: 1, ..Default::default() });
         let refused = |kind| UplinkStatus { refusal: Some(kind), ..offline };

@@ -2,12 +2,16 @@
 
 use std::sync::Arc;
 
+use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     sync::mpsc,
     task::JoinHandle,
     time::timeout,
 };
+use tonic::transport::Endpoint;
+use warren_api::v1::{self, control_client::ControlClient};
+use warren_core::{config::Resource, signed_config};
 use warren_tunnel::{OpenError, OpenRequest, OpenResult};
 
 use super::*;
@@ -71,6 +75,7 @@ async fn agent_enrolls_serves_drains_and_restarts() {
     });
     assert!(running.readiness.borrow().is_ready());
 
+    install_db(&tunnel, target).await;
     let request = OpenRequest { min_revision: 1, ..OpenRequest::resource("db") };
     let mut session = open_with_retry(&tunnel, request).await;
     session.write_all(b"before").await.unwrap();
@@ -103,7 +108,26 @@ async fn agent_enrolls_serves_drains_and_restarts() {
     }
 }
 
-/// Opens a session, retrying until the resource has been declared.
+/// Installs the resource that a gateway would create for the agent's declaration.
+async fn install_db(tunnel: &warren_tunnel::TunnelHandle, target: std::net::SocketAddr) {
+    let mut session = Some(TokioIo::new(tunnel.open(OpenRequest::control()).await.unwrap()));
+    let connector = tower::service_fn(move |_| {
+        std::future::ready(session.take().ok_or_else(|| std::io::Error::other("taken")))
+    });
+    let channel = Endpoint::from_static("http://agent").connect_with_connector(connector).await.unwrap();
+    let db = signed_config::testing::resource(
+        "db".parse().unwrap(),
+        Resource::new(target.to_string().parse().unwrap()),
+    );
+    let update =
+        serde_json::to_vec(&signed_config::testing::update(&Default::default(), vec![db])).unwrap().into();
+    ControlClient::new(channel)
+        .install_config(v1::InstallConfigRequest { update, is_catch_up: false })
+        .await
+        .unwrap();
+}
+
+/// Opens a session, retrying until the agent has applied its config.
 async fn open_with_retry(
     tunnel: &warren_tunnel::TunnelHandle,
     request: OpenRequest,
@@ -229,6 +253,7 @@ async fn drain_timeout_resets_remaining_sessions() {
     settings.app_port = Some(target.port().to_string());
     settings.drain_timeout = Some("200ms".into());
     let (running, tunnel) = tokio::join!(start_agent(settings), gateway.next_tunnel());
+    install_db(&tunnel, target).await;
     let request = OpenRequest { min_revision: 1, ..OpenRequest::resource("db") };
     let session = open_with_retry(&tunnel, request).await;
     running.drain.cancel();

@@ -1,15 +1,17 @@
 //! Tests of the Control service, called the way a gateway calls it.
 
 use hyper_util::rt::TokioIo;
-use prost::Message;
-use tokio::io::DuplexStream;
+use tokio::{io::DuplexStream, time::timeout};
 use tokio_stream::StreamExt;
 use tonic::{
     Code,
     transport::{Channel, Endpoint},
 };
-use warren_api::v1::{change_request, control_client::ControlClient, propose_response::Outcome};
-use warren_core::{id::GroupId, state::RequestId};
+use warren_api::v1::{control_client::ControlClient, propose_response::Outcome};
+use warren_core::{
+    config::Resource,
+    signed_config::{SignedConfig, testing},
+};
 
 use super::*;
 use crate::testing::{TEST_TIMEOUT, TestMember, TestSite};
@@ -41,26 +43,16 @@ async fn connect_client(member: &TestMember, verification: &TunnelVerification) 
     ControlClient::new(channel)
 }
 
-fn put_resource_request(request: u128, expected: Option<u64>) -> v1::ProposeRequest {
-    let resource = v1::Resource { name: "db".into(), target: "db.corp:5432".into(), ..Default::default() };
-    let change = v1::ConfigChange {
-        expected_revision: expected,
-        change: Some(v1::config_change::Change::Put(resource)),
-    };
-    let change_request = v1::ChangeRequest {
-        request_id: RequestId(request).to_string(),
-        author: "ann".into(),
-        group: GroupId::from_random(1).to_string(),
-        known_index: 0,
-        epoch: 0,
-        acknowledged: None,
-        command: Some(change_request::Command::Config(change)),
-    };
-    v1::ProposeRequest {
-        change_request: change_request.encode_to_vec().into(),
-        signature: Default::default(),
-        timeout_ms: 5_000,
-    }
+fn with_resource(base: &SignedConfig, name: &str) -> SignedConfig {
+    let resource = Resource::new("db.corp:5432".parse().unwrap());
+    testing::edited(base, vec![testing::resource(name.parse().unwrap(), resource)])
+}
+
+/// Sends the entries of `config` that are later than `since`.
+async fn install(client: &mut ControlClient<Channel>, config: &SignedConfig, since: u64) -> Outcome {
+    let update = serde_json::to_vec(&config.update_since(since)).unwrap().into();
+    let response = client.install_config(v1::InstallConfigRequest { update, is_catch_up: false }).await;
+    response.unwrap().into_inner().outcome.unwrap()
 }
 
 #[tokio::test]
@@ -79,8 +71,10 @@ async fn watch_sends_initial_snapshot_and_changes() {
         "{self_report:?}"
     );
 
-    let outcome = client.propose(put_resource_request(1, None)).await.unwrap().into_inner().outcome;
-    assert_eq!(outcome, Some(Outcome::Revision(1)));
+    assert!(matches!(
+        install(&mut client, &with_resource(&SignedConfig::default(), "db"), 0).await,
+        Outcome::Applied(_)
+    ));
     let mut views = member.group.watch_view();
     timeout(TEST_TIMEOUT, views.wait_for(|view| view.state.revision == 1)).await.unwrap().unwrap();
     // The rest needs no real I/O, so it can run on virtual time.
@@ -88,35 +82,39 @@ async fn watch_sends_initial_snapshot_and_changes() {
     let changed = async {
         loop {
             let snapshot = snapshots.next().await.unwrap().unwrap();
-            if snapshot.revision == 1 {
-                break snapshot;
+            if convert::config_version_from_proto(snapshot.config).revision == 1 {
+                break;
             }
         }
     };
-    let snapshot = timeout(HEARTBEAT_INTERVAL / 5, changed)
+    timeout(HEARTBEAT_INTERVAL / 5, changed)
         .await
         .expect("the change must be sent before the periodic snapshot");
     tokio::time::resume();
-    assert_eq!(snapshot.resources[0].name, "db");
     member.shutdown().await;
 }
 
 #[tokio::test]
-async fn propose_returns_typed_outcomes() {
+async fn config_is_installed_once_and_exported_whole() {
     let site = TestSite::new();
     let member = bootstrap_member(&site).await;
     let mut client = connect_client(&member, &TunnelVerification::default()).await;
-    client.propose(put_resource_request(1, None)).await.unwrap();
-    let retried = client.propose(put_resource_request(1, None)).await.unwrap().into_inner().outcome;
-    assert_eq!(retried, Some(Outcome::Revision(1)), "the same request is applied once");
-    let stale = client.propose(put_resource_request(2, Some(9))).await.unwrap().into_inner().outcome;
-    assert!(matches!(stale, Some(Outcome::Refused(refused)) if refused.reason == "revision_conflict"));
-    let garbled = v1::ProposeRequest { change_request: (&b"x"[..]).into(), ..put_resource_request(3, None) };
-    assert_eq!(client.propose(garbled).await.unwrap_err().code(), Code::InvalidArgument);
+    let first = with_resource(&SignedConfig::default(), "db");
+    let second = with_resource(&first, "web");
+    let incomplete = install(&mut client, &second, 1).await;
+    assert!(matches!(incomplete, Outcome::Refused(refused) if refused.reason == "config_mismatch"));
+    for config in [&second, &second, &first] {
+        let Outcome::Applied(applied) = install(&mut client, config, 0).await else { panic!("not applied") };
+        assert_eq!(convert::config_version_from_proto(applied.config), second.version());
+    }
+    let garbled = v1::InstallConfigRequest { update: (&b"x"[..]).into(), is_catch_up: false };
+    assert_eq!(client.install_config(garbled).await.unwrap_err().code(), Code::InvalidArgument);
 
-    let history = client.history(v1::HistoryRequest { limit: 1 }).await.unwrap().into_inner();
-    assert_eq!(history.entries.len(), 1);
-    assert_eq!((history.entries[0].revision, history.entries[0].author.as_str()), (1, "ann"));
+    let mut views = member.group.watch_view();
+    timeout(TEST_TIMEOUT, views.wait_for(|view| view.state.revision == 2)).await.unwrap().unwrap();
+    let version = Some(convert::config_version_to_proto(second.version()));
+    let exported = client.export_config(v1::ExportConfigRequest { version }).await.unwrap().into_inner();
+    assert_eq!(serde_json::from_slice::<SignedConfig>(&exported.config).unwrap(), second);
     member.shutdown().await;
 }
 

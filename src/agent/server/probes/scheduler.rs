@@ -294,7 +294,8 @@ mod tests {
     use warren_core::{
         config::Resource,
         id::AgentId,
-        state::{ConfigEdit, GroupCommand, GroupState, Proposal, RequestId},
+        signed_config::{Setting, testing},
+        state::{GroupCommand, GroupState, Proposal, RequestId},
     };
 
     use super::*;
@@ -317,7 +318,7 @@ mod tests {
         fn apply(&mut self, command: GroupCommand) {
             self.requests += 1;
             let request = RequestId(self.requests);
-            let proposal = Proposal { request, author: "t".into(), via_agent: None, at_ms: 0, command };
+            let proposal = Proposal { request, at_ms: 0, command };
             self.state.apply(&proposal).unwrap();
         }
 
@@ -327,8 +328,7 @@ mod tests {
 
         fn put_with_probe(&mut self, target: &str, probe: HealthCheckMode) {
             let resource = Resource { probe, ..Resource::new(target.parse().unwrap()) };
-            let change = ConfigEdit::PutResource { name: db(), resource };
-            self.apply(GroupCommand::Config { expected: None, change });
+            testing::install(&mut self.state, vec![testing::resource(db(), resource)]);
         }
 
         fn view(&self) -> GroupView {
@@ -436,10 +436,7 @@ mod tests {
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
         run_due_probe(&mut scheduler, CheckResult::PermanentFail, now);
-        group.apply(GroupCommand::Config {
-            expected: None,
-            change: ConfigEdit::DeleteResource { name: db() },
-        });
+        testing::install(&mut group.state, vec![Setting::Resource(db(), None)]);
         assert_eq!(scheduler.apply_config(&group.view(), now), [db()]);
         assert_eq!((scheduler.next_due(), scheduler.subscribe().borrow().health.len()), (None, 0));
     }
@@ -452,9 +449,9 @@ mod tests {
         scheduler.apply_config(&group.view(), now);
         run_due_probe(&mut scheduler, CheckResult::Pass, now);
         assert!(scheduler.next_due() > Some(now));
-        let mut config = group.state.config.clone();
-        config.destinations.deny.push("10.0.0.0/8".parse().unwrap());
-        group.apply(GroupCommand::Config { expected: None, change: ConfigEdit::Replace { config } });
+        let mut rules = group.state.config.destinations.clone();
+        rules.deny.push("10.0.0.0/8".parse().unwrap());
+        testing::install(&mut group.state, vec![Setting::Destinations(rules)]);
         scheduler.apply_config(&group.view(), now);
         assert_eq!(scheduler.next_due(), Some(now));
     }

@@ -39,7 +39,8 @@ fn fixture(target: &str, group: EgressRules, egress: EgressRules) -> TargetFixtu
     let resources = BTreeMap::from([("db".parse().unwrap(), resource)]);
     let config = GroupConfig { resources, destinations: group, ..GroupConfig::default() };
     let mut state = GroupState::default();
-    (state.revision, state.config) = (1, config);
+    state.revision = 1;
+    state.config = Arc::new(config);
     let view = GroupView { epoch: 1, ..GroupView::new(AgentId::from_random(1), Arc::new(state)) };
     let (view_tx, view) = watch::channel(Arc::new(view));
     let (live_tx, live) = watch::channel(Arc::new(live(egress)));

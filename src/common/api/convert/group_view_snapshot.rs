@@ -7,23 +7,23 @@ use std::{
 
 use warren_core::{
     bandwidth::BandwidthLimit,
-    config::{AgentAttributes, MAX_LABELS, MAX_RESOURCES, QuickStartDeclaration, Resource},
+    config::{AgentAttributes, MAX_LABELS, MAX_RESOURCES, QuickStartDeclaration},
     epoch_grant::RaftReport,
-    group_view::{GroupView, MembershipRole},
+    group_view::GroupView,
     host_usage::HostUsage,
     id::{AgentId, Name},
-    state::{HealthRecord, HealthState, MAX_SECRETS, MemberAdminState, Revision},
+    membership::{MemberInfo, Members, VoterStatement},
+    signed::Signed,
+    signed_config::ConfigVersion,
+    state::{FeatureLevel, HealthRecord, HealthState},
     status::{ConditionKind, ConditionScope},
 };
 
 use super::{
-    self as convert, ConfigDeltaDecoder, ConfigReport, ConvertError, admin_state_from_proto,
-    admin_state_to_proto,
-    config_checkpoint::lineage_to_proto,
-    health_from_proto, health_to_proto, parse_optional_agent_id, raft_report_from_proto,
-    raft_report_to_proto, role_from_proto, role_to_proto,
-    secret_metadata::{is_policy_within_limits, secret_info_to_proto},
-    usage_from_proto,
+    self as convert, ConvertError, config_version_from_proto, config_version_to_proto, health_from_proto,
+    health_to_proto, parse_optional_agent_id,
+    raft_report::{raft_report_from_proto, raft_report_to_proto},
+    role_from_proto, role_to_proto, usage_from_proto,
 };
 use crate::v1;
 
@@ -35,17 +35,20 @@ pub const MAX_MEMBERS: usize = 1_000;
 const MAX_HEALTH_ENTRIES: usize = 32_768;
 /// Maximum length in bytes of a member's name, address or version.
 const MAX_FIELD_LEN: usize = 300;
-/// Maximum length in bytes of a description, health detail or error message. Longer ones are truncated.
+/// Maximum length in bytes of a health detail or error message. Longer ones are truncated.
 const MAX_MESSAGE_LEN: usize = 1_000;
-/// Maximum size of the config in bytes: twice what the admin API accepts.
-pub(super) const MAX_DOCUMENT_LEN: usize = 8 << 20;
 
 /// One agent's view of its group, decoded and checked against the limits.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Snapshot {
     pub member: AgentId,
-    /// The last revision that this member has applied.
-    pub revision: Revision,
+    /// The config that the agent serves from.
+    pub config: ConfigVersion,
+    /// The config in the agent's Raft state machine.
+    pub replicated_config: ConfigVersion,
+    pub feature_level: FeatureLevel,
+    /// The latest voters that a gateway has announced to the agent. The signature has not been verified.
+    pub known_voters: Option<Signed<VoterStatement>>,
     pub leader: Option<AgentId>,
     pub term: u64,
     pub quorum: bool,
@@ -56,13 +59,11 @@ pub struct Snapshot {
     pub raft: RaftReport,
     /// Why the agent cannot participate in its group. Empty if it can.
     pub error: String,
-    /// The group's resources. Unchanged ones share their allocation with the agent's earlier snapshots.
-    pub resources: Arc<BTreeMap<Name, Arc<SnapshotResource>>>,
-    pub members: BTreeMap<AgentId, SnapshotMember>,
+    pub members: Arc<Members>,
+    /// The health of each member as its peers observe it.
+    pub member_health: BTreeMap<AgentId, HealthRecord>,
     /// The health of each resource as seen from each member. A missing entry means up.
     pub resource_health: BTreeMap<(AgentId, Name), HealthRecord>,
-    /// The full config, as YAML.
-    pub document: Arc<String>,
     pub self_report: v1::SelfReport,
     /// The agent's own measurements of CPU, memory, file descriptors and disk.
     pub usage: HostUsage,
@@ -70,55 +71,9 @@ pub struct Snapshot {
     pub reachable_peers: Option<BTreeSet<AgentId>>,
     /// The peers whose processes have exited, according to the agent.
     pub exited_peers: BTreeSet<AgentId>,
-    pub secrets: Vec<v1::SecretInfo>,
-    pub config: Arc<ConfigReport>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct SnapshotResource {
-    pub resource: Resource,
-    pub revision: Revision,
-}
-
-#[derive(Debug, Clone, PartialEq)]
-pub struct SnapshotMember {
-    pub name: String,
-    pub peer_address: String,
-    pub admin_state: MemberAdminState,
-    pub weight: u16,
-    pub tier: u8,
-    pub health: HealthRecord,
-    /// The member's Raft role, or `None` until it is in the Raft membership.
-    pub role: Option<MembershipRole>,
-    pub version: String,
-    pub attributes: AgentAttributes,
 }
 
 impl Snapshot {
-    pub fn voters(&self) -> BTreeSet<AgentId> {
-        let voters = self.members.iter().filter(|(_, member)| member.role == Some(MembershipRole::Voter));
-        voters.map(|(id, _)| *id).collect()
-    }
-
-    /// Whether `agent` is a member, and `resource` exists and selects it.
-    pub fn selects(&self, agent: AgentId, resource: &Name) -> bool {
-        self.resources.get(resource).zip(self.members.get(&agent)).is_some_and(|(known, member)| {
-            known.resource.agents.rank(resource, agent, &member.name, &member.attributes).is_some()
-        })
-    }
-
-    /// Returns the members that a resource with this name and these settings selects, most preferred first: by
-    /// position in the selector, then by tier, name and ID. The order is the same on every gateway.
-    pub fn selected_agents(&self, name: &Name, resource: &Resource) -> Vec<AgentId> {
-        let ranked = self.members.iter().filter_map(|(id, member)| {
-            let rank = resource.agents.rank(name, *id, &member.name, &member.attributes)?;
-            Some((rank, member.tier, &member.name, *id))
-        });
-        let mut ranked: Vec<_> = ranked.collect();
-        ranked.sort_unstable();
-        ranked.into_iter().map(|(.., id)| id).collect()
-    }
-
     pub fn resource_status(&self, member: AgentId, resource: &Name) -> HealthState {
         // This runs for every member on every session open, and the map is usually empty. Avoid cloning the
         // name.
@@ -132,17 +87,11 @@ impl Snapshot {
 /// Encodes an agent's view of its group, and its report about itself (`own`), as a protobuf snapshot.
 pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnapshot {
     let state = &view.state;
-    let resources = state.config.resources.iter().map(|(name, resource)| {
-        let revision = state.resource_revisions.get(name).copied().unwrap_or(state.revision);
-        convert::resource(name, resource, revision)
-    });
     let members = state.members.iter().map(|(id, member)| v1::Member {
         id: id.to_string(),
         name: member.name.clone(),
         peer_address: member.peer_address.clone(),
-        admin_state: admin_state_to_proto(member.admin_state).into(),
-        weight: member.weight.into(),
-        tier: member.tier.into(),
+        declared_at: member.declared_at,
         health: Some(health_to_proto(&member.health)),
         role: role_to_proto(view.roles.get(id).copied()).into(),
         version: member.version.clone(),
@@ -157,7 +106,10 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
     });
     v1::GroupSnapshot {
         member: view.me.to_string(),
-        revision: state.revision,
+        config: Some(config_version_to_proto(state.signed_config.version())),
+        replicated_config: Some(config_version_to_proto(view.replicated_config.version())),
+        feature_level: state.level.number(),
+        signed_voters: view.known_voters.as_ref().map(ToString::to_string).unwrap_or_default(),
         leader: view.leader.map(|id| id.to_string()).unwrap_or_default(),
         term: view.term,
         quorum: view.quorum,
@@ -165,71 +117,22 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
         error: view.error.to_string(),
         epoch: view.epoch,
         raft: Some(raft_report_to_proto(&view.raft)),
-        resources: resources.collect(),
         members: members.collect(),
         health: health.collect(),
-        document: state.config.to_yaml(),
         self_: Some(own),
         reachability: Some(v1::Reachability {
             reachable_peers: view.reachable_peers.iter().map(ToString::to_string).collect(),
             exited_peers: view.exited_peers.iter().map(ToString::to_string).collect(),
         }),
-        secrets: state.secrets.iter().map(|(name, sealed)| secret_info_to_proto(name, sealed)).collect(),
-        lineage: Some(lineage_to_proto(&state.lineage)),
-        // The agent's control service fills these in.
-        config_digest: Default::default(),
-        checkpoint: None,
-        delta: None,
     }
 }
 
-/// Returns the parts of a snapshot that a gateway stores for use while no agent is connected: the config and
-/// the member settings.
-pub fn persistent_snapshot(view: &Snapshot) -> v1::GroupSnapshot {
-    let resources =
-        view.resources.iter().map(|(name, entry)| convert::resource(name, &entry.resource, entry.revision));
-    let members = view.members.iter().map(|(id, member)| v1::Member {
-        id: id.to_string(),
-        name: member.name.clone(),
-        peer_address: member.peer_address.clone(),
-        admin_state: admin_state_to_proto(member.admin_state).into(),
-        weight: member.weight.into(),
-        tier: member.tier.into(),
-        health: Some(health_to_proto(&HealthRecord::default())),
-        role: role_to_proto(member.role).into(),
-        version: member.version.clone(),
-        ..member_with_attributes(&member.attributes)
-    });
-    v1::GroupSnapshot {
-        member: view.member.to_string(),
-        revision: view.revision,
-        applied: view.applied,
-        epoch: view.epoch,
-        resources: resources.collect(),
-        members: members.collect(),
-        document: view.document.to_string(),
-        lineage: Some(lineage_to_proto(&view.config.lineage)),
-        config_digest: view.config.digest.map(Vec::from).unwrap_or_default().into(),
-        ..Default::default()
-    }
-}
-
-/// Decodes a full snapshot. Health entries beyond the limit, or for unknown members or resources, are
-/// dropped.
+/// Decodes a snapshot. Health entries beyond the limit, or for unknown members, are dropped.
 ///
 /// # Errors
 ///
 /// Fails if a field is invalid or the snapshot exceeds a limit.
 pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, ConvertError> {
-    ConfigDeltaDecoder::default().decode(snapshot)
-}
-
-/// Decodes a snapshot whose config has already been applied to `config`.
-pub(super) fn decode_with_config(
-    snapshot: &v1::GroupSnapshot,
-    config: &ConfigDeltaDecoder,
-) -> Result<Snapshot, ConvertError> {
-    let (resources, document) = (config.resources.clone(), config.document.clone());
     let found = snapshot.members.len();
     if found > MAX_MEMBERS {
         return Err(ConvertError::TooMany { what: "agents", found, max: MAX_MEMBERS });
@@ -240,27 +143,26 @@ pub(super) fn decode_with_config(
         return Err(ConvertError::TooLong { what, max: MAX_FIELD_LEN });
     }
     let mut members = BTreeMap::new();
+    let mut member_health = BTreeMap::new();
     for member in &snapshot.members {
-        let weight = u16::try_from(member.weight).map_err(|_| ConvertError::Weight(member.weight))?;
-        let read = SnapshotMember {
+        let id: AgentId = member.id.parse()?;
+        let info = MemberInfo {
             name: member.name.clone(),
             peer_address: member.peer_address.clone(),
-            admin_state: admin_state_from_proto(member.admin_state)?,
-            weight,
-            tier: u8::try_from(member.tier).map_err(|_| ConvertError::Tier(member.tier))?,
-            health: truncated_health_from_proto(member.health.as_ref())?,
             role: role_from_proto(member.role)?,
             version: member.version.clone(),
             attributes: attributes_from_proto(member),
+            declared_at: member.declared_at,
         };
-        members.insert(member.id.parse()?, read);
+        members.insert(id, info);
+        member_health.insert(id, truncated_health_from_proto(member.health.as_ref())?);
     }
     let (own, others): (Vec<_>, Vec<_>) =
         snapshot.health.iter().partition(|entry| entry.agent_id == snapshot.member);
     let mut resource_health = BTreeMap::new();
     for entry in own.into_iter().chain(others).take(MAX_HEALTH_ENTRIES) {
         let (member, resource) = (entry.agent_id.parse()?, entry.resource.parse()?);
-        if members.contains_key(&member) && resources.contains_key(&resource) {
+        if members.contains_key(&member) {
             resource_health.insert((member, resource), truncated_health_from_proto(entry.health.as_ref())?);
         }
     }
@@ -269,17 +171,20 @@ pub(super) fn decode_with_config(
     recovering.truncate(MAX_RESOURCES);
     recovering.sort_unstable();
     recovering.dedup();
-    recovering.retain(|name| name.parse::<Name>().is_ok_and(|name| resources.contains_key(&name)));
-    bound_self_report(&mut self_report, &resources);
+    recovering.retain(|name| name.parse::<Name>().is_ok());
+    bound_self_report(&mut self_report);
     let ids = |ids: &[String]| ids.iter().take(MAX_MEMBERS).map(|id| id.parse()).collect::<Result<_, _>>();
     let reachable = snapshot.reachability.as_ref().map(|reachability| ids(&reachability.reachable_peers));
     let exited = snapshot.reachability.as_ref().map(|reachability| ids(&reachability.exited_peers));
-    let secrets = snapshot.secrets.iter().filter(|secret| is_secret_info_within_limits(secret));
+    let signed_voters = &snapshot.signed_voters;
     let mut error = snapshot.error.clone();
     truncate_message(&mut error);
     Ok(Snapshot {
         member: parse_optional_agent_id(&snapshot.member)?.ok_or(ConvertError::MissingField("member"))?,
-        revision: snapshot.revision,
+        config: config_version_from_proto(snapshot.config),
+        replicated_config: config_version_from_proto(snapshot.replicated_config),
+        feature_level: FeatureLevel::capped_to_newest(snapshot.feature_level),
+        known_voters: (!signed_voters.is_empty()).then(|| signed_voters.parse()).transpose()?,
         leader: parse_optional_agent_id(&snapshot.leader)?,
         term: snapshot.term,
         quorum: snapshot.quorum,
@@ -287,29 +192,26 @@ pub(super) fn decode_with_config(
         error,
         epoch: snapshot.epoch,
         raft: snapshot.raft.as_ref().map(raft_report_from_proto).transpose()?.unwrap_or_default(),
-        resources,
-        members,
+        members: Arc::new(members),
+        member_health,
         resource_health,
-        document,
-        config: Arc::new(ConfigReport::from_snapshot(snapshot)?),
         usage: usage_from_proto(&self_report)?,
         self_report,
         reachable_peers: reachable.transpose()?,
         exited_peers: exited.transpose()?.unwrap_or_default(),
-        secrets: secrets.take(MAX_SECRETS).cloned().collect(),
     })
 }
 
 /// Drops the conditions and targets that are unknown or exceed the limits.
-fn bound_self_report(report: &mut v1::SelfReport, resources: &BTreeMap<Name, Arc<SnapshotResource>>) {
-    let is_known = |name: &str| name.parse::<Name>().is_ok_and(|name| resources.contains_key(&name));
+fn bound_self_report(report: &mut v1::SelfReport) {
+    let is_name = |name: &str| name.parse::<Name>().is_ok();
     let conditions = convert::reported_conditions_from_proto(&report.conditions);
     report.conditions = convert::reported_conditions_to_proto(&conditions);
     report.resource_conditions.retain(|name, code| {
         ConditionKind::from_code(code).is_some_and(|kind| kind.scope() == ConditionScope::Resource)
-            && is_known(name)
+            && is_name(name)
     });
-    report.resource_conditions.shrink_to_fit();
+    report.resource_conditions = report.resource_conditions.drain().take(MAX_RESOURCES).collect();
     let bandwidth = report.bandwidth.take().and_then(|text| text.parse::<BandwidthLimit>().ok());
     report.bandwidth = bandwidth.and_then(BandwidthLimit::to_optional_string);
     if report.platform.len() > MAX_FIELD_LEN || !report.platform.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -319,7 +221,7 @@ fn bound_self_report(report: &mut v1::SelfReport, resources: &BTreeMap<Name, Arc
     report.relayed_peers.retain(|peer| peer.parse::<AgentId>().is_ok());
     report.relayed_peers.shrink_to_fit();
     report.busy_targets.truncate(MAX_RESOURCES);
-    report.busy_targets.retain(|busy| busy.target.len() <= MAX_FIELD_LEN && is_known(&busy.resource));
+    report.busy_targets.retain(|busy| busy.target.len() <= MAX_FIELD_LEN && is_name(&busy.resource));
     report.busy_targets.shrink_to_fit();
     report.resolved_targets.truncate(MAX_RESOURCES);
     report.resolved_targets.retain(|resolved| {
@@ -350,11 +252,6 @@ fn attributes_from_proto(member: &v1::Member) -> AgentAttributes {
     AgentAttributes { labels: labels.collect(), quick_start }
 }
 
-fn is_secret_info_within_limits(secret: &v1::SecretInfo) -> bool {
-    [&secret.name, &secret.author, &secret.sealed_for].into_iter().all(|text| text.len() <= MAX_FIELD_LEN)
-        && secret.policy.as_ref().is_none_or(is_policy_within_limits)
-}
-
 fn truncated_health_from_proto(health: Option<&v1::Health>) -> Result<HealthRecord, ConvertError> {
     let mut health = health_from_proto(health)?;
     truncate_message(&mut health.detail);
@@ -362,7 +259,7 @@ fn truncated_health_from_proto(health: Option<&v1::Health>) -> Result<HealthReco
 }
 
 /// Truncates `text` to [`MAX_MESSAGE_LEN`] and releases the excess capacity.
-pub(super) fn truncate_message(text: &mut String) {
+fn truncate_message(text: &mut String) {
     if text.len() > MAX_MESSAGE_LEN {
         text.truncate(text.floor_char_boundary(MAX_MESSAGE_LEN));
         text.shrink_to_fit();
@@ -371,7 +268,12 @@ pub(super) fn truncate_message(text: &mut String) {
 
 #[cfg(test)]
 mod tests {
-    use warren_core::state::{ConfigEdit, GroupCommand, GroupState, HealthChange, Proposal, RequestId};
+    use warren_core::{
+        config::Resource,
+        group_view::MembershipRole,
+        signed_config::testing,
+        state::{GroupCommand, GroupState, HealthChange, Proposal, RequestId},
+    };
 
     use super::*;
 
@@ -380,16 +282,13 @@ mod tests {
         let member = AgentId::from_random(7);
         let (name, resource) = ("db".parse::<Name>().unwrap(), "db.corp:5432".parse().unwrap());
         let resource = Resource { description: "main".into(), ..Resource::new(resource) };
+        testing::install(&mut state, vec![testing::resource(name.clone(), resource)]);
         let commands = [
             GroupCommand::Join {
                 member,
                 name: "a".into(),
                 peer_address: "10.0.0.1:7400".into(),
                 version: "0.1".into(),
-            },
-            GroupCommand::Config {
-                expected: None,
-                change: ConfigEdit::CreateResource { name: name.clone(), resource },
             },
             GroupCommand::Health {
                 changes: vec![HealthChange {
@@ -402,9 +301,7 @@ mod tests {
         ];
         for (number, command) in commands.into_iter().enumerate() {
             let request = RequestId(number as u128);
-            state
-                .apply(&Proposal { request, author: "t".into(), via_agent: None, at_ms: 9, command })
-                .unwrap();
+            state.apply(&Proposal { request, at_ms: 9, command }).unwrap();
         }
         state
     }
@@ -413,8 +310,6 @@ mod tests {
     fn snapshot_round_trips() {
         let me = AgentId::from_random(7);
         let view = GroupView {
-            me,
-            state: Arc::new(sample_state()),
             leader: Some(me),
             term: 3,
             quorum: true,
@@ -425,9 +320,8 @@ mod tests {
             committed: 9,
             raft: RaftReport { log_id: 4, voters: BTreeSet::from([me]), ..Default::default() },
             applied: 8,
-            error: "".into(),
-            conditions: Default::default(),
             epoch: 1,
+            ..GroupView::new(me, Arc::new(sample_state()))
         };
         let mut own = v1::SelfReport { sessions: 4, ..Default::default() };
         let mut vitals = HostUsage::default();
@@ -439,50 +333,29 @@ mod tests {
             (me, Some(me), 3, true, 8)
         );
         let db: Name = "db".parse().unwrap();
-        assert_eq!(read.resources[&db].resource, view.state.config.resources[&db]);
         assert_eq!(read.resource_status(me, &db), HealthState::Down);
         assert_eq!(read.raft, view.raft);
         assert_eq!(read.members[&me].role, Some(MembershipRole::Voter));
-        assert_eq!((read.revision, read.self_report, read.usage), (1, own, vitals));
+        assert_eq!(
+            (read.config, read.self_report, read.usage),
+            (view.state.signed_config.version(), own, vitals)
+        );
         assert_eq!(
             (read.reachable_peers, read.exited_peers),
             (Some(view.reachable_peers), view.exited_peers)
         );
-        assert_eq!(warren_core::config::GroupConfig::parse("t", &read.document).unwrap(), view.state.config);
-    }
-
-    #[test]
-    fn persistent_snapshot_round_trips() {
-        let me = AgentId::from_random(7);
-        let roles = BTreeMap::from([(me, MembershipRole::Voter)]);
-        let view = GroupView { roles, applied: 8, epoch: 1, ..GroupView::new(me, Arc::new(sample_state())) };
-        let mut reported = snapshot_from_proto(&snapshot_to_proto(&view, Default::default())).unwrap();
-        reported.members.get_mut(&me).unwrap().health = HealthRecord::default();
-        let stored = snapshot_from_proto(&persistent_snapshot(&reported)).unwrap();
-        assert_eq!((&stored.resources, &stored.document), (&reported.resources, &reported.document));
-        assert_eq!((&stored.members, stored.voters()), (&reported.members, BTreeSet::from([me])));
-        assert_eq!((stored.epoch, stored.applied, stored.revision), (1, 8, 1));
     }
 
     #[test]
     fn oversized_snapshot_is_rejected() {
-        let resources = vec![v1::Resource::default(); MAX_RESOURCES + 1];
         let members = vec![v1::Member::default(); MAX_MEMBERS + 1];
         let long = vec![v1::Member { name: "a".repeat(MAX_FIELD_LEN + 1), ..Default::default() }];
         let table = [
-            (
-                v1::GroupSnapshot { resources, ..Default::default() },
-                "too many resources: 1001 exceeds the limit of 1000",
-            ),
             (
                 v1::GroupSnapshot { members, ..Default::default() },
                 "too many agents: 1001 exceeds the limit of 1000",
             ),
             (v1::GroupSnapshot { members: long, ..Default::default() }, "exceeds the limit of 300 bytes"),
-            (
-                v1::GroupSnapshot { document: "a".repeat(MAX_DOCUMENT_LEN + 1), ..Default::default() },
-                "the config exceeds the limit of 8388608 bytes",
-            ),
         ];
         for (wire, expected) in table {
             let error = snapshot_from_proto(&wire).unwrap_err().to_string();
@@ -505,13 +378,13 @@ mod tests {
             resource: resource.to_owned(),
             ..own.clone()
         };
-        let unnamed = [of(other, "made-up"), of(AgentId::from_random(9), "db")];
-        wire.health = vec![of(other, "db"), unnamed[0].clone(), unnamed[1].clone(), own.clone()];
+        let unknown = of(AgentId::from_random(9), "db");
+        wire.health = vec![of(other, "db"), unknown.clone(), own.clone()];
         let keys = |wire: &v1::GroupSnapshot| -> Vec<_> {
             snapshot_from_proto(wire).unwrap().resource_health.into_keys().map(|(member, _)| member).collect()
         };
         assert_eq!(keys(&wire), BTreeSet::from([me, other]).into_iter().collect::<Vec<_>>());
-        wire.health = vec![unnamed[0].clone(); MAX_HEALTH_ENTRIES];
+        wire.health = vec![unknown; MAX_HEALTH_ENTRIES];
         wire.health.extend([of(other, "db"), own.clone()]);
         assert_eq!(keys(&wire), [me], "the other one's comes too late");
     }
@@ -521,15 +394,13 @@ mod tests {
         let view = GroupView::new(AgentId::from_random(7), Arc::new(sample_state()));
         let (mut wire, long) = (snapshot_to_proto(&view, Default::default()), "é".repeat(MAX_MESSAGE_LEN));
         wire.error.clone_from(&long);
-        wire.resources[0].description.clone_from(&long);
         wire.health[0].health.as_mut().unwrap().message.clone_from(&long);
         wire.members[0].health.as_mut().unwrap().message = long;
         let read = snapshot_from_proto(&wire).unwrap();
-        let resource = read.resources.values().next().unwrap();
-        let member = read.members.values().next().unwrap();
+        let member = read.member_health.values().next().unwrap();
         let entry = read.resource_health.values().next().unwrap();
-        let texts = [&read.error, &resource.resource.description, &member.health.detail, &entry.detail];
-        assert_eq!(texts.map(String::len), [MAX_MESSAGE_LEN; 4]);
+        let texts = [&read.error, &member.detail, &entry.detail];
+        assert_eq!(texts.map(String::len), [MAX_MESSAGE_LEN; 3]);
     }
 
     #[test]

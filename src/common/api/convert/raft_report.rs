@@ -1,6 +1,6 @@
 //! Encodes and decodes what a member reports about its Raft log.
 
-use warren_core::epoch_grant::{RaftReport, SignedGrant};
+use warren_core::epoch_grant::RaftReport;
 
 use super::ConvertError;
 use crate::v1;
@@ -8,16 +8,14 @@ use crate::v1;
 /// Maximum number of voters read from a report. No group has this many.
 const MAX_VOTERS: usize = 16;
 
-pub fn raft_report_to_proto(report: &RaftReport) -> v1::RaftReport {
+pub(super) fn raft_report_to_proto(report: &RaftReport) -> v1::RaftReport {
     v1::RaftReport {
         log_id: report.log_id,
         last_log_term: report.last_log_term,
         last_log_index: report.last_log_index,
         voters: report.voters.iter().map(ToString::to_string).collect(),
-        outgoing_voters: report.outgoing_voters.iter().map(ToString::to_string).collect(),
         failed: report.failed,
-        grant: report.grant.map(|grant| grant.to_bytes()).unwrap_or_default().into(),
-        declined_epoch: report.declined_epoch,
+        grant: report.grant.as_ref().map(ToString::to_string).unwrap_or_default(),
     }
 }
 
@@ -26,16 +24,13 @@ pub fn raft_report_to_proto(report: &RaftReport) -> v1::RaftReport {
 /// # Errors
 ///
 /// Fails if an agent ID or the grant is malformed.
-pub fn raft_report_from_proto(report: &v1::RaftReport) -> Result<RaftReport, ConvertError> {
-    let ids = |ids: &[String]| ids.iter().take(MAX_VOTERS).map(|id| id.parse()).collect::<Result<_, _>>();
+pub(super) fn raft_report_from_proto(report: &v1::RaftReport) -> Result<RaftReport, ConvertError> {
     Ok(RaftReport {
         log_id: report.log_id,
         last_log_term: report.last_log_term,
         last_log_index: report.last_log_index,
-        voters: ids(&report.voters)?,
-        outgoing_voters: ids(&report.outgoing_voters)?,
+        voters: report.voters.iter().take(MAX_VOTERS).map(|id| id.parse()).collect::<Result<_, _>>()?,
         failed: report.failed,
-        grant: SignedGrant::from_bytes(&report.grant)?,
-        declined_epoch: report.declined_epoch,
+        grant: (!report.grant.is_empty()).then(|| report.grant.parse()).transpose()?,
     })
 }

@@ -1,4 +1,4 @@
-//! Converts between the four messages that describe a resource and core's [`ResourceSpec`].
+//! Converts between the three messages that describe a resource and core's [`ResourceSpec`].
 
 use warren_core::{
     config::{
@@ -8,7 +8,6 @@ use warren_core::{
             LoginSpec, NameSpec, OAuthSpec, PasswordSpec, ResourceSpec, SecretSpec, TlsMode, TlsSpec,
         },
     },
-    id::Name,
     with_login_protocols,
 };
 
@@ -26,20 +25,6 @@ pub trait ResourceMessage {
     /// Replaces the settings in the message, and keeps its other fields.
     #[must_use]
     fn with_spec(self, spec: ResourceSpec) -> Self;
-}
-
-/// Decodes and validates a resource, ignoring its name and revision.
-///
-/// # Errors
-///
-/// Fails if an enum value is unknown or the settings are invalid.
-pub fn read_resource(resource: &v1::Resource) -> Result<Resource, ConvertError> {
-    Ok(resource.to_spec()?.try_into()?)
-}
-
-/// Encodes a resource. `revision` is the config revision in which it last changed.
-pub fn resource(name: &Name, resource: &Resource, revision: u64) -> v1::Resource {
-    v1::Resource { name: name.to_string(), revision, ..Default::default() }.with_spec(resource.into())
 }
 
 /// The authentication that the gateway requires for a resource.
@@ -205,7 +190,6 @@ macro_rules! resource_message {
     };
 }
 
-with_login_protocols!(resource_message! { Resource, resource, LoginProtocol });
 with_login_protocols!(resource_message! { ResourceView, resource_view, LoginProtocol });
 with_login_protocols!(resource_message! { CreateResourceRequest, create_resource_request, LoginProtocol });
 with_login_protocols!(resource_message! { UpdateResourceRequest, update_resource_request, LoginProtocol });
@@ -373,8 +357,9 @@ resources:
 
     #[test]
     fn every_type_round_trips_through_protobuf() {
-        for (name, expected) in GroupConfig::parse("t", CONFIG).unwrap().resources {
-            assert_eq!(read_resource(&resource(&name, &expected, 1)).unwrap(), expected);
+        for expected in GroupConfig::parse("t", CONFIG).unwrap().resources.into_values() {
+            let message = v1::ResourceView::default().with_spec((&expected).into());
+            assert_eq!(Resource::try_from(message.to_spec().unwrap()).unwrap(), expected);
         }
     }
 
@@ -398,9 +383,9 @@ resources:
 
     #[test]
     fn errors_name_the_field() {
-        let settings = Some(v1::resource::Settings::Postgres(v1::LoginSettings::default()));
-        let message = v1::Resource { target: "a:1".into(), settings, ..Default::default() };
-        let error = read_resource(&message).unwrap_err().to_string();
+        let settings = Some(v1::resource_view::Settings::Postgres(v1::LoginSettings::default()));
+        let message = v1::ResourceView { target: "a:1".into(), settings, ..Default::default() };
+        let error = Resource::try_from(message.to_spec().unwrap()).unwrap_err().to_string();
         assert_eq!(error, "postgres.user: required; postgres.password: required");
     }
 }

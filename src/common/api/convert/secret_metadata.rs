@@ -1,16 +1,10 @@
-//! Encodes the metadata of secrets for gateways. Secret values are never included.
+//! Encodes the policies of secrets for the admin API.
 
-use prost::Message;
-use warren_core::{
-    id::Name,
-    sealed_secret_format::SealedSecret,
-    secret_policy::{MAX_POLICY_JSON_LEN, MAX_POLICY_LIST_LEN, SecretPolicy},
-    state::StoredSecret,
-};
+use warren_core::secret_policy::SecretPolicy;
 
 use crate::v1;
 
-/// Describes a policy for display. CA certificates are only counted, which keeps snapshots small.
+/// Describes a policy for display. CA certificates are only counted.
 pub fn secret_policy_to_proto(policy: &SecretPolicy) -> v1::SecretPolicy {
     fn to_strings<T: ToString>(items: &[T]) -> Vec<String> {
         items.iter().map(ToString::to_string).collect()
@@ -26,22 +20,4 @@ pub fn secret_policy_to_proto(policy: &SecretPolicy) -> v1::SecretPolicy {
         server_pins: to_strings(&policy.server_pins),
         allow_weak_auth: policy.allow_weak_auth,
     }
-}
-
-pub(super) fn secret_info_to_proto(name: &Name, sealed: &StoredSecret) -> v1::SecretInfo {
-    let parsed = SealedSecret::parse(&sealed.text).ok();
-    v1::SecretInfo {
-        name: name.to_string(),
-        author: sealed.author.clone(),
-        at_ms: sealed.at_ms,
-        sealed_for: parsed.as_ref().map(|parsed| parsed.fingerprint.to_owned()).unwrap_or_default(),
-        policy: parsed.map(|parsed| secret_policy_to_proto(&parsed.policy)),
-    }
-}
-
-/// Whether a policy that an agent reports is within the bounds of a valid one.
-pub(super) fn is_policy_within_limits(policy: &v1::SecretPolicy) -> bool {
-    let lists = [&policy.servers, &policy.uses, &policy.virtual_hosts, &policy.server_pins];
-    policy.encoded_len() <= 2 * MAX_POLICY_JSON_LEN
-        && lists.iter().all(|list| list.len() <= MAX_POLICY_LIST_LEN)
 }

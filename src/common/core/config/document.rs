@@ -1,6 +1,4 @@
 //! The config document that operators edit: the group's config plus each resource's listen address.
-//!
-//! Listen addresses belong to the gateway. The group stores its config without them.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +18,7 @@ use crate::{
 };
 
 /// The address on which the gateway accepts a resource's callers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ListenAddress {
     /// The IP address to listen on, or `None` for the gateway's default.
     pub host: Option<IpAddr>,
@@ -111,7 +109,15 @@ impl ListenAddress {
     pub fn with_default_host(self, host: IpAddr) -> SocketAddr {
         SocketAddr::new(self.host.unwrap_or(host), self.port)
     }
+
+    /// Converts an address on a gateway whose default listen host is `host`. If it is on that host, the result
+    /// refers to each gateway's own default. An IPv4-mapped address becomes the IPv4 address.
+    pub fn from_local(address: SocketAddr, host: IpAddr) -> Self {
+        Self { host: Some(address.ip().to_canonical()).filter(|ip| *ip != host), port: address.port() }
+    }
 }
+
+crate::message_formatting::serde_as_text!(ListenAddress);
 
 impl FromStr for ListenAddress {
     type Err = ListenError;
@@ -160,6 +166,15 @@ mod tests {
             .to_string();
         assert!(error.contains("resources.db.listen: invalid listen address `here`"), "{error}");
         assert!("::1".parse::<ListenAddress>().is_err(), "an IPv6 address is not port 1");
+    }
+
+    #[test]
+    fn default_host_maps_to_each_gateways_own_host() {
+        let [local, remote] = [1, 2].map(|last| IpAddr::from([127, 0, 0, last]));
+        let own = ListenAddress::from_local(SocketAddr::new(local, 5000), local);
+        assert_eq!(own.with_default_host(remote), SocketAddr::new(remote, 5000));
+        let fixed = ListenAddress::from_local(SocketAddr::new(remote, 5000), local);
+        assert_eq!(fixed.with_default_host(local), SocketAddr::new(remote, 5000));
     }
 
     #[test]

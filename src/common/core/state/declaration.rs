@@ -4,14 +4,23 @@
 //! another target gets the resource only when none of them is left in the group. Being down is not enough,
 //! because an outage would then send callers to a different server.
 
-use super::GroupState;
-use crate::config::{AgentSelector, QuickStartDeclaration, Resource};
+use super::{GroupState, Revision};
+use crate::{
+    config::{AgentAttributes, AgentSelector, ListenAddress, MAX_RESOURCES, QuickStartDeclaration, Resource},
+    signed_config::{Setting, SettingKey, SignedConfig},
+};
+
+/// Agents cannot create quick-start resources while the group has this many that no member declares. Each one
+/// holds a port on the gateway, and an agent leaves one behind whenever it declares another name.
+const MAX_ABANDONED_RESOURCES: usize = 16;
 
 /// How a quick-start declaration relates to the group's config.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QuickStartStatus {
     /// The group has no resource with this name.
     Missing,
+    /// The resource is missing, and the group has too many resources, or too many abandoned ones, to get it.
+    NoRoom,
     /// The resource selects the agents that make this declaration.
     Current,
     /// The resource was declared with another target, which no member declares anymore.
@@ -22,153 +31,134 @@ pub enum QuickStartStatus {
     OperatorManaged,
 }
 
+/// A group's config, and the attributes of its members.
+#[derive(Debug)]
+pub struct Declarations<'a> {
+    pub config: &'a SignedConfig,
+    pub members: Vec<&'a AgentAttributes>,
+}
+
 impl GroupState {
+    pub fn declarations(&self) -> Declarations<'_> {
+        let members = self.members.values().map(|member| &member.attributes).collect();
+        Declarations { config: &self.signed_config, members }
+    }
+}
+
+impl Declarations<'_> {
     /// Compares a declaration with the group's config.
-    pub fn quick_start_status(&self, declaration: &QuickStartDeclaration) -> QuickStartStatus {
+    pub fn status(&self, declaration: &QuickStartDeclaration) -> QuickStartStatus {
         let name = &declaration.resource;
-        let Some(resource) = self.config.resources.get(name) else { return QuickStartStatus::Missing };
-        match &resource.agents.quick_start {
+        let Some(known) = self.config.resource(name) else {
+            return if self.has_room() { QuickStartStatus::Missing } else { QuickStartStatus::NoRoom };
+        };
+        match &known.resource.agents.quick_start {
             None => QuickStartStatus::OperatorManaged,
             Some(target) if *target == declaration.target => QuickStartStatus::Current,
-            Some(target) if self.members.values().any(|member| member.attributes.declares(name, target)) => {
+            Some(target) if self.members.iter().any(|member| member.declares(name, target)) => {
                 QuickStartStatus::Conflict
             }
             Some(_) => QuickStartStatus::Abandoned,
         }
     }
 
-    /// Returns the resource as it should be after `declaration`, or `None` if it does not change.
-    pub(super) fn declared_resource(&self, declaration: &QuickStartDeclaration) -> Option<Resource> {
+    /// Returns whether an operator has deleted the declared resource since revision `declared_at`.
+    pub fn was_deleted_since(&self, declaration: &QuickStartDeclaration, declared_at: Revision) -> bool {
+        let entry = self.config.entry(&SettingKey::Resource(declaration.resource.clone()));
+        entry.is_some_and(|entry| entry.setting.as_resource().is_none() && entry.revision > declared_at)
+    }
+
+    /// Returns the change that a declaration made at revision `declared_at` calls for, if any.
+    pub fn setting_for(&self, declaration: &QuickStartDeclaration, declared_at: Revision) -> Option<Setting> {
         let QuickStartDeclaration { resource: name, target } = declaration;
-        match self.quick_start_status(declaration) {
-            QuickStartStatus::Missing => {
+        match self.status(declaration) {
+            QuickStartStatus::Missing if !self.was_deleted_since(declaration, declared_at) => {
                 let agents = AgentSelector { quick_start: Some(target.clone()), ..AgentSelector::default() };
-                Some(Resource { agents, ..Resource::new(target.clone()) })
+                let resource = Resource { agents, ..Resource::new(target.clone()) };
+                Some(Setting::resource(name.clone(), resource, ListenAddress::default()))
             }
             QuickStartStatus::Abandoned => {
-                let mut resource = self.config.resources.get(name)?.clone();
+                let known = self.config.resource(name)?;
+                let mut resource = known.resource.clone();
                 let previous = resource.agents.quick_start.replace(target.clone());
                 // An agent never changes targets that an operator chose, or where the site's credentials go.
                 if resource.targets().eq(&previous) && !resource.uses_site_privileges() {
                     resource.kind = resource.kind.with_target(target.clone())?;
                 }
-                Some(resource)
+                Some(Setting::resource(name.clone(), resource, known.listen))
             }
-            QuickStartStatus::Current | QuickStartStatus::Conflict | QuickStartStatus::OperatorManaged => {
-                None
-            }
+            _ => None,
         }
+    }
+
+    fn has_room(&self) -> bool {
+        let abandoned = self.config.resources().filter(|(name, known)| {
+            let target = known.resource.agents.quick_start.as_ref();
+            target.is_some_and(|target| !self.members.iter().any(|member| member.declares(name, target)))
+        });
+        self.config.resources().count() < MAX_RESOURCES && abandoned.count() < MAX_ABANDONED_RESOURCES
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        config::{AgentAttributes, GroupConfig},
-        id::{AgentId, Name},
-        state::{ConfigEdit, GroupCommand, MemberAdminState, Proposal, ProposalResult, RequestId},
-    };
+    use crate::signed_config::testing;
 
-    struct DeclaringGroup {
-        state: GroupState,
-        requests: u128,
+    fn attributes(resource: &str, target: &str) -> AgentAttributes {
+        let declared =
+            QuickStartDeclaration { resource: resource.parse().unwrap(), target: target.parse().unwrap() };
+        AgentAttributes { quick_start: Some(declared), ..AgentAttributes::default() }
     }
 
-    impl DeclaringGroup {
-        fn new() -> Self {
-            let mut group = Self { state: GroupState::default(), requests: 0 };
-            for member in (1..=3).map(AgentId::from_random) {
-                let (name, peer_address, version) = Default::default();
-                group.apply(GroupCommand::Join { member, name, peer_address, version }).unwrap();
-            }
-            group
-        }
+    /// Returns the config after the first of `members` has declared its resource at revision `declared_at`.
+    fn declare(config: &SignedConfig, members: &[&AgentAttributes], declared_at: Revision) -> SignedConfig {
+        let declarations = Declarations { config, members: members.to_vec() };
+        let setting = declarations.setting_for(members[0].quick_start.as_ref().unwrap(), declared_at);
+        testing::edited(config, setting.into_iter().collect())
+    }
 
-        fn apply(&mut self, command: GroupCommand) -> ProposalResult {
-            self.requests += 1;
-            let request = RequestId(self.requests);
-            self.state.apply(&Proposal { request, author: "t".into(), via_agent: None, at_ms: 1, command })
-        }
+    fn target(config: &SignedConfig) -> Option<String> {
+        config.resources().next().map(|(_, known)| known.resource.target().unwrap().to_string())
+    }
 
-        fn declare(&mut self, number: u64, declared: Option<(&str, &str)>) {
-            let quick_start = declared.map(|(resource, target)| QuickStartDeclaration {
-                resource: resource.parse().unwrap(),
-                target: target.parse().unwrap(),
-            });
-            let attributes = AgentAttributes { quick_start, ..AgentAttributes::default() };
-            self.apply(GroupCommand::Declare { member: AgentId::from_random(number), attributes }).unwrap();
-        }
+    #[test]
+    fn target_changes_only_when_no_member_declares_the_old_one() {
+        let old = attributes("app", "old:1");
+        let new = attributes("app", "new:1");
+        let config = declare(&SignedConfig::default(), &[&old], 0);
+        assert_eq!(target(&declare(&config, &[&new, &old], 1)).unwrap(), "old:1");
+        assert_eq!(target(&declare(&config, &[&new], 1)).unwrap(), "new:1");
+    }
 
-        fn replace_config(&mut self, text: &str) {
-            let change = ConfigEdit::Replace { config: GroupConfig::parse("t", text).unwrap() };
-            self.apply(GroupCommand::Config { expected: None, change }).unwrap();
-        }
-
-        /// Returns the resource's target and the numbers of the agents that serve it.
-        fn route(&self, resource: &str) -> String {
-            let name: Name = resource.parse().unwrap();
-            let agents = (1..=3).filter(|number| self.state.selects(AgentId::from_random(*number), &name));
-            format!("{} {:?}", self.state.config.resources[&name].kind, agents.collect::<Vec<u64>>())
+    #[test]
+    fn target_that_an_operator_chose_stays() {
+        let chosen = Resource::new("chosen:1".parse().unwrap());
+        let agents =
+            AgentSelector { quick_start: Some("old:1".parse().unwrap()), ..AgentSelector::default() };
+        for resource in [chosen.clone(), Resource { agents, ..chosen }] {
+            let config = testing::edited(
+                &SignedConfig::default(),
+                vec![testing::resource("app".parse().unwrap(), resource)],
+            );
+            assert_eq!(target(&declare(&config, &[&attributes("app", "new:1")], 1)).unwrap(), "chosen:1");
         }
     }
 
     #[test]
-    fn only_declaring_agents_serve_a_quick_start_resource() {
-        let mut group = DeclaringGroup::new();
-        group.declare(1, Some(("orders", "localhost:5432")));
-        group.declare(2, Some(("staging", "localhost:5432")));
-        group.declare(3, Some(("orders", "localhost:5432")));
-        assert_eq!(group.route("orders"), "localhost:5432 [1, 3]");
-        assert_eq!(group.route("staging"), "localhost:5432 [2]");
-        group.declare(1, None);
-        group.replace_config(&group.state.config.to_yaml());
-        assert_eq!((group.route("orders").as_str(), group.state.revision), ("localhost:5432 [3]", 2));
+    fn deleted_resource_returns_only_with_a_later_declaration() {
+        let own = attributes("app", "app:1");
+        let config = declare(&SignedConfig::default(), &[&own], 0);
+        let config = testing::edited(&config, vec![Setting::Resource("app".parse().unwrap(), None)]);
+        assert_eq!(target(&declare(&config, &[&own], 1)), None);
+        assert_eq!(target(&declare(&config, &[&own], 2)).unwrap(), "app:1");
     }
 
     #[test]
-    fn another_target_takes_over_only_when_the_first_is_no_longer_declared() {
-        let mut group = DeclaringGroup::new();
-        group.declare(1, Some(("db", "a:1")));
-        group.declare(2, Some(("db", "b:1")));
-        assert_eq!(group.route("db"), "a:1 [1]");
-        group.apply(GroupCommand::Leave { member: AgentId::from_random(1) }).unwrap();
-        assert_eq!(group.route("db"), "a:1 []");
-        group.declare(2, Some(("db", "b:1")));
-        assert_eq!(group.route("db"), "b:1 [2]");
-        group.declare(2, Some(("db", "c:1")));
-        assert_eq!(group.route("db"), "c:1 [2]");
-    }
-
-    #[test]
-    fn declaration_does_not_override_an_operator() {
-        for (resource, expected) in [
-            ("{target: 'a:1'}", "a:1 [1, 2, 3]"),
-            ("{target: 'x:1', agents: {quick_start: 'a:1'}}", "x:1 [1]"),
-            ("{target: 'a:1', agents: {quick_start: 'a:1'}, description: ours}", "b:1 [1]"),
-            (
-                "{target: 'a:1', agents: {quick_start: 'a:1'}, mysql: {user: u, password: {secret: p}}}",
-                "a:1 [1]",
-            ),
-        ] {
-            let mut group = DeclaringGroup::new();
-            group.replace_config(&format!("resources: {{db: {resource}}}"));
-            group.declare(1, Some(("db", "b:1")));
-            assert_eq!(group.route("db"), expected, "{resource}");
-        }
-    }
-
-    #[test]
-    fn draining_the_only_selected_agent_requires_force() {
-        let mut group = DeclaringGroup::new();
-        group.apply(GroupCommand::Level { level: crate::state::FeatureLevel::NEWEST }).unwrap();
-        group.declare(1, Some(("db", "a:1")));
-        let drain = |number| GroupCommand::AdminState {
-            member: AgentId::from_random(number),
-            admin_state: MemberAdminState::Draining,
-            force: false,
-        };
-        assert_eq!(group.apply(drain(1)).unwrap_err().reason(), "last_agent_for_resource");
-        group.apply(drain(2)).unwrap();
+    fn abandoned_resources_are_limited() {
+        let config = (0..20).fold(SignedConfig::default(), |config, number| {
+            declare(&config, &[&attributes(&format!("app-{number}"), "app:1")], 0)
+        });
+        assert_eq!(config.resources().count(), MAX_ABANDONED_RESOURCES);
     }
 }

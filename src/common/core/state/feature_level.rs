@@ -10,8 +10,8 @@
 //! | level | adds |
 //! |---|---|
 //! | 0 | the base format |
-//! | 1 | tiers, the policy `sticky`, protection of the last member that reaches a resource |
-//! | 2 | history names the member to which a gateway sent a change |
+//! | 1 | tiers, the policy `sticky` |
+//! | 2 | nothing |
 //! | 3 | resources with `health_check`, `when_down` or `proxy_protocol` |
 //! | 4 | resources with `callers` |
 //! | 5 | resources with `postgres` or `mysql`, secrets |
@@ -31,8 +31,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{ConfigEdit, GroupCommand};
-use crate::config::{LoginProtocol, Policy, Resource, ResourceKind};
+use super::GroupCommand;
+use crate::{
+    config::{LoginProtocol, Policy, Resource, ResourceKind},
+    signed_config::Setting,
+};
 
 /// The feature level of a binary or a group. Deserializing a level above [`Self::NEWEST`] fails.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -43,8 +46,6 @@ impl FeatureLevel {
     /// The level of a new group, which every version supports.
     pub const OLDEST: Self = Self(0);
     pub(super) const TIERS: Self = Self(1);
-    /// The feature level that introduced [`Proposal::via_agent`](super::Proposal::via_agent).
-    pub const VIA_AGENT: Self = Self(2);
     pub(super) const OPTIONS: Self = Self(3);
     pub(super) const CALLERS: Self = Self(4);
     pub(super) const LOGINS: Self = Self(5);
@@ -106,30 +107,20 @@ impl GroupCommand {
     /// The level that every member must support before this command may enter the log.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
-            Self::Tier { .. } => FeatureLevel::TIERS,
             Self::Level { level } => *level,
-            Self::Secret { .. } => FeatureLevel::LOGINS,
-            Self::Config { change, .. } => change.required_level(),
-            Self::Restore { config } => {
-                let resources = config.resources.iter().map(|(name, entry)| {
-                    ConfigEdit::PutResource { name: name.clone(), resource: entry.value.clone() }
-                        .required_level()
-                });
-                let secrets = (!config.secrets.is_empty()).then_some(FeatureLevel::LOGINS);
-                resources.chain(secrets).max().unwrap_or_default()
+            Self::Install { update } => {
+                update.entries.iter().map(|entry| entry.setting.required_level()).max().unwrap_or_default()
             }
-            Self::AdminState { .. }
-            | Self::Weight { .. }
-            | Self::Join { .. }
-            | Self::Declare { .. }
-            | Self::Leave { .. }
-            | Self::Health { .. } => FeatureLevel::OLDEST,
+            Self::Join { .. } | Self::Declare { .. } | Self::Leave { .. } | Self::Health { .. } => {
+                FeatureLevel::OLDEST
+            }
         }
     }
 }
 
-impl ConfigEdit {
-    fn required_level(&self) -> FeatureLevel {
+impl Setting {
+    /// The level that every member must support before this setting may be installed.
+    pub fn required_level(&self) -> FeatureLevel {
         let of = |resource: &Resource| match &resource.kind {
             ResourceKind::Http(_, http) if http.client_certificate.is_some() => {
                 FeatureLevel::CLIENT_CERTIFICATE
@@ -146,10 +137,12 @@ impl ConfigEdit {
             ResourceKind::Tcp(_) => FeatureLevel::OLDEST,
         };
         match self {
-            Self::CreateResource { resource, .. } | Self::PutResource { resource, .. } => of(resource),
-            Self::Replace { config } => config.resources.values().map(of).max().unwrap_or_default(),
-            // Configs in history were checked before.
-            Self::DeleteResource { .. } | Self::Rollback { .. } => FeatureLevel::OLDEST,
+            Self::Resource(_, Some(known)) => of(&known.resource),
+            Self::Secret(..) => FeatureLevel::LOGINS,
+            Self::Agent(_, settings) if settings.tier > 0 => FeatureLevel::TIERS,
+            Self::Resource(_, None) | Self::Agent(..) | Self::Destinations(_) | Self::Bandwidth(_) => {
+                FeatureLevel::OLDEST
+            }
         }
     }
 }
@@ -159,7 +152,11 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::state::{GroupState, Proposal};
+    use crate::{
+        id::AgentId,
+        signed_config::{MemberSettings, SignedConfig, testing},
+        state::{GroupState, Proposal, RequestId},
+    };
 
     fn command(json: Value) -> Result<GroupCommand, serde_json::Error> {
         serde_json::from_value(json)
@@ -167,37 +164,37 @@ mod tests {
 
     #[test]
     fn each_command_requires_the_level_that_introduced_it() {
-        let agent = "agt-0000000001";
-        let of = |json: Value| command(json).unwrap().required_level().number();
-        assert_eq!(of(json!({ "weight": { "member": agent, "weight": 5 } })), 0);
-        assert_eq!(of(json!({ "intent": { "member": agent, "intent": "draining", "force": false } })), 0);
-        assert_eq!(of(json!({ "tier": { "member": agent, "tier": 1 } })), 1);
-        assert_eq!(of(json!({ "level": { "level": 1 } })), 1);
+        let of = |setting: Setting| {
+            let update = testing::update(&SignedConfig::default(), vec![setting]).unwrap();
+            GroupCommand::Install { update }.required_level().number()
+        };
+        let agent = |settings| Setting::Agent(AgentId::from_random(1), settings);
+        assert_eq!(of(agent(MemberSettings { weight: 5, ..Default::default() })), 0);
+        assert_eq!(of(agent(MemberSettings { tier: 1, ..Default::default() })), 1);
+        assert_eq!(command(json!({ "level": { "level": 1 } })).unwrap().required_level().number(), 1);
         let put = |key: &str, value: Value| {
             let mut resource = json!({ "target": "db:1" });
             resource[key] = value;
-            let put = json!({ "put_resource": { "name": "db", "resource": resource } });
-            let replace = json!({ "replace": { "config": { "resources": { "db": resource } } } });
-            [put, replace].map(|change| of(json!({ "config": { "expected": null, "change": change } })))
+            of(testing::resource("db".parse().unwrap(), serde_json::from_value(resource).unwrap()))
         };
-        assert_eq!(put("policy", "p2c".into()), [0, 0]);
-        assert_eq!(put("policy", "sticky".into()), [1, 1]);
-        assert_eq!(put("health_check", json!({ "disabled": true })), [3, 3]);
-        assert_eq!(put("when_down", "accept".into()), [3, 3]);
-        assert_eq!(put("proxy_protocol", true.into()), [3, 3]);
-        assert_eq!(put("callers", "token".into()), [4, 4]);
+        assert_eq!(put("policy", "p2c".into()), 0);
+        assert_eq!(put("policy", "sticky".into()), 1);
+        assert_eq!(put("health_check", json!({ "disabled": true })), 3);
+        assert_eq!(put("when_down", "accept".into()), 3);
+        assert_eq!(put("proxy_protocol", true.into()), 3);
+        assert_eq!(put("callers", "token".into()), 4);
         let login = json!({ "user": "app", "password": { "secret": "db" } });
-        assert_eq!(put("postgres", login.clone()), [5, 5]);
-        assert_eq!(put("mysql", login.clone()), [5, 5]);
-        assert_eq!(put("sqlserver", login), [8, 8]);
-        assert_eq!(put("http", json!({})), [6, 6]);
+        assert_eq!(put("postgres", login.clone()), 5);
+        assert_eq!(put("mysql", login.clone()), 5);
+        assert_eq!(put("sqlserver", login), 8);
+        assert_eq!(put("http", json!({})), 6);
         let oauth =
             json!({ "token_url": "https://l/t", "client_id": "a", "client_secret": { "secret": "b" } });
-        assert_eq!(put("http", json!({ "auth": { "oauth": oauth } })), [7, 7]);
+        assert_eq!(put("http", json!({ "auth": { "oauth": oauth } })), 7);
         let ntlm = json!({ "user": "a", "password": { "secret": "b" } });
-        assert_eq!(put("http", json!({ "auth": { "ntlm": ntlm } })), [9, 9]);
+        assert_eq!(put("http", json!({ "auth": { "ntlm": ntlm } })), 9);
         let mtls = json!({ "tls": { "mode": "verify" }, "client_certificate": { "secret": "b" } });
-        assert_eq!(put("http", mtls), [10, 10]);
+        assert_eq!(put("http", mtls), 10);
     }
 
     #[test]
@@ -210,11 +207,8 @@ mod tests {
         assert!(newer.contains(&expected), "{newer}");
         let unknown = command(json!({ "colour": { "member": "agt-0000000001" } })).unwrap_err();
         assert!(unknown.is_data());
-        let weight = |more: &str| json!({ "weight": { "member": "agt-0000000001", "weight": 5, more: 1 } });
-        assert!(
-            command(weight("until")).unwrap_err().is_data(),
-            "a field that is skipped would be lost here alone"
-        );
+        let leave = json!({ "leave": { "member": "agt-0000000001", "until": 1 } });
+        assert!(command(leave).unwrap_err().is_data(), "a field that is skipped would be lost here alone");
 
         let mut state = serde_json::to_value(GroupState::default()).unwrap();
         state["zones"] = json!([]);
@@ -226,32 +220,21 @@ mod tests {
     fn level_0_state_serializes_no_newer_fields() {
         let mut state = GroupState::default();
         let join = json!({ "join": { "member": "agt-0000000001", "name": "a", "peer_address": "a:1", "version": "1" } });
-        let put = json!({ "put_resource": { "name": "db", "resource": { "target": "db:1" } } });
-        let commands = [join, json!({ "config": { "expected": null, "change": put } })];
-        for (number, commands) in (0..).zip(commands) {
-            let request = format!("{number:032x}").parse().unwrap();
-            let command = command(commands).unwrap();
-            state
-                .apply(&Proposal { request, author: "ann".into(), via_agent: None, at_ms: 1, command })
-                .unwrap();
-        }
+        state.apply(&Proposal { request: RequestId(1), at_ms: 1, command: command(join).unwrap() }).unwrap();
+        testing::install(
+            &mut state,
+            vec![testing::resource("db".parse().unwrap(), Resource::new("db:1".parse().unwrap()))],
+        );
         let written = serde_json::to_value(&state).unwrap();
         let keys = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
-        let known = [
-            "config",
-            "entry_versions",
-            "history",
-            "lineage",
-            "members",
-            "requests",
-            "resource_revisions",
-            "resource_verdicts",
-            "revision",
-        ];
-        assert_eq!(keys(&written), known);
-        let member = ["intent", "name", "peer_address", "verdict", "version", "weight"];
+        assert_eq!(
+            keys(&written),
+            ["members", "recent_changes", "requests", "resource_verdicts", "signed_config"]
+        );
+        let member = ["declared_at", "name", "peer_address", "verdict", "version"];
         assert_eq!(keys(&written["members"]["agt-0000000001"]), member);
-        assert_eq!(keys(&written["config"]["resources"]["db"]), ["policy", "target", "type"]);
-        assert_eq!(keys(&written["history"][0]), ["at_ms", "author", "diff", "replaced", "revision"]);
+        let entry: Value =
+            serde_json::from_str(written["signed_config"]["entries"][0].as_str().unwrap()).unwrap();
+        assert_eq!(keys(&entry["setting"]["resource"][1]["resource"]), ["policy", "target", "type"]);
     }
 }

@@ -208,7 +208,10 @@ condition_kinds! {
             "repair at least one agent, starting with the conditions that it shows",
             "warren agents list --group {group}";
         ConfigRolledBack: Warning "config_rolled_back", "config went back in time",
-            "wait for the gateway to restore the newest config; config changes are rejected until then";
+            "wait for the gateway to restore the newest config; if the gateway's store is unavailable, repair it first";
+        ConfigConflict: Warning "config_conflict", "a restore led to conflicting changes, and the later ones were kept",
+            "check the settings that are named, and save each one again or wait a day; the audit log has the discarded values",
+            "warren audit list --group {group}";
         NoQuorum: Warning "no_quorum", "no quorum: sessions continue, but config changes are rejected",
             "start the missing agents; a group of two recovers by itself within 20 seconds; if most agents of \
              a larger group are gone for good, recover the group",
@@ -216,7 +219,7 @@ condition_kinds! {
         FewerAgentsThanExpected: Warning "fewer_agents_than_expected", "fewer agents are online than expected",
             "start or install the missing agents, or lower the group's expected number of agents",
             "warren agents list --group {group}";
-        ConfigPending: Info "config_pending", "declared changes have not reached the group yet",
+        ConfigPending: Info "config_pending", "committed config changes have not reached the group yet",
             "start the group's agents; the changes take effect as soon as the group has quorum";
     }
     Resource {

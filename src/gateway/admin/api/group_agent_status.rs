@@ -8,12 +8,10 @@ use std::{
 use tokio::task::yield_now;
 use tonic::Code;
 use warren_api::{
-    convert::{self, Snapshot},
-    time,
+    convert, time,
     v1::{self, AgentStatus, GroupMember, GroupState, GroupStatus, MemberRole, ResourceHealth, UsageKind},
 };
 use warren_core::{
-    config::GroupConfig,
     group_view::MembershipRole,
     host_usage::{HostUsage, UsageMetric},
     id::{AgentId, Name},
@@ -23,7 +21,7 @@ use warren_core::{
         Severity,
     },
 };
-use warren_proxy::registry::{GroupHealthReport, GroupObservation, RemoteAgent};
+use warren_proxy::registry::{GroupHealthReport, GroupObservation, RemoteAgent, RoutingTable};
 use warren_store::{AgentRecord, GroupRecord, clock::now_ms};
 
 use super::ScopedApi;
@@ -35,6 +33,7 @@ pub(crate) struct GroupOverview {
     /// The group's enrolled agents, including revoked ones.
     pub(crate) agents: Vec<AgentRecord>,
     pub(crate) observed: Option<Arc<GroupObservation>>,
+    pub(crate) table: Arc<RoutingTable>,
     pub(crate) health: GroupHealthReport,
     resource_errors: OnceLock<BTreeMap<Name, Vec<String>>>,
 }
@@ -90,14 +89,13 @@ impl ScopedApi {
         self.context.registry.set_enrolled_agents(group.id, &agents);
         self.context.registry.set_expected_agents(&group);
         let health = self.context.registry.evaluate_health(group.id, now_ms());
-        GroupOverview { group, agents, observed, health, resource_errors: OnceLock::new() }
-    }
-
-    /// Like [`Self::cached_snapshot`], with a more specific error for a group that has no agents.
-    pub(crate) async fn require_snapshot(&self, group: &GroupRecord) -> Result<Arc<Snapshot>, Problem> {
-        match self.cached_snapshot(group) {
-            Err(problem) => Err(self.refine_no_agent_error(group, problem).await),
-            result => result,
+        GroupOverview {
+            table: self.routing_table(&group),
+            group,
+            agents,
+            observed,
+            health,
+            resource_errors: OnceLock::new(),
         }
     }
 
@@ -119,21 +117,14 @@ impl ScopedApi {
         Problem::new(Code::FailedPrecondition, NO_AGENTS, message)
     }
 
-    /// Returns the group's latest snapshot on this gateway. Fails if there is none.
-    pub(crate) fn cached_snapshot(&self, group: &GroupRecord) -> Result<Arc<Snapshot>, Problem> {
-        let observed = self.context.registry.group(group.id);
-        observed.and_then(|observed| observed.view.clone()).ok_or_else(|| {
-            let message = format!(
-                "group `{}` is unavailable: none of its agents are connected to this gateway or to a reachable peer gateway",
-                group.name
-            );
-            Problem::new(Code::Unavailable, NO_AGENT_AVAILABLE, message)
-        })
+    /// Returns the group's config and members, as far as this gateway knows them.
+    pub(crate) fn routing_table(&self, group: &GroupRecord) -> Arc<RoutingTable> {
+        self.context.registry.routing_table(group.id)
     }
 }
 
 impl GroupOverview {
-    pub(crate) fn snapshot(&self) -> Option<&Snapshot> {
+    pub(crate) fn snapshot(&self) -> Option<&RoutingTable> {
         self.observed.as_ref()?.view.as_deref()
     }
 
@@ -238,7 +229,7 @@ impl GroupOverview {
         let mut members: Vec<_> =
             self.member_and_enrolled_ids().into_iter().map(|id| self.member_to_proto(id)).collect();
         members.sort_by(|one, other| one.name.cmp(&other.name));
-        let settings = view.and_then(|view| GroupConfig::parse_without_resources(&view.document).ok());
+        let settings = self.table.config.group_settings();
         GroupStatus {
             group: self.group.name.to_string(),
             group_id: self.group.id.to_string(),
@@ -247,10 +238,10 @@ impl GroupOverview {
             message: health.reason.to_string(),
             since_time: time::from_millis(self.health.since_ms),
             leader: view.and_then(|view| view.leader).map(|leader| leader.to_string()).unwrap_or_default(),
-            revision: view.map_or(0, |view| view.revision),
+            revision: self.table.revision,
             quorum: view.is_some_and(|view| view.quorum),
             term: view.map_or(0, |view| view.term),
-            bandwidth: settings.and_then(|settings| settings.bandwidth.to_optional_string()),
+            bandwidth: settings.bandwidth.to_optional_string(),
             members,
             resources,
             conditions: convert::conditions_to_proto(&self.health.evaluation.conditions),
@@ -306,7 +297,7 @@ impl GroupOverview {
             status: status.into(),
             role: role.into(),
             revision: report
-                .map(|report| report.revision)
+                .map(|report| report.config.revision)
                 .or(remote.map(|remote| remote.revision))
                 .unwrap_or(0),
             tunnels: self.tunnel_count(id),
@@ -372,7 +363,7 @@ fn usage_to_proto(usage: &HostUsage) -> Vec<v1::SystemUsage> {
     measured.map(convert).collect()
 }
 
-fn unhealthy_resources(view: &Snapshot, id: AgentId) -> Vec<ResourceHealth> {
+fn unhealthy_resources(view: &RoutingTable, id: AgentId) -> Vec<ResourceHealth> {
     let unhealthy = view
         .resource_health
         .iter()
@@ -387,7 +378,7 @@ fn unhealthy_resources(view: &Snapshot, id: AgentId) -> Vec<ResourceHealth> {
 }
 
 /// Collects, per resource, the errors of the agents that cannot reach it.
-fn collect_resource_errors(view: &Snapshot) -> BTreeMap<Name, Vec<String>> {
+fn collect_resource_errors(view: &RoutingTable) -> BTreeMap<Name, Vec<String>> {
     let mut errors = BTreeMap::<_, Vec<_>>::new();
     for ((member, resource), health) in &view.resource_health {
         let Some(agent) = view.members.get(member).filter(|_| health.status != HealthState::Up) else {

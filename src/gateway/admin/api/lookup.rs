@@ -6,8 +6,6 @@ use warren_store::{
     WebhookRecord, clock::format_timestamp,
 };
 
-use warren_proxy::view_store;
-
 use super::ScopedApi;
 use crate::error::Problem;
 
@@ -40,11 +38,9 @@ impl ScopedApi {
     pub(crate) async fn find_group(&self, text: &str) -> Result<GroupRecord, Problem> {
         let group = self.find_group_record(text).await?;
         self.audit.set_scope(Scope::from(&group));
-        let registry = &self.context.registry;
-        if !self.context.peers.is_standalone() && registry.has_tunnels(group.id) {
-            // A change may just have been acknowledged by a peer gateway.
-            view_store::wait_for_stored_version(registry, self.store.checked_for_group(&group)?, group.id)
-                .await?;
+        if self.store.checked_for_group(&group)?.is_shared() {
+            // A peer gateway may just have committed a change. During a store outage, status is still worth showing.
+            drop(self.context.control.group(group.id).refresh().await);
         }
         Ok(group)
     }

@@ -1,10 +1,9 @@
-//! Resource metadata, which is in the store while the resources are in their group's config.
+//! Resource metadata, which is not part of a group's config and never reaches its agents.
 //!
 //! Changing it therefore needs no quorum, creates no config revision and restarts no health check.
 
 use std::collections::BTreeMap;
 
-use warren_api::convert::Snapshot;
 use warren_core::{
     id::{GroupId, Name},
     metadata::{Metadata, MetadataUpdate},
@@ -32,7 +31,7 @@ impl ResourceMetadata {
 }
 
 impl ScopedApi {
-    /// Fails if [`Self::update_resource_metadata`] would. Call it before the group commits the rest of a change.
+    /// Fails if [`Self::update_resource_metadata`] would. Call it before committing the rest of a change.
     pub(crate) async fn check_resource_metadata(
         &self,
         group: &GroupRecord,
@@ -43,7 +42,7 @@ impl ScopedApi {
             self.store.checked_for_group(group)?.resource_metadata().list_in_group(group.id).await?;
         let id = all.remove(name).unwrap_or_default().updated(update)?.external_id;
         if let Some((holder, _)) = all.iter().find(|(_, other)| !id.is_empty() && other.external_id == id)
-            && self.config_snapshot(group).await?.resources.contains_key(holder)
+            && self.routing_table(group).resources.contains_key(holder)
         {
             return Err(StoreError::ExternalIdInUse { what: "resource", name: holder.to_string() }.into());
         }
@@ -56,25 +55,11 @@ impl ScopedApi {
         name: &Name,
         update: &MetadataUpdate,
     ) -> Result<(), Problem> {
-        let view = self.config_snapshot(group).await.ok();
-        let exists = |other: &Name| view.as_ref().is_none_or(|view| view.resources.contains_key(other));
+        let view = self.routing_table(group);
+        let exists = |other: &Name| view.resources.contains_key(other);
         let rows = self.store.checked_for_group(group)?.resource_metadata();
         let Updated { old, new } = rows.update(group.id, name, update, exists).await?;
         self.audit.record_lines(old.diff(&new));
         Ok(())
-    }
-
-    /// Deletes the metadata and releases the dedicated ports of the resources that are in `before` but not in
-    /// `after`, so that a later resource of the same name does not inherit them.
-    pub(super) async fn clean_up_removed_resources(
-        &self,
-        group: &GroupRecord,
-        before: &Snapshot,
-        after: &Snapshot,
-    ) -> Result<(), Problem> {
-        let removed = before.resources.keys().filter(|name| !after.resources.contains_key(*name));
-        let removed: Vec<_> = removed.cloned().collect();
-        self.context.ingress.release_ports_of_resources(group.id, &removed).await;
-        Ok(self.store.checked_for_group(group)?.resource_metadata().delete(group.id, &removed).await?)
     }
 }

@@ -14,9 +14,9 @@ pub(crate) struct AuditDetails {
     /// The customer or group that the change affects.
     pub(super) scope: Option<Scope>,
     pub(super) changes: Vec<String>,
-    /// The entry that was written ahead of a config change, and that the final entry replaces.
+    /// The entry that was written with a config change, and that the final entry replaces.
     pub(super) provisional: Option<ProvisionalEntry>,
-    /// Whether a group has committed a change for this request.
+    /// Whether the request has committed a change.
     pub(super) has_commit: bool,
 }
 
@@ -43,10 +43,6 @@ impl AuditRecorder {
     /// Records each line of a diff.
     pub(crate) fn record_lines(&self, lines: Vec<String>) {
         self.0.lock().changes.extend(lines);
-    }
-
-    pub(crate) fn has_provisional_entry(&self) -> bool {
-        self.0.lock().provisional.is_some()
     }
 
     pub(crate) fn set_provisional_entry(&self, entry: ProvisionalEntry) {

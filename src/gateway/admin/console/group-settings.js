@@ -64,16 +64,14 @@ async function recover(group, refresh) {
       [t`Connected`, (agent) => (agent.connected ? t`Yes` : t`No`)],
       [t`Config revision`, (agent) => agent.connected && String(agent.revision), 'number'],
     ], plan.agents),
-    plan.behind && callout('bad',
-      t`${survivor.name} lacks changes up to revision ${plan.acknowledged_revision}. They will be lost.`),
+    plan.behind && el('p', {},
+      t`${survivor.name} lacks changes up to revision ${plan.acknowledged_revision}. The gateway will install them.`),
   ];
-  const fields = [plan.behind &&
-    ['accept_loss', t`Accept the loss of these changes`, '', { type: 'checkbox', required: true }]];
-  confirmDialog(t`Recover group ${groupName(group)}?`, consequence, t`Recover`, async ({ accept_loss: acceptLoss }) => {
-    await post(path, { agent: survivor.id, accept_loss: acceptLoss });
+  confirmDialog(t`Recover group ${groupName(group)}?`, consequence, t`Recover`, async () => {
+    await post(path, { agent: survivor.id });
     toast(t`Recovered group ${groupName(group)}.`);
     await refresh();
-  }, { fields });
+  });
 }
 
 function deleteGroup(group) {

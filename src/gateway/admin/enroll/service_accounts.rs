@@ -155,7 +155,7 @@ impl ServiceAccountVerifier {
     }
 
     async fn load_rules(&self) -> Result<Arc<RuleIndex>, Problem> {
-        let version = self.store.changes().counter_without_snapshots().await?;
+        let version = self.store.changes().counter_without_group_states().await?;
         let cached = self.index.lock().clone();
         if cached.version == version {
             return Ok(cached);

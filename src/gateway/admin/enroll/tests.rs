@@ -355,10 +355,8 @@ async fn first_agent_bootstraps_and_others_discover_it() {
         "a retry after a lost response gets the same result"
     );
     assert!(!discover(&one, "10.0.0.1:7400", true).await.unwrap().bootstrap);
-    assert!(
-        !discover(&one, "10.0.0.1:7400", false).await.unwrap().bootstrap,
-        "an agent that lost its log must not bootstrap again"
-    );
+    let again = discover(&one, "10.0.0.1:7400", false).await.unwrap();
+    assert!(again.epoch > first.epoch, "an agent that lost its log must not bootstrap the same epoch again");
 }
 
 #[tokio::test]

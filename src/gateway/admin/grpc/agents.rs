@@ -1,34 +1,34 @@
 //! The `Agents` service: inspects, configures, approves and revokes agents.
 
-use std::fmt::Display;
-
 use tonic::{Code, Request, Response};
 use tracing::info;
 use warren_api::{
-    convert::{self, SnapshotMember},
-    time,
+    convert, time,
     v1::{
         Agent, AgentLog, ApproveAgentRequest, ApproveAgentResponse, ChangeResponse, ClearAgentCloneRequest,
         ClearAgentCloneResponse, DrillAgentRequest, DrillAgentResponse, GetAgentLogRequest, GetAgentRequest,
-        ListAgentsRequest, ListAgentsResponse, RemoveMember, RevokeAgentRequest, RevokeAgentResponse,
-        SetAgentAdminStateRequest, SetAgentTierRequest, SetAgentWeightRequest, SetIntent, SetTier, SetWeight,
-        UpdateAgentRequest, agents_server::Agents, change_request::Command,
+        ListAgentsRequest, ListAgentsResponse, RevokeAgentRequest, RevokeAgentResponse,
+        SetAgentAdminStateRequest, SetAgentTierRequest, SetAgentWeightRequest, UpdateAgentRequest,
+        agents_server::Agents,
     },
 };
 use warren_core::{
     id::{AgentId, Name},
     metadata::MetadataUpdate,
-    state::{MAX_TIER, MAX_WEIGHT, MemberAdminState},
+    signed_config::{MemberSettings, Setting, SignedConfig},
+    state::{HealthState, MAX_TIER, MAX_WEIGHT, MemberAdminState},
 };
+use warren_proxy::registry::RoutingTable;
 use warren_store::{AgentRecord, ForgottenAgent, GroupRecord, Scope, Updated, clock::now_s};
 use warren_tunnel::CloseReason;
 
 use super::{AdminServices, RpcResult};
 use crate::{
-    api::{ScopedApi, group_agent_status::GroupOverview},
+    api::{ScopedApi, config_editor::ConfigEditor, group_agent_status::GroupOverview},
     auth::Actor,
-    error::{NO_AGENT_AVAILABLE, Problem},
+    error::Problem,
     peers::forward::{self, FanoutContext},
+    reconcilers::remove_revoked::remove_member,
 };
 
 mod drill;
@@ -77,24 +77,17 @@ impl Agents for AdminServices {
                 Problem::invalid_field("admin_state", "expected one of: enabled, draining, disabled")
             })?;
             let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
-            if admin_state != MemberAdminState::Enabled && !params.force {
+            let is_guarded = admin_state != MemberAdminState::Enabled && !params.force;
+            if is_guarded {
                 api.ensure_not_last_available(&group, &agent).await?;
             }
-            api.audit_agent_setting(
-                &agent,
-                "admin_state",
-                |old| old.admin_state.as_str(),
-                admin_state.as_str(),
-            );
-            let command =
-                SetIntent { member: agent.id.to_string(), intent: params.admin_state, force: params.force };
-            let revision = api.propose(&group, &actor, Command::Intent(command)).await?;
-            // Wait until this gateway routes new sessions according to the new admin state.
-            let is_applied = |view: &convert::Snapshot| {
-                view.members.get(&agent.id).is_some_and(|member| member.admin_state == admin_state)
-            };
-            api.wait_for_snapshot(group.id, is_applied).await;
-            Ok(ChangeResponse { revision })
+            api.change_settings(&group, &actor, agent.id, |config, old| {
+                if is_guarded {
+                    check_not_last_member(&api.routing_table(&group), config, agent.id)?;
+                }
+                Ok(MemberSettings { admin_state, ..old })
+            })
+            .await
         };
         let subject = |params: &SetAgentAdminStateRequest| {
             let admin_state =
@@ -111,15 +104,14 @@ impl Agents for AdminServices {
 
     async fn set_weight(&self, request: Request<SetAgentWeightRequest>) -> RpcResult<ChangeResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: SetAgentWeightRequest| async move {
-            if params.weight == 0 || params.weight > MAX_WEIGHT.into() {
+            let Some(weight) =
+                u16::try_from(params.weight).ok().filter(|weight| (1..=MAX_WEIGHT).contains(weight))
+            else {
                 let message = format!("must be between 1 and {MAX_WEIGHT}");
                 return Err(Problem::invalid_field("weight", message).with_reason("invalid_weight"));
-            }
+            };
             let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
-            api.audit_agent_setting(&agent, "weight", |old| old.weight, params.weight);
-            let command = SetWeight { member: agent.id.to_string(), weight: params.weight };
-            let revision = api.propose(&group, &actor, Command::Weight(command)).await?;
-            Ok(ChangeResponse { revision })
+            api.change_settings(&group, &actor, agent.id, |_, old| Ok(MemberSettings { weight, ..old })).await
         };
         let subject = |params: &SetAgentWeightRequest| format!("{} {}", params.agent, params.weight);
         self.run_audited_change(request, "agents.set-weight", apply, subject).await
@@ -127,15 +119,12 @@ impl Agents for AdminServices {
 
     async fn set_tier(&self, request: Request<SetAgentTierRequest>) -> RpcResult<ChangeResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: SetAgentTierRequest| async move {
-            if params.tier > MAX_TIER.into() {
+            let Some(tier) = u8::try_from(params.tier).ok().filter(|tier| *tier <= MAX_TIER) else {
                 let message = format!("must be between 0 and {MAX_TIER}");
                 return Err(Problem::invalid_field("tier", message).with_reason("invalid_tier"));
-            }
+            };
             let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
-            api.audit_agent_setting(&agent, "tier", |old| old.tier, params.tier);
-            let command = SetTier { member: agent.id.to_string(), tier: params.tier };
-            let revision = api.propose(&group, &actor, Command::Tier(command)).await?;
-            Ok(ChangeResponse { revision })
+            api.change_settings(&group, &actor, agent.id, |_, old| Ok(MemberSettings { tier, ..old })).await
         };
         let subject = |params: &SetAgentTierRequest| format!("{} {}", params.agent, params.tier);
         self.run_audited_change(request, "agents.set-tier", apply, subject).await
@@ -246,22 +235,12 @@ impl ScopedApi {
         info!(agent = %agent.id, group = group.label(), actor = actor.0.label(), closed_tunnels = closed_tunnels, "agent revoked");
         // Also needed for an agent that has not joined yet. While its certificate is valid, it could still
         // join through a member that has not learned of the revocation.
-        let command = Command::Remove(RemoveMember { member: agent.id.to_string() });
-        let removal_error = match self.propose(&group, actor, command).await {
-            Ok(_) => String::new(),
-            Err(problem) if problem.reason == "agent_not_in_group" => String::new(),
-            // The usual advice, to start the missing agents or to retry, does not apply to a revoked one.
-            Err(problem) if matches!(&*problem.reason, "no_quorum" | "would_lose_quorum") => {
-                "the remaining agents have no quorum".to_owned()
-            }
-            Err(problem) if problem.reason == NO_AGENT_AVAILABLE => "no other agent is connected".to_owned(),
-            Err(problem) => problem.message,
-        };
-        Ok(RevokeAgentResponse { removal_error })
+        let removal =
+            remove_member(&self.context.registry, &self.context.token_key, group.id, agent.id).await;
+        Ok(RevokeAgentResponse { removal_error: removal.err().unwrap_or_default() })
     }
 
-    /// Fails if `agent` is the last one in its group that accepts sessions. The group has a similar check,
-    /// but cannot see tunnels.
+    /// Fails if `agent` is the last one in its group that accepts sessions.
     async fn ensure_not_last_available(
         &self,
         group: &GroupRecord,
@@ -280,20 +259,25 @@ impl ScopedApi {
         Err(Problem::new(Code::FailedPrecondition, "last_healthy_agent", message))
     }
 
-    /// Records the old and the new value of an agent's setting in the audit entry.
-    fn audit_agent_setting<T: Display>(
+    async fn change_settings(
         &self,
-        agent: &AgentRecord,
-        setting: &str,
-        current: fn(&SnapshotMember) -> T,
-        new: impl Display,
-    ) {
-        let observed = self.context.registry.group(agent.group);
-        let view = observed.and_then(|observed| observed.view.clone());
-        if let Some(member) = view.as_ref().and_then(|view| view.members.get(&agent.id)) {
-            self.audit.record_old_value(format_args!("{setting} {}", current(member)));
-        }
-        self.audit.record_new_value(format_args!("{setting} {new}"));
+        group: &GroupRecord,
+        actor: &Actor,
+        agent: AgentId,
+        change: impl Fn(&SignedConfig, MemberSettings) -> Result<MemberSettings, Problem> + Sync,
+    ) -> Result<ChangeResponse, Problem> {
+        let changes = |config: &SignedConfig| {
+            if !self.routing_table(group).members.contains_key(&agent) {
+                return Err(Problem::new(
+                    Code::NotFound,
+                    "agent_not_in_group",
+                    format!("agent {agent} not found in this group"),
+                ));
+            }
+            Ok(vec![Setting::Agent(agent, change(config, config.member_settings(agent))?)])
+        };
+        let outcome = ConfigEditor::new(self, group, actor).run(&changes).await?;
+        Ok(ChangeResponse { revision: outcome.config.revision() })
     }
 
     pub(crate) async fn find_unrevoked_agent(
@@ -317,6 +301,33 @@ impl ScopedApi {
         self.audit.set_scope(Scope::from(&group));
         Ok(group)
     }
+}
+
+/// Checks that every resource that `agent` can reach is also served by another member. The admin states come from
+/// `config`, so that two concurrent requests cannot both pass.
+fn check_not_last_member(table: &RoutingTable, config: &SignedConfig, agent: AgentId) -> Result<(), Problem> {
+    let serves = |id: &AgentId| {
+        config.member_settings(*id).admin_state == MemberAdminState::Enabled
+            && table.members.get(id).is_some_and(|member| member.health.status != HealthState::Down)
+    };
+    let others: Vec<_> =
+        table.members.keys().copied().filter(|other| *other != agent && serves(other)).collect();
+    if others.is_empty() {
+        let message =
+            format!("{agent} is the last healthy agent in the group, so new sessions would fail without it");
+        return Err(Problem::new(Code::FailedPrecondition, "last_healthy_agent", message));
+    }
+    let reaches = |id, resource: &Name| {
+        table.selects(id, resource) && table.resource_status(id, resource) != HealthState::Down
+    };
+    let is_only_here = |resource: &&Name| {
+        serves(&agent) && reaches(agent, resource) && !others.iter().any(|other| reaches(*other, resource))
+    };
+    let Some(resource) = table.resources.keys().find(is_only_here) else { return Ok(()) };
+    let message = format!(
+        "{agent} is the only agent that can serve resource `{resource}`, so new sessions to that resource would fail without it"
+    );
+    Err(Problem::new(Code::FailedPrecondition, "last_agent_for_resource", message))
 }
 
 fn agent_to_proto(api: &ScopedApi, overview: &GroupOverview, agent: &AgentRecord) -> Agent {

@@ -3,35 +3,34 @@
 //! ```text
 //! document ─▶ read ─▶ plan against the current state ─▶ try the ports ─ no error ─▶ carry out each step
 //! ```
-//! The steps are not one transaction, because groups commit their own changes. Each is idempotent, so applying
+//! The steps are not one transaction, because each group has its own config. Each is idempotent, so applying
 //! the document again finishes an interrupted run. Each has its own audit entry.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
     time::Duration,
 };
 
-use tokio::time::{Instant, sleep};
-use tonic::Code;
+use tokio::time::Instant;
 use warren_api::{
     enum_names::ApiEnum,
     v1::{AppliedChange, ApplyRequest, ApplyResponse, DeleteGroupRequest, DocumentError},
 };
 use warren_core::{
+    config::ListenAddress,
     config_reader::{ConfigError, ConfigProblem, ProblemCollector, ProblemLocation, parse_yaml},
-    id::{GroupId, Name},
+    id::GroupId,
+    signed_config::{Setting, SignedConfig},
 };
 use warren_identity::bearer_secret;
-use warren_proxy::view_store;
-use warren_store::{CallerRecord, GroupRecord, Scope, Store, audit_writer::MAYBE_APPLIED_LINE, clock::now_s};
+use warren_proxy::{ingress::Reservation, registry::Registry};
+use warren_store::{CallerRecord, Scope, audit_writer::MAYBE_APPLIED_LINE, clock::now_s};
 
 use super::callers::derive_scram_verifier;
 use crate::{
     api::{
         ScopedApi,
-        listen_ports::PreparedPort,
-        pending_config::{ConfigPatch, edit_pending_patch, parse_tree, read_tree, resources_of},
+        config_editor::{ConfigEditor, check_listen_allowed},
     },
     auth::Actor,
     error::Problem,
@@ -42,17 +41,18 @@ use crate::{
 
 mod document;
 pub(crate) mod external_values;
+mod patch;
 mod plan;
 
 use document::SetupDocument;
-use plan::{CurrentState, GroupSetup, Operation, Planner, SetupPlan, Step};
+use patch::tree_of;
+use plan::{CurrentState, GroupSetup, Operation, Planner, PortClaim, SetupPlan, Step};
 
-/// How long a request waits for the gateways that have the groups' tunnels to commit its changes.
-const COMMIT_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
-const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a request waits for the groups to install its changes.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A plan with its bound ports, or all of the document's errors.
-type PlanResult = Result<(SetupPlan, BTreeMap<GroupId, Vec<PreparedPort>>), ConfigError>;
+type PlanResult = Result<(SetupPlan, BTreeMap<GroupId, Vec<Reservation>>), ConfigError>;
 
 /// Returns the changes that [`run`] would make, or all of the document's errors.
 pub(super) async fn dry_run(
@@ -62,7 +62,7 @@ pub(super) async fn dry_run(
 ) -> Result<ApplyResponse, Problem> {
     match load_and_plan(state, actor, "document", request).await?.1.map(|(plan, _)| plan) {
         Ok(SetupPlan { steps, groups, .. }) => {
-            let pending_groups = list_pending_groups(&state.context.store, groups).await?;
+            let pending_groups = list_pending_groups(&state.context.registry, groups);
             Ok(ApplyResponse { changes: merge_changes(steps), errors: Vec::new(), pending_groups })
         }
         Err(error) => {
@@ -82,23 +82,23 @@ pub(crate) async fn run(
     let (current, planned) = load_and_plan(state, actor, origin, request).await?;
     let (SetupPlan { mut steps, ports, groups }, mut held) =
         planned.map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
-    for (group, resource) in ports.into_iter().filter_map(|claim| claim.previous_owner) {
-        state.context.ingress.close_before_deletion(group, &resource).await;
+    for claim in &ports {
+        free_port_of_another_group(state, actor, &current, claim).await?;
     }
     let first_generated =
         steps.partition_point(|step| !matches!(step.operation, Operation::CreateCaller(_, None)));
     let (declared, generated) = steps.split_at_mut(first_generated);
     for step in &mut *declared {
         if let Operation::SetConfig { group, .. } = &step.operation {
-            // The step binds them again, without yielding in between.
+            // The step binds them again.
             held.remove(&group.id);
         }
         run_step(state, actor, step).await?;
     }
     let online =
         current.groups.iter().filter(|group| !group.is_offline).map(|group| group.record.id).collect();
-    wait_for_pending_changes(&state.context.store, declared, online).await?;
-    let pending_groups = list_pending_groups(&state.context.store, groups).await?;
+    wait_for_pending_changes(state, declared, online).await;
+    let pending_groups = list_pending_groups(&state.context.registry, groups);
     create_callers_or_none(state, actor, generated).await?;
     Ok(ApplyResponse { changes: merge_changes(steps), errors: Vec::new(), pending_groups })
 }
@@ -130,6 +130,9 @@ async fn run_step(state: &ApiState, actor: &Actor, step: &mut Step) -> Result<()
         Operation::DeleteCaller(caller) | Operation::DeleteRenamedCaller(caller) => caller.label(),
         _ => step.changes.first().map(|change| change.name.clone()).unwrap_or_default(),
     };
+    if result.as_ref().is_err_and(|problem| problem.maybe_applied) {
+        api.audit.record_line(MAYBE_APPLIED_LINE.to_owned());
+    }
     let outcome = result.as_ref().copied().map_err(|problem| problem.message.as_str());
     state.audit_user_action(&actor.0, api.audit.take(), &action.unwrap_or_default(), &subject, outcome).await;
     result.map_err(|problem| {
@@ -158,15 +161,40 @@ async fn create_callers_or_none(state: &ApiState, actor: &Actor, steps: &mut [St
     Ok(())
 }
 
-/// Returns the labels of those `groups` that have uncommitted changes, in order.
-async fn list_pending_groups(
-    store: &Store,
-    groups: BTreeMap<GroupId, String>,
-) -> Result<Vec<String>, Problem> {
-    let pending = store.groups().list_pending_configs().await?;
-    let labels: BTreeSet<_> =
-        groups.into_iter().filter(|(id, _)| pending.contains_key(id)).map(|(_, label)| label).collect();
-    Ok(labels.into_iter().collect())
+/// Moves the resource that has a claimed port to any other, if it is in another group and so in another transaction.
+/// Its own group's step then gives it its declared address, or deletes it.
+async fn free_port_of_another_group(
+    state: &ApiState,
+    actor: &Actor,
+    current: &CurrentState,
+    claim: &PortClaim,
+) -> Result<(), Problem> {
+    let Some((owner, name)) = claim.previous_owner.as_ref().filter(|(owner, _)| *owner != claim.group.id)
+    else {
+        return Ok(());
+    };
+    let Some(owner) = current.groups.iter().find(|group| group.record.id == *owner) else { return Ok(()) };
+    let ingress = &state.context.ingress;
+    let spare = ingress.reserve(owner.record.id, name, (claim.address.ip(), 0).into(), false)?.address();
+    let listen = ListenAddress::from_local(spare, state.context.config.ingress.host);
+    let changes = |config: &SignedConfig| {
+        Ok(config
+            .resource(name)
+            .map(|known| Setting::resource(name.clone(), known.resource.clone(), listen))
+            .into_iter()
+            .collect())
+    };
+    let api = ScopedApi::new(&state.context, actor);
+    ConfigEditor::new(&api, &owner.record, actor).deferred().run(&changes).await.map(drop)
+}
+
+/// Returns the labels of those `groups` that have pending changes, in order.
+fn list_pending_groups(registry: &Registry, groups: BTreeMap<GroupId, String>) -> Vec<String> {
+    let pending = groups.into_iter().filter(|(id, _)| {
+        let table = registry.routing_table(*id);
+        table.installed_revision < table.revision
+    });
+    pending.map(|(_, label)| label).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Lists the changes of `steps`. A resource's config and metadata are separate steps, but one change to users.
@@ -185,25 +213,17 @@ fn merge_changes(steps: Vec<Step>) -> Vec<AppliedChange> {
     merged
 }
 
-/// Waits briefly for the `online` groups to commit their changes, and marks the rest as pending.
-async fn wait_for_pending_changes(
-    store: &Store,
-    steps: &mut [Step],
-    online: BTreeSet<GroupId>,
-) -> Result<(), Problem> {
-    let deadline = Instant::now() + COMMIT_WAIT_TIMEOUT;
-    loop {
-        let (pending, mut is_waiting) = (store.groups().list_pending_configs().await?, false);
-        for Step { operation, changes } in &mut *steps {
-            if let Operation::SetConfig { group, patch: Some(_), .. } = operation {
-                changes.iter_mut().for_each(|change| change.pending = pending.contains_key(&group.id));
-                is_waiting |= pending.contains_key(&group.id) && online.contains(&group.id);
-            }
-        }
-        if !is_waiting || Instant::now() >= deadline {
-            return Ok(());
-        }
-        sleep(COMMIT_POLL_INTERVAL).await;
+/// Waits briefly for the `online` groups to install their changes, and marks the rest as pending.
+async fn wait_for_pending_changes(state: &ApiState, steps: &mut [Step], online: BTreeSet<GroupId>) {
+    let deadline = Instant::now() + INSTALL_TIMEOUT;
+    for Step { operation, changes } in steps {
+        let Operation::SetConfig { group, .. } = operation else { continue };
+        let handle = state.context.control.group(group.id);
+        let revision = handle.read(|controller| controller.config().revision());
+        let deadline = if online.contains(&group.id) { deadline } else { Instant::now() };
+        let is_installed =
+            handle.wait_until(deadline, |controller| controller.installed_revision() >= revision).await;
+        changes.iter_mut().for_each(|change| change.pending = !is_installed);
     }
 }
 
@@ -218,43 +238,34 @@ pub(super) fn error_to_proto(ConfigProblem { path, message, location }: ConfigPr
 impl ScopedApi {
     async fn load_current_state(&self) -> Result<CurrentState, Problem> {
         let store = self.store.checked_for_scope(self.store.scope())?;
-        // Read these before the groups' configs, so that a patch that is being committed is in one of the two.
-        let pending = store.groups().list_pending_configs().await?;
         let mut connected = BTreeSet::new();
         if store.is_shared() {
-            view_store::load_into_registry(&self.context.registry, store).await?;
             connected = store.agents().connected_to_any_gateway().await?;
         }
         let (rules, agents) = (store.groups().list_service_accounts().await?, self.store.agents().await?);
         let (records, mut groups) = (self.store.groups().await?, Vec::new());
         let resource_metadata = self.store.resource_metadata(&records).await?;
+        self.context.control.refresh_all().await?;
         for record in records {
-            // Parsing every group's config takes long enough to stall the sessions on this thread.
+            // Converting every group's config takes long enough to stall the sessions on this thread.
             tokio::task::yield_now().await;
-            // The stored view counts too. Otherwise, a plan would not show what `prune` deletes later.
-            let view = self.context.registry.observe_group(record.id).and_then(|group| group.view.clone());
-            let committed = parse_tree(view.as_ref().map_or("", |view| view.document.as_str()))?;
-            let config = ConfigPatch::decode(pending.get(&record.id).map_or("", String::as_str))?
-                .apply_to(committed.clone());
-            let names =
-                resources_of(&config).into_iter().flatten().filter_map(|(name, _)| name.parse::<Name>().ok());
-            let listen = names
-                .filter_map(|name| Some((name.clone(), self.context.ingress.address(record.id, &name)?)));
-            let listen = listen.collect();
+            let config = self.routing_table(&record).config.clone();
+            let assigned = config.resources().filter(|(_, known)| known.listen.port != 0);
+            let listen = assigned
+                .map(|(name, known)| (name.clone(), self.context.ingress.local_address(known.listen)))
+                .collect();
             let own: Vec<_> = agents.iter().filter(|it| it.group == record.id && !it.is_revoked()).collect();
             let is_at_peer = !self.context.registry.can_serve_locally(record.id)
                 && own.iter().any(|agent| connected.contains(&agent.id));
-            let is_writable = self.writable_snapshot(&record).is_some();
+            let is_writable = self.routing_table(&record).quorum;
             groups.push(GroupSetup {
-                config,
-                committed,
+                config: tree_of(&config),
                 listen,
                 service_accounts: ServiceAccountRule::decode_all(
                     rules.get(&record.id).map_or("[]", String::as_str),
                 )?,
                 agent_count: own.len(),
                 is_offline: !is_at_peer && !is_writable,
-                can_commit: is_writable && !pending.contains_key(&record.id),
                 record,
             });
         }
@@ -301,13 +312,19 @@ impl ScopedApi {
         // Each reservation in a new group counts only that group's ports.
         let last_in_new_group = plan.ports.iter().rfind(|claim| !own_groups.contains(&claim.group.id));
         for claim in &plan.ports {
-            let address = claim.address.to_string();
-            let checked = match claim.previous_owner {
-                Some(_) => self.check_listen_allowed(actor, &address),
-                None => self
-                    .prebind_port(&claim.group, actor, &claim.resource, &address)
-                    .map(|port| held.entry(claim.group.id).or_default().extend(port)),
-            };
+            let checked = check_listen_allowed(&config.ingress, actor, claim.address).and_then(|()| {
+                if claim.previous_owner.is_none() {
+                    let has_quota = user.scope != Scope::All;
+                    let port = self.context.ingress.reserve(
+                        claim.group.id,
+                        &claim.resource,
+                        claim.address,
+                        has_quota,
+                    )?;
+                    held.entry(claim.group.id).or_default().push(port);
+                }
+                Ok(())
+            });
             if let Err(problem) = checked {
                 problems.report(&claim.path, problem.message.trim_start_matches("listen: "));
             }
@@ -372,11 +389,12 @@ impl ScopedApi {
                     .set_service_accounts(group.id, &ServiceAccountRule::encode_all(rules)?)
                     .await?;
             }
-            Operation::SetConfig { group, patch, listen, must_commit } => {
-                if self.set_config(store, actor, group, patch.as_ref(), listen, *must_commit).await? {
-                    // The proposal has recorded its own diff.
-                    return Ok(());
-                }
+            Operation::SetConfig { group, patch, listen } => {
+                let changes = |config: &SignedConfig| {
+                    Ok(patch.to_settings(config, listen, self.context.config.ingress.host))
+                };
+                // The edit records its own diff.
+                return ConfigEditor::new(self, group, actor).deferred().run(&changes).await.map(drop);
             }
             Operation::CreateCaller(caller, declared) => {
                 let token = declared.clone().unwrap_or_else(bearer_secret::generate_secret);
@@ -411,69 +429,6 @@ impl ScopedApi {
         }
         Ok(())
     }
-
-    /// Has the group commit `patch`, or else saves it as pending unless `must_commit` is set. Returns whether the
-    /// group committed it.
-    async fn set_config(
-        &self,
-        store: &Store,
-        actor: &Actor,
-        group: &GroupRecord,
-        patch: Option<&ConfigPatch>,
-        listen: &BTreeMap<Name, SocketAddr>,
-        must_commit: bool,
-    ) -> Result<bool, Problem> {
-        let mut ports = Vec::new();
-        let (any, named): (Vec<_>, Vec<_>) = listen.iter().partition(|(_, address)| address.port() == 0);
-        for (name, address) in named.into_iter().chain(any) {
-            ports.extend(self.prebind_port(group, actor, name, &address.to_string())?);
-        }
-        let mut is_committed = false;
-        if let Some(patch) = patch {
-            match self.commit_patch_now(store, actor, group, patch).await {
-                Ok(()) => is_committed = true,
-                Err(problem) if !must_commit && is_transient(&problem) => {
-                    edit_pending_patch(store, group.id, |pending| Ok(pending.followed_by(patch))).await?;
-                    self.close_ports_of_undeclared_resources(store, group).await?;
-                }
-                Err(problem) => {
-                    if problem.maybe_applied {
-                        let config = read_tree(patch.config.clone()).0.config;
-                        self.commit_ports_of_unconfirmed_change(group, actor, ports, &config).await?;
-                    }
-                    return Err(problem);
-                }
-            }
-        }
-        self.commit_prepared_ports(group, actor, ports).await?;
-        Ok(is_committed)
-    }
-
-    /// Fails with a transient error if the patch has to wait, for the group or for an earlier patch.
-    async fn commit_patch_now(
-        &self,
-        store: &Store,
-        actor: &Actor,
-        group: &GroupRecord,
-        patch: &ConfigPatch,
-    ) -> Result<(), Problem> {
-        let must_wait =
-            || Problem::new(Code::Unavailable, "no_quorum", "the group cannot commit a change now");
-        let view = self.writable_snapshot(group).ok_or_else(must_wait)?;
-        if !store.groups().pending_config(group.id).await?.is_empty() {
-            return Err(must_wait());
-        }
-        let result = self.commit_patch(group, actor, &view, patch).await;
-        if result.as_ref().is_err_and(|problem| problem.maybe_applied) {
-            self.audit.record_line(MAYBE_APPLIED_LINE.to_owned());
-        }
-        result
-    }
-}
-
-fn is_transient(problem: &Problem) -> bool {
-    matches!(problem.code, Code::Unavailable | Code::DeadlineExceeded | Code::Aborted)
-        || problem.reason == "no_quorum"
 }
 
 async fn with_token(caller: &CallerRecord, token: &str) -> Result<CallerRecord, Problem> {

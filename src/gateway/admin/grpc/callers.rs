@@ -273,10 +273,11 @@ impl ScopedApi {
                 "*" => None,
                 name => Some(validate::parse_field::<Name>(&field, name)?),
             };
-            // Any name is accepted while this gateway does not know the group's resources.
-            if let (Some(name), Ok(view)) = (&resource, self.cached_snapshot(&group))
-                && !view.resources.contains_key(name)
-                && !self.is_resource_pending(&group, name).await?
+            // Any name is accepted before the group's first agent, which may declare the resource.
+            let table = self.routing_table(&group);
+            if resource
+                .as_ref()
+                .is_some_and(|name| !table.resources.contains_key(name) && !table.members.is_empty())
             {
                 return Err(Problem::not_found("resource", text));
             }
@@ -306,7 +307,7 @@ impl ScopedApi {
         token: String,
     ) -> Result<CallerToken, Problem> {
         let groups = self.store.groups().await?;
-        let endpoints = self.list_endpoints(&caller, &groups, ports, &token).await?;
+        let endpoints = self.list_endpoints(&caller, &groups, ports, &token);
         Ok(CallerToken { caller: Some(self.caller_to_proto(&caller, &groups, ports)), token, endpoints })
     }
 

@@ -1,29 +1,38 @@
 //! The `Config` service: reads, replaces and rolls back a group's config.
 
+use std::net::IpAddr;
+
 use tonic::{Request, Response};
-use warren_api::v1::{
-    ApplyRequest, ApplyResponse, ChangeResponse, ConfigDocument, ConfigHistory, GetConfigHistoryRequest,
-    GetConfigRequest, RollbackConfigRequest, SetConfigRequest, ValidateConfigRequest, ValidateConfigResponse,
-    config_change::Change, config_server::Config,
+use warren_api::{
+    time,
+    v1::{
+        ApplyRequest, ApplyResponse, ChangeResponse, ConfigDocument, ConfigHistory, GetConfigHistoryRequest,
+        GetConfigRequest, HistoryEntry, RollbackConfigRequest, SetConfigRequest, ValidateConfigRequest,
+        ValidateConfigResponse, config_server::Config,
+    },
 };
 use warren_core::{
     config::GroupDocument,
     config_reader::{ConfigError, ConfigProblem, ProblemLocation},
+    signed_config::SignedConfig,
+    state::Revision,
 };
-use warren_store::GroupRecord;
+use warren_store::{GroupRecord, repository::group_states::HistoryRecord};
 
 use super::{AdminServices, RpcResult, apply};
 use crate::{
     api::{
         ScopedApi,
         access_choice::{Exposure, check_access_choice},
-        listen_ports::strip_listen_addresses,
+        config_editor::{ConfigEditor, settings_of_document},
     },
     auth::Actor,
     error::Problem,
 };
 
 const DEFAULT_HISTORY_LIMIT: u32 = 20;
+/// Each entry has a whole document, and gRPC clients accept 4 MiB by default.
+const MAX_HISTORY_RESPONSE_BYTES: usize = 3 << 20;
 
 #[tonic::async_trait]
 impl Config for AdminServices {
@@ -31,58 +40,44 @@ impl Config for AdminServices {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
-        let view = api.config_snapshot(&group).await?;
-        let (workers, scope) = (&self.state.documents, api.store.scope().clone());
-        let document = match params.revision.filter(|revision| *revision != view.revision) {
-            None => {
-                let revision = view.revision;
-                let document = workers.run(&scope, move || api.render_config_yaml(&group, &view)).await?;
-                ConfigDocument { revision, document }
-            }
-            Some(revision) => {
-                let history =
-                    api.context.registry.config_history(group.id, 0).await.map_err(Problem::from)?;
-                let entry = history.into_iter().find(|entry| entry.revision == revision);
-                let entry = entry.ok_or_else(|| Problem::not_found("revision", &revision.to_string()))?;
-                let document = workers.run(&scope, move || strip_listen_addresses(entry.document)).await?;
-                ConfigDocument { revision, document }
-            }
+        let config = api.read_config(&group).await?;
+        let revision = params.revision.unwrap_or(config.revision());
+        let document = match revision == config.revision() {
+            true => config.to_document(),
+            false => document_at(&api, &group, revision).await?,
         };
-        Ok(Response::new(document))
+        let document = self.state.documents.run(api.store.scope(), move || document.to_yaml()).await?;
+        Ok(Response::new(ConfigDocument { revision, document }))
     }
 
     async fn set(&self, request: Request<SetConfigRequest>) -> RpcResult<ChangeResponse> {
         let workers = self.state.documents.clone();
-        let apply = |api: ScopedApi, actor, params: SetConfigRequest| async move {
-            let group = api.find_group(&params.group).await?;
-            // Parse it here too, so that all errors are reported at once, even if the group is unreachable.
-            let text = params.document;
-            let parsed =
-                workers.run(api.store.scope(), move || GroupDocument::parse("config", &text)).await?;
-            let document = parsed
-                .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
-            if let Some((path, problem)) =
-                api.find_exposed_resources(&group, &document).await.into_iter().next()
-            {
-                let message = format!("{path}: {}", problem.message);
-                return Err(Problem { field: Some("document".into()), message, ..problem });
-            }
-            let ports = api.prebind_config_ports(&group, &actor, &document)?;
-            let change = Change::Replace(document.config.to_yaml());
-            let revision =
-                match api.propose_config_change(&group, &actor, params.expected_revision, change).await {
-                    Ok(revision) => revision,
-                    Err(problem) => {
-                        if problem.maybe_applied {
-                            api.commit_ports_of_unconfirmed_change(&group, &actor, ports, &document.config)
-                                .await?;
+        let apply =
+            |api: ScopedApi, actor, params: SetConfigRequest| async move {
+                let group = api.find_group(&params.group).await?;
+                // Parse it first, so that all errors are reported at once, even if the group is unreachable.
+                let text = params.document;
+                let parsed =
+                    workers.run(api.store.scope(), move || GroupDocument::parse("config", &text)).await?;
+                let document = parsed
+                    .map_err(|error| Problem { field: Some("document".into()), ..Problem::invalid(error) })?;
+                let ingress = &api.context.config.ingress;
+                let changes =
+                    |config: &SignedConfig| match find_exposed_resources(config, &document, ingress.host)
+                        .next()
+                    {
+                        None => Ok(settings_of_document(config, &document, ingress)),
+                        Some((path, problem)) => {
+                            let message = format!("{path}: {}", problem.message);
+                            Err(Problem { field: Some("document".into()), message, ..problem })
                         }
-                        return Err(problem);
-                    }
-                };
-            api.commit_prepared_ports(&group, &actor, ports).await?;
-            Ok(ChangeResponse { revision })
-        };
+                    };
+                let outcome = ConfigEditor::new(&api, &group, &actor)
+                    .expecting(params.expected_revision)
+                    .run(&changes)
+                    .await?;
+                Ok(ChangeResponse { revision: outcome.config.revision() })
+            };
         self.run_audited_change(request, "config.set", apply, |params| params.group.clone()).await
     }
 
@@ -94,7 +89,9 @@ impl Config for AdminServices {
         let text = params.document.clone();
         let error = match workers.run(scope, move || GroupDocument::parse("config", &text)).await? {
             Ok(document) => {
-                let exposed = api.find_exposed_resources(&group, &document).await.into_iter();
+                let table = api.routing_table(&group);
+                let exposed =
+                    find_exposed_resources(&table.config, &document, api.context.config.ingress.host);
                 let problems = exposed.map(|(path, problem)| ConfigProblem {
                     path,
                     message: problem.message,
@@ -114,15 +111,26 @@ impl Config for AdminServices {
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
         let limit = if params.limit == 0 { DEFAULT_HISTORY_LIMIT } else { params.limit };
-        let entries = api.context.registry.config_history(group.id, limit).await;
-        let mut entries = match entries {
-            Ok(entries) => entries,
-            Err(error) => return Err(api.refine_no_agent_error(&group, error.into()).await.into()),
-        };
-        for entry in &mut entries {
-            let document = std::mem::take(&mut entry.document);
-            let strip = move || strip_listen_addresses(document);
-            entry.document = self.state.documents.run(api.store.scope(), strip).await?;
+        let (mut document, records) = load_history(&api, &group).await?;
+        let mut entries = Vec::new();
+        let mut size = 0;
+        for HistoryRecord { revision, author, at_ms, diff, replaced } in
+            records.into_iter().take(limit as usize)
+        {
+            let later = document.clone();
+            replaced.iter().for_each(|setting| setting.apply_to(&mut document));
+            let document = self.state.documents.run(api.store.scope(), move || later.to_yaml()).await?;
+            size += document.len() + diff.iter().map(String::len).sum::<usize>();
+            if size > MAX_HISTORY_RESPONSE_BYTES && !entries.is_empty() {
+                break;
+            }
+            entries.push(HistoryEntry {
+                revision,
+                author,
+                create_time: time::from_millis(at_ms),
+                diff,
+                document,
+            });
         }
         Ok(Response::new(ConfigHistory { entries }))
     }
@@ -130,11 +138,15 @@ impl Config for AdminServices {
     async fn rollback(&self, request: Request<RollbackConfigRequest>) -> RpcResult<ChangeResponse> {
         let apply = |api: ScopedApi, actor, params: RollbackConfigRequest| async move {
             let group = api.find_group(&params.group).await?;
-            let change = Change::Rollback(params.revision);
-            let revision =
-                api.propose_config_change(&group, &actor, params.expected_revision, change).await?;
-            api.wait_for_agent_checkpoints(&group).await;
-            Ok(ChangeResponse { revision })
+            let document = document_at(&api, &group, params.revision).await?;
+            let changes = |config: &SignedConfig| {
+                Ok(settings_of_document(config, &document, &api.context.config.ingress))
+            };
+            let outcome = ConfigEditor::new(&api, &group, &actor)
+                .expecting(params.expected_revision)
+                .run(&changes)
+                .await?;
+            Ok(ChangeResponse { revision: outcome.config.revision() })
         };
         let subject =
             |params: &RollbackConfigRequest| format!("{} to revision {}", params.group, params.revision);
@@ -155,22 +167,42 @@ impl Config for AdminServices {
     }
 }
 
-impl ScopedApi {
-    /// Returns the path and the error of each resource that `document` would leave unprotected on the network.
-    async fn find_exposed_resources(
-        &self,
-        group: &GroupRecord,
-        document: &GroupDocument,
-    ) -> Vec<(String, Problem)> {
-        let (view, host) = (self.config_snapshot(group).await.ok(), self.context.config.ingress.host);
-        let exposed = document.config.resources.iter().filter_map(|(name, resource)| {
-            let held = self.context.ingress.address(group.id, name);
-            let current = view.as_ref().and_then(|view| view.resources.get(name));
-            let before = current.map(|entry| Exposure { resource: &entry.resource, listen: held });
-            let listen = document.listen.get(name).map(|listen| listen.with_default_host(host)).or(held);
-            let problem = check_access_choice(before, Exposure { resource, listen }, host).err()?;
-            Some((format!("resources.{name}"), problem))
+/// Returns the stored document and its history, newest first. Undoing each record gives the document before it.
+async fn load_history(
+    api: &ScopedApi,
+    group: &GroupRecord,
+) -> Result<(GroupDocument, Vec<HistoryRecord>), Problem> {
+    let states = api.store.checked_for_group(group)?.group_states();
+    let config = api.context.control.group(group.id).refresh().await?;
+    Ok((config.to_document(), states.history(group.id, config.revision()).await?))
+}
+
+async fn document_at(
+    api: &ScopedApi,
+    group: &GroupRecord,
+    revision: Revision,
+) -> Result<GroupDocument, Problem> {
+    let (mut document, records) = load_history(api, group).await?;
+    let position = records.iter().position(|record| record.revision == revision);
+    let later = &records[..position.ok_or_else(|| Problem::not_found("revision", &revision.to_string()))?];
+    later.iter().flat_map(|record| &record.replaced).for_each(|setting| setting.apply_to(&mut document));
+    Ok(document)
+}
+
+/// Returns the path and the error of each resource that `document` would leave unprotected on the network.
+fn find_exposed_resources(
+    config: &SignedConfig,
+    document: &GroupDocument,
+    host: IpAddr,
+) -> impl Iterator<Item = (String, Problem)> {
+    document.config.resources.iter().filter_map(move |(name, resource)| {
+        let before = config.resource(name).map(|known| Exposure {
+            resource: &known.resource,
+            listen: Some(known.listen.with_default_host(host)),
         });
-        exposed.collect()
-    }
+        let named = document.listen.get(name).map(|listen| listen.with_default_host(host));
+        let listen = named.or(before.and_then(|before| before.listen));
+        let problem = check_access_choice(before, Exposure { resource, listen }, host).err()?;
+        Some((format!("resources.{name}"), problem))
+    })
 }

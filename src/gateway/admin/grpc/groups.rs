@@ -93,9 +93,8 @@ impl Groups for AdminServices {
     async fn get_status(&self, request: Request<GetGroupStatusRequest>) -> RpcResult<GroupStatus> {
         let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.into_inner().group).await?;
-        let views = api.config_snapshots(std::slice::from_ref(&group)).await?;
         let overview = api.load_overview(group).await?;
-        let resources = views.values().flat_map(|view| view.resources.iter());
+        let resources = overview.table.resources.iter();
         let metadata = api
             .store
             .resource_metadata(std::slice::from_ref(&overview.group))
@@ -156,8 +155,9 @@ impl ScopedApi {
         for agent in revoked {
             self.context.registry.disconnect_agent(group.id, agent, CloseReason::Revoked);
         }
+        self.context.control.remove_group(group.id);
         self.context.registry.remove_group(group.id, CloseReason::Revoked);
-        self.context.ingress.close_group(group.id).await;
+        self.context.ingress.wait_for_port_changes(group.id, false).await;
         Ok(DeleteGroupResponse {})
     }
 }

@@ -8,21 +8,23 @@ use std::{
 use tokio::time::sleep;
 use tonic::{Code, Request, Response};
 use warren_api::{
-    convert::{self, ResourceMessage, SnapshotResource},
+    convert::{self, ResourceMessage},
     v1::{
         Auth, ChangeResponse, CreateResourceRequest, DeleteResourceRequest, GetResourceRequest,
         ListResourcesRequest, ListResourcesResponse, ResourceView, TestResourceRequest, TestResourceResponse,
-        UpdateResourceRequest, config_change::Change, resources_server::Resources,
+        UpdateResourceRequest, resources_server::Resources,
     },
 };
 use warren_core::{
-    config::{GroupConfig, Resource, spec::ResourceSpec},
+    config::{ListenAddress, Resource, spec::ResourceSpec},
     id::{AgentId, Name},
     message_formatting::redact_address,
     metadata::{Metadata, MetadataFilter, MetadataUpdate},
+    signed_config::{Setting, SettingKey, SignedConfig},
     state::HealthState,
 };
-use warren_proxy::ingress::bind::parse_listen_address;
+use warren_gateway_config::config::IngressConfig;
+use warren_proxy::registry::RoutedResource;
 use warren_store::GroupRecord;
 
 use super::{AdminServices, RpcResult};
@@ -30,6 +32,7 @@ use crate::{
     api::{
         ScopedApi,
         access_choice::{ACCESS_ADVICE, Exposure, check_access_choice},
+        config_editor::{ConfigEditor, check_listen_allowed, check_revision, parse_listen},
         group_agent_status::GroupOverview,
         pagination::{self, count_u32, group_label_sort_key},
     },
@@ -41,15 +44,12 @@ use crate::{
 mod probe;
 mod warnings;
 
-/// Maximum length of a description, in bytes. Gateways truncate longer ones that agents report.
+/// Maximum length of a description, in bytes.
 pub(crate) const MAX_DESCRIPTION_BYTES: usize = 1_000;
-/// Maximum number of attempts for an update that conflicts with concurrent config changes.
-const MAX_UPDATE_ATTEMPTS: u32 = 5;
 /// How long the response to a create request waits for the agents' first health check.
 const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const FIRST_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PENDING_WARNING: &str = "the resource takes effect when the group's first agent joins";
-const UPDATE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[tonic::async_trait]
 impl Resources for AdminServices {
@@ -69,15 +69,15 @@ impl Resources for AdminServices {
         let filter = MetadataFilter::parse(&params.search, &params.external_id, &params.labels)
             .map_err(Problem::from)?;
         let mut groups = match params.group.as_str() {
-            "" => api.store.groups().await.map_err(Problem::from)?,
-            text => {
-                let group = api.find_group(text).await?;
-                api.config_snapshot(&group).await?;
-                vec![group]
+            "" => {
+                // As in `find_group`, a list is still worth showing during a store outage.
+                drop(api.context.control.refresh_all().await);
+                api.store.groups().await.map_err(Problem::from)?
             }
+            text => vec![api.find_group(text).await?],
         };
         api.retain_customer_groups(&mut groups, &params.customer).await?;
-        let views = api.config_snapshots(&groups).await?;
+        let views: BTreeMap<_, _> = groups.iter().map(|group| (group.id, api.routing_table(group))).collect();
         let metadata = api.store.resource_metadata(&groups).await.map_err(Problem::from)?;
         let matching = groups.iter().flat_map(|group| {
             let view = views.get(&group.id).into_iter();
@@ -117,7 +117,9 @@ impl Resources for AdminServices {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
-        Ok(Response::new(api.describe_resource(group, &params.name).await?))
+        let name: Name = validate::parse_field("name", &params.name)?;
+        let config = api.read_config(&group).await?;
+        Ok(Response::new(api.describe_resource(group, &config, &name).await?))
     }
 
     async fn update(&self, request: Request<UpdateResourceRequest>) -> RpcResult<ResourceView> {
@@ -130,15 +132,19 @@ impl Resources for AdminServices {
         let apply = |api: ScopedApi, actor: Actor, params: DeleteResourceRequest| async move {
             let name: Name = validate::parse_field("name", &params.name)?;
             let group = api.find_group(&params.group).await?;
-            let change = Change::Delete(name.to_string());
-            let revision =
-                api.propose_config_change(&group, &actor, params.expected_revision, change).await?;
-            if let Some(address) = api.context.ingress.address(group.id, &name) {
+            let address = api.context.ingress.address(group.id, &name);
+            let changes = |config: &SignedConfig| match config.resource(&name) {
+                Some(_) => Ok(vec![Setting::Resource(name.clone(), None)]),
+                None => Err(Problem::not_found("resource", name.as_str())),
+            };
+            let outcome = ConfigEditor::new(&api, &group, &actor)
+                .expecting(params.expected_revision)
+                .run(&changes)
+                .await?;
+            if let Some(address) = address {
                 api.audit.record_old_value(format_args!("listen {address}"));
             }
-            api.context.ingress.close(group.id, &name).await;
-            api.wait_for_agent_checkpoints(&group).await;
-            Ok(ChangeResponse { revision })
+            Ok(ChangeResponse { revision: outcome.config.revision() })
         };
         let subject = |params: &DeleteResourceRequest| format!("{}/{}", params.group, params.name);
         self.run_audited_change(request, "resources.delete", apply, subject).await
@@ -151,8 +157,6 @@ impl Resources for AdminServices {
 }
 
 impl ScopedApi {
-    /// Binds and saves the port before proposing the resource, so that a committed resource has its port even
-    /// if this process dies in between. Releases the port if the group rejects the change.
     async fn create_resource(
         &self,
         actor: &Actor,
@@ -161,7 +165,7 @@ impl ScopedApi {
         let group = self.find_group(&request.group).await?;
         let name: Name = validate::parse_field("name", &request.name)?;
         let settings = validate_spec(request.to_spec()?)?;
-        if self.config_snapshot(&group).await.is_ok_and(|view| view.resources.contains_key(&name)) {
+        if self.routing_table(&group).resources.contains_key(&name) {
             return Err(Problem::resource_exists(name.as_str()));
         }
         let metadata =
@@ -174,44 +178,34 @@ impl ScopedApi {
         if let Some(update) = &update {
             self.check_resource_metadata(&group, &name, update).await?;
         }
-        let save_metadata = async {
-            let Some(update) = &update else { return Ok(()) };
-            self.update_resource_metadata(&group, &name, update).await.map_err(Problem::after_possible_change)
-        };
-        let listen = Some(&*request.listen)
-            .filter(|listen| !listen.is_empty())
-            .map(|listen| self.expand_listen_address(listen));
-        // A leftover address shows that the deletion of an earlier resource of this name was interrupted.
-        let has_predecessor = self.context.ingress.address(group.id, &name).is_some();
-        let mut reservation = self.reserve_port(&group, actor, &name, listen.as_deref())?;
-        let after = Exposure { resource: &settings, listen: Some(reservation.address()) };
-        check_access_choice(None, after, self.context.config.ingress.host)?;
-        reservation.persist().await?;
-        let change = Change::Create(convert::resource(&name, &settings, 0));
-        let revision =
-            match self.propose_config_change(&group, actor, request.expected_revision, change).await {
-                Ok(revision) => revision,
-                Err(problem) => {
-                    if problem.maybe_applied {
-                        // If the change is never applied, the port is released like that of a deleted resource.
-                        reservation.commit().await?;
-                        save_metadata.await?;
-                    } else {
-                        reservation.release().await;
-                    }
-                    return Err(problem);
-                }
-            };
-        if has_predecessor {
-            self.context.ingress.release_ports_of_resources(group.id, std::slice::from_ref(&name)).await;
+        let host = self.context.config.ingress.host;
+        let listen = parse_listen(&request.listen, &self.context.config.ingress)?.unwrap_or_default();
+        if listen != ListenAddress::default() {
+            check_listen_allowed(&self.context.config.ingress, actor, listen.with_default_host(host))?;
         }
-        let address = reservation.commit().await?;
-        self.audit.record_new_value(format_args!("listen {address}"));
-        save_metadata.await?;
-        self.wait_for_agent_checkpoints(&group).await;
-        let resource = SnapshotResource { resource: settings, revision };
+        let changes = |config: &SignedConfig| {
+            if config.resource(&name).is_some() {
+                return Err(Problem::resource_exists(name.as_str()));
+            }
+            check_access_choice(
+                None,
+                Exposure { resource: &settings, listen: Some(listen.with_default_host(host)) },
+                host,
+            )?;
+            Ok(vec![Setting::resource(name.clone(), settings.clone(), listen)])
+        };
+        let editor =
+            ConfigEditor::new(self, &group, actor).expecting(request.expected_revision).requiring_ports(true);
+        let outcome = editor.run(&changes).await;
+        // An unconfirmed resource is committed, and takes effect later.
+        if let Some(update) = update.filter(|_| self.audit.has_commit()) {
+            self.update_resource_metadata(&group, &name, &update).await?;
+        }
+        let config = outcome?.config;
+        let resource = routed_resource(&config, &name)?;
+        self.audit.record_new_value(format_args!("listen {}", resource.listen.with_default_host(host)));
         let described = self.describe_after_first_probe(group, &name, &resource, &metadata).await?;
-        Ok(ResourceView { listen: address.to_string(), ..described })
+        Ok(ResourceView { config_revision: config.revision(), ..described })
     }
 
     /// Describes a resource once all agents have probed it, or after a timeout.
@@ -219,7 +213,7 @@ impl ScopedApi {
         &self,
         group: GroupRecord,
         name: &Name,
-        resource: &SnapshotResource,
+        resource: &RoutedResource,
         metadata: &Metadata,
     ) -> Result<ResourceView, Problem> {
         let deadline = Instant::now() + FIRST_PROBE_TIMEOUT;
@@ -237,8 +231,7 @@ impl ScopedApi {
         }
     }
 
-    /// Updates the requested fields of a resource. Retries after a revision conflict, unless the request
-    /// specifies an expected revision.
+    /// Updates the requested fields of a resource, and describes it as of that revision.
     async fn update_resource(
         &self,
         actor: &Actor,
@@ -246,7 +239,6 @@ impl ScopedApi {
     ) -> Result<ResourceView, Problem> {
         let name: Name = validate::parse_field("name", &request.name)?;
         let group = self.find_group(&request.group).await?;
-        let unknown = || Problem::not_found("resource", name.as_str());
         let metadata = Some(MetadataUpdate::new(
             request.display_name.as_deref(),
             request.external_id.as_deref(),
@@ -256,82 +248,81 @@ impl ScopedApi {
         if let Some(update) = &metadata {
             self.check_resource_metadata(&group, &name, update).await?;
         }
-        let port = match request.listen.as_deref().filter(|listen| !listen.is_empty()) {
-            Some(listen) if self.config_snapshot(&group).await?.resources.contains_key(&name) => {
-                self.prebind_port(&group, actor, &name, &self.expand_listen_address(listen))?
-            }
-            Some(_) => return Err(unknown()),
-            None => None,
-        };
-        for attempts_left in (0..MAX_UPDATE_ATTEMPTS).rev() {
-            let view = self.config_snapshot(&group).await?;
-            let entry = view.resources.get(&name).ok_or_else(unknown)?;
-            let current = &entry.resource;
-            let update = request.to_spec()?;
-            let sets_access = update.callers.is_some() || !update.allowed_networks.is_empty();
-            let resource = validate_spec(update.merged_with(current))?;
-            if request.target.as_deref() == Some("") && resource.target().is_some() {
-                let message = "must not be empty; omit it to keep the current target";
-                return Err(Problem::invalid_field("target", message));
-            }
-            if current.requires_token() && !resource.requires_token() && !sets_access {
-                let message = format!(
-                    "this update would allow connections to resource `{name}` without a token; \
-                     set `callers` to `token` to require a token, or to `open` to confirm the change"
-                );
-                return Err(Problem::new(Code::FailedPrecondition, "would_remove_auth", message));
-            }
-            let held = self.context.ingress.address(group.id, &name);
-            let requested = request.listen.as_deref().map(|listen| self.expand_listen_address(listen));
-            let listen = requested.and_then(|listen| parse_listen_address(&listen).ok()).or(held);
-            let (before, after) =
-                (Exposure { resource: current, listen: held }, Exposure { resource: &resource, listen });
-            check_access_choice(Some(before), after, self.context.config.ingress.host)?;
-            let expected = request.expected_revision.unwrap_or(view.revision);
-            if resource == *current && expected == view.revision {
-                // Only the port or the metadata changes.
-                break;
-            }
-            let change = Change::Put(convert::resource(&name, &resource, 0));
-            match self.propose_config_change(&group, actor, Some(expected), change).await {
-                Ok(_) => break,
-                Err(problem)
-                    if problem.reason == "revision_conflict"
-                        && request.expected_revision.is_none()
-                        && attempts_left > 0 =>
-                {
-                    sleep(UPDATE_RETRY_DELAY).await;
-                }
-                Err(problem) => {
-                    if problem.maybe_applied {
-                        let config =
-                            GroupConfig { resources: [(name, resource)].into(), ..Default::default() };
-                        let ports = port.into_iter().collect();
-                        self.commit_ports_of_unconfirmed_change(&group, actor, ports, &config).await?;
-                    }
-                    return Err(problem);
-                }
-            }
+        let ingress = &self.context.config.ingress;
+        let changes = |config: &SignedConfig| Ok(vec![updated_resource(config, &name, &request, ingress)?]);
+        let mut config = self.read_config(&group).await?;
+        let is_unchanged = changes(&config)? == [config.setting(&SettingKey::Resource(name.clone()))];
+        if is_unchanged && metadata.is_some() {
+            // Metadata needs no quorum.
+            check_revision(&config, request.expected_revision)?;
+        } else {
+            let editor = ConfigEditor::new(self, &group, actor).expecting(request.expected_revision);
+            let is_moved = request.listen.as_ref().is_some_and(|listen| !listen.is_empty());
+            config = editor.requiring_ports(is_moved).run(&changes).await?.config;
         }
-        self.commit_prepared_ports(&group, actor, port.into_iter().collect()).await?;
         if let Some(update) = &metadata {
             self.update_resource_metadata(&group, &name, update).await?;
         }
-        self.describe_resource(group, name.as_str()).await
+        self.describe_resource(group, &config, &name).await
     }
 
-    async fn describe_resource(&self, group: GroupRecord, name: &str) -> Result<ResourceView, Problem> {
-        let name: Name = validate::parse_field("name", name)?;
-        let view = self.config_snapshot(&group).await?;
-        let resource =
-            view.resources.get(&name).ok_or_else(|| Problem::not_found("resource", name.as_str()))?;
+    async fn describe_resource(
+        &self,
+        group: GroupRecord,
+        config: &SignedConfig,
+        name: &Name,
+    ) -> Result<ResourceView, Problem> {
+        let resource = routed_resource(config, name)?;
         let metadata = self.store.resource_metadata(std::slice::from_ref(&group)).await?;
         let overview = self.load_overview(group).await?;
-        Ok(resource_to_proto(self, &overview, &name, resource, metadata.get(overview.group.id, &name)))
+        let described =
+            resource_to_proto(self, &overview, name, &resource, metadata.get(overview.group.id, name));
+        Ok(ResourceView { config_revision: config.revision(), ..described })
     }
 }
 
-/// Validates a resource before the group sees it, so that errors name the fields of the request.
+fn routed_resource(config: &SignedConfig, name: &Name) -> Result<RoutedResource, Problem> {
+    let entry = config.entry(&SettingKey::Resource(name.clone()));
+    let resource = entry.and_then(|entry| RoutedResource::from_entry(entry));
+    resource.map(|(_, resource)| resource).ok_or_else(|| Problem::not_found("resource", name.as_str()))
+}
+
+/// Returns the resource `name` in `config` with the fields that `request` sets.
+fn updated_resource(
+    config: &SignedConfig,
+    name: &Name,
+    request: &UpdateResourceRequest,
+    ingress: &IngressConfig,
+) -> Result<Setting, Problem> {
+    let current = config.resource(name).ok_or_else(|| Problem::not_found("resource", name.as_str()))?;
+    let update = request.to_spec()?;
+    let sets_access = update.callers.is_some() || !update.allowed_networks.is_empty();
+    let resource = validate_spec(update.merged_with(&current.resource))?;
+    if request.target.as_deref() == Some("") && resource.target().is_some() {
+        return Err(Problem::invalid_field(
+            "target",
+            "must not be empty; omit it to keep the current target",
+        ));
+    }
+    if current.resource.requires_token() && !resource.requires_token() && !sets_access {
+        let message = format!(
+            "this update would allow connections to resource `{name}` without a token; \
+             set `callers` to `token` to require a token, or to `open` to confirm the change"
+        );
+        return Err(Problem::new(Code::FailedPrecondition, "would_remove_auth", message));
+    }
+    let listen =
+        parse_listen(request.listen.as_deref().unwrap_or_default(), ingress)?.unwrap_or(current.listen);
+    let before = Exposure {
+        resource: &current.resource,
+        listen: Some(current.listen.with_default_host(ingress.host)),
+    };
+    let after = Exposure { resource: &resource, listen: Some(listen.with_default_host(ingress.host)) };
+    check_access_choice(Some(before), after, ingress.host)?;
+    Ok(Setting::resource(name.clone(), resource, listen))
+}
+
+/// Validates a resource, so that errors name the fields of the request.
 fn validate_spec(spec: ResourceSpec) -> Result<Resource, Problem> {
     if spec.description.as_ref().is_some_and(|text| text.len() > MAX_DESCRIPTION_BYTES) {
         let message = format!("must be at most {MAX_DESCRIPTION_BYTES} bytes long");
@@ -347,7 +338,7 @@ pub(crate) fn resource_to_proto(
     api: &ScopedApi,
     overview: &GroupOverview,
     name: &Name,
-    resource: &SnapshotResource,
+    resource: &RoutedResource,
     metadata: &Metadata,
 ) -> ResourceView {
     let members = overview.snapshot().map(|view| view.selected_agents(name, &resource.resource));
@@ -360,7 +351,7 @@ pub(crate) fn resource_to_proto(
     });
     let healthy = healthy.count();
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-    let listen = api.context.ingress.address(overview.group.id, name);
+    let listen = Some(api.context.ingress.local_address(resource.listen)).filter(|listen| listen.port() != 0);
     let needs_choice = listen.is_some_and(|listen| resource.resource.needs_access_choice(listen.ip()));
     // Unlike the config document, the API also shows default values.
     let spec = ResourceSpec { when_down: Some(resource.resource.when_down), ..(&resource.resource).into() };
@@ -394,8 +385,7 @@ pub(crate) fn resource_to_proto(
             .collect(),
         problems: overview.errors_for_resource(name),
         conditions: overview.resource_conditions(name),
-        // The group's snapshot may lag behind the change that was just made.
-        config_revision: overview.snapshot().map_or(0, |view| view.revision).max(resource.revision),
+        config_revision: overview.table.revision,
         ..Default::default()
     };
     view.with_spec(spec.with_callers(&resource.resource.callers))

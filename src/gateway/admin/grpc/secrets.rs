@@ -1,19 +1,31 @@
 //! The `Secrets` service: manages secrets that are encrypted for a site's key.
 
-use tonic::{Request, Response};
+use std::sync::Arc;
+
+use tonic::{Code, Request, Response};
 use warren_api::{
+    convert::secret_policy_to_proto,
     time,
     v1::{
         AgentSiteKey, DeleteSecretRequest, DeleteSecretResponse, ListSecretsRequest, ListSecretsResponse,
-        Secret, SecretInfo, SetSecret, SetSecretRequest, change_request::Command, secrets_server::Secrets,
+        Secret, SetSecretRequest, secrets_server::Secrets,
     },
 };
-use warren_core::{id::Name, sealed_secret_format::SealedSecret};
+use warren_core::{
+    id::Name,
+    sealed_secret_format::SealedSecret,
+    signed_config::{Setting, SignedConfig, StoredSecret},
+};
 use warren_identity::SitePublicKey;
-use warren_store::GroupRecord;
+use warren_store::{GroupRecord, clock::now_ms};
 
 use super::{AdminServices, RpcResult};
-use crate::{api::ScopedApi, auth::Actor, error::Problem, validate};
+use crate::{
+    api::{ScopedApi, config_editor::ConfigEditor},
+    auth::Actor,
+    error::Problem,
+    validate,
+};
 
 #[tonic::async_trait]
 impl Secrets for AdminServices {
@@ -29,10 +41,14 @@ impl Secrets for AdminServices {
                 Problem::invalid_field("sealed_value", message)
             })?;
             check_site_key(sealed.fingerprint, &api.load_overview(group.clone()).await?.site_keys())?;
-            api.set_secret(&group, &actor, &name, params.sealed_value).await?;
-            let view = api.cached_snapshot(&group)?;
-            let info = view.secrets.iter().find(|secret| secret.name == name.as_str());
-            Ok(info.map(|info| secret_to_proto(&group, info)).unwrap_or_default())
+            let secret = Arc::new(StoredSecret {
+                text: params.sealed_value,
+                author: actor.0.label(),
+                at_ms: now_ms(),
+            });
+            let changes = |_: &SignedConfig| Ok(vec![Setting::Secret(name.clone(), Some(secret.clone()))]);
+            ConfigEditor::new(&api, &group, &actor).run(&changes).await?;
+            Ok(secret_to_proto(&group, &name, &secret))
         };
         let subject = |params: &SetSecretRequest| format!("{}/{}", params.group, params.name);
         self.run_audited_change(request, "secrets.set", apply, subject).await
@@ -41,10 +57,14 @@ impl Secrets for AdminServices {
     async fn list(&self, request: Request<ListSecretsRequest>) -> RpcResult<ListSecretsResponse> {
         let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.get_ref().group).await?;
-        let view = api.require_snapshot(&group).await?;
         let overview = api.load_overview(group.clone()).await?;
         Ok(Response::new(ListSecretsResponse {
-            secrets: view.secrets.iter().map(|secret| secret_to_proto(&group, secret)).collect(),
+            secrets: overview
+                .table
+                .config
+                .secrets()
+                .map(|(name, secret)| secret_to_proto(&group, name, secret))
+                .collect(),
             group_id: group.id.to_string(),
             site_keys: overview.site_keys(),
         }))
@@ -54,30 +74,19 @@ impl Secrets for AdminServices {
         let apply = |api: ScopedApi, actor: Actor, params: DeleteSecretRequest| async move {
             let group = api.find_group(&params.group).await?;
             let name: Name = validate::parse_field("name", &params.name)?;
-            api.set_secret(&group, &actor, &name, String::new()).await?;
+            let changes = |config: &SignedConfig| match config.secrets().any(|(known, _)| *known == name) {
+                true => Ok(vec![Setting::Secret(name.clone(), None)]),
+                false => Err(Problem::new(
+                    Code::FailedPrecondition,
+                    "unknown_secret",
+                    format!("secret `{name}` not found"),
+                )),
+            };
+            ConfigEditor::new(&api, &group, &actor).run(&changes).await?;
             Ok(DeleteSecretResponse {})
         };
         let subject = |params: &DeleteSecretRequest| format!("{}/{}", params.group, params.name);
         self.run_audited_change(request, "secrets.delete", apply, subject).await
-    }
-}
-
-impl ScopedApi {
-    /// Stores an encrypted secret in the group, or deletes it if `sealed` is empty. Waits until this gateway
-    /// has seen the change.
-    async fn set_secret(
-        &self,
-        group: &GroupRecord,
-        actor: &Actor,
-        name: &Name,
-        sealed: String,
-    ) -> Result<(), Problem> {
-        let before =
-            self.cached_snapshot(group).ok().and_then(|view| secret_update_time(&view.secrets, name));
-        let command = SetSecret { name: name.to_string(), sealed };
-        self.propose(group, actor, Command::Secret(command)).await?;
-        self.wait_for_snapshot(group.id, |view| secret_update_time(&view.secrets, name) != before).await;
-        Ok(())
     }
 }
 
@@ -87,7 +96,7 @@ impl ScopedApi {
 fn check_site_key(fingerprint: &str, reported: &[AgentSiteKey]) -> Result<(), Problem> {
     let keys = reported.iter().filter_map(|agent| agent.public_key.parse::<SitePublicKey>().ok());
     let fingerprints: Vec<_> = keys.map(|key| key.fingerprint()).collect();
-    // Without any connected agent, the proposal fails with a more useful error.
+    // Without any connected agent, the edit fails with a more useful error, unless the group is new.
     if reported.is_empty() || fingerprints.iter().any(|loaded| loaded == fingerprint) {
         return Ok(());
     }
@@ -100,18 +109,15 @@ fn check_site_key(fingerprint: &str, reported: &[AgentSiteKey]) -> Result<(), Pr
     Err(Problem::invalid_field("sealed_value", message).with_reason("unknown_site_key"))
 }
 
-fn secret_update_time(secrets: &[SecretInfo], name: &Name) -> Option<u64> {
-    secrets.iter().find(|secret| secret.name == name.as_str()).map(|secret| secret.at_ms)
-}
-
-fn secret_to_proto(group: &GroupRecord, secret: &SecretInfo) -> Secret {
+fn secret_to_proto(group: &GroupRecord, name: &Name, secret: &StoredSecret) -> Secret {
+    let sealed = SealedSecret::parse(&secret.text).ok();
     Secret {
-        name: secret.name.clone(),
+        name: name.to_string(),
         group: group.name.to_string(),
         author: secret.author.clone(),
         update_time: time::from_millis(secret.at_ms),
-        site_key_fingerprint: secret.sealed_for.clone(),
-        policy: secret.policy.clone(),
+        site_key_fingerprint: sealed.as_ref().map(|sealed| sealed.fingerprint.to_owned()).unwrap_or_default(),
+        policy: sealed.map(|sealed| secret_policy_to_proto(&sealed.policy)),
     }
 }
 

@@ -15,7 +15,6 @@ use warren_api::{
 };
 use warren_core::{id::TokenId, message_formatting::error_chain, metadata::MetadataUpdate};
 use warren_identity::TokenClaims;
-use warren_proxy::replacement::are_members_offline;
 use warren_store::{
     Creator, GroupRecord, TokenRecord,
     clock::{format_timestamp, now_s},
@@ -105,7 +104,7 @@ impl ScopedApi {
         .to_metadata()
         .map_err(|error| Problem::invalid_field(&format!("agent_{}", error.field), error.message))?;
         let store = self.store.checked_for_group(&group)?;
-        let members_offline = are_members_offline(&self.context.registry, store, group.id).await?;
+        let members_offline = self.context.control.group(group.id).are_members_offline().await?;
         let now_s = now_s();
         let record = TokenRecord {
             id: TokenId::from_random(rand::rng().random()),

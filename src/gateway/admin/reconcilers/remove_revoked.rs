@@ -6,24 +6,26 @@
 
 use std::{
     collections::BTreeMap,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
-use warren_api::v1::{RemoveMember, change_request::Command};
+use warren_api::v1::propose_response::Outcome;
 use warren_core::{
     id::{AgentId, GroupId},
+    membership::MemberRemoval,
+    signed::Signed,
     timing::Timing,
 };
-use warren_proxy::registry::Registry;
+use warren_identity::TokenKey;
+use warren_proxy::registry::{GroupRequestError, Registry};
 use warren_store::{Store, audit_writer};
-
-use crate::api::propose::{PROPOSE_TIMEOUT, propose};
 
 /// How long to wait after a removal was rejected or failed.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-/// The author of removals in the config history and the audit log.
+/// The author of removals in the audit log.
 const AUTHOR: &str = "gateway";
 
 /// Periodically removes revoked members from all groups.
@@ -31,13 +33,14 @@ const AUTHOR: &str = "gateway";
 pub struct RevokedMemberRemover {
     registry: Registry,
     store: Store,
+    key: Arc<TokenKey>,
     /// The members whose removal failed, and when to retry each.
     retry_at: BTreeMap<AgentId, Instant>,
 }
 
 impl RevokedMemberRemover {
-    pub fn new(registry: Registry, store: Store) -> Self {
-        Self { registry, store, retry_at: BTreeMap::new() }
+    pub fn new(registry: Registry, store: Store, key: Arc<TokenKey>) -> Self {
+        Self { registry, store, key, retry_at: BTreeMap::new() }
     }
 
     /// Runs until the future is dropped.
@@ -68,24 +71,41 @@ impl RevokedMemberRemover {
 
     /// Proposes a removal, and returns whether the member is gone.
     async fn propose_removal(&self, group: GroupId, member: AgentId) -> bool {
-        let command = Command::Remove(RemoveMember { member: member.to_string() });
-        match propose(&self.registry, group, AUTHOR, command, PROPOSE_TIMEOUT).await {
-            Ok(_) => {
+        match remove_member(&self.registry, &self.key, group, member).await {
+            Ok(()) => {
                 info!(%group, agent = %member, "removed the revoked agent from its group");
                 audit_writer::write(&self.store, AUTHOR, "agents.remove", &member.to_string(), "ok").await;
                 true
             }
-            Err(problem) if problem.reason == "agent_not_in_group" => true,
-            Err(problem) => {
-                warn!(
-                    %group,
-                    agent = %member,
-                    reason = &*problem.reason,
-                    error = problem.message,
-                    "failed to remove a revoked agent from its group, retrying"
-                );
+            Err(error) => {
+                warn!(%group, agent = %member, error, "failed to remove a revoked agent from its group, retrying");
                 false
             }
         }
+    }
+}
+
+/// Asks a group to remove a revoked agent. The error says why it has not, for an admin.
+pub(crate) async fn remove_member(
+    registry: &Registry,
+    key: &TokenKey,
+    group: GroupId,
+    member: AgentId,
+) -> Result<(), String> {
+    match registry
+        .remove_member(&Signed::new(MemberRemoval { group, member }, key))
+        .await
+        .map(|response| response.outcome)
+    {
+        Ok(Some(Outcome::Applied(_))) => Ok(()),
+        // The usual advice, to start the missing agents or to retry, does not apply to a revoked one.
+        Ok(Some(Outcome::Failed(failed))) if failed.reason.ends_with("quorum") => {
+            Err("the remaining agents have no quorum".to_owned())
+        }
+        Ok(Some(Outcome::Failed(failed))) => Err(failed.message),
+        Ok(Some(Outcome::Refused(refused))) => Err(refused.message),
+        Ok(None) => Err("the agent returned an empty response".to_owned()),
+        Err(GroupRequestError::NoAgent) => Err("no other agent is connected".to_owned()),
+        Err(error) => Err(error.to_string()),
     }
 }

@@ -99,7 +99,7 @@ async fn declared_token_survives_a_rename_but_not_a_deletion() {
 }
 
 #[tokio::test]
-async fn port_moves_only_after_the_group_has_committed_its_access_rule() {
+async fn port_and_access_rule_change_together_while_the_change_is_pending() {
     let gateway = TestGateway::new().await;
     let admin = gateway.admin();
     let site = gateway.start_site("site").await;
@@ -121,31 +121,22 @@ async fn port_moves_only_after_the_group_has_committed_its_access_rule() {
     wait_for_quorum(false).await;
 
     let public = document("listen: '0.0.0.0:0', callers: token");
-    let assert_rejected = async || {
-        let request = ApplyRequest { document: public.clone(), ..Default::default() };
-        assert_eq!(list_errors(&admin, request).await, ["groups.site.resources.db.listen"]);
-        apply(&admin, &public).await.unwrap_err();
-        assert_eq!(host(), "127.0.0.1");
-    };
-    assert_rejected().await;
-    // The access rule by itself can be pending, but the port still cannot move.
     for changes in [1, 0] {
-        let response = apply(&admin, &document("callers: token")).await.unwrap();
+        let response = apply(&admin, &public).await.unwrap();
         assert_eq!((response.changes.len(), response.pending_groups), (changes, vec!["site".to_owned()]));
     }
-    assert_rejected().await;
+    let table = gateway.context.registry.routing_table(site.group);
+    assert_eq!(host(), "0.0.0.0");
+    assert!(table.resources.values().all(|db| db.resource.is_port_closed()));
 
     site.regain_quorum();
     wait_for_quorum(true).await;
-    tokio::spawn(crate::reconcilers::pending_config::run(gateway.context.clone()));
     let committed = async {
-        while !apply(&admin, &document("callers: token")).await.unwrap().pending_groups.is_empty() {
+        while !apply(&admin, &public).await.unwrap().pending_groups.is_empty() {
             sleep(Duration::from_millis(50)).await;
         }
     };
     timeout(Duration::from_secs(30), committed).await.unwrap();
-    apply(&admin, &public).await.unwrap();
-    assert_eq!(host(), "0.0.0.0");
 }
 
 #[tokio::test]

@@ -53,8 +53,11 @@ async fn entry_records_address_actor_and_old_values() {
     let db = "resource db {type: tcp, target: db";
     let listen = &created.listen;
     let expected = [
-        ("resources.delete", format!("+ revision 3; - {db}2.corp:5432, policy: p2c}}; - listen {listen}")),
-        ("agents.set-weight", "- weight 100; + weight 7".to_owned()),
+        ("resources.delete", format!("+ revision 4; - {db}2.corp:5432, policy: p2c}}; - listen {listen}")),
+        (
+            "agents.set-weight",
+            format!("+ revision 3; - agent {0} weight 100; + agent {0} weight 7", site.agent),
+        ),
         (
             "resources.update",
             format!("+ revision 2; - {db}.corp:5432, policy: p2c}}; + {db}2.corp:5432, policy: p2c}}"),

@@ -17,11 +17,10 @@ use tokio::{
 use tokio_stream::{Stream, StreamExt, wrappers::WatchStream};
 use tonic::{Request, Response, Status, transport::Server};
 use warren_api::{
-    convert::{self, GroupOperation},
+    convert,
     v1::{
-        self, EnrollResponse, Failed, GroupSnapshot, HistoryRequest, HistoryResponse, LogRequest,
-        LogResponse, ProbeRequest, ProbeResponse, ProposeRequest, ProposeResponse, Refused, SelfReport,
-        UpdateTrustRequest, UpdateTrustResponse, WatchRequest,
+        self, EnrollResponse, Failed, GroupSnapshot, LogRequest, LogResponse, ProbeRequest, ProbeResponse,
+        ProposeResponse, Refused, SelfReport, UpdateTrustRequest, UpdateTrustResponse, WatchRequest,
         control_server::{Control, ControlServer},
         propose_response::Outcome,
     },
@@ -29,10 +28,12 @@ use warren_api::{
 use warren_core::{
     group_view::{GroupView, MembershipRole},
     id::{AgentId, GroupId},
-    quorum_view::VoterSet,
+    membership::MemberRemoval,
+    signed::Signed,
+    signed_config::ConfigUpdate,
     state::{GroupCommand, GroupState, Proposal, RequestId},
 };
-use warren_identity::{PeerIdentity, checkpoint_signing::content_digest};
+use warren_identity::PeerIdentity;
 use warren_tunnel::{Budget, CloseReason, Hello, OpenResult, SessionKind, TunnelHandle, echo};
 
 use super::gateway::TestGateway;
@@ -53,14 +54,24 @@ struct FakeAgent {
 }
 
 impl FakeSite {
-    /// Starts the agent's tunnel, and waits until the gateway has seen its group.
     pub(super) async fn start(fixture: &TestGateway, enrolled: &EnrollResponse) -> Self {
+        Self::bootstrap(fixture, enrolled).await;
+        Self::connect(fixture, enrolled).await
+    }
+
+    /// Makes the agent the seed of its group's first epoch.
+    pub(super) async fn bootstrap(fixture: &TestGateway, enrolled: &EnrollResponse) {
+        let record =
+            fixture.context.store.agents().get(enrolled.agent_id.parse().unwrap()).await.unwrap().unwrap();
+        fixture.context.control.group(record.group).plan_first_join(&record).await.unwrap();
+    }
+
+    /// Starts the agent's tunnel, and waits until the gateway has seen its group.
+    pub(super) async fn connect(fixture: &TestGateway, enrolled: &EnrollResponse) -> Self {
         let leaf = CertificateDer::from_pem_slice(enrolled.certificate.as_bytes()).unwrap();
         let identity = PeerIdentity::from_leaf(&leaf, SystemTime::now()).unwrap();
         let (group, agent) = (identity.group, identity.agent);
         let member = FakeAgent::new(agent);
-        let founder = VoterSet { voters: [agent].into(), ..Default::default() };
-        fixture.context.registry.restore_view(group, founder, None);
         let (ours, theirs) = duplex(256 << 10);
         let (config, budget) = (warren_tunnel::Config::default(), Budget::new(64 << 20));
         let (handle, driver) = warren_tunnel::run(
@@ -94,11 +105,17 @@ impl FakeSite {
     }
 
     pub(crate) fn lose_quorum(&self) {
-        self.member.view.send_modify(|view| view.quorum = false);
+        self.member.view.send_modify(|view| {
+            view.quorum = false;
+            view.raft.failed = true;
+        });
     }
 
     pub(crate) fn regain_quorum(&self) {
-        self.member.view.send_modify(|view| view.quorum = true);
+        self.member.view.send_modify(|view| {
+            view.quorum = true;
+            view.raft.failed = false;
+        });
     }
 
     /// Adds another agent to the group.
@@ -106,8 +123,7 @@ impl FakeSite {
         let peer_address = "10.0.0.2:7400".into();
         let command =
             GroupCommand::Join { member, name: "second".into(), peer_address, version: "1.0".into() };
-        let proposal =
-            Proposal { request: RequestId(1), author: "agent".into(), via_agent: None, at_ms: 1, command };
+        let proposal = Proposal { request: RequestId(1), at_ms: 1, command };
         self.member.view.send_modify(|view| {
             Arc::make_mut(&mut view.state).apply(&proposal).unwrap();
             view.applied += 1;
@@ -142,14 +158,14 @@ impl FakeSite {
 impl FakeAgent {
     fn new(agent: AgentId) -> Self {
         let mut state = GroupState::default();
+        state.level = warren_core::state::FeatureLevel::NEWEST;
         let command = GroupCommand::Join {
             member: agent,
             name: "first".into(),
             peer_address: "10.0.0.1:7400".into(),
             version: "1.0".into(),
         };
-        let proposal =
-            Proposal { request: RequestId(0), author: "agent".into(), via_agent: None, at_ms: 1, command };
+        let proposal = Proposal { request: RequestId(0), at_ms: 1, command };
         state.apply(&proposal).unwrap();
         let view = GroupView {
             leader: Some(agent),
@@ -169,37 +185,36 @@ impl FakeAgent {
         }
     }
 
-    fn apply_proposal(&self, request: &ProposeRequest) -> Outcome {
-        if !self.view.borrow().quorum {
-            let message = "no quorum: 1 of 3 voters in touch".into();
-            return Outcome::Failed(Failed { reason: "no_quorum".into(), message, maybe_applied: false });
-        }
-        let request = convert::decode_change_request(&request.change_request).unwrap();
-        let command = match request.command {
-            GroupOperation::Command(command) => command,
-            GroupOperation::RemoveMember(member) => GroupCommand::Leave { member },
+    fn propose(&self, command: GroupCommand, author: &str) -> Response<ProposeResponse> {
+        let outcome = if self.view.borrow().quorum {
+            self.apply(command, author)
+        } else {
+            Outcome::Failed(Failed {
+                reason: "no_quorum".into(),
+                message: "no quorum: 1 of 3 voters in touch".into(),
+            })
         };
-        let proposal = Proposal {
-            request: request.id,
-            author: request.author.clone(),
-            via_agent: None,
-            at_ms: 2,
-            command,
-        };
-        let mut outcome = None;
-        self.view.send_modify(|view| {
-            outcome = Some(Arc::make_mut(&mut view.state).apply(&proposal));
-            view.applied += 1;
-        });
-        match outcome.unwrap() {
-            Ok(accepted) => {
-                self.authors.lock().push(request.author);
-                Outcome::Revision(accepted.revision)
-            }
+        Response::new(ProposeResponse { outcome: Some(outcome) })
+    }
+
+    fn apply(&self, command: GroupCommand, author: &str) -> Outcome {
+        let mut view = self.view.borrow().clone();
+        let proposal = Proposal { request: RequestId(rand::random()), at_ms: 2, command };
+        let applied = match Arc::make_mut(&mut view.state).apply(&proposal) {
+            Ok(applied) => applied,
             Err(refusal) => {
-                Outcome::Refused(Refused { reason: refusal.reason().into(), message: refusal.to_string() })
+                return Outcome::Refused(Refused {
+                    reason: refusal.reason().into(),
+                    message: refusal.to_string(),
+                });
             }
-        }
+        };
+        self.authors.lock().push(author.to_owned());
+        view.applied += 1;
+        view.replicated_config = view.state.signed_config.clone();
+        self.view.send_replace(view);
+        let config = Some(convert::config_version_to_proto(applied.config));
+        Outcome::Applied(v1::Applied { config, previous_revision: applied.previous_revision })
     }
 }
 
@@ -210,22 +225,25 @@ impl Control for FakeAgent {
     async fn watch(&self, _request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let views = WatchStream::new(self.view.subscribe());
         let report = SelfReport { site_key: site_public_key().to_string(), ..Default::default() };
-        let snapshots = views.map(move |view| {
-            let config_digest = content_digest(&view.state.export_config().to_bytes()).to_vec().into();
-            Ok(GroupSnapshot { config_digest, ..convert::snapshot_to_proto(&view, report.clone()) })
-        });
+        let snapshots = views.map(move |view| Ok(convert::snapshot_to_proto(&view, report.clone())));
         Ok(Response::new(Box::pin(snapshots)))
     }
 
-    async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
-        let outcome = Some(self.apply_proposal(request.get_ref()));
-        Ok(Response::new(ProposeResponse { outcome }))
+    async fn install_config(
+        &self,
+        request: Request<v1::InstallConfigRequest>,
+    ) -> Result<Response<ProposeResponse>, Status> {
+        let update: ConfigUpdate = serde_json::from_slice(&request.get_ref().update).unwrap();
+        let author = update.head.author.clone();
+        Ok(self.propose(GroupCommand::Install { update }, &author))
     }
 
-    async fn history(&self, _request: Request<HistoryRequest>) -> Result<Response<HistoryResponse>, Status> {
-        let state = self.view.borrow().state.clone();
-        let entries = convert::history_to_proto(&state, usize::MAX);
-        Ok(Response::new(HistoryResponse { entries }))
+    async fn remove_member(
+        &self,
+        request: Request<v1::RemoveMemberRequest>,
+    ) -> Result<Response<ProposeResponse>, Status> {
+        let removal: Signed<MemberRemoval> = request.get_ref().removal.parse().unwrap();
+        Ok(self.propose(GroupCommand::Leave { member: removal.member }, "gateway"))
     }
 
     async fn update_trust(
@@ -240,15 +258,8 @@ impl Control for FakeAgent {
         &self,
         _: Request<v1::ExportConfigRequest>,
     ) -> Result<Response<v1::ExportConfigResponse>, Status> {
-        let config = self.view.borrow().state.export_config().to_bytes().into();
-        Ok(Response::new(v1::ExportConfigResponse { config, ..Default::default() }))
-    }
-
-    async fn save_checkpoint(
-        &self,
-        _: Request<v1::SaveCheckpointRequest>,
-    ) -> Result<Response<v1::SaveCheckpointResponse>, Status> {
-        Ok(Response::new(v1::SaveCheckpointResponse {}))
+        let config = serde_json::to_vec(&self.view.borrow().state.signed_config).unwrap().into();
+        Ok(Response::new(v1::ExportConfigResponse { config }))
     }
 
     async fn update_busy_targets(

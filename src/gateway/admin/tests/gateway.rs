@@ -18,6 +18,7 @@ use warren_api::v1::{
     groups_client::GroupsClient, resources_client::ResourcesClient, sessions_client::SessionsClient,
     tokens_client::TokensClient, users_client::UsersClient, webhooks_client::WebhooksClient,
 };
+use warren_control::runtime::Control;
 use warren_core::id::{AgentId, GatewayId};
 use warren_gateway_config::{
     config::{GatewayConfig, GatewayOverrides},
@@ -95,7 +96,12 @@ impl TestGateway {
         let relay =
             warren_proxy::peer_relay::PeerRelay::new(registry.clone(), store.clone(), Default::default());
         let tunnels = AgentTunnels::new(registry.clone(), store.clone(), relay, limits, stop.clone());
+        let key = foundation.token_key.clone();
+        let control =
+            Control::new(store.clone(), registry.clone(), ingress.clone(), key, gateway, stop.clone());
+        tokio::spawn(control.clone().run());
         let context = AdminContext {
+            control,
             store,
             registry,
             ingress,
@@ -111,6 +117,16 @@ impl TestGateway {
         };
         let admin_token = fs::read_to_string(&foundation.token_path).unwrap().trim().to_owned();
         Self { routes: routes(context.clone()), context, tunnels, admin_token, dir }
+    }
+
+    /// Returns the number of resources that the store has, in all groups.
+    pub(crate) async fn stored_resource_count(&self) -> usize {
+        let states = self.context.store.group_states();
+        let mut count = 0;
+        for group in states.list_changes().await.unwrap().into_keys() {
+            count += states.load(group, &Arc::default()).await.unwrap().config.resources().count();
+        }
+        count
     }
 
     /// Blocks writes to the store until the returned connection is dropped.

@@ -132,7 +132,7 @@ impl Tenant {
         let all = (
             store.customers().list().await.unwrap(),
             store.groups().list().await.unwrap(),
-            store.listeners().list().await.unwrap(),
+            store.group_states().load(self.site.group, &Default::default()).await.unwrap().config,
             store
                 .webhooks()
                 .list()

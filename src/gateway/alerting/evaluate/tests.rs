@@ -2,12 +2,10 @@ use std::{sync::Arc, time::Instant};
 
 use warren_core::state::{HealthRecord as Said, HealthState};
 use warren_proxy::{
-    registry::{AgentObservation, GroupFacts, TunnelObservation, evaluate_group},
-    testing::snapshot,
+    registry::{AgentObservation, GroupFacts, RoutedMember, RoutingTable, TunnelObservation, evaluate_group},
+    testing::group_at,
 };
 use warren_store::testing::{name, test_agent_id, test_group_id};
-
-use warren_api::convert::SnapshotMember;
 
 use super::*;
 
@@ -16,7 +14,8 @@ const AFTER_GRACE_MS: u64 = millis(Timing::DEFAULT.reconnect_grace) * 2;
 /// An evaluator and a group of three agents, some of which are connected to this gateway.
 struct EvaluatorFixture {
     evaluator: AlertEvaluator,
-    view: Snapshot,
+    view: RoutingTable,
+    self_report: warren_api::v1::SelfReport,
     connected: Vec<u64>,
     stopped: Vec<u64>,
 }
@@ -25,7 +24,8 @@ impl EvaluatorFixture {
     fn new() -> Self {
         let mut fixture = Self {
             evaluator: AlertEvaluator::new(0),
-            view: snapshot(1, &[1, 2, 3], &["db", "web"]),
+            view: group_at(1, &[1, 2, 3], &["db", "web"]).table(),
+            self_report: Default::default(),
             connected: vec![1, 2, 3],
             stopped: Vec::new(),
         };
@@ -44,7 +44,11 @@ impl EvaluatorFixture {
         let member = |number: u64| {
             let tunnels = if self.connected.contains(&number) { vec![tunnel()] } else { Vec::new() };
             let stopped = self.stopped.contains(&number);
-            let snapshot = Some(Arc::new(self.view.clone()));
+            let mut report = group_at(number, &[1, 2, 3], &["db", "web"]).snapshot;
+            report.resource_health.clone_from(&self.view.resource_health);
+            report.self_report = self.self_report.clone();
+            report.quorum = self.view.quorum;
+            let snapshot = Some(Arc::new(report));
             (test_agent_id(number), AgentObservation { tunnels, snapshot, stopped, ..Default::default() })
         };
         let members = if self.connected.is_empty() && self.evaluator.seen_agents.is_empty() {
@@ -90,7 +94,7 @@ fn disconnected_agent_alerts_unless_drained_disabled_or_revoked() {
     fixture
         .view
         .members
-        .insert(test_agent_id(9), SnapshotMember { admin_state: MemberAdminState::Enabled, ..member });
+        .insert(test_agent_id(9), RoutedMember { admin_state: MemberAdminState::Enabled, ..member });
     assert_eq!(expect_connected(fixture.evaluate(1)), []);
 }
 
@@ -132,10 +136,11 @@ fn resource_down_on_all_agents_alerts_with_sanitized_reason() {
 
 #[test]
 fn no_alerts_during_startup_grace_period() {
-    let view = snapshot(1, &[1, 2, 3], &[]);
+    let view = group_at(1, &[1, 2, 3], &[]).table();
     let mut fixture = EvaluatorFixture {
         evaluator: AlertEvaluator::new(0),
         view,
+        self_report: Default::default(),
         connected: Vec::new(),
         stopped: Vec::new(),
     };
@@ -157,9 +162,9 @@ fn no_alerts_during_startup_grace_period() {
 #[test]
 fn overdue_certificate_renewal_alerts() {
     let mut fixture = EvaluatorFixture::new();
-    fixture.view.self_report.certificate_expires_s = 1_101;
+    fixture.self_report.certificate_expires_s = 1_101;
     assert_eq!(expect_connected(fixture.evaluate(1_000_000)), []);
-    fixture.view.self_report.certificate_expires_s = 1_099;
+    fixture.self_report.certificate_expires_s = 1_099;
     let alerts = expect_connected(fixture.evaluate(1_000_000));
     assert_eq!(describe_alerts(&alerts)[0], "certificate_expiring a1");
     assert_eq!(alerts[0].reason, "valid until 1970-01-01T00:18:19Z");

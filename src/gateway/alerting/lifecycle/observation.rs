@@ -6,12 +6,12 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
-use warren_api::convert::Snapshot;
 use warren_core::{
     id::{AgentId, GatewayId, GroupId, Name},
     state::HealthState,
     status::GroupHealth,
 };
+use warren_proxy::registry::RoutingTable;
 use warren_proxy::registry::{GroupObservation, HealthEvaluation};
 
 use crate::evaluate::sanitize_line;
@@ -143,8 +143,7 @@ impl ClusterObservation {
     pub(crate) fn merge(
         gateways: &BTreeMap<GatewayId, &GatewayReport>,
         offline: &BTreeMap<GroupId, GroupReport>,
-        agreed: &BTreeMap<GroupId, Arc<Snapshot>>,
-        current: &BTreeMap<GroupId, Arc<Snapshot>>,
+        tables: &BTreeMap<GroupId, Arc<RoutingTable>>,
     ) -> Self {
         let mut reports = BTreeMap::<GroupId, Vec<&GroupReport>>::new();
         for (group, report) in gateways.values().flat_map(|gateway| &gateway.groups) {
@@ -154,8 +153,7 @@ impl ClusterObservation {
             reports.entry(*group).or_insert_with(|| vec![report]);
         }
         let groups = reports.into_iter().map(|(group, reports)| {
-            let views = agreed.get(&group).zip(current.get(&group));
-            let resources = views.map(|(agreed, current)| merge_resources(&reports, agreed, current));
+            let resources = tables.get(&group).map(|table| merge_resources(&reports, table));
             (group, ObservedGroup { resources, ..merge_agents_and_state(&reports) })
         });
         Self {
@@ -176,15 +174,9 @@ fn merge_agents_and_state(reports: &[&GroupReport]) -> ObservedGroup {
     group
 }
 
-/// A resource is deleted only if both views lack it. `current` may be what a minority claims, and `agreed`
-/// may be a config that went back in time and is about to be restored.
-fn merge_resources(
-    reports: &[&GroupReport],
-    agreed: &Snapshot,
-    current: &Snapshot,
-) -> BTreeMap<Name, ResourceHealth> {
+fn merge_resources(reports: &[&GroupReport], table: &RoutingTable) -> BTreeMap<Name, ResourceHealth> {
     let health = |name: &Name| {
-        let each = reports.iter().map(|report| report.resource_health(name, agreed.revision));
+        let each = reports.iter().map(|report| report.resource_health(name, table.revision));
         let best = each.max_by_key(|health| match health {
             ResourceHealth::Down(_) => 0,
             ResourceHealth::Unknown => 1,
@@ -192,15 +184,12 @@ fn merge_resources(
         });
         best.unwrap_or(ResourceHealth::Unknown)
     };
-    let unconfirmed = current.resources.keys().map(|name| (name.clone(), ResourceHealth::Unknown));
-    let mut resources: BTreeMap<_, _> = unconfirmed.collect();
-    resources.extend(agreed.resources.keys().map(|name| (name.clone(), health(name))));
-    resources
+    table.resources.keys().map(|name| (name.clone(), health(name))).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use warren_proxy::testing::snapshot;
+    use warren_proxy::testing::group_at;
     use warren_store::testing::{name, test_agent_id};
 
     use super::*;
@@ -217,21 +206,20 @@ mod tests {
 
     #[test]
     fn most_favorable_report_counts() {
-        let view = snapshot(1, &[1, 2], &["db", "web"]);
+        let view = group_at(1, &[1, 2], &["db", "web"]).table();
         let one = report(1, "at_risk", view.revision, &["db"]);
         let two = report(2, "degraded", view.revision, &["db", "web"]);
         let merged = merge_agents_and_state(&[&one, &two]);
         assert_eq!((merged.agents.len(), merged.state.as_str()), (2, "at_risk"));
         let expected =
             [(name("db"), ResourceHealth::Down(Cause::default())), (name("web"), ResourceHealth::Up)];
-        assert_eq!(merge_resources(&[&one, &two], &view, &view), expected.into());
+        assert_eq!(merge_resources(&[&one, &two], &view), expected.into());
     }
 
     #[test]
-    fn report_of_another_revision_decides_nothing_and_one_view_deletes_nothing() {
-        let (agreed, current) = (snapshot(1, &[1], &["db"]), snapshot(1, &[1], &["web"]));
-        let newer = report(1, "healthy", agreed.revision + 1, &[]);
-        let expected = ["db", "web"].map(|text| (name(text), ResourceHealth::Unknown));
-        assert_eq!(merge_resources(&[&newer], &agreed, &current), expected.into());
+    fn report_of_another_revision_decides_nothing() {
+        let table = group_at(1, &[1], &["db"]).table();
+        let newer = report(1, "healthy", table.revision + 1, &[]);
+        assert_eq!(merge_resources(&[&newer], &table), [(name("db"), ResourceHealth::Unknown)].into());
     }
 }

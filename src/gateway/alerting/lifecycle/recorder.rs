@@ -141,7 +141,7 @@ impl<'a> Recorder<'a> {
     }
 
     async fn list_deleted_groups(&mut self) -> Result<Vec<GroupId>> {
-        let counter = self.task.store.changes().counter_without_snapshots().await?;
+        let counter = self.task.store.changes().counter_without_group_states().await?;
         if self.change_counter.replace(counter) == Some(counter) {
             return Ok(Vec::new());
         }

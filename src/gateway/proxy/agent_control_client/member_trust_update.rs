@@ -1,15 +1,13 @@
-//! Builds the trust update that tells a member about revoked agents, the group's voters, its epoch grants
-//! and the gateway's signing key.
+//! Builds the trust update that tells a member about revoked agents, the group's voters and the
+//! gateway's signing key.
 
 use std::time::Duration;
 
-use warren_api::{convert::Snapshot, v1::UpdateTrustRequest};
-use warren_core::{
-    epoch_grant::{GrantLedger, SignedGrant},
-    id::AgentId,
-    quorum_view::VoterSet,
-};
+use warren_api::v1::UpdateTrustRequest;
+use warren_core::membership::VoterSet;
 use warren_store::{AgentRecord, Approval};
+
+use crate::registry::RoutingTable;
 
 /// Maximum number of revoked agents per update. Members remember those from earlier updates.
 pub(super) const MAX_REVOKED: usize = 1_024;
@@ -27,7 +25,7 @@ const MAX_CLOCK_SKEW_S: u64 = 86_400;
 /// never relays a minority's claims to members that reconnect.
 pub(super) fn build_trust_update(
     agents: &[AgentRecord],
-    view: Option<&Snapshot>,
+    view: Option<&RoutingTable>,
     settled: &VoterSet,
     signer: Option<[u8; 32]>,
     now_s: u64,
@@ -62,13 +60,6 @@ pub(super) fn build_trust_update(
     (update, recheck_after.map(Duration::from_secs))
 }
 
-/// Adds the grants that `agent` may see. Only the survivor gets a pending one, because it may be withdrawn.
-pub(super) fn add_grants(update: &mut UpdateTrustRequest, grants: &GrantLedger, agent: AgentId) {
-    let bytes = |grant: Option<SignedGrant>| grant.map(|signed| signed.to_bytes()).unwrap_or_default();
-    update.active_grant = bytes(grants.active).into();
-    update.pending_grant = bytes(grants.pending.filter(|signed| signed.grant.survivor == agent)).into();
-}
-
 /// Returns whether a revocation matters even after the certificate has expired, because a gateway whose store
 /// has forgotten the revocation would renew it.
 pub(super) fn is_permanently_listed(agent: &AgentRecord) -> bool {
@@ -83,7 +74,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::testing::snapshot;
+    use crate::testing::group_at;
 
     const NOW_S: u64 = 1_000_000;
 
@@ -105,7 +96,7 @@ mod tests {
             agent_record(4, Some(NOW_S - 70), NOW_S),
             agent_record(5, Some(NOW_S - 80), NOW_S),
         ];
-        let mut view = snapshot(1, &[1, 5], &[]);
+        let mut view = group_at(1, &[1, 5], &[]).table();
         view.quorum = false;
         let known = VoterSet { epoch: 1, applied: 7, voters: [test_agent_id(1), test_agent_id(5)].into() };
         let (request, recheck_after) = build_trust_update(&agents, Some(&view), &known, Some([7; 32]), NOW_S);
@@ -125,9 +116,10 @@ mod tests {
     #[test]
     fn revocation_is_delayed_only_while_group_has_quorum() {
         let agents = [agent_record(2, Some(NOW_S), NOW_S)];
-        let mut view = snapshot(1, &[1, 2], &[]);
+        let mut view = group_at(1, &[1, 2], &[]).table();
         let known = VoterSet::default();
-        let update = |view: &Snapshot, now_s| build_trust_update(&agents, Some(view), &known, None, now_s);
+        let update =
+            |view: &RoutingTable, now_s| build_trust_update(&agents, Some(view), &known, None, now_s);
         let (request, recheck_after) = update(&view, NOW_S);
         assert_eq!(
             (request.revoked, recheck_after),

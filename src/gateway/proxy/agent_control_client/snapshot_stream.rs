@@ -14,7 +14,7 @@ use tokio::{sync::watch, task::block_in_place, time::sleep};
 use tonic::{Status, Streaming};
 use tracing::warn;
 use warren_api::{
-    convert::{ConfigDeltaDecoder, Snapshot},
+    convert::{Snapshot, snapshot_from_proto},
     v1::GroupSnapshot,
 };
 use warren_core::{message_formatting::display_duration, status::ConditionKind};
@@ -30,47 +30,38 @@ const CPU_SHARE_DIVISOR: u32 = 10;
 const CPU_BURST: Duration = Duration::from_millis(200);
 /// Snapshots above this size, in bytes, are processed with `block_in_place`.
 const LARGE_SNAPSHOT_BYTES: usize = 32 * 1024;
-/// A batch of snapshots is processed with `block_in_place` if applying its deltas may copy more than this
-/// many bytes of config.
-const LARGE_COPY_BYTES: usize = 512 * 1024;
-/// Maximum number of deltas processed in one batch.
-const MAX_BATCH_DELTAS: usize = 32;
-/// Maximum time spent draining queued snapshots for one batch.
+/// Maximum time spent draining queued snapshots at once.
 const MAX_DRAIN_TIME: Duration = Duration::from_millis(20);
 
 /// The clock difference above which an agent is reported. It includes the time that a snapshot is in transit.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
-/// Reads an agent's snapshots in batches.
+/// Reads an agent's snapshots, skipping those that a newer one has replaced.
 pub(super) struct SnapshotReader {
     snapshots: Streaming<GroupSnapshot>,
-    /// The current batch, oldest first. Each message after the first is a delta.
-    batch: Vec<GroupSnapshot>,
-    /// CPU time spent decoding the current batch.
+    /// `None` once the stream has ended.
+    latest: Option<GroupSnapshot>,
+    /// CPU time spent reading `latest`.
     decode_time: Duration,
 }
 
 impl SnapshotReader {
     /// Waits for the first snapshot.
     pub(super) async fn start(snapshots: Streaming<GroupSnapshot>) -> Result<Self, Status> {
-        let mut reader = Self { snapshots, batch: Vec::new(), decode_time: Duration::ZERO };
-        reader.read_batch().await?;
+        let mut reader = Self { snapshots, latest: None, decode_time: Duration::ZERO };
+        reader.read().await?;
         Ok(reader)
     }
 
-    /// Waits for a snapshot, then drains any that queued up while the agent was throttled. A full snapshot
-    /// replaces the messages before it.
-    async fn read_batch(&mut self) -> Result<(), Status> {
+    /// Waits for a snapshot, then drains any that queued up while the agent was throttled.
+    async fn read(&mut self) -> Result<(), Status> {
         let (next, decoded) = measure_poll_time(self.snapshots.message()).await;
-        self.batch.extend(next?);
+        self.latest = next?;
         let (started, cpu_before) = (Instant::now(), thread_cpu_time());
-        while (1..MAX_BATCH_DELTAS).contains(&self.batch.len()) && started.elapsed() < MAX_DRAIN_TIME {
-            match self.snapshots.message().now_or_never().transpose()? {
-                Some(Some(newer)) if newer.delta.is_some() => self.batch.push(newer),
-                Some(Some(full)) => self.batch = vec![full],
-                // Nothing more is queued, or the stream has ended, which the next read will see.
-                Some(None) | None => break,
-            }
+        while self.latest.is_some() && started.elapsed() < MAX_DRAIN_TIME {
+            // Stop if nothing more is queued, or if the stream has ended, which the next read will see.
+            let Some(newer) = self.snapshots.message().now_or_never().transpose()?.flatten() else { break };
+            self.latest = Some(newer);
         }
         self.decode_time = decoded + thread_cpu_time().saturating_sub(cpu_before);
         Ok(())
@@ -86,37 +77,29 @@ pub(super) async fn apply_snapshots(
 ) -> Result<(), ControlError> {
     let group = registry.get_or_create_group(tunnel.group);
     let mut budget = CpuBudget { remaining: CPU_BURST, updated_at: Instant::now() };
-    let mut config = ConfigDeltaDecoder::default();
-    while let Some(newest) = reader.batch.pop() {
-        let older = std::mem::take(&mut reader.batch);
+    while let Some(wire) = reader.latest.take() {
         let permit = group.report_budget.acquire().await;
         let cpu_before = thread_cpu_time();
-        let is_large = older.iter().chain([&newest]).map(Message::encoded_len).sum::<usize>()
-            > LARGE_SNAPSHOT_BYTES
-            || config.size_bytes() * (older.len() + 1) > LARGE_COPY_BYTES;
-        let work = || apply_batch(registry, tunnel, &mut config, older, newest);
-        // Let other tasks move off this thread during a large batch.
+        let is_large = wire.encoded_len() > LARGE_SNAPSHOT_BYTES;
+        let work = move || apply(registry, tunnel, &wire);
+        // Let other tasks move off this thread during a large snapshot.
         let applied = if is_large { block_in_place(work) } else { work() };
         let spent = reader.decode_time + thread_cpu_time().saturating_sub(cpu_before);
         permit.charge(spent);
         let version = applied?;
         version_tx.send_if_modified(|before| std::mem::replace(before, version.clone()) != version);
         sleep(budget.charge(spent, Instant::now())).await;
-        reader.read_batch().await?;
+        reader.read().await?;
     }
     Ok(())
 }
 
-fn apply_batch(
+fn apply(
     registry: &Registry,
     tunnel: &AgentTunnel,
-    config: &mut ConfigDeltaDecoder,
-    older: Vec<GroupSnapshot>,
-    newest: GroupSnapshot,
+    wire: &GroupSnapshot,
 ) -> Result<Option<String>, ControlError> {
-    older.into_iter().try_for_each(|wire| config.apply_delta(&wire))?;
-    let snapshot = config.decode(&newest)?;
-    drop(newest);
+    let snapshot = snapshot_from_proto(wire)?;
     if snapshot.member != tunnel.agent {
         return Err(ControlError::WrongAgent(snapshot.member));
     }
@@ -223,7 +206,7 @@ mod tests {
     use warren_store::testing::{enroll_agents, open_test_store, test_agent_id};
 
     use super::*;
-    use crate::testing::{connect_agent, echo_handler, snapshot};
+    use crate::testing::{connect_agent, echo_handler, group_at};
 
     #[test]
     fn only_a_large_clock_difference_is_reported() {
@@ -271,9 +254,9 @@ mod tests {
         let saved = async || store.agents().get(test_agent_id(1)).await.unwrap().unwrap().version;
         let work = async {
             for version in ["1", "2", "3"] {
-                let mut report = snapshot(1, &[1], &[]);
-                report.members.get_mut(&test_agent_id(1)).unwrap().version = version.to_owned();
-                facts_tx.send_replace(agent_version(&report));
+                let mut report = group_at(1, &[1], &[]);
+                report.member_mut(1).version = version.to_owned();
+                facts_tx.send_replace(agent_version(&report.snapshot));
                 while saved().await.is_empty() {}
                 // These writes give the next version time to be saved, if it were not rate-limited.
                 for address in ["a:1", "a:2", "a:3", "a:4"] {

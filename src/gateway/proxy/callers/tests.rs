@@ -11,7 +11,7 @@ use warren_store::{CallerRecord, ResourceGrant, Scope, clock::now_s};
 use super::*;
 use crate::{
     dispatch::DispatchLimits,
-    testing::{connect_agent, echo_handler, enroll_agents, name, open_test_store, snapshot, test_group_id},
+    testing::{connect_agent, echo_handler, enroll_agents, group_at, name, open_test_store, test_group_id},
 };
 
 const RESOURCES: usize = 50;
@@ -30,7 +30,7 @@ async fn fixture(folder: &tempfile::TempDir) -> Fixture {
     let member = connect_agent(&registry, 1, echo_handler).await;
     let names: Vec<_> = (0..RESOURCES).map(|number| format!("r{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &names));
+    group_at(1, &[1], &names).report(&registry, &member.tunnel);
     let dispatcher = Dispatcher::new(
         registry.clone(),
         Default::default(),

@@ -45,7 +45,7 @@ impl DispatchFixture {
         let mut connected = Vec::new();
         for (id, serve) in ids.iter().zip(members) {
             let member = connect_agent(&fixture.registry, *id, *serve).await;
-            fixture.registry.apply_snapshot(&member.tunnel, snapshot(*id, &ids, &["db"]));
+            group_at(*id, &ids, &["db"]).report(&fixture.registry, &member.tunnel);
             connected.push(member);
         }
         (fixture, connected)
@@ -197,7 +197,7 @@ async fn tunnel_loss_with_data_in_flight_is_not_retried() {
     wait_until("the open request arrives", || members[0].agent_end.stats().sessions == 1).await;
     sleep(Duration::from_millis(50)).await;
     let second = connect_agent(&fixture.registry, 2, echo_handler).await;
-    fixture.registry.apply_snapshot(&second.tunnel, snapshot(2, &[1, 2], &["db"]));
+    group_at(2, &[1, 2], &["db"]).report(&fixture.registry, &second.tunnel);
     members[0].agent_end.close(CloseReason::Shutdown, "killed");
     let error = round_trip(caller, "").await.unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
@@ -213,7 +213,7 @@ async fn tunnel_loss_before_any_data_is_retried() {
     wait_until("the open request arrives", || members[0].agent_end.stats().sessions == 1).await;
     let second = connect_agent(&fixture.registry, 2, echo_handler).await;
     for member in [&members[0], &second] {
-        fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1, 2], &["db"]));
+        group_at(1, &[1, 2], &["db"]).report(&fixture.registry, &member.tunnel);
     }
     members[0].agent_end.close(CloseReason::Shutdown, "killed");
     assert_eq!(round_trip(caller, "hello").await.unwrap(), "hello");
@@ -237,7 +237,7 @@ async fn caller_waits_for_agent_to_connect() {
     let caller = fixture.connect_caller().await;
     sleep(Duration::from_millis(100)).await;
     let member = connect_agent(&fixture.registry, 1, echo_handler).await;
-    fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &["db"]));
+    group_at(1, &[1], &["db"]).report(&fixture.registry, &member.tunnel);
     // Shorter than the wait, so the agent's arrival must wake the caller.
     let response = tokio::time::timeout(Duration::from_secs(30), round_trip(caller, "hello")).await;
     assert_eq!(response.unwrap().unwrap(), "hello");
@@ -251,7 +251,7 @@ async fn caller_is_reset_without_agent_or_resource() {
     // A connected agent settles that there is no such resource, so the caller does not wait for another.
     let fixture = DispatchFixture::with_agent_wait_timeout(Duration::from_secs(3_600));
     let member = connect_agent(&fixture.registry, 1, echo_handler).await;
-    fixture.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &["other"]));
+    group_at(1, &[1], &["other"]).report(&fixture.registry, &member.tunnel);
     let response = round_trip(fixture.connect_caller().await, "hello");
     assert!(tokio::time::timeout(Duration::from_secs(60), response).await.unwrap().is_err());
     assert_eq!(fixture.first_record().await.outcome.as_str(), "unknown_resource");

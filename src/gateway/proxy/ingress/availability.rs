@@ -123,7 +123,7 @@ impl GroupPortCheck {
         let view = group.view();
         let resource = view.as_ref().and_then(|view| view.resources.get(&key.resource));
         let when_down = resource.map(|known| known.resource.when_down).unwrap_or_default();
-        let listen = ingress.listeners.lock().get(key).and_then(|entry| entry.address);
+        let listen = ingress.listeners.lock().get(key).map(|entry| entry.address);
         let is_closed = resource.is_some_and(|known| {
             known.resource.is_port_closed()
                 || listen.is_some_and(|listen| known.resource.needs_access_choice(listen.ip()))

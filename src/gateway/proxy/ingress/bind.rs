@@ -1,10 +1,6 @@
 //! Parses listen addresses and binds TCP listeners.
 
-use std::{
-    io,
-    net::{IpAddr, SocketAddr},
-    time::Duration,
-};
+use std::{io, net::SocketAddr, time::Duration};
 
 use socket2::Socket;
 use tokio::net::TcpListener;
@@ -61,21 +57,6 @@ fn bind_error(address: SocketAddr, source: io::Error) -> IngressError {
         io::ErrorKind::AddrNotAvailable => IngressError::NotLocal { ip: address.ip() },
         _ => IngressError::Bind { address, source },
     }
-}
-
-/// Binds the first free port in `ports`. Returns `None` if all are in use.
-pub(super) fn bind_first_free(
-    host: IpAddr,
-    ports: Vec<u16>,
-    dead_peer_timeout: Duration,
-) -> Result<Option<TcpListener>, IngressError> {
-    for port in ports {
-        match bind_resource_port(SocketAddr::new(host, port), dead_peer_timeout) {
-            Err(IngressError::InUse { .. }) => {}
-            outcome => return outcome.map(Some),
-        }
-    }
-    Ok(None)
 }
 
 /// Returns the exponential backoff delays for an address that is in use.

@@ -18,9 +18,6 @@ use warren_gateway_config::config::PortRange;
 use super::ResourceKey;
 
 const QUARANTINE_DURATION: Duration = Duration::from_secs(24 * 3_600);
-/// After a search finds no free port, automatic searches pause for this long. Each port tried costs a system
-/// call.
-const EXHAUSTED_BACKOFF: Duration = Duration::from_secs(1);
 /// A customer must leave `1 / RESERVE_DIVISOR` of the ports that are available to it for other customers.
 const RESERVE_DIVISOR: usize = 5;
 
@@ -29,7 +26,6 @@ pub(super) struct PortAllocator {
     range: PortRange,
     /// Addresses freed less than a day ago, including manually chosen ones outside the range.
     quarantined: BTreeMap<SocketAddr, (ResourceKey, Instant)>,
-    exhausted_until: BTreeMap<IpAddr, Instant>,
 }
 
 /// The addresses that listeners use, and the group of each.
@@ -55,7 +51,7 @@ pub(super) enum PortDenial {
 
 impl PortAllocator {
     pub(super) const fn new(range: PortRange) -> Self {
-        Self { range, quarantined: BTreeMap::new(), exhausted_until: BTreeMap::new() }
+        Self { range, quarantined: BTreeMap::new() }
     }
 
     /// Returns the unused ports on `host` in order of preference.
@@ -129,7 +125,6 @@ impl PortAllocator {
 
     pub(super) fn quarantine(&mut self, key: ResourceKey, address: SocketAddr, now: Instant) {
         self.expire_quarantine(now);
-        self.exhausted_until.remove(&address.ip());
         self.quarantined.insert(address, (key, now));
     }
 
@@ -151,14 +146,12 @@ impl PortAllocator {
         others.map(|(at, (_, since))| (at.port(), *since)).collect()
     }
 
-    pub(super) fn mark_exhausted(&mut self, host: IpAddr, now: Instant) {
-        self.exhausted_until.insert(host, now + EXHAUSTED_BACKOFF);
-    }
-
-    /// Returns whether a recent search on `host` found no free port.
-    pub(super) fn is_exhausted(&mut self, host: IpAddr, now: Instant) -> bool {
-        self.exhausted_until.retain(|_, until| now < *until);
-        self.exhausted_until.contains_key(&host)
+    /// Returns the port on `host` that the resource had last, if it is in the range and still quarantined.
+    pub(super) fn previous_port(&self, key: &ResourceKey, host: IpAddr) -> Option<u16> {
+        let own = self.quarantined.iter().filter(|(at, (owner, _))| owner == key && at.ip() == host);
+        own.max_by_key(|(_, (_, since))| *since)
+            .map(|(at, _)| at.port())
+            .filter(|port| self.range.contains(*port))
     }
 
     /// Checks that `groups` may have one more port. Ports quarantined for them count, since no other group
@@ -264,16 +257,6 @@ mod tests {
         assert_eq!(candidates(&group_key(2, "db"), &[1, 2]), Ok(7), "only its own quarantined ports");
         assert_eq!(candidates(&group_key(3, "db"), &[1, 2, 3]), Err(PortDenial::QuotaExceeded { held: 8 }));
         assert_eq!(candidates(&group_key(3, "db"), &[3]), Ok(2));
-    }
-
-    #[test]
-    fn exhausted_range_backs_off_until_port_is_freed() {
-        let (mut ports, now) = (PortAllocator::new(PortRange { low: 10, high: 11 }), Instant::now());
-        ports.mark_exhausted(HOST, now);
-        assert!(ports.is_exhausted(HOST, now) && !ports.is_exhausted(HOST, now + EXHAUSTED_BACKOFF));
-        ports.mark_exhausted(HOST, now);
-        ports.quarantine(key("b"), (HOST, 11).into(), now);
-        assert!(!ports.is_exhausted(HOST, now));
     }
 
     #[test]

@@ -1,144 +1,273 @@
-//! Reserves a listen address for a resource that is about to be created.
-//!
-//! ```text
-//! reserve ─▶ bound, not accepting ─ persist ─▶ saved in the store ─ commit ─▶ accepting
-//!               └─ drop: unbound                  └─ release: unbound and deleted
-//! ```
+//! Binds the listen addresses of a config change before it is committed, so that a port that is in use fails the
+//! change. A reserved socket accepts no callers until the config has its address.
 
 use std::{
-    collections::{BTreeSet, btree_map},
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Instant,
 };
 
 use tokio::net::TcpListener;
-use warren_core::id::GroupId;
-use warren_gateway_config::config::PortRange;
-use warren_store::{
-    ListenerAddress, ListenerRecord, StoreError,
-    clock::{format_timestamp, now_s},
+use tracing::warn;
+use warren_core::{
+    config::ListenAddress,
+    id::{GroupId, Name},
+    signed_config::{Setting, SignedConfig},
 };
+use warren_gateway_config::config::PortRange;
+use warren_store::clock::{format_timestamp, now_s};
 
 use super::{
-    Ingress, IngressError, IngressInner, ResourceKey, ResourceListener, bind,
+    Ingress, IngressError, IngressInner, ResourceKey, bind,
     port_allocator::{PortDenial, PortQuota, UsedAddresses},
 };
 
-/// An address that is bound for a resource but not accepting yet. Dropping this frees the address.
+/// The rules for the ports of one change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PortPolicy {
+    /// Whether the customer's quota applies, and the quarantine of other groups' ports.
+    pub has_quota: bool,
+    /// Whether the change fails if no free port is left. Otherwise, the resource gets one later, within the quota.
+    pub is_required: bool,
+}
+
+/// An address that is bound for a resource. Dropping this frees it, unless its listener has started.
 #[derive(Debug)]
 pub struct Reservation {
     ingress: Arc<IngressInner>,
-    key: ResourceKey,
     address: SocketAddr,
-    listener: Option<TcpListener>,
-    /// The address has been saved in the store.
-    persisted: bool,
-    /// The resource already had this listener, which dropping the reservation leaves unchanged.
-    preexisting: bool,
 }
 
-impl Reservation {
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
+/// Binds the addresses of one change.
+struct PortBinder<'a> {
+    ingress: &'a Arc<IngressInner>,
+    group: GroupId,
+    used: UsedAddresses,
+    /// The ports on each host that have not been tried yet. Listing them takes too long to do for each resource.
+    free: BTreeMap<IpAddr, std::vec::IntoIter<u16>>,
+}
 
-    /// Saves the address in the store, so that the resource keeps it even if this process dies before the
-    /// commit. If the resource is never created, the address is released like that of a deleted resource.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store cannot be written, or has already assigned this address or this resource
-    /// differently.
-    pub async fn persist(&mut self) -> Result<(), IngressError> {
-        if self.persisted {
-            return Ok(());
-        }
-        let ResourceKey { group, resource } = self.key.clone();
-        let address = ListenerAddress::from_local(self.address, self.ingress.host);
-        let record = ListenerRecord { group, resource, address };
-        let stored =
-            self.ingress.store.listeners().get_or_insert(&record).await.map_err(|error| match error {
-                // The store has assigned the address to a resource that is waiting to bind it.
-                StoreError::AlreadyExists { .. } => IngressError::InUse { address: self.address },
-                error => error.into(),
-            })?;
-        if stored != record {
-            // Another gateway was faster.
-            let address = stored.address.to_local(self.ingress.host);
-            return Err(IngressError::AlreadyListening { resource: stored.resource, address });
-        }
-        self.persisted = true;
-        Ok(())
-    }
-
-    /// Releases the address and removes it from the store. An address that the resource had before this
-    /// reservation is kept, because the resource may exist even though the request was rejected.
-    /// Reconciliation releases it if not.
-    pub async fn release(self) {
-        if !self.preexisting {
-            self.ingress.close(&self.key).await;
-        }
-    }
-
-    /// Saves the address if necessary, starts accepting connections and returns the address.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Self::persist`], or if the listener was closed in the meantime.
-    pub async fn commit(mut self) -> Result<SocketAddr, IngressError> {
-        self.persist().await?;
-        let stop = self.ingress.listeners.lock().get_mut(&self.key).map(|entry| {
-            entry.reserved = false;
-            entry.stop.clone()
-        });
-        let Some(stop) = stop else {
-            // The resource was closed meanwhile.
-            self.ingress.delete_from_store(&self.key).await;
-            return Err(IngressError::Stopping);
-        };
-        if let Some(listener) = self.listener.take() {
-            self.ingress.clone().spawn_accept_loop(self.key.clone(), listener, stop);
-        }
-        Ok(self.address)
-    }
-
-    /// Creates the reservation for an existing listener that the caller has marked as reserved.
-    pub(super) const fn for_existing_listener(
-        ingress: Arc<IngressInner>,
-        key: ResourceKey,
-        address: SocketAddr,
-    ) -> Self {
-        Self { ingress, key, address, listener: None, persisted: true, preexisting: true }
-    }
-
-    pub(super) fn bind(
-        &mut self,
-        requested: Option<SocketAddr>,
-        quota: &PortQuota,
-    ) -> Result<(), IngressError> {
-        let listener = self.ingress.bind_requested(&self.key, requested, quota)?;
-        let address = bind::local_address(&listener)?;
-        if let Some(entry) = self.ingress.listeners.lock().get_mut(&self.key) {
-            entry.address = Some(address);
-        }
-        (self.address, self.listener) = (address, Some(listener));
-        Ok(())
-    }
+impl PortPolicy {
+    /// For a change that no user has asked for.
+    pub const AUTOMATIC: Self = Self { has_quota: true, is_required: false };
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut entries = self.ingress.listeners.lock();
-        if let btree_map::Entry::Occupied(mut entry) = entries.entry(self.key.clone())
-            && entry.get().reserved
-        {
-            if self.preexisting {
-                entry.get_mut().reserved = false;
-            } else {
-                entry.remove();
+        self.ingress.reserved.lock().remove(&self.address);
+    }
+}
+
+impl Ingress {
+    /// Binds the new addresses in `settings`, which are changes to `base`. Replaces each port 0 with the port that the
+    /// resource already has on that host, or else with a free one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an address is in use or not allowed by `policy`, or if a required port cannot be found.
+    pub fn reserve_ports(
+        &self,
+        group: GroupId,
+        base: &SignedConfig,
+        settings: &mut [Setting],
+        policy: PortPolicy,
+    ) -> Result<Vec<Reservation>, IngressError> {
+        let held =
+            |name: &Name| base.resource(name).map(|known| known.listen).filter(|listen| listen.port != 0);
+        // The addresses that the change takes from their resources. They are still bound, and can be handed over.
+        let mut released = BTreeSet::new();
+        for setting in settings.iter_mut() {
+            let Setting::Resource(name, value) = setting else { continue };
+            let Some(held) = held(name) else { continue };
+            match value {
+                Some(new) if new.listen == held => {}
+                Some(new) if new.listen == (ListenAddress { port: 0, ..held }) => {
+                    Arc::make_mut(new).listen = held
+                }
+                _ => _ = released.insert(self.local_address(held)),
             }
         }
+        let moved = settings.iter_mut().filter_map(|setting| match setting {
+            Setting::Resource(name, Some(new)) if held(name) != Some(new.listen) => Some((&*name, new)),
+            _ => None,
+        });
+        let mut moved: Vec<_> = moved.collect();
+        // A request for any free port must not get one that another resource names.
+        moved.sort_by_key(|(_, new)| new.listen.port == 0);
+        let mut binder = (!moved.is_empty()).then(|| PortBinder::new(&self.inner, group));
+        let mut reservations = Vec::new();
+        let mut shortage = None;
+        for (name, new) in moved {
+            let requested = self.local_address(new.listen);
+            let Some(binder) = binder.as_mut().filter(|_| !released.remove(&requested)) else { continue };
+            let is_optional = requested.port() == 0 && !policy.is_required;
+            if let Some(error) = shortage.as_ref().filter(|_| is_optional) {
+                self.report_missing_port(group, name, error);
+                continue;
+            }
+            match binder.reserve(name, requested, policy.has_quota || is_optional) {
+                Ok(reservation) => {
+                    Arc::make_mut(new).listen.port = reservation.address.port();
+                    reservations.push(reservation);
+                }
+                Err(error @ (IngressError::NoFreePort { .. } | IngressError::QuotaExceeded { .. }))
+                    if is_optional =>
+                {
+                    self.report_missing_port(group, name, shortage.insert(error));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(reservations)
+    }
+
+    /// Binds one address, where port 0 means any free port. An address that the resource has is an error.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::reserve_ports`].
+    pub fn reserve(
+        &self,
+        group: GroupId,
+        resource: &Name,
+        address: SocketAddr,
+        has_quota: bool,
+    ) -> Result<Reservation, IngressError> {
+        PortBinder::new(&self.inner, group).reserve(resource, address, has_quota)
+    }
+
+    /// Returns whether the ports that `groups` hold or have reserved fit in one customer's quota. Unlike the check
+    /// for each reservation, this can include groups that do not exist yet.
+    pub fn is_within_quota(&self, groups: &BTreeSet<GroupId>) -> bool {
+        let mut used = self.inner.used_addresses();
+        // The quota decides whether one more port may be added.
+        let Some((&last, _)) = used.iter().find(|(_, group)| groups.contains(group)) else { return true };
+        used.remove(&last);
+        self.inner.ports.lock().check_quota(groups, &used).is_ok()
+    }
+
+    fn report_missing_port(&self, group: GroupId, resource: &Name, error: &IngressError) {
+        let key = ResourceKey { group, resource: resource.clone() };
+        if self.inner.port_errors.lock().insert(key, error.describe_for_status()).is_none() {
+            warn!(%group, %resource, error = error as &dyn Error, "failed to assign a listen address to resource");
+        }
+    }
+}
+
+impl Reservation {
+    pub const fn address(&self) -> SocketAddr {
+        self.address
+    }
+}
+
+impl IngressInner {
+    fn used_addresses(&self) -> UsedAddresses {
+        let mut used: UsedAddresses =
+            self.listeners.lock().iter().map(|(key, listener)| (listener.address, key.group)).collect();
+        used.extend(self.reserved.lock().iter().map(|(address, (group, _))| (*address, *group)));
+        used
+    }
+}
+
+impl<'a> PortBinder<'a> {
+    fn new(ingress: &'a Arc<IngressInner>, group: GroupId) -> Self {
+        Self { ingress, group, used: ingress.used_addresses(), free: BTreeMap::new() }
+    }
+
+    fn reserve(
+        &mut self,
+        resource: &Name,
+        requested: SocketAddr,
+        has_quota: bool,
+    ) -> Result<Reservation, IngressError> {
+        let key = ResourceKey { group: self.group, resource: resource.clone() };
+        // All groups of one customer share a quota.
+        let quota = if has_quota {
+            PortQuota::Shared(self.ingress.registry.customer_groups(self.group))
+        } else {
+            PortQuota::Unlimited
+        };
+        let socket = match requested.port() {
+            0 => self.bind_free_port(&key, requested.ip(), &quota)?,
+            _ => self.bind_exact(&key, requested, &quota)?,
+        };
+        let address = bind::local_address(&socket)?;
+        self.used.insert(address, self.group);
+        self.ingress.reserved.lock().insert(address, (self.group, socket));
+        Ok(Reservation { ingress: self.ingress.clone(), address })
+    }
+
+    fn bind_exact(
+        &self,
+        key: &ResourceKey,
+        address: SocketAddr,
+        quota: &PortQuota,
+    ) -> Result<TcpListener, IngressError> {
+        let range = self.ingress.dedicated.range;
+        if range.contains(address.port()) {
+            return Err(IngressError::InDedicatedRange { port: address.port(), range });
+        }
+        let permitted = self.ingress.ports.lock().check_quota_and_quarantine(
+            key,
+            address,
+            &self.used,
+            quota,
+            Instant::now(),
+        );
+        permitted.map_err(|denied| denied.into_error(address))?;
+        if !self.used.contains_key(&address) {
+            return bind::bind_resource_port(address, self.ingress.dead_peer_timeout);
+        }
+        let listeners = self.ingress.listeners.lock();
+        Err(
+            match listeners
+                .iter()
+                .find(|(other, listener)| other.group == key.group && listener.address == address)
+            {
+                Some((other, _)) => {
+                    IngressError::UsedByResource { address, resource: other.resource.clone() }
+                }
+                None => IngressError::InUse { address },
+            },
+        )
+    }
+
+    fn bind_free_port(
+        &mut self,
+        key: &ResourceKey,
+        host: IpAddr,
+        quota: &PortQuota,
+    ) -> Result<TcpListener, IngressError> {
+        let previous = self.ingress.ports.lock().previous_port(key, host);
+        if let Some(socket) = previous.and_then(|port| self.bind_exact(key, (host, port).into(), quota).ok())
+        {
+            return Ok(socket);
+        }
+        if !self.free.contains_key(&host) {
+            let ports = self.ingress.ports.lock().candidate_ports(
+                key,
+                host,
+                &self.used,
+                quota,
+                rand::random(),
+                Instant::now(),
+            );
+            self.free.insert(host, ports.map_err(|denied| denied.into_error((host, 0).into()))?.into_iter());
+        }
+        while let Some(port) = self.free.get_mut(&host).and_then(Iterator::next) {
+            match self.bind_exact(key, (host, port).into(), quota) {
+                Err(
+                    IngressError::InUse { .. }
+                    | IngressError::UsedByResource { .. }
+                    | IngressError::Quarantined { .. },
+                ) => {}
+                result => return result,
+            }
+        }
+        let PortRange { low, high } = self.ingress.range;
+        Err(IngressError::NoFreePort { low, high })
     }
 }
 
@@ -150,142 +279,5 @@ impl PortDenial {
             }
             Self::QuotaExceeded { held } => IngressError::QuotaExceeded { held },
         }
-    }
-}
-
-impl Ingress {
-    /// Returns whether the ports that `groups` hold or have reserved fit in one customer's quota. Unlike the check
-    /// for each reservation, this can include groups that do not exist yet.
-    pub fn is_within_quota(&self, groups: &BTreeSet<GroupId>) -> bool {
-        let mut used = self.inner.used_addresses();
-        // The quota decides whether one more port may be added.
-        let Some((&last, _)) = used.iter().find(|(_, group)| groups.contains(group)) else { return true };
-        used.remove(&last);
-        self.inner.ports.lock().check_quota(groups, &used).is_ok()
-    }
-}
-
-impl IngressInner {
-    fn used_addresses(&self) -> UsedAddresses {
-        let entries = self.listeners.lock();
-        entries.iter().filter_map(|(key, entry)| Some((entry.address?, key.group))).collect()
-    }
-
-    /// Binds the requested address or, without one, any free port on the ingress host.
-    pub(super) fn bind_requested(
-        &self,
-        key: &ResourceKey,
-        requested: Option<SocketAddr>,
-        quota: &PortQuota,
-    ) -> Result<TcpListener, IngressError> {
-        match requested {
-            Some(address) if address.port() == 0 => self.bind_free_port(key, address.ip(), quota),
-            Some(address) => self.bind_exact(key, address, quota),
-            None => self.bind_free_port(key, self.host, quota),
-        }
-    }
-
-    fn bind_exact(
-        &self,
-        key: &ResourceKey,
-        address: SocketAddr,
-        quota: &PortQuota,
-    ) -> Result<TcpListener, IngressError> {
-        if self.dedicated.range.contains(address.port()) {
-            return Err(IngressError::InDedicatedRange { port: address.port(), range: self.dedicated.range });
-        }
-        let used = self.used_addresses();
-        let permitted =
-            self.ports.lock().check_quota_and_quarantine(key, address, &used, quota, Instant::now());
-        permitted.map_err(|denied| denied.into_error(address))?;
-        bind::bind_resource_port(address, self.dead_peer_timeout).map_err(|error| {
-            let entries = self.listeners.lock();
-            let mut ours = entries.iter().filter(|(other, _)| other.group == key.group);
-            match (error, ours.find(|(_, entry)| entry.address == Some(address))) {
-                (IngressError::InUse { address }, Some((ResourceKey { resource, .. }, _))) => {
-                    IngressError::UsedByResource { address, resource: resource.clone() }
-                }
-                (error, _) => error,
-            }
-        })
-    }
-
-    fn bind_free_port(
-        &self,
-        key: &ResourceKey,
-        host: IpAddr,
-        quota: &PortQuota,
-    ) -> Result<TcpListener, IngressError> {
-        let used = self.used_addresses();
-        let candidates =
-            self.ports.lock().candidate_ports(key, host, &used, quota, rand::random(), Instant::now());
-        let candidates = candidates.map_err(|denied| denied.into_error(SocketAddr::new(host, 0)))?;
-        if let Some(listener) = bind::bind_first_free(host, candidates, self.dead_peer_timeout)? {
-            return Ok(listener);
-        }
-        self.ports.lock().mark_exhausted(host, Instant::now());
-        Err(self.no_free_port_error())
-    }
-
-    pub(super) const fn no_free_port_error(&self) -> IngressError {
-        let PortRange { low, high } = self.range;
-        IngressError::NoFreePort { low, high }
-    }
-
-    /// Reserves the resource's existing address, if it matches the request and is not already reserved.
-    pub(super) fn reserve_matching_address(
-        self: Arc<Self>,
-        key: &ResourceKey,
-        requested: Option<SocketAddr>,
-    ) -> Result<Option<Reservation>, IngressError> {
-        let matches_request = |address: &SocketAddr| match requested {
-            Some(requested) => {
-                requested.ip() == address.ip() && [0, address.port()].contains(&requested.port())
-            }
-            None => address.ip() == self.host,
-        };
-        let held = {
-            let mut entries = self.listeners.lock();
-            let entry = entries.get_mut(key).filter(|entry| !entry.reserved && !self.stop.is_cancelled());
-            let address = entry.as_ref().and_then(|entry| entry.address).filter(matches_request);
-            let Some((entry, address)) = entry.zip(address) else { return Ok(None) };
-            entry.reserved = true;
-            Reservation {
-                ingress: self.clone(),
-                key: key.clone(),
-                address,
-                listener: None,
-                // A peer gateway may have removed the address from the store.
-                persisted: false,
-                preexisting: true,
-            }
-        };
-        // Never return an address that another process has bound.
-        self.bind_stored_address(key)?;
-        Ok(Some(held))
-    }
-
-    /// Inserts a reserved entry without an address, so that nothing else binds one for the resource
-    /// concurrently.
-    pub(super) fn reserve_new(self: Arc<Self>, key: ResourceKey) -> Result<Reservation, IngressError> {
-        if self.stop.is_cancelled() {
-            return Err(IngressError::Stopping);
-        }
-        let address = SocketAddr::new(self.host, 0);
-        let mut entries = self.listeners.lock();
-        match entries.entry(key.clone()) {
-            btree_map::Entry::Occupied(entry) => {
-                let address = entry.get().address.unwrap_or(address);
-                return Err(IngressError::AlreadyListening { resource: key.resource, address });
-            }
-            btree_map::Entry::Vacant(slot) => {
-                slot.insert(ResourceListener {
-                    reserved: true,
-                    ..ResourceListener::new(None, self.stop.child_token())
-                });
-            }
-        }
-        drop(entries);
-        Ok(Reservation { ingress: self, key, address, listener: None, persisted: false, preexisting: false })
     }
 }

@@ -80,7 +80,7 @@ impl TestGateway {
     /// Connects an agent whose group has the resource `db`.
     async fn connect_agent(&self, serve: fn(IncomingSession)) -> ConnectedAgent {
         let member = connect_agent(&self.registry, 1, serve).await;
-        self.registry.apply_snapshot(&member.tunnel, snapshot(1, &[1], &["db"]));
+        group_at(1, &[1], &["db"]).report(&self.registry, &member.tunnel);
         member
     }
 
@@ -145,7 +145,7 @@ async fn healthy_remote_agent_is_preferred_over_unhealthy_local() {
     let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
     local.connect_to(&remote).await;
     let member = local.connect_agent(echo_handler).await;
-    let mut down = snapshot(1, &[1], &["db"]);
+    let mut down = group_at(1, &[1], &["db"]).snapshot;
     down.applied += 1;
     let verdict = warren_core::state::HealthState::Down;
     down.resource_health.entry((test_agent_id(1), name("db"))).or_default().status = verdict;
@@ -303,7 +303,7 @@ async fn resource_missing_from_stale_view_is_forwarded() {
     let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
     local.connect_to(&remote).await;
     let former = connect_agent(&local.registry, 1, echo_handler).await;
-    local.registry.apply_snapshot(&former.tunnel, snapshot(1, &[1], &[]));
+    group_at(1, &[1], &[]).report(&local.registry, &former.tunnel);
     local.registry.remove_tunnel(&former.tunnel);
     let _member = remote.connect_agent(echo_handler).await;
     assert_eq!(round_trip(local.connect_caller().await.0, b"hello").await.unwrap(), b"hello");

@@ -126,7 +126,7 @@ impl GroupEntryState {
         let remote = self.agents_at_peers(Instant::now());
         let other_can_serve =
             local.map(|(id, _)| id).chain(remote.keys().filter(|id| self.is_member(**id))).any(|id| {
-                let entry = self.view.as_ref().and_then(|view| view.members.get(id));
+                let entry = self.view().and_then(|view| view.members.get(id));
                 *id != agent && entry.is_none_or(|entry| entry.admin_state == MemberAdminState::Enabled)
             });
         let strands_resource = self.strands_restricted_resource(agent);
@@ -140,7 +140,7 @@ impl GroupEntryState {
 
     /// Returns whether `agent` can serve a resource that selects no other available agent.
     fn strands_restricted_resource(&self, agent: AgentId) -> bool {
-        let Some(view) = &self.view else { return false };
+        let Some(view) = self.view() else { return false };
         let reaches = |id: AgentId, resource: &Name| {
             view.selects(id, resource) && view.resource_status(id, resource) != HealthState::Down
         };

@@ -23,7 +23,7 @@ impl GroupEntry {
         if state.members.get(&agent).is_some_and(|member| !member.tunnels.is_empty()) {
             return AgentLiveness::Connected;
         }
-        let voters = &state.quorum_view.voter_set().voters;
+        let voters = &state.inputs.voters.voters;
         let connected = state.members.iter().filter(|(_, member)| !member.tunnels.is_empty());
         let snapshots =
             connected.filter(|(id, _)| voters.contains(id)).filter_map(|(_, member)| member.snapshot());

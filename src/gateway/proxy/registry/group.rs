@@ -1,7 +1,7 @@
 //! The registry's entry for one group: its agents, their tunnels and the load balancer.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::SocketAddr,
     sync::{
         Arc,
@@ -17,22 +17,15 @@ use tracing::{debug, info};
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
     balance::{Balancer, OpenOutcome, PathOutcome, RetryBudget},
-    epoch_grant::GrantLedger,
     id::{AgentId, CustomerId, GroupId, Name},
-    quorum_view::QuorumView,
     state::Revision,
 };
 use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
-    AgentObservation, AgentTunnel, GroupObservation, RemoteAgent, ReportBudget, TunnelAdmissionError,
-    checkpoints::{CheckpointDelivery, CheckpointState},
-    drill::Drill,
-    health::HealthTracker,
-    inbound_pacing::InboundPacing,
-    quorum_view::AgentSnapshot,
-    remote_votes::GroupPosition,
-    tunnel::MAX_TUNNELS_PER_AGENT,
+    AgentObservation, AgentTunnel, GroupObservation, RemoteAgent, ReportBudget, RoutingInputs, RoutingTable,
+    TunnelAdmissionError, drill::Drill, health::HealthTracker, inbound_pacing::InboundPacing,
+    routing_table::LocalReports, tunnel::MAX_TUNNELS_PER_AGENT,
 };
 
 #[derive(Debug)]
@@ -52,30 +45,24 @@ pub(crate) struct GroupEntry {
 #[derive(Debug)]
 pub(super) struct GroupEntryState {
     pub(super) members: BTreeMap<AgentId, AgentEntry>,
-    pub(super) quorum_view: QuorumView<Arc<Snapshot>>,
-    /// Revoked agents, which the others report as voters until the group has removed them.
-    pub(super) revoked: BTreeSet<AgentId>,
-    /// The group's epoch grants, as last read from the store.
-    pub(super) grants: GrantLedger,
-    /// The gateway's view of the group. It outlives the tunnels, so that listeners stay open during an
-    /// outage.
-    pub(super) view: Option<Arc<Snapshot>>,
+    pub(super) inputs: Arc<RoutingInputs>,
+    /// Outlives the tunnels, so that listeners stay open during an outage.
+    pub(super) table: Arc<RoutingTable>,
     pub(super) pacing: InboundPacing,
-    pub(super) checkpoint: CheckpointState,
     pub(super) balancer: Balancer,
     retry_budget: RetryBudget,
     pub(super) drill: Option<Drill>,
     /// The agents that are connected to peer gateways, and when they were last read.
     pub(super) remote_agents: Option<(Instant, BTreeMap<AgentId, RemoteAgent>)>,
-    pub(super) position_since: Option<(GroupPosition, Instant)>,
 }
 
 /// An agent that has, or recently had, a tunnel.
 #[derive(Debug)]
 pub(super) struct AgentEntry {
     pub(super) tunnels: Vec<Arc<AgentTunnel>>,
-    pub(super) latest: Option<AgentSnapshot>,
-    pub(super) checkpoints: CheckpointDelivery,
+    /// The ID of the first tunnel since the agent had none, or restarted. `latest` is never from before that.
+    pub(super) arrival: u64,
+    pub(super) latest: Option<Arc<Snapshot>>,
     /// Number of sessions on the agent, including those being opened.
     pub(super) sessions: Arc<AtomicU32>,
     /// The ID of the tunnel that carries the control session, and the client for it.
@@ -90,17 +77,13 @@ impl GroupEntry {
     pub(super) fn new(id: GroupId, now: Instant) -> Self {
         let state = GroupEntryState {
             members: BTreeMap::new(),
-            quorum_view: QuorumView::default(),
-            revoked: BTreeSet::new(),
-            grants: GrantLedger::default(),
-            view: None,
+            inputs: Arc::default(),
+            table: Arc::default(),
             pacing: InboundPacing::default(),
-            checkpoint: CheckpointState::default(),
             balancer: Balancer::default(),
             retry_budget: RetryBudget::new(now),
             drill: None,
             remote_agents: None,
-            position_since: None,
         };
         Self {
             id,
@@ -154,6 +137,8 @@ impl GroupEntry {
         member.tunnels.push(tunnel.clone());
         member.stopped = false;
         if is_new_arrival {
+            member.arrival = tunnel.id;
+            member.latest = None;
             state.balancer.on_connect(tunnel.agent, now);
         }
         drop(state);
@@ -169,11 +154,11 @@ impl GroupEntry {
         if member.tunnels.is_empty() {
             member.stopped = tunnel.announced_shutdown();
             state.balancer.on_disconnect(tunnel.agent, Instant::now());
-            let known = state.view.as_ref().is_some_and(|view| view.members.contains_key(&tunnel.agent));
+            let known = state.view().is_some_and(|view| view.members.contains_key(&tunnel.agent));
             if !known {
                 state.members.remove(&tunnel.agent);
             }
-            state.recompute_view();
+            state.rebuild_table();
         }
         drop(state);
         self.notify_changed();
@@ -206,31 +191,37 @@ impl GroupEntry {
                 // `remove_tunnel` will not find the agent when its tunnels close.
                 state.balancer.on_disconnect(id, Instant::now());
             }
-            if let Some(agent) = agent {
-                state.revoked.insert(agent);
-                state.quorum_view.remove_revoked_voter(agent);
-                state.recompute_view();
-            }
+            state.rebuild_table();
         }
         drop(state);
         self.notify_changed();
         closed
     }
 
-    pub(super) fn apply_snapshot(&self, agent: AgentId, mut snapshot: Snapshot) {
+    pub(super) fn apply_snapshot(&self, tunnel: &AgentTunnel, snapshot: Snapshot) {
         let mut state = self.state.lock();
-        if state.is_outdated_sole_voter(agent, &snapshot) {
-            (snapshot.quorum, snapshot.leader) = (false, None);
-        }
-        let Some(member) = state.members.get_mut(&agent) else { return };
-        member.latest = Some(AgentSnapshot::new(snapshot, member.latest.as_ref()));
-        state.recompute_view();
-        if let Some(view) = state.view.clone() {
-            state.balancer.retain_resources(|resource| view.resources.contains_key(resource));
-            state.members.retain(|id, member| !member.tunnels.is_empty() || view.members.contains_key(id));
-        }
+        let Some(member) = state.members.get_mut(&tunnel.agent).filter(|member| tunnel.id >= member.arrival)
+        else {
+            return;
+        };
+        member.latest = Some(Arc::new(snapshot));
+        state.rebuild_table();
         drop(state);
         self.notify_changed();
+    }
+
+    pub(super) fn set_routing_inputs(&self, inputs: RoutingInputs) {
+        let mut state = self.state.lock();
+        state.inputs = Arc::new(inputs);
+        state.rebuild_table();
+        let table = state.table.clone();
+        state.members.retain(|id, member| !member.tunnels.is_empty() || table.members.contains_key(id));
+        drop(state);
+        self.notify_changed();
+    }
+
+    pub(crate) fn routing_inputs(&self) -> Arc<RoutingInputs> {
+        self.state.lock().inputs.clone()
     }
 
     pub(crate) fn record_open_outcome(&self, agent: AgentId, opened: OpenOutcome, now: Instant) {
@@ -310,14 +301,14 @@ impl GroupEntry {
         self.state.lock().is_member(agent)
     }
 
-    pub(crate) fn view(&self) -> Option<Arc<Snapshot>> {
-        self.state.lock().view.clone()
+    pub(crate) fn view(&self) -> Option<Arc<RoutingTable>> {
+        self.state.lock().view().cloned()
     }
 
     /// Returns whether an agent that serves `resource` has resolved one of its targets to `address`.
     pub(crate) fn resolves_to(&self, resource: &Name, address: SocketAddr) -> bool {
         let state = self.state.lock();
-        let Some(view) = &state.view else { return false };
+        let Some(view) = state.view() else { return false };
         let Some(known) = view.resources.get(resource) else { return false };
         let targets = known.resource.targets().filter(|target| target.port() == address.port());
         let (targets, ip) = (targets.map(ToString::to_string).collect::<Vec<_>>(), address.ip().to_string());
@@ -337,12 +328,13 @@ impl GroupEntry {
                 tunnels: member.tunnels.iter().map(|tunnel| tunnel.observe()).collect(),
                 sessions: member.sessions.load(Relaxed),
                 snapshot: member.snapshot().cloned(),
+                arrival: member.arrival,
                 stopped: member.stopped,
                 in_drill: drilled == Some(*id),
             };
             (*id, observed)
         });
-        GroupObservation { group: self.id, label, view: state.view.clone(), members: members.collect() }
+        GroupObservation { group: self.id, label, view: state.view().cloned(), members: members.collect() }
     }
 
     /// Returns the semaphore that decides which of the agent's tunnels runs the control session.
@@ -372,14 +364,11 @@ impl GroupEntry {
     /// because their responses cannot be trusted.
     pub(super) fn control_clients(&self) -> Vec<(AgentId, ControlClient<Channel>)> {
         let state = self.state.lock();
-        let (view, voters) = (state.view.as_ref(), &state.quorum_view.voter_set().voters);
-        let leader = view.and_then(|view| view.leader);
-        let belongs =
-            |id: &AgentId| voters.contains(id) || view.is_some_and(|view| view.members.contains_key(id));
+        let leader = state.table.leader;
         let mut controls: Vec<_> = state
             .members
             .iter()
-            .filter(|(id, _)| belongs(id))
+            .filter(|(id, _)| state.is_member(**id))
             .filter_map(|(id, member)| Some((*id, member.control.as_ref()?.1.clone())))
             .collect();
         controls.sort_by_key(|(id, _)| Some(*id) != leader);
@@ -389,21 +378,40 @@ impl GroupEntry {
 
 impl GroupEntryState {
     pub(super) fn is_member(&self, agent: AgentId) -> bool {
-        self.quorum_view.voter_set().voters.contains(&agent)
-            || self.view.as_ref().is_some_and(|view| view.members.contains_key(&agent))
+        self.inputs.voters.voters.contains(&agent) || self.table.members.contains_key(&agent)
+    }
+
+    /// Returns the routing table, unless the group has never had members.
+    pub(super) fn view(&self) -> Option<&Arc<RoutingTable>> {
+        Some(&self.table).filter(|table| !table.members.is_empty())
+    }
+
+    /// Call this whenever an agent reports, connects or disconnects.
+    pub(super) fn rebuild_table(&mut self) {
+        let connected = self.members.iter().filter(|(_, member)| !member.tunnels.is_empty());
+        let local: LocalReports<'_> =
+            connected.filter_map(|(id, member)| Some((*id, member.latest.as_deref()?))).collect();
+        let table = self.table.rebuilt(&self.inputs, &local, self.recent_remote_agents(Instant::now()));
+        if table.config.version() != self.table.config.version() {
+            self.pacing.apply_config(&table);
+            self.balancer.retain_resources(|resource| table.resources.contains_key(resource));
+        }
+        if table != *self.table {
+            self.table = Arc::new(table);
+        }
     }
 }
 
 impl AgentEntry {
     pub(super) fn snapshot(&self) -> Option<&Arc<Snapshot>> {
-        self.latest.as_ref().map(|latest| &latest.snapshot)
+        self.latest.as_ref()
     }
 
     fn new() -> Self {
         Self {
             tunnels: Vec::new(),
+            arrival: 0,
             latest: None,
-            checkpoints: CheckpointDelivery::default(),
             sessions: Arc::default(),
             control: None,
             control_lock: Arc::new(Semaphore::new(1)),

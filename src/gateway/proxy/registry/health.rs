@@ -5,7 +5,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use warren_api::convert::{self, Snapshot};
+use warren_api::convert;
 use warren_core::{
     config::{HealthCheckMode, Resource},
     group_view::MembershipRole,
@@ -20,7 +20,7 @@ use warren_core::{
 use warren_store::AgentRecord;
 
 use super::{
-    AgentObservation, ConditionSubject, ConditionsBySubject, GroupObservation, RemoteAgent,
+    AgentObservation, ConditionSubject, ConditionsBySubject, GroupObservation, RemoteAgent, RoutingTable,
     state_copies::count_u32,
 };
 use crate::traffic::GroupStateSample;
@@ -112,7 +112,7 @@ impl GroupFacts {
 
     /// Returns the conditions that the gateway's tasks have raised for the group. Offline log holders need no
     /// repair if the gateway is about to remove them in favor of a connected agent.
-    fn raised_for_group(&self, view: Option<&Snapshot>, seen: Option<&ObservedAgents>) -> ConditionSet {
+    fn raised_for_group(&self, view: Option<&RoutingTable>, seen: Option<&ObservedAgents>) -> ConditionSet {
         let mut raised = self.raised_for(&ConditionSubject::Group);
         let mut holders = view.into_iter().flat_map(|view| view.members.keys());
         let mut connected = seen.into_iter().flatten().filter(|(_, agent)| !agent.tunnels.is_empty());
@@ -275,7 +275,7 @@ fn find_remote_agents(observed: &GroupObservation, facts: &GroupFacts) -> BTreeM
 }
 
 fn member_observations(
-    view: Option<&Snapshot>,
+    view: Option<&RoutingTable>,
     members: Option<&ObservedAgents>,
     facts: &GroupFacts,
     id: AgentId,
@@ -314,7 +314,7 @@ fn member_observations(
         resources_down: 0,
         revisions_behind: view
             .zip(snapshot)
-            .map_or(0, |(view, own)| view.revision.saturating_sub(own.revision)),
+            .map_or(0, |(view, own)| view.installed_revision.saturating_sub(own.config.revision)),
         voter: member.is_some_and(|member| member.role == Some(MembershipRole::Voter)),
         reported,
         revoked: facts.revoked.contains(&id),
@@ -326,7 +326,7 @@ fn member_observations(
 }
 
 /// Summarizes what the other connected members report about agent `id`.
-fn peer_reachability(view: &Snapshot, members: Option<&ObservedAgents>, id: AgentId) -> PeerReachability {
+fn peer_reachability(view: &RoutingTable, members: Option<&ObservedAgents>, id: AgentId) -> PeerReachability {
     let others = members.into_iter().flatten().filter(|(other, seen)| {
         **other != id && view.members.contains_key(*other) && seen.serving_tunnels() > 0
     });
@@ -342,7 +342,7 @@ fn peer_reachability(view: &Snapshot, members: Option<&ObservedAgents>, id: Agen
 }
 
 /// Returns each resource that is down for some agents, with those agents.
-fn agents_down_by_resource(view: &Snapshot) -> BTreeMap<&Name, BTreeSet<AgentId>> {
+fn agents_down_by_resource(view: &RoutingTable) -> BTreeMap<&Name, BTreeSet<AgentId>> {
     let mut down_by_resource: BTreeMap<&Name, BTreeSet<AgentId>> = BTreeMap::new();
     let down = view.resource_health.iter().filter(|(_, health)| health.status == HealthState::Down);
     for ((member, resource), _) in down.filter(|((_, resource), _)| view.resources.contains_key(resource)) {
@@ -352,14 +352,14 @@ fn agents_down_by_resource(view: &Snapshot) -> BTreeMap<&Name, BTreeSet<AgentId>
 }
 
 /// Returns the agents among `agents` that the resource selects.
-fn selected_agents(view: &Snapshot, resource: &Name, agents: &BTreeSet<AgentId>) -> Vec<AgentId> {
+fn selected_agents(view: &RoutingTable, resource: &Name, agents: &BTreeSet<AgentId>) -> Vec<AgentId> {
     agents.iter().copied().filter(|id| view.selects(*id, resource)).collect()
 }
 
 /// Counts, for each agent, the resources that it cannot reach although another serving agent can. A target
 /// that no agent reaches is not counted against any of them.
 fn count_unreachable_resources_by_agent(
-    view: &Snapshot,
+    view: &RoutingTable,
     seen: Option<&ObservedAgents>,
     remote: &BTreeMap<AgentId, RemoteAgent>,
 ) -> BTreeMap<AgentId, u32> {
@@ -394,7 +394,7 @@ struct ResourceEvaluation {
 }
 
 fn evaluate_resources(
-    view: &Snapshot,
+    view: &RoutingTable,
     seen: Option<&ObservedAgents>,
     facts: &GroupFacts,
     serving: &BTreeSet<AgentId>,
@@ -446,7 +446,7 @@ fn evaluate_resources(
 }
 
 /// Names the agents that a resource selects, none of which is serving, and says why.
-fn describe_selection(view: &Snapshot, name: &Name, resource: &Resource) -> String {
+fn describe_selection(view: &RoutingTable, name: &Name, resource: &Resource) -> String {
     let selected = view.members.iter().filter(|(id, _)| view.selects(**id, name));
     let describe = selected.map(|(_, member)| match member.admin_state {
         MemberAdminState::Enabled => format!("{} is unavailable", member.name),
@@ -501,12 +501,16 @@ impl HealthTracker {
 mod tests {
     use std::{sync::Arc, time::Instant};
 
+    use warren_api::convert::Snapshot;
     use warren_core::state::HealthRecord as ReportedHealth;
     use warren_store::testing::{name, test_agent_id, test_group_id};
     use warren_tunnel::Liveness;
 
     use super::*;
-    use crate::{registry::TunnelObservation, testing::snapshot};
+    use crate::{
+        registry::TunnelObservation,
+        testing::{TestGroup, group_at},
+    };
 
     fn live_tunnel() -> TunnelObservation {
         TunnelObservation {
@@ -518,29 +522,33 @@ mod tests {
         }
     }
 
-    fn observed_group(view: Snapshot, members: [(bool, Option<&[u64]>); 3]) -> GroupObservation {
-        let view = Arc::new(view);
+    fn observed_group(view: &TestGroup, members: [(bool, Option<&[u64]>); 3]) -> GroupObservation {
         let member = |(connected, hears): (bool, Option<&[u64]>)| {
             let reachable_peers = hears.map(|hears| hears.iter().copied().map(test_agent_id).collect());
             let tunnels = if connected { vec![live_tunnel()] } else { Vec::new() };
-            let snapshot = Snapshot { reachable_peers, ..(*view).clone() };
+            let snapshot = Snapshot { reachable_peers, ..view.snapshot.clone() };
             AgentObservation { tunnels, snapshot: Some(Arc::new(snapshot)), ..Default::default() }
         };
         let members = (1..).map(test_agent_id).zip(members.map(member)).collect();
-        GroupObservation { group: test_group_id(), label: "site".into(), view: Some(view), members }
+        GroupObservation {
+            group: test_group_id(),
+            label: "site".into(),
+            view: Some(view.table().into()),
+            members,
+        }
     }
 
     /// Returns the status of the first two of three agents, given each one's health for a resource. The third
     /// agent is disconnected.
     fn status(reported: [HealthState; 3]) -> [MemberStatus; 2] {
-        let mut view = snapshot(1, &[1, 2, 3], &["db"]);
+        let mut view = group_at(1, &[1, 2, 3], &["db"]);
         for (number, status) in (1..).zip(reported) {
-            view.resource_health.insert(
+            view.snapshot.resource_health.insert(
                 (test_agent_id(number), name("db")),
                 ReportedHealth { status, ..ReportedHealth::default() },
             );
         }
-        let observed = observed_group(view, [(true, None), (true, None), (false, None)]);
+        let observed = observed_group(&view, [(true, None), (true, None), (false, None)]);
         let evaluation = evaluate_group(Some(&observed), &Default::default());
         [1, 2].map(|number| evaluation.members[&test_agent_id(number)].status)
     }
@@ -549,7 +557,7 @@ mod tests {
     fn disconnected_agent_status_cites_peer_reachability() {
         let health_of_third = |members| {
             let evaluation = evaluate_group(
-                Some(&observed_group(snapshot(1, &[1, 2, 3], &[]), members)),
+                Some(&observed_group(&group_at(1, &[1, 2, 3], &[]), members)),
                 &Default::default(),
             );
             evaluation.members[&test_agent_id(3)].clone()
@@ -575,7 +583,7 @@ mod tests {
         let of_third = |members, conditions: &[&str]| {
             let conditions = conditions.iter().map(|code| ((*code).to_owned(), String::new())).collect();
             let remote_agents = [(test_agent_id(3), RemoteAgent { conditions, ..Default::default() })].into();
-            let observed = observed_group(snapshot(1, &[1, 2, 3], &[]), members);
+            let observed = observed_group(&group_at(1, &[1, 2, 3], &[]), members);
             let evaluation =
                 evaluate_group(Some(&observed), &GroupFacts { remote_agents, ..Default::default() });
             let third = &evaluation.members[&test_agent_id(3)];
@@ -595,7 +603,7 @@ mod tests {
     #[test]
     fn outsider_cannot_call_a_member_unreachable() {
         let reports = [(true, None), (true, None), (true, Some(&[][..]))];
-        let observed = observed_group(snapshot(1, &[1, 2], &[]), reports);
+        let observed = observed_group(&group_at(1, &[1, 2], &[]), reports);
         let evaluation = evaluate_group(Some(&observed), &Default::default());
         assert_eq!(evaluation.reachability[&test_agent_id(1)].peers_reporting, 0);
     }
@@ -603,12 +611,12 @@ mod tests {
     #[test]
     fn resource_is_at_risk_on_one_agent_and_unreachable_on_none() {
         let of = |down: &[u64]| {
-            let mut view = snapshot(1, &[1, 2, 3], &["db"]);
+            let mut view = group_at(1, &[1, 2, 3], &["db"]);
             for number in down {
                 let reported = ReportedHealth { status: HealthState::Down, ..ReportedHealth::default() };
-                view.resource_health.insert((test_agent_id(*number), name("db")), reported);
+                view.snapshot.resource_health.insert((test_agent_id(*number), name("db")), reported);
             }
-            evaluate_group(Some(&observed_group(view, [(true, None); 3])), &Default::default())
+            evaluate_group(Some(&observed_group(&view, [(true, None); 3])), &Default::default())
                 .group
                 .reason
                 .as_str()
@@ -620,14 +628,14 @@ mod tests {
 
     #[test]
     fn resource_conditions_name_the_cause() {
-        let mut view = snapshot(1, &[1, 2, 3], &["db", "web"]);
+        let mut view = group_at(1, &[1, 2, 3], &["db", "web"]);
         for number in 1..=3 {
             let reported = ReportedHealth { status: HealthState::Down, ..ReportedHealth::default() };
-            view.resource_health.insert((test_agent_id(number), name("db")), reported);
+            view.snapshot.resource_health.insert((test_agent_id(number), name("db")), reported);
         }
-        view.self_report.resource_conditions.insert("db".into(), "egress_denied".into());
+        view.snapshot.self_report.resource_conditions.insert("db".into(), "egress_denied".into());
         let facts = GroupFacts { port_errors: [(name("web"), "in use".into())].into(), ..Default::default() };
-        let evaluation = evaluate_group(Some(&observed_group(view, [(true, None); 3])), &facts);
+        let evaluation = evaluate_group(Some(&observed_group(&view, [(true, None); 3])), &facts);
         let worst = |resource| evaluation.resources[&name(resource)].worst().unwrap().kind;
         assert_eq!(
             [worst("db"), worst("web")],
@@ -667,7 +675,7 @@ mod tests {
                 .or_default()
                 .raise(ConditionKind::LogHoldersOffline, "");
             let observed =
-                observed_group(snapshot(1, &[1], &[]), [(false, None), (true, None), (false, None)]);
+                observed_group(&group_at(1, &[1], &[]), [(false, None), (true, None), (false, None)]);
             let evaluation = evaluate_group(Some(&observed), &facts);
             [&evaluation.conditions, &evaluation.members[&test_agent_id(1)].conditions]
                 .map(|set| set.worst().unwrap().kind.code())
@@ -680,7 +688,7 @@ mod tests {
     fn stored_view_shows_that_offline_agents_had_joined() {
         let observed = GroupObservation {
             members: BTreeMap::new(),
-            ..observed_group(snapshot(1, &[1], &[]), [(false, None); 3])
+            ..observed_group(&group_at(1, &[1], &[]), [(false, None); 3])
         };
         let agent = EnrolledAgent { not_after_s: 5, ..EnrolledAgent::named(name("a")) };
         let facts =
@@ -695,7 +703,7 @@ mod tests {
         let mut tracker = HealthTracker::default();
         let mut at = |connected: bool, now_ms| {
             let members = [(true, None), (true, None), (connected, None)];
-            let observed = observed_group(snapshot(1, &[1, 2, 3], &[]), members);
+            let observed = observed_group(&group_at(1, &[1, 2, 3], &[]), members);
             let report = tracker.record(evaluate_group(Some(&observed), &Default::default()), now_ms);
             (
                 report.since_ms,

@@ -1,22 +1,21 @@
 //! Sends requests to a group's control service, with failover and hedging across its members.
 
-use std::{
-    fmt::Display,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    time::Duration,
-};
+use std::{fmt::Display, time::Duration};
 
 use futures_util::{
     future::join_all,
     stream::{FuturesUnordered, StreamExt},
 };
-use prost::Message;
 use thiserror::Error;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status, transport::Channel};
 use tracing::debug;
 use warren_api::v1::{self, control_client::ControlClient, propose_response::Outcome};
-use warren_core::id::{AgentId, GroupId, Name};
+use warren_core::{
+    id::{AgentId, GroupId, Name},
+    membership::MemberRemoval,
+    signed::Signed,
+};
 
 use super::Registry;
 
@@ -27,9 +26,8 @@ const CONTROL_WAIT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Timeout for a probe or log request. Clients wait 10 s in total, and one slow agent must not cost them the
 /// other agents' results.
 const AGENT_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-/// Appended to a member's error if another member may still apply the change.
-const MAYBE_APPLIED_NOTE: &str =
-    " (the request was also sent to another agent, so the change may still be applied)";
+/// Timeout for removing a member. It leaves ample time for a leader election.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Why a group did not respond to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -54,72 +52,27 @@ impl GroupRequestError {
 }
 
 impl Registry {
-    /// Signs a change request and sends it to the leader. Tries the next member if one is unreachable, cannot
-    /// decide or is slow. All of them get the same request ID, so the change is applied at most once.
+    /// Asks the group to remove a member. Tries the next member if one is unreachable, cannot decide or is slow.
     ///
     /// # Errors
     ///
-    /// Fails if no member responds within `timeout`. A member's own failure is returned in the response.
-    pub async fn propose(
+    /// Fails if no member responds in time. A member's own failure is returned in the response.
+    pub async fn remove_member(
         &self,
-        group: GroupId,
-        change: v1::ChangeRequest,
-        timeout: Duration,
+        removal: &Signed<MemberRemoval>,
     ) -> Result<v1::ProposeResponse, GroupRequestError> {
-        let deadline = Instant::now() + timeout;
-        let request = self.sign_request(group, change);
-        let send = |mut client: ControlClient<Channel>, remaining: Duration| {
-            let timeout_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX);
-            let request = v1::ProposeRequest { timeout_ms, ..request.clone() };
-            async move { client.propose(request).await }
+        let deadline = Instant::now() + REMOVAL_TIMEOUT;
+        let controls = self.wait_for_control_clients(removal.group, deadline).await;
+        let send = |member: AgentId, mut client: ControlClient<Channel>| async move {
+            let response =
+                client.remove_member(v1::RemoveMemberRequest { removal: removal.to_string() }).await;
+            response
+                .map(tonic::Response::into_inner)
+                .map_err(|status| control_call_error(removal.group, member, &status))
         };
-        let maybe_applied_elsewhere = AtomicBool::new(false);
-        let try_next = |response: &v1::ProposeResponse| {
-            let Some(Outcome::Failed(failed)) = &response.outcome else { return response.outcome.is_none() };
-            maybe_applied_elsewhere.fetch_or(failed.maybe_applied, Relaxed);
-            true
-        };
-        let hedged = self.request_any_member(group, deadline, try_next, send).await;
-        let has_unanswered = hedged.timed_out || hedged.last_error.is_some();
-        let mut response = hedged.into_result(timeout)?;
-        if has_unanswered || maybe_applied_elsewhere.into_inner() {
-            mark_maybe_applied(&mut response);
-        }
-        Ok(response)
-    }
-
-    /// Signs a request, so that the leader can verify that it came from a gateway. A request without an epoch
-    /// is bound to the known one.
-    fn sign_request(&self, group: GroupId, change: v1::ChangeRequest) -> v1::ProposeRequest {
-        let epoch = if change.epoch == 0 { self.known_epoch(group) } else { change.epoch };
-        let change = v1::ChangeRequest {
-            epoch,
-            group: group.to_string(),
-            known_index: self.get_or_create_group(group).known_log_index(),
-            ..change
-        }
-        .encode_to_vec();
-        let signature = self.inner.signer.get().map(|key| key.sign_request(&change)).unwrap_or_default();
-        v1::ProposeRequest { change_request: change.into(), signature: signature.into(), timeout_ms: 0 }
-    }
-
-    /// Returns up to `limit` config revisions, newest first. A limit of 0 returns all retained revisions.
-    ///
-    /// # Errors
-    ///
-    /// Fails if no member responds within 5 s.
-    pub async fn config_history(
-        &self,
-        group: GroupId,
-        limit: u32,
-    ) -> Result<Vec<v1::HistoryEntry>, GroupRequestError> {
-        const TIMEOUT: Duration = Duration::from_secs(5);
-        let deadline = Instant::now() + TIMEOUT;
-        let send = |mut client: ControlClient<Channel>, _| async move {
-            client.history(v1::HistoryRequest { limit }).await
-        };
-        let hedged = self.request_any_member(group, deadline, |_| false, send).await;
-        hedged.into_result(TIMEOUT).map(|response: v1::HistoryResponse| response.entries)
+        let try_next =
+            |response: &v1::ProposeResponse| matches!(response.outcome, None | Some(Outcome::Failed(_)));
+        hedged_request(controls, deadline, try_next, send).await.into_result(REMOVAL_TIMEOUT)
     }
 
     /// Has the connected members that a resource selects probe it concurrently, and returns their results.
@@ -174,25 +127,6 @@ impl Registry {
             }
         }
     }
-
-    /// Sends a request to the group's members with [`hedged_request`].
-    async fn request_any_member<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
-        &self,
-        group: GroupId,
-        deadline: Instant,
-        try_next: impl Fn(&T) -> bool,
-        send: impl Fn(ControlClient<Channel>, Duration) -> F,
-    ) -> HedgedResponse<T> {
-        let controls = self.wait_for_control_clients(group, deadline).await;
-        let send = |member: AgentId, client, remaining| {
-            let pending = send(client, remaining);
-            async move {
-                let response = pending.await.map_err(|status| control_call_error(group, member, &status));
-                response.map(tonic::Response::into_inner)
-            }
-        };
-        hedged_request(controls, deadline, try_next, send).await
-    }
 }
 
 /// The result of a hedged request.
@@ -224,7 +158,7 @@ async fn hedged_request<C, T, E: Display, F: Future<Output = Result<T, E>>>(
     members: Vec<(AgentId, C)>,
     deadline: Instant,
     try_next: impl Fn(&T) -> bool,
-    send: impl Fn(AgentId, C, Duration) -> F,
+    send: impl Fn(AgentId, C) -> F,
 ) -> HedgedResponse<T> {
     let mut waiting = members.into_iter();
     let mut in_flight = FuturesUnordered::new();
@@ -232,7 +166,7 @@ async fn hedged_request<C, T, E: Display, F: Future<Output = Result<T, E>>>(
     loop {
         if let Some((member, client)) = waiting.next() {
             hedged.members += 1;
-            in_flight.push(send(member, client, deadline.saturating_duration_since(Instant::now())));
+            in_flight.push(send(member, client));
         } else if in_flight.is_empty() {
             return hedged;
         }
@@ -254,16 +188,6 @@ async fn hedged_request<C, T, E: Display, F: Future<Output = Result<T, E>>>(
                 return hedged;
             }
         }
-    }
-}
-
-/// Marks a failure as possibly applied, because the request also went to a member whose outcome is unknown.
-fn mark_maybe_applied(response: &mut v1::ProposeResponse) {
-    if let Some(Outcome::Failed(failed)) = &mut response.outcome
-        && !failed.maybe_applied
-    {
-        failed.maybe_applied = true;
-        failed.message.push_str(MAYBE_APPLIED_NOTE);
     }
 }
 
@@ -297,7 +221,7 @@ mod tests {
         let started = Instant::now();
         let members =
             replies.iter().zip(1..).map(|(reply, number)| (AgentId::from_random(number), reply.clone()));
-        let ask = |_, (after, reply): ScriptedReply, _| async move {
+        let ask = |_, (after, reply): ScriptedReply| async move {
             sleep(Duration::from_millis(after)).await;
             reply
         };
@@ -332,29 +256,6 @@ mod tests {
             (Some(2), false),
             "the last response is returned if none is final"
         );
-    }
-
-    #[test]
-    fn failure_is_marked_maybe_applied_once() {
-        let outcome_of = |outcome: Outcome| {
-            let mut response = v1::ProposeResponse { outcome: Some(outcome) };
-            mark_maybe_applied(&mut response);
-            response.outcome.unwrap()
-        };
-        let message = "no quorum: 1 of 3 voters in touch".to_owned();
-        let failed =
-            v1::Failed { reason: "no_quorum".into(), message: message.clone(), maybe_applied: false };
-        let Outcome::Failed(marked) = outcome_of(Outcome::Failed(failed)) else {
-            panic!("expected a failure")
-        };
-        assert_eq!((marked.reason.as_str(), marked.maybe_applied), ("no_quorum", true));
-        assert!(marked.message.starts_with(&message) && marked.message.contains("may still be applied"));
-        assert_eq!(
-            outcome_of(Outcome::Failed(marked.clone())),
-            Outcome::Failed(marked),
-            "the note is added only once"
-        );
-        assert_eq!(outcome_of(Outcome::Revision(7)), Outcome::Revision(7), "a decision is unchanged");
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use warren_api::convert::Snapshot;
-use warren_core::{bandwidth::TrafficDirection, config::GroupConfig, id::Name};
+use warren_core::{bandwidth::TrafficDirection, id::Name};
 use warren_tunnel::shaper::ShaperPair;
+
+use super::RoutingTable;
 
 /// The shapers of a group's inbound limits, by resource. `None` stands for the whole group.
 #[derive(Debug, Default)]
@@ -15,8 +16,8 @@ pub(super) struct InboundPacing(BTreeMap<Option<Name>, ShaperPair>);
 
 impl InboundPacing {
     /// Applies the limits in `view`, also to the open sessions that are already paced.
-    pub(super) fn apply_config(&mut self, view: &Snapshot) {
-        let of_group = GroupConfig::parse_without_resources(&view.document).unwrap_or_default().bandwidth;
+    pub(super) fn apply_config(&mut self, view: &RoutingTable) {
+        let of_group = view.config.group_settings().bandwidth;
         let resources = view.resources.iter().map(|(name, entry)| (Some(name), entry.resource.bandwidth));
         let mut previous = std::mem::take(&mut self.0);
         for (resource, limit) in resources.chain([(None, of_group)]) {

@@ -9,7 +9,6 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use warren_api::convert::Snapshot;
 use warren_core::{
     id::{AgentId, GroupId, Name},
     message_formatting::truncate,
@@ -17,10 +16,7 @@ use warren_core::{
     status::{Condition, ConditionKind, ConditionSet},
 };
 
-use super::{
-    GroupEntry, GroupObservation, HealthEvaluation, Registry, group::GroupEntryState,
-    remote_votes::RemoteVote,
-};
+use super::{GroupEntry, GroupObservation, HealthEvaluation, Registry, RoutingTable, group::GroupEntryState};
 
 /// How long the peers' reports count. They are read every second while the store is available.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
@@ -47,9 +43,6 @@ pub struct RemoteAgent {
     /// The agent's failing health checks, or `None` if there are too many. The Raft log has them later, and only
     /// with quorum.
     pub failing: Option<BTreeMap<Name, HealthRecord>>,
-    /// Set for a voter if its gateway has no majority, or suspects a rollback.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub vote: Option<RemoteVote>,
 }
 
 impl RemoteAgent {
@@ -69,19 +62,17 @@ impl Registry {
         group: &GroupObservation,
         health: &HealthEvaluation,
     ) -> BTreeMap<AgentId, RemoteAgent> {
-        let mut votes = self.votes_to_publish(group.group);
         let connected = group.members.iter().filter(|(_, agent)| agent.serving_tunnels() > 0);
         let described = connected.filter_map(|(id, agent)| {
             let (report, conditions) = (agent.snapshot.as_ref()?, health.members.get(id)?.conditions.iter());
             let described = RemoteAgent {
-                revision: report.revision,
+                revision: report.config.revision,
                 probed_revision: report.self_report.probed_revision,
                 in_drill: false,
                 conditions: conditions
                     .map(|one| (one.kind.code().to_owned(), shorten(&one.detail)))
                     .collect(),
                 failing: group.view.as_deref().and_then(|view| failing_checks(view, *id)),
-                vote: votes.remove(id),
             };
             Some((*id, described))
         });
@@ -109,9 +100,8 @@ impl Registry {
             let has_changed = !state.recent_remote_agents(now).eq(&new) || was_empty != new.is_empty();
             state.remote_agents = Some((now, new));
             if has_changed {
-                state.recompute_view();
+                state.rebuild_table();
             }
-            state.track_position(now);
             drop(state);
             if has_changed {
                 self.notify_group_changed(entry.id);
@@ -154,7 +144,7 @@ impl GroupEntryState {
     }
 }
 
-fn failing_checks(view: &Snapshot, agent: AgentId) -> Option<BTreeMap<Name, HealthRecord>> {
+fn failing_checks(view: &RoutingTable, agent: AgentId) -> Option<BTreeMap<Name, HealthRecord>> {
     let failing = view
         .resource_health
         .iter()

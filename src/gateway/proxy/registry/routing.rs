@@ -8,10 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_api::convert::{Snapshot, SnapshotResource};
 use warren_core::{
     balance::{Candidate, RoutingPlan, RoutingRequest, SelectionRule, TunnelAvailability},
-    config::{Policy, Resource},
+    config::Policy,
     id::{AgentId, Name},
     state::{DEFAULT_WEIGHT, HealthState, MemberAdminState, Revision},
 };
@@ -66,7 +65,7 @@ pub(crate) struct ChosenAgent {
     pub(crate) lease: AgentLease,
     /// The agent's name.
     pub(crate) name: String,
-    /// The revision at which the resource last changed.
+    /// The revision of the resource that is in effect.
     pub(crate) revision: Revision,
     /// The config revision that the agent must have applied.
     pub(crate) min_revision: Revision,
@@ -114,7 +113,7 @@ impl GroupEntry {
     /// `None` if the resource is not known yet.
     pub(crate) fn preferred_remote_agents(&self, resource: &Name) -> Option<Vec<AgentId>> {
         let state = self.state.lock();
-        let view = state.view.as_ref()?;
+        let view = state.view()?;
         let known = view.resources.get(resource)?;
         if known.resource.effective_policy() != Policy::ActiveStandby {
             return Some(Vec::new());
@@ -141,14 +140,14 @@ impl GroupEntry {
 
 impl GroupEntryState {
     fn resource_availability(&self, resource: &Name) -> ResourceAvailability {
-        let Some(view) = &self.view else { return ResourceAvailability::NoAgent };
+        let Some(view) = self.view() else { return ResourceAvailability::NoAgent };
         if !view.resources.contains_key(resource) {
             return ResourceAvailability::Available;
         }
         let drilled = self.agent_in_drill(Instant::now());
         let local = self.members.iter().filter(|(id, _)| view.selects(**id, resource));
         let local =
-            local.map(|(id, member)| (member, balancer_candidate(view, resource, *id, member, drilled)));
+            local.map(|(id, member)| (member, balancer_candidate(self, resource, *id, member, drilled)));
         let is_available = |candidate: &Candidate| {
             let may = candidate.is_member && candidate.admin_state == MemberAdminState::Enabled;
             may && matches!(candidate.tunnels, TunnelAvailability::Serving | TunnelAvailability::Suspect)
@@ -183,24 +182,28 @@ impl GroupEntryState {
 
     fn route(&mut self, request: RouteRequest<'_>, random: u64, now: Instant) -> RouteResult {
         let RouteRequest { resource, tried, caller, only } = request;
-        let Some(view) = self.view.clone() else { return RouteResult::UnknownGroup };
+        let Some(view) = self.view().cloned() else { return RouteResult::UnknownGroup };
         let Some(known) = view.resources.get(resource) else { return RouteResult::UnknownResource };
         let drilled = self.agent_in_drill(now);
+        let serving = known.serving(view.installed_revision);
         let policy = known.resource.effective_policy();
         let candidate = |(id, member): (&AgentId, &AgentEntry)| {
             only.is_none_or(|only| only == *id)
-                .then(|| balancer_candidate(&view, resource, *id, member, drilled))
+                .then(|| balancer_candidate(self, resource, *id, member, drilled))
         };
-        let candidates: Vec<_> = if known.resource.agents.is_all() && policy != Policy::ActiveStandby {
+        let candidates: Vec<_> = if serving.agents.is_all() && policy != Policy::ActiveStandby {
             self.members.iter().filter_map(candidate).collect()
         } else {
-            let selected = view.selected_agents(resource, &known.resource);
+            let selected = view.selected_agents(resource, serving);
             if selected.is_empty() {
                 return RouteResult::NoneSelected;
             }
             selected.iter().filter_map(|id| self.members.get_key_value(id)).filter_map(candidate).collect()
         };
-        let balance_request = RoutingRequest { resource, policy, revision: known.revision, tried, caller };
+        let min_revision = known.required_revision(view.installed_revision);
+        // No agent is behind for lacking a change that is still pending.
+        let revision = known.revision.min(view.installed_revision).max(min_revision);
+        let balance_request = RoutingRequest { resource, policy, revision, tried, caller };
         let plan = self.balancer.rank_candidates(balance_request, &candidates, random, now);
         if only.is_some() && plan.rule == SelectionRule::Panic {
             // The peer may have a healthy standby.
@@ -214,9 +217,7 @@ impl GroupEntryState {
         };
         let name = view.members.get(&id).map(|member| member.name.clone()).unwrap_or_default();
         let lease = AgentLease::new(tunnel, sessions);
-        let own = self.members.get(&id).and_then(|member| member.snapshot()?.resources.get(resource));
-        let min_revision = required_revision(known, own.map(Arc::as_ref));
-        let (revision, resume_timeout) = (known.revision, known.resource.resume_timeout);
+        let resume_timeout = known.resource.resume_timeout;
         let shapers = self.pacing.shapers_for(resource);
         RouteResult::Agent(ChosenAgent { plan, lease, name, revision, min_revision, resume_timeout, shapers })
     }
@@ -246,27 +247,15 @@ impl AgentEntry {
     }
 }
 
-/// Returns the revision that an agent needs to serve `known`. Its `own` older copy of the resource is enough if
-/// that differs only in settings that do not affect what the agent does with a session.
-fn required_revision(known: &SnapshotResource, own: Option<&SnapshotResource>) -> Revision {
-    let is_equivalent = |own: &&SnapshotResource| {
-        let Resource { description, policy, probe, when_down, callers, bandwidth, .. } =
-            known.resource.clone();
-        known.resource
-            == Resource { description, policy, probe, when_down, callers, bandwidth, ..own.resource.clone() }
-    };
-    own.filter(|own| own.revision < known.revision).filter(is_equivalent).unwrap_or(known).revision
-}
-
 /// Describes an agent to the load balancer. `drilled` is the agent that is in a drill, if any.
 fn balancer_candidate(
-    view: &Snapshot,
+    state: &GroupEntryState,
     resource: &Name,
     agent: AgentId,
     member: &AgentEntry,
     drilled: Option<AgentId>,
 ) -> Candidate {
-    let known = view.members.get(&agent);
+    let known = state.table.members.get(&agent);
     let own = member.snapshot();
     Candidate {
         agent,
@@ -276,13 +265,13 @@ fn balancer_candidate(
             Some(_) => MemberAdminState::Draining,
             None => MemberAdminState::Enabled,
         },
-        revision: own.map_or(0, |own| own.revision),
+        revision: own.map_or(0, |own| own.config.revision),
         // Resource health comes from the agent's own snapshot.
         health: own.map_or(HealthState::Up, |own| own.resource_status(agent, resource)),
         weight: known.map_or(DEFAULT_WEIGHT, |known| known.weight),
         tier: known.map_or(0, |known| known.tier),
         exhausted: own.is_some_and(|own| own.usage.is_exhausted()),
         in_flight: member.sessions.load(Relaxed),
-        is_member: known.is_some(),
+        is_member: known.is_some() && state.inputs.routable.get(&agent) >= Some(&member.arrival),
     }
 }

@@ -10,14 +10,16 @@ use warren_api::convert::Snapshot;
 use warren_core::id::{AgentId, GroupId};
 use warren_tunnel::Liveness;
 
+use super::RoutingTable;
+
 /// A group as this gateway sees it.
 #[derive(Debug, Clone)]
 pub struct GroupObservation {
     pub group: GroupId,
     /// The group's display name, also used as a metric label.
     pub label: Arc<str>,
-    /// The state that most of the group's voters report.
-    pub view: Option<Arc<Snapshot>>,
+    /// `None` if the group has never had members.
+    pub view: Option<Arc<RoutingTable>>,
     /// The agents that have, or recently had, a tunnel to this gateway.
     pub members: BTreeMap<AgentId, AgentObservation>,
 }
@@ -29,6 +31,8 @@ pub struct AgentObservation {
     pub tunnels: Vec<TunnelObservation>,
     /// Number of this gateway's sessions on the agent, including those being opened.
     pub sessions: u32,
+    /// Increases each time that the agent connects after it had no tunnel, or after a restart.
+    pub arrival: u64,
     /// The agent's latest snapshot.
     pub snapshot: Option<Arc<Snapshot>>,
     /// The agent announced a shutdown before its last tunnel closed, as it does for an upgrade.

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use warren_core::{
-    balance::OpenOutcome,
-    state::{HealthState, MemberAdminState},
+    balance::OpenOutcome, config::GroupConfig, signed_config::Setting, state::HealthState,
     status::GroupHealth,
 };
 use warren_tunnel::Liveness;
@@ -121,51 +120,53 @@ async fn revoked_agent_does_not_raise_ejection_limit() {
 }
 
 #[tokio::test]
-async fn config_change_applies_once_majority_reports_it() {
+async fn only_routable_members_get_sessions() {
     let registry = Registry::default();
-    let (one, two) =
-        (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
+    let member = connect_agent(&registry, 1, echo_handler).await;
+    let liar = connect_agent(&registry, 9, echo_handler).await;
     assert!(matches!(route_db(&registry), RouteResult::UnknownGroup));
-    registry.apply_snapshot(&two.tunnel, snapshot(2, &[2], &["db"]));
-    assert!(
-        matches!(route_db(&registry), RouteResult::UnknownGroup),
-        "only the bootstrap agent is trusted at first"
-    );
-    registry.apply_snapshot(&one.tunnel, Snapshot { applied: 9, ..snapshot(1, &[1, 2], &["db"]) });
-    registry.apply_snapshot(&two.tunnel, snapshot(2, &[1, 2], &[]));
-    assert!(matches!(route_db(&registry), RouteResult::Agent(_)), "the one that lags changes nothing");
-    registry.apply_snapshot(&two.tunnel, Snapshot { applied: 99, epoch: 7, ..snapshot(2, &[2], &[]) });
-    assert!(matches!(route_db(&registry), RouteResult::Agent(_)), "nor does one that contradicts the other");
-    for tunnel in [&one.tunnel, &two.tunnel] {
-        registry.apply_snapshot(tunnel, Snapshot { applied: 10, ..snapshot(1, &[1, 2], &[]) });
-    }
-    assert!(matches!(route_db(&registry), RouteResult::UnknownResource));
-}
-
-#[tokio::test]
-async fn self_declared_member_gets_no_sessions() {
-    let registry = Registry::default();
-    let (one, liar) =
-        (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 9, echo_handler).await);
-    registry.apply_snapshot(&one.tunnel, snapshot(1, &[1], &["db"]));
-    let lie = Snapshot { applied: u64::MAX, epoch: u64::MAX, ..snapshot(9, &[9], &["db", "more"]) };
-    registry.apply_snapshot(&liar.tunnel, lie);
+    let group = group_at(1, &[1], &["db"]);
+    group.clone().report(&registry, &member.tunnel);
+    registry.apply_snapshot(&liar.tunnel, group_at(9, &[9], &["db"]).snapshot);
     for _ in 0..20 {
         let RouteResult::Agent(chosen) = route_db(&registry) else { panic!("the member serves") };
         assert_eq!(chosen.plan.choices, [test_agent_id(1)]);
     }
-    registry.remove_tunnel(&one.tunnel);
-    assert!(matches!(route_db(&registry), RouteResult::NoAgent(_)), "nor when it is the only one here");
-    assert!(
-        !registry
-            .group(test_group_id())
-            .unwrap()
-            .view
-            .as_ref()
-            .unwrap()
-            .resources
-            .contains_key(&name("more"))
+    registry.set_routing_inputs(
+        test_group_id(),
+        RoutingInputs {
+            routable: [(test_agent_id(1), 0), (test_agent_id(9), u64::MAX)].into(),
+            ..group.inputs()
+        },
     );
+    assert!(
+        matches!(route_db(&registry), RouteResult::NoAgent(_)),
+        "the controller has not checked this connection of the member"
+    );
+}
+
+#[tokio::test]
+async fn old_target_serves_while_a_change_is_pending_unless_access_has_changed() {
+    let registry = Registry::default();
+    let member = connect_agent(&registry, 1, echo_handler).await;
+    let installed = group_at(1, &[1], &["db"]);
+    installed.clone().report(&registry, &member.tunnel);
+    for (listen, is_served) in [(":0", true), (":5000", false)] {
+        let elsewhere =
+            GroupConfig::parse("test", "resources: {db: {target: 'other:1', agents: [a7]}}").unwrap();
+        let moved =
+            Setting::resource(name("db"), elsewhere.resources[&name("db")].clone(), listen.parse().unwrap());
+        let pending = installed.clone().with(vec![moved]);
+        // The two changes have the same version.
+        registry.set_routing_inputs(test_group_id(), installed.inputs());
+        registry
+            .set_routing_inputs(test_group_id(), RoutingInputs { installed_revision: 1, ..pending.inputs() });
+        assert_eq!(
+            matches!(route_db(&registry), RouteResult::Agent(chosen) if chosen.min_revision == 1),
+            is_served,
+            "{listen}"
+        );
+    }
 }
 
 #[tokio::test]
@@ -174,14 +175,14 @@ async fn one_voter_cannot_mark_others_down() {
     let connected = [1, 2, 3].map(|number| connect_agent(&registry, number, echo_handler));
     let connected = futures_util::future::join_all(connected).await;
     for connected in &connected {
-        registry.apply_snapshot(&connected.tunnel, snapshot(1, &[1, 2, 3], &["db"]));
+        group_at(1, &[1, 2, 3], &["db"]).report(&registry, &connected.tunnel);
     }
     // Agent 3 has the same config, but claims that the others are down and that there is no quorum.
-    let mut lie = Snapshot { quorum: false, leader: None, ..snapshot(3, &[1, 2, 3], &["db"]) };
+    let mut lie = Snapshot { quorum: false, leader: None, ..group_at(3, &[1, 2, 3], &["db"]).snapshot };
     let down = || warren_core::state::HealthRecord { status: HealthState::Down, ..Default::default() };
     for number in [1, 2] {
         lie.resource_health.insert((test_agent_id(number), name("db")), down());
-        lie.members.get_mut(&test_agent_id(number)).unwrap().health = down();
+        lie.member_health.insert(test_agent_id(number), down());
     }
     registry.apply_snapshot(&connected[2].tunnel, lie);
     let view = registry.group(test_group_id()).unwrap().view.clone().unwrap();
@@ -195,76 +196,15 @@ async fn one_voter_cannot_mark_others_down() {
 }
 
 #[tokio::test]
-async fn revoked_voter_of_two_does_not_block_agreement() {
-    let registry = Registry::default();
-    let (one, two) =
-        (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
-    for tunnel in [&one.tunnel, &two.tunnel] {
-        registry.apply_snapshot(tunnel, Snapshot { applied: 90, ..snapshot(1, &[1, 2], &["db"]) });
-    }
-    // The remaining agent's latest report still lists both voters.
-    registry.disconnect_agent(test_group_id(), test_agent_id(2), CloseReason::Revoked);
-    registry.apply_snapshot(&one.tunnel, Snapshot { applied: 95, ..snapshot(1, &[1], &["db"]) });
-    let electorate = registry.electorate(test_group_id());
-    assert_eq!(electorate.applied, 95);
-    assert!(electorate.voters.iter().eq([&test_agent_id(1)]), "{electorate:?}");
-    assert!(registry.is_view_agreed(test_group_id()));
-}
-
-#[tokio::test]
-async fn recovered_view_is_agreed_once_former_voters_are_revoked() {
-    let registry = Registry::default();
-    let (one, two) =
-        (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
-    for tunnel in [&one.tunnel, &two.tunnel] {
-        registry.apply_snapshot(tunnel, Snapshot { applied: 90, ..snapshot(1, &[1, 2], &["db"]) });
-    }
-    registry.remove_tunnel(&two.tunnel);
-    let recovered = || Snapshot { epoch: 2, applied: 9, ..snapshot(1, &[1], &["db", "new"]) };
-    registry.apply_snapshot(&one.tunnel, recovered());
-    let resources = || registry.group(test_group_id()).unwrap().view.as_ref().unwrap().resources.len();
-    let choices = || match route_db(&registry) {
-        RouteResult::Agent(chosen) => chosen.plan.choices,
-        _ => Vec::new(),
-    };
-    assert_eq!((choices(), resources()), (vec![test_agent_id(1)], 2));
-    let two = connect_agent_with_hello(&registry, 2, Hello::new(8, 1, 0), echo_handler).await.unwrap();
-    registry.apply_snapshot(
-        &two.tunnel,
-        Snapshot { applied: 90, quorum: false, ..snapshot(2, &[1, 2], &["db"]) },
-    );
-    assert_eq!((choices().len(), resources()), (2, 2), "two voters disagree");
-    registry.disconnect_agent(test_group_id(), test_agent_id(2), CloseReason::Revoked);
-    assert_eq!((choices(), resources()), (vec![test_agent_id(1)], 2));
-    assert!(registry.is_view_agreed(test_group_id()));
-}
-
-#[tokio::test]
-async fn stale_snapshot_does_not_undo_drain() {
-    let registry = Registry::default();
-    let (one, two) =
-        (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
-    let mut view = Snapshot { applied: 9, ..snapshot(1, &[1, 2], &["db"]) };
-    view.members.get_mut(&test_agent_id(2)).unwrap().admin_state = MemberAdminState::Draining;
-    registry.apply_snapshot(&two.tunnel, Snapshot { quorum: false, ..snapshot(2, &[1, 2], &["db"]) });
-    registry.apply_snapshot(&one.tunnel, view);
-    registry.remove_tunnel(&one.tunnel);
-    registry.apply_snapshot(&two.tunnel, Snapshot { quorum: false, ..snapshot(2, &[1, 2], &["db"]) });
-    assert!(matches!(route_db(&registry), RouteResult::NoAgent(_)), "member 2 drains");
-    let observed = registry.group(test_group_id()).unwrap();
-    assert!(!observed.view.as_ref().unwrap().quorum, "the quorum flag is still current");
-}
-
-#[tokio::test]
 async fn routing_picks_healthy_agent_and_counts_session() {
     let registry = Registry::default();
     let (one, two) =
         (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
-    let mut view = snapshot(1, &[1, 2], &["db"]);
+    let mut view = group_at(1, &[1, 2], &["db"]);
     let down = warren_core::state::HealthRecord { status: HealthState::Down, ..Default::default() };
-    view.resource_health.insert((test_agent_id(1), name("db")), down);
-    registry.apply_snapshot(&one.tunnel, view.clone());
-    registry.apply_snapshot(&two.tunnel, Snapshot { member: test_agent_id(2), ..view });
+    view.snapshot.resource_health.insert((test_agent_id(1), name("db")), down);
+    view.clone().report(&registry, &one.tunnel);
+    registry.apply_snapshot(&two.tunnel, Snapshot { member: test_agent_id(2), ..view.snapshot });
     let RouteResult::Agent(chosen) = route_db(&registry) else { panic!("expected an available agent") };
     assert_eq!((chosen.lease.tunnel.agent, chosen.name.as_str()), (test_agent_id(2), "a2"));
     let sessions = |number| registry.group(test_group_id()).unwrap().members[&test_agent_id(number)].sessions;
@@ -278,8 +218,8 @@ async fn draining_agent_gets_no_sessions() {
     let registry = Registry::default();
     let (one, two) =
         (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
-    registry.apply_snapshot(&one.tunnel, snapshot(1, &[1, 2], &["db"]));
-    registry.apply_snapshot(&two.tunnel, snapshot(2, &[1, 2], &["db"]));
+    group_at(1, &[1, 2], &["db"]).report(&registry, &one.tunnel);
+    group_at(2, &[1, 2], &["db"]).report(&registry, &two.tunnel);
     let far = one.agent_end.clone();
     tokio::spawn(async move { far.drain(TEST_TIMEOUT, "stops").await });
     wait_until("the drain is seen", || {
@@ -322,8 +262,8 @@ async fn drain_drill_stops_new_sessions() {
     let registry = Registry::default();
     let (one, two) =
         (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
-    registry.apply_snapshot(&one.tunnel, snapshot(1, &[1, 2], &["db"]));
-    registry.apply_snapshot(&two.tunnel, snapshot(2, &[1, 2], &["db"]));
+    group_at(1, &[1, 2], &["db"]).report(&registry, &one.tunnel);
+    group_at(2, &[1, 2], &["db"]).report(&registry, &two.tunnel);
     let chosen_agents = || {
         let taker = |_| match route_db(&registry) {
             RouteResult::Agent(chosen) => chosen.lease.tunnel.agent,
@@ -344,8 +284,8 @@ async fn drill_aborts_when_last_other_agent_disconnects() {
     let registry = Registry::default();
     let (one, two) =
         (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
-    registry.apply_snapshot(&one.tunnel, snapshot(1, &[1, 2], &["db"]));
-    registry.apply_snapshot(&two.tunnel, snapshot(2, &[1, 2], &["db"]));
+    group_at(1, &[1, 2], &["db"]).report(&registry, &one.tunnel);
+    group_at(2, &[1, 2], &["db"]).report(&registry, &two.tunnel);
     registry.begin_drill(test_group_id(), test_agent_id(1), DrillMode::Drain, TEST_TIMEOUT).unwrap();
     registry.remove_tunnel(&two.tunnel);
     let RouteResult::Agent(chosen) = route_db(&registry) else { panic!("the member is back") };
@@ -369,11 +309,4 @@ async fn drill_applies_on_gateway_without_tunnels() {
     let other = connect_agent(&registry, 2, echo_handler).await;
     registry.remove_tunnel(&other.tunnel);
     connect_agent_with_hello(&registry, 1, Hello::new(1, 2, 0), echo_handler).await.unwrap();
-}
-
-#[tokio::test]
-async fn proposal_fails_without_connected_agent() {
-    let registry = Registry::default();
-    let asked = registry.propose(test_group_id(), Default::default(), Duration::from_secs(1)).await;
-    assert_eq!(asked.err(), Some(GroupRequestError::NoAgent));
 }

@@ -12,11 +12,14 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 use warren_api::v1::{self, enrollment_client::EnrollmentClient};
-use warren_core::id::{AgentId, GroupId, Name};
+use warren_core::{
+    config::QuickStartDeclaration,
+    id::{AgentId, GroupId, Name},
+};
 use warren_gateway_config::config::GatewayOverrides;
 use warren_identity::{PrivateKey, SwappableKey, TrustStore};
 use warren_net::dial::{DialError, Direct};
-use warren_proxy::testing::{snapshot, wait_until};
+use warren_proxy::testing::{group_at, wait_until};
 use warren_tunnel::{
     Budget, CloseReason, Hello, SessionKind, TunnelHandle, TunnelRole, dial::dial, echo::serve_echo,
 };
@@ -136,27 +139,24 @@ impl TestGateway {
 
     /// Reports a resource to the gateway and returns the address on which it listens.
     async fn add_resource(&self, enrolled: &EnrolledAgent, resource: &str) -> SocketAddr {
-        let registry = &self.components.registry;
-        self.components
-            .state
-            .store
-            .bootstrap()
-            .mark_bootstrapped(enrolled.group, enrolled.agent)
-            .await
-            .unwrap();
-        wait_until("the bootstrap agent is a voter", || {
-            !registry.electorate(enrolled.group).voters.is_empty()
-        })
-        .await;
+        let GatewayComponents { registry, control, ingress, state, .. } = &self.components;
+        let group = control.group(enrolled.group);
+        let agent = state.store.agents().get(enrolled.agent).await.unwrap().unwrap();
+        group.plan_first_join(&agent).await.unwrap();
+        let mut report = group_at(1, &[1], &[]);
+        let declaration =
+            QuickStartDeclaration { resource: resource.parse().unwrap(), target: "db:1".parse().unwrap() };
+        report.member_mut(1).attributes.quick_start = Some(declaration);
+        report.snapshot.members = Arc::new([(enrolled.agent, report.member_mut(1).clone())].into());
+        report.snapshot.member = enrolled.agent;
         let tunnel = registry.tunnels().remove(0);
-        let mut view = snapshot(1, &[1], &[resource]);
-        let member = view.members.pop_first().unwrap().1;
-        view.members.insert(enrolled.agent, member);
-        view.member = enrolled.agent;
-        registry.apply_snapshot(&tunnel, view);
+        registry.apply_snapshot(&tunnel, report.snapshot.clone());
         let name: Name = resource.parse().unwrap();
-        let address = || self.components.ingress.address(enrolled.group, &name);
+        let address = || ingress.address(enrolled.group, &name);
         wait_until("the resource listens", || address().is_some()).await;
+        report.snapshot.config = group.read(|controller| controller.config().version());
+        report.snapshot.replicated_config = report.snapshot.config;
+        registry.apply_snapshot(&tunnel, report.snapshot);
         address().unwrap()
     }
 }
@@ -303,7 +303,6 @@ async fn restart_preserves_identities_and_resource_addresses() {
     gateway.dial(enrolled.tls.clone()).await.unwrap();
     gateway.wait_for_tunnel(enrolled.group).await;
     let address = gateway.add_resource(&enrolled, "db").await;
-    // The address is reported before it is saved, but connections are accepted only afterward.
     open_echo_session(address).await;
     let (id, port) = (gateway.ready.id, gateway.ready.listen.port());
     gateway.stop.cancel();

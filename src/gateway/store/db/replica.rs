@@ -8,7 +8,7 @@ use super::{DbRow, POSTGRES_UNIX_TIME, SQLITE_UNIX_TIME, Statement, migrations::
 /// Runs after the rows are loaded. A read of a table that is not copied must fail instead of finding it
 /// empty, and no counter may ever equal one that the database reports later.
 const FINISH_LOADING: &str = "DROP TABLE audit; DROP TABLE notifier_state; DROP TABLE leases; \
-     DROP TABLE revoked_credentials; \
+     DROP TABLE revoked_credentials; DROP TABLE config_history; \
      DROP TABLE webhook_deliveries; DROP TABLE lifecycle_events; DROP TABLE lifecycle_states; DROP TABLE webhooks; \
      DROP TABLE gateway_observations; DROP TABLE gateway_contacts; DROP TABLE idempotency_keys; \
      DELETE FROM list_version; UPDATE change_counter SET number = 0; COMMIT; PRAGMA query_only = ON";

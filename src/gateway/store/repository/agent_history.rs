@@ -168,15 +168,13 @@ impl AgentRepository<'_> {
         Ok(revoked)
     }
 
-    /// Deletes the record and the revocation of an agent that was swept. Does nothing for any other agent, or
-    /// for one that its group still names as its first member.
+    /// Deletes the record and the revocation of an agent that was swept. Does nothing for any other agent.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
     pub async fn purge_swept(self, id: AgentId) -> Result<()> {
-        const PURGEABLE: &str = "SELECT a.id FROM agents a JOIN groups g ON g.id = a.group_id \
-                                 WHERE a.id = $1 AND a.swept = 1 AND coalesce(g.bootstrap_agent, '') <> a.id";
+        const PURGEABLE: &str = "SELECT id FROM agents WHERE id = $1 AND swept = 1";
         let op = "delete a swept agent";
         let mut tx = self.db.begin(op).await?;
         for (table, column) in [("revocations", "agent"), ("agents", "id")] {

@@ -258,11 +258,6 @@ pub(super) async fn mark_revoked(tx: &mut Transaction, id: AgentId, now_s: u64) 
         .bind(now_s)
         .execute(&mut *tx)
         .await?;
-    // An agent that is revoked before it has bootstrapped its group must not block that group.
-    sql(REVOKE, "UPDATE groups SET bootstrap_agent = NULL WHERE bootstrap_agent = $1 AND bootstrapped = 0")
-        .bind(id)
-        .execute(&mut *tx)
-        .await?;
     Ok(true)
 }
 

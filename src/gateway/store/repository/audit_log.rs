@@ -37,18 +37,11 @@ impl AuditLogRepository<'_> {
         insert(self.db, entry).await.map(drop)
     }
 
-    /// Appends an entry that is meant to be [replaced](Self::replace). Returns its number.
-    pub(crate) async fn append_provisional(self, entry: &AuditRecord) -> Result<u64> {
-        insert(self.db, entry).await
-    }
-
-    /// Atomically deletes the entry with this number and appends `entry`, if there is one.
-    pub(crate) async fn replace(self, number: u64, entry: Option<&AuditRecord>) -> Result<()> {
+    /// Atomically deletes the entry with this number and appends `entry`.
+    pub(crate) async fn replace(self, number: u64, entry: &AuditRecord) -> Result<()> {
         let mut tx = self.db.begin(APPEND).await?;
         sql(APPEND, "DELETE FROM audit WHERE number = $1").bind(number).execute(&mut tx).await?;
-        if let Some(entry) = entry {
-            insert(&mut tx, entry).await?;
-        }
+        insert(&mut tx, entry).await?;
         tx.commit().await
     }
 
@@ -151,7 +144,7 @@ fn escape_like(text: &str) -> String {
 }
 
 /// Inserts an entry and returns its number.
-async fn insert(executor: impl Into<SqlExecutor<'_>>, entry: &AuditRecord) -> Result<u64> {
+pub(super) async fn insert(executor: impl Into<SqlExecutor<'_>>, entry: &AuditRecord) -> Result<u64> {
     let number = sql(
         APPEND,
         "INSERT INTO audit (at_ms, actor, actor_id, address, action, subject, outcome, changes, customer, group_id, source) \

@@ -1,4 +1,4 @@
-//! Detects changes to the data that gateways cache: revocations, groups, snapshots, listeners, settings
+//! Detects changes to the data that gateways cache: revocations, groups, their configs, settings
 //! and the list of gateways.
 
 use tokio::sync::watch;
@@ -28,14 +28,16 @@ impl ChangeFeed<'_> {
         Ok(number.unwrap_or_default())
     }
 
-    /// Like [`Self::counter`], but ignores group snapshots, which change most often.
+    /// Like [`Self::counter`], but ignores the configs and site records of groups, which change most often.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn counter_without_snapshots(self) -> Result<u64> {
-        let query =
-            sql("check the store for changes", "SELECT number - view_changes AS number FROM change_counter");
+    pub async fn counter_without_group_states(self) -> Result<u64> {
+        let query = sql(
+            "check the store for changes",
+            "SELECT number - group_state_changes AS number FROM change_counter",
+        );
         Ok(query.fetch_optional(self.db, |row| row.number("number")).await?.unwrap_or_default())
     }
 

@@ -122,39 +122,6 @@ impl GroupRepository<'_> {
         Ok(self.cache.get_or_load(self.db, query.fetch_all(self.db, group_from_row)).await?.to_vec())
     }
 
-    /// Returns the changes that wait for each group's agents. The store does not interpret the text.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn list_pending_configs(self) -> Result<BTreeMap<GroupId, String>> {
-        self.list_nonempty("list pending configs", "pending_config").await
-    }
-
-    /// Returns the changes that wait for a group's agents, or an empty string.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn pending_config(self, id: GroupId) -> Result<String> {
-        let query = sql("read a pending config", "SELECT pending_config FROM groups WHERE id = $1").bind(id);
-        Ok(query.fetch_optional(self.db, |row| row.text("pending_config")).await?.unwrap_or_default())
-    }
-
-    /// Replaces a group's pending config. Returns `false` if it is no longer `before`, or the group was deleted.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn swap_pending_config(self, id: GroupId, before: &str, after: &str) -> Result<bool> {
-        let op = "save a pending config";
-        let mut tx = self.db.begin(op).await?;
-        let query = "UPDATE groups SET pending_config = $3 WHERE id = $1 AND pending_config = $2 AND deleted_s IS NULL";
-        let swapped = sql(op, query).bind(id).bind(before).bind(after).execute(&mut tx).await?;
-        tx.commit_and_notify_if(swapped > 0).await?;
-        Ok(swapped > 0)
-    }
-
     /// Returns the ServiceAccount rules of each group that has some, as a JSON array.
     ///
     /// # Errors
@@ -222,11 +189,8 @@ impl GroupRepository<'_> {
             .bind(id)
             .execute(&mut tx)
             .await?;
-        sql(op, "DELETE FROM listeners WHERE group_id = $1").bind(id).execute(&mut tx).await?;
+        super::group_states::delete(&mut tx, id).await?;
         sql(op, "DELETE FROM resource_metadata WHERE group_id = $1").bind(id).execute(&mut tx).await?;
-        sql(op, "DELETE FROM group_checkpoints WHERE group_id = $1").bind(id).execute(&mut tx).await?;
-        sql(op, "DELETE FROM group_snapshots WHERE group_id = $1").bind(id).execute(&mut tx).await?;
-        sql(op, "DELETE FROM epoch_grants WHERE group_id = $1").bind(id).execute(&mut tx).await?;
         users::delete_in_scope(&mut tx, &id.to_string()).await?;
         callers::delete_in_scope(&mut tx, &id.to_string()).await?;
         lifecycle_events::ensure_state(&mut tx, id).await?;

@@ -1,6 +1,4 @@
 //! The display name, external ID and labels of each resource.
-//!
-//! Resources are deleted in their group's Raft log, not in this store, so a row can outlive its resource.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +10,8 @@ use warren_core::{
 use super::metadata::metadata_from_row;
 use crate::{
     Result, StoreError, Updated,
-    db::{Database, DbRow, sql},
+    db::{Database, DbRow, Transaction, sql},
 };
-
-const DELETE: &str = "DELETE FROM resource_metadata WHERE group_id = $1 AND resource = $2";
 
 /// Repository returned by [`Store::resource_metadata`](crate::Store::resource_metadata).
 #[derive(Debug, Clone, Copy)]
@@ -82,7 +78,7 @@ impl ResourceMetadataRepository<'_> {
             tx.rollback().await?;
             return Err(StoreError::ExternalIdInUse { what: "resource", name: holder.to_string() });
         }
-        sql(op, DELETE).bind(group).bind(resource).execute(&mut tx).await?;
+        delete(&mut tx, group, resource).await?;
         if new != Metadata::default() {
             let insert = "INSERT INTO resource_metadata (display_name, external_id, labels, group_id, resource) \
                           VALUES ($1, $2, $3, $4, $5)";
@@ -91,23 +87,14 @@ impl ResourceMetadataRepository<'_> {
         tx.commit().await?;
         Ok(Updated { old, new })
     }
+}
 
-    /// Deletes the metadata of a group's `resources`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn delete(self, group: GroupId, resources: &[Name]) -> Result<()> {
-        if resources.is_empty() {
-            return Ok(());
-        }
-        let op = "delete resource metadata";
-        let mut tx = self.db.begin(op).await?;
-        for resource in resources {
-            sql(op, DELETE).bind(group).bind(resource).execute(&mut tx).await?;
-        }
-        tx.commit().await
-    }
+pub(super) async fn delete(tx: &mut Transaction, group: GroupId, resource: &Name) -> Result<()> {
+    let delete = sql(
+        "delete resource metadata",
+        "DELETE FROM resource_metadata WHERE group_id = $1 AND resource = $2",
+    );
+    delete.bind(group).bind(resource).execute(tx).await.map(drop)
 }
 
 fn entry_from_row(row: &DbRow) -> Result<(Name, Metadata)> {

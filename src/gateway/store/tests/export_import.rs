@@ -2,8 +2,6 @@
 
 use std::fmt::Debug;
 
-use warren_core::epoch_grant::GrantLedger;
-
 use super::*;
 
 /// Adds data to every table.
@@ -16,7 +14,6 @@ async fn populate(store: &Store) {
     let token_id = create_token(store, 1, &site, Some(9)).await;
     let (one, two) =
         (enroll_agent(store, 1, &site, token_id).await, enroll_agent(store, 2, &site, token_id).await);
-    assert!(store.bootstrap().claim(site.id, one).await.unwrap());
     store.agents().record_issued_certificate(one, "ab", NOW + 9, 1).await.unwrap();
     store.agents().revoke(two, NOW).await.unwrap();
     store.groups().delete(gone.id, NOW).await.unwrap();
@@ -25,19 +22,8 @@ async fn populate(store: &Store) {
     store.groups().update(site.id, &update, Some(3)).await.unwrap();
     store.agents().update_metadata(one, &update).await.unwrap();
     store.resource_metadata().update(site.id, &name("db"), &update, |_| true).await.unwrap();
-    let address = ListenerAddress { host: None, port: 5000 };
-    store
-        .listeners()
-        .get_or_insert(&ListenerRecord { group: site.id, resource: name("db"), address })
-        .await
-        .unwrap();
-    let (signed, config, listeners) = (vec![1], vec![2], Vec::new());
-    let checkpoint = CheckpointRecord { group: site.id, issued_at_ms: 5, signed, config, listeners };
-    assert!(store.checkpoints().replace(0, &checkpoint).await.unwrap());
-    assert!(!store.checkpoints().replace(4, &checkpoint).await.unwrap(), "another checkpoint is stored");
-    assert!(store.checkpoints().replace(5, &checkpoint).await.unwrap());
-    let grants = GrantLedger::default().with_active(epoch_grants::grant(site.id, 5));
-    assert!(store.epoch_grants().compare_and_swap(site.id, &Default::default(), &grants).await.unwrap());
+    commit(store, site.id, &Default::default(), "db", ":5000").await;
+    assert!(store.group_states().replace_site(site.id, 0, "{}").await.unwrap());
     store.users().create(&user_record(1, UserRole::Admin)).await.unwrap();
     let session = UserToken { hash: [8; 32], created_s: NOW, expires_s: Some(NOW + 60) };
     assert!(
@@ -75,14 +61,14 @@ async fn read_everything(store: &Store) -> impl PartialEq + Debug {
         store.resource_metadata().list().await.unwrap(),
     );
     let enrolled = (store.agents().list().await.unwrap(), store.agents().revocations_after(0).await.unwrap());
-    let rest = (store.tokens().list().await.unwrap(), store.listeners().list().await.unwrap());
+    let rest = store.tokens().list().await.unwrap();
     (
         settled,
         owners,
         enrolled,
         rest,
-        store.checkpoints().get(GroupId::from_random(1)).await.unwrap(),
-        store.epoch_grants().ledgers().await.unwrap(),
+        store.group_states().load(GroupId::from_random(1), &Arc::default()).await.unwrap(),
+        store.group_states().history(GroupId::from_random(1), 1).await.unwrap(),
         (store.users().list().await.unwrap(), store.console_sessions().list().await.unwrap()),
         store.callers().list().await.unwrap(),
         store.dedicated_ports().changes_since(0).await.unwrap().records,
@@ -112,7 +98,7 @@ async fn assert_export_imports(from: TestStore, to: TestStore) {
     let revocations = to.store.agents().revocations_after(before[0].number).await.unwrap();
     assert_eq!(revocations.iter().map(|revocation| revocation.agent).collect::<Vec<_>>(), [one]);
     to.store.audit_log().append(&audit_entry(8)).await.unwrap();
-    assert_eq!(to.store.audit_log().query(&AuditFilter::newest(9)).await.unwrap().len(), 2);
+    assert_eq!(to.store.audit_log().query(&AuditFilter::newest(9)).await.unwrap().len(), 3);
 }
 
 #[tokio::test]

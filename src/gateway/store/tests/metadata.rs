@@ -73,7 +73,12 @@ pub(super) async fn resource_metadata_is_per_group(test: TestStore) {
     assert_eq!((&*found[&db].external_id, &*found[&web].external_id), ("", "x"));
 
     rows.update(one, &web, &saved.update_to(&Metadata::default()), |_| true).await.unwrap();
-    rows.delete(one, &[db]).await.unwrap();
+    let (created, _) = commit(store, one, &Default::default(), "db", ":1").await;
+    let deleted = warren_core::signed_config::testing::edited(
+        &created,
+        vec![warren_core::signed_config::Setting::Resource(db, None)],
+    );
+    store.group_states().commit(one, &created, &deleted, vec![audit_entry(1)]).await.unwrap();
     store.groups().delete(two, NOW).await.unwrap();
     assert_eq!(rows.list().await.unwrap(), BTreeMap::new());
 }

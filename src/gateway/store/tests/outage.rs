@@ -114,12 +114,12 @@ async fn cache_file_expires_unless_it_is_renewed() {
 async fn provisional_audit_entry_stays_until_it_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let store = testing::open_test_store(&dir).await;
-    let group = store.groups().get(testing::test_group_id()).await.unwrap().unwrap();
-    let provisional = audit_writer::ProvisionalEntry::write(&store, "alice", "usr-1", &group).await.unwrap();
+    let (_, outcome) = commit(&store, testing::test_group_id(), &Default::default(), "db", ":1").await;
+    let repository::group_states::CommitOutcome::Committed { audit, .. } = outcome else {
+        panic!("{outcome:?}")
+    };
+    assert_eq!(store.audit_log().query(&AuditFilter::newest(10)).await.unwrap().len(), 1);
+    audit.replace(&store, audit_writer::new_entry("alice", "config.set", "site", "done")).await;
     let entries = store.audit_log().query(&AuditFilter::newest(10)).await.unwrap();
-    assert_eq!((entries[0].actor.as_str(), entries[0].group), ("alice", Some(group.id)));
-    assert_eq!(entries[0].changes, [audit_writer::MAYBE_APPLIED_LINE]);
-    provisional.replace(&store, Some(audit_writer::new_entry("alice", "config.set", "site", "ok"))).await;
-    let entries = store.audit_log().query(&AuditFilter::newest(10)).await.unwrap();
-    assert_eq!(entries.iter().map(|entry| entry.outcome.as_str()).collect::<Vec<_>>(), ["ok"]);
+    assert_eq!(entries.iter().map(|entry| entry.outcome.as_str()).collect::<Vec<_>>(), ["done"]);
 }

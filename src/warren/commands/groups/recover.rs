@@ -5,7 +5,7 @@ use warren_api::v1;
 
 use crate::{
     client::{ConnectionArgs, with_deadline},
-    exit::{CliError, Exit},
+    exit::CliError,
     output::{OutputFormat, confirm, print_stderr},
     views::GroupRecoveryView,
 };
@@ -14,7 +14,7 @@ use crate::{
 pub(crate) struct RecoverGroupArgs {
     /// Group name or ID
     group: String,
-    /// Agent whose config the group keeps (name or ID) [default: the connected agent with the newest Raft log]
+    /// Agent that continues as the only voter (name or ID) [default: the connected agent with the newest Raft log]
     #[arg(long, value_name = "AGENT")]
     agent: Option<String>,
     /// Show the plan without carrying it out
@@ -23,9 +23,6 @@ pub(crate) struct RecoverGroupArgs {
     /// Skip the confirmation prompt
     #[arg(long)]
     yes: bool,
-    /// Recover even if the surviving agent lacks changes that were acknowledged
-    #[arg(long)]
-    accept_loss: bool,
 }
 
 pub(super) async fn run(
@@ -33,13 +30,9 @@ pub(super) async fn run(
     args: RecoverGroupArgs,
     format: OutputFormat,
 ) -> anyhow::Result<()> {
-    let RecoverGroupArgs { group, agent, dry_run, yes, accept_loss } = args;
-    let request = v1::RecoverGroupRequest {
-        group: group.clone(),
-        agent: agent.unwrap_or_default(),
-        dry_run: true,
-        accept_loss,
-    };
+    let RecoverGroupArgs { group, agent, dry_run, yes } = args;
+    let request =
+        v1::RecoverGroupRequest { group: group.clone(), agent: agent.unwrap_or_default(), dry_run: true };
     let mut groups = api.connect().await?.groups();
     let plan = GroupRecoveryView::new(&group, with_deadline(groups.recover(request.clone())).await?);
     if dry_run {
@@ -47,11 +40,6 @@ pub(super) async fn run(
     }
     for line in plan.explanation() {
         print_stderr(line);
-    }
-    if plan.behind && !accept_loss {
-        let message = "the surviving agent is behind; start an agent that has the missing changes, or use \
-                       --accept-loss to continue without them";
-        return Err(CliError::new(Exit::Refused, message).into());
     }
     if !yes && !confirm("Recover the group? [y/N]", false)? {
         return Err(CliError::usage("canceled; use --yes to recover without confirmation").into());

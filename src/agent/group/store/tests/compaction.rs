@@ -6,7 +6,8 @@ use openraft::{
 };
 use warren_core::{
     config::Resource,
-    state::{ConfigEdit, GroupCommand, Proposal, RequestId},
+    signed_config::{SignedConfig, testing},
+    state::{GroupCommand, Proposal, RequestId},
 };
 
 use super::{GROUP, ME, log_id_at};
@@ -21,13 +22,16 @@ const BATCH: u64 = 500;
 const MAX_FILE_BYTES: u64 = 8 << 20;
 
 /// Returns an entry that changes the port of one of ten resources.
-fn config_change_entry(index: u64) -> LogEntry {
+fn config_change_entry(config: &mut SignedConfig, index: u64) -> LogEntry {
     let target = format!("db-{}.corp.example:{}", index % 10, 1 + index % 60_000);
     let resource = Resource::new(target.parse().unwrap());
-    let change = ConfigEdit::PutResource { name: format!("db-{}", index % 10).parse().unwrap(), resource };
-    let command = GroupCommand::Config { expected: None, change };
+    *config = testing::edited(
+        config,
+        vec![testing::resource(format!("db-{}", index % 10).parse().unwrap(), resource)],
+    );
+    let command = GroupCommand::Install { update: config.update_since(index).unwrap() };
     let request = RequestId(u128::from(index));
-    let proposal = Proposal { request, author: "ann".into(), via_agent: None, at_ms: index, command };
+    let proposal = Proposal { request, at_ms: index, command };
     LogEntry { log_id: log_id_at(index), payload: EntryPayload::Normal(proposal) }
 }
 
@@ -37,8 +41,10 @@ async fn file_stays_small_after_100k_changes() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path(), GROUP, ME).unwrap();
     let mut largest = 0;
+    let mut config = SignedConfig::default();
     for first in (0..CHANGES).step_by(usize::try_from(BATCH).unwrap()) {
-        let entries: Vec<_> = (first..first + BATCH).map(config_change_entry).collect();
+        let entries: Vec<_> =
+            (first..first + BATCH).map(|index| config_change_entry(&mut config, index)).collect();
         store.log.blocking_append(entries.clone()).await.unwrap();
         store.state_machine.apply(entries).await.unwrap();
         let last = first + BATCH - 1;

@@ -184,7 +184,6 @@ impl FaultInjector {
 
     fn roll_back_all(&self, sim: &mut Sim<'_>) -> String {
         self.site.oracle.allow_forks();
-        self.site.oracle.forget_edits_not_in(&self.site.gateway.saved_lineage());
         self.hosts.iter().zip(&self.backups).for_each(|(host, backup)| host.restore(sim, backup.clone()));
         "all are restored".to_owned()
     }

@@ -5,16 +5,14 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
-};
+use tokio::{sync::watch, time::sleep};
 use tonic::{Request, Status, service::interceptor::InterceptedService, transport::Server};
 use turmoil::Sim;
+use warren_control::{EditError, InstallResult};
 use warren_core::{
     group_view::GroupView,
     id::AgentId,
-    state::{ProposalRejection, Revision},
+    state::{AppliedProposal, GroupCommand, RequestId},
 };
 
 use super::{
@@ -23,13 +21,14 @@ use super::{
     oracle::{EditOutcome, Oracle},
 };
 use crate::{
-    Group, Options, ProposeError, RaftProfile,
+    Group, Options, RaftProfile,
     options::Tuning,
     store::{FaultyDisk, LogLocation},
     tests::harness::caller_from_user_agent,
 };
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often a host fetches the gateway's trust update.
 const TRUST_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -119,6 +118,9 @@ impl SimHost {
     }
 
     fn replace_disk(&self, contents: Vec<u8>) {
+        if !self.is_clone {
+            self.site.gateway.on_agent_stopped(self.agent());
+        }
         *self.view.lock() = None;
         *self.disk.lock() = FaultyDisk::new(contents, usize::MAX);
     }
@@ -145,6 +147,7 @@ impl SimHost {
         let location = LogLocation::Memory(self.disk.lock().clone());
         let dialer = SimDialer { me: self.agent(), host: self.name(), relayed: self.site.relayed.clone() };
         let group = Group::open_at(location, options, Arc::new(dialer), tuning).await?;
+        group.set_gateway_keys(&[self.site.gateway.public_key]);
         *self.view.lock() = Some(group.watch_view());
         let admit = |mut request: Request<()>| {
             let caller =
@@ -160,7 +163,7 @@ impl SimHost {
         tokio::spawn(async move { server.add_service(service).serve_with_incoming(incoming).await });
         if !self.is_clone {
             tokio::spawn(self.clone().forward_trust_updates(group.clone()));
-            tokio::spawn(self.clone().forward_restores(group.clone()));
+            tokio::spawn(self.clone().install_configs(group.clone()));
         }
         self.bootstrap_or_join(&group, starts).await;
         if self.is_clone {
@@ -205,85 +208,51 @@ impl SimHost {
         let SimSite { oracle, gateway, size, .. } = &*self.site;
         loop {
             sleep(Duration::from_millis(rng.random_range(20..400 * size))).await;
-            let epoch = group.watch_view().borrow().epoch;
             if !oracle.wants_edits() {
                 continue;
             }
             if rng.random_bool(0.3) {
                 let floor = oracle.min_readable_revision();
+                // A member of a superseded epoch may still have a quorum.
                 if let Ok(state) = group.read_linearizable(REQUEST_TIMEOUT).await
-                    && gateway.is_writable(epoch)
+                    && gateway.grants_issued() == 0
                 {
                     oracle.check_read(floor, state.revision);
                 }
                 continue;
             }
-            let edit = oracle.begin_edit();
-            let outcome = match self.propose_edit(group, edit, rng.random_range(0..4)).await {
-                Some(Ok(revision)) if self.is_acknowledged(epoch, edit, revision).await => {
-                    EditOutcome::Acknowledged(revision)
+            let number = oracle.begin_edit();
+            let mut edit = gateway.begin_edit();
+            let outcome = loop {
+                match gateway.resume_edit(&mut edit, number) {
+                    None => sleep(POLL_INTERVAL).await,
+                    Some(Ok(revision)) => break EditOutcome::Acknowledged(revision),
+                    Some(Err(EditError::Unconfirmed { .. })) => break EditOutcome::Unknown,
+                    Some(Err(_)) => break EditOutcome::Failed,
                 }
-                Some(Err(error)) if !error.may_still_be_applied() => EditOutcome::Failed,
-                _ => EditOutcome::Unknown,
             };
-            oracle.record_outcome(edit, outcome);
+            oracle.record_outcome(number, outcome);
         }
     }
 
-    /// Proposes an edit, and retries it with the same ID while the outcome is unknown. It must still be
-    /// applied only once. Returns `None` if the gateway or the group rejects it.
-    async fn propose_edit(
-        &self,
-        group: &Group,
-        edit: u64,
-        retries: u32,
-    ) -> Option<Result<Revision, ProposeError>> {
-        let view = group.watch_view().borrow().clone();
-        let signed = self.site.gateway.sign_edit(edit, &view)?;
-        let mut answer = group.propose_signed(&signed, REQUEST_TIMEOUT).await;
-        for _ in 0..retries {
-            if !answer.as_ref().is_err_and(ProposeError::may_still_be_applied) {
-                break;
-            }
-            let again = group.propose_signed(&signed, REQUEST_TIMEOUT).await;
-            // An error of the second attempt says nothing about the first.
-            if again.is_ok() {
-                answer = again;
-            }
-        }
-        match answer {
-            Ok(Ok(applied)) => Some(Ok(applied.revision)),
-            Ok(Err(ProposalRejection::RolledBack)) => None,
-            Ok(Err(rejection)) => {
-                self.site.oracle.record_rejection(edit, &rejection.to_string());
-                None
-            }
-            Err(error) => Some(Err(error)),
-        }
-    }
-
-    /// Waits for the gateway to acknowledge an edit that was proposed in `epoch`.
-    async fn is_acknowledged(&self, epoch: u64, edit: u64, revision: Revision) -> bool {
-        let gateway = &self.site.gateway;
-        let is_saved = async {
-            while !gateway.is_saved(edit, revision) {
-                sleep(Duration::from_millis(20)).await;
-            }
-        };
-        timeout(REQUEST_TIMEOUT, is_saved).await.is_ok()
-            && gateway.record_commit(self.agent(), epoch, revision)
-    }
-
-    /// Proposes the checkpoint's config whenever the gateway finds that the group lacks it.
-    async fn forward_restores(self: Arc<Self>, group: Group) {
+    async fn install_configs(self: Arc<Self>, group: Group) {
         loop {
-            let view = group.watch_view().borrow().clone();
-            if let Some(signed) = self.site.gateway.sign_restore(&view) {
-                self.site.oracle.record_restore();
-                // The gateway asks again if this fails.
-                let _ = group.propose_signed(&signed, REQUEST_TIMEOUT).await;
-            }
-            sleep(TRUST_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
+            let Some((update, is_catch_up)) = self.site.gateway.take_update(self.agent()) else { continue };
+            let result = if is_catch_up {
+                let applied = AppliedProposal { config: update.head.version, previous_revision: 0 };
+                Ok(group.catch_up(&update).map(|()| applied))
+            } else {
+                group
+                    .propose(RequestId(rand::random()), GroupCommand::Install { update }, REQUEST_TIMEOUT)
+                    .await
+            };
+            let result = match result {
+                Ok(Ok(applied)) => InstallResult::Applied(applied),
+                Ok(Err(rejection)) => InstallResult::Rejected(rejection.to_string()),
+                Err(_) => InstallResult::Failed,
+            };
+            self.site.gateway.finish_install(self.agent(), &result);
         }
     }
 
@@ -304,8 +273,8 @@ impl SimHost {
             let GroupView { me, epoch, leader, term, quorum, applied, conditions, state, raft, .. } = &*view;
             format!(
                 "{me} epoch {epoch} leader {leader:?} term {term} quorum {quorum} last {}/{} applied {applied} \
-                 revision {} voters {:?} {:?} {conditions:?}",
-                raft.last_log_term, raft.last_log_index, state.revision, raft.voters, raft.outgoing_voters
+                 revision {} voters {:?} {conditions:?}",
+                raft.last_log_term, raft.last_log_index, state.revision, raft.voters
             )
         });
         format!("{}: {}", self.name(), shown.unwrap_or_else(|| "down".to_owned()))

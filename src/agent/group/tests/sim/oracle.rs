@@ -6,12 +6,9 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use warren_core::{
     group_view::GroupView,
-    id::AgentId,
-    state::{ConfigLineage, GroupState, MAX_HISTORY_ENTRIES, RequestId, Revision},
+    id::{AgentId, Name},
+    state::{GroupState, Revision},
 };
-
-/// Clients pause at this revision until the faults end, so that the final history has every edit.
-const MAX_REVISION: Revision = MAX_HISTORY_ENTRIES as Revision - 30;
 
 /// Records every edit and every state that a member publishes.
 #[derive(Debug, Default)]
@@ -20,17 +17,13 @@ pub(super) struct Oracle(Mutex<ObservedHistory>);
 #[derive(Debug, Default)]
 struct ObservedHistory {
     edits: BTreeMap<u64, ObservedEdit>,
-    /// The edit that produced each revision, by epoch and revision.
-    history: BTreeMap<(u64, Revision), u64>,
+    /// The digest of the requests that a member had applied, by epoch and log index.
+    history: BTreeMap<(u64, u64), u64>,
     /// The leader that had a quorum, by epoch and term.
     leaders: BTreeMap<(u64, u64), AgentId>,
-    highest_revision: Revision,
     highest_acknowledged: Revision,
     reads: u64,
-    edits_without_copy: u64,
     have_faults_ended: bool,
-    /// The gateway has restored its checkpoint, whose edits appear in the history as one revision.
-    was_restored: bool,
     has_recovered: bool,
     /// A fault has broken Raft's assumptions, so the members' logs may contradict each other.
     may_fork: bool,
@@ -93,32 +86,8 @@ impl Oracle {
         observed.edits.insert(edit, ObservedEdit { outcome, ..begun });
     }
 
-    pub(super) fn record_rejection(&self, edit: u64, why: &str) {
-        self.0.lock().violation.get_or_insert(format!("edit {edit} was rejected: {why}"));
-    }
-
     pub(super) fn allow_forks(&self) {
         self.0.lock().may_fork = true;
-    }
-
-    pub(super) fn record_restore(&self) {
-        self.0.lock().was_restored = true;
-    }
-
-    /// Records that every member is rolled back. An edit that was acknowledged while no majority reported to
-    /// the gateway is not in the checkpoint (`saved`) yet, so it has no copy left.
-    pub(super) fn forget_edits_not_in(&self, saved: &ConfigLineage) {
-        let observed = &mut *self.0.lock();
-        observed.highest_acknowledged = 0;
-        for (edit, ObservedEdit { outcome, .. }) in &mut observed.edits {
-            let EditOutcome::Acknowledged(revision) = *outcome else { continue };
-            if saved.includes_request(RequestId((*edit).into()), revision, 0) {
-                observed.highest_acknowledged = observed.highest_acknowledged.max(revision);
-            } else {
-                *outcome = EditOutcome::Unknown;
-                observed.edits_without_copy += 1;
-            }
-        }
     }
 
     /// Returns the lowest revision that a linearizable read starting now may return.
@@ -152,15 +121,9 @@ impl Oracle {
                     .record_raft_violation(format!("{first} and {me} lead in term {term} of epoch {epoch}"));
             }
         }
-        observed.highest_revision = observed.highest_revision.max(state.revision);
-        for (revision, edit) in edits_in(state) {
-            if let Some(known) =
-                observed.history.insert((epoch, revision), edit).filter(|known| *known != edit)
-            {
-                observed.record_raft_violation(format!(
-                    "revision {revision} is edit {known}, and {edit} at {me}"
-                ));
-            }
+        let digest = state.request_digest();
+        if *observed.history.entry((epoch, view.applied)).or_insert(digest) != digest {
+            observed.record_raft_violation(format!("{me} has another history at index {}", view.applied));
         }
     }
 
@@ -172,11 +135,7 @@ impl Oracle {
     /// Returns whether clients should keep making edits.
     pub(super) fn wants_edits(&self) -> bool {
         let observed = self.0.lock();
-        if observed.have_faults_ended {
-            !observed.has_recovered
-        } else {
-            observed.highest_revision < MAX_REVISION
-        }
+        !observed.has_recovered
     }
 
     /// Returns whether an edit that began after the faults was acknowledged.
@@ -191,45 +150,25 @@ impl Oracle {
     /// Checks the converged state against the outcome of every edit.
     pub(super) fn check_final_state(&self, state: &GroupState) -> Result<String, String> {
         let observed = self.0.lock();
-        let mut made = BTreeMap::new();
-        for (revision, edit) in edits_in(state) {
-            if let Some(other) = made.insert(edit, revision) {
-                return Err(format!("edit {edit} made revisions {other} and {revision}"));
-            }
-        }
-        if state.lineage.forgotten > 0 {
-            return Err("the lineage is too long to check".to_owned());
-        }
-        let oldest = state.history.front().map_or(0, |entry| entry.revision);
         let mut acknowledged = 0;
         for (edit, ObservedEdit { outcome, .. }) in &observed.edits {
-            match (*outcome, made.get(edit)) {
-                (EditOutcome::Acknowledged(revision), found) => {
-                    acknowledged += 1;
-                    // A restored edit is in the lineage, but not in the history.
-                    let is_history_whole = !observed.may_fork && !observed.was_restored;
-                    let is_missing = found != Some(&revision) && revision >= oldest && is_history_whole;
-                    if is_missing || !state.lineage.includes_request(RequestId((*edit).into()), revision, 0) {
-                        return Err(format!(
-                            "edit {edit} was acknowledged as revision {revision}, and is {found:?}"
-                        ));
-                    }
+            let exists = state.config.resources.contains_key(&format!("r{edit}").parse::<Name>().unwrap());
+            match (outcome, exists) {
+                (EditOutcome::Acknowledged(_), true) => acknowledged += 1,
+                (EditOutcome::Acknowledged(_), false) => {
+                    return Err(format!("edit {edit} was acknowledged, and is lost"));
                 }
-                (EditOutcome::Failed, Some(revision)) => {
-                    return Err(format!("edit {edit} failed for good, and is revision {revision}"));
+                (EditOutcome::Failed, true) => {
+                    return Err(format!("edit {edit} failed for good, and was applied"));
                 }
                 (EditOutcome::Failed | EditOutcome::Unknown, _) => {}
             }
         }
-        let (edits, reads, terms) = (observed.edits.len(), observed.reads, observed.leaders.len());
-        let lost = observed.edits_without_copy;
+        let edits = observed.edits.len();
         Ok(format!(
-            "{acknowledged} of {edits} edits acknowledged, {lost} without a copy, {reads} reads, {terms} terms"
+            "{acknowledged} of {edits} edits acknowledged, {} reads, {} terms",
+            observed.reads,
+            observed.leaders.len()
         ))
     }
-}
-
-/// Returns the revision and the number of each edit in the history.
-fn edits_in(state: &GroupState) -> impl Iterator<Item = (Revision, u64)> {
-    state.history.iter().filter_map(|entry| Some((entry.revision, entry.author.parse().ok()?)))
 }

@@ -96,7 +96,8 @@ impl SimAgent {
     /// Installs a new group state. Returns the resources that need a first health check.
     pub(crate) fn apply_state(&mut self, applied: usize, state: Arc<GroupState>) -> Vec<Name> {
         (self.applied, self.state) = (applied, state);
-        let revisions = &self.state.resource_revisions;
+        let revision_of = |name| (name, crate::gateway::target_revision(&self.state, name));
+        let revisions: BTreeMap<_, _> = self.state.config.resources.keys().map(revision_of).collect();
         self.probes.retain(|name, probe| revisions.get(name) == Some(&probe.revision));
         let mut added = Vec::new();
         for (name, revision) in revisions {
@@ -104,7 +105,7 @@ impl SimAgent {
                 continue;
             }
             let tracker = HealthTracker::from_status(self.state.resource_status(self.id, name));
-            self.probes.insert(name.clone(), ProbeState { revision: *revision, tracker, has_result: false });
+            self.probes.insert(name.clone(), ProbeState { revision, tracker, has_result: false });
             added.push(name.clone());
         }
         added

@@ -90,7 +90,7 @@ impl Simulation {
         session.attempt = Some(Attempt { tunnel, number: attempt, started_at: self.now });
         let resource = session.resource.clone();
         let view = self.gateways[gateway].view.as_ref();
-        let revision = view.and_then(|state| state.resource_revisions.get(&resource).copied());
+        let revision = view.map(|state| crate::gateway::target_revision(state, &resource));
         self.trace_event(|| format!("g{gateway}: session {number} tries a{agent} for {resource}"));
         let open = TunnelMessage::Open {
             session: number,
@@ -182,7 +182,7 @@ impl Simulation {
         let took = Duration::from_millis(self.now - session.attempt.unwrap().started_at);
         let gateway = &mut self.gateways[gateway];
         let state = gateway.view.clone().unwrap_or_default();
-        let revision = state.resource_revisions.get(&session.resource).copied().unwrap_or_default();
+        let revision = crate::gateway::target_revision(&state, &session.resource);
         let balancer = &mut gateway.balancer;
         balancer.record_open(member, OpenOutcome::Ok(took), at);
         balancer.record_path(member, &session.resource, revision, PathOutcome::Reached, at);

@@ -1,9 +1,6 @@
 //! Injects and clears faults, and makes operator edits while they are active.
 
-use warren_core::{
-    state::{GroupCommand, MemberAdminState},
-    uplink::Uplink,
-};
+use warren_core::{signed_config::Setting, state::MemberAdminState, uplink::Uplink};
 
 use super::{
     agent::SLOTS,
@@ -21,24 +18,25 @@ impl Simulation {
         let agent = self.rng.pick_index(self.agents.len());
         let resource = self.rng.pick_index(self.resources.len());
         let member = self.ids[agent];
-        let command = match self.rng.pick_index(8) {
-            0 | 1 => {
-                GroupCommand::AdminState { member, admin_state: MemberAdminState::Draining, force: false }
-            }
-            2 => GroupCommand::AdminState { member, admin_state: MemberAdminState::Disabled, force: false },
-            3 | 4 => {
-                GroupCommand::AdminState { member, admin_state: MemberAdminState::Enabled, force: false }
-            }
-            5 => GroupCommand::Weight { member, weight: 50 },
-            6 => GroupCommand::Tier { member, tier: 1 },
-            _ => {
-                let target = format!("db:{}", self.rng.between(1, 9));
-                GroupCommand::Config { expected: None, change: self.put_resource_change(resource, &target) }
-            }
+        let mut settings = self.raft.latest_state().signed_config.member_settings(member);
+        let choice = self.rng.pick_index(8);
+        match choice {
+            0 | 1 => settings.admin_state = MemberAdminState::Draining,
+            2 => settings.admin_state = MemberAdminState::Disabled,
+            3 | 4 => settings.admin_state = MemberAdminState::Enabled,
+            5 => settings.weight = 50,
+            6 => settings.tier = 1,
+            _ => {}
+        }
+        let target = format!("db:{}", self.rng.between(1, 9));
+        let setting = if choice == 7 {
+            self.resource_setting(resource, &target)
+        } else {
+            Setting::Agent(member, settings)
         };
         let by = self.rng.pick_index(self.agents.len());
-        self.trace_event(|| format!("people ask a{by}: {command:?}"));
-        self.propose(by, command);
+        self.trace_event(|| format!("people ask a{by}: {setting:?}"));
+        self.edit(by, setting);
     }
 
     /// Begins or ends a fault.
@@ -153,11 +151,9 @@ impl Simulation {
             Node::Gateway(number) if !self.gateways[number].is_alive => {
                 let old = &self.gateways[number];
                 let (boot, drains, frozen_until) = (old.boot + 1, old.drains, old.frozen_until);
-                let stored = old.quorum_view.voter_set().clone();
-                let view = old.quorum_view.settled().map(|(content, view)| (content, view.clone()));
+                let view = old.view.clone();
                 self.gateways[number] =
-                    SimGateway { drains, frozen_until, ..SimGateway::new(number, boot, at) };
-                self.gateways[number].restore_view(stored, view);
+                    SimGateway { drains, frozen_until, view, ..SimGateway::new(number, boot, at) };
                 self.run_log.reset_gateway(number);
                 self.queue.schedule(now, SimEvent::GatewayPings { gateway: number, boot });
             }

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 use warren_core::{
     balance::{Balancer, Candidate, RetryBudget, RoutingPlan, RoutingRequest, TunnelAvailability},
     id::{AgentId, Name},
-    quorum_view::{EffectiveView, QuorumView, VoterSet},
-    state::{DEFAULT_WEIGHT, GroupState, HealthState, MemberAdminState},
+    signed_config::SettingKey,
+    state::{GroupState, HealthState, Revision},
 };
 
 use super::{
@@ -28,8 +28,7 @@ pub(crate) struct SimGateway {
     pub(crate) unverified: BTreeMap<TunnelId, Ms>,
     pub(crate) tunnels: BTreeMap<TunnelId, SimTunnel>,
     pub(crate) members: BTreeMap<AgentId, MemberEntry>,
-    /// Its settled part survives a restart, as it would in the store.
-    pub(crate) quorum_view: QuorumView<Arc<GroupState>>,
+    /// The latest state that any member has reported. It survives a restart, as it would in the store.
     pub(crate) view: Option<Arc<GroupState>>,
     pub(crate) balancer: Balancer,
     pub(crate) budget: RetryBudget,
@@ -58,7 +57,6 @@ impl SimGateway {
             unverified: BTreeMap::new(),
             tunnels: BTreeMap::new(),
             members: BTreeMap::new(),
-            quorum_view: QuorumView::default(),
             view: None,
             balancer: Balancer::default(),
             budget: RetryBudget::new(now),
@@ -124,29 +122,13 @@ impl SimGateway {
         self.tunnels.keys().any(|tunnel| tunnel.agent == agent)
     }
 
-    pub(crate) fn receive_snapshot(&mut self, agent: AgentId, snapshot: SimSnapshot, ids: &[AgentId]) {
+    pub(crate) fn receive_snapshot(&mut self, agent: AgentId, snapshot: SimSnapshot) {
         let Some(member) = self.members.get_mut(&agent) else { return };
-        member.snapshot = Some(snapshot);
-        let present = ids.iter().enumerate().filter(|(number, _)| self.has_tunnel(*number));
-        let snapshot: Vec<_> =
-            present.filter_map(|(_, id)| Some((*id, self.members.get(id)?.snapshot.as_ref()?))).collect();
-        self.quorum_view.tally_reports(
-            snapshot.iter().map(|(id, snapshot)| (*id, &snapshot.report, &snapshot.state)),
-            std::iter::empty(),
-        );
-        self.view = match self.quorum_view.effective_view() {
-            EffectiveView::Unknown => None,
-            EffectiveView::View(view) | EffectiveView::Disputed { settled: view, .. } => Some(view.clone()),
-        };
-        if let Some(state) = &self.view {
+        let state = member.snapshot.insert(snapshot).state.clone();
+        if self.view.as_ref().is_none_or(|view| state.revision >= view.revision) {
             self.balancer.retain_resources(|name| state.config.resources.contains_key(name));
+            self.view = Some(state);
         }
-    }
-
-    /// Loads the settled view, which the store has kept since the previous process.
-    pub(crate) fn restore_view(&mut self, stored: VoterSet, view: Option<(u64, Arc<GroupState>)>) {
-        self.view = view.as_ref().map(|(_, view)| view.clone());
-        self.quorum_view.restore(stored, view);
     }
 
     /// The state of all tunnels of an agent together.
@@ -201,7 +183,7 @@ impl SimGateway {
         let routing = RoutingRequest {
             resource: request.resource,
             policy: resource.policy,
-            revision: state.resource_revisions.get(request.resource).copied().unwrap_or_default(),
+            revision: target_revision(&state, request.resource),
             tried: request.tried,
             caller: request.caller,
         };
@@ -216,21 +198,29 @@ impl SimGateway {
         id: AgentId,
         now: Ms,
     ) -> Candidate {
-        let known = state.members.get(&id);
+        let settings = state.signed_config.member_settings(id);
         let snapshot = self.members.get(&id).and_then(|member| member.snapshot.as_ref());
         Candidate {
             agent: id,
             tunnels: self.tunnel_availability(number, now),
-            admin_state: known.map_or(MemberAdminState::Enabled, |known| known.admin_state),
+            admin_state: settings.admin_state,
             revision: snapshot.map_or(0, |snapshot| snapshot.state.revision),
             health: snapshot.map_or(HealthState::Up, |snapshot| snapshot.state.resource_status(id, resource)),
-            weight: known.map_or(DEFAULT_WEIGHT, |known| known.weight),
-            tier: known.map_or(0, |known| known.tier),
+            weight: settings.weight,
+            tier: settings.tier,
             exhausted: snapshot.is_some_and(|snapshot| snapshot.usage.is_exhausted()),
             in_flight: self.members.get(&id).map_or(0, |member| member.in_flight),
-            is_member: known.is_some(),
+            is_member: state.members.contains_key(&id),
         }
     }
+}
+
+/// Returns the revision that a member needs to serve `resource`.
+pub(crate) fn target_revision(state: &GroupState, resource: &Name) -> Revision {
+    state
+        .signed_config
+        .entry(&SettingKey::Resource(resource.clone()))
+        .map_or(0, |entry| entry.target_revision)
 }
 
 /// The properties of a session that affect routing.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use warren_core::{
-    quorum_view::AgentReport,
+    signed_config::{Setting, testing},
     state::{GroupCommand, HealthChange, HealthState, ProposalResult},
 };
 
@@ -67,11 +67,11 @@ impl Simulation {
 
     fn append_as(&mut self, request: u128, command: GroupCommand) -> ProposalResult {
         let leader = self.raft.leader.unwrap();
-        if matches!(command, GroupCommand::Config { .. }) {
+        if matches!(command, GroupCommand::Install { .. }) {
             self.run_log.config_changed = self.now;
         }
         let at_ms = (1_800_000_000_000 + self.now as i64 + self.agents[leader].clock_ms).unsigned_abs();
-        let answer = self.raft.append(request, "t", at_ms, command);
+        let answer = self.raft.append(request, at_ms, command);
         self.catch_up(leader);
         answer
     }
@@ -95,6 +95,12 @@ impl Simulation {
         self.check(|_| invariants::replicas_agree::check_revision_is_monotonic(&before, &after));
         self.trace_event(|| format!("group: {answer:?}"));
         Some(answer)
+    }
+
+    /// Installs a setting through a member. Returns `None` without quorum, or if the setting changes nothing.
+    pub(crate) fn edit(&mut self, by: usize, setting: Setting) -> Option<ProposalResult> {
+        let update = testing::update(&self.raft.latest_state().signed_config, vec![setting])?;
+        self.propose(by, GroupCommand::Install { update })
     }
 
     /// Applies the entries that the agent has not applied yet, one by one, and informs the gateways.
@@ -125,15 +131,8 @@ impl Simulation {
     }
 
     pub(crate) fn snapshot_of(&self, agent: usize) -> SimSnapshot {
-        let SimAgent { applied, state, usage, .. } = &self.agents[agent];
-        let report = AgentReport {
-            epoch: 1,
-            applied: *applied as u64,
-            digest: self.raft.digest_at(*applied),
-            voters: self.ids.iter().copied().collect(),
-            quorum: self.in_quorum(agent),
-        };
-        SimSnapshot { report, state: state.clone(), usage: *usage }
+        let SimAgent { state, usage, .. } = &self.agents[agent];
+        SimSnapshot { state: state.clone(), usage: *usage }
     }
 
     pub(crate) fn on_group_tick(&mut self) {

@@ -7,7 +7,6 @@ use std::{
 
 use warren_core::{
     id::AgentId,
-    quorum_view::Agreement,
     state::{GroupState, MemberAdminState},
 };
 
@@ -41,13 +40,10 @@ pub(crate) struct RunLog {
 }
 
 impl RunLog {
-    /// Records a gateway's new view. A drain counts once the view is settled, and an enable counts
-    /// immediately.
-    pub(crate) fn record_view(&mut self, gateway: usize, certainty: Agreement, view: &GroupState) {
+    /// Records the admin states in a gateway's new view.
+    pub(crate) fn record_view(&mut self, gateway: usize, view: &GroupState) {
         for (id, member) in &view.members {
-            if certainty == Agreement::Settled || member.admin_state == MemberAdminState::Enabled {
-                self.admin_states.insert((gateway, *id), member.admin_state);
-            }
+            self.admin_states.insert((gateway, *id), member.settings.admin_state);
         }
     }
 

@@ -134,9 +134,9 @@ impl Simulation {
                 }
             }
             TunnelMessage::Snapshot(snapshot) => {
-                gateway.receive_snapshot(agent_id, *snapshot, &self.ids);
+                gateway.receive_snapshot(agent_id, *snapshot);
                 if let Some(view) = &gateway.view {
-                    self.run_log.record_view(id.gateway, gateway.quorum_view.agreement(), view);
+                    self.run_log.record_view(id.gateway, view);
                 }
             }
             TunnelMessage::AgentDrains => {

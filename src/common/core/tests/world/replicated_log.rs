@@ -21,8 +21,6 @@ pub(crate) struct ReplicatedLog {
     leaderless_since: Option<Ms>,
     /// The leader's state after each entry, for members that apply it later.
     states: Vec<Arc<GroupState>>,
-    /// For each entry, the number of entries so far that are not health changes.
-    digests: Vec<u64>,
 }
 
 impl ReplicatedLog {
@@ -40,24 +38,10 @@ impl ReplicatedLog {
     }
 
     /// The leader accepts a proposal, and answers.
-    pub(crate) fn append(
-        &mut self,
-        request: u128,
-        author: &str,
-        at_ms: u64,
-        command: GroupCommand,
-    ) -> ProposalResult {
-        let proposal = Proposal {
-            request: RequestId(request),
-            author: author.to_owned(),
-            via_agent: None,
-            at_ms,
-            command,
-        };
+    pub(crate) fn append(&mut self, request: u128, at_ms: u64, command: GroupCommand) -> ProposalResult {
+        let proposal = Proposal { request: RequestId(request), at_ms, command };
         let mut state = self.latest_state().as_ref().clone();
         let answer = state.apply(&proposal);
-        let verdicts = matches!(proposal.command, GroupCommand::Health { .. });
-        self.digests.push(self.digest_at(self.log.len()) + u64::from(!verdicts));
         self.log.push(proposal);
         self.states.push(Arc::new(state));
         answer
@@ -66,11 +50,6 @@ impl ReplicatedLog {
     /// The group's state after the whole log.
     pub(crate) fn latest_state(&self) -> Arc<GroupState> {
         self.states.last().cloned().unwrap_or_default()
-    }
-
-    /// A stand-in for the digest of the config and member settings after `applied` entries.
-    pub(crate) fn digest_at(&self, applied: usize) -> u64 {
-        applied.checked_sub(1).map_or(0, |last| self.digests[last])
     }
 
     /// The group's state after `applied` entries.

@@ -12,8 +12,8 @@ use std::{
 use warren_core::{
     config::Resource,
     id::{AgentId, Name},
-    quorum_view::VoterSet,
-    state::{ConfigEdit, GroupCommand},
+    signed_config::{Setting, testing},
+    state::GroupCommand,
     uplink::Uplink,
 };
 
@@ -122,8 +122,9 @@ impl Simulation {
             self.append(command).unwrap();
         }
         for number in 0..self.resources.len() {
-            let change = self.put_resource_change(number, "db:1");
-            self.append(GroupCommand::Config { expected: None, change }).unwrap();
+            let settings = vec![self.resource_setting(number, "db:1")];
+            let update = testing::update(&self.raft.latest_state().signed_config, settings).unwrap();
+            self.append(GroupCommand::Install { update }).unwrap();
         }
         for agent in 0..self.agents.len() {
             self.catch_up(agent);
@@ -131,8 +132,6 @@ impl Simulation {
             self.queue.schedule(7 * agent as Ms, SimEvent::AgentPings { agent, boot: 1 });
         }
         for gateway in 0..self.gateways.len() {
-            let voters = self.ids.iter().copied().collect();
-            self.gateways[gateway].restore_view(VoterSet { epoch: 1, applied: 0, voters }, None);
             self.queue.schedule(3 + gateway as Ms, SimEvent::GatewayPings { gateway, boot: 1 });
         }
         self.queue.schedule(0, SimEvent::GroupTick);
@@ -224,10 +223,9 @@ impl Simulation {
         failure_report
     }
 
-    pub(crate) fn put_resource_change(&self, resource: usize, target: &str) -> ConfigEdit {
+    pub(crate) fn resource_setting(&self, resource: usize, target: &str) -> Setting {
         let policy = self.setup.policies[resource];
         let target = target.parse().unwrap();
-        let resource_ = Resource { policy, ..Resource::new(target) };
-        ConfigEdit::PutResource { name: self.resources[resource].clone(), resource: resource_ }
+        testing::resource(self.resources[resource].clone(), Resource { policy, ..Resource::new(target) })
     }
 }

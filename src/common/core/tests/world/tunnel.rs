@@ -5,7 +5,6 @@ use std::sync::Arc;
 use warren_core::{
     host_usage::HostUsage,
     id::Name,
-    quorum_view::AgentReport,
     state::{GroupState, Revision},
 };
 
@@ -30,7 +29,6 @@ pub(crate) enum Side {
 /// What a member reports about its group and itself.
 #[derive(Debug, Clone)]
 pub(crate) struct SimSnapshot {
-    pub(crate) report: AgentReport,
     pub(crate) state: Arc<GroupState>,
     pub(crate) usage: HostUsage,
 }

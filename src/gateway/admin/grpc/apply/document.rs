@@ -17,8 +17,8 @@ use warren_net::kubernetes::is_object_name;
 use warren_protocols::postgres::SCRAM_USER_PREFIX;
 
 use super::external_values::source_of;
+use super::patch::ConfigTree;
 use crate::{
-    api::pending_config::ConfigTree,
     grpc::callers::MAX_GRANTS,
     service_account_rule::{RemoteCluster, ServiceAccountRule},
 };

@@ -20,10 +20,10 @@ use warren_store::{
 };
 
 use super::document::{DeclaredCaller, DeclaredCustomer, DeclaredGroup, ScopedName, SetupDocument};
+use super::patch::{ConfigPatch, ConfigTree, read_tree, resources_of};
 use crate::{
     api::{
         access_choice::{Exposure, check_access_choice},
-        pending_config::{ConfigPatch, ConfigTree, read_tree, resources_of},
         resource_metadata::ResourceMetadata,
         revoke_issued_credentials::describe_expiry,
     },
@@ -47,17 +47,12 @@ pub(super) struct CurrentState {
 #[derive(Clone)]
 pub(super) struct GroupSetup {
     pub(super) record: GroupRecord,
-    /// The config, including pending changes.
     pub(super) config: ConfigTree,
-    /// The config that is in effect.
-    pub(super) committed: ConfigTree,
     pub(super) listen: BTreeMap<Name, SocketAddr>,
     pub(super) service_accounts: Vec<ServiceAccountRule>,
     pub(super) agent_count: usize,
     /// Whether a change would have to wait for the group.
     pub(super) is_offline: bool,
-    /// Whether this gateway can have the group commit a change now, with no pending change before it.
-    pub(super) can_commit: bool,
 }
 
 pub(super) enum Operation {
@@ -68,13 +63,11 @@ pub(super) enum Operation {
     UpdateGroup(GroupRecord, MetadataUpdate),
     UpdateResourceMetadata(GroupRecord, BTreeMap<Name, MetadataUpdate>),
     SetServiceAccounts(GroupRecord, Vec<ServiceAccountRule>),
-    /// `patch` is `None` if only ports change.
+    /// `listen` has the addresses that change.
     SetConfig {
         group: GroupRecord,
-        patch: Option<ConfigPatch>,
+        patch: ConfigPatch,
         listen: BTreeMap<Name, SocketAddr>,
-        /// Whether a resource changes both its port and its settings, so that the patch must not be left pending.
-        must_commit: bool,
     },
     /// Creates a caller with the declared token, or else a generated one.
     CreateCaller(CallerRecord, Option<String>),
@@ -335,17 +328,8 @@ impl Planner<'_> {
             self.problems.report(path, NAME_IS_ID);
         }
         let mut group = existing.unwrap_or_else(|| {
-            let (config, committed, listen, service_accounts) = Default::default();
-            GroupSetup {
-                record,
-                config,
-                committed,
-                listen,
-                service_accounts,
-                agent_count: 0,
-                is_offline: true,
-                can_commit: false,
-            }
+            let (config, listen, service_accounts) = Default::default();
+            GroupSetup { record, config, listen, service_accounts, agent_count: 0, is_offline: true }
         });
         self.plan_group_record(draft, declared, &mut group.record, is_new);
         self.plan_config(draft, declared, &mut group);
@@ -426,18 +410,13 @@ impl Planner<'_> {
 
     fn plan_config(&self, draft: &mut Draft<'_>, declared: &DeclaredGroup, group: &mut GroupSetup) {
         let patch = ConfigPatch { config: declared.config.clone(), prune: self.prune };
-        let (before, validity) = read_tree(group.config.clone());
-        if validity.is_err() {
-            self.problems
-                .report(&declared.path, "the group's config has settings that this gateway does not know");
-        }
+        let before = read_tree(group.config.clone()).config;
         group.config = patch.apply_to(std::mem::take(&mut group.config));
-        let (before, after) = (before.config, read_tree(group.config.clone()).0.config);
+        let after = read_tree(group.config.clone()).config;
         if resources_of(&group.config).is_some_and(|resources| resources.len() > MAX_RESOURCES) {
             self.problems
                 .report(&declared.path, format!("the group would have more than {MAX_RESOURCES} resources"));
         }
-        let (committed, mut must_commit) = (read_tree(group.committed.clone()).0.config, false);
         let (label, mut changes, mut listen) = (group.record.label(), Vec::new(), BTreeMap::new());
         for name in before.resources.keys().chain(after.resources.keys()).collect::<BTreeSet<_>>() {
             let (old, new) = (before.resources.get(name), after.resources.get(name));
@@ -463,15 +442,6 @@ impl Planner<'_> {
                 held.is_some_and(|held| held.ip() == wanted.ip() && [0, held.port()].contains(&wanted.port()))
             };
             if let Some(wanted) = wanted.filter(|wanted| !is_held(wanted)) {
-                // Until the group commits, one of the two addresses would serve under the other's access rule.
-                let changes_both =
-                    committed.resources.get(name).is_some_and(|committed| Some(committed) != new);
-                must_commit |= changes_both;
-                if changes_both && !group.can_commit {
-                    let message = "cannot change together with the resource's other settings until the group can \
-                                   commit them through this gateway; wait for its agents and quorum, or keep the address";
-                    self.problems.report(format!("{}.resources.{name}.listen", declared.path), message);
-                }
                 let describe = |address| format!("listen {address}");
                 diff.extend(diff_lines(held.map(describe), Some(describe(wanted))));
                 listen.insert(name.clone(), wanted);
@@ -495,9 +465,8 @@ impl Planner<'_> {
             changes.push(change(ChangeAction::Update, ObjectKind::Group, label, old.diff(&new)));
         }
         if !changes.is_empty() {
-            let patch = (before != after).then_some(patch);
-            changes.iter_mut().for_each(|change| change.pending = group.is_offline && patch.is_some());
-            let operation = Operation::SetConfig { group: group.record.clone(), patch, listen, must_commit };
+            changes.iter_mut().for_each(|change| change.pending = group.is_offline);
+            let operation = Operation::SetConfig { group: group.record.clone(), patch, listen };
             self.add_step(draft, &declared.path, operation, changes);
         }
     }

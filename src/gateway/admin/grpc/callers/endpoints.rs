@@ -13,7 +13,7 @@ use warren_core::{
 };
 use warren_store::{CallerRecord, DedicatedPort, GroupRecord};
 
-use crate::{api::ScopedApi, error::Problem};
+use crate::api::ScopedApi;
 
 impl ScopedApi {
     /// Returns the host through which callers reach a local listen address.
@@ -50,18 +50,18 @@ impl ScopedApi {
 
     /// Returns an endpoint for each of the caller's dedicated `ports` or, if it does not use any, for each
     /// resource that it may use.
-    pub(super) async fn list_endpoints(
+    pub(super) fn list_endpoints(
         &self,
         caller: &CallerRecord,
         groups: &[GroupRecord],
         ports: &[DedicatedPort],
         token: &str,
-    ) -> Result<Vec<Endpoint>, Problem> {
+    ) -> Vec<Endpoint> {
         let is_granted = |group: &&GroupRecord| caller.allow.iter().any(|grant| grant.group == group.id);
         let groups: Vec<_> = groups.iter().filter(is_granted).cloned().collect();
-        let (views, mut endpoints) = (self.config_snapshots(&groups).await?, Vec::new());
+        let mut endpoints = Vec::new();
         for group in &groups {
-            let view = views.get(&group.id);
+            let table = self.routing_table(group);
             let mut add = |name: &Name, resource, address, auth: Auth| {
                 let endpoint = Endpoint {
                     resource: format!("{}/{name}", group.label()),
@@ -71,18 +71,19 @@ impl ScopedApi {
                 endpoints.push(complete_endpoint(endpoint, resource, address, &caller.name, token));
             };
             for port in ports.iter().filter(|port| port.group == group.id) {
-                let resource =
-                    view.and_then(|view| view.resources.get(&port.resource)).map(|entry| &entry.resource);
+                let resource = table.resources.get(&port.resource).map(|entry| &entry.resource);
                 add(&port.resource, resource, Some((self.dedicated_host(), port.port)), Auth::DedicatedPort);
             }
-            let Some(view) = view.filter(|_| caller.dedicated_port.is_none()) else { continue };
+            if caller.dedicated_port.is_some() {
+                continue;
+            }
             let may_use = |name: &Name| caller.allow.iter().any(|grant| grant.covers(group.id, name));
-            for (name, entry) in view.resources.iter().filter(|(name, _)| may_use(name)) {
+            for (name, entry) in table.resources.iter().filter(|(name, _)| may_use(name)) {
                 let (address, auth) = self.shared_endpoint(group, name, &entry.resource);
                 add(name, Some(&entry.resource), address, auth);
             }
         }
-        Ok(endpoints)
+        endpoints
     }
 
     /// Returns the host and port that all of a resource's callers share, if any, and how they are protected.

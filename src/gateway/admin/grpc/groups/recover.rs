@@ -2,16 +2,12 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tonic::Code;
 use warren_api::v1::{RecoverGroupRequest, RecoverGroupResponse, RecoveryCandidate};
-use warren_core::{
-    arbiter::{GroupEvidence, RecoveryChoice, RecoveryRefused},
-    epoch_grant::{EpochGrant, GrantReason},
-    id::AgentId,
-};
-use warren_proxy::epoch_grants::{GrantCase, GrantError};
-use warren_store::{AgentRecord, Scope, Store};
+use warren_control::{Evidence, GroupController, RecoveryRefused};
+use warren_core::{epoch_grant::GrantReason, id::AgentId};
+use warren_store::AgentRecord;
 
 use crate::{api::ScopedApi, error::Problem};
 
@@ -19,7 +15,6 @@ use crate::{api::ScopedApi, error::Problem};
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for the whole request. Clients wait 10 s.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(9);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl ScopedApi {
     pub(super) async fn recover_group(
@@ -28,59 +23,51 @@ impl ScopedApi {
     ) -> Result<RecoverGroupResponse, Problem> {
         let started = Instant::now();
         let group = self.find_group(&request.group).await?;
-        self.audit.set_scope(Scope::from(&group));
-        let (registry, store) = (&self.context.registry, self.store.checked_for_group(&group)?);
-        let agents = store.agents().list_in_group(group.id).await?;
-        let (case, RecoveryChoice { survivor, is_behind }) = loop {
-            let case = Box::new(GrantCase::load(registry, store, self.context.gateway, group.id).await?);
-            let preferred = find_preferred(&request.agent, &agents, &case.evidence)?;
-            let choice = case.evidence.plan_recovery(preferred)?;
-            if case.evidence.is_complete {
-                break (case, choice);
-            }
-            if started.elapsed() >= INQUIRY_TIMEOUT {
-                let message = "another gateway has not said which of the group's agents it can reach; try again \
-                               shortly";
-                return Err(Problem::new(Code::Unavailable, "gateway_not_responding", message));
-            }
-            sleep(POLL_INTERVAL).await;
+        let agents = self.store.checked_for_group(&group)?.agents().list_in_group(group.id).await?;
+        let handle = self.context.control.group(group.id);
+        let is_conclusive = |controller: &GroupController| {
+            let evidence = controller.evidence();
+            evidence.is_complete || evidence.has_quorum()
         };
-        let evidence = &case.evidence;
-        let members = agents.iter().filter(|agent| evidence.agreed.members.contains(&agent.id));
-        let mut response = RecoverGroupResponse {
+        handle.wait_until(started + INQUIRY_TIMEOUT, is_conclusive).await;
+        let evidence = handle.read(GroupController::evidence);
+        let seed = evidence.admin_seed(find_preferred(&request.agent, &agents, &evidence)?)?;
+        if !evidence.is_complete {
+            let message =
+                "another gateway has not said which of the group's agents it can reach; try again shortly";
+            return Err(Problem::new(Code::Unavailable, "gateway_not_responding", message));
+        }
+        let installed = handle.read(GroupController::installed_revision);
+        let members = agents.iter().filter(|agent| evidence.site.membership.contains(agent.id));
+        let plan = RecoverGroupResponse {
             recovered: false,
-            survivor: survivor.to_string(),
-            behind: is_behind,
-            acknowledged_revision: evidence.agreed.revision,
-            epoch: evidence.epoch(),
-            agents: members.map(|agent| describe_agent(agent, evidence)).collect(),
+            survivor: seed.to_string(),
+            behind: evidence.report(seed).is_some_and(|report| report.replicated_config.revision < installed),
+            acknowledged_revision: installed,
+            epoch: evidence.site.membership.set.epoch,
+            agents: members.map(|agent| describe_agent(agent, &evidence)).collect(),
         };
         if request.dry_run {
-            return Ok(response);
+            return Ok(plan);
         }
-        let revision = evidence.report(survivor).map_or(0, |report| report.revision);
-        if is_behind && !request.accept_loss {
-            let message = format!(
-                "agent {survivor} lacks changes that were acknowledged (it has config revision {revision} of {}); \
-                 start an agent that has them, or accept their loss",
-                evidence.agreed.revision
-            );
-            return Err(Problem::new(Code::FailedPrecondition, "survivor_behind", message));
+        let granted = handle.grant(seed, GrantReason::Admin, &evidence).await;
+        let Some(grant) = granted.map_err(|error| Problem::from(error).after_possible_change())? else {
+            let message = "the group changed while its recovery was being prepared; try again shortly";
+            return Err(Problem::new(Code::Unavailable, "recovering", message));
+        };
+        self.audit.record_old_value(format_args!("epoch {}", plan.epoch));
+        self.audit.record_new_value(format_args!("epoch {}, only voter {seed}", grant.epoch));
+        let has_started =
+            |controller: &GroupController| controller.site().membership.set.epoch >= grant.epoch;
+        if !handle.wait_until(started + RECOVERY_TIMEOUT, has_started).await {
+            let message =
+                format!("agent {seed} has not taken over yet, but may still do so; check the group's status");
+            return Err(Problem {
+                maybe_applied: true,
+                ..Problem::new(Code::DeadlineExceeded, "timeout", message)
+            });
         }
-        let grant = case.issue(registry, store, survivor, GrantReason::Admin, 0).await?;
-        self.audit.record_old_value(format_args!(
-            "epoch {}, revision {}",
-            response.epoch, evidence.agreed.revision
-        ));
-        let loss = if is_behind { ", loss accepted" } else { "" };
-        self.audit.record_new_value(format_args!(
-            "epoch {}, revision {revision}, only voter {survivor}{loss}",
-            grant.epoch
-        ));
-        wait_until_active(store, &grant, started + RECOVERY_TIMEOUT).await?;
-        self.wait_for_snapshot(group.id, |view| view.epoch >= grant.epoch).await;
-        (response.recovered, response.epoch) = (true, grant.epoch);
-        Ok(response)
+        Ok(RecoverGroupResponse { recovered: true, epoch: grant.epoch, ..plan })
     }
 }
 
@@ -88,7 +75,7 @@ impl ScopedApi {
 fn find_preferred(
     text: &str,
     agents: &[AgentRecord],
-    evidence: &GroupEvidence,
+    evidence: &Evidence,
 ) -> Result<Option<AgentId>, Problem> {
     if text.is_empty() {
         return Ok(None);
@@ -103,43 +90,21 @@ fn find_preferred(
     connected.into_iter().chain(offline).next().map(Some).ok_or_else(|| Problem::not_found("agent", text))
 }
 
-fn describe_agent(agent: &AgentRecord, evidence: &GroupEvidence) -> RecoveryCandidate {
+fn describe_agent(agent: &AgentRecord, evidence: &Evidence) -> RecoveryCandidate {
     let report = evidence.report(agent.id).cloned();
     let connected = report.is_some();
     let report = report.unwrap_or_default();
     RecoveryCandidate {
         id: agent.id.to_string(),
         name: agent.name.to_string(),
-        voter: evidence.voters().contains(&agent.id),
+        voter: evidence.site.membership.set.voters.contains(&agent.id),
         revoked: agent.is_revoked(),
         connected,
-        revision: report.revision,
+        revision: report.config.revision,
         epoch: report.epoch,
         last_log_term: report.raft.last_log_term,
         last_log_index: report.raft.last_log_index,
     }
-}
-
-async fn wait_until_active(store: &Store, grant: &EpochGrant, deadline: Instant) -> Result<(), Problem> {
-    let survivor = grant.survivor;
-    while Instant::now() < deadline {
-        sleep(POLL_INTERVAL).await;
-        let grants = store.epoch_grants().ledger(grant.group).await;
-        let grants = grants.map_err(|error| Problem::from(error).after_possible_change())?;
-        if grants.active_epoch() == grant.epoch {
-            return Ok(());
-        }
-        if grants.pending.is_none_or(|pending| pending.grant != *grant) {
-            let message = format!(
-                "the recovery was canceled because the group regained quorum or agent {survivor} could not take \
-                 over; check the group's status"
-            );
-            return Err(Problem::new(Code::Aborted, "recovery_canceled", message));
-        }
-    }
-    let message =
-        format!("agent {survivor} has not taken over yet, but may still do so; check the group's status");
-    Err(Problem { maybe_applied: true, ..Problem::new(Code::DeadlineExceeded, "timeout", message) })
 }
 
 impl From<RecoveryRefused> for Problem {
@@ -149,14 +114,5 @@ impl From<RecoveryRefused> for Problem {
             RecoveryRefused::NoSurvivor | RecoveryRefused::NotEligible(_) => "no_survivor",
         };
         Self::new(Code::FailedPrecondition, reason, refused.to_string())
-    }
-}
-
-impl From<GrantError> for Problem {
-    fn from(error: GrantError) -> Self {
-        match error {
-            GrantError::Store(error) => Self::from(error).after_possible_change(),
-            other => Self::new(Code::Unavailable, "recovering", format!("{other}; try again shortly")),
-        }
     }
 }

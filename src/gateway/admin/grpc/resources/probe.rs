@@ -20,7 +20,7 @@ impl ScopedApi {
     ) -> Result<TestResourceResponse, Problem> {
         let group = self.find_group(&request.group).await?;
         let name: Name = crate::validate::parse_field("name", &request.name)?;
-        let view = self.require_snapshot(&group).await?;
+        let view = self.routing_table(&group);
         if !view.resources.contains_key(&name) {
             return Err(Problem::not_found("resource", name.as_str()));
         }

@@ -1,11 +1,11 @@
 //! Warnings about agent selections that are valid but probably not intended.
 
-use warren_api::convert::Snapshot;
 use warren_core::config::{AgentRef, Resource};
+use warren_proxy::registry::RoutingTable;
 
 /// Returns the warnings for a resource that selects `selected` agents, of which `healthy` can serve it.
 pub(super) fn agent_selection_warnings(
-    view: &Snapshot,
+    view: &RoutingTable,
     resource: &Resource,
     selected: usize,
     healthy: usize,

@@ -4,18 +4,12 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use thiserror::Error;
 use tokio::net::TcpListener;
-use warren_core::{
-    config_reader::format_duration,
-    id::{CallerId, GroupId, Name},
-};
+use warren_core::{config_reader::format_duration, id::CallerId};
 use warren_gateway_config::config::PortRange;
 use warren_net::sampled;
 use warren_store::{CallerRecord, DedicatedPort, PortHolder, PortRecord, PortSaveOutcome, StoreError};
 
-use super::{
-    pool::{PortRequest, PortShortage},
-    report_store_error,
-};
+use super::pool::{PortRequest, PortShortage};
 use crate::{
     ingress::{Ingress, IngressError, IngressInner, bind},
     metrics::{DedicatedPortEvent, count_dedicated_port_event},
@@ -107,28 +101,9 @@ impl Ingress {
         released.iter().for_each(|record| state.apply(record));
         Ok(())
     }
-
-    /// Releases the dedicated ports of deleted `resources`, so that they do not lead to a later resource of the
-    /// same name. Only logs a failure, because the deletion is already committed.
-    pub async fn release_ports_of_resources(&self, group: GroupId, resources: &[Name]) {
-        self.inner.release_ports_of_resources(group, resources).await;
-    }
 }
 
 impl IngressInner {
-    pub(in crate::ingress) async fn release_ports_of_resources(&self, group: GroupId, resources: &[Name]) {
-        if resources.is_empty() {
-            return;
-        }
-        match self.store.dedicated_ports().release_resources(group, resources).await {
-            Ok(released) => {
-                let mut state = self.dedicated.state.lock();
-                released.iter().for_each(|record| state.apply(record));
-            }
-            Err(error) => report_store_error(&error),
-        }
-    }
-
     async fn claim_ports(
         self: &Arc<Self>,
         previous: Option<&CallerRecord>,

@@ -34,11 +34,6 @@ CREATE TABLE groups (
     adopted INTEGER NOT NULL DEFAULT 0,
     -- Incremented to invalidate all of the group's registration tokens.
     generation INTEGER NOT NULL DEFAULT 1,
-    -- The only agent that may bootstrap the group's Raft log.
-    bootstrap_agent TEXT REFERENCES agents (id),
-    bootstrapped INTEGER NOT NULL DEFAULT 0,
-    -- Declared changes that the group has not committed yet, as JSON. Empty if there are none.
-    pending_config TEXT NOT NULL DEFAULT '',
     -- The Kubernetes ServiceAccounts whose pods may enroll, as JSON. Empty if there are none.
     service_accounts TEXT NOT NULL DEFAULT ''
 ) STRICT;
@@ -158,7 +153,7 @@ CREATE TABLE resource_metadata (
 ) STRICT;
 CREATE UNIQUE INDEX resource_metadata_by_external_id ON resource_metadata (group_id, external_id) WHERE external_id <> '';
 
--- The address on which gateways listen for each resource.
+-- The listen addresses in the configs, so that no two resources get the same one.
 CREATE TABLE listeners (
     group_id TEXT NOT NULL REFERENCES groups (id),
     resource TEXT NOT NULL,
@@ -166,40 +161,38 @@ CREATE TABLE listeners (
     PRIMARY KEY (group_id, resource)
 ) STRICT;
 
--- The last state that a majority of each group's voters reported. A restarted gateway serves from it.
-CREATE TABLE group_snapshots (
+CREATE TABLE group_states (
     group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),
-    epoch INTEGER NOT NULL,
-    applied INTEGER NOT NULL,
-    -- An encoded warren.v1.GroupSnapshot.
-    snapshot BLOB NOT NULL,
-    -- The last config revision that was reconciled with the audit log.
-    audited_revision INTEGER NOT NULL DEFAULT 0
+    -- The signed head of the group's config. Empty before the first change.
+    head TEXT NOT NULL DEFAULT '',
+    -- The members, the latest epoch grant and the installed revision, as JSON. Empty before the first agent.
+    site TEXT NOT NULL DEFAULT '',
+    site_version INTEGER NOT NULL DEFAULT 0,
+    -- Random, and new with each write, because a restored database uses numbers again.
+    change_id INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 
--- The latest acknowledged config of each group, from which a group that has lost it is restored.
-CREATE TABLE group_checkpoints (
-    group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),
-    issued_at_ms INTEGER NOT NULL,
-    -- An encoded warren.v1.SignedCheckpoint.
-    signed BLOB NOT NULL,
-    -- The content that the checkpoint's digests refer to. Secrets in it are sealed with the site key.
-    config BLOB NOT NULL,
-    listeners BLOB NOT NULL
+-- The entries that each head refers to, including deleted ones. Secrets in them are sealed with the site key.
+CREATE TABLE config_entries (
+    group_id TEXT NOT NULL REFERENCES groups (id),
+    key TEXT NOT NULL,
+    revision INTEGER NOT NULL,
+    entry TEXT NOT NULL,
+    PRIMARY KEY (group_id, key)
 ) STRICT;
+CREATE INDEX config_entries_by_revision ON config_entries (group_id, revision);
 
--- Each group's epoch grants. An epoch is 0, and its signed grant empty, if there is no such grant.
-CREATE TABLE epoch_grants (
-    group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),
-    -- Includes withdrawn grants, so that no epoch is granted twice.
-    highest_epoch INTEGER NOT NULL DEFAULT 0,
-    pending_epoch INTEGER NOT NULL DEFAULT 0,
-    pending_grant BLOB NOT NULL DEFAULT x'',
-    active_epoch INTEGER NOT NULL DEFAULT 0,
-    active_grant BLOB NOT NULL DEFAULT x'',
-    -- The last change that a gateway acknowledged to a user.
-    acknowledged_epoch INTEGER NOT NULL DEFAULT 0,
-    acknowledged_revision INTEGER NOT NULL DEFAULT 0
+CREATE TABLE config_history (
+    group_id TEXT NOT NULL REFERENCES groups (id),
+    revision INTEGER NOT NULL,
+    author TEXT NOT NULL,
+    at_ms INTEGER NOT NULL,
+    -- The length of the next two columns, in bytes.
+    size INTEGER NOT NULL,
+    diff TEXT NOT NULL,
+    -- The values that the revision replaced, as JSON.
+    replaced TEXT NOT NULL,
+    PRIMARY KEY (group_id, revision)
 ) STRICT;
 
 CREATE TABLE users (
@@ -328,8 +321,8 @@ CREATE TABLE gateways (
 CREATE TABLE change_counter (
     singleton INTEGER NOT NULL PRIMARY KEY CHECK (singleton = 1),
     number INTEGER NOT NULL,
-    -- How many of the changes only replaced a group snapshot. Gateways reload nothing else for those.
-    view_changes INTEGER NOT NULL DEFAULT 0
+    -- How many of the changes only wrote `group_states`. Gateways reload nothing else for those.
+    group_state_changes INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 INSERT INTO change_counter (singleton, number) VALUES (1, 1);
 
@@ -411,7 +404,7 @@ CREATE TABLE leases (
 CREATE TABLE gateway_contacts (
     gateway TEXT NOT NULL PRIMARY KEY REFERENCES gateways (id) ON DELETE CASCADE,
     updated_s INTEGER NOT NULL,
-    -- An encoded warren.v1.GatewayContacts.
+    -- JSON.
     contacts BLOB NOT NULL
 ) STRICT;
 

@@ -69,33 +69,6 @@ impl DedicatedPortRepository<'_> {
         Ok(released)
     }
 
-    /// Releases the ports that lead to a group's `resources`, and returns them. Their callers remain.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn release_resources(self, group: GroupId, resources: &[Name]) -> Result<Vec<PortRecord>> {
-        let op = "release the dedicated ports of resources";
-        let held = sql(
-            op,
-            "SELECT DISTINCT resource FROM dedicated_ports WHERE caller IS NOT NULL AND group_id = $1",
-        );
-        let mut held: Vec<Name> = held.bind(group).fetch_all(self.db, |row| row.parse("resource")).await?;
-        held.retain(|resource| resources.contains(resource));
-        let mut released = Vec::new();
-        if held.is_empty() {
-            return Ok(released);
-        }
-        let mut tx = self.db.begin(op).await?;
-        for resource in &held {
-            let statement = release(&tx, "caller IS NOT NULL AND group_id = $1 AND resource = $2");
-            released
-                .extend(statement.bind(group).bind(resource).fetch_all(&mut tx, released_from_row).await?);
-        }
-        tx.commit().await?;
-        Ok(released)
-    }
-
     /// Releases the ports of expired callers, and deletes the callers that expired `retention_s` ago.
     ///
     /// # Errors
@@ -208,6 +181,12 @@ pub(crate) async fn release_invalid(tx: &mut Transaction) -> Result<u64> {
         tx.unix_time_sql()
     );
     Ok(release(tx, &condition).fetch_rows(tx).await?.len() as u64)
+}
+
+/// Releases the ports that lead to a resource. Returns whether there were any.
+pub(crate) async fn release_resource(tx: &mut Transaction, group: GroupId, resource: &Name) -> Result<bool> {
+    let statement = release(tx, "caller IS NOT NULL AND group_id = $1 AND resource = $2");
+    Ok(!statement.bind(group).bind(resource).fetch_rows(tx).await?.is_empty())
 }
 
 pub(super) async fn release_all_of(tx: &mut Transaction, caller: CallerId) -> Result<Vec<PortRecord>> {

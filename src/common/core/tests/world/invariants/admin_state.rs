@@ -22,7 +22,10 @@ pub(crate) fn check_drained_member_not_chosen(
 
 #[cfg(test)]
 mod tests {
-    use warren_core::state::{GroupCommand, MemberAdminState};
+    use warren_core::{
+        signed_config::{MemberSettings, Setting},
+        state::MemberAdminState,
+    };
 
     use crate::{faults::Fault, net::Node, setup::RunConfig, simulation::Simulation};
 
@@ -42,17 +45,9 @@ mod tests {
         let mut world = Simulation::new(1, |_| setup);
         world.schedule_action(7_000, |world| {
             let member = world.ids[2];
-            world
-                .propose(
-                    0,
-                    GroupCommand::AdminState {
-                        member,
-                        admin_state: MemberAdminState::Draining,
-                        force: false,
-                    },
-                )
-                .unwrap()
-                .unwrap();
+            let drained =
+                MemberSettings { admin_state: MemberAdminState::Draining, ..MemberSettings::default() };
+            world.edit(0, Setting::Agent(member, drained)).unwrap().unwrap();
         });
         world.run().unwrap();
         let served = world

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use warren_core::state::{MAX_HISTORY_ENTRIES, MemberAdminState};
+use warren_core::state::MemberAdminState;
 
 use super::RunLog;
 use crate::{agent::SLOTS, simulation::Simulation};
@@ -48,16 +48,13 @@ pub(crate) fn check_final_counters(world: &Simulation) -> Result<(), String> {
         if agent.tunnels.len() > SLOTS + 1 {
             return Err(format!("a{} has {} connections", agent.number, agent.tunnels.len()));
         }
-        if agent.state.history.len() > MAX_HISTORY_ENTRIES {
-            return Err(format!("a{} keeps {} revisions", agent.number, agent.state.history.len()));
-        }
         let unknown = agent.state.resource_health.keys().find(|id| !agent.state.members.contains_key(id));
         if unknown.is_some()
             || agent
                 .state
                 .members
                 .values()
-                .any(|m| m.admin_state == MemberAdminState::Enabled && m.weight == 0)
+                .any(|m| m.settings.admin_state == MemberAdminState::Enabled && m.settings.weight == 0)
         {
             return Err(format!(
                 "a{} has health for an unknown member, or a member without weight",

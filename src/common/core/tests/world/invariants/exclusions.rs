@@ -12,7 +12,7 @@ pub(crate) fn check_exclusions(world: &Simulation, session: u64, plan: &RoutingP
     let session = &world.sessions[&session];
     let gateway = &world.gateways[session.gateway];
     let Some(state) = &gateway.view else { return Err("a plan without a view".to_owned()) };
-    let required_revision = state.resource_revisions.get(&session.resource).copied().unwrap_or_default();
+    let required_revision = crate::gateway::target_revision(state, &session.resource);
     let (mut free, mut better) = (Vec::new(), Vec::new());
     for record in &plan.records {
         let agent = world.ids.iter().position(|id| *id == record.member).unwrap();

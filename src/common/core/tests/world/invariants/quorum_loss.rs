@@ -22,7 +22,10 @@ pub(crate) fn check_no_member_was_available(world: &Simulation, session: u64) ->
         };
     };
     let enabled = |id| {
-        state.members.get(id).is_some_and(|m| m.admin_state == warren_core::state::MemberAdminState::Enabled)
+        state
+            .members
+            .get(id)
+            .is_some_and(|m| m.settings.admin_state == warren_core::state::MemberAdminState::Enabled)
     };
     for (agent, id) in world.ids.iter().enumerate() {
         let drains = gateway.tunnels.iter().any(|(tunnel, own)| tunnel.agent == agent && own.drains);
@@ -54,7 +57,7 @@ fn check_no_agent_could_connect(world: &Simulation, gateway: usize) -> Result<()
 
 #[cfg(test)]
 mod tests {
-    use warren_core::state::GroupCommand;
+    use warren_core::state::{GroupCommand, HealthChange, HealthState};
 
     use crate::{
         faults::Fault, net::Node, session::SessionOutcome, setup::RunConfig, simulation::Simulation,
@@ -77,8 +80,7 @@ mod tests {
         let mut world = Simulation::new(2, |_| fully_partitioned());
         for at in [10_000, 30_000, 50_000] {
             world.schedule_action(at, |world| {
-                let member = world.ids[0];
-                assert_eq!(world.propose(0, GroupCommand::Weight { member, weight: 7 }), None);
+                assert_eq!(world.edit(0, world.resource_setting(0, "db:2")), None);
             });
         }
         world.run().unwrap();
@@ -91,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn group_accepts_edits_while_the_gateway_is_down() {
+    fn group_shares_health_while_the_gateway_is_down() {
         let gone = Fault::Crash { node: Node::Gateway(0), sends_reset: true };
         let mut world = Simulation::new(3, |_| {
             RunConfig { end: 60_000, ..RunConfig::without_faults() }.with_fault(5_000, 50_000, gone)
@@ -99,7 +101,13 @@ mod tests {
         for at in [10_000, 30_000, 50_000] {
             world.schedule_action(at, |world| {
                 let member = world.ids[0];
-                world.propose(1, GroupCommand::Weight { member, weight: 7 }).unwrap().unwrap();
+                let change = HealthChange {
+                    member,
+                    resource: None,
+                    status: HealthState::Suspect,
+                    detail: String::new(),
+                };
+                world.propose(1, GroupCommand::Health { changes: vec![change] }).unwrap().unwrap();
             });
         }
         world.run().unwrap();

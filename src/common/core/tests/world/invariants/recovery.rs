@@ -54,7 +54,7 @@ fn check_gateway_recovered(world: &Simulation, gateway: &SimGateway) -> Result<(
         }
         for resource in &world.resources {
             let candidate = gateway.candidate(view, resource, agent, *id, world.now);
-            let fits = candidate.revision >= view.resource_revisions[resource]
+            let fits = candidate.revision >= crate::gateway::target_revision(view, resource)
                 && candidate.health == HealthState::Up
                 && !candidate.exhausted
                 && candidate.is_member;
@@ -78,7 +78,7 @@ pub(crate) fn check_session_after_recovery(world: &Simulation, session: u64) -> 
         .latest_state()
         .members
         .values()
-        .any(|member| member.admin_state == MemberAdminState::Enabled);
+        .any(|member| member.settings.admin_state == MemberAdminState::Enabled);
     match session.outcome {
         Some(SessionOutcome::Open) if session.tried.len() == 1 => Ok(()),
         Some(SessionOutcome::NoMember) if !anybody => Ok(()),

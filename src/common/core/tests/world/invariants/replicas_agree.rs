@@ -23,7 +23,7 @@ pub(crate) fn check_applied_once(
 }
 
 pub(crate) fn check_revision_is_monotonic(before: &GroupState, after: &GroupState) -> Result<(), String> {
-    let counted = after.history.back().is_none_or(|entry| entry.revision == after.revision);
+    let counted = after.recent_changes.back().is_none_or(|entry| entry.revision == after.revision);
     match after.revision >= before.revision && counted {
         true => Ok(()),
         false => Err(format!("revision {} after {}", after.revision, before.revision)),
@@ -32,8 +32,6 @@ pub(crate) fn check_revision_is_monotonic(before: &GroupState, after: &GroupStat
 
 #[cfg(test)]
 mod tests {
-    use warren_core::state::MAX_HISTORY_ENTRIES;
-
     use crate::{setup::RunConfig, simulation::Simulation};
 
     #[test]
@@ -42,7 +40,7 @@ mod tests {
         let mut world = Simulation::new(4, |_| setup);
         world.run().unwrap();
         let newest = world.raft.latest_state();
-        assert!(newest.revision > MAX_HISTORY_ENTRIES as u64, "more than are kept");
+        assert!(newest.revision > 200, "most edits change something");
         assert!(world.agents.iter().all(|agent| *agent.state == *newest));
     }
 }

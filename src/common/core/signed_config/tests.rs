@@ -1,0 +1,135 @@
+use proptest::prelude::*;
+
+use super::{testing::*, *};
+use crate::config::{ListenAddress, Resource, SourceAcl};
+
+fn put(name: &str, port: u16) -> Setting {
+    resource(name.parse().unwrap(), Resource::new(format!("db:{port}").parse().unwrap()))
+}
+
+fn delete(name: &str) -> Setting {
+    Setting::Resource(name.parse().unwrap(), None)
+}
+
+fn at(config: &SignedConfig, now_ms: u64, setting: Setting) -> SignedConfig {
+    config.edit(vec![setting], input_at(now_ms)).unwrap_or_else(|| config.clone())
+}
+
+fn values(config: &SignedConfig) -> Vec<Setting> {
+    config.entries().map(|entry| entry.setting.clone()).filter(|it| it.as_resource().is_some()).collect()
+}
+
+#[test]
+fn update_must_be_complete_and_include_the_present_config() {
+    let one = at(&SignedConfig::default(), 1, put("a", 1));
+    let two = at(&one, 2, put("b", 1));
+    let three = at(&two, 3, put("c", 1));
+    assert_eq!(three.update_since(2).unwrap().entries.len(), 1);
+    assert_eq!(two.with_update(&three.update_since(2).unwrap()), Ok(three.clone()));
+    assert_eq!(one.with_update(&three.update_since(2).unwrap()), Err(UpdateMismatch), "incomplete");
+    assert_eq!(three.with_update(&two.update_since(0).unwrap()), Err(UpdateMismatch), "older");
+    let fork = at(&at(&one, 4, put("b", 2)), 5, put("b", 3));
+    assert_eq!(two.with_update(&fork.update_since(0).unwrap()), Err(UpdateMismatch), "made without `two`");
+}
+
+#[test]
+fn altered_entry_is_rejected() {
+    let config = at(&SignedConfig::default(), 1, put("a", 5432));
+    let text = serde_json::to_string(&config).unwrap();
+    assert_eq!(serde_json::from_str::<SignedConfig>(&text).unwrap(), config);
+    assert!(text.len() < config.size_bytes() + 1_000);
+    assert!(serde_json::from_str::<SignedConfig>(&text.replace("db:5432", "db:5433")).is_err());
+}
+
+#[test]
+fn merge_has_no_window() {
+    let backup = at(&at(&SignedConfig::default(), 1, put("busy", 1)), 2, put("gone", 1));
+    let site = (10..400)
+        .fold(at(&backup, 3, delete("gone")), |config, port| at(&config, port.into(), put("busy", port)));
+    let store = at(&backup, 500, put("new", 1));
+    let (merged, conflicts) = store.merge(&site, input_at(501));
+    assert_eq!(values(&merged), [put("busy", 399), put("new", 1)]);
+    assert_eq!(conflicts, []);
+    assert!(merged.revision() > site.revision() && site.includes(&backup));
+}
+
+#[test]
+fn conflict_is_listed_until_the_entry_is_set_again() {
+    let base = at(&SignedConfig::default(), 1, put("a", 1));
+    let (merged, conflicts) = at(&base, 3, put("a", 3)).merge(&at(&base, 2, delete("a")), input_at(4));
+    assert_eq!(conflicts, [Conflict { kept: put("a", 3), discarded: delete("a") }]);
+    let listed = |config: &SignedConfig| config.last_merge().unwrap().conflicts.len();
+    assert_eq!(listed(&at(&merged, 5, put("b", 1))), 1);
+    assert_eq!(listed(&at(&merged, 5, put("a", 3))), 0);
+}
+
+#[test]
+fn later_edit_wins_although_the_clock_went_back() {
+    let early = at(&SignedConfig::default(), 1_000, put("a", 1));
+    let late = at(&early, 5, put("a", 2));
+    assert_eq!(values(&late.merge(&early, input_at(6)).0), [put("a", 2)]);
+}
+
+#[test]
+fn declaration_loses_to_an_earlier_edit_by_an_operator() {
+    let declared = RevisionInput { is_low_priority: true, ..input_at(900) };
+    let declared = SignedConfig::default().edit(vec![put("a", 1)], declared).unwrap();
+    let (merged, _) = declared.merge(&at(&SignedConfig::default(), 5, put("a", 2)), input_at(901));
+    assert_eq!(values(&merged), [put("a", 2)]);
+}
+
+#[test]
+fn entry_records_when_its_target_and_its_access_changed() {
+    let name: Name = "a".parse().unwrap();
+    let plain = Resource::new("db:1".parse().unwrap());
+    let closed = Resource { callers: SourceAcl::Token, ..plain.clone() };
+    let retargeted = Resource { callers: SourceAcl::Token, ..Resource::new("db:2".parse().unwrap()) };
+    let described = Resource { description: "text".into(), ..retargeted.clone() };
+    let mut config = SignedConfig::default();
+    for (resource, expected) in [(plain, (1, 1)), (closed, (1, 2)), (retargeted, (3, 2)), (described, (3, 2))]
+    {
+        config = edited(&config, vec![Setting::resource(name.clone(), resource, ListenAddress::default())]);
+        let entry = config.entries().next().unwrap();
+        assert_eq!((entry.target_revision, entry.access_revision), expected);
+    }
+}
+
+#[test]
+fn diff_names_a_secret_without_its_text() {
+    let secret = StoredSecret { text: "sealed-text".into(), author: String::new(), at_ms: 1 };
+    let config =
+        edited(&SignedConfig::default(), vec![Setting::Secret("db".parse().unwrap(), Some(secret.into()))]);
+    assert_eq!(config.diff_from(&SignedConfig::default()), ["+ secret db"]);
+    assert!(!format!("{config:?}").contains("sealed-text"));
+}
+
+proptest! {
+    /// Three copies are edited and merged at random. In the end, the holder of any config that ever existed
+    /// accepts the final one.
+    #[test]
+    fn merges_converge(steps in prop::collection::vec((0..3_usize, 0..3_usize, 0..4_u16, 0..50_u64), 1..40)) {
+        let mut copies = vec![SignedConfig::default(); 3];
+        let mut all = Vec::new();
+        for (id, (own, other, port, now_ms)) in (1..).zip(steps) {
+            let input = RevisionInput { id, ..input_at(now_ms) };
+            let name = ["a", "b", "c"][other];
+            let next = match port {
+                0 => Some(copies[own].merge(&copies[other], input).0),
+                1 => copies[own].edit(vec![delete(name)], input),
+                _ => copies[own].edit(vec![put(name, port)], input),
+            };
+            if let Some(next) = next {
+                copies[own] = next.clone();
+                all.push(next);
+            }
+        }
+        let merge = |order: [usize; 3]| {
+            order.iter().fold(SignedConfig::default(), |all, index| all.merge(&copies[*index], input_at(99)).0)
+        };
+        let merged = merge([0, 1, 2]);
+        prop_assert_eq!(values(&merged), values(&merge([2, 0, 1])));
+        for old in all {
+            prop_assert_eq!(old.with_update(&merged.update_since(old.revision()).unwrap()), Ok(merged.clone()));
+        }
+    }
+}

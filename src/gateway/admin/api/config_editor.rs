@@ -1,0 +1,217 @@
+//! Makes a user's changes to a group's config, and records them in the request's audit entry.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use tonic::Code;
+use warren_control::{
+    EditError, EditMode, EditOutcome,
+    runtime::{CommitError, Editor, EditorStep, PortPolicy},
+};
+use warren_core::{
+    config::{GroupDocument, ListenAddress},
+    signed_config::{Setting, SignedConfig},
+    state::Revision,
+};
+use warren_gateway_config::config::IngressConfig;
+use warren_proxy::ingress::{IngressError, bind::parse_listen_address};
+use warren_store::{AuditRecord, GroupRecord, Scope, UserRole, audit_writer};
+
+use super::ScopedApi;
+use crate::{auth::Actor, error::Problem};
+
+/// Decides on the changes to a config. It is called again if another gateway commits first.
+type Changes<'a> = &'a (dyn Fn(&SignedConfig) -> Result<Vec<Setting>, Problem> + Sync);
+
+/// One user's edit of one group.
+pub(crate) struct ConfigEditor<'a> {
+    api: &'a ScopedApi,
+    group: &'a GroupRecord,
+    actor: &'a Actor,
+    mode: EditMode,
+    expected_revision: Option<Revision>,
+    requires_ports: bool,
+}
+
+impl<'a> ConfigEditor<'a> {
+    /// Starts an edit that needs quorum, and succeeds once it is installed.
+    pub(crate) const fn new(api: &'a ScopedApi, group: &'a GroupRecord, actor: &'a Actor) -> Self {
+        Self { api, group, actor, mode: EditMode::Direct, expected_revision: None, requires_ports: false }
+    }
+
+    /// Makes the edit succeed once it is committed.
+    pub(crate) const fn deferred(self) -> Self {
+        Self { mode: EditMode::Deferred, ..self }
+    }
+
+    /// Makes the edit fail unless the config is at this revision.
+    pub(crate) const fn expecting(self, expected_revision: Option<Revision>) -> Self {
+        Self { expected_revision, ..self }
+    }
+
+    /// Makes the edit fail if a resource gets no port.
+    pub(crate) const fn requiring_ports(self, requires_ports: bool) -> Self {
+        Self { requires_ports, ..self }
+    }
+
+    pub(crate) async fn run(self, changes: Changes<'_>) -> Result<EditOutcome, Problem> {
+        self.api.store.checked_for_group(self.group)?;
+        match Box::pin(self.drive(changes)).await {
+            Err(problem) => Err(self.api.refine_no_agent_error(self.group, problem).await),
+            outcome => outcome,
+        }
+    }
+
+    async fn drive(&self, changes: Changes<'_>) -> Result<EditOutcome, Problem> {
+        let handle = self.api.context.control.group(self.group.id);
+        let mut editor = Editor::new(&handle, self.mode).await;
+        loop {
+            let base = match editor.next().await? {
+                EditorStep::Prepare(base) => base,
+                EditorStep::Done(outcome) => return Ok(outcome),
+            };
+            check_revision(&base, self.expected_revision)?;
+            let settings = changes(&base)?;
+            self.check_listen_addresses(&base, &settings)?;
+            let ports =
+                PortPolicy { has_quota: self.actor.0.scope != Scope::All, is_required: self.requires_ports };
+            if let Some((config, entry)) = editor.commit(&base, settings, ports, self.audit_entry()).await? {
+                self.api.audit.set_provisional_entry(entry);
+                self.api.audit.record_commit();
+                self.api.audit.record_line(audit_writer::revision_line(config.revision()));
+                self.api.audit.record_lines(config.diff_from(&base));
+            }
+        }
+    }
+
+    /// Checks the addresses that the change gives to resources. Keeping an address needs no permission.
+    fn check_listen_addresses(&self, base: &SignedConfig, settings: &[Setting]) -> Result<(), Problem> {
+        for (name, new) in settings.iter().filter_map(Setting::as_resource) {
+            let held = base.resource(name).map(|known| known.listen).unwrap_or_default();
+            if ![held, ListenAddress { port: 0, ..held }].contains(&new.listen) {
+                let context = &self.api.context;
+                check_listen_allowed(
+                    &context.config.ingress,
+                    self.actor,
+                    context.ingress.local_address(new.listen),
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    fn audit_entry(&self) -> AuditRecord {
+        let user = &self.actor.0;
+        AuditRecord {
+            actor_id: user.id.to_string(),
+            group: Some(self.group.id),
+            source: user.id.to_string(),
+            ..audit_writer::new_entry(&user.label(), "config.write", &self.group.label(), "ok")
+        }
+    }
+}
+
+impl ScopedApi {
+    /// Returns the group's config, with every change that was committed before the call.
+    pub(crate) async fn read_config(&self, group: &GroupRecord) -> Result<Arc<SignedConfig>, Problem> {
+        let handle = self.context.control.group(group.id);
+        if self.store.checked_for_group(group)?.is_shared() {
+            handle.refresh().await?;
+        }
+        Ok(handle.read(|controller| controller.config().clone()))
+    }
+}
+
+pub(crate) fn check_revision(config: &SignedConfig, expected: Option<Revision>) -> Result<(), Problem> {
+    let actual = config.revision();
+    let Some(expected) = expected.filter(|expected| *expected != actual) else { return Ok(()) };
+    let message = format!(
+        "revision conflict: expected revision {expected}, but the current revision is {actual}; reload the config and try again"
+    );
+    Err(Problem::new(Code::Aborted, "revision_conflict", message))
+}
+
+/// Returns the settings that turn `base` into `document`. A resource without an address in the document keeps its own.
+pub(crate) fn settings_of_document(
+    base: &SignedConfig,
+    document: &GroupDocument,
+    ingress: &IngressConfig,
+) -> Vec<Setting> {
+    let deleted = base.resources().filter(|(name, _)| !document.config.resources.contains_key(*name));
+    let mut settings: Vec<_> = deleted.map(|(name, _)| Setting::Resource(name.clone(), None)).collect();
+    for (name, resource) in &document.config.resources {
+        let named = document.listen.get(name).map(|listen| listen.with_default_host(ingress.host));
+        let named = named.map(|address| ListenAddress::from_local(address, ingress.host));
+        let listen = named.or_else(|| Some(base.resource(name)?.listen)).unwrap_or_default();
+        settings.push(Setting::resource(name.clone(), resource.clone(), listen));
+    }
+    settings.push(Setting::Destinations(document.config.destinations.clone()));
+    settings.push(Setting::Bandwidth(document.config.bandwidth));
+    settings
+}
+
+/// Parses the `listen` field of a request. Returns `None` if it is empty.
+pub(crate) fn parse_listen(
+    text: &str,
+    ingress: &IngressConfig,
+) -> Result<Option<ListenAddress>, IngressError> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let address = match text.parse::<ListenAddress>() {
+        Ok(listen) => listen.with_default_host(ingress.host),
+        Err(_) => parse_listen_address(text)?,
+    };
+    Ok(Some(ListenAddress::from_local(address, ingress.host)))
+}
+
+/// Limits everyone except global admins to the addresses and ports that the gateway's config allows.
+pub(crate) fn check_listen_allowed(
+    config: &IngressConfig,
+    Actor(user): &Actor,
+    address: SocketAddr,
+) -> Result<(), Problem> {
+    if user.role == UserRole::Admin && user.scope == Scope::All {
+        return Ok(());
+    }
+    let (denied, kind, allowed): (_, _, Vec<_>) = if !config.permits_listen_address(address.ip()) {
+        let allowed = config.allowed_addresses.iter().chain([&config.host]);
+        (format!("address {}", address.ip()), "addresses", allowed.map(ToString::to_string).collect())
+    } else if !config.permits_listen_port(address.port()) {
+        let allowed = config.allowed_ports.iter().chain([&config.ports]);
+        (format!("port {}", address.port()), "ports", allowed.map(ToString::to_string).collect())
+    } else {
+        return Ok(());
+    };
+    let message = format!(
+        "listen: {denied} is not allowed on this gateway (allowed: {}); only an admin with access to all groups can use other {kind}",
+        allowed.join(", ")
+    );
+    Err(Problem::new(Code::PermissionDenied, "listen_denied", message))
+}
+
+impl From<CommitError> for Problem {
+    fn from(error: CommitError) -> Self {
+        let error = match error {
+            CommitError::Edit(error) => error,
+            CommitError::Port(error) => return error.into(),
+            CommitError::Read(error) => return error.into(),
+            // A read-only database has certainly not committed anything.
+            CommitError::Write(error) if error.is_read_only() => return error.into(),
+            CommitError::Write(error) => return Self::from(error).after_possible_change(),
+        };
+        let code = match error {
+            EditError::NoQuorum { .. }
+            | EditError::Level { .. }
+            | EditError::TooManyResources
+            | EditError::TooManySecrets
+            | EditError::TooLarge => Code::FailedPrecondition,
+            EditError::NoAgent
+            | EditError::NoLeader
+            | EditError::Restoring
+            | EditError::Contended
+            | EditError::Unconfirmed { .. } => Code::Unavailable,
+        };
+        let maybe_applied = matches!(error, EditError::Unconfirmed { .. });
+        Self { maybe_applied, ..Self::new(code, error.reason(), error.to_string()) }
+    }
+}

@@ -1,0 +1,117 @@
+//! Lays the resources and settings that a document declares over a group's config.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+};
+
+use serde_json::{Map, Value};
+use warren_core::{
+    config::{GroupDocument, ListenAddress},
+    config_reader::{ProblemCollector, SectionReader},
+    id::Name,
+    signed_config::{Setting, SignedConfig},
+};
+
+const RESOURCES: &str = "resources";
+
+/// A group's config document, parsed as YAML but not validated.
+pub(super) type ConfigTree = Map<String, Value>;
+
+/// Declared resources and settings. Each replaces its namesake, and the others stay.
+#[derive(Debug, Clone)]
+pub(super) struct ConfigPatch {
+    pub(super) config: ConfigTree,
+    /// Whether everything else is removed, except the quick-start resources, which belong to their agents.
+    pub(super) prune: bool,
+}
+
+impl ConfigPatch {
+    /// Returns `current` with this patch applied.
+    pub(super) fn apply_to(&self, mut current: ConfigTree) -> ConfigTree {
+        let mut resources = resources_of(&current).cloned().unwrap_or_default();
+        if self.prune {
+            current.clear();
+            resources.retain(|_, resource| !resource["agents"]["quick_start"].is_null());
+        }
+        resources.extend(resources_of(&self.config).cloned().unwrap_or_default());
+        current.extend(self.config.clone().into_iter().filter(|(_, value)| !value.is_null()));
+        current.insert(RESOURCES.to_owned(), Value::Object(resources));
+        current
+    }
+
+    /// Returns the changes that have the effect of [`Self::apply_to`] on `base`, and give resources the addresses in
+    /// `listen`. The patch must be valid.
+    pub(super) fn to_settings(
+        &self,
+        base: &SignedConfig,
+        listen: &BTreeMap<Name, SocketAddr>,
+        host: IpAddr,
+    ) -> Vec<Setting> {
+        let declared = read_tree(self.config.clone()).config;
+        let pruned = base.resources().filter(|(name, known)| {
+            self.prune
+                && known.resource.agents.quick_start.is_none()
+                && !declared.resources.contains_key(*name)
+        });
+        let mut settings: Vec<_> = pruned.map(|(name, _)| Setting::Resource(name.clone(), None)).collect();
+        for (name, resource) in declared.resources {
+            let named = listen.get(&name).map(|address| ListenAddress::from_local(*address, host));
+            let listen = named.or_else(|| Some(base.resource(&name)?.listen)).unwrap_or_default();
+            settings.push(Setting::resource(name, resource, listen));
+        }
+        let is_set = |key: &str| self.prune || self.config.get(key).is_some_and(|value| !value.is_null());
+        settings.extend(is_set("destinations").then_some(Setting::Destinations(declared.destinations)));
+        settings.extend(is_set("bandwidth").then_some(Setting::Bandwidth(declared.bandwidth)));
+        settings
+    }
+}
+
+pub(super) fn resources_of(tree: &ConfigTree) -> Option<&Map<String, Value>> {
+    tree.get(RESOURCES)?.as_object()
+}
+
+pub(super) fn tree_of(config: &SignedConfig) -> ConfigTree {
+    match serde_json::to_value(config.to_document().config) {
+        Ok(Value::Object(tree)) => tree,
+        _ => ConfigTree::new(),
+    }
+}
+
+/// Returns the valid parts of `tree`.
+pub(super) fn read_tree(tree: ConfigTree) -> GroupDocument {
+    GroupDocument::read(SectionReader::root(Value::Object(tree), &ProblemCollector::default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_core::{config_reader::parse_yaml, signed_config::testing};
+
+    use super::*;
+
+    #[test]
+    fn committed_settings_have_the_planned_effect() {
+        let patch = |text, prune| ConfigPatch {
+            config: parse_yaml("test", text).unwrap().as_object().unwrap().clone(),
+            prune,
+        };
+        let commit = |base: &SignedConfig, patch: &ConfigPatch| {
+            testing::edited(base, patch.to_settings(base, &BTreeMap::new(), [127, 0, 0, 1].into()))
+        };
+        let current = "{resources: {old: {target: 'a:1'}, own: {target: 'a:2', agents: {quick_start: 'a:2'}}}, \
+                       destinations: {deny: [x]}, bandwidth: 1Mbit}";
+        let base = commit(&SignedConfig::default(), &patch(current, false));
+        for text in [
+            "{}",
+            "resources: {old: {target: 'b:1'}}",
+            "{resources: {new: {target: 'c:1'}}, destinations: {}}",
+        ] {
+            for patch in [patch(text, false), patch(text, true)] {
+                let planned = read_tree(patch.apply_to(tree_of(&base))).config;
+                assert_eq!(commit(&base, &patch).to_document().config, planned, "{patch:?}");
+            }
+        }
+        assert_eq!(commit(&base, &patch("{}", false)), base);
+        assert_eq!(commit(&base, &patch("{}", true)).resources().count(), 1);
+    }
+}

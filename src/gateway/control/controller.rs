@@ -1,0 +1,980 @@
+//! The controller of one group on one gateway.
+//!
+//! It holds the latest config and site record that this gateway has seen anywhere, and neither ever goes back in
+//! time. Each [poll](GroupController::poll) compares them with the store and with the agents, and asks for what is
+//! missing:
+//!
+//! | It finds | It asks for |
+//! |---|---|
+//! | An agent with a config that its own may not include | [`Task::Fetch`], and a merge if neither includes the other |
+//! | A store that lacks something | [`Task::SaveConfig`] or [`Task::SaveSite`] |
+//! | A group that lacks the stored config | [`Task::Install`] |
+//! | A group that cannot form a quorum, or whose log went back | [`Task::SaveSite`] with a grant |
+//! | A declared resource that does not exist, or one without a port | [`Task::Edit`] |
+//!
+//! Nothing is remembered about work in progress except that it is, so a gateway may die at any point.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    fmt,
+    sync::Arc,
+};
+
+use warren_core::{
+    config::ListenAddress,
+    epoch_grant::{EpochGrant, GrantReason, SignedGrant},
+    id::{AgentId, GroupId, Name},
+    membership::{Members, VoterSet, VoterStatement},
+    signed::{Signed, SigningKey, VerifyingKey},
+    signed_config::{ConfigUpdate, ConfigVersion, Conflict, RevisionInput, Setting, SignedConfig},
+    state::{Declarations, FeatureLevel, Revision},
+    status::ConditionKind,
+};
+
+use crate::{
+    delivery::{AgentLink, InstallResult, Pacer},
+    edit::EditError,
+    recovery::{Evidence, RecoveryTimer},
+    report::{AgentReport, Contacts, reports},
+    site::{Membership, SiteRecord, majority},
+};
+
+/// The author of the revisions that no user or agent asked for.
+const GATEWAY_AUTHOR: &str = "gateway";
+/// How often to poll while anything is unsettled. This and all other times are in milliseconds.
+const TICK_MS: u64 = 250;
+/// How long an agent may be ahead before its config is fetched. A peer gateway's commit arrives sooner.
+const FETCH_DELAY_MS: u64 = 200;
+/// How long edits wait for the config of an agent that is ahead.
+const FETCH_WAIT_MS: u64 = 2_000;
+/// Minimum time between two saves of the site record, and between two automatic edits.
+const WRITE_INTERVAL_MS: u64 = 200;
+/// How long a grant is offered to its seed.
+const GRANT_LIFETIME_MS: u64 = 30_000;
+/// How long the reports of the peer gateways count.
+const PEER_REPORT_LIFETIME_MS: u64 = 3_000;
+/// How long the store or the group may lack the config before that is a condition.
+const CONDITION_DELAY_MS: u64 = 2_000;
+/// How long the conflicts of a merge are a condition, unless they are resolved.
+const CONFLICT_LIFETIME_MS: u64 = 24 * 3_600_000;
+/// How long a resource waits for its port after a restore of the store. The store may only seem to have given it to a
+/// resource of a group whose agents have not reconnected yet.
+const PORT_WAIT_MS: u64 = 60_000;
+/// How many fetched configs are remembered as included.
+const MAX_INCLUDED: usize = 32;
+
+/// The key that all gateways of a store share.
+pub trait GatewayKey: SigningKey + VerifyingKey + fmt::Debug + Send + Sync {}
+
+impl<T: SigningKey + VerifyingKey + fmt::Debug + Send + Sync> GatewayKey for T {}
+
+/// The gateway's clocks, and a fresh random number.
+#[derive(Debug, Clone, Copy)]
+pub struct Now {
+    /// Monotonic.
+    pub ms: u64,
+    pub unix_ms: u64,
+    pub random: u64,
+}
+
+/// What a gateway sees of a group without asking anyone.
+#[derive(Debug, Clone, Default)]
+pub struct Surroundings {
+    /// The agents that have a tunnel to this gateway.
+    pub local: Contacts,
+    /// Those of [`GroupController::known_agents`] that are revoked.
+    pub revoked: BTreeSet<AgentId>,
+    /// Whether no other gateway can share the store.
+    pub is_standalone: bool,
+    pub has_member_at_peer: bool,
+    /// A gateway that drains is losing its tunnels, and must not conclude that the agents are lost.
+    pub is_draining: bool,
+}
+
+/// A group's row in the store.
+#[derive(Debug, Clone, Default)]
+pub struct StoredState {
+    pub config: Arc<SignedConfig>,
+    pub site: SiteRecord,
+    /// Increases with each write of `site`.
+    pub site_version: u64,
+}
+
+/// Replaces the stored config if it is still `base`.
+#[derive(Debug, Clone)]
+pub struct ConfigWrite {
+    pub base: Arc<SignedConfig>,
+    pub next: Arc<SignedConfig>,
+    /// The conflicts of the merge that made `next`.
+    pub conflicts: Vec<Conflict>,
+}
+
+/// The store's response to a [`ConfigWrite`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CommitResult {
+    Committed,
+    /// The stored config is not `base`.
+    Conflict,
+    /// Other resources have the listen addresses of these.
+    AddressesTaken(Vec<Name>),
+}
+
+/// Replaces the stored site record if it is still at `version`.
+#[derive(Debug, Clone)]
+pub struct SiteWrite {
+    pub version: u64,
+    pub site: SiteRecord,
+    /// The grant that this write issues.
+    pub grant: Option<SignedGrant>,
+}
+
+/// I/O that the controller asks for. Each task must be followed by a call of the method that it names.
+#[derive(Debug, Clone)]
+pub enum Task {
+    /// Read the group's row. See [`GroupController::on_loaded`] and [`GroupController::finish_store_task`].
+    Load,
+    /// See [`GroupController::on_config_saved`] and [`GroupController::finish_store_task`].
+    SaveConfig(ConfigWrite),
+    /// See [`GroupController::on_site_saved`] and [`GroupController::finish_store_task`].
+    SaveSite(SiteWrite),
+    /// Read a config from an agent. See [`GroupController::finish_fetch`].
+    Fetch { agent: AgentId, version: ConfigVersion },
+    /// Send a config to a member. See [`GroupController::finish_install`].
+    Install { agent: AgentId, update: ConfigUpdate, is_catch_up: bool },
+    /// Make the [`GroupController::automatic_edit`]. See [`GroupController::finish_automatic_edit`].
+    Edit,
+    /// Find out which agents may replace the revoked members. See [`GroupController::finish_listing_replacements`].
+    ListReplacements,
+}
+
+/// An edit that no user asked for. It loses every conflict.
+#[derive(Debug, Clone)]
+pub struct AutomaticEdit {
+    pub author: String,
+    pub settings: Vec<Setting>,
+}
+
+/// Something that has happened, for the log, the metrics and the audit log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Notice {
+    /// The group had lost installed changes, and has this revision now.
+    GroupRestored(Revision),
+    EpochStarted(EpochGrant),
+    /// The store had lost the voters of this epoch, and an agent supplied them.
+    VotersRestored(u64),
+}
+
+/// What the data path acts on.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Decision {
+    pub config: Arc<SignedConfig>,
+    /// The latest revision that a majority of the voters has had.
+    pub installed_revision: Revision,
+    /// The members to route to, and their epoch. A minority may have reported them.
+    pub members: Arc<Members>,
+    pub epoch: u64,
+    /// The agreed voters, without revoked ones.
+    pub voters: VoterSet,
+    /// The connected agents that may get sessions, if they are members, each with its latest arrival.
+    pub routable: BTreeMap<AgentId, u64>,
+    /// For every agent to keep.
+    pub signed_voters: Option<Signed<VoterStatement>>,
+    /// For its seed only.
+    pub grant: Option<SignedGrant>,
+}
+
+/// See the [module's documentation](self).
+#[derive(Debug)]
+pub struct GroupController {
+    group: GroupId,
+    key: Arc<dyn GatewayKey>,
+    config: Arc<SignedConfig>,
+    /// Earlier configs that `config` includes, although its head does not list them.
+    included: VecDeque<ConfigVersion>,
+    /// An agent's config that has to be merged with `config`.
+    diverged: Option<Arc<SignedConfig>>,
+    /// The latest revision in the history of `config` that a majority of the voters has had.
+    installed: Revision,
+    site: SiteRecord,
+    unconfirmed: Option<Membership>,
+    signed_voters: Option<Signed<VoterStatement>>,
+    /// The connected agents that some gateway has recorded as voters.
+    proven_voters: BTreeSet<AgentId>,
+    /// The row as it was last read or written.
+    stored: Option<StoredState>,
+    is_stored_stale: bool,
+    /// The resources whose ports went to others while the store lacked them.
+    taken_addresses: Vec<Name>,
+    surroundings: Surroundings,
+    /// The peer gateways' contacts, whether all of them answered, and when.
+    peers: Option<(Contacts, bool, u64)>,
+    replacements: BTreeSet<AgentId>,
+    links: BTreeMap<AgentId, AgentLink>,
+    /// Why the group rejected the last install.
+    rejection: String,
+    pending_since_ms: Option<u64>,
+    unsaved_since_ms: Option<u64>,
+    next_site_save_ms: u64,
+    recovery: RecoveryTimer,
+    store_tasks: Pacer,
+    edits: Pacer,
+    replacement_lists: Pacer,
+    notices: Vec<Notice>,
+}
+
+/// Inputs.
+impl GroupController {
+    pub fn new(group: GroupId, key: Arc<dyn GatewayKey>) -> Self {
+        Self {
+            group,
+            key,
+            config: Arc::default(),
+            included: VecDeque::new(),
+            diverged: None,
+            installed: 0,
+            site: SiteRecord::default(),
+            unconfirmed: None,
+            signed_voters: None,
+            proven_voters: BTreeSet::new(),
+            stored: None,
+            is_stored_stale: false,
+            taken_addresses: Vec::new(),
+            surroundings: Surroundings::default(),
+            peers: None,
+            replacements: BTreeSet::new(),
+            links: BTreeMap::new(),
+            rejection: String::new(),
+            pending_since_ms: None,
+            unsaved_since_ms: None,
+            next_site_save_ms: 0,
+            recovery: RecoveryTimer::default(),
+            store_tasks: Pacer::default(),
+            edits: Pacer::default(),
+            replacement_lists: Pacer::default(),
+            notices: Vec::new(),
+        }
+    }
+
+    /// Takes in the agents' latest reports. Call this after every other input too, and before every output.
+    pub fn observe(&mut self, surroundings: Surroundings, now: Now) {
+        self.surroundings = surroundings;
+        self.peers.take_if(|(.., at_ms)| now.ms > *at_ms + PEER_REPORT_LIFETIME_MS);
+        self.update_proven_voters();
+        self.update_membership();
+        self.discount_outdated_quorums();
+        self.update_installed();
+        self.site.level = self.site.level.max(self.feature_level());
+        self.update_links(now);
+        let since = |was: Option<u64>, is: bool| is.then(|| was.unwrap_or(now.ms));
+        self.taken_addresses.retain(|_| self.unsaved_since_ms.is_some());
+        self.pending_since_ms = since(self.pending_since_ms, self.installed < self.config.revision());
+        self.unsaved_since_ms = since(self.unsaved_since_ms, self.stored.is_some() && !self.is_saved());
+    }
+
+    /// Records the agents that the other gateways can reach, and whether all of them have said so.
+    pub fn on_peer_contacts(&mut self, contacts: Contacts, is_complete: bool, now: Now) {
+        self.peers = Some((contacts, is_complete, now.ms));
+    }
+
+    /// Records that another gateway, or a restore, may have changed the group's row.
+    pub const fn on_store_changed(&mut self) {
+        self.is_stored_stale = true;
+    }
+
+    pub fn on_loaded(&mut self, stored: StoredState) {
+        self.adopt_if_later(&stored.config);
+        self.site.join(&stored.site);
+        self.stored = Some(stored);
+    }
+
+    pub fn on_config_saved(&mut self, write: &ConfigWrite, result: &CommitResult) {
+        match result {
+            CommitResult::Committed => {
+                self.adopt_if_later(&write.next);
+                self.taken_addresses.clear();
+                if let Some(stored) =
+                    self.stored.as_mut().filter(|stored| write.next.includes(&stored.config))
+                {
+                    stored.config = write.next.clone();
+                }
+            }
+            CommitResult::Conflict => self.is_stored_stale = true,
+            CommitResult::AddressesTaken(names) => self.taken_addresses.clone_from(names),
+        }
+    }
+
+    pub fn on_site_saved(&mut self, write: &SiteWrite, was_saved: bool) {
+        let Some(stored) = self.stored.as_mut().filter(|_| was_saved) else {
+            self.is_stored_stale = true;
+            return;
+        };
+        stored.site.clone_from(&write.site);
+        stored.site_version = write.version + 1;
+        if write.grant.is_some() {
+            self.site.grant.clone_from(&write.grant);
+        }
+    }
+
+    /// Ends a [`Task::Load`], [`Task::SaveConfig`] or [`Task::SaveSite`]. A write that failed may have happened.
+    pub fn finish_store_task(&mut self, has_succeeded: bool, now: Now) {
+        self.is_stored_stale |= !has_succeeded;
+        if has_succeeded && self.taken_addresses.is_empty() {
+            // A read that succeeds does not show that writes will.
+            let failures =
+                if self.is_saved() && !self.is_site_unsaved() { 0 } else { self.store_tasks.failures };
+            self.store_tasks.succeed(now.ms);
+            self.store_tasks.failures = failures;
+        } else {
+            self.store_tasks.fail(now.ms);
+        }
+    }
+
+    pub fn finish_fetch(&mut self, agent: AgentId, config: Option<SignedConfig>, now: Now) {
+        let is_genuine =
+            |config: &SignedConfig| config.head().is_some_and(|head| head.is_valid(self.group, &*self.key));
+        let config =
+            config.filter(is_genuine).filter(|config| !self.includes(config.version())).map(Arc::new);
+        if let Some(link) = self.links.get_mut(&agent) {
+            if config.is_some() {
+                link.fetch.succeed(now.ms + FETCH_DELAY_MS)
+            } else {
+                link.fetch.fail(now.ms)
+            }
+        }
+        let Some(config) = config else { return };
+        if self.config.includes(&config) {
+            self.remember_included(config.version());
+        } else {
+            self.adopt_if_later(&config);
+            // The store may have it already.
+            self.is_stored_stale = true;
+            if !self.includes(config.version()) {
+                self.diverged = Some(config);
+            }
+        }
+    }
+
+    /// `installed_before` is the [`Decision::installed_revision`] from when the task started.
+    pub fn finish_install(
+        &mut self,
+        agent: AgentId,
+        result: &InstallResult,
+        installed_before: Revision,
+        now: Now,
+    ) {
+        if let Some(link) = self.links.get_mut(&agent) {
+            link.finish_install(result, now.ms);
+        }
+        match result {
+            InstallResult::Applied(applied) => {
+                self.rejection.clear();
+                if applied.previous_revision < installed_before.min(applied.config.revision) {
+                    self.notices.push(Notice::GroupRestored(applied.config.revision));
+                }
+            }
+            InstallResult::Rejected(reason) => self.rejection.clone_from(reason),
+            InstallResult::Failed => {}
+        }
+    }
+
+    pub fn finish_automatic_edit(&mut self, has_changed_config: bool, now: Now) {
+        if has_changed_config {
+            self.edits.succeed(now.ms + WRITE_INTERVAL_MS)
+        } else {
+            self.edits.fail(now.ms)
+        }
+    }
+
+    pub fn finish_listing_replacements(&mut self, replacements: BTreeSet<AgentId>, now: Now) {
+        self.replacements = replacements;
+        self.replacement_lists.fail(now.ms);
+    }
+
+    fn adopt_if_later(&mut self, config: &Arc<SignedConfig>) {
+        if config.version() == self.config.version() || !config.includes(&self.config) {
+            return;
+        }
+        let previous = std::mem::replace(&mut self.config, config.clone()).version();
+        self.remember_included(previous);
+        if let Some(merged) = self.diverged.take_if(|diverged| config.includes(diverged)) {
+            self.remember_included(merged.version());
+        }
+    }
+
+    fn remember_included(&mut self, version: ConfigVersion) {
+        if !self.includes(version) {
+            self.included.truncate(MAX_INCLUDED - 1);
+            self.included.push_front(version);
+        }
+    }
+
+    fn update_proven_voters(&mut self) {
+        self.proven_voters.retain(|agent| self.surroundings.local.contains_key(agent));
+        for (agent, report) in reports(&self.surroundings.local) {
+            let is_proof = |statement: &Signed<VoterStatement>| {
+                statement.set.voters.contains(&agent) && statement.is_valid(self.group, &*self.key)
+            };
+            let is_proven = self.proven_voters.contains(&agent)
+                || self.site.membership.set.voters.contains(&agent)
+                || report.known_voters.as_ref().is_some_and(is_proof);
+            self.proven_voters.extend(is_proven.then_some(agent));
+        }
+    }
+
+    fn update_membership(&mut self) {
+        for (agent, report) in reports(&self.surroundings.local) {
+            let known = &self.site.membership.set;
+            if let Some(statement) = report.known_voters.as_ref().filter(|statement| {
+                statement.set.position() > known.position()
+                    && (statement.set.epoch, &statement.set.voters) != (known.epoch, &known.voters)
+                    && statement.is_valid(self.group, &*self.key)
+            }) {
+                // A peer gateway may have signed it a moment ago.
+                if self.surroundings.is_standalone || !self.surroundings.has_member_at_peer {
+                    self.notices.push(Notice::VotersRestored(statement.set.epoch));
+                }
+                self.site.membership.set.clone_from(&statement.set);
+            }
+            // The latest epoch that its seed has started is the group's, even if the store has forgotten the grant.
+            let started = self.site.grant.iter().chain(&report.raft.grant).find(|grant| {
+                (grant.seed, grant.epoch) == (agent, report.epoch)
+                    && grant.epoch > self.site.membership.set.epoch
+                    && (report.has_quorum || report.applied >= report.raft.last_log_index)
+                    && grant.is_valid(self.group, &*self.key)
+            });
+            let reported = started.map(|grant| (**grant, Membership::reported(report)));
+            if let Some((grant, reported)) = reported.filter(|(_, reported)| !reported.set.voters.is_empty())
+            {
+                self.notices.push(Notice::EpochStarted(grant));
+                self.site.membership = reported;
+            }
+        }
+        let no_contacts = Contacts::new();
+        let remote = self.peers.as_ref().map_or(&no_contacts, |(contacts, ..)| contacts);
+        if let Some(agreed) = self.site.membership.agreed(&self.voters(), &self.surroundings.local, remote) {
+            self.site.membership = agreed;
+            self.unconfirmed = None;
+        }
+        let agreed = &self.site.membership;
+        let unconfirmed =
+            agreed.unconfirmed(&self.voters(), &self.surroundings.local).or(self.unconfirmed.take());
+        self.unconfirmed = unconfirmed
+            .filter(|later| later.set.position() > agreed.set.position() && !later.has_same_members(agreed));
+        let is_signed = |signed: &Signed<VoterStatement>| {
+            (signed.set.epoch, &signed.set.voters) == (agreed.set.epoch, &agreed.set.voters)
+        };
+        if agreed.set.epoch > 0 && !self.signed_voters.as_ref().is_some_and(is_signed) {
+            let statement = VoterStatement { group: self.group, set: agreed.set.clone() };
+            self.signed_voters = Some(Signed::new(statement, &*self.key));
+        }
+    }
+
+    fn discount_outdated_quorums(&mut self) {
+        let known = VoterSet { voters: self.voters(), ..self.site.membership.set };
+        let remote = self.peers.iter_mut().flat_map(|(contacts, ..)| contacts);
+        for (agent, contact) in self.surroundings.local.iter_mut().chain(remote) {
+            if let Some(report) = &mut contact.report {
+                report.has_quorum &= report.epoch >= known.epoch
+                    && !known.is_outdated_sole_voter(*agent, report.position(), &report.raft);
+            }
+        }
+    }
+
+    /// A config is installed once a majority of the voters reports it. If no majority can report to this gateway, one
+    /// member's word has to do, as in Raft itself.
+    fn update_installed(&mut self) {
+        let voters = self.voters();
+        let has_config =
+            |(_, report): &(AgentId, &AgentReport)| self.config.follows(report.replicated_config);
+        let by_voters = reports(&self.surroundings.local).filter(|(agent, _)| voters.contains(agent));
+        let mut versions: Vec<_> =
+            by_voters.filter(has_config).map(|(_, report)| report.replicated_config).collect();
+        versions.sort_unstable();
+        let by_majority = versions.len().checked_sub(majority(&voters)).map(|index| versions[index]);
+        let can_majority_report =
+            self.working_members().filter(|(agent, _)| voters.contains(agent)).count() >= majority(&voters);
+        let by_one =
+            self.working_members().filter(has_config).map(|(_, report)| report.replicated_config).max();
+        let by_store = Some(self.site.installed).filter(|version| self.config.follows(*version));
+        let latest =
+            by_majority.max(by_one.filter(|_| !can_majority_report)).max(by_store).unwrap_or_default();
+        self.installed = self.installed.max(latest.revision);
+        self.site.installed = self.site.installed.max(latest);
+    }
+
+    fn update_links(&mut self, now: Now) {
+        let mut links = std::mem::take(&mut self.links);
+        let arrival_of = |agent: &AgentId| self.surroundings.local.get(agent).map(|contact| contact.arrival);
+        links.retain(|agent, link| arrival_of(agent) == Some(link.arrival));
+        for (agent, report) in reports(&self.surroundings.local) {
+            let link = links.entry(agent).or_default();
+            link.arrival = arrival_of(&agent).unwrap_or(0);
+            let is_known = self.unknown_config(report).is_none();
+            link.is_routable |= is_known;
+            link.unknown_since_ms = (!is_known).then(|| link.unknown_since_ms.unwrap_or(now.ms));
+        }
+        self.links = links;
+    }
+}
+
+/// Outputs.
+impl GroupController {
+    /// Returns the tasks to start now.
+    pub fn poll(&mut self, now: Now) -> Vec<Task> {
+        let evidence = self.evidence();
+        let recovery =
+            self.recovery.check(&evidence, now.ms).filter(|_| self.offered_grant(&evidence, now).is_none());
+        let mut tasks = self.next_fetches(now);
+        tasks.extend(self.next_store_task(recovery, now));
+        tasks.extend(self.next_install(now));
+        tasks.extend(self.next_catch_ups(now));
+        if self.edits.is_ready(now.ms) && self.automatic_edit().is_some() && self.edits.try_start(now.ms) {
+            tasks.push(Task::Edit);
+        }
+        let has_log = reports(&self.surroundings.local).any(|(_, report)| report.epoch > 0);
+        if self.stored.is_some()
+            && evidence.is_orphaned()
+            && has_log
+            && self.replacement_lists.try_start(now.ms)
+        {
+            tasks.push(Task::ListReplacements);
+        }
+        tasks
+    }
+
+    /// Returns after how many milliseconds to poll again if no input arrives. A settled group needs no timer.
+    pub fn next_poll_ms(&self, now: Now) -> Option<u64> {
+        let lacks_config = |(_, report): (AgentId, &AgentReport)| {
+            report.config != self.config.version() || report.replicated_config != self.config.version()
+        };
+        let is_unsettled = self.is_stored_stale
+            || self.stored.is_some() && (!self.is_saved() || self.is_site_unsaved())
+            || reports(&self.surroundings.local).any(lacks_config)
+            || self.pending_since_ms.is_some_and(|since_ms| now.ms <= since_ms + CONDITION_DELAY_MS)
+            || self.needs_peer_contacts()
+            || self.peers.is_some()
+            || self.automatic_edit().is_some();
+        if is_unsettled { Some(TICK_MS) } else { self.conflicts(now).map(|_| CONFLICT_LIFETIME_MS / 100) }
+    }
+
+    pub fn decision(&self, now: Now) -> Decision {
+        let routed = self.routed_membership();
+        let routable = self.links.iter().filter(|(_, link)| link.is_routable);
+        Decision {
+            config: self.config.clone(),
+            installed_revision: self.installed,
+            members: routed.members.clone(),
+            epoch: routed.set.epoch,
+            voters: VoterSet { voters: self.voters(), ..self.site.membership.set },
+            routable: routable.map(|(agent, link)| (*agent, link.arrival)).collect(),
+            signed_voters: self.signed_voters.clone(),
+            grant: self.site.pending_grant().and_then(|_| self.offered_grant(&self.evidence(), now)),
+        }
+    }
+
+    /// Returns each condition that the controller is responsible for, with its detail if it is raised.
+    pub fn conditions(&self, now: Now) -> [(ConditionKind, Option<String>); 4] {
+        let is_lasting =
+            |since_ms: Option<u64>| since_ms.is_some_and(|since_ms| now.ms >= since_ms + CONDITION_DELAY_MS);
+        let is_out_of_reach =
+            self.working_members().next().is_none() && !self.surroundings.has_member_at_peer;
+        let is_pending =
+            is_lasting(self.pending_since_ms) || self.pending_since_ms.is_some() && is_out_of_reach;
+        let rolled_back = if is_lasting(self.unsaved_since_ms) {
+            Some("the store lacks changes that the group or a gateway has".to_owned())
+        } else {
+            self.evidence().is_rolled_back().then(|| "the agents have lost committed log entries".to_owned())
+        };
+        [
+            (ConditionKind::ConfigPending, is_pending.then(|| self.rejection.clone())),
+            (ConditionKind::ConfigRolledBack, rolled_back),
+            (ConditionKind::ConfigConflict, self.conflicts(now)),
+            (ConditionKind::LogHoldersOffline, self.offline_log_holders()),
+        ]
+    }
+
+    pub fn take_notices(&mut self) -> Vec<Notice> {
+        std::mem::take(&mut self.notices)
+    }
+
+    /// The latest config that this gateway has seen.
+    pub const fn config(&self) -> &Arc<SignedConfig> {
+        &self.config
+    }
+
+    pub const fn installed_revision(&self) -> Revision {
+        self.installed
+    }
+
+    pub const fn site(&self) -> &SiteRecord {
+        &self.site
+    }
+
+    /// Returns the agents whose revocation matters to the controller.
+    pub fn known_agents(&self) -> impl Iterator<Item = AgentId> {
+        self.site.membership.agents().chain(self.site.grant.as_ref().map(|grant| grant.seed))
+    }
+
+    /// Returns whether the local agents alone cannot settle the group's membership or its recovery.
+    pub fn needs_peer_contacts(&self) -> bool {
+        if reports(&self.surroundings.local).next().is_none() {
+            return false;
+        }
+        let evidence = self.evidence();
+        let agreed = &self.site.membership;
+        let mut voters =
+            reports(&self.surroundings.local).filter(|(agent, _)| agreed.set.voters.contains(agent));
+        let disagrees = |report: &AgentReport| {
+            evidence.is_behind(report)
+                || report.epoch != agreed.set.epoch
+                || report.members.members != agreed.members
+        };
+        self.working_members().next().is_none()
+            || evidence.is_orphaned()
+            || evidence.has_rival_log
+            || voters.any(|(_, report)| disagrees(report))
+    }
+
+    /// Returns the agents that respond to this gateway, for its peers.
+    pub fn local_contacts(&self) -> Contacts {
+        let mut contacts = self.surroundings.local.clone();
+        contacts.retain(|_, contact| contact.responding_ms.is_some());
+        contacts
+    }
+
+    pub fn evidence(&self) -> Evidence {
+        let mut contacts = self.local_contacts();
+        for (agent, remote) in self.peers.iter().flat_map(|(contacts, ..)| contacts) {
+            let known = contacts.entry(*agent).or_insert_with(|| remote.clone());
+            known.responding_ms = known.responding_ms.max(remote.responding_ms);
+        }
+        contacts.retain(|agent, _| !self.surroundings.revoked.contains(agent));
+        let have_peers_answered =
+            self.surroundings.is_standalone || self.peers.as_ref().is_some_and(|peers| peers.1);
+        Evidence {
+            site: self.site.clone(),
+            revoked: self.surroundings.revoked.clone(),
+            contacts,
+            is_complete: have_peers_answered && !self.surroundings.is_draining,
+            replacements: self.replacements.clone(),
+            has_rival_log: self.has_rival_log(),
+        }
+    }
+
+    /// Returns the write that grants a new epoch to `seed`, or `None` if the group's row has not been read. This is
+    /// the only way to start a group, or to recover one.
+    pub fn grant(&self, seed: AgentId, reason: GrantReason, now: Now) -> Option<SiteWrite> {
+        let epoch = self.evidence().next_epoch(now.unix_ms);
+        let grant = EpochGrant { group: self.group, epoch, seed, reason, issued_at_ms: now.unix_ms };
+        let grant = Some(Signed::new(grant, &*self.key));
+        let site = SiteRecord { grant: grant.clone(), ..self.site.clone() };
+        Some(SiteWrite { version: self.stored.as_ref()?.site_version, site, grant })
+    }
+
+    /// Returns the edit that creates a declared resource, or gives ports to the resources without one.
+    pub fn automatic_edit(&self) -> Option<AutomaticEdit> {
+        if !self.is_saved() {
+            return None;
+        }
+        let members = &self.site.membership.members;
+        let attributes = members.values().map(|member| &member.attributes).collect();
+        let declarations = Declarations { config: &self.config, members: attributes };
+        // A declaration is relative to the config that its agent has.
+        let is_in_sync =
+            self.working_members().any(|(_, report)| report.replicated_config == self.config.version());
+        let mut declaring =
+            members.iter().filter(|(agent, _)| is_in_sync && !self.surroundings.revoked.contains(agent));
+        let declared = declaring.find_map(|(agent, member)| {
+            let setting =
+                declarations.setting_for(member.attributes.quick_start.as_ref()?, member.declared_at)?;
+            Some(AutomaticEdit { author: format!("agent {agent}"), settings: vec![setting] })
+        });
+        declared.or_else(|| {
+            let settings = self.config.entries().map(|entry| &entry.setting);
+            let portless = settings
+                .filter(|setting| setting.as_resource().is_some_and(|(_, known)| known.listen.port == 0));
+            let settings: Vec<_> = portless.cloned().collect();
+            (!settings.is_empty()).then(|| AutomaticEdit { author: GATEWAY_AUTHOR.to_owned(), settings })
+        })
+    }
+
+    pub(crate) fn revision_input<'a>(&'a self, author: &'a str, now: Now) -> RevisionInput<'a> {
+        let key = &*self.key;
+        RevisionInput {
+            group: self.group,
+            author,
+            now_ms: now.unix_ms,
+            id: now.random,
+            is_low_priority: false,
+            key,
+        }
+    }
+
+    /// Checks that the store has everything that this gateway has seen. An edit that began at `started_ms` also waits a
+    /// moment for what the gateway is about to see. Any agent can claim to be ahead, so that wait must end.
+    pub(crate) fn check_saved(&self, started_ms: u64, now: Now) -> Result<(), EditError> {
+        let is_fetching = |link: &AgentLink| {
+            link.fetch.failures == 0
+                && link
+                    .unknown_since_ms
+                    .is_some_and(|since_ms| now.ms < since_ms.min(started_ms) + FETCH_WAIT_MS)
+        };
+        if self.is_saved() && !self.links.values().any(is_fetching) {
+            Ok(())
+        } else {
+            Err(EditError::Restoring)
+        }
+    }
+
+    /// Checks that the group can install a config through this gateway now.
+    pub(crate) fn check_quorum(&self) -> Result<(), EditError> {
+        let members = || reports(&self.surroundings.local).filter(|(agent, _)| self.is_member(*agent));
+        let voters = &self.site.membership.set.voters;
+        let local_voters = members().filter(|(agent, _)| voters.contains(agent)).count();
+        let witnesses =
+            self.working_members().filter(|(agent, _)| local_voters == 0 || voters.contains(agent)).count();
+        // One voter's claim does not outweigh two that deny it.
+        if witnesses > 0 && witnesses * 2 >= local_voters {
+            return Ok(());
+        }
+        let reachable = members().map(|(agent, report)| {
+            let can_vote = |voter: &&AgentId| {
+                if **voter == agent { !report.raft.failed } else { report.reachable_peers.contains(voter) }
+            };
+            voters.iter().filter(can_vote).count()
+        });
+        Err(match reachable.max() {
+            None => EditError::NoAgent,
+            Some(reachable) if reachable >= majority(voters) => EditError::NoLeader,
+            Some(reachable) => EditError::NoQuorum { voters: voters.len(), reachable },
+        })
+    }
+
+    /// Returns the feature level of the group, if it is known.
+    pub(crate) fn feature_level(&self) -> Option<FeatureLevel> {
+        self.working_members().map(|(_, report)| report.feature_level).max().or(self.site.level)
+    }
+
+    pub(crate) fn has_local_agents(&self) -> bool {
+        !self.surroundings.local.is_empty()
+    }
+
+    pub(crate) fn rejection(&self) -> &str {
+        &self.rejection
+    }
+
+    fn next_fetches(&mut self, now: Now) -> Vec<Task> {
+        let mut tasks = Vec::new();
+        for (agent, report) in reports(&self.surroundings.local).filter(|_| self.diverged.is_none()) {
+            let Some(version) = self.unknown_config(report) else { continue };
+            let Some(link) = self.links.get_mut(&agent) else { continue };
+            let is_due = link.unknown_since_ms.is_some_and(|since_ms| now.ms >= since_ms + FETCH_DELAY_MS);
+            if (is_due || !link.is_routable) && link.fetch.try_start(now.ms) {
+                tasks.push(Task::Fetch { agent, version });
+            }
+        }
+        tasks
+    }
+
+    fn next_store_task(&mut self, recovery: Option<(AgentId, GrantReason)>, now: Now) -> Option<Task> {
+        if !self.store_tasks.is_ready(now.ms) {
+            return None;
+        }
+        let task = if std::mem::take(&mut self.is_stored_stale)
+            || self.stored.is_none() && self.has_local_agents()
+        {
+            Task::Load
+        } else if !self.is_saved() {
+            Task::SaveConfig(self.repair_of(&self.stored.as_ref()?.config, now))
+        } else if let Some((seed, reason)) = recovery {
+            Task::SaveSite(self.grant(seed, reason, now)?)
+        } else if self.is_site_unsaved() && now.ms >= self.next_site_save_ms {
+            self.next_site_save_ms = now.ms + WRITE_INTERVAL_MS;
+            Task::SaveSite(SiteWrite {
+                version: self.stored.as_ref()?.site_version,
+                site: self.site.clone(),
+                grant: None,
+            })
+        } else {
+            return None;
+        };
+        self.store_tasks.try_start(now.ms).then_some(task)
+    }
+
+    /// Returns the write that gives a store which went back in time everything that this gateway has seen.
+    fn repair_of(&self, stored: &Arc<SignedConfig>, now: Now) -> ConfigWrite {
+        let mut write = ConfigWrite { base: stored.clone(), next: stored.clone(), conflicts: Vec::new() };
+        let mut input = self.revision_input(GATEWAY_AUTHOR, now);
+        for other in self.diverged.iter().chain([&self.config]) {
+            if other.includes(&write.next) {
+                write.next = other.clone();
+            } else if !write.next.includes(other) {
+                let (merged, conflicts) = write.next.merge(other, input);
+                write.next = Arc::new(merged);
+                write.conflicts.extend(conflicts);
+            }
+        }
+        // The resource that has the port in the store keeps it. The other one gets a new port on the same host.
+        let has_waited = self.unsaved_since_ms.is_some_and(|since_ms| now.ms >= since_ms + PORT_WAIT_MS);
+        let moves = self.taken_addresses.iter().filter(|_| has_waited).filter_map(|name| {
+            let known = write.next.resource(name)?;
+            Some(Setting::resource(
+                name.clone(),
+                known.resource.clone(),
+                ListenAddress { port: 0, ..known.listen },
+            ))
+        });
+        input.is_low_priority = true;
+        if let Some(moved) = write.next.edit(moves.collect(), input) {
+            write.next = Arc::new(moved);
+        }
+        write
+    }
+
+    /// Sends the stored config to one member of a group that lacks it: to the leader, or else to each in turn.
+    fn next_install(&mut self, now: Now) -> Option<Task> {
+        let version = self.config.version();
+        if !self.is_saved() || self.links.values().any(|link| link.is_installing(version, now.ms)) {
+            return None;
+        }
+        let voters = self.voters();
+        let holders = self
+            .working_members()
+            .filter(|(agent, report)| voters.contains(agent) && report.replicated_config == version);
+        if holders.count() >= majority(&voters) {
+            return None;
+        }
+        let followers_of = |leader: AgentId| {
+            self.working_members().filter(|(_, report)| report.leader == Some(leader)).count()
+        };
+        let lagging = self.working_members().filter(|(agent, report)| {
+            report.replicated_config != version
+                && self.includes(report.replicated_config)
+                && self.links.get(agent).is_some_and(|link| link.may_install(version, now.ms))
+        });
+        let (agent, report) = lagging.min_by_key(|(agent, _)| {
+            (self.links[agent].turn(version), std::cmp::Reverse(followers_of(*agent)))
+        })?;
+        self.start_install(agent, report.replicated_config, false, now)
+    }
+
+    /// Sends the config to each member that has no quorum to get it from, but only if the group has installed it
+    /// before. This carries no change to a site, and lets an agent that was restored from a backup serve.
+    fn next_catch_ups(&mut self, now: Now) -> Vec<Task> {
+        let version = self.config.version();
+        let lagging = reports(&self.surroundings.local).filter(|(agent, report)| {
+            !report.has_quorum
+                && self.installed == version.revision
+                && report.config != version
+                && self.is_member(*agent)
+                && self.includes(report.config)
+                && self.links.get(agent).is_some_and(|link| link.may_install(version, now.ms))
+        });
+        let lagging: Vec<_> = lagging.map(|(agent, report)| (agent, report.config)).collect();
+        lagging.into_iter().filter_map(|(agent, held)| self.start_install(agent, held, true, now)).collect()
+    }
+
+    fn start_install(
+        &mut self,
+        agent: AgentId,
+        held: ConfigVersion,
+        is_catch_up: bool,
+        now: Now,
+    ) -> Option<Task> {
+        let link = self.links.get_mut(&agent)?;
+        let update = self.config.update_since(if link.needs_all_entries { 0 } else { held.revision })?;
+        link.start_install(update.head.version, is_catch_up, now.ms);
+        Some(Task::Install { agent, update, is_catch_up })
+    }
+
+    /// Returns the pending grant for as long as its seed should get it. A bootstrap grant goes by enrollment instead.
+    fn offered_grant(&self, evidence: &Evidence, now: Now) -> Option<SignedGrant> {
+        let grant = self.site.pending_grant()?;
+        let is_needed = match grant.reason {
+            GrantReason::Bootstrap => false,
+            GrantReason::QuorumLost | GrantReason::Admin => !evidence.has_quorum(),
+            GrantReason::Rollback | GrantReason::Replacement => true,
+        };
+        let is_fresh = now.unix_ms.abs_diff(grant.issued_at_ms) < GRANT_LIFETIME_MS;
+        (is_needed && is_fresh && evidence.contacts.contains_key(&grant.seed)).then(|| grant.clone())
+    }
+
+    fn conflicts(&self, now: Now) -> Option<String> {
+        let merge =
+            self.config.last_merge().filter(|merge| now.unix_ms < merge.at_ms + CONFLICT_LIFETIME_MS)?;
+        let names: Vec<_> = merge.conflicts.iter().map(ToString::to_string).collect();
+        (!names.is_empty()).then(|| names.join(", "))
+    }
+
+    /// Names the members if none of them is connected, while new agents wait to join.
+    fn offline_log_holders(&self) -> Option<String> {
+        let mut local = reports(&self.surroundings.local).peekable();
+        local.peek()?;
+        if self.surroundings.has_member_at_peer
+            || local.any(|(agent, report)| report.epoch > 0 || self.is_member(agent))
+        {
+            return None;
+        }
+        let holders =
+            self.site.membership.members.iter().filter(|(id, _)| !self.surroundings.revoked.contains(id));
+        let holders: Vec<_> = holders.map(|(id, member)| format!("{id} ({})", member.name)).collect();
+        (!holders.is_empty()).then(|| holders.join(", "))
+    }
+
+    /// Returns whether a voter has another log of the same epoch. A store that was restored to before the group's first
+    /// agent lets a second one start that epoch again.
+    fn has_rival_log(&self) -> bool {
+        let known = &self.site.membership;
+        reports(&self.surroundings.local).any(|(agent, report)| {
+            let is_outsider = self.proven_voters.contains(&agent) && !known.contains(agent);
+            is_outsider
+                && report.epoch == known.set.epoch
+                && report.raft.voters.is_disjoint(&known.set.voters)
+        })
+    }
+
+    /// Returns whether the config is known to include `version`.
+    fn includes(&self, version: ConfigVersion) -> bool {
+        self.config.follows(version) || self.included.contains(&version)
+    }
+
+    fn unknown_config(&self, report: &AgentReport) -> Option<ConfigVersion> {
+        [report.config, report.replicated_config].into_iter().find(|version| !self.includes(*version))
+    }
+
+    /// Returns whether the store had every config that this gateway has seen, when it was last read or written.
+    fn is_saved(&self) -> bool {
+        self.diverged.is_none()
+            && self.stored.as_ref().is_some_and(|stored| stored.config.version() == self.config.version())
+    }
+
+    fn is_site_unsaved(&self) -> bool {
+        self.stored.as_ref().is_some_and(|stored| self.site.differs_from(&stored.site))
+    }
+
+    /// Returns the agreed voters that are not revoked. A revoked one never reports again, so a majority that counted
+    /// it could be out of reach for good.
+    fn voters(&self) -> BTreeSet<AgentId> {
+        &self.site.membership.set.voters - &self.surroundings.revoked
+    }
+
+    fn routed_membership(&self) -> &Membership {
+        self.unconfirmed.as_ref().unwrap_or(&self.site.membership)
+    }
+
+    fn is_member(&self, agent: AgentId) -> bool {
+        self.routed_membership().contains(agent)
+    }
+
+    /// Returns the members that respond to this gateway and report a quorum.
+    fn working_members(&self) -> impl Iterator<Item = (AgentId, &AgentReport)> {
+        reports(&self.surroundings.local).filter(|(agent, report)| {
+            report.has_quorum
+                && self.is_member(*agent)
+                && self.surroundings.local[agent].responding_ms.is_some()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,109 @@
+//! Paces the requests that carry a config to one agent, or from it.
+
+use warren_core::{signed_config::ConfigVersion, state::AppliedProposal};
+
+const MIN_RETRY_MS: u64 = 250;
+const MAX_RETRY_MS: u64 = 4_000;
+/// How long to wait for the report that follows a successful install, and for the response of one agent before
+/// another is asked too.
+const PATIENCE_MS: u64 = 1_000;
+
+/// The response to a [`Task::Install`](crate::Task::Install).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum InstallResult {
+    Applied(AppliedProposal),
+    /// The group rejected the update, for this reason.
+    Rejected(String),
+    /// There was no decision.
+    Failed,
+}
+
+/// Allows one request at a time, with exponential backoff after failures.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Pacer {
+    started_ms: Option<u64>,
+    not_before_ms: u64,
+    pub(crate) failures: u32,
+}
+
+/// The state of the exchange with one connected agent.
+#[derive(Debug, Default)]
+pub(crate) struct AgentLink {
+    pub(crate) arrival: u64,
+    /// Whether the gateway's config has included the agent's at some time since it connected. Until then, the
+    /// gateway's access rules may be older than the agent's, so it gets no sessions.
+    pub(crate) is_routable: bool,
+    /// Since when the agent has reported a config that the gateway's is not known to include.
+    pub(crate) unknown_since_ms: Option<u64>,
+    pub(crate) fetch: Pacer,
+    pub(crate) install: Pacer,
+    /// The config of the last install, and whether the group had it afterward.
+    sent: ConfigVersion,
+    was_applied: bool,
+    /// The last install bypassed the group, so it says nothing about the other members.
+    was_catch_up: bool,
+    /// Whether the last update was rejected, so that the next one has every entry.
+    pub(crate) needs_all_entries: bool,
+}
+
+impl Pacer {
+    pub(crate) const fn is_ready(&self, now_ms: u64) -> bool {
+        self.started_ms.is_none() && now_ms >= self.not_before_ms
+    }
+
+    /// Starts a request if one is allowed now.
+    pub(crate) const fn try_start(&mut self, now_ms: u64) -> bool {
+        let is_ready = self.is_ready(now_ms);
+        if is_ready {
+            self.started_ms = Some(now_ms);
+        }
+        is_ready
+    }
+
+    pub(crate) fn succeed(&mut self, not_before_ms: u64) {
+        *self = Self { not_before_ms, ..Self::default() };
+    }
+
+    pub(crate) fn fail(&mut self, now_ms: u64) {
+        let delay_ms = (MIN_RETRY_MS << self.failures.min(8)).min(MAX_RETRY_MS);
+        *self = Self {
+            started_ms: None,
+            not_before_ms: now_ms + delay_ms,
+            failures: self.failures.saturating_add(1),
+        };
+    }
+}
+
+impl AgentLink {
+    /// Returns whether `version` may be sent to this agent now. A new config need not wait for the backoff of an
+    /// older one.
+    pub(crate) fn may_install(&self, version: ConfigVersion, now_ms: u64) -> bool {
+        self.install.is_ready(if version == self.sent { now_ms } else { u64::MAX })
+    }
+
+    /// Returns whether a request to this agent may yet deliver `version`, so that no other agent needs to be asked.
+    pub(crate) fn is_installing(&self, version: ConfigVersion, now_ms: u64) -> bool {
+        match self.install.started_ms {
+            _ if self.was_catch_up => false,
+            Some(started_ms) => now_ms < started_ms + PATIENCE_MS,
+            None => self.was_applied && self.sent == version && !self.install.is_ready(now_ms),
+        }
+    }
+
+    pub(crate) const fn start_install(&mut self, version: ConfigVersion, is_catch_up: bool, now_ms: u64) {
+        self.install.started_ms = Some(now_ms);
+        self.was_catch_up = is_catch_up;
+        self.sent = version;
+    }
+
+    /// Returns when the last install ended, roughly. Members take turns in this order.
+    pub(crate) fn turn(&self, version: ConfigVersion) -> u64 {
+        if self.sent == version { self.install.not_before_ms } else { 0 }
+    }
+
+    pub(crate) fn finish_install(&mut self, result: &InstallResult, now_ms: u64) {
+        self.was_applied = matches!(result, InstallResult::Applied(_));
+        self.needs_all_entries = matches!(result, InstallResult::Rejected(_));
+        if self.was_applied { self.install.succeed(now_ms + PATIENCE_MS) } else { self.install.fail(now_ms) }
+    }
+}

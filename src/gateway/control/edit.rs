@@ -1,0 +1,307 @@
+//! One change to a group's config, from the request to the response.
+//!
+//! ```text
+//! read the store ─▶ check quorum ─▶ commit ─▶ wait until installed ─▶ read the store again ─▶ acknowledge
+//!        ▲                            │
+//!        └── another gateway was first┘
+//! ```
+//! A change is *committed* when the store has it, *pending* from then until it is *installed* on a majority of the
+//! voters, and *acknowledged* when its request has succeeded after that. A committed change takes effect even if its
+//! request fails, which the error [`EditError::Unconfirmed`] says.
+
+use std::sync::Arc;
+
+use thiserror::Error;
+use warren_core::{
+    config::MAX_RESOURCES,
+    signed_config::{MAX_CONFIG_BYTES, MAX_SECRETS, RevisionInput, Setting, SignedConfig},
+    state::{FeatureLevel, Revision},
+};
+
+use crate::controller::{CommitResult, ConfigWrite, GroupController, Now};
+
+/// How long an edit may take, in milliseconds. This leaves ample time for an election, and clients wait 10 s.
+const TIMEOUT_MS: u64 = 8_000;
+/// How long an edit waits for something that is not known to be on its way, in milliseconds.
+const SHORT_TIMEOUT_MS: u64 = 2_000;
+
+/// What an edit requires of the group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EditMode {
+    /// It is refused without quorum, and succeeds once it is installed. Before the group's first agent, it is deferred.
+    Direct,
+    /// It succeeds once it is committed.
+    Deferred,
+    /// Like [`Self::Deferred`], for an [`AutomaticEdit`](crate::AutomaticEdit).
+    Automatic,
+}
+
+/// What to do next for an edit.
+#[derive(Debug, Clone)]
+pub enum EditStep {
+    /// Read the group's row from the store, and pass it to the controller and to [`Edit::on_loaded`].
+    Load,
+    /// Decide on the changes to this config, and pass them to [`Edit::propose`].
+    Prepare(Arc<SignedConfig>),
+    /// Ask again when the controller has had an input, and at least four times a second.
+    Wait,
+    Done(Result<EditOutcome, EditError>),
+}
+
+/// An edit that has succeeded.
+#[derive(Debug, Clone)]
+pub struct EditOutcome {
+    /// The config right after the edit.
+    pub config: Arc<SignedConfig>,
+    /// Whether the edit did not wait for the group.
+    pub is_pending: bool,
+}
+
+/// Why an edit failed. Only [`Self::Unconfirmed`] has changed anything.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum EditError {
+    #[error("no agents in the group are connected to this gateway or to a reachable peer gateway")]
+    NoAgent,
+    #[error(
+        "no quorum: {reachable} of {voters} voters are reachable and config changes need {}; sessions are not \
+         affected; {}",
+        voters / 2 + 1,
+        if *voters == 2 { "a group of two recovers by itself within 20 seconds of losing an agent" }
+        else { "start the missing agents, or recover the group if they are gone for good" }
+    )]
+    NoQuorum { voters: usize, reachable: usize },
+    #[error("the group currently has no leader; try again shortly")]
+    NoLeader,
+    #[error(
+        "the store lacks config changes that the group has; the gateway restores them, so try again shortly"
+    )]
+    Restoring,
+    #[error("the group's config keeps changing; try again")]
+    Contended,
+    #[error(
+        "this change requires feature level {needs}, but the group is at level {level}; upgrade all of its agents \
+         and revoke any that are no longer in use"
+    )]
+    Level { needs: FeatureLevel, level: FeatureLevel },
+    #[error("a group can have at most {MAX_RESOURCES} resources")]
+    TooManyResources,
+    #[error("a group can have at most {MAX_SECRETS} secrets")]
+    TooManySecrets,
+    #[error("a group's config, with its secrets and the names of deleted resources, can take at most {} MiB", MAX_CONFIG_BYTES >> 20)]
+    TooLarge,
+    #[error(
+        "the change was committed as revision {revision} and may still be applied, but it is not confirmed: {cause}"
+    )]
+    Unconfirmed { revision: Revision, cause: String },
+}
+
+/// The state of one edit.
+#[derive(Debug)]
+pub struct Edit {
+    mode: EditMode,
+    phase: Phase,
+    started_ms: u64,
+    /// Since when the edit has waited for something that is not known to be on its way.
+    stuck_since_ms: Option<u64>,
+    /// The feature level that the changes needed when they were last proposed.
+    needs: FeatureLevel,
+    is_pending: bool,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Loading,
+    Admitting,
+    Installing(Arc<SignedConfig>),
+    Verifying(Arc<SignedConfig>),
+    Done(Result<EditOutcome, EditError>),
+}
+
+impl EditError {
+    /// Returns a stable code for API clients.
+    pub const fn reason(&self) -> &'static str {
+        match self {
+            Self::NoAgent => "no_agent_available",
+            Self::NoQuorum { .. } => "no_quorum",
+            Self::NoLeader => "no_leader",
+            Self::Restoring => "config_rolled_back",
+            Self::Contended => "busy",
+            Self::Level { .. } => "feature_level_too_low",
+            Self::TooManyResources => "too_many_resources",
+            Self::TooManySecrets => "too_many_secrets",
+            Self::TooLarge => "config_too_large",
+            Self::Unconfirmed { .. } => "unconfirmed",
+        }
+    }
+}
+
+impl Edit {
+    pub fn new(mode: EditMode, now: Now) -> Self {
+        let needs = FeatureLevel::OLDEST;
+        Self {
+            mode,
+            phase: Phase::Loading,
+            started_ms: now.ms,
+            stuck_since_ms: None,
+            needs,
+            is_pending: false,
+        }
+    }
+
+    /// Returns whether the edit has yet to be committed. Edits of one gateway should take turns until then.
+    pub const fn is_uncommitted(&self) -> bool {
+        matches!(self.phase, Phase::Loading | Phase::Admitting)
+    }
+
+    pub fn next(&mut self, controller: &GroupController, now: Now) -> EditStep {
+        match &self.phase {
+            Phase::Loading if now.ms >= self.started_ms + TIMEOUT_MS => {
+                EditStep::Done(Err(EditError::Contended))
+            }
+            Phase::Loading | Phase::Verifying(_) => EditStep::Load,
+            Phase::Admitting => match self.admit(controller, now) {
+                Ok(()) => EditStep::Prepare(controller.config().clone()),
+                Err(error) if self.has_waited_for(&error, now) => EditStep::Done(Err(error)),
+                Err(_) => EditStep::Wait,
+            },
+            Phase::Installing(config) => self.check_installed(config.clone(), controller, now),
+            Phase::Done(result) => EditStep::Done(result.clone()),
+        }
+    }
+
+    /// `stored` is the config that the store has. If the store could not be read before the commit, drop the edit.
+    pub fn on_loaded(&mut self, stored: Option<&SignedConfig>) {
+        self.phase = match (&self.phase, stored) {
+            (Phase::Verifying(config), Some(stored)) if is_unmerged_successor(stored, config) => {
+                Phase::Done(Ok(EditOutcome { config: config.clone(), is_pending: false }))
+            }
+            (Phase::Verifying(config), _) => {
+                Phase::Done(Err(unconfirmed(config, "the store is unavailable, or has gone back in time")))
+            }
+            _ => Phase::Admitting,
+        };
+    }
+
+    /// Makes the revision after `base`. Returns the write that commits it, whose result goes to the controller and to
+    /// [`Self::on_saved`]. If the outcome of that write is unknown, drop the edit. Without a write, just go on.
+    pub fn propose(
+        &mut self,
+        controller: &GroupController,
+        base: &Arc<SignedConfig>,
+        settings: Vec<Setting>,
+        author: &str,
+        now: Now,
+    ) -> Option<ConfigWrite> {
+        let is_low_priority = self.mode == EditMode::Automatic;
+        let input = RevisionInput { is_low_priority, ..controller.revision_input(author, now) };
+        let Some(next) = base.edit(settings, input) else {
+            // This may be the retry of an unconfirmed edit, so it waits like any other.
+            self.on_committed(base);
+            return None;
+        };
+        self.needs =
+            next.changes_from(base).map(|entry| entry.setting.required_level()).max().unwrap_or_default();
+        if let Err(error) = check_limits(base, &next) {
+            self.phase = Phase::Done(Err(error));
+            return None;
+        }
+        self.check_level(controller).ok()?;
+        Some(ConfigWrite { base: base.clone(), next: Arc::new(next), conflicts: Vec::new() })
+    }
+
+    pub fn on_saved(&mut self, write: &ConfigWrite, result: &CommitResult) {
+        match result {
+            CommitResult::Committed => self.on_committed(&write.next),
+            CommitResult::Conflict | CommitResult::AddressesTaken(_) => self.phase = Phase::Loading,
+        }
+    }
+
+    fn on_committed(&mut self, config: &Arc<SignedConfig>) {
+        self.stuck_since_ms = None;
+        self.phase = match self.is_pending {
+            true => Phase::Done(Ok(EditOutcome { config: config.clone(), is_pending: true })),
+            false => Phase::Installing(config.clone()),
+        };
+    }
+
+    fn admit(&mut self, controller: &GroupController, now: Now) -> Result<(), EditError> {
+        controller.check_saved(self.started_ms, now)?;
+        let is_new_group = controller.site().membership.set.epoch == 0;
+        // An agent that has just connected is about to report its log.
+        let is_starting = controller.has_local_agents() && now.ms < self.started_ms + SHORT_TIMEOUT_MS;
+        self.is_pending = self.mode != EditMode::Direct || is_new_group && !is_starting;
+        if !self.is_pending {
+            controller.check_quorum()?;
+        }
+        self.check_level(controller)
+    }
+
+    /// A new group needs a moment to learn which feature level all its members support, so this is worth a wait.
+    fn check_level(&self, controller: &GroupController) -> Result<(), EditError> {
+        match controller.feature_level() {
+            Some(level) if level < self.needs => Err(EditError::Level { needs: self.needs, level }),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_installed(
+        &mut self,
+        config: Arc<SignedConfig>,
+        controller: &GroupController,
+        now: Now,
+    ) -> EditStep {
+        if !is_unmerged_successor(controller.config(), &config) {
+            // The edit was decided on a config that lacked some changes, so its preconditions may have been false.
+            return EditStep::Done(Err(unconfirmed(
+                &config,
+                "it was merged with changes that the store had lost",
+            )));
+        }
+        if controller.installed_revision() >= config.revision() {
+            self.phase = Phase::Verifying(config);
+            return EditStep::Load;
+        }
+        let quorum = controller.check_quorum();
+        if !self.has_waited_for(quorum.as_ref().err().unwrap_or(&EditError::NoLeader), now) {
+            return EditStep::Wait;
+        }
+        let cause = match (quorum, controller.rejection()) {
+            (Err(error), _) => error.to_string(),
+            (Ok(()), "") => "a majority of the group's agents has not reported it".to_owned(),
+            (Ok(()), rejection) => rejection.to_owned(),
+        };
+        EditStep::Done(Err(unconfirmed(&config, &cause)))
+    }
+
+    fn has_waited_for(&mut self, obstacle: &EditError, now: Now) -> bool {
+        let is_passing = matches!(obstacle, EditError::NoLeader | EditError::Restoring);
+        self.stuck_since_ms = (!is_passing).then(|| self.stuck_since_ms.unwrap_or(now.ms));
+        now.ms >= self.started_ms + TIMEOUT_MS
+            || self.stuck_since_ms.is_some_and(|since_ms| now.ms >= since_ms + SHORT_TIMEOUT_MS)
+    }
+}
+
+/// Returns whether `later` was made from `config` by edits alone.
+fn is_unmerged_successor(later: &SignedConfig, config: &SignedConfig) -> bool {
+    let merged_at = |config: &SignedConfig| config.last_merge().map(|merge| merge.revision);
+    later.includes(config) && merged_at(later) == merged_at(config)
+}
+
+fn unconfirmed(config: &SignedConfig, cause: &str) -> EditError {
+    EditError::Unconfirmed { revision: config.revision(), cause: cause.to_owned() }
+}
+
+/// A merge may exceed a limit. Edits that make nothing worse are allowed then.
+fn check_limits(base: &SignedConfig, next: &SignedConfig) -> Result<(), EditError> {
+    let exceeds =
+        |limit: usize, size: fn(&SignedConfig) -> usize| size(next) > limit && size(next) > size(base);
+    if exceeds(MAX_RESOURCES, |config| config.resources().count()) {
+        Err(EditError::TooManyResources)
+    } else if exceeds(MAX_SECRETS, |config| config.secrets().count()) {
+        Err(EditError::TooManySecrets)
+    } else if exceeds(MAX_CONFIG_BYTES, SignedConfig::size_bytes) {
+        Err(EditError::TooLarge)
+    } else {
+        Ok(())
+    }
+}

@@ -1,0 +1,255 @@
+//! Runs the controllers of all groups in a gateway.
+//!
+//! [`Control`] tells each [`GroupHandle`] when its row in the store has changed, and exchanges contacts with the
+//! other gateways. Each handle runs one task, which sleeps while its group is settled.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    sync::Arc,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
+use tracing::error;
+use warren_core::id::{GatewayId, GroupId};
+use warren_net::sampled;
+use warren_proxy::{ingress::Ingress, registry::Registry};
+use warren_store::{Store, StoreError, clock::now_ms};
+
+use crate::{Contacts, GatewayKey, Now};
+
+mod audit;
+mod editor;
+mod first_join;
+mod group;
+
+pub use editor::{CommitError, Editor, EditorStep, PortPolicy};
+pub use first_join::FirstJoin;
+pub use group::GroupHandle;
+
+/// How often the store is polled for changes, besides its notifications.
+const SYNC_INTERVAL: Duration = Duration::from_millis(500);
+const CONTACTS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The control plane of one gateway. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Control {
+    services: Arc<Services>,
+    groups: Arc<Mutex<BTreeMap<GroupId, Arc<GroupHandle>>>>,
+    /// The change of each group that [`Self::refresh_all`] has last read.
+    refreshed: Arc<Mutex<BTreeMap<GroupId, u64>>>,
+}
+
+/// What the tasks of all groups work with.
+#[derive(Debug)]
+struct Services {
+    store: Store,
+    registry: Registry,
+    ingress: Ingress,
+    key: Arc<dyn GatewayKey>,
+    gateway: GatewayId,
+    /// Canceled when the gateway starts to drain.
+    drain: CancellationToken,
+    started: Instant,
+}
+
+/// What a gateway publishes about one group.
+#[derive(Debug, Serialize, Deserialize)]
+struct PublishedContacts {
+    /// Asks the other gateways to publish their contacts for this group.
+    is_inquiry: bool,
+    contacts: Contacts,
+}
+
+impl Control {
+    pub fn new(
+        store: Store,
+        registry: Registry,
+        ingress: Ingress,
+        key: Arc<dyn GatewayKey>,
+        gateway: GatewayId,
+        drain: CancellationToken,
+    ) -> Self {
+        let services = Services { store, registry, ingress, key, gateway, drain, started: Instant::now() };
+        Self { services: Arc::new(services), groups: Arc::default(), refreshed: Arc::default() }
+    }
+
+    /// Returns the handle of a group, and starts its controller if necessary.
+    pub fn group(&self, group: GroupId) -> Arc<GroupHandle> {
+        let mut groups = self.groups.lock();
+        if let Some(running) = groups.get(&group).filter(|handle| !handle.is_stopped()) {
+            return running.clone();
+        }
+        let handle = GroupHandle::start(group, self.services.clone());
+        groups.insert(group, handle.clone());
+        handle
+    }
+
+    /// Stops the controller of a deleted group, and closes its ports.
+    pub fn remove_group(&self, group: GroupId) {
+        let removed = self.groups.lock().remove(&group);
+        if let Some(handle) = removed {
+            handle.stop();
+        }
+    }
+
+    /// Reads every group from the store and opens its ports. Call this before accepting connections.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store is unavailable. A group that cannot be read is skipped.
+    pub async fn load_all(&self) -> Result<(), StoreError> {
+        for group in self.services.store.group_states().list_changes().await?.into_keys() {
+            match self.group(group).load_at_startup().await {
+                Err(error @ StoreError::Corrupt { .. }) => {
+                    error!(%group, error = &error as &dyn Error, "failed to read the group's config");
+                }
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives this gateway every change that a peer gateway has committed before the call, in any group.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store is unavailable. A group that cannot be read is skipped, and its controller reports that.
+    pub async fn refresh_all(&self) -> Result<(), StoreError> {
+        if !self.services.store.is_shared() {
+            return Ok(());
+        }
+        let changes = self.services.store.group_states().list_changes().await?;
+        for (group, change) in &changes {
+            if self.refreshed.lock().get(group) != Some(change) {
+                match self.group(*group).refresh().await {
+                    Ok(_) | Err(StoreError::Corrupt { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        *self.refreshed.lock() = changes;
+        Ok(())
+    }
+
+    /// Runs until it is dropped, which stops every controller.
+    pub async fn run(self) {
+        let running = StopOnDrop(self);
+        tokio::join!(running.0.follow_store(), running.0.exchange_contacts());
+    }
+
+    async fn follow_store(&self) {
+        let store = &self.services.store;
+        let mut notifications = store.changes().subscribe();
+        let mut ticks = interval(SYNC_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut seen_counter = None;
+        let mut seen = BTreeMap::new();
+        loop {
+            tokio::select! {
+                // The sender is dropped only when the store closes during shutdown.
+                Ok(()) = notifications.changed() => {}
+                _ = ticks.tick() => self.follow_registry(),
+            }
+            // The store's monitor reports an outage. After one, the store may be another, with the same counter.
+            let counter = store.changes().counter().await.ok();
+            if counter.is_none() || counter == seen_counter {
+                seen_counter = counter;
+                continue;
+            }
+            let Ok(changes) = store.group_states().list_changes().await else { continue };
+            let groups: BTreeSet<_> = changes.keys().chain(seen.keys()).copied().collect();
+            for group in groups.into_iter().filter(|group| changes.get(group) != seen.get(group)) {
+                // A row is gone if the group was deleted, or if the store was restored.
+                let running = self.groups.lock().get(&group).cloned();
+                if let Some(handle) =
+                    running.or_else(|| changes.contains_key(&group).then(|| self.group(group)))
+                {
+                    handle.update(|controller, _| controller.on_store_changed());
+                }
+            }
+            seen_counter = counter;
+            seen = changes;
+        }
+    }
+
+    /// Starts the controllers of new groups, and stops those of deleted ones.
+    fn follow_registry(&self) {
+        let existing: BTreeSet<_> = self.services.registry.stored_group_ids().into_iter().collect();
+        existing.iter().for_each(|group| self.group(*group).mark_existing());
+        let handles = self.handles();
+        for handle in
+            handles.iter().filter(|handle| !existing.contains(&handle.id) && handle.may_be_deleted())
+        {
+            self.remove_group(handle.id);
+        }
+    }
+
+    /// A gateway that cannot settle a group by itself publishes an inquiry in the store, and every other gateway
+    /// answers with the agents that it can reach. What was published expires by itself.
+    async fn exchange_contacts(&self) {
+        let mut ticks = interval(CONTACTS_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        while self.services.store.is_shared() {
+            ticks.tick().await;
+            if let Err(error) = self.exchange_contacts_once().await {
+                sampled!(
+                    debug,
+                    error = &error as &dyn Error,
+                    "failed to exchange contacts with other gateways"
+                );
+            }
+        }
+    }
+
+    async fn exchange_contacts_once(&self) -> Result<(), StoreError> {
+        let gateways = self.services.store.gateways();
+        let peers = gateways.peer_contacts(self.services.gateway).await?;
+        // An unreadable message counts as no answer.
+        let decode = |bytes: &Vec<u8>| serde_json::from_slice(bytes).unwrap_or_default();
+        let peers: Vec<BTreeMap<GroupId, PublishedContacts>> = peers.iter().map(decode).collect();
+        let mut published = BTreeMap::new();
+        for handle in self.handles() {
+            let answers: Vec<_> = peers.iter().filter_map(|peer| peer.get(&handle.id)).collect();
+            let is_inquiry = handle.is_inquiring();
+            if !is_inquiry && !answers.iter().any(|answer| answer.is_inquiry) {
+                continue;
+            }
+            let remote = answers.iter().flat_map(|answer| answer.contacts.clone()).collect();
+            let contacts = handle.update(|controller, now| {
+                controller.on_peer_contacts(remote, answers.len() == peers.len(), now);
+                controller.local_contacts()
+            });
+            published.insert(handle.id, PublishedContacts { is_inquiry, contacts });
+        }
+        if peers.is_empty() || published.is_empty() {
+            return Ok(());
+        }
+        gateways
+            .publish_contacts(self.services.gateway, serde_json::to_vec(&published).unwrap_or_default())
+            .await
+    }
+
+    fn handles(&self) -> Vec<Arc<GroupHandle>> {
+        self.groups.lock().values().cloned().collect()
+    }
+}
+
+impl Services {
+    fn now(&self) -> Now {
+        let ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Now { ms, unix_ms: now_ms(), random: rand::random() }
+    }
+}
+
+struct StopOnDrop(Control);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.handles().iter().for_each(|handle| handle.stop());
+    }
+}

@@ -1,0 +1,91 @@
+//! Records what a controller does in the log, the metrics and the audit log.
+
+use tracing::{info, warn};
+use warren_core::{
+    epoch_grant::{EpochGrant, GrantReason},
+    id::GroupId,
+    signed_config::SignedConfig,
+};
+use warren_proxy::metrics::{count_config_restore, count_epoch_grant};
+use warren_store::{AuditRecord, Store, audit_writer};
+
+use crate::{CommitResult, ConfigWrite, Notice};
+
+const ACTOR: &str = "gateway";
+
+/// Returns the lines that describe a new revision in an audit entry.
+pub(super) fn describe_revision(base: &SignedConfig, next: &SignedConfig) -> Vec<String> {
+    [vec![audit_writer::revision_line(next.revision())], next.diff_from(base)].concat()
+}
+
+/// Returns an entry about a group. The store adds the customer.
+pub(super) fn entry(group: GroupId, actor: &str, action: &str, outcome: &str) -> AuditRecord {
+    AuditRecord {
+        actor_id: actor.split_once(' ').map_or("", |(_, id)| id).to_owned(),
+        group: Some(group),
+        source: group.to_string(),
+        ..audit_writer::new_entry(actor, action, &group.to_string(), outcome)
+    }
+}
+
+/// Returns the entries for a write that brings back what the store had lost: one for it, and one for each conflict.
+pub(super) fn repair_entries(group: GroupId, write: &ConfigWrite) -> Vec<AuditRecord> {
+    let with_changes = |action, outcome: &str, lines: Vec<String>| AuditRecord {
+        changes: audit_writer::truncate_changes(&lines),
+        ..entry(group, ACTOR, action, outcome)
+    };
+    let conflicts = write.conflicts.iter().map(|conflict| {
+        let outcome =
+            format!("both sides had changed {}, and the later change was kept", conflict.kept.key());
+        with_changes("config.conflict", &outcome, conflict.discarded.diff(&conflict.kept))
+    });
+    let repair = with_changes("config.recover", "ok", describe_revision(&write.base, &write.next));
+    [repair].into_iter().chain(conflicts).collect()
+}
+
+pub(super) fn report_repair(group: GroupId, write: &ConfigWrite, result: &CommitResult) {
+    match result {
+        CommitResult::Committed => {
+            count_config_restore("store");
+            let revision = write.next.revision();
+            warn!(%group, revision, conflicts = write.conflicts.len(), "restored config changes that the store had lost");
+        }
+        CommitResult::AddressesTaken(resources) => {
+            warn!(%group, ?resources, "other resources have taken the ports of restored ones, which get new ports unless theirs are released within a minute");
+        }
+        CommitResult::Conflict => {}
+    }
+}
+
+pub(super) fn report_grant(&EpochGrant { group, epoch, seed, reason, .. }: &EpochGrant) {
+    if reason != GrantReason::Bootstrap {
+        count_epoch_grant("issued", reason.as_str());
+        warn!(%group, %seed, epoch, reason = reason.as_str(), "epoch grant issued");
+    }
+}
+
+pub(super) async fn report(store: &Store, group: GroupId, notice: Notice) {
+    let (action, subject, change) = match notice {
+        Notice::GroupRestored(revision) => {
+            count_config_restore("group");
+            info!(%group, revision, "restored config changes that the group had lost");
+            ("config.restore", format!("{group} revision {revision}"), audit_writer::revision_line(revision))
+        }
+        // Enrollment audits a bootstrap.
+        Notice::EpochStarted(EpochGrant { reason: GrantReason::Bootstrap, .. }) => return,
+        Notice::EpochStarted(EpochGrant { epoch, seed, reason, .. }) => {
+            let reason = reason.as_str();
+            count_epoch_grant("started", reason);
+            info!(%group, %seed, epoch, reason, "agent started a new epoch");
+            (
+                "groups.start-epoch",
+                format!("{group} epoch {epoch}"),
+                format!("+ only voter {seed} ({reason})"),
+            )
+        }
+        Notice::VotersRestored(epoch) => {
+            return info!(%group, epoch, "learned the group's voters from an agent");
+        }
+    };
+    audit_writer::write_entry_with_changes(store, ACTOR, action, &subject, "ok", vec![change]).await;
+}

@@ -1,0 +1,153 @@
+//! Carries out an [`Edit`]: reads and writes the store, binds ports, and waits for the group.
+
+use std::{error::Error, sync::Arc, time::Duration};
+
+use thiserror::Error;
+use tokio::{sync::MutexGuard, time::timeout};
+use tracing::warn;
+use warren_core::signed_config::{Setting, SignedConfig};
+pub use warren_proxy::ingress::PortPolicy;
+use warren_proxy::{ingress::IngressError, metrics::count_config_failure};
+use warren_store::{
+    AuditRecord, StoreError,
+    audit_writer::{self, ProvisionalEntry},
+    repository::group_states::CommitOutcome,
+};
+
+use super::{GroupHandle, audit, group::commit_result};
+use crate::{CommitResult, Edit, EditError, EditMode, EditOutcome, EditStep, GroupController};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the gateway picks other ports after a peer has taken the ones that it had picked.
+const MAX_PORT_ATTEMPTS: u32 = 3;
+
+/// One edit in progress. Call [`Self::next`] and [`Self::commit`] in turn until the former says that it is done.
+#[derive(Debug)]
+pub struct Editor<'a> {
+    handle: &'a GroupHandle,
+    edit: Edit,
+    turn: Option<MutexGuard<'a, ()>>,
+    port_attempts: u32,
+}
+
+/// The result of [`Editor::next`].
+#[derive(Debug)]
+pub enum EditorStep {
+    /// Decide on the changes to this config.
+    Prepare(Arc<SignedConfig>),
+    Done(EditOutcome),
+}
+
+/// Why an edit failed.
+#[derive(Debug, Error)]
+pub enum CommitError {
+    #[error(transparent)]
+    Edit(#[from] EditError),
+    #[error(transparent)]
+    Port(#[from] IngressError),
+    #[error(transparent)]
+    Read(StoreError),
+    /// The change may have been committed.
+    #[error(transparent)]
+    Write(StoreError),
+}
+
+impl<'a> Editor<'a> {
+    pub async fn new(handle: &'a GroupHandle, mode: EditMode) -> Self {
+        let edit = Edit::new(mode, handle.services.now());
+        Self { handle, edit, turn: Some(handle.turn.lock().await), port_attempts: 0 }
+    }
+
+    /// Runs the edit until it needs its changes, or is done.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the edit is refused or not confirmed, or if the store cannot be read.
+    pub async fn next(&mut self) -> Result<EditorStep, CommitError> {
+        let mut changes = self.handle.subscribe();
+        loop {
+            self.turn.take_if(|_| !self.edit.is_uncommitted());
+            changes.mark_unchanged();
+            match self.handle.read(|controller| self.edit.next(controller, self.handle.services.now())) {
+                EditStep::Load => match self.handle.refresh().await {
+                    Err(error) if self.edit.is_uncommitted() => return Err(CommitError::Read(error)),
+                    loaded => self.edit.on_loaded(loaded.ok().as_deref()),
+                },
+                EditStep::Prepare(base) => return Ok(EditorStep::Prepare(base)),
+                EditStep::Wait => drop(timeout(POLL_INTERVAL, changes.changed()).await),
+                EditStep::Done(Ok(outcome)) => return Ok(EditorStep::Done(outcome)),
+                EditStep::Done(Err(error)) => {
+                    if matches!(error, EditError::Unconfirmed { .. }) {
+                        count_config_failure("confirm");
+                        warn!(group = %self.handle.id, %error, "config change not acknowledged");
+                    }
+                    return Err(error.into());
+                }
+            }
+        }
+    }
+
+    /// Binds the ports that `settings` need, and commits them with the entry `audit`, whose actor is the author.
+    /// Returns the new config and the written entry, or `None` if nothing was committed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a port is unavailable or the store cannot be written.
+    pub async fn commit(
+        &mut self,
+        base: &Arc<SignedConfig>,
+        mut settings: Vec<Setting>,
+        ports: PortPolicy,
+        mut audit: AuditRecord,
+    ) -> Result<Option<(Arc<SignedConfig>, ProvisionalEntry)>, CommitError> {
+        let handle = self.handle;
+        let ingress = &handle.services.ingress;
+        // A port cannot be bound in a transaction, so it is bound first, and accepts callers afterward.
+        let reservations = ingress.reserve_ports(handle.id, base, &mut settings, ports)?;
+        let now = handle.services.now();
+        let write =
+            handle.read(|controller| self.edit.propose(controller, base, settings, &audit.actor, now));
+        let Some(write) = write else { return Ok(None) };
+        audit.changes = audit_writer::truncate_changes(&audit::describe_revision(base, &write.next));
+        let outcome = handle.store().group_states().commit(handle.id, base, &write.next, vec![audit]).await;
+        let outcome = outcome.inspect_err(|_| handle.update(|controller, _| controller.on_store_changed()));
+        let outcome = outcome.map_err(CommitError::Write)?;
+        let result = commit_result(&outcome);
+        self.edit.on_saved(&write, &result);
+        if let CommitResult::AddressesTaken(names) = &result {
+            self.port_attempts += 1;
+            let taken = names.iter().find_map(|name| write.next.resource(name));
+            return match taken.filter(|_| self.port_attempts >= MAX_PORT_ATTEMPTS) {
+                Some(taken) => {
+                    Err(IngressError::InUse { address: ingress.local_address(taken.listen) }.into())
+                }
+                None => Ok(None),
+            };
+        }
+        handle.update(|controller, _| controller.on_config_saved(&write, &result));
+        drop(reservations);
+        let CommitOutcome::Committed { audit, has_released_ports } = outcome else { return Ok(None) };
+        self.turn = None;
+        ingress.wait_for_port_changes(handle.id, has_released_ports).await;
+        Ok(Some((write.next, audit)))
+    }
+}
+
+/// Makes the controller's automatic edit. Returns whether that has changed the config.
+pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
+    let edit = async {
+        let mut editor = Editor::new(handle, EditMode::Automatic).await;
+        let mut has_changed = false;
+        while let EditorStep::Prepare(base) = editor.next().await? {
+            let Some(edit) = handle.read(GroupController::automatic_edit) else { return Ok(true) };
+            let entry = audit::entry(handle.id, &edit.author, "config.write", "ok");
+            has_changed = editor.commit(&base, edit.settings, PortPolicy::AUTOMATIC, entry).await?.is_some();
+        }
+        Ok::<_, CommitError>(has_changed)
+    };
+    edit.await.unwrap_or_else(|error| {
+        count_config_failure("save");
+        warn!(group = %handle.id, error = &error as &dyn Error, "failed to create a declared resource or assign a port, retrying");
+        false
+    })
+}

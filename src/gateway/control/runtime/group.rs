@@ -1,0 +1,432 @@
+//! Runs the controller of one group: feeds it the agents' reports, carries out its tasks, and applies its decisions.
+
+use std::{
+    collections::BTreeMap,
+    error::Error,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, watch},
+    task::{JoinSet, spawn_blocking},
+    time::{Instant, sleep, timeout, timeout_at},
+};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+use warren_api::{
+    convert::{self, Snapshot},
+    v1::{self, propose_response::Outcome},
+};
+use warren_core::{
+    epoch_grant::{EpochGrant, GrantReason},
+    id::{AgentId, GroupId},
+    message_formatting::truncate,
+    signed_config::{ConfigUpdate, ConfigVersion, SignedConfig},
+    state::AppliedProposal,
+    timing::millis,
+};
+use warren_net::sampled;
+use warren_proxy::{
+    metrics::count_config_failure,
+    registry::{AgentObservation, ConditionSubject, RoutingInputs},
+};
+use warren_store::{
+    Store, StoreError,
+    repository::group_states::{CommitOutcome, StoredGroup},
+};
+use warren_tunnel::Liveness;
+
+use super::{Services, audit, editor, first_join};
+use crate::{
+    AgentContact, AgentReport, CommitResult, ConfigWrite, Decision, Evidence, GroupController, InstallResult,
+    Now, ReportedMembers, SiteRecord, SiteWrite, StoredState, Surroundings, Task,
+};
+
+/// Timeout for a request to an agent. A large config takes a while on a thin uplink.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
+const AGENT_TIMEOUT_PER_KIB: Duration = Duration::from_millis(10);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a controller outlives a group that the registry does not have.
+const UNKNOWN_GROUP_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_REJECTION_BYTES: usize = 500;
+
+/// The controller of one group, and its task.
+#[derive(Debug)]
+pub struct GroupHandle {
+    pub(super) id: GroupId,
+    pub(super) services: Arc<Services>,
+    state: Mutex<HandleState>,
+    /// Wakes the task after an input.
+    wake: Notify,
+    /// Notified after every input.
+    changed: watch::Sender<()>,
+    /// Held from the read of the store to the write, so that this gateway's requests do not conflict.
+    pub(super) turn: tokio::sync::Mutex<()>,
+    stop: CancellationToken,
+    started: Instant,
+    has_existed: AtomicBool,
+}
+
+#[derive(Debug)]
+struct HandleState {
+    controller: GroupController,
+    /// The last decision that was applied.
+    decision: Decision,
+    /// Each agent's last members with their digest, which is worth computing only once.
+    members: BTreeMap<AgentId, ReportedMembers>,
+    is_inquiring: bool,
+}
+
+impl GroupHandle {
+    pub(super) fn start(id: GroupId, services: Arc<Services>) -> Arc<Self> {
+        let controller = GroupController::new(id, services.key.clone());
+        let state = HandleState {
+            controller,
+            decision: Decision::default(),
+            members: BTreeMap::new(),
+            is_inquiring: false,
+        };
+        let handle = Arc::new(Self {
+            id,
+            services,
+            state: Mutex::new(state),
+            wake: Notify::new(),
+            changed: watch::Sender::new(()),
+            turn: tokio::sync::Mutex::new(()),
+            stop: CancellationToken::new(),
+            started: Instant::now(),
+            has_existed: AtomicBool::new(false),
+        });
+        tokio::spawn(handle.stop.clone().run_until_cancelled_owned(Box::pin(handle.clone().run())));
+        handle
+    }
+
+    /// Reads the controller's state.
+    pub fn read<T>(&self, read: impl FnOnce(&GroupController) -> T) -> T {
+        read(&self.state.lock().controller)
+    }
+
+    /// Reads the group's row from the store, so that this gateway has every change that was committed before the call.
+    /// Returns the stored config.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store is unavailable. Its local copy is never used.
+    pub async fn refresh(&self) -> Result<Arc<SignedConfig>, StoreError> {
+        let known = self.read(|controller| controller.config().clone());
+        self.on_loaded(self.store().group_states().load(self.id, &known).await?)
+    }
+
+    /// Waits until `condition` holds, and returns `false` if `deadline` comes first.
+    pub async fn wait_until(&self, deadline: Instant, condition: impl Fn(&GroupController) -> bool) -> bool {
+        let mut changes = self.changed.subscribe();
+        while !self.read(&condition) {
+            if timeout_at(deadline, changes.changed()).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Grants a new epoch to `seed`. Returns `None` if the group has had another grant or epoch since `evidence` was gathered, or if another
+    /// gateway has changed the site record.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be written. The grant may have been recorded all the same.
+    pub async fn grant(
+        &self,
+        seed: AgentId,
+        reason: GrantReason,
+        evidence: &Evidence,
+    ) -> Result<Option<EpochGrant>, StoreError> {
+        let epochs = |site: &SiteRecord| (site.membership.set.epoch, site.granted_epoch());
+        let write = self.update(|controller, now| {
+            controller
+                .grant(seed, reason, now)
+                .filter(|_| epochs(controller.site()) == epochs(&evidence.site))
+        });
+        let Some(write) = write else { return Ok(None) };
+        Ok(if self.save_site(&write).await? { write.grant.as_deref().copied() } else { None })
+    }
+
+    pub(super) async fn load_at_startup(&self) -> Result<(), StoreError> {
+        self.on_loaded(self.store().group_states().load_allowing_cache(self.id).await?).map(drop)
+    }
+
+    /// Gives the controller an input, and applies what it decides.
+    pub(super) fn update<T>(&self, input: impl FnOnce(&mut GroupController, Now) -> T) -> T {
+        let mut state = self.state.lock();
+        let now = self.services.now();
+        let output = input(&mut state.controller, now);
+        self.observe_and_apply(&mut state, now);
+        self.wake.notify_one();
+        output
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    pub(super) fn store(&self) -> &Store {
+        &self.services.store
+    }
+
+    pub(super) fn is_inquiring(&self) -> bool {
+        self.state.lock().is_inquiring
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.stop.is_cancelled()
+    }
+
+    /// Records that the registry has the group.
+    pub(super) fn mark_existing(&self) {
+        self.has_existed.store(true, Relaxed);
+    }
+
+    /// Returns whether the group is deleted if the registry lacks it. A new group takes a moment to get there.
+    pub(super) fn may_be_deleted(&self) -> bool {
+        self.has_existed.load(Relaxed) || self.started.elapsed() >= UNKNOWN_GROUP_TIMEOUT
+    }
+
+    /// Stops the task and closes the group's ports.
+    pub(super) fn stop(&self) {
+        let _state = self.state.lock();
+        self.stop.cancel();
+        self.services.ingress.close_stale_ports(self.id, &SignedConfig::default());
+    }
+
+    async fn run(self: Arc<Self>) {
+        let mut reports = self.services.registry.watch_group(self.id);
+        let mut running = JoinSet::new();
+        loop {
+            reports.mark_unchanged();
+            let next_poll_ms = {
+                let mut state = self.state.lock();
+                let now = self.services.now();
+                self.observe_and_apply(&mut state, now);
+                for task in state.controller.poll(now) {
+                    running.spawn(Box::pin(self.clone().carry_out(task)));
+                }
+                for notice in state.controller.take_notices() {
+                    let handle = self.clone();
+                    running.spawn(async move { audit::report(handle.store(), handle.id, notice).await });
+                }
+                state.is_inquiring = state.controller.needs_peer_contacts();
+                state.controller.next_poll_ms(now)
+            };
+            tokio::select! {
+                changed = reports.changed() => if changed.is_err() {
+                    // The registry has removed the group.
+                    return self.stop();
+                },
+                () = self.wake.notified() => {}
+                Some(_) = running.join_next() => {}
+                () = sleep(Duration::from_millis(next_poll_ms.unwrap_or(0))), if next_poll_ms.is_some() => {}
+            }
+        }
+    }
+
+    fn observe_and_apply(&self, state: &mut HandleState, now: Now) {
+        let Services { registry, ingress, store, drain, .. } = &*self.services;
+        if self.stop.is_cancelled() {
+            return;
+        }
+        let agents = registry.observe_group(self.id).map(|group| group.members.clone()).unwrap_or_default();
+        state.members.retain(|agent, _| agents.contains_key(agent));
+        let connected = agents.iter().filter(|(_, agent)| !agent.tunnels.is_empty());
+        let surroundings = Surroundings {
+            local: connected
+                .map(|(id, agent)| (*id, contact(agent, state.members.entry(*id).or_default())))
+                .collect(),
+            revoked: state.controller.known_agents().filter(|agent| registry.is_revoked(*agent)).collect(),
+            is_standalone: !store.is_shared(),
+            has_member_at_peer: registry.has_member_at_peer(self.id),
+            is_draining: drain.is_cancelled(),
+        };
+        state.controller.observe(surroundings, now);
+        let decision = state.controller.decision(now);
+        if decision != state.decision {
+            let is_new_config = decision.config.version() != state.decision.config.version();
+            // In this order, no port ever serves under the access rule of another.
+            if is_new_config {
+                ingress.close_stale_ports(self.id, &decision.config);
+            }
+            registry.set_routing_inputs(self.id, routing_inputs(decision.clone()));
+            if is_new_config {
+                ingress.open_ports(self.id, &decision.config);
+            }
+            state.decision = decision;
+        }
+        for (kind, detail) in state.controller.conditions(now) {
+            registry.set_condition(self.id, &ConditionSubject::Group, kind, detail.as_deref());
+        }
+        self.changed.send_replace(());
+    }
+
+    async fn carry_out(self: Arc<Self>, task: Task) {
+        let (operation, result) = match task {
+            Task::Load => ("load", self.refresh().await.map(drop)),
+            Task::SaveConfig(write) => ("save", self.save_repair(&write).await),
+            Task::SaveSite(write) => ("save", self.save_site(&write).await.map(drop)),
+            Task::Fetch { agent, version } => {
+                let config = self.fetch(agent, version).await.inspect_err(|error| {
+                    count_config_failure("fetch");
+                    sampled!(warn, group = %self.id, %agent, error, "failed to read an agent's config, retrying");
+                });
+                return self.update(|controller, now| controller.finish_fetch(agent, config.ok(), now));
+            }
+            Task::Install { agent, update, is_catch_up } => {
+                let installed = self.read(GroupController::installed_revision);
+                let result = self.install(agent, &update, is_catch_up).await;
+                return self
+                    .update(|controller, now| controller.finish_install(agent, &result, installed, now));
+            }
+            Task::Edit => {
+                let has_changed = editor::make_automatic_edit(&self).await;
+                return self.update(|controller, now| controller.finish_automatic_edit(has_changed, now));
+            }
+            Task::ListReplacements => {
+                // The store's monitor reports an outage, and the controller asks again.
+                let replacements = first_join::list_replacements(&self).await.unwrap_or_default();
+                return self
+                    .update(|controller, now| controller.finish_listing_replacements(replacements, now));
+            }
+        };
+        if let Err(error) = &result {
+            count_config_failure(operation);
+            sampled!(warn, group = %self.id, operation, error = error as &dyn Error, "failed to sync a group with the store, retrying");
+        }
+        self.update(|controller, now| controller.finish_store_task(result.is_ok(), now));
+    }
+
+    fn on_loaded(
+        &self,
+        StoredGroup { config, site, site_version }: StoredGroup,
+    ) -> Result<Arc<SignedConfig>, StoreError> {
+        let corrupt =
+            |error: serde_json::Error| StoreError::Corrupt { what: "site", found: error.to_string() };
+        let site: SiteRecord = if site.is_empty() {
+            SiteRecord::default()
+        } else {
+            serde_json::from_str(&site).map_err(corrupt)?
+        };
+        self.update(|controller, _| {
+            controller.on_loaded(StoredState { config: config.clone(), site, site_version })
+        });
+        Ok(config)
+    }
+
+    async fn save_repair(&self, write: &ConfigWrite) -> Result<(), StoreError> {
+        let entries = audit::repair_entries(self.id, write);
+        let outcome = self.store().group_states().commit(self.id, &write.base, &write.next, entries).await?;
+        let result = commit_result(&outcome);
+        audit::report_repair(self.id, write, &result);
+        self.update(|controller, _| controller.on_config_saved(write, &result));
+        Ok(())
+    }
+
+    async fn save_site(&self, write: &SiteWrite) -> Result<bool, StoreError> {
+        // Serialization fails only for map keys that are not strings.
+        let site = serde_json::to_string(&write.site).unwrap_or_default();
+        let was_saved = self.store().group_states().replace_site(self.id, write.version, &site).await?;
+        if let Some(grant) = write.grant.as_ref().filter(|_| was_saved) {
+            audit::report_grant(grant);
+        }
+        self.update(|controller, _| controller.on_site_saved(write, was_saved));
+        Ok(was_saved)
+    }
+
+    async fn fetch(&self, agent: AgentId, version: ConfigVersion) -> Result<SignedConfig, String> {
+        let mut client =
+            self.services.registry.control_client(self.id, agent).ok_or("the agent is not connected")?;
+        let request = v1::ExportConfigRequest { version: Some(convert::config_version_to_proto(version)) };
+        let response =
+            timeout(FETCH_TIMEOUT, client.export_config(request)).await.map_err(|error| error.to_string())?;
+        let bytes = response.map_err(|status| status.message().to_owned())?.into_inner().config;
+        let config = spawn_blocking(move || serde_json::from_slice(&bytes))
+            .await
+            .map_err(|error| error.to_string())?;
+        config.map_err(|error| truncate(&error.to_string(), MAX_REJECTION_BYTES).into_owned())
+    }
+
+    async fn install(&self, agent: AgentId, update: &ConfigUpdate, is_catch_up: bool) -> InstallResult {
+        let Some(mut client) = self.services.registry.control_client(self.id, agent) else {
+            return InstallResult::Failed;
+        };
+        let update = serde_json::to_vec(update).unwrap_or_default();
+        let limit =
+            AGENT_TIMEOUT + AGENT_TIMEOUT_PER_KIB * u32::try_from(update.len() >> 10).unwrap_or(u32::MAX);
+        let response = timeout(
+            limit,
+            client.install_config(v1::InstallConfigRequest { update: update.into(), is_catch_up }),
+        )
+        .await;
+        let outcome = response.map(|response| response.map(|response| response.into_inner().outcome));
+        if let Ok(Ok(Some(Outcome::Applied(applied)))) = outcome {
+            let config = convert::config_version_from_proto(applied.config);
+            return InstallResult::Applied(AppliedProposal {
+                config,
+                previous_revision: applied.previous_revision,
+            });
+        }
+        count_config_failure("install");
+        let Ok(Ok(Some(Outcome::Refused(refused)))) = outcome else {
+            debug!(group = %self.id, %agent, ?outcome, "failed to install a config, retrying");
+            return InstallResult::Failed;
+        };
+        let reason = truncate(&refused.message, MAX_REJECTION_BYTES).replace(char::is_control, " ");
+        warn!(group = %self.id, %agent, reason, "group rejected its config, retrying");
+        InstallResult::Rejected(reason)
+    }
+}
+
+pub(super) fn commit_result(outcome: &CommitOutcome) -> CommitResult {
+    match outcome {
+        CommitOutcome::Committed { .. } => CommitResult::Committed,
+        CommitOutcome::Conflict => CommitResult::Conflict,
+        CommitOutcome::AddressesTaken(names) => CommitResult::AddressesTaken(names.clone()),
+    }
+}
+
+fn routing_inputs(decision: Decision) -> RoutingInputs {
+    let Decision { config, installed_revision, members, epoch, voters, routable, signed_voters, grant } =
+        decision;
+    RoutingInputs { config, installed_revision, members, epoch, voters, routable, signed_voters, grant }
+}
+
+/// `members` has the agent's previous members, and is updated.
+fn contact(agent: &AgentObservation, members: &mut ReportedMembers) -> AgentContact {
+    let alive = || agent.tunnels.iter().filter(|tunnel| tunnel.liveness == Liveness::Alive);
+    AgentContact {
+        responding_ms: alive().map(|tunnel| millis(tunnel.since.elapsed())).max(),
+        arrival: agent.arrival,
+        is_stopping: alive().all(|tunnel| tunnel.draining),
+        report: agent.snapshot.as_deref().map(|snapshot| report(snapshot, members)),
+    }
+}
+
+fn report(snapshot: &Snapshot, members: &mut ReportedMembers) -> AgentReport {
+    if members.members != snapshot.members {
+        *members = ReportedMembers::new(snapshot.members.clone());
+    }
+    AgentReport {
+        epoch: snapshot.epoch,
+        applied: snapshot.applied,
+        has_quorum: snapshot.quorum,
+        leader: snapshot.leader,
+        raft: snapshot.raft.clone(),
+        members: members.clone(),
+        config: snapshot.config,
+        replicated_config: snapshot.replicated_config,
+        feature_level: snapshot.feature_level,
+        reachable_peers: snapshot.reachable_peers.clone().unwrap_or_default(),
+        known_voters: snapshot.known_voters.clone(),
+    }
+}

@@ -1,0 +1,346 @@
+//! Each group's signed config, its history, and the record of its site.
+//!
+//! [`GroupStateRepository::commit`] is the commit point of every config change.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use warren_core::{
+    id::{CustomerId, GroupId, Name},
+    signed::Signed,
+    signed_config::{ConfigHead, ConfigUpdate, Setting, SignedConfig},
+    state::Revision,
+};
+
+use super::{audit_log, dedicated_ports, resource_metadata};
+use crate::{
+    AuditRecord, Result, StoreError,
+    audit_writer::ProvisionalEntry,
+    db::{Database, DbRow, Statement, Transaction, not_found, sql},
+};
+
+const LOAD: &str = "read a group's config";
+const COMMIT: &str = "commit a config change";
+/// The history keeps this many revisions, or fewer if they are larger than this together. The latest change can
+/// always be rolled back.
+const MAX_HISTORY_ENTRIES: u64 = 100;
+const MAX_HISTORY_BYTES: u64 = 8 << 20;
+
+/// Repository returned by [`Store::group_states`](crate::Store::group_states).
+#[derive(Debug, Clone, Copy)]
+pub struct GroupStateRepository<'a> {
+    pub(crate) db: &'a Database,
+}
+
+/// What the store has about a group. A new group has the default.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StoredGroup {
+    pub config: Arc<SignedConfig>,
+    /// The members and grants, as JSON that the store does not interpret.
+    pub site: String,
+    /// Increases with each write of `site`.
+    pub site_version: u64,
+}
+
+/// The result of [`GroupStateRepository::commit`].
+#[derive(Debug, Clone)]
+pub enum CommitOutcome {
+    Committed {
+        /// The first of the audit entries.
+        audit: ProvisionalEntry,
+        /// Whether deleted resources had dedicated ports.
+        has_released_ports: bool,
+    },
+    /// The stored config is not the expected one.
+    Conflict,
+    /// Other resources have the listen addresses of these.
+    AddressesTaken(Vec<Name>),
+}
+
+/// One revision in a group's history.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HistoryRecord {
+    pub revision: Revision,
+    pub author: String,
+    pub at_ms: u64,
+    /// The differences from the previous revision, one line each.
+    pub diff: Vec<String>,
+    /// What the revision changed in the config document, as it was before.
+    pub replaced: Vec<Setting>,
+}
+
+impl GroupStateRepository<'_> {
+    /// Reads a group from the database, never from the local copy. Only what is later than `known` is read.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails, or the config is corrupt or from a later version.
+    pub async fn load(self, group: GroupId, known: &Arc<SignedConfig>) -> Result<StoredGroup> {
+        let mut connection = self.db.acquire(LOAD).await?;
+        match read_group(&connection.fetch_rows(&select_since(group, known.revision())).await?, known) {
+            // The store has gone back in time.
+            Err(StoreError::Corrupt { .. }) if known.revision() > 0 => {
+                read_group(&connection.fetch_rows(&select_since(group, 0)).await?, &Arc::default())
+            }
+            result => result,
+        }
+    }
+
+    /// Like [`Self::load`], but within [`with_cached_reads`](crate::with_cached_reads), the local copy may answer.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::load`].
+    pub async fn load_allowing_cache(self, group: GroupId) -> Result<StoredGroup> {
+        read_group(&select_since(group, 0).fetch_rows(self.db).await?, &Arc::default())
+    }
+
+    /// Returns a number for each group that has a row. It is different after every write, even across a restore.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list_changes(self) -> Result<BTreeMap<GroupId, u64>> {
+        let query = sql("list the changes of groups", "SELECT group_id, change_id FROM group_states");
+        let rows =
+            query.fetch_all(self.db, |row| Ok((row.parse("group_id")?, row.number("change_id")?))).await?;
+        Ok(rows.into_iter().collect())
+    }
+
+    /// Replaces the config `base` with `next`. The same transaction claims its listen addresses, cleans up after
+    /// deleted resources, and writes the history and the `audit` entries, of which there must be at least one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the group was deleted or the database operation fails. After a timeout, it may have succeeded.
+    pub async fn commit(
+        self,
+        group: GroupId,
+        base: &SignedConfig,
+        next: &SignedConfig,
+        audit: Vec<AuditRecord>,
+    ) -> Result<CommitOutcome> {
+        let Some(head) = next.head() else { return Ok(CommitOutcome::Conflict) };
+        let mut tx = self.db.begin(COMMIT).await?;
+        let customer = ensure_row(&mut tx, group).await;
+        let (mut tx, customer) = tx.continue_if_ok(customer).await?;
+        let replaced = sql(
+            COMMIT,
+            "UPDATE group_states SET head = $2, change_id = $3 WHERE group_id = $1 AND head = $4",
+        )
+        .bind(group)
+        .bind(head.to_string())
+        .bind(new_change_id())
+        .bind(base.head().map(ToString::to_string).unwrap_or_default())
+        .execute(&mut tx)
+        .await?;
+        if replaced == 0 {
+            return tx.rollback().await.map(|()| CommitOutcome::Conflict);
+        }
+        let taken = move_listeners(&mut tx, group, base, next).await?;
+        if !taken.is_empty() {
+            return tx.rollback().await.map(|()| CommitOutcome::AddressesTaken(taken));
+        }
+        let mut has_released_ports = false;
+        for entry in next.changes_from(base) {
+            let upsert = "INSERT INTO config_entries (group_id, key, revision, entry) VALUES ($1, $2, $3, $4) \
+                          ON CONFLICT (group_id, key) DO UPDATE SET revision = excluded.revision, entry = excluded.entry";
+            let key = entry.setting.key().to_string();
+            sql(COMMIT, upsert)
+                .bind(group)
+                .bind(key)
+                .bind(entry.revision)
+                .bind(entry.to_string())
+                .execute(&mut tx)
+                .await?;
+            // A later resource of the same name must not inherit these.
+            if let Setting::Resource(name, None) = &entry.setting {
+                resource_metadata::delete(&mut tx, group, name).await?;
+                has_released_ports |= dedicated_ports::release_resource(&mut tx, group, name).await?;
+            }
+        }
+        append_history(&mut tx, head, base, next).await?;
+        let mut first = None;
+        for entry in audit {
+            first.get_or_insert(audit_log::insert(&mut tx, &AuditRecord { customer, ..entry }).await?);
+        }
+        finish(tx).await?;
+        Ok(CommitOutcome::Committed {
+            audit: ProvisionalEntry::new(first.unwrap_or_default()),
+            has_released_ports,
+        })
+    }
+
+    /// Replaces the site record. Returns `false` if it is no longer at `version`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the group was deleted or the database operation fails.
+    pub async fn replace_site(self, group: GroupId, version: u64, site: &str) -> Result<bool> {
+        let op = "save a group's members";
+        let mut tx = self.db.begin(op).await?;
+        let exists = ensure_row(&mut tx, group).await;
+        let (mut tx, _) = tx.continue_if_ok(exists).await?;
+        let update = "UPDATE group_states SET site = $2, site_version = site_version + 1, change_id = $3 \
+                      WHERE group_id = $1 AND site_version = $4";
+        if sql(op, update).bind(group).bind(site).bind(new_change_id()).bind(version).execute(&mut tx).await?
+            == 0
+        {
+            return tx.rollback().await.map(|()| false);
+        }
+        finish(tx).await.map(|()| true)
+    }
+
+    /// Returns the retained revisions up to `latest`, newest first. Revisions that the store had lost appear as one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn history(self, group: GroupId, latest: Revision) -> Result<Vec<HistoryRecord>> {
+        let read = |row: &DbRow| {
+            Ok(HistoryRecord {
+                revision: row.number("revision")?,
+                author: row.text("author")?,
+                at_ms: row.number("at_ms")?,
+                diff: row.text("diff")?.lines().map(str::to_owned).collect(),
+                replaced: serde_json::from_str(&row.text("replaced")?).map_err(|error| corrupt(&error))?,
+            })
+        };
+        let select =
+            "SELECT * FROM config_history WHERE group_id = $1 AND revision <= $2 ORDER BY revision DESC";
+        sql("read a group's config history", select).bind(group).bind(latest).fetch_all(self.db, read).await
+    }
+}
+
+/// Deletes everything about a group.
+pub(super) async fn delete(tx: &mut Transaction, group: GroupId) -> Result<()> {
+    for table in ["listeners", "config_history", "config_entries", "group_states"] {
+        sql("delete a group's config", format!("DELETE FROM {table} WHERE group_id = $1"))
+            .bind(group)
+            .execute(&mut *tx)
+            .await?;
+    }
+    Ok(())
+}
+
+/// Selects the row and the later entries in one statement, so that they are consistent.
+fn select_since(group: GroupId, revision: Revision) -> Statement {
+    let select = "SELECT head AS text, site, site_version FROM group_states WHERE group_id = $1 \
+                  UNION ALL SELECT entry, '', -1 FROM config_entries WHERE group_id = $1 AND revision > $2";
+    sql(LOAD, select).bind(group).bind(revision)
+}
+
+fn read_group(rows: &[DbRow], known: &Arc<SignedConfig>) -> Result<StoredGroup> {
+    let mut stored = StoredGroup::default();
+    let mut head = String::new();
+    let mut entries = Vec::new();
+    for row in rows {
+        let text = row.text("text")?;
+        if let Ok(site_version) = u64::try_from(row.number::<i64>("site_version")?) {
+            stored = StoredGroup { site: row.text("site")?, site_version, ..stored };
+            head = text;
+        } else {
+            entries.push(Arc::new(text.parse().map_err(|error| corrupt(&error))?));
+        }
+    }
+    if !head.is_empty() {
+        let update = ConfigUpdate { head: head.parse().map_err(|error| corrupt(&error))?, entries };
+        stored.config = match known.version() == update.head.version {
+            true => known.clone(),
+            false => Arc::new(known.with_update(&update).map_err(|error| corrupt(&error))?),
+        };
+    }
+    Ok(stored)
+}
+
+/// Creates the group's row if it has none. Returns the group's customer.
+async fn ensure_row(tx: &mut Transaction, group: GroupId) -> Result<Option<CustomerId>> {
+    let select = sql(COMMIT, "SELECT customer FROM groups WHERE id = $1 AND deleted_s IS NULL").bind(group);
+    let customer = select.fetch_optional(&mut *tx, |row| row.parse_optional("customer")).await?;
+    let customer = customer.ok_or_else(|| not_found("group", group))?;
+    let insert = "INSERT INTO group_states (group_id) VALUES ($1) ON CONFLICT (group_id) DO NOTHING";
+    sql(COMMIT, insert).bind(group).execute(tx).await?;
+    Ok(customer)
+}
+
+/// Returns the resources whose new addresses belong to others.
+async fn move_listeners(
+    tx: &mut Transaction,
+    group: GroupId,
+    base: &SignedConfig,
+    next: &SignedConfig,
+) -> Result<Vec<Name>> {
+    let address = |config: &SignedConfig, name| {
+        config.resource(name).map(|it| it.listen).filter(|listen| listen.port != 0)
+    };
+    let changed = next.changes_from(base).filter_map(|entry| match &entry.setting {
+        Setting::Resource(name, _) if address(base, name) != address(next, name) => Some(name),
+        _ => None,
+    });
+    let changed: Vec<_> = changed.collect();
+    // Resources may swap their addresses.
+    for name in changed.iter().filter(|name| address(base, name).is_some()) {
+        let delete = "DELETE FROM listeners WHERE group_id = $1 AND resource = $2";
+        sql(COMMIT, delete).bind(group).bind(*name).execute(&mut *tx).await?;
+    }
+    let mut taken = Vec::new();
+    for name in changed {
+        let Some(address) = address(next, name) else { continue };
+        let insert =
+            "INSERT INTO listeners (group_id, resource, address) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING";
+        if sql(COMMIT, insert).bind(group).bind(name).bind(address.to_string()).execute(&mut *tx).await? == 0
+        {
+            taken.push(name.clone());
+        }
+    }
+    Ok(taken)
+}
+
+async fn append_history(
+    tx: &mut Transaction,
+    head: &Signed<ConfigHead>,
+    base: &SignedConfig,
+    next: &SignedConfig,
+) -> Result<()> {
+    let replaced = next.changes_from(base).map(|entry| base.setting(&entry.setting.key()));
+    let replaced: Vec<_> = replaced.filter(Setting::is_in_document).collect();
+    let replaced = serde_json::to_string(&replaced).map_err(|error| corrupt(&error))?;
+    let diff = next.diff_from(base).join("\n");
+    let insert = "INSERT INTO config_history (group_id, revision, author, at_ms, size, diff, replaced) \
+                  VALUES ($1, $2, $3, $4, $5, $6, $7)";
+    sql(COMMIT, insert)
+        .bind(head.group)
+        .bind(head.version.revision)
+        .bind(head.author.as_str())
+        .bind(head.at_ms)
+        .bind((diff.len() + replaced.len()) as u64)
+        .bind(diff)
+        .bind(replaced)
+        .execute(&mut *tx)
+        .await?;
+    let prune = "DELETE FROM config_history WHERE group_id = $1 AND revision IN (SELECT revision FROM (\
+                 SELECT revision, ROW_NUMBER() OVER newest AS age, SUM(size) OVER newest AS total FROM config_history \
+                 WHERE group_id = $1 WINDOW newest AS (ORDER BY revision DESC)) AS ranked \
+                 WHERE age > $2 OR (age > 2 AND total > $3))";
+    sql(COMMIT, prune)
+        .bind(head.group)
+        .bind(MAX_HISTORY_ENTRIES)
+        .bind(MAX_HISTORY_BYTES)
+        .execute(tx)
+        .await
+        .map(drop)
+}
+
+async fn finish(mut tx: Transaction) -> Result<()> {
+    sql(COMMIT, "UPDATE change_counter SET group_state_changes = group_state_changes + 1")
+        .execute(&mut tx)
+        .await?;
+    tx.commit_and_notify().await
+}
+
+fn new_change_id() -> u64 {
+    rand::random::<u64>() >> 1
+}
+
+fn corrupt(error: &dyn std::error::Error) -> StoreError {
+    StoreError::Corrupt { what: "a group's config", found: error.to_string() }
+}
