@@ -71,6 +71,7 @@ mod malformed_frames;
 mod metrics_endpoints;
 mod middleboxes;
 mod multi_gateway;
+mod multi_gateway_chaos;
 mod notifications;
 mod onboarding;
 mod online_recovery;
