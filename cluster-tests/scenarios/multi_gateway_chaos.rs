@@ -74,6 +74,7 @@ fn gateways_on_a_store_that_fails_over_lose_no_acknowledged_change() {
         }
         inject_faults(&mut cluster, &mut rng, Duration::from_secs(seconds / 2), false);
         promises.lock().unwrap().may_lose_commits = true;
+        println!("{} changes acknowledged so far", promises.lock().unwrap().revisions.len());
         inject_faults(&mut cluster, &mut rng, Duration::from_secs(seconds / 2), true);
     });
 
@@ -151,7 +152,10 @@ fn run_client(
             };
             let deleted = gateway.call::<_, v1::ChangeResponse>("Resources/Delete", request, CALL_TIMEOUT);
             own.extend(
-                deleted.as_ref().is_err_and(|error| error.reason() != "not_found").then(|| name.clone()),
+                deleted
+                    .as_ref()
+                    .is_err_and(|error| error.reason() != "unknown_resource")
+                    .then(|| name.clone()),
             );
             (name, deleted.map(|deleted| (deleted.revision, None)))
         } else {
