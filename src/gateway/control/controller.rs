@@ -625,9 +625,7 @@ impl GroupController {
         let mut voters =
             reports(&self.surroundings.local).filter(|(agent, _)| agreed.set.voters.contains(agent));
         let disagrees = |report: &AgentReport| {
-            evidence.is_behind(report)
-                || report.epoch != agreed.set.epoch
-                || report.members.members != agreed.members
+            evidence.is_behind(report) || !Membership::reported(report).has_same_members(agreed)
         };
         self.working_members().next().is_none()
             || evidence.is_orphaned()
@@ -644,10 +642,12 @@ impl GroupController {
 
     pub fn evidence(&self) -> Evidence {
         let mut contacts = self.local_contacts();
+        let local_count = contacts.len();
         for (agent, remote) in self.peers.iter().flat_map(|(contacts, ..)| contacts) {
             let known = contacts.entry(*agent).or_insert_with(|| remote.clone());
             known.responding_ms = known.responding_ms.max(remote.responding_ms);
         }
+        let has_remote_contacts = contacts.len() > local_count;
         contacts.retain(|agent, _| !self.surroundings.revoked.contains(agent));
         let have_peers_answered =
             self.surroundings.is_standalone || self.peers.as_ref().is_some_and(|peers| peers.1);
@@ -657,6 +657,7 @@ impl GroupController {
             contacts,
             is_complete: have_peers_answered && !self.surroundings.is_draining,
             replacements: self.replacements.clone(),
+            has_remote_contacts,
             has_rival_log: self.has_rival_log(),
         }
     }

@@ -29,6 +29,8 @@ pub struct Evidence {
     pub contacts: Contacts,
     /// Whether every running gateway has contributed to `contacts`.
     pub is_complete: bool,
+    /// Whether any of the `contacts` comes from another gateway, and may therefore be seconds old.
+    pub(crate) has_remote_contacts: bool,
     /// The agents that are no members, but may take over a group whose voters have all been revoked.
     pub(crate) replacements: BTreeSet<AgentId>,
     /// An agent has another log of the same epoch, which it gives up only for a later epoch.
@@ -69,7 +71,9 @@ impl RecoveryTimer {
         let had_time = evidence.unreachable_voters() == 0
             || evidence.contacts.get(&seed)?.responding_ms
                 >= Some(millis(Timing::current().grant_reconnect_grace));
-        (had_time && now_ms - since_ms >= delay_ms).then_some((seed, reason))
+        // An old report looks like a log that has gone back.
+        let delays = if reason == GrantReason::Rollback && evidence.has_remote_contacts { 3 } else { 1 };
+        (had_time && now_ms - since_ms >= delays * delay_ms).then_some((seed, reason))
     }
 }
 
@@ -114,8 +118,19 @@ impl Evidence {
         let unreachable = self.unreachable_voters();
         // In a group of two, the gateway may give up on the other voter. In a larger one, only an admin may.
         let is_tie = remaining.len() <= 2 && working.len() <= 1 && unreachable <= 1;
-        let is_hopeless = unreachable == 0 && working.len() <= self.site.membership.set.voters.len() / 2;
         let seed = self.newest(|agent| working.is_empty() || working.contains(&agent))?;
+        // After restores, the only log that can win an election may name other voters than the store does.
+        let cannot_win = |report: &AgentReport| {
+            let unable = report
+                .raft
+                .voters
+                .iter()
+                .filter(|voter| self.contacts.contains_key(voter) && !self.may_vote(**voter));
+            unable.count() * 2 >= report.raft.voters.len()
+        };
+        let lacks_votes = working.len() <= self.site.membership.set.voters.len() / 2
+            || working.iter().filter_map(|voter| self.report(*voter)).any(cannot_win);
+        let is_hopeless = unreachable == 0 && lacks_votes;
         (is_tie || is_hopeless).then_some((seed, GrantReason::QuorumLost))
     }
 

@@ -27,6 +27,7 @@ fn group(voters: u64, connected: &[u64]) -> Evidence {
         contacts: connected.iter().map(|number| (id(*number), contact.clone())).collect(),
         is_complete: true,
         has_rival_log: false,
+        has_remote_contacts: false,
         replacements: BTreeSet::new(),
     }
 }

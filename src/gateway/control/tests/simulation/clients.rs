@@ -76,7 +76,10 @@ impl World {
             EditStep::Done(Err(EditError::Unconfirmed { .. })) => {
                 self.finish_edit(&run, Outcome::Unconfirmed)
             }
-            EditStep::Done(Err(_)) => self.finish_edit(&run, Outcome::Refused),
+            EditStep::Done(Err(error)) => {
+                self.record(error.reason(), format_args!("{error}"));
+                self.finish_edit(&run, Outcome::Refused);
+            }
         }
     }
 

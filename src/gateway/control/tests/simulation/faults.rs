@@ -57,11 +57,31 @@ const FAULTS: [Fault; 16] = [
     Fault::Rogue,
 ];
 
+impl Fault {
+    const fn loses_state(self) -> bool {
+        matches!(
+            self,
+            Self::StoreRestored
+                | Self::AgentRestored
+                | Self::AgentWiped
+                | Self::SiteRestored
+                | Self::CloudRestored
+                | Self::Fork
+                | Self::Clone
+        )
+    }
+}
+
 impl World {
     pub(crate) fn start_faults(&mut self) {
         self.store.backup = self.store.row.clone();
         self.agents.iter_mut().for_each(|agent| agent.backup = agent.disk.clone());
-        let kinds = FAULTS.into_iter().filter(|_| self.rng.random_bool(0.5)).collect();
+        // The strictest invariants hold only while nothing goes back in time.
+        let keeps_state = self.rng.random_bool(0.3);
+        let kinds = FAULTS
+            .into_iter()
+            .filter(|fault| !(keeps_state && fault.loses_state()) && self.rng.random_bool(0.5))
+            .collect();
         self.run_faults(kinds);
     }
 

@@ -14,7 +14,7 @@ use warren_core::{
 
 use crate::{
     clients::EditRun,
-    store::{Heartbeat, REGISTRATION_LIFETIME_MS},
+    store::{CONTACTS_LIFETIME_MS, Heartbeat, REGISTRATION_LIFETIME_MS},
     world::{GROUP, World},
 };
 
@@ -223,7 +223,11 @@ impl World {
             let is_live = |(index, beat): &(&usize, &Heartbeat)| {
                 **index != gateway.index && world.now < beat.at_ms + REGISTRATION_LIFETIME_MS
             };
-            world.store.heartbeats.iter().filter(is_live).map(|(_, beat)| beat.clone()).collect::<Vec<_>>()
+            let expire = |(_, beat): (_, &Heartbeat)| match world.now < beat.at_ms + CONTACTS_LIFETIME_MS {
+                true => beat.clone(),
+                false => Heartbeat { is_inquiry: false, contacts: None, ..*beat },
+            };
+            world.store.heartbeats.iter().filter(is_live).map(expire).collect::<Vec<_>>()
         };
         self.call_store(gateway, read, move |world, peers| {
             let Some(peers) = peers else { return };

@@ -144,7 +144,7 @@ impl Oracle {
 
     /// Raft needs no help in a group of three or more whose members keep their logs.
     pub(crate) fn check_grant(&self, grant: &EpochGrant, size: usize) -> Result<(), String> {
-        let may_be_needed = grant.reason == GrantReason::Bootstrap || size == 2 || self.has_site_lost_state;
+        let may_be_needed = grant.reason == GrantReason::Bootstrap || size <= 2 || self.has_site_lost_state;
         require(may_be_needed, || format!("needless {grant:?}"))
     }
 

@@ -110,6 +110,15 @@ impl Agent {
         }
     }
 
+    pub(crate) fn describe(&self) -> String {
+        let Disk { config, term, last: LogPosition { epoch, index, voters, .. }, .. } = &self.disk;
+        let Self { id, leader, uplinks, .. } = self;
+        format!(
+            "{id} at {uplinks:?}: revision {}, epoch {epoch}, term {term}, index {index}, {voters:?}, leader {leader:?}",
+            config.revision()
+        )
+    }
+
     pub(crate) fn export(&self, version: ConfigVersion) -> SignedConfig {
         let replicated = &self.disk.applied.state.signed_config;
         SignedConfig::clone(if replicated.version() == version { replicated } else { &self.disk.config })

@@ -9,6 +9,8 @@ use crate::{gateway::GatewayRef, world::World};
 
 /// How long a gateway counts as running after its last heartbeat, in milliseconds.
 pub(crate) const REGISTRATION_LIFETIME_MS: u64 = 10_000;
+/// How long the contacts that it has published count.
+pub(crate) const CONTACTS_LIFETIME_MS: u64 = 4_000;
 
 #[derive(Default)]
 pub(crate) struct Store {

@@ -142,22 +142,25 @@ impl World {
     fn check_converged(&self) -> Result<(), String> {
         let config = self.store.row.config.version();
         let voters = &self.store.row.site.membership.set;
+        let is_in_sync = |agent: &Agent| {
+            let report = agent.report();
+            let is_connected = agent.uplinks.iter().all(|gateway| {
+                self.gateways[*gateway]
+                    .tunnels
+                    .get(&agent.id)
+                    .is_some_and(|tunnel| tunnel.report.as_ref() == Some(&report))
+            });
+            is_connected
+                && report.has_quorum
+                && [report.config, report.replicated_config] == [config; 2]
+                && (report.epoch, &report.raft.voters) == (voters.epoch, &voters.voters)
+        };
+        if !self.agents.iter().all(is_in_sync) {
+            let agents: Vec<_> = self.agents.iter().map(Agent::describe).collect();
+            return Err(format!("the store has {config:?} and {voters:?}, but: {agents:#?}"));
+        }
         if voters.voters.len() != self.size || self.oracle.has_open_edits() {
             return Err(format!("the store has {voters:?}, or an edit is open"));
-        }
-        for agent in &self.agents {
-            let report = agent.report();
-            let is_in_sync = report.config == config && report.replicated_config == config;
-            if !is_in_sync
-                || !report.has_quorum
-                || report.epoch != voters.epoch
-                || report.raft.voters != voters.voters
-            {
-                return Err(format!(
-                    "the store has {config:?} and {voters:?}, but {} has {report:?}",
-                    agent.id
-                ));
-            }
         }
         (0..self.gateways.len()).try_for_each(|gateway| self.check_gateway_settled(gateway))
     }
