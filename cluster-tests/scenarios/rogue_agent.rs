@@ -118,7 +118,7 @@ fn false_reports_from_voter_affect_only_its_own_sessions() {
     // An agent's key is not enough to submit a change in an admin's name.
     let (id, key) = (rogue.id.clone(), AgentCredentials::load(&compromised.data_dir()));
     let forged = forged_requests::propose_config(&mut victims.site, (&id, &key)).unwrap();
-    assert_eq!(forged["answer"]["Err"], "bad_gateway_signature", "{forged}");
+    assert_eq!(forged["Err"], "bad_gateway_signature", "{forged}");
     let site = &victims.site;
 
     let echo = [("echo", victims.echo)];

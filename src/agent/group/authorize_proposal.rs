@@ -27,7 +27,7 @@ pub(crate) fn authorize_request(
     let require_signature =
         |is_valid: bool| is_valid.then_some(()).ok_or(ProposalRejection::BadGatewaySignature);
     let is_permitted = match request {
-        LeaderRequest::ReadIndex | LeaderRequest::Leave => true,
+        LeaderRequest::Leave => true,
         LeaderRequest::Remove(removal) => return require_signature(removal.is_valid(group, gateway)),
         LeaderRequest::Propose(proposal) => match &proposal.command {
             GroupCommand::Install { update } => {

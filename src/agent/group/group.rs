@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use tokio::{
     sync::watch,
     task::spawn_blocking,
-    time::{self, Instant, timeout},
+    time::{Instant, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
@@ -22,7 +22,7 @@ use warren_core::{
     membership::MemberRemoval,
     signed::Signed,
     signed_config::ConfigUpdate,
-    state::{GroupCommand, GroupState, Proposal, ProposalRejection, ProposalResult, RequestId},
+    state::{GroupCommand, Proposal, ProposalRejection, ProposalResult, RequestId},
 };
 
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
     config_file,
     error::{JoinError, OpenLogError, ProposeError},
     join,
-    leader_message_types::{LeaderRequest, LeaderResponse},
+    leader_message_types::LeaderRequest,
     leader_transfer,
     local_member_state::{CurrentMember, LocalMember, MemberContext},
     message_limits::SizeLimitedPeerService,
@@ -334,28 +334,6 @@ impl Group {
         self.context.peer_demands.subscribe()
     }
 
-    /// Returns a state that includes every change committed before the call, using a read index (Raft thesis,
-    /// section 6.4).
-    ///
-    /// # Errors
-    ///
-    /// Fails if no leader confirms its quorum within `timeout`, or if Raft has stopped.
-    pub async fn read_linearizable(&self, timeout: Duration) -> Result<Arc<GroupState>, ProposeError> {
-        let deadline = Instant::now() + timeout;
-        let member = self.member().map_err(ProposeError::Stopped)?;
-        let index = match submit_to_leader(&member, LeaderRequest::ReadIndex, deadline).await? {
-            LeaderResponse::ReadIndex { index } => index,
-            LeaderResponse::Answer(_) => return Err(ProposeError::NoLeader),
-        };
-        let mut current = member.applied_state.clone();
-        let applied = current.wait_for(|current| current.applied.is_some_and(|id| id.index >= index));
-        match time::timeout_at(deadline, applied).await {
-            Ok(Ok(current)) => Ok(current.state.clone()),
-            Ok(Err(_)) => Err(ProposeError::Stopped("the Raft task exited".to_owned())),
-            Err(_) => Err(ProposeError::Timeout),
-        }
-    }
-
     /// Returns the gRPC service to mount on the agent's peer listener.
     pub fn peer_service(&self) -> SizeLimitedPeerService {
         SizeLimitedPeerService::new(self.current.clone())
@@ -415,11 +393,7 @@ impl Group {
             let member = self.member().map_err(ProposeError::Stopped)?;
             submit_to_leader(&member, request, deadline).await
         };
-        let response = submit.await;
-        let result = response.and_then(|response| match response {
-            LeaderResponse::Answer(answer) => Ok(answer),
-            LeaderResponse::ReadIndex { .. } => Err(ProposeError::NoLeader),
-        });
+        let result = submit.await;
         metrics::counter!(GROUP_PROPOSALS_TOTAL, "result" => route_to_leader::result_label(&result))
             .increment(1);
         result
@@ -430,6 +404,6 @@ fn submit_to_leader<'a>(
     member: &'a Arc<LocalMember>,
     request: LeaderRequest,
     deadline: Instant,
-) -> BoxFuture<'a, Result<LeaderResponse, ProposeError>> {
+) -> BoxFuture<'a, Result<ProposalResult, ProposeError>> {
     Box::pin(route_to_leader::submit(member, request, deadline))
 }

@@ -2,11 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use warren_api::v1::{ProposalFailure, proposal_failure::Reason};
-use warren_core::{
-    membership::MemberRemoval,
-    signed::Signed,
-    state::{Proposal, ProposalResult},
-};
+use warren_core::{membership::MemberRemoval, signed::Signed, state::Proposal};
 
 use crate::error::ProposeError;
 
@@ -19,16 +15,6 @@ pub(crate) enum LeaderRequest {
     Remove(Signed<MemberRemoval>),
     /// Permanently removes the sender.
     Leave,
-    /// Asks for the log index that a member must apply before it serves a linearizable read.
-    ReadIndex,
-}
-
-/// The leader's response. Sent as JSON.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum LeaderResponse {
-    Answer(ProposalResult),
-    ReadIndex { index: u64 },
 }
 
 /// Why one attempt to get a decision from the leader failed.
@@ -118,7 +104,7 @@ mod tests {
         assert!(
             matches!(serde_json::from_str(&json).unwrap(), LeaderRequest::Propose(read) if read == proposal)
         );
-        let json = serde_json::to_string(&LeaderRequest::ReadIndex).unwrap();
-        assert_eq!(json, "\"read_index\"");
+        let json = serde_json::to_string(&LeaderRequest::Leave).unwrap();
+        assert_eq!(json, "\"leave\"");
     }
 }

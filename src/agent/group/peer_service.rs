@@ -52,7 +52,7 @@ const INCUMBENT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of the name, address and version in a join request, in bytes.
 const MAX_JOIN_FIELD_BYTES: usize = 256;
-/// Maximum size of a member's proposal, in bytes. Gateways' requests are limited to half of this.
+/// Maximum size of a member's proposal, in bytes.
 const MAX_PROPOSAL_BYTES: usize = MAX_CONFIG_BYTES + (1 << 20);
 
 /// Handles RPCs from other members. Each RPC must carry a [`PeerCaller`] from the same group, and an envelope

@@ -10,7 +10,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use openraft::error::RaftError;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Request;
 use warren_api::v1::{PeerProposal, peer_proposal_response::Outcome};
@@ -21,9 +20,9 @@ use warren_core::{
 
 use crate::{
     authorize_proposal,
-    commit::{await_while_leader, commit_proposal},
+    commit::commit_proposal,
     error::ProposeError,
-    leader_message_types::{LeaderError, LeaderRequest, LeaderResponse},
+    leader_message_types::{LeaderError, LeaderRequest},
     local_member_state::{LocalMember, RaftStatus},
     membership,
     peer_service::count_rejection,
@@ -41,7 +40,7 @@ pub(crate) async fn submit(
     member: &Arc<LocalMember>,
     request: LeaderRequest,
     deadline: Instant,
-) -> Result<LeaderResponse, ProposeError> {
+) -> Result<ProposalResult, ProposeError> {
     let Ok(_permit) = member.proposal_permits.try_acquire() else { return Err(ProposeError::Busy) };
     let started = Instant::now();
     let (mut sent, mut transport_error) = (false, None);
@@ -112,7 +111,7 @@ pub(crate) async fn execute_as_leader(
     request: &LeaderRequest,
     from: AgentId,
     deadline: Instant,
-) -> Result<LeaderResponse, LeaderError> {
+) -> Result<ProposalResult, LeaderError> {
     match member.status() {
         // The sender will retry with the next leader.
         RaftStatus::Leader if member.is_transferring_leadership() => {
@@ -130,22 +129,15 @@ pub(crate) async fn execute_as_leader(
     {
         count_rejection(rejection.reason());
         tracing::warn!(peer = %from, reason = rejection.reason(), "rejected a change proposed by a peer");
-        return Ok(LeaderResponse::Answer(Err(rejection)));
+        return Ok(Err(rejection));
     }
     match request {
         LeaderRequest::Propose(proposal) => match answer_without_log_entry(member, &proposal.command) {
-            Some(result) => Ok(LeaderResponse::Answer(result)),
-            None => commit_proposal(member, proposal.clone(), deadline).await.map(LeaderResponse::Answer),
+            Some(result) => Ok(result),
+            None => commit_proposal(member, proposal.clone(), deadline).await,
         },
-        LeaderRequest::Remove(removal) => {
-            membership::remove_member(member, removal.member, deadline).await.map(LeaderResponse::Answer)
-        }
-        LeaderRequest::Leave => {
-            membership::remove_member(member, from, deadline).await.map(LeaderResponse::Answer)
-        }
-        LeaderRequest::ReadIndex => {
-            read_index(member, deadline).await.map(|index| LeaderResponse::ReadIndex { index })
-        }
+        LeaderRequest::Remove(removal) => membership::remove_member(member, removal.member, deadline).await,
+        LeaderRequest::Leave => membership::remove_member(member, from, deadline).await,
     }
 }
 
@@ -165,23 +157,13 @@ fn answer_without_log_entry(member: &LocalMember, command: &GroupCommand) -> Opt
     config.with_update(update).is_err().then_some(Err(ProposalRejection::ConfigMismatch))
 }
 
-/// Confirms this member's leadership with a quorum, and returns the read index (Raft thesis, section 6.4).
-async fn read_index(member: &Arc<LocalMember>, deadline: Instant) -> Result<u64, LeaderError> {
-    let confirmed = await_while_leader(member, deadline, member.raft.ensure_linearizable()).await?;
-    match confirmed {
-        Ok(log_id) => Ok(log_id.map_or(0, |id| id.index)),
-        Err(RaftError::Fatal(fatal)) => Err(LeaderError::Failed(ProposeError::Stopped(fatal.to_string()))),
-        Err(RaftError::APIError(_)) => Err(LeaderError::NotLeader { sent: false }),
-    }
-}
-
 /// Sends a request to the leader, without retrying.
 async fn forward_to_leader(
     member: &LocalMember,
     leader: AgentId,
     request: &LeaderRequest,
     deadline: Instant,
-) -> Result<LeaderResponse, LeaderError> {
+) -> Result<ProposalResult, LeaderError> {
     let reason = |reason: String| LeaderError::Unreachable(ProposeError::Transport { leader, reason });
     let Some(node) = member.membership().nodes.remove(&leader) else {
         return Err(LeaderError::NotLeader { sent: false });

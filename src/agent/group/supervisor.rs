@@ -310,7 +310,8 @@ impl Supervisor {
     }
 
     async fn start_epoch(&self, grant: SignedGrant, trust: PersistedTrust) -> Result<(), OpenLogError> {
-        let (group, me, epoch) = (self.options.group, self.options.me, grant.epoch);
+        let Options { group, me, .. } = self.options;
+        let epoch = grant.epoch;
         let (name, address) = (self.options.name.clone(), self.context.address.lock().clone());
         let fallback = self.context.fallback.lock().clone();
         let trust = PersistedTrust { started_grant: Some(grant.clone()), ..trust };

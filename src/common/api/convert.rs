@@ -95,14 +95,6 @@ pub fn health_status_from_proto(value: i32) -> Result<HealthState, ConvertError>
     }
 }
 
-pub fn admin_state_to_proto(state: MemberAdminState) -> v1::AdminState {
-    match state {
-        MemberAdminState::Enabled => v1::AdminState::Enabled,
-        MemberAdminState::Draining => v1::AdminState::Draining,
-        MemberAdminState::Disabled => v1::AdminState::Disabled,
-    }
-}
-
 /// Decodes an admin state.
 ///
 /// # Errors

@@ -126,7 +126,9 @@ async fn send_trust_updates(
                 Err(error) => log_update_failure_and_wait(tunnel, &error).await,
             }
         }
-        let (view, inputs, signer) = (group.view(), group.routing_inputs(), registry.signer_public_key());
+        let view = group.view();
+        let inputs = group.routing_inputs();
+        let signer = registry.signer_public_key();
         let (mut update, recheck_after) = member_trust_update::build_trust_update(
             &agents,
             view.as_deref(),

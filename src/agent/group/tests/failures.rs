@@ -44,8 +44,6 @@ async fn quorum_loss_rejects_changes_and_keeps_config() {
     }
     let view = cluster.wait_for_view(leader, "aware", |view| !view.quorum).await;
     assert!(has_resource(&view, "db"));
-    let read = cluster.group(leader).read_linearizable(TEST_TIMEOUT).await.unwrap_err();
-    assert_eq!(read.reason(), "no_quorum");
 
     // The same holds for a follower that is started alone.
     let address = cluster.stop(leader).await;

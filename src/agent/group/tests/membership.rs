@@ -56,8 +56,6 @@ async fn group_of_three_survives_leader_failure() {
         let view = cluster.wait_for_view(number, "up to date", |view| has_resource(view, "db")).await;
         assert_eq!(view.state.members.len(), 3);
     }
-    let read = cluster.group(follower).read_linearizable(TEST_TIMEOUT).await.unwrap();
-    assert_eq!(read.revision, 1);
 
     let dead = cluster.leader().await;
     let before = Instant::now();

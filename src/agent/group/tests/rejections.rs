@@ -50,7 +50,7 @@ async fn raft_rpcs_from_non_members_are_rejected() {
     assert_eq!(client.append(message).await.unwrap_err().code(), Code::PermissionDenied);
     let proposal = v1::PeerProposal {
         envelope: envelope(cluster.id, non_member, agent(1)),
-        proposal: bytes::Bytes::from_static(b"\"read_index\""),
+        proposal: bytes::Bytes::from_static(b"\"leave\""),
         timeout_ms: 1_000,
     };
     assert_eq!(client.propose(proposal).await.unwrap_err().code(), Code::PermissionDenied);

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     PeerDialer, TrustUpdate,
-    leader_message_types::{LeaderRequest, LeaderResponse},
+    leader_message_types::LeaderRequest,
     raft_types::{LogEntry, LogId, Types},
 };
 
@@ -59,10 +59,7 @@ async fn propose(
         timeout_ms: 5_000,
     };
     match client(cluster, caller, to).propose(asked).await?.into_inner().outcome {
-        Some(Outcome::Answer(answer)) => match serde_json::from_slice(&answer).unwrap() {
-            LeaderResponse::Answer(answer) => Ok(answer),
-            LeaderResponse::ReadIndex { .. } => panic!("unexpected read index response"),
-        },
+        Some(Outcome::Answer(answer)) => Ok(serde_json::from_slice(&answer).unwrap()),
         other => panic!("{other:?}"),
     }
 }

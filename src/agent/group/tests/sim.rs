@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  faults ──▶ turmoil ──▶ host (Group, tonic server and client, disk in memory) × 2, 3 or 5
-//!                          │ edits, reads, views         ▲ grants, relay
+//!                          │ edits, views                ▲ grants, relay
 //!                          ├──────▶ oracle               │
 //!                          └──────▶ gateway (the real controller, on a store in memory)
 //! ```

@@ -29,7 +29,7 @@ use warren_core::{
 };
 
 use crate::{
-    leader_message_types::{LeaderRequest, LeaderResponse},
+    leader_message_types::LeaderRequest,
     raft_network::InstallSnapshotHeader,
     raft_types::{LogEntry, LogId, RaftNode, SnapshotMeta, StoredMembership, Types, Vote},
 };
@@ -85,19 +85,12 @@ fn samples() -> Vec<Sample> {
     ];
 
     let mut state = GroupState::default();
-    let mut leader_responses: Vec<_> =
-        proposals.iter().map(|proposal| LeaderResponse::Answer(state.apply(proposal))).collect();
-    leader_responses.push(LeaderResponse::ReadIndex { index: 4 });
+    let leader_responses: Vec<_> = proposals.iter().map(|proposal| state.apply(proposal)).collect();
     let remove = LeaderRequest::Remove(Signed::new(
         MemberRemoval { group: GroupId::from_random(1), member: MEMBER },
         &TestKey,
     ));
-    let leader_requests = [
-        LeaderRequest::Propose(proposals[0].clone()),
-        remove,
-        LeaderRequest::Leave,
-        LeaderRequest::ReadIndex,
-    ];
+    let leader_requests = [LeaderRequest::Propose(proposals[0].clone()), remove, LeaderRequest::Leave];
 
     let last_membership = StoredMembership::new(last_log_id, membership);
     let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id: "1".into() };

@@ -155,7 +155,8 @@ mod tests {
             (AgentRecord { allow_relay: true, ..new() }, true),
             (AgentRecord { approval: Approval::Approved { at_s: 1 }, ..new() }, true),
         ];
-        let (members, agents) = (BTreeSet::from([old.id]), [old]);
+        let members = BTreeSet::from([old.id]);
+        let agents = [old];
         for (agent, expected) in table {
             assert_eq!(may_replace(&agent, &agents, &members), expected, "{agent:?}");
         }

@@ -133,8 +133,8 @@ impl GroupHandle {
         true
     }
 
-    /// Grants a new epoch to `seed`. Returns `None` if the group has had another grant or epoch since `evidence` was gathered, or if another
-    /// gateway has changed the site record.
+    /// Grants a new epoch to `seed`. Returns `None` if the group has had another grant or epoch since `evidence` was
+    /// gathered, or if another gateway has changed the site record.
     ///
     /// # Errors
     ///

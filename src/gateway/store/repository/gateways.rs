@@ -78,7 +78,7 @@ impl GatewayRepository<'_> {
         tx.commit_and_notify_if(deleted > 0).await
     }
 
-    /// Publishes which agents a registered gateway can reach, as an encoded `warren.v1.GatewayContacts`.
+    /// Publishes which agents a registered gateway can reach, in a form that the store does not interpret.
     ///
     /// # Errors
     ///

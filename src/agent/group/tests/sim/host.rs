@@ -1,5 +1,4 @@
-//! A simulated host: a member, a disk that survives crashes, and a client that writes and reads through the
-//! member.
+//! A simulated host: a member, a disk that survives crashes, and a client that edits the config.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -169,7 +168,7 @@ impl SimHost {
         if self.is_clone {
             std::future::pending::<()>().await;
         }
-        self.run_client(&group, StdRng::seed_from_u64(self.seed.wrapping_add(starts))).await;
+        self.run_client(StdRng::seed_from_u64(self.seed.wrapping_add(starts))).await;
         Ok(())
     }
 
@@ -204,21 +203,11 @@ impl SimHost {
         }
     }
 
-    async fn run_client(&self, group: &Group, mut rng: StdRng) {
+    async fn run_client(&self, mut rng: StdRng) {
         let SimSite { oracle, gateway, size, .. } = &*self.site;
         loop {
             sleep(Duration::from_millis(rng.random_range(20..400 * size))).await;
             if !oracle.wants_edits() {
-                continue;
-            }
-            if rng.random_bool(0.3) {
-                let floor = oracle.min_readable_revision();
-                // A member of a superseded epoch may still have a quorum.
-                if let Ok(state) = group.read_linearizable(REQUEST_TIMEOUT).await
-                    && gateway.grants_issued() == 0
-                {
-                    oracle.check_read(floor, state.revision);
-                }
                 continue;
             }
             let number = oracle.begin_edit();

@@ -1,5 +1,5 @@
-//! Checks the safety properties that must hold under any faults: one history per epoch, one writer, no lost
-//! writes and no stale reads.
+//! Checks the safety properties that must hold under any faults: one history per epoch, one writer, and no lost
+//! writes.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,6 @@ struct ObservedHistory {
     /// The leader that had a quorum, by epoch and term.
     leaders: BTreeMap<(u64, u64), AgentId>,
     highest_acknowledged: Revision,
-    reads: u64,
     have_faults_ended: bool,
     has_recovered: bool,
     /// A fault has broken Raft's assumptions, so the members' logs may contradict each other.
@@ -90,21 +89,6 @@ impl Oracle {
         self.0.lock().may_fork = true;
     }
 
-    /// Returns the lowest revision that a linearizable read starting now may return.
-    pub(super) fn min_readable_revision(&self) -> Revision {
-        self.0.lock().highest_acknowledged
-    }
-
-    pub(super) fn check_read(&self, floor: Revision, found: Revision) {
-        let mut observed = self.0.lock();
-        observed.reads += 1;
-        if found < floor {
-            observed.record_raft_violation(format!(
-                "a read found revision {found} after {floor} was acknowledged"
-            ));
-        }
-    }
-
     /// Checks a member's view. Each term has one leader, and all states of an epoch are prefixes of one
     /// history.
     pub(super) fn check_view(&self, view: &GroupView) {
@@ -165,10 +149,6 @@ impl Oracle {
             }
         }
         let edits = observed.edits.len();
-        Ok(format!(
-            "{acknowledged} of {edits} edits acknowledged, {} reads, {} terms",
-            observed.reads,
-            observed.leaders.len()
-        ))
+        Ok(format!("{acknowledged} of {edits} edits acknowledged, {} terms", observed.leaders.len()))
     }
 }
