@@ -25,6 +25,8 @@ enum Fault {
     GatewayCutOff,
     ClockSkew,
     AgentCrash,
+    /// All agents but one crash, and return together.
+    MajorityLost,
     AgentIsolated,
     UplinkCut,
     AgentRestored,
@@ -38,7 +40,7 @@ enum Fault {
     Rogue,
 }
 
-const FAULTS: [Fault; 16] = [
+const FAULTS: [Fault; 17] = [
     Fault::StoreDown,
     Fault::StoreSlow,
     Fault::StoreRestored,
@@ -46,6 +48,7 @@ const FAULTS: [Fault; 16] = [
     Fault::GatewayCutOff,
     Fault::ClockSkew,
     Fault::AgentCrash,
+    Fault::MajorityLost,
     Fault::AgentIsolated,
     Fault::UplinkCut,
     Fault::AgentRestored,
@@ -174,6 +177,11 @@ impl World {
                 self.later(move |world| world.choose_uplinks(process));
             }
             Fault::AgentCrash => self.crash_agent(process),
+            Fault::MajorityLost => self.toggle(move |world, is_on| {
+                for other in (0..world.size).filter(|other| *other != process) {
+                    if is_on { world.stop_agent(other) } else { world.agents[other].is_running = true }
+                }
+            }),
             Fault::AgentRestored => self.replace_disk(process, self.agents[process].backup.clone()),
             Fault::AgentWiped => self.replace_disk(process, Disk::default()),
             Fault::SiteRestored => (0..self.size)
@@ -223,11 +231,15 @@ impl World {
     }
 
     fn crash_agent(&mut self, process: usize) {
+        self.stop_agent(process);
+        self.later(move |world| world.agents[process].is_running = true);
+    }
+
+    fn stop_agent(&mut self, process: usize) {
         let is_silent = self.rng.random_bool(0.3);
         self.close_tunnels(process, is_silent);
         self.agents[process].is_running = false;
         self.agents[process].leader = None;
-        self.later(move |world| world.agents[process].is_running = true);
     }
 
     fn replace_disk(&mut self, process: usize, disk: Disk) {
