@@ -922,16 +922,19 @@ impl GroupController {
         (!holders.is_empty()).then(|| holders.join(", "))
     }
 
-    /// Returns whether a voter has another log of the same epoch. A store that was restored to before the group's first
-    /// agent lets a second one start that epoch again.
+    /// Returns whether a voter is stuck with a log that the store has forgotten. That is another log of the same epoch, if
+    /// the store was restored to before the group's first agent, or a learner's copy of a later epoch that has no leader.
     fn has_rival_log(&self) -> bool {
         let known = &self.site.membership;
-        reports(&self.surroundings.local).any(|(agent, report)| {
-            let is_outsider = self.proven_voters.contains(&agent) && !known.contains(agent);
-            is_outsider
-                && report.epoch == known.set.epoch
-                && report.raft.voters.is_disjoint(&known.set.voters)
-        })
+        reports(&self.surroundings.local).filter(|(agent, _)| self.proven_voters.contains(agent)).any(
+            |(agent, report)| {
+                let own_voters = &report.raft.voters;
+                let is_learner = !own_voters.is_empty() && !own_voters.contains(&agent);
+                let is_outsider = !known.contains(agent) && own_voters.is_disjoint(&known.set.voters);
+                report.epoch == known.set.epoch && is_outsider
+                    || report.epoch > known.set.epoch && is_learner && !report.has_quorum
+            },
+        )
     }
 
     /// Returns whether the config is known to include `version`.

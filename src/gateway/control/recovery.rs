@@ -33,7 +33,7 @@ pub struct Evidence {
     pub(crate) has_remote_contacts: bool,
     /// The agents that are no members, but may take over a group whose voters have all been revoked.
     pub(crate) replacements: BTreeSet<AgentId>,
-    /// An agent has another log of the same epoch, which it gives up only for a later epoch.
+    /// An agent has a log that the store has forgotten, which it gives up only for a later epoch.
     pub(crate) has_rival_log: bool,
 }
 
@@ -107,7 +107,16 @@ impl Evidence {
         if remaining.is_empty() {
             return self.newest(|_| self.is_orphaned()).map(|seed| (seed, GrantReason::Replacement));
         }
-        if self.is_rolled_back() || self.has_rival_log {
+        // The agent with the rival log is never the seed, so claiming to have one gains it nothing.
+        let is_current = |agent| {
+            self.report(agent).is_some_and(|report| report.epoch == self.epoch() && report.has_quorum)
+        };
+        if let Some(seed) =
+            self.newest(|agent| self.has_rival_log && remaining.contains(&agent) && is_current(agent))
+        {
+            return Some((seed, GrantReason::Rollback));
+        }
+        if self.is_rolled_back() {
             return self.newest(|agent| remaining.contains(&agent)).map(|seed| (seed, GrantReason::Rollback));
         }
         // A quorum in a later epoch comes from an offline recovery, which an admin confirms.
