@@ -194,14 +194,7 @@ fn merge_has_no_window_and_reports_its_conflicts() {
         admin.call::<_, v1::ResourceView>("Resources/Create", request, TIMEOUT).unwrap();
     }
     describe(&site, "shared", "before the restore");
-    site.agents[0].process.kill();
-    let newest = site.path("newest");
-    copy_dir(&site.agents[0].data_dir(), &newest);
-
-    site.kill_gateway();
-    copy_dir(&store, &site.path("gateway/data"));
-    site.restart_gateway();
-    restore_agents(&mut site, &[(0, &agent)]);
+    let newest = go_back_in_time(&mut site, &store, &agent);
     site.wait_for_members(1);
     let port = site.create_resource("new", target::echo());
     describe(&site, "shared", "after the restore");
@@ -248,13 +241,7 @@ fn agent_that_returns_with_a_later_config_gets_no_sessions_under_the_old_rule() 
     let private = listener.local_addr().unwrap().to_string();
     site.run(&["resources", "update", "db", "--group", GROUP, "--target", &private, "--callers", "token"])
         .assert_success();
-    site.agents[0].process.kill();
-    let newest = site.path("newest");
-    copy_dir(&site.agents[0].data_dir(), &newest);
-    site.kill_gateway();
-    copy_dir(&store, &site.path("gateway/data"));
-    site.restart_gateway();
-    restore_agents(&mut site, &[(0, &old)]);
+    let newest = go_back_in_time(&mut site, &store, &old);
     eventually("the old target serves", TIMEOUT, || caller::open_echo(port).ok());
 
     restore_agents(&mut site, &[(0, &newest)]);
@@ -294,6 +281,18 @@ pub(super) fn back_up_agent(site: &Site, index: usize) -> PathBuf {
     copy_dir(&agent.data_dir(), &backup);
     agent.process.thaw();
     backup
+}
+
+/// Restores the store and the only agent. Returns a copy of what the agent had.
+fn go_back_in_time(site: &mut Site, store: &Path, agent: &Path) -> PathBuf {
+    let newest = site.path("newest");
+    site.agents[0].process.kill();
+    copy_dir(&site.agents[0].data_dir(), &newest);
+    site.kill_gateway();
+    copy_dir(store, &site.path("gateway/data"));
+    site.restart_gateway();
+    restore_agents(site, &[(0, agent)]);
+    newest
 }
 
 fn back_up_store(site: &mut Site) -> PathBuf {
