@@ -76,8 +76,10 @@ pub(super) async fn contacts_are_listed_for_each_live_peer(fixture: TestStore) {
     let gateways = fixture.store.gateways();
     let [me, peer] = [1, 2].map(GatewayId::from_random);
     for id in [me, peer] {
-        let (url, address, version) = (format!("https://{id}"), String::new(), String::new());
-        gateways.heartbeat(&GatewayRecord { id, url, address, version, heartbeat_age_s: 0 }).await.unwrap();
+        let url = format!("https://{id}");
+        let record =
+            GatewayRecord { id, url, address: String::new(), version: String::new(), heartbeat_age_s: 0 };
+        gateways.heartbeat(&record).await.unwrap();
     }
     gateways.publish_contacts(me, vec![1]).await.unwrap();
     assert_eq!(gateways.peer_contacts(me).await.unwrap(), [Vec::<u8>::new()], "the peer has not answered");
