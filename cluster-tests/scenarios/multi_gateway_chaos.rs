@@ -45,7 +45,7 @@ enum Fault {
     FailOver,
 }
 
-/// What the clients were told.
+/// The changes that the API has acknowledged.
 #[derive(Default)]
 struct Promises {
     /// The port of each resource that must exist, and `None` for each that must not.

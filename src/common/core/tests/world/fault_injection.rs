@@ -35,7 +35,7 @@ impl Simulation {
             Setting::Agent(member, settings)
         };
         let by = self.rng.pick_index(self.agents.len());
-        self.trace_event(|| format!("people ask a{by}: {setting:?}"));
+        self.trace_event(|| format!("edit through a{by}: {setting:?}"));
         self.edit(by, setting);
     }
 

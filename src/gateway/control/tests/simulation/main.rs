@@ -9,7 +9,7 @@
 //! ```
 //! The test runs `WARREN_SIM_SEEDS` seeds, starting at `WARREN_SIM_FROM`. A seed gives the same trace every time, and
 //! `WARREN_SIM_TRACE=1` prints it. Real Raft runs under the same controller in `warren-group`'s simulation.
-#![allow(clippy::print_stdout, reason = "the trace is for people")]
+#![allow(clippy::print_stdout, reason = "prints traces and failed seeds")]
 #![allow(clippy::unwrap_used, clippy::unwrap_in_result, reason = "a simulation that cannot go on has failed")]
 
 mod clients;
