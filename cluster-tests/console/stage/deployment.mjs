@@ -64,6 +64,7 @@ export class Deployment {
     }
     for (const [group, site] of Object.entries(SITES)) await deployment.#startSite(group, site);
     await waitFor('healthy groups', async () => !(await deployment.api('GET', 'groups')).unhealthy_size);
+    for (const group of Object.keys(SITES)) await deployment.#waitForVoters(group);
     deployment.#clients.forEach((startClient) => startClient());
     return deployment;
   }
@@ -140,6 +141,14 @@ export class Deployment {
       });
     }
     for (const entry of Object.entries(resources)) await this.#addResource(group, ...entry);
+  }
+
+  // A new agent is a learner at first. A group of two voters would recover from a staged loss of quorum by itself.
+  #waitForVoters(group) {
+    return waitFor(`the voters of ${group}`, async () => {
+      const { members } = await this.api('GET', groupPath(group, 'status'));
+      return members.every(({ role }) => ['leader', 'voter'].includes(role));
+    });
   }
 
   async #addResource(group, name, [type, host, port, load]) {
