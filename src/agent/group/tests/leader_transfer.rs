@@ -6,7 +6,10 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
 };
-use warren_core::state::RequestId;
+use warren_core::{
+    config::AgentAttributes,
+    state::{GroupCommand, RequestId},
+};
 
 use super::harness::{TEST_TIMEOUT, TestCluster, agent};
 
@@ -118,7 +121,9 @@ async fn concurrent_changes_do_not_block_transfer() {
         let edits: JoinSet<_> = (0..60_u32)
             .map(|request| {
                 let group = cluster.group(old).clone();
-                let command = cluster.commit_resource(&format!("r{request}"));
+                // Each of these is a log entry, in whichever order they arrive.
+                let command =
+                    GroupCommand::Declare { member: agent(old), attributes: AgentAttributes::default() };
                 async move {
                     sleep(Duration::from_micros(50) * request).await;
                     group.propose(RequestId(request.into()), command, TEST_TIMEOUT).await
