@@ -114,7 +114,9 @@ impl Group {
         Box::pin(async move {
             if let Some(directory) = directory.clone() {
                 let saved = spawn_blocking(move || config_file::read(&directory, me)).await;
-                context.offer_config(&Arc::new(saved.unwrap_or_default()));
+                let saved = saved.unwrap_or_default();
+                context.trust.set_signers(&saved.gateway_keys);
+                context.offer_config(&saved.config);
             }
             let configs = context.config.subscribe();
             let started = supervisor.start().await?;
@@ -122,7 +124,8 @@ impl Group {
             let (shutdown, tasks) = (supervisor.shutdown.clone(), TaskTracker::new());
             tasks.spawn(supervisor.run(started));
             if let Some(directory) = directory {
-                tasks.spawn(config_file::write_on_change(directory, me, configs, shutdown.clone()));
+                let trust = context.trust.clone();
+                tasks.spawn(config_file::write_on_change(directory, me, configs, trust, shutdown.clone()));
             }
             tasks.close();
             Ok(Self { id, me, context, current, view, shutdown, tasks })
@@ -280,7 +283,10 @@ impl Group {
 
     /// Sets the keys (Ed25519) that verify what gateways sign. Call this before joining.
     pub fn set_gateway_keys(&self, keys: &[[u8; 32]]) {
-        self.context.trust.set_signers(keys);
+        if self.context.trust.set_signers(keys) {
+            // The config file has the keys too.
+            self.context.config.send_modify(|_| ());
+        }
     }
 
     /// Applies a trust update from a gateway. It takes effect immediately and needs no quorum. The
@@ -294,6 +300,7 @@ impl Group {
         let (trust, view) = (&self.context.trust, self.view.borrow().clone());
         let is_member =
             |agent: &AgentId| view.roles.contains_key(agent) || view.state.members.contains_key(agent);
+        self.set_gateway_keys(&update.signers);
         trust.update(update, self.id, self.me, is_member);
         let member = self.member().map_err(ProposeError::Stopped)?;
         if let Some(failure) = member.log.write_failure() {

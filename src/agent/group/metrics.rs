@@ -104,7 +104,7 @@ pub const CATALOG: &[MetricInfo] = &[
         name: RAFT_REPAIRS_TOTAL,
         kind: MetricKind::Counter,
         labels: &["reason"],
-        help: "Number of automatic repairs of Raft on this member, by reason: restart, corrupt_log, diverged_log, follower_rollback, superseded, epoch_started, grant_declined or unreadable_config.",
+        help: "Number of automatic repairs of Raft on this member, by reason: restart, corrupt_log, diverged_log, follower_rollback, superseded, epoch_started, grant_declined, unreadable_config or unsaved_config.",
     },
     MetricInfo {
         name: GROUP_BANDWIDTH_REPORT_FAILURES_TOTAL,

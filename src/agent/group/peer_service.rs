@@ -246,7 +246,11 @@ impl PeerService {
         }
         let rejection = ProposalRejection::BadGatewaySignature;
         count_rejection(rejection.reason());
-        tracing::warn!(peer = %caller, "leader sent a config that no gateway has signed");
+        if self.member.trust.signers().is_empty() {
+            tracing::warn!(peer = %caller, "cannot verify the leader's config until a gateway has sent its key");
+        } else {
+            tracing::warn!(peer = %caller, "leader sent a config that no gateway has signed");
+        }
         Err(Status::permission_denied(rejection.to_string()))
     }
 

@@ -15,7 +15,8 @@ use warren_core::{
 use warren_identity::gateway_request_signing::GatewayKeys;
 
 use crate::{
-    epoch_claims::EpochClaims, persisted_gateway_trust::PersistedTrust,
+    epoch_claims::EpochClaims,
+    persisted_gateway_trust::{GatewayPublicKey, PersistedTrust},
     rpc_epoch_fence::newer_epoch_in_status,
 };
 
@@ -78,7 +79,7 @@ impl PeerTrust {
         self.state.write().persisted.merge_stored(stored);
     }
 
-    /// Applies an update from a gateway, in memory only. This member never revokes itself (`me`).
+    /// Applies an update from a gateway, except for its keys, in memory only. This member never revokes itself (`me`).
     pub(crate) fn update(
         &self,
         update: &TrustUpdate,
@@ -87,7 +88,6 @@ impl PeerTrust {
         is_member: impl Fn(&AgentId) -> bool,
     ) {
         let others: Vec<_> = update.revoked.iter().copied().filter(|agent| *agent != me).collect();
-        self.set_signers(&update.signers);
         let mut state = self.state.write();
         let added = state.persisted.revoked.add(&others, is_member);
         if !update.voters.is_empty() {
@@ -125,11 +125,15 @@ impl PeerTrust {
         self.state.read().persisted.revoked.contains(agent)
     }
 
-    /// Sets the keys that verify what gateways sign. An empty list changes nothing.
-    pub(crate) fn set_signers(&self, signers: &[[u8; 32]]) {
-        if !signers.is_empty() {
-            self.state.write().persisted.signers = signers.to_vec();
-        }
+    /// Sets the keys that verify what gateways sign, and returns whether they have changed. An empty list changes
+    /// nothing.
+    pub(crate) fn set_signers(&self, signers: &[GatewayPublicKey]) -> bool {
+        !signers.is_empty()
+            && std::mem::replace(&mut self.state.write().persisted.signers, signers.to_vec()) != signers
+    }
+
+    pub(crate) fn signers(&self) -> Vec<GatewayPublicKey> {
+        self.state.read().persisted.signers.clone()
     }
 
     pub(crate) fn known_voters(&self) -> Option<Signed<VoterStatement>> {
@@ -220,10 +224,8 @@ impl PeerTrust {
 }
 
 impl VerifyingKey for PeerTrust {
-    /// A member gets the keys before it joins. One that has lost them with its log, and has no gateway, accepts any
-    /// signature, because it could not catch up otherwise.
+    /// A member without keys accepts no signature. It gets them before it joins.
     fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
-        let signers = &self.state.read().persisted.signers;
-        signers.is_empty() || GatewayKeys(signers).verify(message, signature)
+        GatewayKeys(&self.state.read().persisted.signers).verify(message, signature)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::{Duration, Instant, SystemTime},
 };
 
@@ -11,11 +11,11 @@ use tokio_util::sync::CancellationToken;
 use warren_core::{
     config::Resource,
     id::{AgentId, GroupId},
-    signed_config::{RevisionInput, testing},
+    signed_config::{RevisionInput, SignedConfig, testing},
     state::{GroupCommand, RequestId},
 };
 use warren_group::{Group, Options, ProposeError, RaftProfile};
-use warren_identity::{AgentCsr, CertificateAuthority};
+use warren_identity::{AgentCsr, CertificateAuthority, TokenKey};
 use warren_secrets::SealedSecrets;
 
 use crate::{
@@ -91,12 +91,26 @@ impl TestSite {
         let dialer =
             TlsPeerDialer::new(&identity, fixed_egress_policy(permissive_config()), &address).unwrap();
         let group = Group::open(options, Arc::new(dialer)).await.unwrap();
+        group.set_gateway_keys(&[*GATEWAY_KEY.verifier().public_key()]);
         let stop = CancellationToken::new();
         tokio::spawn(
             PeerListener::new(Some(socket), None, &identity).unwrap().run(group.clone(), stop.clone()),
         );
         TestMember { id: identity.ids.agent, group, identity, address, stop }
     }
+}
+
+static GATEWAY_KEY: LazyLock<TokenKey> = LazyLock::new(|| TokenKey::generate().unwrap());
+
+/// Returns the revision after `base` with one more resource, signed as by a gateway of `group`.
+pub(crate) fn with_signed_resource(
+    base: &SignedConfig,
+    group: GroupId,
+    name: &str,
+    resource: Resource,
+) -> SignedConfig {
+    let input = RevisionInput { group, key: &*GATEWAY_KEY, ..testing::input_at(base.revision() + 1) };
+    base.edit(vec![testing::resource(name.parse().unwrap(), resource)], input).unwrap_or_else(|| base.clone())
 }
 
 /// A Raft member without the rest of an agent.
@@ -121,10 +135,8 @@ impl TestMember {
 
     pub(crate) async fn put_resource(&self, name: &str, resource: Resource) -> u64 {
         let config = self.group.watch_view().borrow().state.signed_config.clone();
-        let input =
-            RevisionInput { group: self.identity.ids.group, ..testing::input_at(config.revision() + 1) };
-        let edited = config.edit(vec![testing::resource(name.parse().unwrap(), resource)], input);
-        let Some(update) = edited.and_then(|edited| edited.update_since(0)) else { return config.revision() };
+        let edited = with_signed_resource(&config, self.identity.ids.group, name, resource);
+        let update = edited.update_since(0).unwrap();
         let command = GroupCommand::Install { update };
         let (request, deadline) = (RequestId(rand::random()), Instant::now() + TEST_TIMEOUT);
         let result = loop {

@@ -52,6 +52,8 @@ pub(super) struct TestCluster {
     /// The gateways' key, and the config in their store.
     pub(super) key: TokenKey,
     stored: Mutex<SignedConfig>,
+    /// Whether members get the key when they start.
+    pub(super) has_gateway: bool,
     /// Members that are isolated in both directions.
     isolated: Arc<Mutex<BTreeSet<AgentId>>>,
     /// One-way partitions, as (from, to).
@@ -85,6 +87,7 @@ impl TestCluster {
             tuning: Tuning::default(),
             key: TokenKey::generate().unwrap(),
             stored: Mutex::default(),
+            has_gateway: true,
             isolated: Arc::default(),
             blocked_links: Arc::default(),
             reserved_ports: Vec::new(),
@@ -126,7 +129,9 @@ impl TestCluster {
         let group = Group::open_at(LogLocation::Directory(self.dir(number)), options, dialer, self.tuning)
             .await
             .unwrap();
-        group.set_gateway_keys(&[*self.key.verifier().public_key()]);
+        if self.has_gateway {
+            group.set_gateway_keys(&[*self.key.verifier().public_key()]);
+        }
         let (cut, cut_ways, id) = (self.isolated.clone(), self.blocked_links.clone(), self.id);
         let admit = move |mut request: Request<()>| {
             let caller =

@@ -1,17 +1,18 @@
 //! Tests for malicious agents with a valid certificate: revoked agents, non-members and lying members.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fs, time::Duration};
 
 use openraft::{
     CommittedLeaderId, EntryPayload, Vote,
     raft::{AppendEntriesRequest, VoteRequest},
 };
+use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
 use warren_api::v1::{self, peer_client::PeerClient, peer_proposal_response::Outcome};
 use warren_core::{
     config::Resource,
     id::{AgentId, GroupId},
-    signed_config::{RevisionInput, SignedConfig, testing},
+    signed_config::{ConfigUpdate, RevisionInput, SignedConfig, testing},
     state::{GroupCommand, HealthState, Proposal, ProposalRejection, ProposalResult, RequestId},
 };
 use warren_identity::TokenKey;
@@ -22,8 +23,10 @@ use super::{
 };
 use crate::{
     PeerDialer, TrustUpdate,
+    config_file::CONFIG_FILE,
     leader_message_types::LeaderRequest,
     raft_types::{LogEntry, LogId, Types},
+    store::DATABASE_FILE,
 };
 
 fn client(cluster: &TestCluster, caller: u64, to: u64) -> PeerClient<Channel> {
@@ -67,6 +70,12 @@ async fn propose(
 fn assert_denied<T: std::fmt::Debug>(answer: Result<T, Status>, why: &str) {
     let status = answer.unwrap_err();
     assert!(status.code() == Code::PermissionDenied && status.message().contains(why), "{status}");
+}
+
+fn forge_config(group: GroupId, key: &TokenKey) -> ConfigUpdate {
+    let backdoor = testing::resource("backdoor".parse().unwrap(), Resource::new("db:1".parse().unwrap()));
+    let input = RevisionInput { group, key, ..testing::input_at(1) };
+    SignedConfig::default().edit(vec![backdoor], input).unwrap().update_since(0).unwrap()
 }
 
 fn revocation_of(number: u64) -> TrustUpdate {
@@ -188,10 +197,7 @@ async fn neither_follower_nor_leader_can_forge_a_config() {
     for (group, key) in
         [(cluster.id, &TokenKey::generate().unwrap()), (GroupId::from_random(77), &cluster.key)]
     {
-        let backdoor = testing::resource("backdoor".parse().unwrap(), Resource::new("db:1".parse().unwrap()));
-        let forged = SignedConfig::default()
-            .edit(vec![backdoor], RevisionInput { group, key, ..testing::input_at(1) });
-        let command = GroupCommand::Install { update: forged.unwrap().update_since(0).unwrap() };
+        let command = GroupCommand::Install { update: forge_config(group, key) };
         let proposed = propose(&cluster, follower, leader, command.clone()).await.unwrap();
         assert_eq!(proposed, Err(ProposalRejection::BadGatewaySignature));
 
@@ -209,6 +215,30 @@ async fn neither_follower_nor_leader_can_forge_a_config() {
         assert_denied(client(&cluster, leader, follower).append(message).await, "gateway signature");
     }
     assert_eq!(cluster.put_resource(follower, 2, "db").await, Ok(Ok(1)));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_without_a_log_or_a_gateway_accepts_only_genuine_configs() {
+    let mut cluster = TestCluster::with_voters(3).await;
+    let forged = forge_config(cluster.id, &TokenKey::generate().unwrap());
+    let rejected = Err(ProposalRejection::BadGatewaySignature);
+    cluster.has_gateway = false;
+    assert_eq!(cluster.start(4).await.catch_up(&forged), rejected, "it has never had the key");
+
+    let saved = async {
+        while !cluster.dir(3).join(CONFIG_FILE).exists() {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(TEST_TIMEOUT, saved).await.unwrap();
+    let address = cluster.stop(3).await;
+    fs::remove_file(cluster.dir(3).join(DATABASE_FILE)).unwrap();
+    let member = cluster.start_at(3, address).await;
+    assert_eq!(member.catch_up(&forged), rejected);
+    member.join(&cluster.peers(), TEST_TIMEOUT).await.unwrap();
+    assert_eq!(cluster.put_resource(1, 1, "db").await, Ok(Ok(1)));
+    cluster.wait_for_view(3, "up to date", |view| has_resource(view, "db")).await;
     cluster.shutdown().await;
 }
 
@@ -269,6 +299,6 @@ async fn returning_member_follows_leader_confirmed_by_gateway() {
     let voters: BTreeSet<AgentId> = [3, 4, 5].map(agent).into();
     away.update_trust(&TrustUpdate { voters, ..TrustUpdate::default() }).await.unwrap();
     cluster.wait_for_view(3, "up to date", |view| has_resource(view, "db")).await;
-    tokio::time::timeout(TEST_TIMEOUT, cluster.leader()).await.unwrap();
+    timeout(TEST_TIMEOUT, cluster.leader()).await.unwrap();
     cluster.shutdown().await;
 }

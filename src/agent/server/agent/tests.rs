@@ -11,7 +11,7 @@ use tokio::{
 };
 use tonic::transport::Endpoint;
 use warren_api::v1::{self, control_client::ControlClient};
-use warren_core::{config::Resource, signed_config};
+use warren_core::{config::Resource, id::GroupId};
 use warren_tunnel::{OpenError, OpenRequest, OpenResult};
 
 use super::*;
@@ -20,7 +20,7 @@ use crate::{
     testing::{
         TEST_TIMEOUT, TestSite,
         gateway::{FakeGateway, VALID_TOKEN, closed_port},
-        start_echo_server,
+        start_echo_server, with_signed_resource,
     },
 };
 
@@ -115,12 +115,9 @@ async fn install_db(tunnel: &warren_tunnel::TunnelHandle, target: std::net::Sock
         std::future::ready(session.take().ok_or_else(|| std::io::Error::other("taken")))
     });
     let channel = Endpoint::from_static("http://agent").connect_with_connector(connector).await.unwrap();
-    let db = signed_config::testing::resource(
-        "db".parse().unwrap(),
-        Resource::new(target.to_string().parse().unwrap()),
-    );
-    let update =
-        serde_json::to_vec(&signed_config::testing::update(&Default::default(), vec![db])).unwrap().into();
+    let db = Resource::new(target.to_string().parse().unwrap());
+    let config = with_signed_resource(&Default::default(), GroupId::from_random(1), "db", db);
+    let update = serde_json::to_vec(&config).unwrap().into();
     ControlClient::new(channel)
         .install_config(v1::InstallConfigRequest { update, is_catch_up: false })
         .await

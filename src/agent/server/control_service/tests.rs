@@ -8,13 +8,10 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 use warren_api::v1::{control_client::ControlClient, propose_response::Outcome};
-use warren_core::{
-    config::Resource,
-    signed_config::{SignedConfig, testing},
-};
+use warren_core::{config::Resource, id::GroupId, signed_config::SignedConfig};
 
 use super::*;
-use crate::testing::{TEST_TIMEOUT, TestMember, TestSite};
+use crate::testing::{TEST_TIMEOUT, TestMember, TestSite, with_signed_resource};
 
 async fn bootstrap_member(site: &TestSite) -> TestMember {
     let member = site.start_member(1, 1).await;
@@ -45,7 +42,7 @@ async fn connect_client(member: &TestMember, verification: &TunnelVerification) 
 
 fn with_resource(base: &SignedConfig, name: &str) -> SignedConfig {
     let resource = Resource::new("db.corp:5432".parse().unwrap());
-    testing::edited(base, vec![testing::resource(name.parse().unwrap(), resource)])
+    with_signed_resource(base, GroupId::from_random(1), name, resource)
 }
 
 /// Sends the entries of `config` that are later than `since`.

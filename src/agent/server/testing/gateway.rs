@@ -283,7 +283,9 @@ impl v1::enrollment_server::Enrollment for Enrollment {
             id: id.to_string(),
             address: address.clone(),
         });
-        let response = v1::DiscoverResponse { bootstrap, peers: peers.collect(), ..Default::default() };
+        let signers = vec![super::GATEWAY_KEY.verifier().public_key().to_vec().into()];
+        let response =
+            v1::DiscoverResponse { bootstrap, peers: peers.collect(), signers, ..Default::default() };
         state.peers.retain(|(id, _)| *id != agent);
         state.peers.push((agent, message.peer_address));
         Ok(tonic::Response::new(response))
