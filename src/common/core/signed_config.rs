@@ -21,6 +21,7 @@ use crate::{
 };
 
 mod entry;
+mod horizon;
 mod setting;
 #[doc(hidden)]
 pub mod testing;
@@ -29,6 +30,7 @@ mod tests;
 
 use entry::Stamp;
 pub use entry::{Entry, EntryFields};
+use horizon::Horizon;
 pub use setting::{MemberSettings, ResourceSetting, Setting, SettingKey, StoredSecret};
 
 /// Maximum size of a config in a message, in bytes.
@@ -61,6 +63,8 @@ pub struct ConfigHead {
     pub merge: Option<MergeRecord>,
     /// The IDs of the latest earlier revisions, newest first. The list ends at a merge.
     ancestors: Vec<u64>,
+    #[serde(default, skip_serializing_if = "Horizon::is_unset")]
+    horizon: Horizon,
     /// SHA-256 of the entries' digests, in hexadecimal.
     digest: String,
 }
@@ -135,7 +139,12 @@ impl SignedConfig {
         self.head.as_ref()?.merge.as_ref()
     }
 
-    /// Returns all entries, including those of deleted resources and secrets.
+    /// Returns the latest revision with a deletion that the config has forgotten, or 0.
+    pub fn forgotten_revision(&self) -> Revision {
+        self.horizon().revision
+    }
+
+    /// Returns all entries, including those of recently deleted resources and secrets.
     pub fn entries(&self) -> impl Iterator<Item = &Arc<Entry>> {
         self.entries.values()
     }
@@ -196,10 +205,24 @@ impl SignedConfig {
         self.entries.iter().filter(|(key, entry)| older.entry(key) != Some(entry)).map(|(_, entry)| entry)
     }
 
+    /// Returns the entries of `older` that this config has deleted and forgotten.
+    pub fn forgotten_from<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a Arc<Entry>> {
+        let has_forgotten = !self.horizon().is_unset();
+        let candidates = older.entries.iter().take_while(move |_| has_forgotten);
+        candidates.filter(|(key, _)| self.entry(key).is_none()).map(|(_, entry)| entry)
+    }
+
+    /// Returns the new values of the settings that have changed since `older`.
+    pub fn changed_settings<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Setting> {
+        let deleted = self
+            .forgotten_from(older)
+            .filter_map(|entry| Some(entry.setting.key().unset()).filter(|unset| *unset != entry.setting));
+        self.changes_from(older).map(|entry| entry.setting.clone()).chain(deleted)
+    }
+
     /// Describes how this config differs from `older`, one line for each old and new value.
     pub fn diff_from(&self, older: &Self) -> Vec<String> {
-        let diff = |entry: &Arc<Entry>| older.setting(&entry.setting.key()).diff(&entry.setting);
-        self.changes_from(older).flat_map(diff).collect()
+        self.changed_settings(older).flat_map(|new| older.setting(&new.key()).diff(&new)).collect()
     }
 
     /// Returns whether the head alone shows that this config includes `version`. If it does not, only
@@ -210,15 +233,21 @@ impl SignedConfig {
 
     /// Returns whether this config is `other`, or a later one that was made with knowledge of all its changes.
     pub fn includes(&self, other: &Self) -> bool {
-        let is_superseded = |(key, old): (&SettingKey, &Arc<Entry>)| {
-            self.entries.get(key).is_some_and(|new| new.supersedes(old))
+        let horizon = self.horizon();
+        let is_superseded = |(key, old): (&SettingKey, &Arc<Entry>)| match self.entries.get(key) {
+            // A name may have been used again after its deletion was forgotten.
+            Some(new) => new.supersedes(old) || horizon.covers(old) && new.stamp > old.stamp,
+            None => horizon.covers(old),
         };
         self.follows(other.version())
-            || (self.revision() > other.revision() && other.entries.iter().all(is_superseded))
+            || self.revision() > other.revision()
+                && horizon.join(other.horizon()) == horizon
+                && other.entries.iter().all(is_superseded)
     }
 
     /// Returns the update for a holder of an included config at `revision`, or `None` for the empty config.
     pub fn update_since(&self, revision: Revision) -> Option<ConfigUpdate> {
+        let revision = if revision < self.forgotten_revision() { 0 } else { revision };
         let entries = self.entries().filter(|entry| entry.revision > revision).cloned().collect();
         Some(ConfigUpdate { head: self.head.clone()?, entries })
     }
@@ -229,11 +258,15 @@ impl SignedConfig {
     ///
     /// Fails if the result is not the config that was signed, or does not include this one.
     pub fn with_update(&self, update: &ConfigUpdate) -> Result<Self, UpdateMismatch> {
-        let mut entries = self.entries.clone();
-        entries.extend(update.entries.iter().map(|entry| (entry.setting.key(), entry.clone())));
-        let is_complete = digest(&entries) == update.head.digest;
+        let apply = |mut entries: BTreeMap<_, _>| {
+            entries.extend(update.entries.iter().map(|entry| (entry.setting.key(), entry.clone())));
+            update.head.horizon.prune(&mut entries);
+            (digest(&entries) == update.head.digest).then_some(entries)
+        };
+        // This config may have entries whose deletion is forgotten. Only an update with all entries replaces those.
+        let entries = apply(self.entries.clone()).or_else(|| apply(BTreeMap::new())).ok_or(UpdateMismatch)?;
         let updated = Self { head: Some(update.head.clone()), entries };
-        if is_complete && updated.includes(self) { Ok(updated) } else { Err(UpdateMismatch) }
+        if updated.includes(self) { Ok(updated) } else { Err(UpdateMismatch) }
     }
 
     /// Returns the next revision, or `None` if `settings` change nothing. Setting an entry that is in conflict
@@ -254,7 +287,7 @@ impl SignedConfig {
             }
             let previous = self.entries.get(&key).map(Arc::as_ref);
             let at_ms = match input.is_low_priority {
-                true => previous.map_or(0, |previous| previous.stamp.at_ms) + 1,
+                true => previous.map_or(self.horizon().at_ms, |previous| previous.stamp.at_ms) + 1,
                 false => input.now_ms.max(latest_ms + 1),
             };
             let entry = Entry::new(setting, Stamp { at_ms, id: input.id }, revision, previous);
@@ -264,13 +297,15 @@ impl SignedConfig {
             return None;
         }
         let earlier = self.head.iter().flat_map(|head| [&head.version.id].into_iter().chain(&head.ancestors));
-        Some(Self::sign(entries, revision, earlier.copied().take(MAX_ANCESTORS).collect(), merge, input))
+        let ancestors = earlier.copied().take(MAX_ANCESTORS).collect();
+        Some(Self::sign(entries, revision, ancestors, merge, self.horizon(), input))
     }
 
     /// Returns a config that includes both, at a revision above both. Each entry comes from the side that changed
-    /// it last. Deletions count as changes, and are remembered for good.
+    /// it last. Deletions count as changes.
     pub fn merge(&self, other: &Self, input: RevisionInput<'_>) -> (Self, Vec<Conflict>) {
         let revision = self.revision().max(other.revision()) + 1;
+        let horizon = self.horizon().join(other.horizon());
         let mut entries = BTreeMap::new();
         let mut conflicts = Vec::new();
         for (key, entry) in self.entries.iter().chain(&other.entries) {
@@ -282,7 +317,8 @@ impl SignedConfig {
                 (Some(ours), Some(theirs)) => {
                     let (kept, discarded) =
                         if ours.stamp > theirs.stamp { (ours, theirs) } else { (theirs, ours) };
-                    if !kept.knows(discarded.stamp) && kept.setting != discarded.setting {
+                    let is_known = kept.knows(discarded.stamp) || horizon.covers(discarded);
+                    if !is_known && kept.setting != discarded.setting {
                         conflicts.push(Conflict {
                             kept: kept.setting.clone(),
                             discarded: discarded.setting.clone(),
@@ -290,6 +326,8 @@ impl SignedConfig {
                     }
                     Arc::new(kept.merged(Some(discarded), revision))
                 }
+                (Some(_), None) if other.horizon().covers(entry) => continue,
+                (None, Some(_)) if self.horizon().covers(entry) => continue,
                 _ => Arc::new(entry.merged(None, revision)),
             };
             entries.insert(key.clone(), merged);
@@ -299,16 +337,23 @@ impl SignedConfig {
         keys.extend(unresolved.filter(|key| conflicts.iter().all(|conflict| conflict.kept.key() != *key)));
         keys.truncate(MAX_CONFLICTS);
         let merge = MergeRecord { revision, at_ms: input.now_ms, conflicts: keys };
-        (Self::sign(entries, revision, Vec::new(), Some(merge), input), conflicts)
+        (Self::sign(entries, revision, Vec::new(), Some(merge), horizon, input), conflicts)
+    }
+
+    fn horizon(&self) -> Horizon {
+        self.head.as_ref().map(|head| head.horizon).unwrap_or_default()
     }
 
     fn sign(
-        entries: BTreeMap<SettingKey, Arc<Entry>>,
+        mut entries: BTreeMap<SettingKey, Arc<Entry>>,
         revision: Revision,
         ancestors: Vec<u64>,
         merge: Option<MergeRecord>,
+        horizon: Horizon,
         input: RevisionInput<'_>,
     ) -> Self {
+        let horizon = horizon.advanced_for(&entries);
+        horizon.prune(&mut entries);
         let head = ConfigHead {
             group: input.group,
             version: ConfigVersion { revision, id: input.id },
@@ -316,6 +361,7 @@ impl SignedConfig {
             at_ms: input.now_ms,
             merge,
             ancestors,
+            horizon,
             digest: digest(&entries),
         };
         Self { head: Some(Signed::new(head, input.key)), entries }

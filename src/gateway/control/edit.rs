@@ -87,7 +87,7 @@ pub enum EditError {
     TooManyResources,
     #[error("a group can have at most {MAX_SECRETS} secrets")]
     TooManySecrets,
-    #[error("a group's config, with its secrets and the names of deleted resources, can take at most {} MiB", MAX_CONFIG_BYTES >> 20)]
+    #[error("a group's config, with its secrets, can take at most {} MiB", MAX_CONFIG_BYTES >> 20)]
     TooLarge,
     #[error(
         "the change was committed as revision {revision} and may still be applied, but it is not confirmed: {cause}"

@@ -28,8 +28,9 @@ use dedicated_ports::{
     dedicated_port_has_one_caller_and_is_quarantined, dedicated_ports_follow_their_caller,
 };
 use group_states::{
-    commit, contacts_are_listed_for_each_live_peer, listen_address_has_one_resource_and_history_is_bounded,
-    one_of_rival_commits_wins, one_of_rival_site_records_wins,
+    commit, contacts_are_listed_for_each_live_peer, forgotten_deletion_releases_its_row_and_address,
+    listen_address_has_one_resource_and_history_is_bounded, one_of_rival_commits_wins,
+    one_of_rival_site_records_wins,
 };
 use metadata::{
     agents_start_with_the_metadata_of_their_token, external_ids_are_unique_per_owner,
@@ -130,6 +131,7 @@ on_each_store![
     revoked_token_cannot_be_declared_again,
     only_swept_agents_are_purged,
     listen_address_has_one_resource_and_history_is_bounded,
+    forgotten_deletion_releases_its_row_and_address,
     external_ids_are_unique_per_owner,
     agents_start_with_the_metadata_of_their_token,
     resource_metadata_is_per_group,

@@ -53,3 +53,21 @@ pub fn install(state: &mut GroupState, settings: Vec<Setting>) {
     let request = RequestId(u128::MAX - u128::from(update.head.version.revision));
     drop(state.apply(&Proposal { request, at_ms: 1, command: GroupCommand::Install { update } }));
 }
+
+/// Creates and deletes resources, until the config has forgotten every deletion that `config` has. The changes are
+/// made with `input`, whose time and ID increase.
+pub fn churned(config: &SignedConfig, mut input: RevisionInput<'_>) -> SignedConfig {
+    let mut churned = config.clone();
+    let resource = "db:1".parse().map(Resource::new);
+    while churned.forgotten_revision() <= config.revision() {
+        let names =
+            (0..5_000).filter_map(|number| format!("r{}-{number:040}", input.id).parse::<Name>().ok());
+        let created = names.clone().filter_map(|name| Some(self::resource(name, resource.clone().ok()?)));
+        for settings in [created.collect(), names.map(|name| Setting::Resource(name, None)).collect()] {
+            input.id += 1;
+            input.now_ms += 1;
+            churned = churned.edit(settings, input).unwrap_or(churned);
+        }
+    }
+    churned
+}

@@ -54,6 +54,44 @@ fn merge_has_no_window() {
 }
 
 #[test]
+fn oldest_deletions_are_forgotten_and_stay_in_effect() {
+    let backup = ["kept", "gone", "reused"]
+        .iter()
+        .fold(SignedConfig::default(), |config, name| edited(&config, vec![put(name, 1)]));
+    let deleted = edited(&backup, vec![delete("gone"), delete("reused")]);
+    let before = churned(&deleted, input_at(100));
+    let site = at(&before, 200, put("reused", 2));
+    assert!(site.size_bytes() < horizon::MAX_TOMBSTONE_BYTES + 1_000);
+    assert!(site.entry(&delete("gone").key()).is_none());
+    assert_eq!(site.update_since(before.revision()).unwrap().entries.len(), 1);
+    assert!(site.changed_settings(&backup).any(|setting| setting == delete("gone")));
+
+    // The head lists no ancestors after a merge, so the entries have to show what it includes.
+    let site = site.merge(&site, input_at(201)).0;
+    for old in [&backup, &deleted, &before] {
+        assert!(old.with_update(&site.update_since(old.revision()).unwrap()) == Ok(site.clone()));
+    }
+    // A restored store makes a change under a revision number that the site has forgotten.
+    let store = at(&backup, 300, put("new", 1));
+    assert!(store.revision() <= site.forgotten_revision() && !site.includes(&store));
+    for (merged, conflicts) in [store.merge(&site, input_at(301)), site.merge(&store, input_at(301))] {
+        assert_eq!(values(&merged), [put("kept", 1), put("new", 1), put("reused", 2)]);
+        assert_eq!(conflicts, []);
+        assert!(merged.includes(&store) && merged.includes(&site));
+    }
+
+    let declared = RevisionInput { is_low_priority: true, ..input_at(400) };
+    let declared = site.edit(vec![put("gone", 2)], declared).unwrap();
+    assert!(
+        declared.includes(&backup) && declared.includes(&deleted),
+        "a declaration follows the forgotten deletion"
+    );
+    let limit = Setting::Bandwidth("1Mbps".parse().unwrap());
+    let merged = site.merge(&at(&backup, 4, limit.clone()), input_at(401)).0;
+    assert_eq!(merged.setting(&limit.key()), limit, "only resources and secrets can have been deleted");
+}
+
+#[test]
 fn conflict_is_listed_until_the_entry_is_set_again() {
     let base = at(&SignedConfig::default(), 1, put("a", 1));
     let (merged, conflicts) = at(&base, 3, put("a", 3)).merge(&at(&base, 2, delete("a")), input_at(4));

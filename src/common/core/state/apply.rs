@@ -81,8 +81,8 @@ impl GroupState {
             return Ok(());
         }
         let new = old.with_update(update).map_err(|_| ProposalRejection::ConfigMismatch)?;
-        for entry in new.changes_from(&old) {
-            if let Setting::Resource(name, value) = &entry.setting
+        for setting in new.changed_settings(&old) {
+            if let Setting::Resource(name, value) = &setting
                 && self.config.resources.get(name) != value.as_ref().map(|value| &value.resource)
             {
                 // The old target's health does not apply to the new one.

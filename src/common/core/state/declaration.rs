@@ -64,8 +64,10 @@ impl Declarations<'_> {
 
     /// Returns whether an operator has deleted the declared resource since revision `declared_at`.
     pub fn was_deleted_since(&self, declaration: &QuickStartDeclaration, declared_at: Revision) -> bool {
-        let entry = self.config.entry(&SettingKey::Resource(declaration.resource.clone()));
-        entry.is_some_and(|entry| entry.setting.as_resource().is_none() && entry.revision > declared_at)
+        match self.config.entry(&SettingKey::Resource(declaration.resource.clone())) {
+            Some(entry) => entry.setting.as_resource().is_none() && entry.revision > declared_at,
+            None => self.config.forgotten_revision() > declared_at,
+        }
     }
 
     /// Returns the change that a declaration made at revision `declared_at` calls for, if any.

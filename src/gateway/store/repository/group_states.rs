@@ -140,20 +140,11 @@ impl GroupStateRepository<'_> {
         if !taken.is_empty() {
             return tx.rollback().await.map(|()| CommitOutcome::AddressesTaken(taken));
         }
+        write_entries(&mut tx, group, base, next).await?;
         let mut has_released_ports = false;
-        for entry in next.changes_from(base) {
-            let upsert = "INSERT INTO config_entries (group_id, key, revision, entry) VALUES ($1, $2, $3, $4) \
-                          ON CONFLICT (group_id, key) DO UPDATE SET revision = excluded.revision, entry = excluded.entry";
-            let key = entry.setting.key().to_string();
-            sql(COMMIT, upsert)
-                .bind(group)
-                .bind(key)
-                .bind(entry.revision)
-                .bind(entry.to_string())
-                .execute(&mut tx)
-                .await?;
+        for setting in next.changed_settings(base) {
             // A later resource of the same name must not inherit these.
-            if let Setting::Resource(name, None) = &entry.setting {
+            if let Setting::Resource(name, None) = &setting {
                 resource_metadata::delete(&mut tx, group, name).await?;
                 has_released_ports |= dedicated_ports::release_resource(&mut tx, group, name).await?;
             }
@@ -262,6 +253,31 @@ async fn ensure_row(tx: &mut Transaction, group: GroupId) -> Result<Option<Custo
     Ok(customer)
 }
 
+async fn write_entries(
+    tx: &mut Transaction,
+    group: GroupId,
+    base: &SignedConfig,
+    next: &SignedConfig,
+) -> Result<()> {
+    for entry in next.changes_from(base) {
+        let upsert = "INSERT INTO config_entries (group_id, key, revision, entry) VALUES ($1, $2, $3, $4) \
+                      ON CONFLICT (group_id, key) DO UPDATE SET revision = excluded.revision, entry = excluded.entry";
+        let key = entry.setting.key().to_string();
+        sql(COMMIT, upsert)
+            .bind(group)
+            .bind(key)
+            .bind(entry.revision)
+            .bind(entry.to_string())
+            .execute(&mut *tx)
+            .await?;
+    }
+    for entry in next.forgotten_from(base) {
+        let delete = "DELETE FROM config_entries WHERE group_id = $1 AND key = $2";
+        sql(COMMIT, delete).bind(group).bind(entry.setting.key().to_string()).execute(&mut *tx).await?;
+    }
+    Ok(())
+}
+
 /// Returns the resources whose new addresses belong to others.
 async fn move_listeners(
     tx: &mut Transaction,
@@ -269,21 +285,21 @@ async fn move_listeners(
     base: &SignedConfig,
     next: &SignedConfig,
 ) -> Result<Vec<Name>> {
-    let address = |config: &SignedConfig, name| {
+    let address = |config: &SignedConfig, name: &Name| {
         config.resource(name).map(|it| it.listen).filter(|listen| listen.port != 0)
     };
-    let changed = next.changes_from(base).filter_map(|entry| match &entry.setting {
-        Setting::Resource(name, _) if address(base, name) != address(next, name) => Some(name),
+    let changed = next.changed_settings(base).filter_map(|setting| match setting {
+        Setting::Resource(name, _) if address(base, &name) != address(next, &name) => Some(name),
         _ => None,
     });
     let changed: Vec<_> = changed.collect();
     // Resources may swap their addresses.
     for name in changed.iter().filter(|name| address(base, name).is_some()) {
         let delete = "DELETE FROM listeners WHERE group_id = $1 AND resource = $2";
-        sql(COMMIT, delete).bind(group).bind(*name).execute(&mut *tx).await?;
+        sql(COMMIT, delete).bind(group).bind(name).execute(&mut *tx).await?;
     }
     let mut taken = Vec::new();
-    for name in changed {
+    for name in &changed {
         let Some(address) = address(next, name) else { continue };
         let insert =
             "INSERT INTO listeners (group_id, resource, address) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING";
@@ -301,7 +317,7 @@ async fn append_history(
     base: &SignedConfig,
     next: &SignedConfig,
 ) -> Result<()> {
-    let replaced = next.changes_from(base).map(|entry| base.setting(&entry.setting.key()));
+    let replaced = next.changed_settings(base).map(|setting| base.setting(&setting.key()));
     let replaced: Vec<_> = replaced.filter(Setting::is_in_document).collect();
     let replaced = serde_json::to_string(&replaced).map_err(|error| corrupt(&error))?;
     let diff = next.diff_from(base).join("\n");

@@ -61,6 +61,21 @@ pub(super) async fn listen_address_has_one_resource_and_history_is_bounded(fixtu
     assert!(history.iter().map(|record| record.revision).eq((12..=111).rev()));
 }
 
+pub(super) async fn forgotten_deletion_releases_its_row_and_address(fixture: TestStore) {
+    let store = &fixture.store;
+    let [one, two] = [create_group(store, 1).await.id, create_group(store, 2).await.id];
+    let empty = SignedConfig::default();
+    let (backup, _) = commit(store, one, &empty, "db", ":5000").await;
+    let deleted = testing::edited(&backup, vec![Setting::Resource(name("db"), None)]);
+    let site = testing::churned(&deleted, RevisionInput { group: one, ..testing::input_at(100) });
+    store.group_states().commit(one, &backup, &site, vec![audit_entry(1)]).await.unwrap();
+    for known in [backup, empty.clone()] {
+        let loaded = store.group_states().load(one, &Arc::new(known)).await.unwrap();
+        assert_eq!(loaded.config.version(), site.version());
+    }
+    assert!(matches!(commit(store, two, &empty, "web", ":5000").await.1, CommitOutcome::Committed { .. }));
+}
+
 pub(super) async fn one_of_rival_site_records_wins(fixture: TestStore) {
     let states = fixture.store.group_states();
     let group = create_group(&fixture.store, 1).await.id;
