@@ -35,6 +35,16 @@ const SEAL_CONTEXT: &str = "answer to a change with an idempotency key";
 /// Maximum size of a response that is saved for replay, in bytes. A larger response is not saved, but its
 /// idempotency key still prevents the change from being repeated.
 const MAX_SAVED_BYTES: usize = 64 << 10;
+/// The reasons of the server errors that refuse a request for now, so that its retry must run again.
+const REFUSALS: [&str; 7] = [
+    NO_AGENT_AVAILABLE,
+    "no_quorum",
+    "no_leader",
+    "config_rolled_back",
+    "busy",
+    "recovering",
+    "gateway_not_responding",
+];
 
 pub(super) async fn idempotency_middleware(
     State((state, operation)): State<(ApiState, Arc<RestOperation>)>,
@@ -136,8 +146,7 @@ impl SavedResponse {
     fn may_have_changed(&self) -> bool {
         let json: Value = serde_json::from_str(&self.body).unwrap_or_default();
         let is_rejected = StatusCode::from_u16(self.status).is_ok_and(|status| status.is_client_error())
-            || json["reason"] == "no_quorum"
-            || json["reason"] == NO_AGENT_AVAILABLE;
+            || REFUSALS.iter().any(|reason| json["reason"] == *reason);
         !(is_rejected && json["maybe_applied"] == false)
     }
 
@@ -151,4 +160,30 @@ impl SavedResponse {
 fn internal_error(error: impl Error) -> Problem {
     let message = format!("failed to process a request with an idempotency key: {error}");
     Problem { maybe_applied: true, ..Problem::new(Code::Internal, "internal", message) }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_control::{EditError, runtime::CommitError};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn key_is_kept_only_if_an_edit_was_committed() {
+        for (error, is_kept) in [
+            (EditError::NoAgent, false),
+            (EditError::NoQuorum { voters: 3, reachable: 1 }, false),
+            (EditError::NoLeader, false),
+            (EditError::Restoring, false),
+            (EditError::Contended, false),
+            (EditError::Unconfirmed { revision: 1, cause: String::new() }, true),
+        ] {
+            let response = Problem::from(CommitError::Edit(error.clone())).into_response();
+            assert_eq!(
+                SavedResponse::capture(response).await.unwrap().may_have_changed(),
+                is_kept,
+                "{error}"
+            );
+        }
+    }
 }
