@@ -338,6 +338,12 @@ fn database_outage_does_not_affect_sessions() {
     let refused = cluster.site.run(&["groups", "create", "other"]);
     assert!(refused.code != 0 && refused.stderr.contains("database is unavailable"), "{refused:?}");
     cluster.site.run(&["groups", "list"]).assert_success();
+    cluster.site.run(&["groups", "status", GROUP]).assert_success();
+    // The gateway cannot know whether a peer still reaches the store, and has changed the config.
+    for read in [["config", "get"], ["resources", "list"], ["secrets", "list"]] {
+        let refused = cluster.site.run(&[&read[..], &["--group", GROUP]].concat());
+        assert!(refused.stderr.contains("database is unavailable"), "{refused:?}");
+    }
     for (session, endpoint) in sessions.iter_mut().zip([echo, address_at_second_gateway(echo)]) {
         caller::round_trip(session, b"as before").unwrap();
         caller::open_echo(endpoint).unwrap();

@@ -70,11 +70,14 @@ impl Resources for AdminServices {
             .map_err(Problem::from)?;
         let mut groups = match params.group.as_str() {
             "" => {
-                // As in `find_group`, a list is still worth showing during a store outage.
-                drop(api.context.control.refresh_all().await);
+                api.context.control.refresh_all().await.map_err(Problem::from)?;
                 api.store.groups().await.map_err(Problem::from)?
             }
-            text => vec![api.find_group(text).await?],
+            text => {
+                let group = api.find_group(text).await?;
+                api.read_config(&group).await?;
+                vec![group]
+            }
         };
         api.retain_customer_groups(&mut groups, &params.customer).await?;
         let views: BTreeMap<_, _> = groups.iter().map(|group| (group.id, api.routing_table(group))).collect();

@@ -57,14 +57,10 @@ impl Secrets for AdminServices {
     async fn list(&self, request: Request<ListSecretsRequest>) -> RpcResult<ListSecretsResponse> {
         let api = self.scoped_api(&request)?;
         let group = api.find_group(&request.get_ref().group).await?;
+        let config = api.read_config(&group).await?;
         let overview = api.load_overview(group.clone()).await?;
         Ok(Response::new(ListSecretsResponse {
-            secrets: overview
-                .table
-                .config
-                .secrets()
-                .map(|(name, secret)| secret_to_proto(&group, name, secret))
-                .collect(),
+            secrets: config.secrets().map(|(name, secret)| secret_to_proto(&group, name, secret)).collect(),
             group_id: group.id.to_string(),
             site_keys: overview.site_keys(),
         }))
