@@ -96,7 +96,7 @@ fn reason_suffix(reason: &str) -> String {
         "unknown_revision" => "; see `warren config history`",
         "unknown_session" => "; see `warren sessions list --all`",
         "unknown_user" => "; see `warren users list`",
-        "no_quorum" => "; if agents are gone for good, see `warren groups recover`",
+        "no_quorum" => "; see `warren groups recover --help`",
         "no_agents" => "; create a registration token with `warren tokens create`",
         "group_has_agents" => "; use --force to delete it anyway",
         "caller_exists" => "; to issue a new token, run `warren callers rotate`",
@@ -147,7 +147,7 @@ mod tests {
             assert_eq!(error.exit_code(), Exit::Refused);
             assert_eq!(
                 error.to_string(),
-                "the group has no quorum (no_quorum); if agents are gone for good, see `warren groups recover`"
+                "the group has no quorum (no_quorum); see `warren groups recover --help`"
             );
         }
     }
