@@ -101,11 +101,14 @@ impl DispatcherInner {
             return Self::reject_incoming(incoming, recorder, timed_out());
         };
         let view = self.registry.get_or_create_group(key.group).view();
-        let is_exempt = view.is_some_and(|view| {
-            view.resources
-                .get(&key.resource)
-                .is_some_and(|known| is_exempt_from_limit(&known.resource, &preface))
-        });
+        let resource =
+            view.as_ref().and_then(|view| view.resources.get(&key.resource)).map(|known| &known.resource);
+        let is_exempt = resource.is_some_and(|resource| is_exempt_from_limit(resource, &preface));
+        // The peer may not know yet that the resource needs a token.
+        if request.caller_name.is_empty() && !is_exempt && resource.is_some_and(Resource::requires_token) {
+            let error = DispatchError::new(SessionFailure::CallerDenied, SOURCE_DENIED_DETAIL);
+            return Self::reject_incoming(incoming, recorder, error);
+        }
         let options = SessionOpenOptions {
             only_agent,
             takes_resource_slot: !is_exempt,

@@ -13,7 +13,11 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
-use warren_core::id::GatewayId;
+use warren_core::{
+    config::{Resource, ResourceKind, SourceAcl},
+    id::GatewayId,
+    signed_config::testing,
+};
 use warren_identity::{GatewayIdentity, Validity};
 use warren_store::{GatewayRecord, Store};
 use warren_tunnel::{Budget, Config, Hello, IncomingSession, OpenResult, TunnelHandle};
@@ -307,6 +311,23 @@ async fn resource_missing_from_stale_view_is_forwarded() {
     local.registry.remove_tunnel(&former.tunnel);
     let _member = remote.connect_agent(echo_handler).await;
     assert_eq!(round_trip(local.connect_caller().await.0, b"hello").await.unwrap(), b"hello");
+}
+
+#[tokio::test]
+async fn anonymous_session_from_a_stale_peer_needs_a_token() {
+    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    local.connect_to(&remote).await;
+    let kind = ResourceKind::Http("app:80".parse().unwrap(), Default::default());
+    let closed = Resource { kind, callers: SourceAcl::Token, ..Resource::new("app:80".parse().unwrap()) };
+    let member = connect_agent(&remote.registry, 1, echo_handler).await;
+    group_at(1, &[1], &[])
+        .with(vec![testing::resource(name("db"), closed)])
+        .report(&remote.registry, &member.tunnel);
+    assert!(round_trip(local.connect_caller().await.0, b"hello").await.is_err());
+    assert_eq!(
+        local.ended_record(1).await.outcome,
+        SessionOutcome::NotOpened(SessionFailure::AgentRejected(OpenResult::Denied))
+    );
 }
 
 #[tokio::test]
