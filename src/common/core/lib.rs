@@ -24,6 +24,7 @@ pub mod metadata;
 pub mod metric_description;
 pub mod preauth_admission;
 pub mod resource_hostname;
+pub mod routing_inputs;
 pub mod sealed_secret_format;
 pub mod secret_policy;
 pub mod signed;

@@ -24,7 +24,8 @@ use warren_core::{
     config::ListenAddress,
     epoch_grant::{EpochGrant, GrantReason, SignedGrant},
     id::{AgentId, GroupId, Name},
-    membership::{Members, VoterSet, VoterStatement},
+    membership::{VoterSet, VoterStatement},
+    routing_inputs::RoutingInputs,
     signed::{Signed, SigningKey, VerifyingKey},
     signed_config::{ConfigUpdate, ConfigVersion, Conflict, RevisionInput, Setting, SignedConfig},
     state::{Declarations, FeatureLevel, Revision},
@@ -162,25 +163,6 @@ pub enum Notice {
     EpochStarted(EpochGrant),
     /// The store had lost the voters of this epoch, and an agent supplied them.
     VotersRestored(u64),
-}
-
-/// What the data path acts on.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Decision {
-    pub config: Arc<SignedConfig>,
-    /// The latest revision that a majority of the voters has had.
-    pub installed_revision: Revision,
-    /// The members to route to, and their epoch. A minority may have reported them.
-    pub members: Arc<Members>,
-    pub epoch: u64,
-    /// The agreed voters, without revoked ones.
-    pub voters: VoterSet,
-    /// The connected agents that may get sessions, if they are members, each with its latest arrival.
-    pub routable: BTreeMap<AgentId, u64>,
-    /// For every agent to keep.
-    pub signed_voters: Option<Signed<VoterStatement>>,
-    /// For its seed only.
-    pub grant: Option<SignedGrant>,
 }
 
 /// See the [module's documentation](self).
@@ -354,7 +336,7 @@ impl GroupController {
         }
     }
 
-    /// `installed_before` is the [`Decision::installed_revision`] from when the task started.
+    /// `installed_before` is the [`RoutingInputs::installed_revision`] from when the task started.
     pub fn finish_install(
         &mut self,
         agent: AgentId,
@@ -557,10 +539,10 @@ impl GroupController {
         if is_unsettled { Some(TICK_MS) } else { self.conflicts(now).map(|_| CONFLICT_LIFETIME_MS / 100) }
     }
 
-    pub fn decision(&self, now: Now) -> Decision {
+    pub fn decision(&self, now: Now) -> RoutingInputs {
         let routed = self.routed_membership();
         let routable = self.links.iter().filter(|(_, link)| link.is_routable);
-        Decision {
+        RoutingInputs {
             config: self.config.clone(),
             installed_revision: self.installed,
             members: routed.members.clone(),

@@ -18,7 +18,7 @@ pub mod runtime;
 mod site;
 
 pub use controller::{
-    AutomaticEdit, CommitResult, ConfigWrite, Decision, GatewayKey, GroupController, Notice, Now, SiteWrite,
+    AutomaticEdit, CommitResult, ConfigWrite, GatewayKey, GroupController, Notice, Now, SiteWrite,
     StoredState, Surroundings, Task,
 };
 pub use delivery::InstallResult;

@@ -23,6 +23,7 @@ use tonic::transport::Channel;
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
     id::{AgentId, GroupId, Name},
+    routing_inputs::RoutingInputs,
     tcp_stats::TunnelTcpStats,
 };
 use warren_identity::{PeerIdentity, TokenKey};
@@ -62,7 +63,7 @@ pub use hedged_group_requests::GroupRequestError;
 pub use remote_agents::{RemoteAgent, RemoteAgents};
 pub(crate) use report_budget::ReportBudget;
 pub(crate) use routing::{AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult};
-pub use routing_table::{RoutedMember, RoutedResource, RoutingInputs, RoutingTable};
+pub use routing_table::{RoutedMember, RoutedResource, RoutingTable};
 pub use state_copies::{AgentObservation, GroupObservation, TunnelObservation};
 pub(crate) use tunnel::AgentTunnel;
 pub use tunnel::TunnelAdmissionError;

@@ -17,6 +17,7 @@ use warren_core::{
     group_view::MembershipRole,
     id::AgentId,
     membership::{MemberInfo, VoterSet, voters_of},
+    routing_inputs::RoutingInputs,
     signed_config::{Setting, SignedConfig, testing},
     state::HealthRecord,
 };
@@ -26,7 +27,7 @@ use warren_tunnel::{
     Budget, Config, Hello, IncomingSession, SessionKind, TunnelHandle, TunnelRole, echo::serve_echo,
 };
 
-use crate::registry::{AgentTunnel, Registry, RoutingInputs, RoutingTable, TunnelAdmissionError};
+use crate::registry::{AgentTunnel, Registry, RoutingTable, TunnelAdmissionError};
 
 pub fn identity(agent: AgentId) -> PeerIdentity {
     let now = SystemTime::now();

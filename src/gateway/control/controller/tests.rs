@@ -4,6 +4,7 @@ use warren_core::{
     config::{QuickStartDeclaration, Resource},
     group_view::MembershipRole,
     membership::MemberInfo,
+    membership::Members,
     signed_config::{
         MemberSettings,
         testing::{self, TestKey},

@@ -26,6 +26,7 @@ use warren_core::{
     epoch_grant::{EpochGrant, GrantReason},
     id::{AgentId, GroupId},
     message_formatting::truncate,
+    routing_inputs::RoutingInputs,
     signed_config::{ConfigUpdate, ConfigVersion, SignedConfig},
     state::AppliedProposal,
     timing::millis,
@@ -33,7 +34,7 @@ use warren_core::{
 use warren_net::sampled;
 use warren_proxy::{
     metrics::count_config_failure,
-    registry::{AgentObservation, ConditionSubject, RoutingInputs},
+    registry::{AgentObservation, ConditionSubject},
 };
 use warren_store::{
     Store, StoreError,
@@ -43,8 +44,8 @@ use warren_tunnel::Liveness;
 
 use super::{Services, audit, editor, first_join};
 use crate::{
-    AgentContact, AgentReport, CommitResult, ConfigWrite, Decision, Evidence, GroupController, InstallResult,
-    Now, ReportedMembers, SiteRecord, SiteWrite, StoredState, Surroundings, Task,
+    AgentContact, AgentReport, CommitResult, ConfigWrite, Evidence, GroupController, InstallResult, Now,
+    ReportedMembers, SiteRecord, SiteWrite, StoredState, Surroundings, Task,
 };
 
 /// Timeout for a request to an agent. A large config takes a while on a thin uplink.
@@ -76,7 +77,7 @@ pub struct GroupHandle {
 struct HandleState {
     controller: GroupController,
     /// The last decision that was applied.
-    decision: Decision,
+    decision: RoutingInputs,
     /// Each agent's last members with their digest, which is worth computing only once.
     members: BTreeMap<AgentId, ReportedMembers>,
     is_inquiring: bool,
@@ -87,7 +88,7 @@ impl GroupHandle {
         let controller = GroupController::new(id, services.key.clone());
         let state = HandleState {
             controller,
-            decision: Decision::default(),
+            decision: RoutingInputs::default(),
             members: BTreeMap::new(),
             is_inquiring: false,
         };
@@ -258,7 +259,7 @@ impl GroupHandle {
             if is_new_config {
                 ingress.close_stale_ports(self.id, &decision.config);
             }
-            registry.set_routing_inputs(self.id, routing_inputs(decision.clone()));
+            registry.set_routing_inputs(self.id, decision.clone());
             if is_new_config {
                 ingress.open_ports(self.id, &decision.config);
             }
@@ -393,12 +394,6 @@ pub(super) fn commit_result(outcome: &CommitOutcome) -> CommitResult {
         CommitOutcome::Conflict => CommitResult::Conflict,
         CommitOutcome::AddressesTaken(names) => CommitResult::AddressesTaken(names.clone()),
     }
-}
-
-fn routing_inputs(decision: Decision) -> RoutingInputs {
-    let Decision { config, installed_revision, members, epoch, voters, routable, signed_voters, grant } =
-        decision;
-    RoutingInputs { config, installed_revision, members, epoch, voters, routable, signed_voters, grant }
 }
 
 /// `members` has the agent's previous members, and is updated.

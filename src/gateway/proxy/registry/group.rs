@@ -18,12 +18,13 @@ use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
     balance::{Balancer, OpenOutcome, PathOutcome, RetryBudget},
     id::{AgentId, CustomerId, GroupId, Name},
+    routing_inputs::RoutingInputs,
     state::Revision,
 };
 use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
-    AgentObservation, AgentTunnel, GroupObservation, RemoteAgent, ReportBudget, RoutingInputs, RoutingTable,
+    AgentObservation, AgentTunnel, GroupObservation, RemoteAgent, ReportBudget, RoutingTable,
     TunnelAdmissionError, drill::Drill, health::HealthTracker, inbound_pacing::InboundPacing,
     routing_table::LocalReports, tunnel::MAX_TUNNELS_PER_AGENT,
 };

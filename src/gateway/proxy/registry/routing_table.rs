@@ -8,29 +8,15 @@ use std::{collections::BTreeMap, sync::Arc};
 use warren_api::convert::Snapshot;
 use warren_core::{
     config::{AgentAttributes, ListenAddress, Resource},
-    epoch_grant::SignedGrant,
     group_view::MembershipRole,
     id::{AgentId, Name},
-    membership::{MemberInfo, Members, VoterSet, VoterStatement},
-    signed::Signed,
+    membership::{MemberInfo, VoterSet},
+    routing_inputs::RoutingInputs,
     signed_config::{Entry, MemberSettings, SignedConfig},
     state::{HealthRecord, HealthState, MemberAdminState, Revision},
 };
 
 use super::RemoteAgent;
-
-/// What a group's controller has decided. See `warren_control::Decision`.
-#[derive(Debug, Clone, Default)]
-pub struct RoutingInputs {
-    pub config: Arc<SignedConfig>,
-    pub installed_revision: Revision,
-    pub members: Arc<Members>,
-    pub epoch: u64,
-    pub voters: VoterSet,
-    pub routable: BTreeMap<AgentId, u64>,
-    pub signed_voters: Option<Signed<VoterStatement>>,
-    pub grant: Option<SignedGrant>,
-}
 
 /// Everything that this gateway routes a group's sessions by.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

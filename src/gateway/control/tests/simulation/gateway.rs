@@ -4,10 +4,11 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use rand::Rng;
 use warren_control::{
-    AgentContact, AgentReport, Contacts, Decision, GroupController, InstallResult, Now, Surroundings, Task,
+    AgentContact, AgentReport, Contacts, GroupController, InstallResult, Now, Surroundings, Task,
 };
 use warren_core::{
     id::AgentId,
+    routing_inputs::RoutingInputs,
     signed_config::{ConfigUpdate, SignedConfig, testing::TestKey},
     status::ConditionKind,
 };
@@ -27,7 +28,7 @@ const START_UNIX_MS: u64 = 1_800_000_000_000;
 
 pub(crate) struct Gateway {
     pub(crate) controller: GroupController,
-    pub(crate) decision: Decision,
+    pub(crate) decision: RoutingInputs,
     pub(crate) tunnels: BTreeMap<AgentId, Tunnel>,
     pub(crate) waiting_edits: Vec<EditRun>,
     pub(crate) is_running: bool,
@@ -61,7 +62,7 @@ impl Gateway {
     pub(crate) fn new(boot: u64) -> Self {
         Self {
             controller: GroupController::new(GROUP, Arc::new(TestKey)),
-            decision: Decision::default(),
+            decision: RoutingInputs::default(),
             tunnels: BTreeMap::new(),
             waiting_edits: Vec::new(),
             is_running: true,
@@ -179,7 +180,7 @@ impl World {
         if is_settled && !is_raised {
             return Ok(());
         }
-        let Decision { installed_revision, voters, routable, .. } = decision;
+        let RoutingInputs { installed_revision, voters, routable, .. } = decision;
         let version = decision.config.version();
         Err(format!(
             "gateway {index} has {version:?}, {installed_revision} installed, {voters:?}, {routable:?}, {conditions:?}"

@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use warren_control::{ConfigWrite, Decision};
+use warren_control::ConfigWrite;
 use warren_core::{
     epoch_grant::{EpochGrant, GrantReason},
+    routing_inputs::RoutingInputs,
     signed_config::{ConfigVersion, Setting, SignedConfig},
     state::Revision,
 };
@@ -179,7 +180,7 @@ impl Oracle {
 }
 
 /// A gateway's config never goes back, and no agent gets sessions under older access rules than it had itself.
-pub(crate) fn check_decision(old: &Decision, gateway: &Gateway) -> Result<(), String> {
+pub(crate) fn check_decision(old: &RoutingInputs, gateway: &Gateway) -> Result<(), String> {
     let new = &gateway.decision;
     require(new.config.includes(&old.config), || {
         format!("a gateway has left {:?} behind", old.config.version())

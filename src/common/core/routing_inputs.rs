@@ -1,0 +1,31 @@
+//! What a gateway's control plane tells its data path.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use crate::{
+    epoch_grant::SignedGrant,
+    id::AgentId,
+    membership::{Members, VoterSet, VoterStatement},
+    signed::Signed,
+    signed_config::SignedConfig,
+    state::Revision,
+};
+
+/// The controller's decisions about one group.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RoutingInputs {
+    pub config: Arc<SignedConfig>,
+    /// The latest revision that a majority of the voters has had.
+    pub installed_revision: Revision,
+    /// The members to route to, and their epoch. A minority may have reported them.
+    pub members: Arc<Members>,
+    pub epoch: u64,
+    /// The agreed voters, without revoked ones.
+    pub voters: VoterSet,
+    /// The connected agents that may get sessions, if they are members, each with its latest arrival.
+    pub routable: BTreeMap<AgentId, u64>,
+    /// For every agent to keep.
+    pub signed_voters: Option<Signed<VoterStatement>>,
+    /// For its seed only.
+    pub grant: Option<SignedGrant>,
+}
