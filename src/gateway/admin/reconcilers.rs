@@ -2,4 +2,3 @@
 
 pub mod apply_file;
 pub mod publish_ca;
-pub mod remove_revoked;

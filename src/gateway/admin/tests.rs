@@ -13,10 +13,10 @@ use warren_api::{
         SetAgentWeightRequest, SetConfigRequest, TokenState, UpdateResourceRequest, UserRole,
     },
 };
+use warren_control::runtime::RevokedMemberRemover;
 use warren_identity::PrivateKey;
 use warren_proxy::{client_info::REASON_HEADER, registry::DrillMode, testing::wait_until};
 
-use crate::reconcilers::remove_revoked::RevokedMemberRemover;
 use fake_site::FakeSite;
 use gateway::{TestClient, TestGateway};
 

@@ -22,14 +22,18 @@ use warren_store::{Store, StoreError, clock::now_ms};
 
 use crate::{Contacts, GatewayKey, Now};
 
+mod agent_requests;
 mod audit;
 mod editor;
 mod first_join;
 mod group;
+mod remove_revoked;
 
+pub use agent_requests::{fetch_agent_log, probe_resource};
 pub use editor::{CommitError, Editor, EditorStep, PortPolicy};
 pub use first_join::FirstJoin;
 pub use group::GroupHandle;
+pub use remove_revoked::{RevokedMemberRemover, remove_member};
 
 /// How often the store is polled for changes, besides its notifications.
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);

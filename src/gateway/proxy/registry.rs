@@ -41,7 +41,6 @@ mod drill;
 mod exit_detection;
 mod group;
 mod health;
-mod hedged_group_requests;
 mod inbound_pacing;
 mod remote_agents;
 mod report_budget;
@@ -59,7 +58,6 @@ pub(crate) use group::GroupEntry;
 pub use health::{
     EnrolledAgent, GroupFacts, GroupHealthReport, HealthEvaluation, HealthSummary, evaluate_group,
 };
-pub use hedged_group_requests::GroupRequestError;
 pub use remote_agents::{RemoteAgent, RemoteAgents};
 pub(crate) use report_budget::ReportBudget;
 pub(crate) use routing::{AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult};
@@ -410,6 +408,11 @@ impl Registry {
     /// Returns the client for an agent's control service, whether or not the agent is a member.
     pub fn control_client(&self, group: GroupId, agent: AgentId) -> Option<ControlClient<Channel>> {
         self.get_group(group)?.control_client(agent)
+    }
+
+    /// Returns the control clients of the group's members, the leader's first.
+    pub fn control_clients(&self, group: GroupId) -> Vec<(AgentId, ControlClient<Channel>)> {
+        self.get_group(group).map(|group| group.control_clients()).unwrap_or_default()
     }
 
     /// Returns the key that signs proofs of revocation.

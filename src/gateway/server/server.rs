@@ -27,10 +27,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use warren_admin::{
     AdminContext,
-    reconcilers::{apply_file, publish_ca, remove_revoked::RevokedMemberRemover},
+    reconcilers::{apply_file, publish_ca},
 };
 use warren_alerting::{Receivers, lifecycle::WebhookSender};
-use warren_control::runtime::Control;
+use warren_control::runtime::{Control, RevokedMemberRemover};
 use warren_core::{
     id::GatewayId,
     status::{ConditionKind, ConditionSet},

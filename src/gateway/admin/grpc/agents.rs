@@ -12,6 +12,7 @@ use warren_api::{
         agents_server::Agents,
     },
 };
+use warren_control::runtime::remove_member;
 use warren_core::{
     id::{AgentId, Name},
     metadata::MetadataUpdate,
@@ -28,7 +29,6 @@ use crate::{
     auth::Actor,
     error::Problem,
     peers::forward::{self, FanoutContext},
-    reconcilers::remove_revoked::remove_member,
 };
 
 mod drill;
@@ -236,7 +236,7 @@ impl ScopedApi {
         // Also needed for an agent that has not joined yet. While its certificate is valid, it could still
         // join through a member that has not learned of the revocation.
         let removal =
-            remove_member(&self.context.registry, &self.context.token_key, group.id, agent.id).await;
+            remove_member(&self.context.registry, &*self.context.token_key, group.id, agent.id).await;
         Ok(RevokeAgentResponse { removal_error: removal.err().unwrap_or_default() })
     }
 

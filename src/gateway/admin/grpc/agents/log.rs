@@ -2,6 +2,7 @@
 
 use tonic::Code;
 use warren_api::v1::{AgentLog, GetAgentLogRequest, LogRequest};
+use warren_control::runtime;
 use warren_core::message_formatting::truncate;
 
 use crate::{api::ScopedApi, error::Problem};
@@ -16,7 +17,7 @@ impl ScopedApi {
         let agent = self.find_agent(&params.agent).await?;
         let limit = if params.limit == 0 { DEFAULT_LINES } else { params.limit.min(MAX_LINES) };
         let request = LogRequest { after: params.after_line, limit, verbose: params.debug };
-        let response = self.context.registry.fetch_agent_log(agent.group, agent.id, request).await;
+        let response = runtime::fetch_agent_log(&self.context.registry, agent.group, agent.id, request).await;
         let Some(response) = response else {
             let message = format!("agent `{}` is not connected to this gateway", agent.name);
             return Err(Problem::new(Code::Unavailable, "no_tunnel", message));

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use warren_api::v1::{ProbeResult, TestResourceRequest, TestResourceResponse};
+use warren_control::runtime::probe_resource;
 use warren_core::{id::Name, message_formatting::truncate};
 
 use crate::{api::ScopedApi, error::Problem};
@@ -25,7 +26,7 @@ impl ScopedApi {
             return Err(Problem::not_found("resource", name.as_str()));
         }
         let mut probes: BTreeMap<_, _> =
-            self.context.registry.probe_resource(group.id, &name).await.into_iter().collect();
+            probe_resource(&self.context.registry, group.id, &name).await.into_iter().collect();
         let results = view.members.iter().filter(|(id, _)| view.selects(**id, &name)).map(|(id, member)| {
             let (agent_id, agent_name) = (id.to_string(), member.name.clone());
             let Some(probe) = probes.remove(id) else {

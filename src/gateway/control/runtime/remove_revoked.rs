@@ -19,9 +19,11 @@ use warren_core::{
     signed::Signed,
     timing::Timing,
 };
-use warren_identity::TokenKey;
-use warren_proxy::registry::{GroupRequestError, Registry};
+use warren_proxy::registry::Registry;
 use warren_store::{Store, audit_writer};
+
+use super::agent_requests::{GroupRequestError, request_removal};
+use crate::GatewayKey;
 
 /// How long to wait after a removal was rejected or failed.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -33,13 +35,13 @@ const AUTHOR: &str = "gateway";
 pub struct RevokedMemberRemover {
     registry: Registry,
     store: Store,
-    key: Arc<TokenKey>,
+    key: Arc<dyn GatewayKey>,
     /// The members whose removal failed, and when to retry each.
     retry_at: BTreeMap<AgentId, Instant>,
 }
 
 impl RevokedMemberRemover {
-    pub fn new(registry: Registry, store: Store, key: Arc<TokenKey>) -> Self {
+    pub fn new(registry: Registry, store: Store, key: Arc<dyn GatewayKey>) -> Self {
         Self { registry, store, key, retry_at: BTreeMap::new() }
     }
 
@@ -54,7 +56,7 @@ impl RevokedMemberRemover {
     }
 
     /// Proposes at most one removal per group, for all groups concurrently.
-    pub(crate) async fn remove_revoked_members(&mut self, now: Instant) {
+    pub async fn remove_revoked_members(&mut self, now: Instant) {
         self.retry_at.retain(|_, at| *at > now);
         let due =
             self.registry.views().into_iter().filter(|(_, view)| view.quorum).filter_map(|(group, view)| {
@@ -71,7 +73,7 @@ impl RevokedMemberRemover {
 
     /// Proposes a removal, and returns whether the member is gone.
     async fn propose_removal(&self, group: GroupId, member: AgentId) -> bool {
-        match remove_member(&self.registry, &self.key, group, member).await {
+        match remove_member(&self.registry, &*self.key, group, member).await {
             Ok(()) => {
                 info!(%group, agent = %member, "removed the revoked agent from its group");
                 audit_writer::write(&self.store, AUTHOR, "agents.remove", &member.to_string(), "ok").await;
@@ -85,18 +87,19 @@ impl RevokedMemberRemover {
     }
 }
 
-/// Asks a group to remove a revoked agent. The error says why it has not, for an admin.
-pub(crate) async fn remove_member(
+/// Asks a group to remove a revoked agent.
+///
+/// # Errors
+///
+/// The error says why the group has not, for an admin.
+pub async fn remove_member(
     registry: &Registry,
-    key: &TokenKey,
+    key: &dyn GatewayKey,
     group: GroupId,
     member: AgentId,
 ) -> Result<(), String> {
-    match registry
-        .remove_member(&Signed::new(MemberRemoval { group, member }, key))
-        .await
-        .map(|response| response.outcome)
-    {
+    let removal = Signed::new(MemberRemoval { group, member }, key);
+    match request_removal(registry, &removal).await.map(|response| response.outcome) {
         Ok(Some(Outcome::Applied(_))) => Ok(()),
         // The usual advice, to start the missing agents or to retry, does not apply to a revoked one.
         Ok(Some(Outcome::Failed(failed))) if failed.reason.ends_with("quorum") => {

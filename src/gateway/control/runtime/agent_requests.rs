@@ -16,8 +16,7 @@ use warren_core::{
     membership::MemberRemoval,
     signed::Signed,
 };
-
-use super::Registry;
+use warren_proxy::registry::Registry;
 
 /// Delay before a request is also sent to the next member. A group replaces a hung leader faster than this.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
@@ -31,7 +30,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Why a group did not respond to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum GroupRequestError {
+pub(super) enum GroupRequestError {
     #[error("no agents in the group are connected to this gateway or to a reachable peer gateway")]
     NoAgent,
     #[error("the group did not respond within {}; the change may still be applied", warren_core::message_formatting::display_duration(*after))]
@@ -40,91 +39,80 @@ pub enum GroupRequestError {
     Unreachable { members: usize, last: String },
 }
 
-impl GroupRequestError {
-    /// Returns a stable code for API clients.
-    pub const fn reason(&self) -> &'static str {
-        match self {
-            Self::NoAgent => "no_agent_available",
-            Self::TimedOut { .. } => "timeout",
-            Self::Unreachable { .. } => "unreachable",
-        }
-    }
+/// Asks the group to remove a member. Tries the next member if one is unreachable, cannot decide or is slow.
+///
+/// # Errors
+///
+/// Fails if no member responds in time. A member's own failure is returned in the response.
+pub(super) async fn request_removal(
+    registry: &Registry,
+    removal: &Signed<MemberRemoval>,
+) -> Result<v1::ProposeResponse, GroupRequestError> {
+    let deadline = Instant::now() + REMOVAL_TIMEOUT;
+    let controls = wait_for_control_clients(registry, removal.group, deadline).await;
+    let send = |member: AgentId, mut client: ControlClient<Channel>| async move {
+        let response = client.remove_member(v1::RemoveMemberRequest { removal: removal.to_string() }).await;
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| control_call_error(removal.group, member, &status))
+    };
+    let try_next =
+        |response: &v1::ProposeResponse| matches!(response.outcome, None | Some(Outcome::Failed(_)));
+    hedged_request(controls, deadline, try_next, send).await.into_result(REMOVAL_TIMEOUT)
 }
 
-impl Registry {
-    /// Asks the group to remove a member. Tries the next member if one is unreachable, cannot decide or is slow.
-    ///
-    /// # Errors
-    ///
-    /// Fails if no member responds in time. A member's own failure is returned in the response.
-    pub async fn remove_member(
-        &self,
-        removal: &Signed<MemberRemoval>,
-    ) -> Result<v1::ProposeResponse, GroupRequestError> {
-        let deadline = Instant::now() + REMOVAL_TIMEOUT;
-        let controls = self.wait_for_control_clients(removal.group, deadline).await;
-        let send = |member: AgentId, mut client: ControlClient<Channel>| async move {
-            let response =
-                client.remove_member(v1::RemoveMemberRequest { removal: removal.to_string() }).await;
-            response
-                .map(tonic::Response::into_inner)
-                .map_err(|status| control_call_error(removal.group, member, &status))
+/// Has the connected members that a resource selects probe it concurrently, and returns their results.
+pub async fn probe_resource(
+    registry: &Registry,
+    group: GroupId,
+    resource: &Name,
+) -> Vec<(AgentId, v1::ProbeResponse)> {
+    let started = Instant::now();
+    let mut controls = wait_for_control_clients(registry, group, started + AGENT_REQUEST_TIMEOUT).await;
+    let table = registry.routing_table(group);
+    controls.retain(|(member, _)| table.selects(*member, resource));
+    let probes = controls.into_iter().map(async |(member, mut client)| {
+        let request = v1::ProbeRequest { resource: resource.to_string() };
+        let (result, detail) = match timeout_at(started + AGENT_REQUEST_TIMEOUT, client.probe(request)).await
+        {
+            Ok(Ok(found)) => return (member, found.into_inner()),
+            Ok(Err(status)) => ("unreachable", status.message().to_owned()),
+            Err(_) => ("timeout", "the agent did not respond".to_owned()),
         };
-        let try_next =
-            |response: &v1::ProposeResponse| matches!(response.outcome, None | Some(Outcome::Failed(_)));
-        hedged_request(controls, deadline, try_next, send).await.into_result(REMOVAL_TIMEOUT)
-    }
+        let duration_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
+        (member, v1::ProbeResponse { result: result.to_owned(), detail, duration_us })
+    });
+    join_all(probes).await
+}
 
-    /// Has the connected members that a resource selects probe it concurrently, and returns their results.
-    pub async fn probe_resource(&self, group: GroupId, resource: &Name) -> Vec<(AgentId, v1::ProbeResponse)> {
-        let started = Instant::now();
-        let mut controls = self.wait_for_control_clients(group, started + AGENT_REQUEST_TIMEOUT).await;
-        let view = self.get_or_create_group(group).view();
-        controls.retain(|(member, _)| view.as_ref().is_some_and(|view| view.selects(*member, resource)));
-        let probes = controls.into_iter().map(async |(member, mut client)| {
-            let request = v1::ProbeRequest { resource: resource.to_string() };
-            let (result, detail) =
-                match timeout_at(started + AGENT_REQUEST_TIMEOUT, client.probe(request)).await {
-                    Ok(Ok(found)) => return (member, found.into_inner()),
-                    Ok(Err(status)) => ("unreachable", status.message().to_owned()),
-                    Err(_) => ("timeout", "the agent did not respond".to_owned()),
-                };
-            let duration_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
-            (member, v1::ProbeResponse { result: result.to_owned(), detail, duration_us })
-        });
-        join_all(probes).await
-    }
+/// Fetches an agent's recent log lines. Returns `None` if the agent has no control session on this
+/// gateway.
+pub async fn fetch_agent_log(
+    registry: &Registry,
+    group: GroupId,
+    agent: AgentId,
+    request: v1::LogRequest,
+) -> Option<Result<v1::LogResponse, Status>> {
+    let controls = wait_for_control_clients(registry, group, Instant::now() + AGENT_REQUEST_TIMEOUT).await;
+    let (_, mut client) = controls.into_iter().find(|(id, _)| *id == agent)?;
+    let result = timeout_at(Instant::now() + AGENT_REQUEST_TIMEOUT, client.log(request)).await;
+    let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the agent did not respond")));
+    Some(result.map(tonic::Response::into_inner))
+}
 
-    /// Fetches an agent's recent log lines. Returns `None` if the agent has no control session on this
-    /// gateway.
-    pub async fn fetch_agent_log(
-        &self,
-        group: GroupId,
-        agent: AgentId,
-        request: v1::LogRequest,
-    ) -> Option<Result<v1::LogResponse, Status>> {
-        let controls = self.wait_for_control_clients(group, Instant::now() + AGENT_REQUEST_TIMEOUT).await;
-        let (_, mut client) = controls.into_iter().find(|(id, _)| *id == agent)?;
-        let result = timeout_at(Instant::now() + AGENT_REQUEST_TIMEOUT, client.log(request)).await;
-        let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the agent did not respond")));
-        Some(result.map(tonic::Response::into_inner))
-    }
-
-    /// Returns the members' control clients, waiting briefly if there is none. An agent reports that it is
-    /// serving slightly before its control session is up.
-    async fn wait_for_control_clients(
-        &self,
-        group: GroupId,
-        deadline: Instant,
-    ) -> Vec<(AgentId, ControlClient<Channel>)> {
-        let group = self.get_or_create_group(group);
-        let mut changes = group.watch();
-        let until = deadline.min(Instant::now() + CONTROL_WAIT_TIMEOUT);
-        loop {
-            let controls = group.control_clients();
-            if !controls.is_empty() || timeout_at(until, changes.changed()).await.is_err() {
-                return controls;
-            }
+/// Returns the members' control clients, waiting briefly if there is none. An agent reports that it is
+/// serving slightly before its control session is up.
+async fn wait_for_control_clients(
+    registry: &Registry,
+    group: GroupId,
+    deadline: Instant,
+) -> Vec<(AgentId, ControlClient<Channel>)> {
+    let mut changes = registry.watch_group(group);
+    let until = deadline.min(Instant::now() + CONTROL_WAIT_TIMEOUT);
+    loop {
+        let controls = registry.control_clients(group);
+        if !controls.is_empty() || timeout_at(until, changes.changed()).await.is_err() {
+            return controls;
         }
     }
 }
