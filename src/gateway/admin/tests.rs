@@ -528,10 +528,10 @@ async fn drill_applies_on_gateway_without_agent_tunnel() {
     );
     let begin = |agent| {
         let time = std::time::Duration::from_secs(10);
-        remote.context.registry.begin_drill(site.group, agent, DrillMode::Drain, time)
+        remote.context.registry.drills().begin_drill(site.group, agent, DrillMode::Drain, time)
     };
     assert_eq!(begin(site.agent), Ok(()), "a rejected drill leaves no state");
-    remote.context.registry.end_drill(site.group, site.agent);
+    remote.context.registry.drills().end_drill(site.group, site.agent);
 
     let mut request = tonic::Request::new(drill("second"));
     request.metadata_mut().insert("warren-forwarded", "1".parse().unwrap());

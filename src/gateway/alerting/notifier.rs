@@ -20,7 +20,7 @@ use warren_core::id::{GatewayId, GroupId, Name};
 use warren_proxy::registry::RoutingTable;
 use warren_proxy::{
     peering::PeerGateways,
-    registry::{PortErrors, Registry, RemoteAgents},
+    registry::{PortErrors, Registry, RemoteAgents, describe_local_agents},
 };
 use warren_store::{LeasedTask, Store, StoreError, clock::now_ms};
 
@@ -212,25 +212,25 @@ impl Notifier {
         // Lifecycle events are recorded even without a webhook, because they can be listed later. Alerts are only
         // for receivers, which a peer gateway may have.
         let needs_alerts = !self.receivers.is_empty() || self.store.is_shared();
-        for (number, group) in (1..).zip(self.registry.stored_groups()) {
+        for (number, group) in (1..).zip(self.registry.directory().stored_groups()) {
             if number % GROUPS_PER_YIELD == 0 {
                 yield_now().await;
             }
-            let status = self.registry.evaluate_health(group.group, now_ms);
+            let status = self.registry.health().evaluate_health(group.group, now_ms);
             let report = GroupReport::new(&group, &status.evaluation);
             match report.has_tunnels() {
                 true => evaluation.observed.lifecycle.groups.insert(group.group, report),
                 false => evaluation.offline.insert(group.group, report),
             };
             if self.store.is_shared() {
-                let agents = self.registry.describe_local_agents(&group, &status.evaluation);
+                let agents = describe_local_agents(&group, &status.evaluation);
                 evaluation.observed.agents.extend((!agents.is_empty()).then_some((group.group, agents)));
             }
             evaluation.snapshots.extend(group.view.clone().map(|snapshot| (group.group, snapshot)));
             if !needs_alerts {
                 continue;
             }
-            let names = self.registry.agent_names(group.group);
+            let names = self.registry.health().agent_names(group.group);
             let is_revoked = |id| self.registry.is_revoked(id);
             match self.evaluator.evaluate(&group, &status, &names, is_revoked, now_ms) {
                 GroupEvaluation::Unknown => {}
@@ -243,7 +243,7 @@ impl Notifier {
             }
             evaluation.labels.insert(group.group, group.label.to_string());
         }
-        evaluation.observed.alerts.port_errors = self.registry.port_errors();
+        evaluation.observed.alerts.port_errors = self.registry.health().port_errors();
         evaluation.observed.alerts.gateway = (self.gateway_alerts)();
         evaluation
     }
@@ -343,7 +343,7 @@ impl Notifier {
                 port_errors.entry(*group).or_default().extend(errors);
             }
         }
-        self.registry.set_peer_port_errors(port_errors);
+        self.registry.health().set_peer_port_errors(port_errors);
         let mut remote_agents = RemoteAgents::new();
         for (_, report) in
             self.peers.available().iter().filter_map(|peer| self.peer_reports.get(&peer.gateway))

@@ -183,7 +183,8 @@ impl Control {
 
     /// Starts the controllers of new groups, and stops those of deleted ones.
     fn follow_registry(&self) {
-        let existing: BTreeSet<_> = self.services.registry.stored_group_ids().into_iter().collect();
+        let existing: BTreeSet<_> =
+            self.services.registry.directory().stored_group_ids().into_iter().collect();
         existing.iter().for_each(|group| self.group(*group).mark_existing());
         let handles = self.handles();
         for handle in

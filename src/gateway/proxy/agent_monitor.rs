@@ -196,7 +196,7 @@ impl AgentMonitor {
                 let detail = format!("detected at {}", format_timestamp(restored_s));
                 let detail = (now_s() < restored_s + RESTORED_CONDITION_S).then_some(detail.as_str());
                 let subject = ConditionSubject::Agent(agent.id);
-                self.registry.set_condition(agent.group, &subject, ConditionKind::Restored, detail);
+                self.registry.health().set_condition(agent.group, &subject, ConditionKind::Restored, detail);
             }
         }
         // The store was restored while this gateway was running.
@@ -315,7 +315,7 @@ impl AgentMonitor {
         let presence = agents.iter().map(|agent| {
             let is_online = local.contains_key(&agent.id)
                 || remote.contains(&agent.id)
-                || self.registry.drill_disconnect_remaining(agent.group, agent.id).is_some();
+                || self.registry.drills().drill_disconnect_remaining(agent.group, agent.id).is_some();
             let presence = match self.presence.get(&agent.id) {
                 Some(known) if known.is_online == is_online => *known,
                 known => AgentPresence { is_online, since, is_exact: known.is_some() },
@@ -369,7 +369,7 @@ impl AgentMonitor {
     }
 
     fn expire_rollback_condition(&mut self) {
-        let conditions = self.registry.gateway_conditions();
+        let conditions = self.registry.health().gateway_conditions();
         if conditions.current().contains(ConditionKind::StoreRolledBack)
             && self.rolled_back_at.get_or_insert_with(Instant::now).elapsed() >= ROLLBACK_CONDITION
         {

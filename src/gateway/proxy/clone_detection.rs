@@ -176,7 +176,7 @@ impl IdentityTracker {
         warn!(agent = %agent.id, group = %agent.group, name = %agent.name, event = label, "{detail}");
         if event.shows_store_rollback() {
             let detail = format!("agent {}: {detail}", agent.id);
-            self.registry.gateway_conditions().raise(ConditionKind::StoreRolledBack, &detail);
+            self.registry.health().gateway_conditions().raise(ConditionKind::StoreRolledBack, &detail);
         }
         let subject = format!("{} {}", agent.id, agent.name);
         audit_writer::write(&self.store, "gateway", action, &subject, detail).await;

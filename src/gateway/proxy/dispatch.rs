@@ -374,7 +374,7 @@ impl Dispatcher {
 
 impl DispatcherInner {
     fn group_meters(&self, group: GroupId) -> Arc<SessionMeters> {
-        let label = self.registry.group_label(group);
+        let label = self.registry.directory().group_label(group);
         let mut all = self.meters.lock();
         let known = all.get(&group).filter(|meters| meters.label == label).cloned();
         known.unwrap_or_else(|| {

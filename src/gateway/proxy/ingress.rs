@@ -225,9 +225,9 @@ impl IngressInner {
         let listen = listener.local_addr().map_or(IpAddr::from([0; 4]), |address| address.ip());
         let inner = self.clone();
         self.tasks.spawn(async move {
-            let mut meters = SessionMeters::for_group(inner.registry.group_label(group));
+            let mut meters = SessionMeters::for_group(inner.registry.directory().group_label(group));
             let on_accept = |socket, from: SocketAddr| {
-                let label = inner.registry.group_label(group);
+                let label = inner.registry.directory().group_label(group);
                 if label != meters.label {
                     meters = SessionMeters::for_group(label);
                 }
@@ -307,6 +307,6 @@ impl IngressInner {
                 None => self.set_port_error(&key, None),
             }
         }
-        self.registry.set_port_errors(published);
+        self.registry.health().set_port_errors(published);
     }
 }

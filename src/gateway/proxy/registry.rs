@@ -3,7 +3,7 @@
 //! [`Registry::admit_tunnel`] adds a tunnel after it has passed an echo check, and [`Registry::apply_snapshot`]
 //! records what its agent reports. The group's controller decides on its config and members
 //! ([`Registry::set_routing_inputs`]). The registry routes sessions by them ([`GroupEntry::route`]), and provides the
-//! group's status ([`Registry::group`]).
+//! group's status ([`Registry::group`], [`Registry::health`]).
 //!
 //! Each group has its own lock, which is never held across an await.
 
@@ -14,7 +14,7 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use parking_lot::{Mutex, RwLock};
@@ -22,25 +22,21 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
-    id::{AgentId, GroupId, Name},
+    id::{AgentId, GroupId},
     routing_inputs::RoutingInputs,
     tcp_stats::TunnelTcpStats,
 };
 use warren_identity::{PeerIdentity, TokenKey};
-use warren_net::conditions::ProcessConditions;
-use warren_store::{AgentRecord, GroupRecord, Scope};
 use warren_tunnel::{CloseReason, Hello, ResetReason, TunnelHandle};
 
-use crate::{
-    sessions::{SessionAttempt, SessionRecord},
-    traffic::GroupStateSample,
-};
+use crate::sessions::{SessionAttempt, SessionRecord};
 
-mod conditions;
+mod directory;
 mod drill;
 mod exit_detection;
 mod group;
 mod health;
+mod health_registry;
 mod inbound_pacing;
 mod remote_agents;
 mod report_budget;
@@ -51,14 +47,16 @@ mod state_copies;
 mod tests;
 mod tunnel;
 
-pub use conditions::{ConditionSubject, ConditionsBySubject, PortErrors};
-pub use drill::DrillMode;
+pub use directory::GroupDirectory;
+pub use drill::{DrillMode, Drills};
 pub(crate) use exit_detection::AgentLiveness;
 pub(crate) use group::GroupEntry;
 pub use health::{
     EnrolledAgent, GroupFacts, GroupHealthReport, HealthEvaluation, HealthSummary, evaluate_group,
 };
-pub use remote_agents::{RemoteAgent, RemoteAgents};
+use health_registry::GatewayHealthFacts;
+pub use health_registry::{ConditionSubject, ConditionsBySubject, HealthRegistry, PortErrors};
+pub use remote_agents::{RemoteAgent, RemoteAgents, describe_local_agents};
 pub(crate) use report_budget::ReportBudget;
 pub(crate) use routing::{AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult};
 pub use routing_table::{RoutedMember, RoutedResource, RoutingTable};
@@ -79,18 +77,25 @@ struct RegistryInner {
     /// The agents that have opened a tunnel since [`Registry::take_arrivals`] was last called.
     arrivals: Mutex<BTreeSet<AgentId>>,
     last_tunnel_id: AtomicU64,
-    conditions: ProcessConditions,
-    /// The resource ports that are not listening on this gateway, and on its peers.
-    port_errors: RwLock<PortErrors>,
-    peer_port_errors: RwLock<PortErrors>,
-    /// The lifetime of agent certificates, in seconds.
-    certificate_lifetime_s: AtomicU64,
+    health: GatewayHealthFacts,
     /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
     signer: OnceLock<Arc<TokenKey>>,
 }
 
 impl Registry {
+    pub const fn directory(&self) -> GroupDirectory<'_> {
+        GroupDirectory { registry: self }
+    }
+
+    pub const fn health(&self) -> HealthRegistry<'_> {
+        HealthRegistry { registry: self }
+    }
+
+    pub const fn drills(&self) -> Drills<'_> {
+        Drills { registry: self }
+    }
+
     /// Sets the key that signs this gateway's statements. Only the first call has an effect.
     pub fn set_signing_key(&self, key: Arc<TokenKey>) {
         // All gateways that share a store use the same key.
@@ -114,69 +119,10 @@ impl Registry {
         Some(Arc::new(self.get_group(group)?.observe()))
     }
 
-    /// Sets the lifetime of agent certificates, which determines when a renewal is overdue.
-    pub fn set_certificate_lifetime(&self, lifetime: Duration) {
-        self.inner.certificate_lifetime_s.store(lifetime.as_secs(), Relaxed);
-    }
-
-    /// Caches the group's agents from the store.
-    pub fn set_enrolled_agents<'a>(&self, group: GroupId, agents: impl IntoIterator<Item = &'a AgentRecord>) {
-        self.get_or_create_group(group)
-            .with_health_tracker(|tracker| tracker.facts.set_agents(agents.into_iter()));
-    }
-
-    /// Returns the cached names of the group's admitted agents.
-    pub fn agent_names(&self, group: GroupId) -> BTreeMap<AgentId, Name> {
-        self.get_or_create_group(group).with_health_tracker(|tracker| {
-            tracker.facts.enrolled.iter().map(|(id, agent)| (*id, agent.name.clone())).collect()
-        })
-    }
-
-    /// Returns the group's last evaluated health, unless it is more than 2 s old or was based on a different
-    /// number of `enrolled` agents.
-    pub fn cached_group_health(&self, group: GroupId, enrolled: usize, now_ms: u64) -> Option<HealthSummary> {
-        self.get_group(group)?.with_health_tracker(|tracker| tracker.fresh_assessment(enrolled, now_ms))
-    }
-
-    /// Evaluates the health of the group and its agents, and records when each last changed.
-    pub fn evaluate_health(&self, group: GroupId, now_ms: u64) -> GroupHealthReport {
-        let (port_errors, group) = (self.port_errors_of_group(group), self.get_or_create_group(group));
-        let observed = group.observe();
-        let remote_agents = group.state.lock().agents_at_peers(Instant::now());
-        group.with_health_tracker(|tracker| {
-            let facts = &mut tracker.facts;
-            // Agents renew when half of the lifetime is left.
-            facts.renewal_overdue_s = self.inner.certificate_lifetime_s.load(Relaxed) / 4;
-            (facts.port_errors, facts.remote_agents, facts.now_s) =
-                (port_errors, remote_agents, now_ms / 1_000);
-            let evaluation = evaluate_group(Some(&observed), facts);
-            tracker.record(evaluation, now_ms)
-        })
-    }
-
-    /// Evaluates the group's health, unless that was done less than `max_age_ms` ago. Returns the state whose
-    /// changes the traffic history marks.
-    pub fn refresh_health(&self, group: GroupId, max_age_ms: u64, now_ms: u64) -> Option<GroupStateSample> {
-        let entry = self.get_group(group)?;
-        if !entry.with_health_tracker(|tracker| tracker.is_evaluated_within(max_age_ms, now_ms)) {
-            self.evaluate_health(group, now_ms);
-        }
-        Some(entry.with_health_tracker(|tracker| tracker.marked_state.clone()))
-    }
-
     /// Returns every group with an agent that has, or recently had, a tunnel.
     pub fn groups(&self) -> Vec<Arc<GroupObservation>> {
         let ids: Vec<_> = self.inner.groups.read().keys().copied().collect();
         ids.into_iter().filter_map(|id| self.group(id)).collect()
-    }
-
-    /// Returns every group that exists in the store, whether or not its agents have connected.
-    pub fn stored_groups(&self) -> Vec<GroupObservation> {
-        self.all_groups()
-            .iter()
-            .filter(|group| group.exists_in_store())
-            .map(|group| group.observe())
-            .collect()
     }
 
     /// Closes an agent's tunnels, which resets its sessions, and returns the number of tunnels. If the reason
@@ -213,61 +159,6 @@ impl Registry {
         closed
     }
 
-    /// Records a group's label, customer and expected number of agents.
-    pub fn set_group_record(&self, group: &GroupRecord) {
-        let customer = group.customer.as_ref().map(|customer| customer.id);
-        self.get_or_create_group(group.id).set_label_and_customer(&group.label(), customer);
-        self.set_expected_agents(group);
-    }
-
-    /// Like [`Self::set_group_record`], but does not bring back a group that has been removed.
-    pub(crate) fn refresh_group_record(&self, group: &GroupRecord) {
-        if let Some(entry) = self.get_group(group.id).filter(|entry| entry.exists_in_store()) {
-            entry.set_label_and_customer(&group.label(), group.customer.as_ref().map(|customer| customer.id));
-            entry.with_health_tracker(|tracker| tracker.facts.expected_agents = group.expected_agents);
-        }
-    }
-
-    /// Records only a group's expected number of agents.
-    pub fn set_expected_agents(&self, group: &GroupRecord) {
-        let entry = self.get_or_create_group(group.id);
-        entry.with_health_tracker(|tracker| tracker.facts.expected_agents = group.expected_agents);
-    }
-
-    /// Returns the number of agents that the group should have, or 0 if that is not set.
-    pub(crate) fn expected_agents(&self, group: GroupId) -> u32 {
-        self.get_group(group)
-            .map_or(0, |entry| entry.with_health_tracker(|tracker| tracker.facts.expected_agents))
-    }
-
-    /// Returns whether `scope` covers the group.
-    pub(crate) fn is_in_scope(&self, group: GroupId, scope: &Scope) -> bool {
-        match scope {
-            Scope::All => true,
-            Scope::Customer(customer) => self.get_or_create_group(group).customer() == Some(customer.id),
-            Scope::Group(own) => own.id == group,
-        }
-    }
-
-    /// Returns all groups of the customer that owns `group`, or only `group` if it has no customer.
-    pub(crate) fn customer_groups(&self, group: GroupId) -> BTreeSet<GroupId> {
-        let customer = self.get_group(group).and_then(|group| group.customer());
-        let groups = self.inner.groups.read();
-        let customer_groups =
-            groups.values().filter(|other| customer.is_some() && other.customer() == customer);
-        customer_groups.map(|other| other.id).chain([group]).collect()
-    }
-
-    /// Returns the ID of the group's customer, or of the group if it has none.
-    pub(crate) fn tenant_id(&self, group: GroupId) -> String {
-        let customer = self.get_group(group).and_then(|group| group.customer());
-        customer.map_or_else(|| group.to_string(), |customer| customer.to_string())
-    }
-
-    pub(crate) fn group_label(&self, group: GroupId) -> Arc<str> {
-        self.get_or_create_group(group).label()
-    }
-
     pub fn is_revoked(&self, agent: AgentId) -> bool {
         self.inner.revoked.read().contains(&agent)
     }
@@ -297,7 +188,8 @@ impl Registry {
         let rejection = if self.is_revoked(identity.agent) {
             Some(TunnelAdmissionError::Revoked)
         } else {
-            self.drill_disconnect_remaining(identity.group, identity.agent)
+            self.drills()
+                .drill_disconnect_remaining(identity.group, identity.agent)
                 .map(|_| TunnelAdmissionError::Drill)
         };
         if let Some(rejection) = rejection {
@@ -363,20 +255,6 @@ impl Registry {
     /// Returns whether this agent has a tunnel to this gateway.
     pub fn is_agent_connected(&self, group: GroupId, agent: AgentId) -> bool {
         self.get_group(group).is_some_and(|group| group.is_agent_connected(agent))
-    }
-
-    /// Returns whether the groups belong to more than one customer. Groups without a customer count as one.
-    pub(crate) fn has_multiple_customers(&self) -> bool {
-        let groups = self.inner.groups.read();
-        let mut customers =
-            groups.values().filter(|group| group.exists_in_store()).map(|group| group.customer());
-        customers.next().is_some_and(|first| customers.any(|other| other != first))
-    }
-
-    /// Returns the IDs of the groups that have been loaded from the store.
-    pub fn stored_group_ids(&self) -> Vec<GroupId> {
-        let groups = self.inner.groups.read();
-        groups.values().filter(|group| group.exists_in_store()).map(|group| group.id).collect()
     }
 
     /// Returns this gateway's TCP statistics for the tunnels of each connected agent in the group.

@@ -100,7 +100,7 @@ impl StoreSync {
             IdentityEvent::RevocationRelearned.count(count as u64);
             if is_first_batch {
                 warn!("{detail}");
-                self.registry.gateway_conditions().raise(ConditionKind::StoreRolledBack, detail);
+                self.registry.health().gateway_conditions().raise(ConditionKind::StoreRolledBack, detail);
             }
             if is_first_batch || !changes.is_empty() {
                 let action = "revocations.reapply";
@@ -139,7 +139,7 @@ impl StoreSync {
 
     async fn sync_groups(&mut self) -> Result<(), StoreError> {
         // List the known groups first, so that one created during the read is not mistaken for a deleted one.
-        let known = self.registry.stored_group_ids().into_iter().collect();
+        let known = self.registry.directory().stored_group_ids().into_iter().collect();
         let groups = self.store.groups().list().await?;
         self.apply_groups(known, &groups);
         Ok(())
@@ -150,8 +150,8 @@ impl StoreSync {
         for group in groups {
             match known.remove(&group.id) {
                 // This gateway may have deleted the group during the read.
-                true => self.registry.refresh_group_record(group),
-                false => self.registry.set_group_record(group),
+                true => self.registry.directory().refresh_group_record(group),
+                false => self.registry.directory().set_group_record(group),
             }
         }
         for deleted in known {

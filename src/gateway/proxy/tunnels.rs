@@ -226,7 +226,9 @@ impl AgentTunnels {
                 return Err(AgentTunnelRejection::IdentityInUse(identity.agent));
             }
         }
-        if let Some(left) = self.inner.registry.drill_disconnect_remaining(identity.group, identity.agent) {
+        if let Some(left) =
+            self.inner.registry.drills().drill_disconnect_remaining(identity.group, identity.agent)
+        {
             return Err(AgentTunnelRejection::Drill(left));
         }
         let permit = self.inner.limiter.try_acquire(identity.group);

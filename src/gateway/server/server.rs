@@ -235,7 +235,7 @@ impl Gateway {
 
     /// Subscribes to the gateway's own conditions. Backs `/readyz`.
     pub fn watch_conditions(&self) -> watch::Receiver<ConditionSet> {
-        self.components.registry.gateway_conditions().subscribe()
+        self.components.registry.health().gateway_conditions().subscribe()
     }
 
     /// Serves until `drain` starts a graceful shutdown or `stop` an immediate one. Returns the number of
@@ -284,7 +284,7 @@ impl Gateway {
         let _ = timeout(FIRST_APPLY_TIMEOUT, first_apply).await;
         let ca_fingerprint = components.state.ca.current().gateway_root().fingerprint();
         info!(id = %info.id, listen = %info.listen, url = %info.url, %ca_fingerprint, "gateway started");
-        registry.gateway_conditions().clear(ConditionKind::NotAccepting);
+        registry.health().gateway_conditions().clear(ConditionKind::NotAccepting);
         readiness.send_replace(true);
         tokio::select! {
             () = drain.cancelled() => {}
@@ -294,7 +294,10 @@ impl Gateway {
         let is_idle = || components.sessions.open_session_count() == 0;
         let serving = serve_until_replaceable(config.drain_timeout, has_successor, is_idle);
         let drain_timeout = stop.run_until_cancelled(serving).await.unwrap_or_default();
-        registry.gateway_conditions().raise(ConditionKind::NotAccepting, "the gateway is shutting down");
+        registry
+            .health()
+            .gateway_conditions()
+            .raise(ConditionKind::NotAccepting, "the gateway is shutting down");
         readiness.send_replace(false);
         shutdown.drain.cancel();
         components.sessions.stop_persisting_failures();
@@ -386,8 +389,8 @@ impl GatewayComponents {
         };
         let registry = Registry::default();
         registry.set_signing_key(state.token_key.clone());
-        registry.set_certificate_lifetime(config.certificate_lifetime);
-        registry.gateway_conditions().raise(ConditionKind::NotAccepting, "the gateway is starting");
+        registry.health().set_certificate_lifetime(config.certificate_lifetime);
+        registry.health().gateway_conditions().raise(ConditionKind::NotAccepting, "the gateway is starting");
         let limits = DispatchLimits {
             agent_wait_timeout: config.agent_wait_timeout,
             max_sessions: config.limits.sessions,

@@ -86,9 +86,9 @@ impl ScopedApi {
     /// Evaluates a group's health, given its enrolled agents.
     pub(crate) fn build_overview(&self, group: GroupRecord, agents: Vec<AgentRecord>) -> GroupOverview {
         let observed = self.context.registry.observe_group(group.id);
-        self.context.registry.set_enrolled_agents(group.id, &agents);
-        self.context.registry.set_expected_agents(&group);
-        let health = self.context.registry.evaluate_health(group.id, now_ms());
+        self.context.registry.health().set_enrolled_agents(group.id, &agents);
+        self.context.registry.health().set_expected_agents(&group);
+        let health = self.context.registry.health().evaluate_health(group.id, now_ms());
         GroupOverview {
             table: self.routing_table(&group),
             group,

@@ -43,7 +43,7 @@ impl ScopedApi {
         let (mut summaries, mut stale, now_ms) = (Vec::with_capacity(groups.len()), Vec::new(), now_ms());
         for group in groups {
             let (agents, enrolled) = counts.get(&group.id).copied().unwrap_or_default();
-            match self.context.registry.cached_group_health(group.id, enrolled, now_ms) {
+            match self.context.registry.health().cached_group_health(group.id, enrolled, now_ms) {
                 Some(health) => summaries.push(GroupSummary { group, health, agents }),
                 None => stale.push(group),
             }

@@ -368,14 +368,14 @@ impl ScopedApi {
             Operation::CreateCustomer(customer) => store.customers().create(customer).await?,
             Operation::CreateGroup(group) => {
                 store.groups().create(group).await?;
-                self.context.registry.set_group_record(group);
+                self.context.registry.directory().set_group_record(group);
             }
             Operation::UpdateCustomer(customer, update) => {
                 drop(store.customers().update(customer.id, update).await?)
             }
             Operation::UpdateGroup(group, update) => {
                 store.groups().update(group.id, update, Some(group.expected_agents)).await?;
-                self.context.registry.set_group_record(group);
+                self.context.registry.directory().set_group_record(group);
             }
             Operation::UpdateResourceMetadata(group, updates) => {
                 for (name, update) in updates {

@@ -49,7 +49,7 @@ impl ScopedApi {
             current: true,
             agents: count(registry.connected_agent_count()),
             sessions: count(self.store.open_session_count().unwrap_or_default()),
-            conditions: convert::conditions_to_proto(&registry.gateway_conditions().current()),
+            conditions: convert::conditions_to_proto(&registry.health().gateway_conditions().current()),
             ..Default::default()
         }
     }

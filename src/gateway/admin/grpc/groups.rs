@@ -50,7 +50,7 @@ impl Groups for AdminServices {
             api.audit.set_scope(Scope::from(&group));
             api.audit.record_new_value(format_args!("group {}", group.id));
             api.audit.record_lines(diff_settings(None, &group));
-            api.context.registry.set_group_record(&group);
+            api.context.registry.directory().set_group_record(&group);
             Ok(group_to_proto(&api.build_overview(group, Vec::new())))
         };
         self.run_audited_change(request, "groups.create", apply, |params| params.name.clone()).await
@@ -117,7 +117,7 @@ impl Groups for AdminServices {
             }
         }
         if matches!(api.store.scope(), Scope::All) {
-            let conditions = api.context.registry.gateway_conditions().current();
+            let conditions = api.context.registry.health().gateway_conditions().current();
             status.gateway_conditions = warren_api::convert::conditions_to_proto(&conditions);
         }
         Ok(Response::new(status))

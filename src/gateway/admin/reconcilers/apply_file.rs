@@ -67,7 +67,7 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
             }
             Err(cause) => Some(Err(ApplyFileError::Read { path: path.clone(), cause })),
         };
-        let conditions = state.context.registry.gateway_conditions();
+        let conditions = state.context.registry.health().gateway_conditions();
         match result {
             None => {}
             Some(Ok(())) => {

@@ -21,7 +21,7 @@ pub async fn run(context: AdminContext) {
     loop {
         let bundle = context.ca.current().bundle_pem();
         let error = publish(&api, name, &bundle).await.err().map(|error| error_chain(&error));
-        context.registry.gateway_conditions().set(ConditionKind::CaUnpublished, error.as_deref());
+        context.registry.health().gateway_conditions().set(ConditionKind::CaUnpublished, error.as_deref());
         sleep(if error.is_some() { RETRY_INTERVAL } else { CHECK_INTERVAL }).await;
     }
 }

@@ -266,7 +266,7 @@ impl GroupHandle {
             state.decision = decision;
         }
         for (kind, detail) in state.controller.conditions(now) {
-            registry.set_condition(self.id, &ConditionSubject::Group, kind, detail.as_deref());
+            registry.health().set_condition(self.id, &ConditionSubject::Group, kind, detail.as_deref());
         }
         self.changed.send_replace(());
     }

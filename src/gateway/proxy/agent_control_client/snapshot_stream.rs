@@ -106,7 +106,7 @@ fn apply(
     let version = agent_version(&snapshot);
     let skew = describe_clock_skew(snapshot.self_report.time_ms, now_ms());
     let subject = ConditionSubject::Agent(tunnel.agent);
-    registry.set_condition(tunnel.group, &subject, ConditionKind::ClockSkew, skew.as_deref());
+    registry.health().set_condition(tunnel.group, &subject, ConditionKind::ClockSkew, skew.as_deref());
     registry.apply_snapshot(tunnel, snapshot);
     Ok(version)
 }

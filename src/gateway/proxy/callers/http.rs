@@ -206,7 +206,7 @@ impl HttpFrontend {
         let state = |is_tls| HttpConnection {
             ports: vec![local.port()],
             port,
-            shares_host_with_customers: self.services.resolver.registry.has_multiple_customers(),
+            shares_host_with_customers: self.services.resolver.registry.directory().has_multiple_customers(),
             ..HttpConnection::new(&self, resource_key, remote_addr, is_tls, None)
         };
         match accepted {
@@ -575,7 +575,7 @@ impl HttpConnection {
         };
         let rewriter = rewriter.with_cookie_scope(self.cookie_scope(origin));
         let resolver = &self.services().resolver;
-        let label = resolver.registry.group_label(self.resource_key.group);
+        let label = resolver.registry.directory().group_label(self.resource_key.group);
         let full_name = format!("{}.{}", label.replace('/', "."), self.resource_key.resource);
         let name = format!("{}.{}", label.rsplit('/').next().unwrap_or_default(), self.resource_key.resource);
         let target_host = resource.target().map_or(name.as_str(), |target| target.server_name());

@@ -47,7 +47,7 @@ impl RejectionReporter {
             info,
             %session,
             %remote_addr,
-            group = key.map(|key| self.registry.group_label(key.group)).as_deref(),
+            group = key.map(|key| self.registry.directory().group_label(key.group)).as_deref(),
             resource = key.map(|key| key.resource.as_str()),
             reason,
             error = error as &dyn Error,

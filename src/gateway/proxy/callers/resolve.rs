@@ -151,7 +151,7 @@ impl ResourceResolver {
     ) -> (bool, Vec<ResourceKey>) {
         let mut matches: Vec<(NameMatch, ResourceKey)> = Vec::new();
         for group in groups {
-            let matched = match_name(text, group, &self.registry.group_label(group));
+            let matched = match_name(text, group, &self.registry.directory().group_label(group));
             let allowed = matched.filter(|(_, resource)| is_allowed(group, resource));
             matches.extend(allowed.map(|(rank, resource)| (rank, ResourceKey { group, resource })));
         }
@@ -174,17 +174,17 @@ impl ResourceResolver {
     /// Returns the resource that has this host name.
     pub(super) fn resolve_host(&self, host: &str) -> Option<ResourceKey> {
         let (domain, host) = (self.domain.as_ref()?, without_final_dot(host).to_ascii_lowercase());
-        let mut groups = self.registry.stored_group_ids().into_iter();
+        let mut groups = self.registry.directory().stored_group_ids().into_iter();
         let (group, candidates) = match domain.parse_host(&host)? {
             HostLabel::Readable { group, resource } => {
-                (groups.find(|id| *self.registry.group_label(*id) == *group)?, vec![resource])
+                (groups.find(|id| *self.registry.directory().group_label(*id) == *group)?, vec![resource])
             }
             HostLabel::Generated(group) => {
                 let group = groups.find(|id| *id == group)?;
                 (group, self.registry.get_or_create_group(group).view()?.resources.keys().cloned().collect())
             }
         };
-        let label = self.registry.group_label(group);
+        let label = self.registry.directory().group_label(group);
         let resource =
             candidates.into_iter().find(|resource| domain.resource_host(group, &label, resource) == host)?;
         let key = ResourceKey { group, resource };
@@ -207,7 +207,7 @@ impl ResourceResolver {
     /// one.
     pub(super) fn resolve_for_rejection_record(&self, text: &str) -> Option<ResourceKey> {
         let mut matches =
-            self.best_matches(text, self.registry.stored_group_ids(), |_, _| true).1.into_iter();
+            self.best_matches(text, self.registry.directory().stored_group_ids(), |_, _| true).1.into_iter();
         let key = matches.next()?;
         (matches.next().is_none() && self.dispatcher.with_resource(&key, |_| ()).is_some()).then_some(key)
     }
@@ -237,7 +237,7 @@ impl ResourceResolver {
 
     /// Returns `GROUP/RESOURCE`, preceded by the customer if the group has one.
     pub(super) fn full_name(&self, key: &ResourceKey) -> String {
-        format!("{}/{}", self.registry.group_label(key.group), key.resource)
+        format!("{}/{}", self.registry.directory().group_label(key.group), key.resource)
     }
 
     fn filter_endpoints(
@@ -248,7 +248,7 @@ impl ResourceResolver {
         let (mut endpoints, permissions) = (Vec::new(), self.current_permissions(principal));
         for group in self.accessible_groups(principal) {
             let Some(view) = self.registry.get_or_create_group(group).view() else { continue };
-            let label = self.registry.group_label(group);
+            let label = self.registry.directory().group_label(group);
             let resources = view.resources.iter();
             let allowed = resources
                 .filter(|(name, entry)| permissions.allows(group, name) && predicate(&entry.resource));
@@ -295,10 +295,10 @@ impl ResourceResolver {
 
     fn accessible_groups(&self, principal: &Principal) -> Vec<GroupId> {
         let (mut groups, permissions) =
-            (self.registry.stored_group_ids(), self.current_permissions(principal));
+            (self.registry.directory().stored_group_ids(), self.current_permissions(principal));
         groups.retain(|group| match &permissions {
             CallerPermissions::Explicit(grants) => grants.iter().any(|grant| grant.group == *group),
-            CallerPermissions::Scoped(scope) => self.registry.is_in_scope(*group, scope),
+            CallerPermissions::Scoped(scope) => self.registry.directory().is_in_scope(*group, scope),
         });
         groups
     }

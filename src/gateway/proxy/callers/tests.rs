@@ -25,7 +25,7 @@ struct Fixture {
 async fn fixture(folder: &tempfile::TempDir) -> Fixture {
     let (registry, store) = (Registry::default(), open_test_store(folder).await);
     let record = store.groups().get(test_group_id()).await.unwrap().unwrap();
-    registry.set_group_record(&record);
+    registry.directory().set_group_record(&record);
     enroll_agents(&store, &[crate::testing::test_agent_id(1)]).await;
     let member = connect_agent(&registry, 1, echo_handler).await;
     let names: Vec<_> = (0..RESOURCES).map(|number| format!("r{number}")).collect();

@@ -166,7 +166,7 @@ impl Dispatcher {
     ) -> FailureContext {
         let resource = match recorder.caller_name().is_empty() {
             true => String::new(),
-            false => format!("{}/{}", self.inner.registry.group_label(key.group), key.resource),
+            false => format!("{}/{}", self.inner.registry.directory().group_label(key.group), key.resource),
         };
         FailureContext { hop, reason, resource, session: recorder.public_id() }
     }

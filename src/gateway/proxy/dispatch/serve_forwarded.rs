@@ -88,7 +88,7 @@ impl DispatcherInner {
         let from = caller_address(&incoming);
         let trace = TraceId(request.trace);
         let parent_span = SpanId::for_attempt(trace, gateway, incoming.session());
-        let label = self.registry.group_label(key.group);
+        let label = self.registry.directory().group_label(key.group);
         let mut recorder = self.sessions.begin_forwarded(&key, label.clone(), from, trace.0, parent_span);
         recorder.origin_id = Some(request.public_id.clone()).filter(|id| !id.is_empty());
         if !request.caller_name.is_empty() {

@@ -185,7 +185,7 @@ impl<'a> PortBinder<'a> {
         let key = ResourceKey { group: self.group, resource: resource.clone() };
         // All groups of one customer share a quota.
         let quota = if has_quota {
-            PortQuota::Shared(self.ingress.registry.customer_groups(self.group))
+            PortQuota::Shared(self.ingress.registry.directory().customer_groups(self.group))
         } else {
             PortQuota::Unlimited
         };

@@ -177,7 +177,7 @@ async fn groups_of_one_customer_share_port_quota() {
     for (number, id) in (1..).zip(groups) {
         let customer = Some(owner.clone()).filter(|_| number < 3);
         let record = GroupRecord::new(id, name(&format!("g{number}")), customer, 1);
-        fixture.registry.set_group_record(&record);
+        fixture.registry.directory().set_group_record(&record);
     }
     let reserve = |group: usize, resource: usize| {
         fixture.ingress.reserve(groups[group], &name(&format!("r{resource}")), (LOOPBACK, 0).into(), true)

@@ -35,20 +35,26 @@ pub(super) struct Drill {
     others_at_peers: bool,
 }
 
-impl Registry {
+/// Returned by [`Registry::drills`].
+#[derive(Debug, Clone, Copy)]
+pub struct Drills<'a> {
+    pub(super) registry: &'a Registry,
+}
+
+impl Drills<'_> {
     /// Takes `agent` out of service for `duration`.
     ///
     /// # Errors
     ///
     /// Fails if another agent of the group is already in a drill, and returns that agent's ID.
     pub fn begin_drill(
-        &self,
+        self,
         group: GroupId,
         agent: AgentId,
         mode: DrillMode,
         duration: Duration,
     ) -> Result<(), AgentId> {
-        let (entry, now) = (self.get_or_create_group(group), Instant::now());
+        let (entry, now) = (self.registry.get_or_create_group(group), Instant::now());
         if let Some(other) = entry.state.lock().begin_drill(agent, mode, now, duration) {
             return Err(other);
         }
@@ -60,8 +66,8 @@ impl Registry {
         if mode == DrillMode::Disconnect {
             entry.close_tunnels(Some(agent), CloseReason::ConnectionLost);
         }
-        self.notify_group_changed(group);
-        let registry = self.clone();
+        self.registry.notify_group_changed(group);
+        let registry = self.registry.clone();
         tokio::spawn(async move {
             sleep(duration).await;
             // Wake anyone who is waiting for the drill to end.
@@ -71,18 +77,19 @@ impl Registry {
     }
 
     /// Ends the agent's drill early.
-    pub fn end_drill(&self, group: GroupId, agent: AgentId) {
-        let ended = self.get_or_create_group(group).state.lock().drill.take_if(|drill| drill.agent == agent);
+    pub fn end_drill(self, group: GroupId, agent: AgentId) {
+        let ended =
+            self.registry.get_or_create_group(group).state.lock().drill.take_if(|drill| drill.agent == agent);
         if ended.is_some() {
             info!(%group, %agent, "drill ended");
-            self.notify_group_changed(group);
+            self.registry.notify_group_changed(group);
         }
     }
 
     /// Returns how much longer a drill keeps the agent disconnected, if one does.
-    pub(crate) fn drill_disconnect_remaining(&self, group: GroupId, agent: AgentId) -> Option<Duration> {
+    pub(crate) fn drill_disconnect_remaining(self, group: GroupId, agent: AgentId) -> Option<Duration> {
         let now = Instant::now();
-        let group = self.get_group(group)?;
+        let group = self.registry.get_group(group)?;
         let state = group.state.lock();
         let drill = state
             .active_drill(now)

@@ -55,30 +55,27 @@ impl RemoteAgent {
     }
 }
 
-impl Registry {
-    /// Describes the agents of `group` that accept sessions over a tunnel to this gateway, for its peers.
-    pub fn describe_local_agents(
-        &self,
-        group: &GroupObservation,
-        health: &HealthEvaluation,
-    ) -> BTreeMap<AgentId, RemoteAgent> {
-        let connected = group.members.iter().filter(|(_, agent)| agent.serving_tunnels() > 0);
-        let described = connected.filter_map(|(id, agent)| {
-            let (report, conditions) = (agent.snapshot.as_ref()?, health.members.get(id)?.conditions.iter());
-            let described = RemoteAgent {
-                revision: report.config.revision,
-                probed_revision: report.self_report.probed_revision,
-                in_drill: false,
-                conditions: conditions
-                    .map(|one| (one.kind.code().to_owned(), shorten(&one.detail)))
-                    .collect(),
-                failing: group.view.as_deref().and_then(|view| failing_checks(view, *id)),
-            };
-            Some((*id, described))
-        });
-        described.collect()
-    }
+/// Describes the agents of `group` that accept sessions over a tunnel to this gateway, for its peers.
+pub fn describe_local_agents(
+    group: &GroupObservation,
+    health: &HealthEvaluation,
+) -> BTreeMap<AgentId, RemoteAgent> {
+    let connected = group.members.iter().filter(|(_, agent)| agent.serving_tunnels() > 0);
+    let described = connected.filter_map(|(id, agent)| {
+        let (report, conditions) = (agent.snapshot.as_ref()?, health.members.get(id)?.conditions.iter());
+        let described = RemoteAgent {
+            revision: report.config.revision,
+            probed_revision: report.self_report.probed_revision,
+            in_drill: false,
+            conditions: conditions.map(|one| (one.kind.code().to_owned(), shorten(&one.detail))).collect(),
+            failing: group.view.as_deref().and_then(|view| failing_checks(view, *id)),
+        };
+        Some((*id, described))
+    });
+    described.collect()
+}
 
+impl Registry {
     /// Returns whether this gateway should handle the group's requests rather than forward them. That takes a
     /// tunnel from a member, or from any agent of the group if no peer gateway has a member.
     pub fn can_serve_locally(&self, group: GroupId) -> bool {

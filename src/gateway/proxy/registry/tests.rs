@@ -240,7 +240,10 @@ async fn disconnect_drill_rejects_tunnels_until_it_ends() {
     let registry = Registry::default();
     let (cut, _stays) =
         (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
-    registry.begin_drill(test_group_id(), test_agent_id(1), DrillMode::Disconnect, TEST_TIMEOUT).unwrap();
+    registry
+        .drills()
+        .begin_drill(test_group_id(), test_agent_id(1), DrillMode::Disconnect, TEST_TIMEOUT)
+        .unwrap();
     assert_eq!(
         timeout(TEST_TIMEOUT, cut.agent_end.closed()).await.unwrap().reason,
         CloseReason::ConnectionLost
@@ -249,11 +252,14 @@ async fn disconnect_drill_rejects_tunnels_until_it_ends() {
     let early = connect_agent_with_hello(&registry, 1, Hello::new(1, 2, 0), echo_handler).await;
     assert_eq!(early.err(), Some(TunnelAdmissionError::Drill));
     assert_eq!(
-        registry.begin_drill(test_group_id(), test_agent_id(2), DrillMode::Disconnect, TEST_TIMEOUT),
+        registry.drills().begin_drill(test_group_id(), test_agent_id(2), DrillMode::Disconnect, TEST_TIMEOUT),
         Err(test_agent_id(1)),
         "one at a time"
     );
-    registry.begin_drill(test_group_id(), test_agent_id(1), DrillMode::Disconnect, Duration::ZERO).unwrap();
+    registry
+        .drills()
+        .begin_drill(test_group_id(), test_agent_id(1), DrillMode::Disconnect, Duration::ZERO)
+        .unwrap();
     connect_agent_with_hello(&registry, 1, Hello::new(1, 3, 0), echo_handler).await.unwrap();
 }
 
@@ -271,11 +277,11 @@ async fn drain_drill_stops_new_sessions() {
         };
         (0..50).map(taker).collect::<BTreeSet<_>>()
     };
-    registry.begin_drill(test_group_id(), test_agent_id(1), DrillMode::Drain, TEST_TIMEOUT).unwrap();
+    registry.drills().begin_drill(test_group_id(), test_agent_id(1), DrillMode::Drain, TEST_TIMEOUT).unwrap();
     assert_eq!(chosen_agents(), [test_agent_id(2)].into());
     let evaluation = evaluate_group(registry.group(test_group_id()).as_deref(), &Default::default());
     assert_eq!(evaluation.members[&test_agent_id(1)].reason, "out of service for a drill");
-    registry.end_drill(test_group_id(), test_agent_id(1));
+    registry.drills().end_drill(test_group_id(), test_agent_id(1));
     assert_eq!(chosen_agents().len(), 2);
 }
 
@@ -286,13 +292,16 @@ async fn drill_aborts_when_last_other_agent_disconnects() {
         (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
     group_at(1, &[1, 2], &["db"]).report(&registry, &one.tunnel);
     group_at(2, &[1, 2], &["db"]).report(&registry, &two.tunnel);
-    registry.begin_drill(test_group_id(), test_agent_id(1), DrillMode::Drain, TEST_TIMEOUT).unwrap();
+    registry.drills().begin_drill(test_group_id(), test_agent_id(1), DrillMode::Drain, TEST_TIMEOUT).unwrap();
     registry.remove_tunnel(&two.tunnel);
     let RouteResult::Agent(chosen) = route_db(&registry) else { panic!("the member is back") };
     assert_eq!(chosen.lease.tunnel.agent, test_agent_id(1));
 
     let two = connect_agent_with_hello(&registry, 2, Hello::new(2, 2, 0), echo_handler).await.unwrap();
-    registry.begin_drill(test_group_id(), test_agent_id(1), DrillMode::Disconnect, TEST_TIMEOUT).unwrap();
+    registry
+        .drills()
+        .begin_drill(test_group_id(), test_agent_id(1), DrillMode::Disconnect, TEST_TIMEOUT)
+        .unwrap();
     registry.remove_tunnel(&one.tunnel);
     registry.remove_tunnel(&two.tunnel);
     connect_agent_with_hello(&registry, 1, Hello::new(1, 2, 0), echo_handler).await.unwrap();
@@ -301,7 +310,10 @@ async fn drill_aborts_when_last_other_agent_disconnects() {
 #[tokio::test]
 async fn drill_applies_on_gateway_without_tunnels() {
     let registry = Registry::default();
-    registry.begin_drill(test_group_id(), test_agent_id(1), DrillMode::Disconnect, TEST_TIMEOUT).unwrap();
+    registry
+        .drills()
+        .begin_drill(test_group_id(), test_agent_id(1), DrillMode::Disconnect, TEST_TIMEOUT)
+        .unwrap();
     assert_eq!(
         connect_agent_with_hello(&registry, 1, Hello::new(1, 1, 0), echo_handler).await.err(),
         Some(TunnelAdmissionError::Drill)

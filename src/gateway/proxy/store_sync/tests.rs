@@ -14,13 +14,13 @@ async fn changes_by_peer_gateway_are_applied() {
     let store = open_test_store(&dir).await;
     let (mut sync, registry) = sync_fixture(store.clone());
     sync.sync_once().await.unwrap();
-    assert_eq!(&*registry.group_label(test_group_id()), "site");
+    assert_eq!(&*registry.directory().group_label(test_group_id()), "site");
 
     let member = connect_agent(&registry, 1, echo_handler).await;
     store.groups().delete(test_group_id(), 1).await.unwrap();
     sync.sync_once().await.unwrap();
     member.agent_end.closed().await;
-    assert!(!registry.stored_group_ids().contains(&test_group_id()));
+    assert!(!registry.directory().stored_group_ids().contains(&test_group_id()));
 }
 
 #[tokio::test]
@@ -30,9 +30,9 @@ async fn unchanged_store_is_not_reloaded() {
     sync.sync_once().await.unwrap();
     let unknown = GroupId::from_random(9);
     let made = GroupRecord::new(unknown, name("new"), None, 1);
-    registry.set_group_record(&made);
+    registry.directory().set_group_record(&made);
     sync.sync_once().await.unwrap();
-    assert!(registry.stored_group_ids().contains(&unknown));
+    assert!(registry.directory().stored_group_ids().contains(&unknown));
 }
 
 #[tokio::test]
@@ -44,5 +44,5 @@ async fn stale_read_does_not_bring_back_a_deleted_group() {
     let stale = store.groups().list().await.unwrap();
     registry.remove_group(test_group_id(), CloseReason::Revoked);
     sync.apply_groups(BTreeSet::from([test_group_id()]), &stale);
-    assert!(!registry.stored_group_ids().contains(&test_group_id()));
+    assert!(!registry.directory().stored_group_ids().contains(&test_group_id()));
 }

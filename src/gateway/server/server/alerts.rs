@@ -43,7 +43,7 @@ fn is_store_outage(alert: &Alert) -> bool {
 
 fn gateway_alerts(components: &GatewayComponents) -> Vec<Alert> {
     let mut alerts = certificate_alerts(components);
-    let conditions = components.registry.gateway_conditions().current();
+    let conditions = components.registry.health().gateway_conditions().current();
     alerts.extend(Alert::for_gateway_conditions(components.record.id, &components.record.url, &conditions));
     alerts
 }

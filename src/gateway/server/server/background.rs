@@ -64,7 +64,8 @@ pub(super) async fn run_maintenance(components: GatewayComponents) {
 pub(super) async fn sample_traffic(components: GatewayComponents) {
     const INTERVAL_MS: u64 = SAMPLE_INTERVAL_S * 1_000;
     loop {
-        let groups: BTreeSet<GroupId> = components.registry.stored_group_ids().into_iter().collect();
+        let groups: BTreeSet<GroupId> =
+            components.registry.directory().stored_group_ids().into_iter().collect();
         components.sessions.sample_traffic(now_ms() / 1_000, |group| groups.contains(&group));
         // The history's steps follow the wall clock, so that they line up across gateways.
         sleep(Duration::from_millis(INTERVAL_MS - now_ms() % INTERVAL_MS)).await;
@@ -171,10 +172,10 @@ async fn load_enrolled_agents(components: &GatewayComponents) -> Result<Vec<(Arc
     for agent in agents.iter() {
         groups.entry(agent.group).or_default().push(agent);
     }
-    let cloned = components.registry.stored_groups().into_iter().map(|group| {
+    let cloned = components.registry.directory().stored_groups().into_iter().map(|group| {
         let agents = groups.remove(&group.group).unwrap_or_default();
         let cloned = agents.iter().filter(|agent| agent.is_admitted() && agent.cloned_s.is_some()).count();
-        components.registry.set_enrolled_agents(group.group, agents);
+        components.registry.health().set_enrolled_agents(group.group, agents);
         (group.label, cloned)
     });
     Ok(cloned.collect())
@@ -183,12 +184,12 @@ async fn load_enrolled_agents(components: &GatewayComponents) -> Result<Vec<(Arc
 /// Recomputes the status of every group, so that the registry and the traffic history record when it changes.
 /// The notifier has usually recomputed it already, unless it is waiting for the store.
 async fn update_group_statuses(components: &GatewayComponents) {
-    for (index, group) in components.registry.stored_group_ids().into_iter().enumerate() {
+    for (index, group) in components.registry.directory().stored_group_ids().into_iter().enumerate() {
         if index % GROUPS_PER_YIELD == 0 {
             yield_now().await;
         }
         let (max_age_ms, now_ms) = (GROUP_STATUS_INTERVAL.as_millis() as u64, now_ms());
-        if let Some(state) = components.registry.refresh_health(group, max_age_ms, now_ms) {
+        if let Some(state) = components.registry.health().refresh_health(group, max_age_ms, now_ms) {
             components.sessions.traffic().write().observe_group(group, &state, now_ms);
         }
     }
@@ -206,13 +207,13 @@ async fn update_gauges(components: &GatewayComponents, exported: &mut BTreeMap<G
     components.peers.update_peer_count_metric();
     let mut open = components.sessions.open_sessions_by_group();
     let mut before = std::mem::take(exported);
-    for (index, group) in components.registry.stored_groups().into_iter().enumerate() {
+    for (index, group) in components.registry.directory().stored_groups().into_iter().enumerate() {
         if index % GROUPS_PER_YIELD == 0 {
             yield_now().await;
         }
-        let status = components.registry.evaluate_health(group.group, now_ms());
+        let status = components.registry.health().evaluate_health(group.group, now_ms());
         let open = open.remove(&group.group).unwrap_or_default();
-        let names = components.registry.agent_names(group.group);
+        let names = components.registry.health().agent_names(group.group);
         let series = group_metrics::set_group_gauges(&group, &status, &names, open);
         let label = group.label.clone();
         if let Some(previous) = before.get(&group.group).filter(|previous| previous.label == label) {

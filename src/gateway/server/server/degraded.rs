@@ -28,7 +28,7 @@ pub(super) async fn update_conditions(registry: &Registry, store: &Store, data_d
         StoreHealth::ReadOnly { error } => (Some(error), None),
         StoreHealth::Unreachable { error } => (None, Some(error)),
     };
-    let conditions = registry.gateway_conditions();
+    let conditions = registry.health().gateway_conditions();
     conditions.set(ConditionKind::StoreReadOnly, read_only.as_deref());
     conditions.set(ConditionKind::StoreUnreachable, unreachable.as_deref());
     let data_dir = data_dir.to_owned();

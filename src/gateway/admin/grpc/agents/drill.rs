@@ -40,7 +40,7 @@ impl ScopedApi {
         let registry = &self.context.registry;
         let mut had_tunnel = registry.is_agent_connected(group.id, agent.id);
         if seconds == 0 {
-            registry.end_drill(group.id, agent.id);
+            registry.drills().end_drill(group.id, agent.id);
         } else {
             let mode = if params.disconnect { DrillMode::Disconnect } else { DrillMode::Drain };
             let duration = Duration::from_secs(seconds);
@@ -48,7 +48,7 @@ impl ScopedApi {
             if had_tunnel {
                 self.ensure_failover_exists(&group, &agent).await?;
             }
-            registry.begin_drill(group.id, agent.id, mode, duration).map_err(|other| {
+            registry.drills().begin_drill(group.id, agent.id, mode, duration).map_err(|other| {
                 let message = format!("a drill is already running on agent {other}; wait for it to finish");
                 Problem::new(Code::FailedPrecondition, "drill_in_progress", message)
             })?;
@@ -62,7 +62,7 @@ impl ScopedApi {
             None => Default::default(),
         };
         if !had_tunnel && !is_forwarded && seconds > 0 {
-            registry.end_drill(group.id, agent.id);
+            registry.drills().end_drill(group.id, agent.id);
             if let Some(fanout) = &fanout {
                 let cancel = DrillAgentRequest { duration: None, ..request };
                 self.query_all_peers(fanout, &cancel, |_, DrillAgentResponse { .. }| {}).await?;

@@ -57,7 +57,13 @@ impl GatewayHandles {
         let members =
             view.iter().flat_map(|view| &view.members).map(|(id, member)| (*id, member.name.clone()));
         members
-            .chain(self.registry.agent_names(group).into_iter().map(|(id, name)| (id, name.to_string())))
+            .chain(
+                self.registry
+                    .health()
+                    .agent_names(group)
+                    .into_iter()
+                    .map(|(id, name)| (id, name.to_string())),
+            )
             .collect()
     }
 }

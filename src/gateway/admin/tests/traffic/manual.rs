@@ -55,7 +55,7 @@ async fn history_of_1000_busy_groups_fits_in_50_mib() {
     for _ in 0..CALLS {
         // A running gateway does this in the background.
         for group in &groups {
-            registry.refresh_health(group.id, 1_000, now_ms());
+            registry.health().refresh_health(group.id, 1_000, now_ms());
         }
         for (path, latencies) in PATHS.iter().zip(&mut latencies) {
             latencies.push(time_request(&gateway, path).await);

@@ -49,7 +49,7 @@ impl HttpConnection {
             return None;
         }
         let group = self.resource_key.group;
-        let label = self.services().resolver.registry.group_label(group);
+        let label = self.services().resolver.registry.directory().group_label(group);
         let own = domain.resource_host(group, &label, &self.resource_key.resource);
         let text = "this hostname does not belong to the resource on this port";
         (host != own).then(|| self.reject(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", text))

@@ -153,7 +153,11 @@ impl IngressInner {
         let exhausted =
             || LeaseError::Exhausted { range: self.dedicated.range, quarantine: self.dedicated.quarantine };
         for key in resources {
-            let tenant = self.registry.has_multiple_customers().then(|| self.registry.tenant_id(key.group));
+            let tenant = self
+                .registry
+                .directory()
+                .has_multiple_customers()
+                .then(|| self.registry.directory().tenant_id(key.group));
             let (port, listener) = loop {
                 let request = PortRequest { key, tenant: tenant.as_deref(), skipped, random: rand::random() };
                 let chosen = self.dedicated.state.lock().pool.reserve(&request);

@@ -1,0 +1,85 @@
+//! The names and customers of the groups, as last read from the store.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use warren_core::id::GroupId;
+use warren_store::{GroupRecord, Scope};
+
+use super::{GroupObservation, Registry};
+
+/// Returned by [`Registry::directory`].
+#[derive(Debug, Clone, Copy)]
+pub struct GroupDirectory<'a> {
+    pub(super) registry: &'a Registry,
+}
+
+impl GroupDirectory<'_> {
+    /// Records a group's label, customer and expected number of agents.
+    pub fn set_group_record(self, group: &GroupRecord) {
+        let customer = group.customer.as_ref().map(|customer| customer.id);
+        self.registry.get_or_create_group(group.id).set_label_and_customer(&group.label(), customer);
+        self.registry.health().set_expected_agents(group);
+    }
+
+    /// Like [`Self::set_group_record`], but does not bring back a group that has been removed.
+    pub(crate) fn refresh_group_record(self, group: &GroupRecord) {
+        if let Some(entry) = self.registry.get_group(group.id).filter(|entry| entry.exists_in_store()) {
+            entry.set_label_and_customer(&group.label(), group.customer.as_ref().map(|customer| customer.id));
+            entry.with_health_tracker(|tracker| tracker.facts.expected_agents = group.expected_agents);
+        }
+    }
+
+    /// Returns every group that exists in the store, whether or not its agents have connected.
+    pub fn stored_groups(self) -> Vec<GroupObservation> {
+        self.registry
+            .all_groups()
+            .iter()
+            .filter(|group| group.exists_in_store())
+            .map(|group| group.observe())
+            .collect()
+    }
+
+    /// Returns the IDs of the groups that have been loaded from the store.
+    pub fn stored_group_ids(self) -> Vec<GroupId> {
+        let groups = self.registry.inner.groups.read();
+        groups.values().filter(|group| group.exists_in_store()).map(|group| group.id).collect()
+    }
+
+    pub(crate) fn group_label(self, group: GroupId) -> Arc<str> {
+        self.registry.get_or_create_group(group).label()
+    }
+
+    /// Returns whether `scope` covers the group.
+    pub(crate) fn is_in_scope(self, group: GroupId, scope: &Scope) -> bool {
+        match scope {
+            Scope::All => true,
+            Scope::Customer(customer) => {
+                self.registry.get_or_create_group(group).customer() == Some(customer.id)
+            }
+            Scope::Group(own) => own.id == group,
+        }
+    }
+
+    /// Returns all groups of the customer that owns `group`, or only `group` if it has no customer.
+    pub(crate) fn customer_groups(self, group: GroupId) -> BTreeSet<GroupId> {
+        let customer = self.registry.get_group(group).and_then(|group| group.customer());
+        let groups = self.registry.inner.groups.read();
+        let customer_groups =
+            groups.values().filter(|other| customer.is_some() && other.customer() == customer);
+        customer_groups.map(|other| other.id).chain([group]).collect()
+    }
+
+    /// Returns the ID of the group's customer, or of the group if it has none.
+    pub(crate) fn tenant_id(self, group: GroupId) -> String {
+        let customer = self.registry.get_group(group).and_then(|group| group.customer());
+        customer.map_or_else(|| group.to_string(), |customer| customer.to_string())
+    }
+
+    /// Returns whether the groups belong to more than one customer. Groups without a customer count as one.
+    pub(crate) fn has_multiple_customers(self) -> bool {
+        let groups = self.registry.inner.groups.read();
+        let mut customers =
+            groups.values().filter(|group| group.exists_in_store()).map(|group| group.customer());
+        customers.next().is_some_and(|first| customers.any(|other| other != first))
+    }
+}

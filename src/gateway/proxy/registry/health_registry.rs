@@ -1,0 +1,198 @@
+//! Collects the inputs of each group's health, and evaluates it.
+//!
+//! The gateway's own tasks raise conditions here, about the gateway or about a group and its parts.
+//! They are kept in memory on each gateway, so every gateway must raise them for itself.
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use parking_lot::RwLock;
+use tracing::{info, warn};
+use warren_core::{
+    id::{AgentId, GroupId, Name},
+    status::{ConditionKind, ConditionSet},
+};
+use warren_net::conditions::ProcessConditions;
+use warren_store::{AgentRecord, GroupRecord};
+
+use super::{GroupHealthReport, HealthSummary, Registry, evaluate_group};
+use crate::traffic::GroupStateSample;
+
+/// Maximum number of ports that the gateway's own condition names.
+const MAX_NAMED_PORTS: usize = 5;
+
+/// The part of a group that a condition is about.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ConditionSubject {
+    Group,
+    Agent(AgentId),
+    Resource(Name),
+}
+
+/// The conditions of a group, its agents and its resources. A subject without conditions has no entry.
+pub type ConditionsBySubject = BTreeMap<ConditionSubject, ConditionSet>;
+
+/// Why resource ports are not listening, by group and resource.
+pub type PortErrors = BTreeMap<GroupId, BTreeMap<Name, String>>;
+
+/// Returned by [`Registry::health`].
+#[derive(Debug, Clone, Copy)]
+pub struct HealthRegistry<'a> {
+    pub(super) registry: &'a Registry,
+}
+
+/// The inputs of health that belong to no single group.
+#[derive(Debug, Default)]
+pub(super) struct GatewayHealthFacts {
+    conditions: ProcessConditions,
+    /// The resource ports that are not listening on this gateway, and on its peers.
+    port_errors: RwLock<PortErrors>,
+    peer_port_errors: RwLock<PortErrors>,
+    /// The lifetime of agent certificates, in seconds.
+    certificate_lifetime_s: AtomicU64,
+}
+
+impl<'a> HealthRegistry<'a> {
+    /// Sets the lifetime of agent certificates, which determines when a renewal is overdue.
+    pub fn set_certificate_lifetime(self, lifetime: Duration) {
+        self.facts().certificate_lifetime_s.store(lifetime.as_secs(), Relaxed);
+    }
+
+    /// Caches the group's agents from the store.
+    pub fn set_enrolled_agents<'r>(self, group: GroupId, agents: impl IntoIterator<Item = &'r AgentRecord>) {
+        self.registry
+            .get_or_create_group(group)
+            .with_health_tracker(|tracker| tracker.facts.set_agents(agents.into_iter()));
+    }
+
+    /// Returns the cached names of the group's admitted agents.
+    pub fn agent_names(self, group: GroupId) -> BTreeMap<AgentId, Name> {
+        self.registry.get_or_create_group(group).with_health_tracker(|tracker| {
+            tracker.facts.enrolled.iter().map(|(id, agent)| (*id, agent.name.clone())).collect()
+        })
+    }
+
+    /// Records only a group's expected number of agents.
+    pub fn set_expected_agents(self, group: &GroupRecord) {
+        let entry = self.registry.get_or_create_group(group.id);
+        entry.with_health_tracker(|tracker| tracker.facts.expected_agents = group.expected_agents);
+    }
+
+    /// Returns the number of agents that the group should have, or 0 if that is not set.
+    pub(crate) fn expected_agents(self, group: GroupId) -> u32 {
+        self.registry
+            .get_group(group)
+            .map_or(0, |entry| entry.with_health_tracker(|tracker| tracker.facts.expected_agents))
+    }
+
+    /// Returns the group's last evaluated health, unless it is more than 2 s old or was based on a different
+    /// number of `enrolled` agents.
+    pub fn cached_group_health(self, group: GroupId, enrolled: usize, now_ms: u64) -> Option<HealthSummary> {
+        self.registry
+            .get_group(group)?
+            .with_health_tracker(|tracker| tracker.fresh_assessment(enrolled, now_ms))
+    }
+
+    /// Evaluates the health of the group and its agents, and records when each last changed.
+    pub fn evaluate_health(self, group: GroupId, now_ms: u64) -> GroupHealthReport {
+        let (port_errors, group) =
+            (self.port_errors_of_group(group), self.registry.get_or_create_group(group));
+        let observed = group.observe();
+        let remote_agents = group.state.lock().agents_at_peers(Instant::now());
+        group.with_health_tracker(|tracker| {
+            let facts = &mut tracker.facts;
+            // Agents renew when half of the lifetime is left.
+            facts.renewal_overdue_s = self.facts().certificate_lifetime_s.load(Relaxed) / 4;
+            (facts.port_errors, facts.remote_agents, facts.now_s) =
+                (port_errors, remote_agents, now_ms / 1_000);
+            let evaluation = evaluate_group(Some(&observed), facts);
+            tracker.record(evaluation, now_ms)
+        })
+    }
+
+    /// Evaluates the group's health, unless that was done less than `max_age_ms` ago. Returns the state whose
+    /// changes the traffic history marks.
+    pub fn refresh_health(self, group: GroupId, max_age_ms: u64, now_ms: u64) -> Option<GroupStateSample> {
+        let entry = self.registry.get_group(group)?;
+        if !entry.with_health_tracker(|tracker| tracker.is_evaluated_within(max_age_ms, now_ms)) {
+            self.evaluate_health(group, now_ms);
+        }
+        Some(entry.with_health_tracker(|tracker| tracker.marked_state.clone()))
+    }
+
+    /// Returns the resource ports that are not listening on this gateway.
+    pub fn port_errors(self) -> PortErrors {
+        self.facts().port_errors.read().clone()
+    }
+
+    /// Replaces the resource ports that are not listening on this gateway.
+    pub(crate) fn set_port_errors(self, errors: PortErrors) {
+        let described = errors.iter().flat_map(|(group, errors)| {
+            let label = self.registry.directory().group_label(*group);
+            errors.iter().map(move |(resource, error)| format!("{label}/{resource} ({error})"))
+        });
+        let described: Vec<_> = described.take(MAX_NAMED_PORTS).collect();
+        let detail = (!described.is_empty()).then(|| described.join(", "));
+        self.facts().conditions.set(ConditionKind::ResourcePortsUnavailable, detail.as_deref());
+        *self.facts().port_errors.write() = errors;
+    }
+
+    /// Replaces the resource ports that are not listening on peer gateways.
+    pub fn set_peer_port_errors(self, errors: PortErrors) {
+        *self.facts().peer_port_errors.write() = errors;
+    }
+
+    fn port_errors_of_group(self, group: GroupId) -> BTreeMap<Name, String> {
+        let mut errors = self.facts().peer_port_errors.read().get(&group).cloned().unwrap_or_default();
+        errors.extend(self.facts().port_errors.read().get(&group).cloned().unwrap_or_default());
+        errors
+    }
+
+    /// Returns the conditions of this gateway itself.
+    pub fn gateway_conditions(self) -> &'a ProcessConditions {
+        &self.facts().conditions
+    }
+
+    /// Raises a condition if there is a `detail`, and clears it otherwise. Only a transition is logged. Does
+    /// nothing for an unknown group.
+    pub fn set_condition(
+        self,
+        group: GroupId,
+        subject: &ConditionSubject,
+        kind: ConditionKind,
+        detail: Option<&str>,
+    ) {
+        let Some(entry) = self.registry.get_group(group) else { return };
+        let was_raised = entry.with_health_tracker(|tracker| {
+            let conditions = tracker.facts.raised.entry(subject.clone()).or_default();
+            let was_raised = conditions.contains(kind);
+            conditions.set(kind, detail);
+            if conditions.is_empty() {
+                tracker.facts.raised.remove(subject);
+            }
+            was_raised
+        });
+        if was_raised == detail.is_some() {
+            return;
+        }
+        let subject = match subject {
+            ConditionSubject::Group => entry.label().to_string(),
+            ConditionSubject::Agent(agent) => agent.to_string(),
+            ConditionSubject::Resource(resource) => resource.to_string(),
+        };
+        let condition = kind.code();
+        match detail {
+            Some(detail) => {
+                warn!(%group, subject, condition, detail, advice = kind.advice(), "condition raised")
+            }
+            None => info!(%group, subject, condition, "condition cleared"),
+        }
+    }
+
+    fn facts(self) -> &'a GatewayHealthFacts {
+        &self.registry.inner.health
+    }
+}
