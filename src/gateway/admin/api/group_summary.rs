@@ -25,32 +25,30 @@ pub(crate) struct GroupSummary {
     pub(crate) agents: u32,
 }
 
-impl ScopedApi {
-    /// Summarizes `groups`, in no particular order.
-    pub(crate) async fn summarize_groups(
-        &self,
-        groups: Vec<GroupRecord>,
-    ) -> Result<Vec<GroupSummary>, Problem> {
-        if groups.len() <= MAX_FRESHLY_EVALUATED_GROUPS {
-            return Ok(self.load_overviews(groups).await?.iter().map(GroupSummary::from).collect());
-        }
-        let (all_agents, mut counts) = (self.store.agents().await?, BTreeMap::<_, (u32, usize)>::new());
-        for agent in all_agents.iter().filter(|agent| !agent.is_revoked()) {
-            let (agents, enrolled) = counts.entry(agent.group).or_default();
-            *agents += 1;
-            *enrolled += usize::from(agent.is_admitted());
-        }
-        let (mut summaries, mut stale, now_ms) = (Vec::with_capacity(groups.len()), Vec::new(), now_ms());
-        for group in groups {
-            let (agents, enrolled) = counts.get(&group.id).copied().unwrap_or_default();
-            match self.context.registry.health().cached_group_health(group.id, enrolled, now_ms) {
-                Some(health) => summaries.push(GroupSummary { group, health, agents }),
-                None => stale.push(group),
-            }
-        }
-        summaries.extend(self.build_overviews(stale, &all_agents).await.iter().map(GroupSummary::from));
-        Ok(summaries)
+/// Summarizes `groups`, in no particular order.
+pub(crate) async fn summarize_groups(
+    api: &ScopedApi,
+    groups: Vec<GroupRecord>,
+) -> Result<Vec<GroupSummary>, Problem> {
+    if groups.len() <= MAX_FRESHLY_EVALUATED_GROUPS {
+        return Ok(api.load_overviews(groups).await?.iter().map(GroupSummary::from).collect());
     }
+    let (all_agents, mut counts) = (api.store.agents().await?, BTreeMap::<_, (u32, usize)>::new());
+    for agent in all_agents.iter().filter(|agent| !agent.is_revoked()) {
+        let (agents, enrolled) = counts.entry(agent.group).or_default();
+        *agents += 1;
+        *enrolled += usize::from(agent.is_admitted());
+    }
+    let (mut summaries, mut stale, now_ms) = (Vec::with_capacity(groups.len()), Vec::new(), now_ms());
+    for group in groups {
+        let (agents, enrolled) = counts.get(&group.id).copied().unwrap_or_default();
+        match api.context.registry.health().cached_group_health(group.id, enrolled, now_ms) {
+            Some(health) => summaries.push(GroupSummary { group, health, agents }),
+            None => stale.push(group),
+        }
+    }
+    summaries.extend(api.build_overviews(stale, &all_agents).await.iter().map(GroupSummary::from));
+    Ok(summaries)
 }
 
 impl From<&GroupOverview> for GroupSummary {

@@ -30,36 +30,33 @@ impl ResourceMetadata {
     }
 }
 
-impl ScopedApi {
-    /// Fails if [`Self::update_resource_metadata`] would. Call it before committing the rest of a change.
-    pub(crate) async fn check_resource_metadata(
-        &self,
-        group: &GroupRecord,
-        name: &Name,
-        update: &MetadataUpdate,
-    ) -> Result<(), Problem> {
-        let mut all =
-            self.store.checked_for_group(group)?.resource_metadata().list_in_group(group.id).await?;
-        let id = all.remove(name).unwrap_or_default().updated(update)?.external_id;
-        if let Some((holder, _)) = all.iter().find(|(_, other)| !id.is_empty() && other.external_id == id)
-            && self.routing_table(group).resources.contains_key(holder)
-        {
-            return Err(StoreError::ExternalIdInUse { what: "resource", name: holder.to_string() }.into());
-        }
-        Ok(())
+/// Fails if [`update_resource_metadata`] would. Call it before committing the rest of a change.
+pub(crate) async fn check_resource_metadata(
+    api: &ScopedApi,
+    group: &GroupRecord,
+    name: &Name,
+    update: &MetadataUpdate,
+) -> Result<(), Problem> {
+    let mut all = api.store.checked_for_group(group)?.resource_metadata().list_in_group(group.id).await?;
+    let id = all.remove(name).unwrap_or_default().updated(update)?.external_id;
+    if let Some((holder, _)) = all.iter().find(|(_, other)| !id.is_empty() && other.external_id == id)
+        && api.routing_table(group).resources.contains_key(holder)
+    {
+        return Err(StoreError::ExternalIdInUse { what: "resource", name: holder.to_string() }.into());
     }
+    Ok(())
+}
 
-    pub(crate) async fn update_resource_metadata(
-        &self,
-        group: &GroupRecord,
-        name: &Name,
-        update: &MetadataUpdate,
-    ) -> Result<(), Problem> {
-        let view = self.routing_table(group);
-        let exists = |other: &Name| view.resources.contains_key(other);
-        let rows = self.store.checked_for_group(group)?.resource_metadata();
-        let Updated { old, new } = rows.update(group.id, name, update, exists).await?;
-        self.audit.record_lines(old.diff(&new));
-        Ok(())
-    }
+pub(crate) async fn update_resource_metadata(
+    api: &ScopedApi,
+    group: &GroupRecord,
+    name: &Name,
+    update: &MetadataUpdate,
+) -> Result<(), Problem> {
+    let view = api.routing_table(group);
+    let exists = |other: &Name| view.resources.contains_key(other);
+    let rows = api.store.checked_for_group(group)?.resource_metadata();
+    let Updated { old, new } = rows.update(group.id, name, update, exists).await?;
+    api.audit.record_lines(old.diff(&new));
+    Ok(())
 }

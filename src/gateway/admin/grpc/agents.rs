@@ -35,26 +35,30 @@ mod drill;
 mod list;
 mod log;
 
+use drill::run_drill;
+use list::list_agents;
+use log::fetch_agent_log;
+
 #[tonic::async_trait]
 impl Agents for AdminServices {
     async fn list(&self, request: Request<ListAgentsRequest>) -> RpcResult<ListAgentsResponse> {
         let api = self.scoped_api(&request)?;
         // For a single group, the forwarding middleware has already tried the peer gateways.
         let fanout = FanoutContext::from_request(&request).filter(|_| request.get_ref().group.is_empty());
-        Ok(Response::new(api.list_agents(fanout, request.into_inner()).await?))
+        Ok(Response::new(list_agents(&api, fanout, request.into_inner()).await?))
     }
 
     async fn get(&self, request: Request<GetAgentRequest>) -> RpcResult<Agent> {
         let api = self.scoped_api(&request)?;
         let agent = api.find_agent(&request.into_inner().agent).await?;
-        let overview = api.load_overview(api.load_agent_group(&agent).await?).await?;
+        let overview = api.load_overview(load_agent_group(&api, &agent).await?).await?;
         Ok(Response::new(agent_to_proto(&api, &overview, &agent)))
     }
 
     async fn update(&self, request: Request<UpdateAgentRequest>) -> RpcResult<Agent> {
         let apply = |api: ScopedApi, _, params: UpdateAgentRequest| async move {
             let agent = api.find_agent(&params.agent).await?;
-            let overview = api.load_overview(api.load_agent_group(&agent).await?).await?;
+            let overview = api.load_overview(load_agent_group(&api, &agent).await?).await?;
             let update = MetadataUpdate::new(
                 params.display_name.as_deref(),
                 params.external_id.as_deref(),
@@ -76,12 +80,12 @@ impl Agents for AdminServices {
             let admin_state = convert::admin_state_from_proto(params.admin_state).map_err(|_| {
                 Problem::invalid_field("admin_state", "expected one of: enabled, draining, disabled")
             })?;
-            let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
+            let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
             let is_guarded = admin_state != MemberAdminState::Enabled && !params.force;
             if is_guarded {
-                api.ensure_not_last_available(&group, &agent).await?;
+                ensure_not_last_available(&api, &group, &agent).await?;
             }
-            api.change_settings(&group, &actor, agent.id, |config, old| {
+            change_settings(&api, &group, &actor, agent.id, |config, old| {
                 if is_guarded {
                     check_not_last_member(&api.routing_table(&group), config, agent.id)?;
                 }
@@ -99,7 +103,7 @@ impl Agents for AdminServices {
 
     async fn get_log(&self, request: Request<GetAgentLogRequest>) -> RpcResult<AgentLog> {
         let api = self.scoped_api(&request)?;
-        Ok(Response::new(api.fetch_agent_log(request.into_inner()).await?))
+        Ok(Response::new(fetch_agent_log(&api, request.into_inner()).await?))
     }
 
     async fn set_weight(&self, request: Request<SetAgentWeightRequest>) -> RpcResult<ChangeResponse> {
@@ -110,8 +114,9 @@ impl Agents for AdminServices {
                 let message = format!("must be between 1 and {MAX_WEIGHT}");
                 return Err(Problem::invalid_field("weight", message).with_reason("invalid_weight"));
             };
-            let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
-            api.change_settings(&group, &actor, agent.id, |_, old| Ok(MemberSettings { weight, ..old })).await
+            let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
+            change_settings(&api, &group, &actor, agent.id, |_, old| Ok(MemberSettings { weight, ..old }))
+                .await
         };
         let subject = |params: &SetAgentWeightRequest| format!("{} {}", params.agent, params.weight);
         self.run_audited_change(request, "agents.set-weight", apply, subject).await
@@ -123,8 +128,8 @@ impl Agents for AdminServices {
                 let message = format!("must be between 0 and {MAX_TIER}");
                 return Err(Problem::invalid_field("tier", message).with_reason("invalid_tier"));
             };
-            let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
-            api.change_settings(&group, &actor, agent.id, |_, old| Ok(MemberSettings { tier, ..old })).await
+            let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
+            change_settings(&api, &group, &actor, agent.id, |_, old| Ok(MemberSettings { tier, ..old })).await
         };
         let subject = |params: &SetAgentTierRequest| format!("{} {}", params.agent, params.tier);
         self.run_audited_change(request, "agents.set-tier", apply, subject).await
@@ -133,7 +138,7 @@ impl Agents for AdminServices {
     async fn drill(&self, request: Request<DrillAgentRequest>) -> RpcResult<DrillAgentResponse> {
         let (fanout, is_forwarded) = (FanoutContext::from_request(&request), forward::is_forwarded(&request));
         let apply =
-            |api: ScopedApi, _, params| async move { api.run_drill(fanout, is_forwarded, params).await };
+            |api: ScopedApi, _, params| async move { run_drill(&api, fanout, is_forwarded, params).await };
         let subject =
             |params: &DrillAgentRequest| match params.duration.map_or(0, |duration| duration.seconds) {
                 0 => format!("{} (stopped)", params.agent),
@@ -148,7 +153,7 @@ impl Agents for AdminServices {
     async fn approve(&self, request: Request<ApproveAgentRequest>) -> RpcResult<ApproveAgentResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: ApproveAgentRequest| async move {
             let agent = api.find_agent(&params.agent).await?;
-            let group = api.load_agent_group(&agent).await?;
+            let group = load_agent_group(&api, &agent).await?;
             let agents = api.store.checked_for_group(&group)?.agents();
             let may_renew = agents.approve_renewal(agent.id, now_s()).await?;
             if agents.approve(agent.id, now_s()).await? || may_renew {
@@ -172,7 +177,7 @@ impl Agents for AdminServices {
         request: Request<ClearAgentCloneRequest>,
     ) -> RpcResult<ClearAgentCloneResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: ClearAgentCloneRequest| async move {
-            let (agent, group) = api.find_unrevoked_agent(&params.agent).await?;
+            let (agent, group) = find_unrevoked_agent(&api, &params.agent).await?;
             if api.store.checked_for_group(&group)?.agents().clear_clone(agent.id).await? {
                 info!(agent = %agent.id, name = %agent.name, actor = actor.0.label(), "clone flag cleared");
                 api.audit.record_old_value("cloned");
@@ -184,12 +189,12 @@ impl Agents for AdminServices {
 
     async fn revoke(&self, request: Request<RevokeAgentRequest>) -> RpcResult<RevokeAgentResponse> {
         let apply = |api: ScopedApi, actor, params: RevokeAgentRequest| async move {
-            api.adopt_if_forgotten_member(&params.agent).await?;
+            adopt_if_forgotten_member(&api, &params.agent).await?;
             let agent = api.find_agent(&params.agent).await?;
             if !params.force {
-                api.ensure_not_last_available(&api.load_agent_group(&agent).await?, &agent).await?;
+                ensure_not_last_available(&api, &load_agent_group(&api, &agent).await?, &agent).await?;
             }
-            api.revoke_agent(&actor, agent).await
+            revoke_agent(&api, &actor, agent).await
         };
         let subject = |params: &RevokeAgentRequest| {
             format!("{}{}", params.agent, if params.force { " (forced)" } else { "" })
@@ -198,109 +203,110 @@ impl Agents for AdminServices {
     }
 }
 
-impl ScopedApi {
-    /// Recreates the record of the member with the ID `text`, if a restored store has forgotten it. An agent
-    /// that is gone for good never asks for that itself.
-    ///
-    /// A tenant's agents can list any ID as a member. So this needs global scope, and only one group may list it.
-    async fn adopt_if_forgotten_member(&self, text: &str) -> Result<(), Problem> {
-        let Ok(id) = text.parse::<AgentId>() else { return Ok(()) };
-        if *self.store.scope() != Scope::All || self.store.agent(id).await?.is_some() {
-            return Ok(());
-        }
-        let mut views = self.context.registry.views();
-        views.retain(|(_, view)| view.members.contains_key(&id));
-        if views.len() > 1 {
-            let groups: Vec<_> = views.iter().map(|(group, _)| group.to_string()).collect();
-            return Err(Problem::ambiguous("agent", text, &groups));
-        }
-        for (group, view) in views {
-            let Some(member) = view.members.get(&id) else { continue };
-            let Some(record) = self.store.group(group).await? else { continue };
-            let name = Name::slugify(&member.name)?;
-            let forgotten =
-                ForgottenAgent { id, group, name, key_hash: [0; 32], ephemeral: false, allow_relay: false };
-            self.store.checked_for_group(&record)?.agents().adopt(&forgotten, now_s()).await?;
-        }
-        Ok(())
+/// Recreates the record of the member with the ID `text`, if a restored store has forgotten it. An agent
+/// that is gone for good never asks for that itself.
+///
+/// A tenant's agents can list any ID as a member. So this needs global scope, and only one group may list it.
+async fn adopt_if_forgotten_member(api: &ScopedApi, text: &str) -> Result<(), Problem> {
+    let Ok(id) = text.parse::<AgentId>() else { return Ok(()) };
+    if *api.store.scope() != Scope::All || api.store.agent(id).await?.is_some() {
+        return Ok(());
     }
+    let mut views = api.context.registry.views();
+    views.retain(|(_, view)| view.members.contains_key(&id));
+    if views.len() > 1 {
+        let groups: Vec<_> = views.iter().map(|(group, _)| group.to_string()).collect();
+        return Err(Problem::ambiguous("agent", text, &groups));
+    }
+    for (group, view) in views {
+        let Some(member) = view.members.get(&id) else { continue };
+        let Some(record) = api.store.group(group).await? else { continue };
+        let name = Name::slugify(&member.name)?;
+        let forgotten =
+            ForgottenAgent { id, group, name, key_hash: [0; 32], ephemeral: false, allow_relay: false };
+        api.store.checked_for_group(&record)?.agents().adopt(&forgotten, now_s()).await?;
+    }
+    Ok(())
+}
 
-    /// Revokes the agent in the store and closes its tunnels, then asks the group to remove it.
-    ///
-    /// The removal can fail for lack of a quorum. Revoking the agent again retries it.
-    async fn revoke_agent(&self, actor: &Actor, agent: AgentRecord) -> Result<RevokeAgentResponse, Problem> {
-        let group = self.load_agent_group(&agent).await?;
-        self.store.checked_for_group(&group)?.agents().revoke(agent.id, now_s()).await?;
-        let closed_tunnels = self.context.registry.disconnect_agent(group.id, agent.id, CloseReason::Revoked);
-        info!(agent = %agent.id, group = group.label(), actor = actor.0.label(), closed_tunnels = closed_tunnels, "agent revoked");
-        // Also needed for an agent that has not joined yet. While its certificate is valid, it could still
-        // join through a member that has not learned of the revocation.
-        let removal =
-            remove_member(&self.context.registry, &*self.context.token_key, group.id, agent.id).await;
-        Ok(RevokeAgentResponse { removal_error: removal.err().unwrap_or_default() })
-    }
+/// Revokes the agent in the store and closes its tunnels, then asks the group to remove it.
+///
+/// The removal can fail for lack of a quorum. Revoking the agent again retries it.
+async fn revoke_agent(
+    api: &ScopedApi,
+    actor: &Actor,
+    agent: AgentRecord,
+) -> Result<RevokeAgentResponse, Problem> {
+    let group = load_agent_group(api, &agent).await?;
+    api.store.checked_for_group(&group)?.agents().revoke(agent.id, now_s()).await?;
+    let closed_tunnels = api.context.registry.disconnect_agent(group.id, agent.id, CloseReason::Revoked);
+    info!(agent = %agent.id, group = group.label(), actor = actor.0.label(), closed_tunnels = closed_tunnels, "agent revoked");
+    // Also needed for an agent that has not joined yet. While its certificate is valid, it could still
+    // join through a member that has not learned of the revocation.
+    let removal = remove_member(&api.context.registry, &*api.context.token_key, group.id, agent.id).await;
+    Ok(RevokeAgentResponse { removal_error: removal.err().unwrap_or_default() })
+}
 
-    /// Fails if `agent` is the last one in its group that accepts sessions.
-    async fn ensure_not_last_available(
-        &self,
-        group: &GroupRecord,
-        agent: &AgentRecord,
-    ) -> Result<(), Problem> {
-        let overview = self.load_overview(group.clone()).await?;
-        let has_other_available =
-            overview.agents.iter().any(|other| other.id != agent.id && overview.accepts_sessions(other.id));
-        if !overview.accepts_sessions(agent.id) || has_other_available {
-            return Ok(());
+/// Fails if `agent` is the last one in its group that accepts sessions.
+async fn ensure_not_last_available(
+    api: &ScopedApi,
+    group: &GroupRecord,
+    agent: &AgentRecord,
+) -> Result<(), Problem> {
+    let overview = api.load_overview(group.clone()).await?;
+    let has_other_available =
+        overview.agents.iter().any(|other| other.id != agent.id && overview.accepts_sessions(other.id));
+    if !overview.accepts_sessions(agent.id) || has_other_available {
+        return Ok(());
+    }
+    let message = format!(
+        "agent `{}` ({}) is the last available agent in its group; without it, new sessions would fail",
+        agent.name, agent.id
+    );
+    Err(Problem::new(Code::FailedPrecondition, "last_healthy_agent", message))
+}
+
+async fn change_settings(
+    api: &ScopedApi,
+    group: &GroupRecord,
+    actor: &Actor,
+    agent: AgentId,
+    change: impl Fn(&SignedConfig, MemberSettings) -> Result<MemberSettings, Problem> + Sync,
+) -> Result<ChangeResponse, Problem> {
+    let changes = |config: &SignedConfig| {
+        if !api.routing_table(group).members.contains_key(&agent) {
+            return Err(Problem::new(
+                Code::NotFound,
+                "agent_not_in_group",
+                format!("agent {agent} not found in this group"),
+            ));
         }
-        let message = format!(
-            "agent `{}` ({}) is the last available agent in its group; without it, new sessions would fail",
-            agent.name, agent.id
-        );
-        Err(Problem::new(Code::FailedPrecondition, "last_healthy_agent", message))
-    }
+        Ok(vec![Setting::Agent(agent, change(config, config.member_settings(agent))?)])
+    };
+    let outcome = ConfigEditor::new(api, group, actor).run(&changes).await?;
+    Ok(ChangeResponse { revision: outcome.config.revision() })
+}
 
-    async fn change_settings(
-        &self,
-        group: &GroupRecord,
-        actor: &Actor,
-        agent: AgentId,
-        change: impl Fn(&SignedConfig, MemberSettings) -> Result<MemberSettings, Problem> + Sync,
-    ) -> Result<ChangeResponse, Problem> {
-        let changes = |config: &SignedConfig| {
-            if !self.routing_table(group).members.contains_key(&agent) {
-                return Err(Problem::new(
-                    Code::NotFound,
-                    "agent_not_in_group",
-                    format!("agent {agent} not found in this group"),
-                ));
-            }
-            Ok(vec![Setting::Agent(agent, change(config, config.member_settings(agent))?)])
-        };
-        let outcome = ConfigEditor::new(self, group, actor).run(&changes).await?;
-        Ok(ChangeResponse { revision: outcome.config.revision() })
+pub(crate) async fn find_unrevoked_agent(
+    api: &ScopedApi,
+    text: &str,
+) -> Result<(AgentRecord, GroupRecord), Problem> {
+    let agent = api.find_agent(text).await?;
+    let group = load_agent_group(api, &agent).await?;
+    if agent.is_revoked() {
+        let message = format!("agent {} has been revoked", agent.id);
+        return Err(Problem::new(Code::FailedPrecondition, "revoked", message));
     }
+    Ok((agent, group))
+}
 
-    pub(crate) async fn find_unrevoked_agent(
-        &self,
-        text: &str,
-    ) -> Result<(AgentRecord, GroupRecord), Problem> {
-        let agent = self.find_agent(text).await?;
-        let group = self.load_agent_group(&agent).await?;
-        if agent.is_revoked() {
-            let message = format!("agent {} has been revoked", agent.id);
-            return Err(Problem::new(Code::FailedPrecondition, "revoked", message));
-        }
-        Ok((agent, group))
-    }
-
-    async fn load_agent_group(&self, agent: &AgentRecord) -> Result<GroupRecord, Problem> {
-        let group = self.store.group(agent.group).await?.ok_or_else(|| {
-            let message = format!("agent {} was revoked when its group was deleted", agent.id);
-            Problem::new(Code::NotFound, "group_deleted", message)
-        })?;
-        self.audit.set_scope(Scope::from(&group));
-        Ok(group)
-    }
+async fn load_agent_group(api: &ScopedApi, agent: &AgentRecord) -> Result<GroupRecord, Problem> {
+    let group = api.store.group(agent.group).await?.ok_or_else(|| {
+        let message = format!("agent {} was revoked when its group was deleted", agent.id);
+        Problem::new(Code::NotFound, "group_deleted", message)
+    })?;
+    api.audit.set_scope(Scope::from(&group));
+    Ok(group)
 }
 
 /// Checks that every resource that `agent` can reach is also served by another member. The admin states come from

@@ -34,6 +34,7 @@ use crate::{
     },
     auth::Actor,
     error::Problem,
+    grpc::groups::delete_group,
     method_table,
     preauth_limits::ApiState,
     service_account_rule::ServiceAccountRule,
@@ -111,10 +112,10 @@ async fn load_and_plan(
     request: &ApplyRequest,
 ) -> Result<(CurrentState, PlanResult), Problem> {
     let api = ScopedApi::new(&state.context, actor);
-    let current = api.load_current_state().await?;
+    let current = load_current_state(&api).await?;
     let (user, origin, request) = (actor.clone(), origin.to_owned(), request.clone());
     let plan = move || {
-        let planned = api.plan_document(&user, &current, &origin, &request);
+        let planned = plan_document(&api, &user, &current, &origin, &request);
         (current, planned)
     };
     state.documents.run(&actor.0.scope, plan).await
@@ -123,7 +124,7 @@ async fn load_and_plan(
 /// Carries out a step and writes its audit entry.
 async fn run_step(state: &ApiState, actor: &Actor, step: &mut Step) -> Result<(), Problem> {
     let api = ScopedApi::new(&state.context, actor);
-    let result = Box::pin(api.carry_out(actor, step)).await;
+    let result = Box::pin(carry_out(&api, actor, step)).await;
     let action = method_table::find_spec(step.operation.method()).map(method_table::MethodSpec::audit_action);
     let subject = match &step.operation {
         Operation::SetConfig { group, .. } | Operation::UpdateResourceMetadata(group, _) => group.label(),
@@ -235,200 +236,186 @@ pub(super) fn error_to_proto(ConfigProblem { path, message, location }: ConfigPr
     DocumentError { line, path, message }
 }
 
-impl ScopedApi {
-    async fn load_current_state(&self) -> Result<CurrentState, Problem> {
-        let store = self.store.checked_for_scope(self.store.scope())?;
-        let mut connected = BTreeSet::new();
-        if store.is_shared() {
-            connected = store.agents().connected_to_any_gateway().await?;
-        }
-        let (rules, agents) = (store.groups().list_service_accounts().await?, self.store.agents().await?);
-        let (records, mut groups) = (self.store.groups().await?, Vec::new());
-        let resource_metadata = self.store.resource_metadata(&records).await?;
-        self.context.control.refresh_all().await?;
-        for record in records {
-            // Converting every group's config takes long enough to stall the sessions on this thread.
-            tokio::task::yield_now().await;
-            let config = self.routing_table(&record).config.clone();
-            let assigned = config.resources().filter(|(_, known)| known.listen.port != 0);
-            let listen = assigned
-                .map(|(name, known)| (name.clone(), self.context.ingress.local_address(known.listen)))
-                .collect();
-            let own: Vec<_> = agents.iter().filter(|it| it.group == record.id && !it.is_revoked()).collect();
-            let is_at_peer = !self.context.registry.can_serve_locally(record.id)
-                && own.iter().any(|agent| connected.contains(&agent.id));
-            let is_writable = self.routing_table(&record).quorum;
-            groups.push(GroupSetup {
-                config: tree_of(&config),
-                listen,
-                service_accounts: ServiceAccountRule::decode_all(
-                    rules.get(&record.id).map_or("[]", String::as_str),
-                )?,
-                agent_count: own.len(),
-                is_offline: !is_at_peer && !is_writable,
-                record,
-            });
-        }
-        let customers = self.store.customers().await?;
-        let (callers, other_callers): (Vec<_>, Vec<_>) = store
-            .callers()
-            .list()
-            .await?
-            .into_iter()
-            .partition(|caller| self.store.scope().contains(&caller.scope));
-        let mut other_tokens: BTreeSet<_> =
-            self.store.users().await?.iter().map(|user| user.token.hash).collect();
-        other_tokens.extend(other_callers.iter().map(|caller| caller.token_hash));
-        let revocations = store.revocations().journal().clone();
-        Ok(CurrentState { customers, groups, callers, other_tokens, revocations, resource_metadata })
+async fn load_current_state(api: &ScopedApi) -> Result<CurrentState, Problem> {
+    let store = api.store.checked_for_scope(api.store.scope())?;
+    let mut connected = BTreeSet::new();
+    if store.is_shared() {
+        connected = store.agents().connected_to_any_gateway().await?;
     }
+    let (rules, agents) = (store.groups().list_service_accounts().await?, api.store.agents().await?);
+    let (records, mut groups) = (api.store.groups().await?, Vec::new());
+    let resource_metadata = api.store.resource_metadata(&records).await?;
+    api.context.control.refresh_all().await?;
+    for record in records {
+        // Converting every group's config takes long enough to stall the sessions on this thread.
+        tokio::task::yield_now().await;
+        let config = api.routing_table(&record).config.clone();
+        let assigned = config.resources().filter(|(_, known)| known.listen.port != 0);
+        let listen = assigned
+            .map(|(name, known)| (name.clone(), api.context.ingress.local_address(known.listen)))
+            .collect();
+        let own: Vec<_> = agents.iter().filter(|it| it.group == record.id && !it.is_revoked()).collect();
+        let is_at_peer = !api.context.registry.can_serve_locally(record.id)
+            && own.iter().any(|agent| connected.contains(&agent.id));
+        let is_writable = api.routing_table(&record).quorum;
+        groups.push(GroupSetup {
+            config: tree_of(&config),
+            listen,
+            service_accounts: ServiceAccountRule::decode_all(
+                rules.get(&record.id).map_or("[]", String::as_str),
+            )?,
+            agent_count: own.len(),
+            is_offline: !is_at_peer && !is_writable,
+            record,
+        });
+    }
+    let customers = api.store.customers().await?;
+    let (callers, other_callers): (Vec<_>, Vec<_>) = store
+        .callers()
+        .list()
+        .await?
+        .into_iter()
+        .partition(|caller| api.store.scope().contains(&caller.scope));
+    let mut other_tokens: BTreeSet<_> = api.store.users().await?.iter().map(|user| user.token.hash).collect();
+    other_tokens.extend(other_callers.iter().map(|caller| caller.token_hash));
+    let revocations = store.revocations().journal().clone();
+    Ok(CurrentState { customers, groups, callers, other_tokens, revocations, resource_metadata })
+}
 
-    /// Also returns the plan's ports, bound, so that nothing takes them before their step.
-    fn plan_document(
-        &self,
-        actor: &Actor,
-        current: &CurrentState,
-        origin: &str,
-        request: &ApplyRequest,
-    ) -> PlanResult {
-        let tree = parse_yaml(origin, &request.document)?;
-        // With `prune`, a truncated file would otherwise delete everything.
-        if tree.is_null()
-            || tree.as_object().is_some_and(|keys| keys.values().all(serde_json::Value::is_null))
+/// Also returns the plan's ports, bound, so that nothing takes them before their step.
+fn plan_document(
+    api: &ScopedApi,
+    actor: &Actor,
+    current: &CurrentState,
+    origin: &str,
+    request: &ApplyRequest,
+) -> PlanResult {
+    let tree = parse_yaml(origin, &request.document)?;
+    // With `prune`, a truncated file would otherwise delete everything.
+    if tree.is_null() || tree.as_object().is_some_and(|keys| keys.values().all(serde_json::Value::is_null)) {
+        return Err(ConfigError::for_document(
+            origin,
+            "the document is empty; to declare nothing, write `groups: {}`",
+        ));
+    }
+    let problems = ProblemCollector::default();
+    let document = SetupDocument::read(tree, &request.values, &problems);
+    let (user, config) = (&actor.0, &*api.context.config);
+    let planner =
+        Planner { current, user, config, prune: request.prune, now_s: now_s(), problems: &problems };
+    let plan = planner.plan(&document);
+    let mut held = BTreeMap::<_, Vec<_>>::new();
+    let mut own_groups: BTreeSet<_> = current.groups.iter().map(|group| group.record.id).collect();
+    // Each reservation in a new group counts only that group's ports.
+    let last_in_new_group = plan.ports.iter().rfind(|claim| !own_groups.contains(&claim.group.id));
+    for claim in &plan.ports {
+        let checked = check_listen_allowed(&config.ingress, actor, claim.address).and_then(|()| {
+            if claim.previous_owner.is_none() {
+                let has_quota = user.scope != Scope::All;
+                let port =
+                    api.context.ingress.reserve(claim.group.id, &claim.resource, claim.address, has_quota)?;
+                held.entry(claim.group.id).or_default().push(port);
+            }
+            Ok(())
+        });
+        if let Err(problem) = checked {
+            problems.report(&claim.path, problem.message.trim_start_matches("listen: "));
+        }
+        own_groups.insert(claim.group.id);
+        if user.scope != Scope::All
+            && let Some(last) = last_in_new_group
+            && !api.context.ingress.is_within_quota(&own_groups)
         {
-            return Err(ConfigError::for_document(
-                origin,
-                "the document is empty; to declare nothing, write `groups: {}`",
-            ));
+            problems
+                .report(&last.path, "the declared ports exceed the customer's port quota on this gateway");
+            break;
         }
-        let problems = ProblemCollector::default();
-        let document = SetupDocument::read(tree, &request.values, &problems);
-        let (user, config) = (&actor.0, &*self.context.config);
-        let planner =
-            Planner { current, user, config, prune: request.prune, now_s: now_s(), problems: &problems };
-        let plan = planner.plan(&document);
-        let mut held = BTreeMap::<_, Vec<_>>::new();
-        let mut own_groups: BTreeSet<_> = current.groups.iter().map(|group| group.record.id).collect();
-        // Each reservation in a new group counts only that group's ports.
-        let last_in_new_group = plan.ports.iter().rfind(|claim| !own_groups.contains(&claim.group.id));
-        for claim in &plan.ports {
-            let checked = check_listen_allowed(&config.ingress, actor, claim.address).and_then(|()| {
-                if claim.previous_owner.is_none() {
-                    let has_quota = user.scope != Scope::All;
-                    let port = self.context.ingress.reserve(
-                        claim.group.id,
-                        &claim.resource,
-                        claim.address,
-                        has_quota,
-                    )?;
-                    held.entry(claim.group.id).or_default().push(port);
-                }
-                Ok(())
-            });
-            if let Err(problem) = checked {
-                problems.report(&claim.path, problem.message.trim_start_matches("listen: "));
-            }
-            own_groups.insert(claim.group.id);
-            if user.scope != Scope::All
-                && let Some(last) = last_in_new_group
-                && !self.context.ingress.is_within_quota(&own_groups)
-            {
-                problems.report(
-                    &last.path,
-                    "the declared ports exceed the customer's port quota on this gateway",
-                );
-                break;
-            }
-            if problems.is_full() {
-                break;
-            }
+        if problems.is_full() {
+            break;
         }
-        problems.into_result(origin, (plan, held)).map_err(|error| error.with_line_numbers(&request.document))
     }
+    problems.into_result(origin, (plan, held)).map_err(|error| error.with_line_numbers(&request.document))
+}
 
-    async fn carry_out(&self, actor: &Actor, Step { operation, changes }: &mut Step) -> Result<(), Problem> {
-        let scope = match &*operation {
-            Operation::CreateCustomer(_) | Operation::UpdateCustomer(..) | Operation::DeleteCustomer(_) => {
-                Scope::All
-            }
-            Operation::CreateGroup(group)
-            | Operation::UpdateGroup(group, _)
-            | Operation::UpdateResourceMetadata(group, _)
-            | Operation::SetServiceAccounts(group, _)
-            | Operation::SetConfig { group, .. }
-            | Operation::DeleteGroup(group) => Scope::from(group),
-            Operation::CreateCaller(caller, _)
-            | Operation::UpdateCaller(caller, _)
-            | Operation::DeleteCaller(caller)
-            | Operation::DeleteRenamedCaller(caller) => caller.scope.clone(),
-        };
-        let store = self.store.checked_for_scope(&scope)?;
-        self.audit.set_scope(scope);
-        match &*operation {
-            Operation::CreateCustomer(customer) => store.customers().create(customer).await?,
-            Operation::CreateGroup(group) => {
-                store.groups().create(group).await?;
-                self.context.registry.directory().set_group_record(group);
-            }
-            Operation::UpdateCustomer(customer, update) => {
-                drop(store.customers().update(customer.id, update).await?)
-            }
-            Operation::UpdateGroup(group, update) => {
-                store.groups().update(group.id, update, Some(group.expected_agents)).await?;
-                self.context.registry.directory().set_group_record(group);
-            }
-            Operation::UpdateResourceMetadata(group, updates) => {
-                for (name, update) in updates {
-                    // The plan has checked that the current owner of the external ID is releasing it.
-                    store.resource_metadata().update(group.id, name, update, |_| false).await?;
-                }
-            }
-            Operation::SetServiceAccounts(group, rules) => {
-                store
-                    .groups()
-                    .set_service_accounts(group.id, &ServiceAccountRule::encode_all(rules)?)
-                    .await?;
-            }
-            Operation::SetConfig { group, patch, listen } => {
-                let changes = |config: &SignedConfig| {
-                    Ok(patch.to_settings(config, listen, self.context.config.ingress.host))
-                };
-                // The edit records its own diff.
-                return ConfigEditor::new(self, group, actor).deferred().run(&changes).await.map(drop);
-            }
-            Operation::CreateCaller(caller, declared) => {
-                let token = declared.clone().unwrap_or_else(bearer_secret::generate_secret);
-                store.callers().create(&with_token(caller, &token).await?).await?;
-                if let (None, Some(change)) = (declared, changes.first_mut()) {
-                    change.token = token;
-                }
-            }
-            Operation::UpdateCaller(caller, token) => {
-                // Narrow the grants before a new token can use them.
-                store.callers().update(caller).await?;
-                self.audit.record_commit();
-                if let Some(token) = token {
-                    store.callers().rotate_token(&with_token(caller, token).await?).await?;
-                }
-            }
-            Operation::DeleteCaller(caller) => store.callers().delete(caller.id).await?,
-            Operation::DeleteRenamedCaller(caller) => store.callers().delete_for_rename(caller).await?,
-            Operation::DeleteGroup(group) => {
-                self.delete_group(DeleteGroupRequest { group: group.id.to_string(), force: false }).await?;
-            }
-            Operation::DeleteCustomer(customer) => store.customers().delete(customer.id, now_s()).await?,
+async fn carry_out(
+    api: &ScopedApi,
+    actor: &Actor,
+    Step { operation, changes }: &mut Step,
+) -> Result<(), Problem> {
+    let scope = match &*operation {
+        Operation::CreateCustomer(_) | Operation::UpdateCustomer(..) | Operation::DeleteCustomer(_) => {
+            Scope::All
         }
-        for change in &*changes {
-            for (sign, value) in change.diff.iter().filter_map(|line| line.split_once(' ')) {
-                self.audit.record_line(format!(
-                    "{sign} {} {} {value}",
-                    change.kind().json_name(),
-                    change.name
-                ));
+        Operation::CreateGroup(group)
+        | Operation::UpdateGroup(group, _)
+        | Operation::UpdateResourceMetadata(group, _)
+        | Operation::SetServiceAccounts(group, _)
+        | Operation::SetConfig { group, .. }
+        | Operation::DeleteGroup(group) => Scope::from(group),
+        Operation::CreateCaller(caller, _)
+        | Operation::UpdateCaller(caller, _)
+        | Operation::DeleteCaller(caller)
+        | Operation::DeleteRenamedCaller(caller) => caller.scope.clone(),
+    };
+    let store = api.store.checked_for_scope(&scope)?;
+    api.audit.set_scope(scope);
+    match &*operation {
+        Operation::CreateCustomer(customer) => store.customers().create(customer).await?,
+        Operation::CreateGroup(group) => {
+            store.groups().create(group).await?;
+            api.context.registry.directory().set_group_record(group);
+        }
+        Operation::UpdateCustomer(customer, update) => {
+            drop(store.customers().update(customer.id, update).await?)
+        }
+        Operation::UpdateGroup(group, update) => {
+            store.groups().update(group.id, update, Some(group.expected_agents)).await?;
+            api.context.registry.directory().set_group_record(group);
+        }
+        Operation::UpdateResourceMetadata(group, updates) => {
+            for (name, update) in updates {
+                // The plan has checked that the current owner of the external ID is releasing it.
+                store.resource_metadata().update(group.id, name, update, |_| false).await?;
             }
         }
-        Ok(())
+        Operation::SetServiceAccounts(group, rules) => {
+            store.groups().set_service_accounts(group.id, &ServiceAccountRule::encode_all(rules)?).await?;
+        }
+        Operation::SetConfig { group, patch, listen } => {
+            let changes = |config: &SignedConfig| {
+                Ok(patch.to_settings(config, listen, api.context.config.ingress.host))
+            };
+            // The edit records its own diff.
+            return ConfigEditor::new(api, group, actor).deferred().run(&changes).await.map(drop);
+        }
+        Operation::CreateCaller(caller, declared) => {
+            let token = declared.clone().unwrap_or_else(bearer_secret::generate_secret);
+            store.callers().create(&with_token(caller, &token).await?).await?;
+            if let (None, Some(change)) = (declared, changes.first_mut()) {
+                change.token = token;
+            }
+        }
+        Operation::UpdateCaller(caller, token) => {
+            // Narrow the grants before a new token can use them.
+            store.callers().update(caller).await?;
+            api.audit.record_commit();
+            if let Some(token) = token {
+                store.callers().rotate_token(&with_token(caller, token).await?).await?;
+            }
+        }
+        Operation::DeleteCaller(caller) => store.callers().delete(caller.id).await?,
+        Operation::DeleteRenamedCaller(caller) => store.callers().delete_for_rename(caller).await?,
+        Operation::DeleteGroup(group) => {
+            delete_group(api, DeleteGroupRequest { group: group.id.to_string(), force: false }).await?;
+        }
+        Operation::DeleteCustomer(customer) => store.customers().delete(customer.id, now_s()).await?,
     }
+    for change in &*changes {
+        for (sign, value) in change.diff.iter().filter_map(|line| line.split_once(' ')) {
+            api.audit.record_line(format!("{sign} {} {} {value}", change.kind().json_name(), change.name));
+        }
+    }
+    Ok(())
 }
 
 async fn with_token(caller: &CallerRecord, token: &str) -> Result<CallerRecord, Problem> {

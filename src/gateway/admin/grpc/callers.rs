@@ -35,7 +35,10 @@ use crate::{
     validate,
 };
 
-mod endpoints;
+pub(super) mod endpoints;
+
+use endpoints::dedicated_host;
+use endpoints::list_endpoints;
 
 pub(crate) const MAX_CALLER_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
 pub(crate) const MAX_GRANTS: usize = 100;
@@ -54,7 +57,7 @@ impl Callers for AdminServices {
                 "" => api.store.scope().clone(),
                 customer => Scope::Customer(api.find_customer(customer).await?.into()),
             };
-            let allow = api.parse_grants(&params.allow, &scope).await?;
+            let allow = parse_grants(&api, &params.allow, &scope).await?;
             let (token, created_s) = (bearer_secret::generate_secret(), now_s());
             let scram_verifier = Some(derive_scram_verifier(&token).await?);
             let caller = CallerRecord {
@@ -66,11 +69,11 @@ impl Callers for AdminServices {
                 token_hash: bearer_secret::hash_secret(&token),
                 is_token_declared: false,
                 scram_verifier,
-                expires_s: api.caller_token_expiry(params.ttl, None, created_s)?,
+                expires_s: caller_token_expiry(&api, params.ttl, None, created_s)?,
                 creator: Some(Creator::from(&actor.0)),
                 dedicated_port: parse_port_sources(&params)?,
             };
-            let ports = api.save_caller(None, &caller).await.map_err(|mut problem| {
+            let ports = save_caller(&api, None, &caller).await.map_err(|mut problem| {
                 let name = caller.label();
                 if problem.code == Code::AlreadyExists {
                     problem.message = format!("caller `{name}` already exists");
@@ -88,7 +91,7 @@ impl Callers for AdminServices {
                 // Viewers can read the audit log, so it omits the port numbers.
                 api.audit.record_new_value(format_args!("dedicated ports, sources {sources}"));
             }
-            api.build_token_response(caller, &ports, token).await
+            build_token_response(&api, caller, &ports, token).await
         };
         self.run_audited_change(request, "callers.create", apply, |params| params.name.clone()).await
     }
@@ -97,11 +100,11 @@ impl Callers for AdminServices {
         let apply = |api: ScopedApi, _, params: UpdateCallerRequest| async move {
             let previous = api.find_caller(&params.caller).await?;
             let (mut caller, groups) = (previous.clone(), api.store.groups().await?);
-            api.caller_to_proto(&caller, &groups, &[])
+            caller_to_proto(&api, &caller, &groups, &[])
                 .allow
                 .iter()
                 .for_each(|grant| api.audit.record_old_value(format_args!("allow {grant}")));
-            caller.allow = api.parse_grants(&params.allow, &caller.scope).await?;
+            caller.allow = parse_grants(&api, &params.allow, &caller.scope).await?;
             // A token that predates the maximum lifetime must not gain access that lasts longer.
             let expires_s = cap_expiry(caller.expires_s, api.context.config.max_caller_lifetime, now_s());
             if expires_s != caller.expires_s {
@@ -109,8 +112,8 @@ impl Callers for AdminServices {
                 caller.expires_s = expires_s;
                 api.audit.record_new_value(describe_expiry(caller.expires_s));
             }
-            let ports = api.save_caller(Some(&previous), &caller).await?;
-            let caller = api.caller_to_proto(&caller, &groups, &ports);
+            let ports = save_caller(&api, Some(&previous), &caller).await?;
+            let caller = caller_to_proto(&api, &caller, &groups, &ports);
             caller.allow.iter().for_each(|grant| api.audit.record_new_value(format_args!("allow {grant}")));
             Ok(caller)
         };
@@ -124,14 +127,14 @@ impl Callers for AdminServices {
             api.audit.record_old_value(describe_expiry(caller.expires_s));
             let (token, now_s) = (bearer_secret::generate_secret(), now_s());
             let previous_ttl_s = caller.expires_s.map(|expires_s| expires_s.saturating_sub(caller.created_s));
-            caller.expires_s = api.caller_token_expiry(params.ttl, previous_ttl_s, now_s)?;
+            caller.expires_s = caller_token_expiry(&api, params.ttl, previous_ttl_s, now_s)?;
             caller.creator = Some(Creator::from(&actor.0));
             (caller.token_hash, caller.created_s) = (bearer_secret::hash_secret(&token), now_s);
             caller.is_token_declared = false;
             caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
-            let ports = api.save_caller(Some(&previous), &caller).await?;
+            let ports = save_caller(&api, Some(&previous), &caller).await?;
             api.audit.record_new_value(describe_expiry(caller.expires_s));
-            api.build_token_response(caller, &ports, token).await
+            build_token_response(&api, caller, &ports, token).await
         };
         self.run_audited_change(request, "callers.rotate", apply, |params| params.caller.clone()).await
     }
@@ -145,10 +148,10 @@ impl Callers for AdminServices {
         let next = pagination::paginate(&mut callers, params.page_size, &params.page_token, |caller| {
             pagination::scoped_name_sort_key(&caller.scope, &caller.name)
         })?;
-        let ports = api.visible_ports(&Actor::from_request(&request)?, &callers).await?;
+        let ports = visible_ports(&api, &Actor::from_request(&request)?, &callers).await?;
         let ports_of = |caller: &CallerRecord| ports.get(&caller.id).map_or(&[][..], Vec::as_slice);
         let callers =
-            callers.iter().map(|caller| api.caller_to_proto(caller, &groups, ports_of(caller))).collect();
+            callers.iter().map(|caller| caller_to_proto(&api, caller, &groups, ports_of(caller))).collect();
         Ok(Response::new(ListCallersResponse { callers, next_page_token: next, total_size: total }))
     }
 
@@ -157,8 +160,9 @@ impl Callers for AdminServices {
         let caller = api.find_caller(&request.get_ref().caller).await?;
         let groups = api.store.groups().await.map_err(Problem::from)?;
         let mut ports =
-            api.visible_ports(&Actor::from_request(&request)?, std::slice::from_ref(&caller)).await?;
-        Ok(Response::new(api.caller_to_proto(
+            visible_ports(&api, &Actor::from_request(&request)?, std::slice::from_ref(&caller)).await?;
+        Ok(Response::new(caller_to_proto(
+            &api,
             &caller,
             &groups,
             &ports.remove(&caller.id).unwrap_or_default(),
@@ -180,165 +184,165 @@ impl Callers for AdminServices {
     }
 }
 
-impl ScopedApi {
-    /// Creates `caller`, or saves either its new token or its new grants. Returns its dedicated ports.
-    async fn save_caller(
-        &self,
-        previous: Option<&CallerRecord>,
-        caller: &CallerRecord,
-    ) -> Result<Vec<DedicatedPort>, Problem> {
-        let callers = self.store.checked_for_scope(&caller.scope)?.callers();
-        if caller.dedicated_port.is_some() {
-            if let Some(index) = caller.allow.iter().position(|grant| grant.resource.is_none()) {
-                let message = "must name one resource, because the caller has a dedicated port for each";
-                return Err(Problem::invalid_field(&format!("allow[{index}]"), message));
-            }
-            return Ok(self.context.ingress.lease_ports(previous, caller).await?);
+/// Creates `caller`, or saves either its new token or its new grants. Returns its dedicated ports.
+async fn save_caller(
+    api: &ScopedApi,
+    previous: Option<&CallerRecord>,
+    caller: &CallerRecord,
+) -> Result<Vec<DedicatedPort>, Problem> {
+    let callers = api.store.checked_for_scope(&caller.scope)?.callers();
+    if caller.dedicated_port.is_some() {
+        if let Some(index) = caller.allow.iter().position(|grant| grant.resource.is_none()) {
+            let message = "must name one resource, because the caller has a dedicated port for each";
+            return Err(Problem::invalid_field(&format!("allow[{index}]"), message));
         }
-        match previous {
-            None => callers.create(caller).await?,
-            Some(previous) if previous.token_hash == caller.token_hash => callers.update(caller).await?,
-            Some(_) => callers.rotate_token(caller).await?,
-        }
-        Ok(Vec::new())
+        return Ok(api.context.ingress.lease_ports(previous, caller).await?);
     }
-
-    /// Returns the dedicated ports of `callers`. Viewers get none, because a port grants access.
-    async fn visible_ports(
-        &self,
-        Actor(user): &Actor,
-        callers: &[CallerRecord],
-    ) -> Result<BTreeMap<CallerId, Vec<DedicatedPort>>, Problem> {
-        let dedicated =
-            callers.iter().filter(|caller| caller.dedicated_port.is_some() && !caller.is_expired(now_s()));
-        let mut ports: BTreeMap<_, _> = dedicated.map(|caller| (caller.id, Vec::new())).collect();
-        if user.role < UserRole::Operator || ports.is_empty() {
-            return Ok(BTreeMap::new());
-        }
-        let only = ports.keys().next().copied().filter(|_| ports.len() == 1);
-        let store = self.store.checked_for_scope(self.store.scope())?;
-        for (caller, port) in store.dedicated_ports().list_held(only).await? {
-            if let Some(own) = ports.get_mut(&caller) {
-                own.push(port);
-            }
-        }
-        Ok(ports)
+    match previous {
+        None => callers.create(caller).await?,
+        Some(previous) if previous.token_hash == caller.token_hash => callers.update(caller).await?,
+        Some(_) => callers.rotate_token(caller).await?,
     }
+    Ok(Vec::new())
+}
 
-    /// Returns when a token issued at `now_s` expires. `default_s` is its lifetime if `ttl` is absent.
-    ///
-    /// # Errors
-    /// Fails if `ttl` exceeds the gateway's maximum.
-    fn caller_token_expiry(
-        &self,
-        ttl: Option<time::Duration>,
-        default_s: Option<u64>,
-        now_s: u64,
-    ) -> Result<Option<u64>, Problem> {
-        let ttl_s = validate::duration_seconds("ttl", ttl, MAX_CALLER_LIFETIME)?;
-        let max = self.context.config.max_caller_lifetime;
-        if let Some(max) = max.filter(|max| ttl_s > Some(max.as_secs())) {
+/// Returns the dedicated ports of `callers`. Viewers get none, because a port grants access.
+async fn visible_ports(
+    api: &ScopedApi,
+    Actor(user): &Actor,
+    callers: &[CallerRecord],
+) -> Result<BTreeMap<CallerId, Vec<DedicatedPort>>, Problem> {
+    let dedicated =
+        callers.iter().filter(|caller| caller.dedicated_port.is_some() && !caller.is_expired(now_s()));
+    let mut ports: BTreeMap<_, _> = dedicated.map(|caller| (caller.id, Vec::new())).collect();
+    if user.role < UserRole::Operator || ports.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let only = ports.keys().next().copied().filter(|_| ports.len() == 1);
+    let store = api.store.checked_for_scope(api.store.scope())?;
+    for (caller, port) in store.dedicated_ports().list_held(only).await? {
+        if let Some(own) = ports.get_mut(&caller) {
+            own.push(port);
+        }
+    }
+    Ok(ports)
+}
+
+/// Returns when a token issued at `now_s` expires. `default_s` is its lifetime if `ttl` is absent.
+///
+/// # Errors
+/// Fails if `ttl` exceeds the gateway's maximum.
+fn caller_token_expiry(
+    api: &ScopedApi,
+    ttl: Option<time::Duration>,
+    default_s: Option<u64>,
+    now_s: u64,
+) -> Result<Option<u64>, Problem> {
+    let ttl_s = validate::duration_seconds("ttl", ttl, MAX_CALLER_LIFETIME)?;
+    let max = api.context.config.max_caller_lifetime;
+    if let Some(max) = max.filter(|max| ttl_s > Some(max.as_secs())) {
+        let message =
+            format!("must be at most {}, this gateway's maximum caller lifetime", format_duration(max));
+        return Err(Problem::invalid_field("ttl", message));
+    }
+    let expires_s = ttl_s.or(default_s).filter(|ttl| *ttl > 0).map(|ttl| now_s + ttl);
+    Ok(cap_expiry(expires_s, max, now_s))
+}
+
+/// Parses a caller's `GROUP/RESOURCE` grants. Fails if a group is outside `scope` or a resource does not
+/// exist.
+async fn parse_grants(
+    api: &ScopedApi,
+    entries: &[String],
+    scope: &Scope,
+) -> Result<Vec<ResourceGrant>, Problem> {
+    if entries.is_empty() || entries.len() > MAX_GRANTS {
+        let message = format!("must have between 1 and {MAX_GRANTS} entries");
+        return Err(Problem::invalid_field("allow", message));
+    }
+    let mut grants = Vec::new();
+    for (index, text) in entries.iter().enumerate() {
+        let field = format!("allow[{index}]");
+        let invalid =
+            || Problem::invalid_field(&field, format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`"));
+        let (group, resource) =
+            text.rsplit_once('/').filter(|(group, _)| !group.is_empty()).ok_or_else(invalid)?;
+        let group = find_granted_group(api, group, scope).await?;
+        // The lookup assigned the audit entry to the group, whose users must not see the other grants.
+        api.audit.set_scope(scope.clone());
+        if !scope.contains_group(&group) {
             let message =
-                format!("must be at most {}, this gateway's maximum caller lifetime", format_duration(max));
-            return Err(Problem::invalid_field("ttl", message));
+                format!("group `{}` does not belong to the same customer as the caller", group.label());
+            return Err(Problem::invalid_field(&field, message));
         }
-        let expires_s = ttl_s.or(default_s).filter(|ttl| *ttl > 0).map(|ttl| now_s + ttl);
-        Ok(cap_expiry(expires_s, max, now_s))
-    }
-
-    /// Parses a caller's `GROUP/RESOURCE` grants. Fails if a group is outside `scope` or a resource does not
-    /// exist.
-    async fn parse_grants(&self, entries: &[String], scope: &Scope) -> Result<Vec<ResourceGrant>, Problem> {
-        if entries.is_empty() || entries.len() > MAX_GRANTS {
-            let message = format!("must have between 1 and {MAX_GRANTS} entries");
-            return Err(Problem::invalid_field("allow", message));
-        }
-        let mut grants = Vec::new();
-        for (index, text) in entries.iter().enumerate() {
-            let field = format!("allow[{index}]");
-            let invalid = || {
-                Problem::invalid_field(&field, format!("expected GROUP/RESOURCE or GROUP/*, got `{text}`"))
-            };
-            let (group, resource) =
-                text.rsplit_once('/').filter(|(group, _)| !group.is_empty()).ok_or_else(invalid)?;
-            let group = self.find_granted_group(group, scope).await?;
-            // The lookup assigned the audit entry to the group, whose users must not see the other grants.
-            self.audit.set_scope(scope.clone());
-            if !scope.contains_group(&group) {
-                let message =
-                    format!("group `{}` does not belong to the same customer as the caller", group.label());
-                return Err(Problem::invalid_field(&field, message));
-            }
-            let resource = match resource {
-                "*" => None,
-                name => Some(validate::parse_field::<Name>(&field, name)?),
-            };
-            // Any name is accepted before the group's first agent, which may declare the resource.
-            let table = self.routing_table(&group);
-            if resource
-                .as_ref()
-                .is_some_and(|name| !table.resources.contains_key(name) && !table.members.is_empty())
-            {
-                return Err(Problem::not_found("resource", text));
-            }
-            grants.push(ResourceGrant { group: group.id, resource });
-        }
-        Ok(grants)
-    }
-
-    /// Finds a group, preferring one of the caller's own customer. Many customers use the same group name.
-    async fn find_granted_group(&self, text: &str, scope: &Scope) -> Result<GroupRecord, Problem> {
-        if let Scope::Customer(customer) = scope
-            && !text.contains('/')
-            && text.parse::<GroupId>().is_err()
+        let resource = match resource {
+            "*" => None,
+            name => Some(validate::parse_field::<Name>(&field, name)?),
+        };
+        // Any name is accepted before the group's first agent, which may declare the resource.
+        let table = api.routing_table(&group);
+        if resource
+            .as_ref()
+            .is_some_and(|name| !table.resources.contains_key(name) && !table.members.is_empty())
         {
-            match self.find_group(&format!("{}/{text}", customer.name)).await {
-                Err(problem) if problem.code == Code::NotFound => {}
-                result => return result,
-            }
+            return Err(Problem::not_found("resource", text));
         }
-        self.find_group(text).await
+        grants.push(ResourceGrant { group: group.id, resource });
     }
+    Ok(grants)
+}
 
-    async fn build_token_response(
-        &self,
-        caller: CallerRecord,
-        ports: &[DedicatedPort],
-        token: String,
-    ) -> Result<CallerToken, Problem> {
-        let groups = self.store.groups().await?;
-        let endpoints = self.list_endpoints(&caller, &groups, ports, &token);
-        Ok(CallerToken { caller: Some(self.caller_to_proto(&caller, &groups, ports)), token, endpoints })
-    }
-
-    fn caller_to_proto(
-        &self,
-        caller: &CallerRecord,
-        groups: &[GroupRecord],
-        ports: &[DedicatedPort],
-    ) -> Caller {
-        let path = |id: GroupId, resource: &str| {
-            let group = groups.iter().find(|group| group.id == id);
-            format!("{}/{resource}", group.map_or_else(|| id.to_string(), GroupRecord::label))
-        };
-        let grant =
-            |grant: &ResourceGrant| path(grant.group, grant.resource.as_ref().map_or("*", Name::as_str));
-        let port = |port: &DedicatedPort| v1::DedicatedPort {
-            resource: path(port.group, port.resource.as_str()),
-            host: self.dedicated_host(),
-            port: port.port.into(),
-        };
-        Caller {
-            id: caller.id.to_string(),
-            name: caller.label(),
-            allow: caller.allow.iter().map(grant).collect(),
-            create_time: time::from_seconds(caller.created_s),
-            expire_time: caller.expires_s.and_then(time::from_seconds),
-            created_by: creator_name(caller.creator.as_ref()),
-            dedicated_port: caller.dedicated_port.is_some(),
-            allowed_networks: caller.dedicated_port.as_ref().map(SourceAcl::cidr_ranges).unwrap_or_default(),
-            dedicated_ports: ports.iter().map(port).collect(),
+/// Finds a group, preferring one of the caller's own customer. Many customers use the same group name.
+async fn find_granted_group(api: &ScopedApi, text: &str, scope: &Scope) -> Result<GroupRecord, Problem> {
+    if let Scope::Customer(customer) = scope
+        && !text.contains('/')
+        && text.parse::<GroupId>().is_err()
+    {
+        match api.find_group(&format!("{}/{text}", customer.name)).await {
+            Err(problem) if problem.code == Code::NotFound => {}
+            result => return result,
         }
+    }
+    api.find_group(text).await
+}
+
+async fn build_token_response(
+    api: &ScopedApi,
+    caller: CallerRecord,
+    ports: &[DedicatedPort],
+    token: String,
+) -> Result<CallerToken, Problem> {
+    let groups = api.store.groups().await?;
+    let endpoints = list_endpoints(api, &caller, &groups, ports, &token);
+    Ok(CallerToken { caller: Some(caller_to_proto(api, &caller, &groups, ports)), token, endpoints })
+}
+
+fn caller_to_proto(
+    api: &ScopedApi,
+    caller: &CallerRecord,
+    groups: &[GroupRecord],
+    ports: &[DedicatedPort],
+) -> Caller {
+    let path = |id: GroupId, resource: &str| {
+        let group = groups.iter().find(|group| group.id == id);
+        format!("{}/{resource}", group.map_or_else(|| id.to_string(), GroupRecord::label))
+    };
+    let grant = |grant: &ResourceGrant| path(grant.group, grant.resource.as_ref().map_or("*", Name::as_str));
+    let port = |port: &DedicatedPort| v1::DedicatedPort {
+        resource: path(port.group, port.resource.as_str()),
+        host: dedicated_host(api),
+        port: port.port.into(),
+    };
+    Caller {
+        id: caller.id.to_string(),
+        name: caller.label(),
+        allow: caller.allow.iter().map(grant).collect(),
+        create_time: time::from_seconds(caller.created_s),
+        expire_time: caller.expires_s.and_then(time::from_seconds),
+        created_by: creator_name(caller.creator.as_ref()),
+        dedicated_port: caller.dedicated_port.is_some(),
+        allowed_networks: caller.dedicated_port.as_ref().map(SourceAcl::cidr_ranges).unwrap_or_default(),
+        dedicated_ports: ports.iter().map(port).collect(),
     }
 }
 

@@ -20,7 +20,7 @@ use crate::{
 impl Gateways for AdminServices {
     async fn list(&self, request: Request<ListGatewaysRequest>) -> RpcResult<ListGatewaysResponse> {
         let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
-        let mut gateways = BTreeMap::from([(api.context.gateway, api.describe_own_gateway())]);
+        let mut gateways = BTreeMap::from([(api.context.gateway, describe_own_gateway(&api))]);
         if let Some(fanout) = fanout {
             let on_response = |id, response: ListGatewaysResponse| {
                 let own = response.gateways.into_iter().find(|gateway| gateway.current);
@@ -35,23 +35,21 @@ impl Gateways for AdminServices {
     }
 }
 
-impl ScopedApi {
-    fn describe_own_gateway(&self) -> Gateway {
-        let (config, registry) = (&self.context.config, &self.context.registry);
-        let (url, address) = (config.public_url.as_ref(), config.internal_url.as_ref());
-        let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        Gateway {
-            id: self.context.gateway.to_string(),
-            url: url.map(ToString::to_string).unwrap_or_default(),
-            address: address.or(url).map(ToString::to_string).unwrap_or_default(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            state: GatewayState::Online.into(),
-            current: true,
-            agents: count(registry.connected_agent_count()),
-            sessions: count(self.store.open_session_count().unwrap_or_default()),
-            conditions: convert::conditions_to_proto(&registry.health().gateway_conditions().current()),
-            ..Default::default()
-        }
+fn describe_own_gateway(api: &ScopedApi) -> Gateway {
+    let (config, registry) = (&api.context.config, &api.context.registry);
+    let (url, address) = (config.public_url.as_ref(), config.internal_url.as_ref());
+    let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+    Gateway {
+        id: api.context.gateway.to_string(),
+        url: url.map(ToString::to_string).unwrap_or_default(),
+        address: address.or(url).map(ToString::to_string).unwrap_or_default(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        state: GatewayState::Online.into(),
+        current: true,
+        agents: count(registry.connected_agent_count()),
+        sessions: count(api.store.open_session_count().unwrap_or_default()),
+        conditions: convert::conditions_to_proto(&registry.health().gateway_conditions().current()),
+        ..Default::default()
     }
 }
 

@@ -26,6 +26,9 @@ use crate::{
 mod list;
 mod recover;
 
+use list::list_groups;
+use recover::recover_group;
+
 #[tonic::async_trait]
 impl Groups for AdminServices {
     async fn create(&self, request: Request<CreateGroupRequest>) -> RpcResult<Group> {
@@ -58,7 +61,7 @@ impl Groups for AdminServices {
 
     async fn list(&self, request: Request<ListGroupsRequest>) -> RpcResult<ListGroupsResponse> {
         let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
-        Ok(Response::new(api.list_groups(fanout, request.into_inner()).await?))
+        Ok(Response::new(list_groups(&api, fanout, request.into_inner()).await?))
     }
 
     async fn get(&self, request: Request<GetGroupRequest>) -> RpcResult<Group> {
@@ -86,7 +89,7 @@ impl Groups for AdminServices {
     }
 
     async fn delete(&self, request: Request<DeleteGroupRequest>) -> RpcResult<DeleteGroupResponse> {
-        let apply = |api: ScopedApi, _, params| async move { api.delete_group(params).await };
+        let apply = |api: ScopedApi, _, params| async move { delete_group(&api, params).await };
         self.run_audited_change(request, "groups.delete", apply, |params| params.group.clone()).await
     }
 
@@ -126,40 +129,38 @@ impl Groups for AdminServices {
     async fn recover(&self, request: Request<RecoverGroupRequest>) -> RpcResult<RecoverGroupResponse> {
         if request.get_ref().dry_run {
             let api = self.scoped_api(&request)?;
-            return Ok(Response::new(api.recover_group(request.into_inner()).await?));
+            return Ok(Response::new(recover_group(&api, request.into_inner()).await?));
         }
-        let apply = |api: ScopedApi, _, params| async move { api.recover_group(params).await };
+        let apply = |api: ScopedApi, _, params| async move { recover_group(&api, params).await };
         self.run_audited_change(request, "groups.recover", apply, |params| params.group.clone()).await
     }
 }
 
-impl ScopedApi {
-    pub(super) async fn delete_group(
-        &self,
-        request: DeleteGroupRequest,
-    ) -> Result<DeleteGroupResponse, Problem> {
-        let group = self.find_group_by_scoped_name(&request.group).await?;
-        let store = self.store.checked_for_group(&group)?;
-        let agents = store.agents().list_in_group(group.id).await?;
-        let active_agents = agents.iter().filter(|agent| !agent.is_revoked()).count();
-        if active_agents > 0 && !request.force {
-            let message = format!(
-                "group `{}` still has agents ({active_agents}); deleting the group would permanently revoke its agents",
-                group.name
-            );
-            return Err(Problem::new(Code::FailedPrecondition, "group_has_agents", message));
-        }
-        // Update the store first. From then on the group's agents are rejected, even if this process dies.
-        let revoked = store.groups().delete(group.id, now_s()).await?;
-        self.audit.record_old_value(format_args!("group {}, agents {active_agents}", group.id));
-        for agent in revoked {
-            self.context.registry.disconnect_agent(group.id, agent, CloseReason::Revoked);
-        }
-        self.context.control.remove_group(group.id);
-        self.context.registry.remove_group(group.id, CloseReason::Revoked);
-        self.context.ingress.wait_for_port_changes(group.id, false).await;
-        Ok(DeleteGroupResponse {})
+pub(super) async fn delete_group(
+    api: &ScopedApi,
+    request: DeleteGroupRequest,
+) -> Result<DeleteGroupResponse, Problem> {
+    let group = api.find_group_by_scoped_name(&request.group).await?;
+    let store = api.store.checked_for_group(&group)?;
+    let agents = store.agents().list_in_group(group.id).await?;
+    let active_agents = agents.iter().filter(|agent| !agent.is_revoked()).count();
+    if active_agents > 0 && !request.force {
+        let message = format!(
+            "group `{}` still has agents ({active_agents}); deleting the group would permanently revoke its agents",
+            group.name
+        );
+        return Err(Problem::new(Code::FailedPrecondition, "group_has_agents", message));
     }
+    // Update the store first. From then on the group's agents are rejected, even if this process dies.
+    let revoked = store.groups().delete(group.id, now_s()).await?;
+    api.audit.record_old_value(format_args!("group {}, agents {active_agents}", group.id));
+    for agent in revoked {
+        api.context.registry.disconnect_agent(group.id, agent, CloseReason::Revoked);
+    }
+    api.context.control.remove_group(group.id);
+    api.context.registry.remove_group(group.id, CloseReason::Revoked);
+    api.context.ingress.wait_for_port_changes(group.id, false).await;
+    Ok(DeleteGroupResponse {})
 }
 
 fn check_expected_agents(count: u32) -> Result<u32, Problem> {

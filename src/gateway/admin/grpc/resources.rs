@@ -29,6 +29,8 @@ use warren_store::GroupRecord;
 
 use super::{AdminServices, RpcResult};
 use crate::{
+    api::resource_metadata::check_resource_metadata,
+    api::resource_metadata::update_resource_metadata,
     api::{
         ScopedApi,
         access_choice::{ACCESS_ADVICE, Exposure, check_access_choice},
@@ -38,11 +40,14 @@ use crate::{
     },
     auth::Actor,
     error::Problem,
+    grpc::callers::endpoints::resource_host_name,
     validate,
 };
 
 mod probe;
 mod warnings;
+
+use probe::test_resource;
 
 /// Maximum length of a description, in bytes.
 pub(crate) const MAX_DESCRIPTION_BYTES: usize = 1_000;
@@ -54,7 +59,8 @@ const PENDING_WARNING: &str = "the resource takes effect when the group's first 
 #[tonic::async_trait]
 impl Resources for AdminServices {
     async fn create(&self, request: Request<CreateResourceRequest>) -> RpcResult<ResourceView> {
-        let apply = |api: ScopedApi, actor, params| async move { api.create_resource(&actor, params).await };
+        let apply =
+            |api: ScopedApi, actor, params| async move { create_resource(&api, &actor, params).await };
         let subject = |params: &CreateResourceRequest| {
             format!("{}/{} {}", params.group, params.name, redact_address(&params.target))
                 .trim_end()
@@ -122,11 +128,12 @@ impl Resources for AdminServices {
         let group = api.find_group(&params.group).await?;
         let name: Name = validate::parse_field("name", &params.name)?;
         let config = api.read_config(&group).await?;
-        Ok(Response::new(api.describe_resource(group, &config, &name).await?))
+        Ok(Response::new(describe_resource(&api, group, &config, &name).await?))
     }
 
     async fn update(&self, request: Request<UpdateResourceRequest>) -> RpcResult<ResourceView> {
-        let apply = |api: ScopedApi, actor, params| async move { api.update_resource(&actor, params).await };
+        let apply =
+            |api: ScopedApi, actor, params| async move { update_resource(&api, &actor, params).await };
         let subject = |params: &UpdateResourceRequest| format!("{}/{}", params.group, params.name);
         self.run_audited_change(request, "resources.update", apply, subject).await
     }
@@ -155,133 +162,129 @@ impl Resources for AdminServices {
 
     async fn test(&self, request: Request<TestResourceRequest>) -> RpcResult<TestResourceResponse> {
         let api = self.scoped_api(&request)?;
-        Ok(Response::new(api.test_resource(request.into_inner()).await?))
+        Ok(Response::new(test_resource(&api, request.into_inner()).await?))
     }
 }
 
-impl ScopedApi {
-    async fn create_resource(
-        &self,
-        actor: &Actor,
-        request: CreateResourceRequest,
-    ) -> Result<ResourceView, Problem> {
-        let group = self.find_group(&request.group).await?;
-        let name: Name = validate::parse_field("name", &request.name)?;
-        let settings = validate_spec(request.to_spec()?)?;
-        if self.routing_table(&group).resources.contains_key(&name) {
+async fn create_resource(
+    api: &ScopedApi,
+    actor: &Actor,
+    request: CreateResourceRequest,
+) -> Result<ResourceView, Problem> {
+    let group = api.find_group(&request.group).await?;
+    let name: Name = validate::parse_field("name", &request.name)?;
+    let settings = validate_spec(request.to_spec()?)?;
+    if api.routing_table(&group).resources.contains_key(&name) {
+        return Err(Problem::resource_exists(name.as_str()));
+    }
+    let metadata =
+        MetadataUpdate::new(Some(&request.display_name), Some(&request.external_id), &request.labels)
+            .to_metadata()?;
+    // An earlier resource of this name may have left its metadata behind.
+    let stale = api.store.resource_metadata(std::slice::from_ref(&group)).await?.get(group.id, &name).clone();
+    let update = (stale != metadata).then(|| stale.update_to(&metadata));
+    if let Some(update) = &update {
+        check_resource_metadata(api, &group, &name, update).await?;
+    }
+    let host = api.context.config.ingress.host;
+    let listen = parse_listen(&request.listen, &api.context.config.ingress)?.unwrap_or_default();
+    if listen != ListenAddress::default() {
+        check_listen_allowed(&api.context.config.ingress, actor, listen.with_default_host(host))?;
+    }
+    let changes = |config: &SignedConfig| {
+        if config.resource(&name).is_some() {
             return Err(Problem::resource_exists(name.as_str()));
         }
-        let metadata =
-            MetadataUpdate::new(Some(&request.display_name), Some(&request.external_id), &request.labels)
-                .to_metadata()?;
-        // An earlier resource of this name may have left its metadata behind.
-        let stale =
-            self.store.resource_metadata(std::slice::from_ref(&group)).await?.get(group.id, &name).clone();
-        let update = (stale != metadata).then(|| stale.update_to(&metadata));
-        if let Some(update) = &update {
-            self.check_resource_metadata(&group, &name, update).await?;
-        }
-        let host = self.context.config.ingress.host;
-        let listen = parse_listen(&request.listen, &self.context.config.ingress)?.unwrap_or_default();
-        if listen != ListenAddress::default() {
-            check_listen_allowed(&self.context.config.ingress, actor, listen.with_default_host(host))?;
-        }
-        let changes = |config: &SignedConfig| {
-            if config.resource(&name).is_some() {
-                return Err(Problem::resource_exists(name.as_str()));
-            }
-            check_access_choice(
-                None,
-                Exposure { resource: &settings, listen: Some(listen.with_default_host(host)) },
-                host,
-            )?;
-            Ok(vec![Setting::resource(name.clone(), settings.clone(), listen)])
-        };
-        let editor =
-            ConfigEditor::new(self, &group, actor).expecting(request.expected_revision).requiring_ports(true);
-        let outcome = editor.run(&changes).await;
-        // An unconfirmed resource is committed, and takes effect later.
-        if let Some(update) = update.filter(|_| self.audit.has_commit()) {
-            self.update_resource_metadata(&group, &name, &update).await?;
-        }
-        let config = outcome?.config;
-        let resource = routed_resource(&config, &name)?;
-        self.audit.record_new_value(format_args!("listen {}", resource.listen.with_default_host(host)));
-        let described = self.describe_after_first_probe(group, &name, &resource, &metadata).await?;
-        Ok(ResourceView { config_revision: config.revision(), ..described })
+        check_access_choice(
+            None,
+            Exposure { resource: &settings, listen: Some(listen.with_default_host(host)) },
+            host,
+        )?;
+        Ok(vec![Setting::resource(name.clone(), settings.clone(), listen)])
+    };
+    let editor =
+        ConfigEditor::new(api, &group, actor).expecting(request.expected_revision).requiring_ports(true);
+    let outcome = editor.run(&changes).await;
+    // An unconfirmed resource is committed, and takes effect later.
+    if let Some(update) = update.filter(|_| api.audit.has_commit()) {
+        update_resource_metadata(api, &group, &name, &update).await?;
     }
+    let config = outcome?.config;
+    let resource = routed_resource(&config, &name)?;
+    api.audit.record_new_value(format_args!("listen {}", resource.listen.with_default_host(host)));
+    let described = describe_after_first_probe(api, group, &name, &resource, &metadata).await?;
+    Ok(ResourceView { config_revision: config.revision(), ..described })
+}
 
-    /// Describes a resource once all agents have probed it, or after a timeout.
-    async fn describe_after_first_probe(
-        &self,
-        group: GroupRecord,
-        name: &Name,
-        resource: &RoutedResource,
-        metadata: &Metadata,
-    ) -> Result<ResourceView, Problem> {
-        let deadline = Instant::now() + FIRST_PROBE_TIMEOUT;
-        let mut overview = self.load_overview(group).await?;
-        loop {
-            let described = resource_to_proto(self, &overview, name, resource, metadata);
-            // A peer gateway's report takes a second or two, which is not worth it once the target is known to work.
-            let is_known_to_work =
-                described.healthy_agents > 0 && !overview.health.evaluation.remote_agents.is_empty();
-            if described.pending_agents == 0 || is_known_to_work || Instant::now() >= deadline {
-                return Ok(described);
-            }
-            sleep(FIRST_PROBE_POLL_INTERVAL).await;
-            overview = self.build_overview(overview.group, overview.agents);
+/// Describes a resource once all agents have probed it, or after a timeout.
+async fn describe_after_first_probe(
+    api: &ScopedApi,
+    group: GroupRecord,
+    name: &Name,
+    resource: &RoutedResource,
+    metadata: &Metadata,
+) -> Result<ResourceView, Problem> {
+    let deadline = Instant::now() + FIRST_PROBE_TIMEOUT;
+    let mut overview = api.load_overview(group).await?;
+    loop {
+        let described = resource_to_proto(api, &overview, name, resource, metadata);
+        // A peer gateway's report takes a second or two, which is not worth it once the target is known to work.
+        let is_known_to_work =
+            described.healthy_agents > 0 && !overview.health.evaluation.remote_agents.is_empty();
+        if described.pending_agents == 0 || is_known_to_work || Instant::now() >= deadline {
+            return Ok(described);
         }
+        sleep(FIRST_PROBE_POLL_INTERVAL).await;
+        overview = api.build_overview(overview.group, overview.agents);
     }
+}
 
-    /// Updates the requested fields of a resource, and describes it as of that revision.
-    async fn update_resource(
-        &self,
-        actor: &Actor,
-        request: UpdateResourceRequest,
-    ) -> Result<ResourceView, Problem> {
-        let name: Name = validate::parse_field("name", &request.name)?;
-        let group = self.find_group(&request.group).await?;
-        let metadata = Some(MetadataUpdate::new(
-            request.display_name.as_deref(),
-            request.external_id.as_deref(),
-            &request.labels,
-        ))
-        .filter(|update| *update != MetadataUpdate::default());
-        if let Some(update) = &metadata {
-            self.check_resource_metadata(&group, &name, update).await?;
-        }
-        let ingress = &self.context.config.ingress;
-        let changes = |config: &SignedConfig| Ok(vec![updated_resource(config, &name, &request, ingress)?]);
-        let mut config = self.read_config(&group).await?;
-        let is_unchanged = changes(&config)? == [config.setting(&SettingKey::Resource(name.clone()))];
-        if is_unchanged && metadata.is_some() {
-            // Metadata needs no quorum.
-            check_revision(&config, request.expected_revision)?;
-        } else {
-            let editor = ConfigEditor::new(self, &group, actor).expecting(request.expected_revision);
-            let is_moved = request.listen.as_ref().is_some_and(|listen| !listen.is_empty());
-            config = editor.requiring_ports(is_moved).run(&changes).await?.config;
-        }
-        if let Some(update) = &metadata {
-            self.update_resource_metadata(&group, &name, update).await?;
-        }
-        self.describe_resource(group, &config, &name).await
+/// Updates the requested fields of a resource, and describes it as of that revision.
+async fn update_resource(
+    api: &ScopedApi,
+    actor: &Actor,
+    request: UpdateResourceRequest,
+) -> Result<ResourceView, Problem> {
+    let name: Name = validate::parse_field("name", &request.name)?;
+    let group = api.find_group(&request.group).await?;
+    let metadata = Some(MetadataUpdate::new(
+        request.display_name.as_deref(),
+        request.external_id.as_deref(),
+        &request.labels,
+    ))
+    .filter(|update| *update != MetadataUpdate::default());
+    if let Some(update) = &metadata {
+        check_resource_metadata(api, &group, &name, update).await?;
     }
+    let ingress = &api.context.config.ingress;
+    let changes = |config: &SignedConfig| Ok(vec![updated_resource(config, &name, &request, ingress)?]);
+    let mut config = api.read_config(&group).await?;
+    let is_unchanged = changes(&config)? == [config.setting(&SettingKey::Resource(name.clone()))];
+    if is_unchanged && metadata.is_some() {
+        // Metadata needs no quorum.
+        check_revision(&config, request.expected_revision)?;
+    } else {
+        let editor = ConfigEditor::new(api, &group, actor).expecting(request.expected_revision);
+        let is_moved = request.listen.as_ref().is_some_and(|listen| !listen.is_empty());
+        config = editor.requiring_ports(is_moved).run(&changes).await?.config;
+    }
+    if let Some(update) = &metadata {
+        update_resource_metadata(api, &group, &name, update).await?;
+    }
+    describe_resource(api, group, &config, &name).await
+}
 
-    async fn describe_resource(
-        &self,
-        group: GroupRecord,
-        config: &SignedConfig,
-        name: &Name,
-    ) -> Result<ResourceView, Problem> {
-        let resource = routed_resource(config, name)?;
-        let metadata = self.store.resource_metadata(std::slice::from_ref(&group)).await?;
-        let overview = self.load_overview(group).await?;
-        let described =
-            resource_to_proto(self, &overview, name, &resource, metadata.get(overview.group.id, name));
-        Ok(ResourceView { config_revision: config.revision(), ..described })
-    }
+async fn describe_resource(
+    api: &ScopedApi,
+    group: GroupRecord,
+    config: &SignedConfig,
+    name: &Name,
+) -> Result<ResourceView, Problem> {
+    let resource = routed_resource(config, name)?;
+    let metadata = api.store.resource_metadata(std::slice::from_ref(&group)).await?;
+    let overview = api.load_overview(group).await?;
+    let described = resource_to_proto(api, &overview, name, &resource, metadata.get(overview.group.id, name));
+    Ok(ResourceView { config_revision: config.revision(), ..described })
 }
 
 fn routed_resource(config: &SignedConfig, name: &Name) -> Result<RoutedResource, Problem> {
@@ -371,8 +374,7 @@ pub(crate) fn resource_to_proto(
         total_agents: count(members.len()),
         pending_agents: count(pending.len()),
         selected_agent_ids: members.iter().map(ToString::to_string).collect(),
-        host: api
-            .resource_host_name(&overview.group, name, &resource.resource)
+        host: resource_host_name(api, &overview.group, name, &resource.resource)
             .map(|(host, port)| format!("{host}:{port}"))
             .unwrap_or_default(),
         warnings: overview

@@ -51,11 +51,11 @@ impl Sessions for AdminServices {
         let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
         let params = request.into_inner();
         let mut cursor: SessionCursor = params.page_token.parse()?;
-        let names = api.group_names().await?;
+        let names = group_names(&api).await?;
         let filter = SessionFilter {
             after: cursor.position(api.context.gateway),
             text: TextSearch::new(&params.search, &names),
-            ..api.build_session_filter(&params).await?
+            ..build_session_filter(&api, &params).await?
         };
         let limit = filter.limit;
         let interval_s =
@@ -106,7 +106,7 @@ impl Sessions for AdminServices {
         };
         let mut found = None;
         if let Some(local) = local.map_err(Problem::from)? {
-            found = Some(api.context.session_to_proto(local, &api.group_names().await?));
+            found = Some(api.context.session_to_proto(local, &group_names(&api).await?));
         }
         let is_complete = found.as_ref().is_some_and(|session| !session.attempts.is_empty());
         let mut failures = PeerFailures::new();
@@ -174,55 +174,50 @@ impl Sessions for AdminServices {
     }
 }
 
-impl ScopedApi {
-    async fn group_names(&self) -> Result<BTreeMap<GroupId, String>, Problem> {
-        Ok(self.store.groups().await?.into_iter().map(|group| (group.id, group.label())).collect())
-    }
+async fn group_names(api: &ScopedApi) -> Result<BTreeMap<GroupId, String>, Problem> {
+    Ok(api.store.groups().await?.into_iter().map(|group| (group.id, group.label())).collect())
+}
 
-    async fn build_session_filter(&self, request: &ListSessionsRequest) -> Result<SessionFilter, Problem> {
-        let since_ms = validate::timestamp_millis("since_time", request.since_time)?;
-        let until_ms = validate::timestamp_millis("until_time", request.until_time)?;
-        if request.search.len() > MAX_SEARCH_BYTES {
-            return Err(Problem::invalid_field(
-                "search",
-                format!("must be at most {MAX_SEARCH_BYTES} bytes"),
-            ));
-        }
-        Ok(SessionFilter {
-            group: match request.group.as_str() {
-                "" => None,
-                text => Some(self.find_group(text).await?.id),
-            },
-            resource: match request.resource.as_str() {
-                "" => None,
-                text => Some(validate::parse_field("resource", text)?),
-            },
-            member: self.resolve_agent_filter(&request.agent).await?,
-            caller: (!request.caller.is_empty()).then(|| CallerFilter::new(&request.caller)),
-            failed: request.failed,
-            since: (since_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(since_ms)),
-            until: (until_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(until_ms)),
-            outcome: (!request.outcome.is_empty()).then(|| request.outcome.clone()),
-            omit_open: request.omit_open,
-            ended: request.include_closed
-                || request.failed
-                || request.omit_open
-                || !request.outcome.is_empty(),
-            limit: match usize::try_from(request.page_size).unwrap_or(usize::MAX) {
-                0 => DEFAULT_PAGE_SIZE,
-                limit => limit.min(MAX_PAGE_SIZE),
-            },
-            ..Default::default()
-        })
+async fn build_session_filter(
+    api: &ScopedApi,
+    request: &ListSessionsRequest,
+) -> Result<SessionFilter, Problem> {
+    let since_ms = validate::timestamp_millis("since_time", request.since_time)?;
+    let until_ms = validate::timestamp_millis("until_time", request.until_time)?;
+    if request.search.len() > MAX_SEARCH_BYTES {
+        return Err(Problem::invalid_field("search", format!("must be at most {MAX_SEARCH_BYTES} bytes")));
     }
+    Ok(SessionFilter {
+        group: match request.group.as_str() {
+            "" => None,
+            text => Some(api.find_group(text).await?.id),
+        },
+        resource: match request.resource.as_str() {
+            "" => None,
+            text => Some(validate::parse_field("resource", text)?),
+        },
+        member: resolve_agent_filter(api, &request.agent).await?,
+        caller: (!request.caller.is_empty()).then(|| CallerFilter::new(&request.caller)),
+        failed: request.failed,
+        since: (since_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(since_ms)),
+        until: (until_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(until_ms)),
+        outcome: (!request.outcome.is_empty()).then(|| request.outcome.clone()),
+        omit_open: request.omit_open,
+        ended: request.include_closed || request.failed || request.omit_open || !request.outcome.is_empty(),
+        limit: match usize::try_from(request.page_size).unwrap_or(usize::MAX) {
+            0 => DEFAULT_PAGE_SIZE,
+            limit => limit.min(MAX_PAGE_SIZE),
+        },
+        ..Default::default()
+    })
+}
 
-    /// Resolves the agent filter. An ID is not looked up, because sessions of a deleted agent stay in the
-    /// log.
-    async fn resolve_agent_filter(&self, text: &str) -> Result<Option<AgentId>, Problem> {
-        match (text, text.parse()) {
-            ("", _) => Ok(None),
-            (_, Ok(id)) => Ok(Some(id)),
-            (name, Err(_)) => Ok(Some(self.find_agent(name).await?.id)),
-        }
+/// Resolves the agent filter. An ID is not looked up, because sessions of a deleted agent stay in the
+/// log.
+async fn resolve_agent_filter(api: &ScopedApi, text: &str) -> Result<Option<AgentId>, Problem> {
+    match (text, text.parse()) {
+        ("", _) => Ok(None),
+        (_, Ok(id)) => Ok(Some(id)),
+        (name, Err(_)) => Ok(Some(api.find_agent(name).await?.id)),
     }
 }

@@ -34,7 +34,7 @@ pub(crate) const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 86_400
 #[tonic::async_trait]
 impl Tokens for AdminServices {
     async fn create(&self, request: Request<CreateTokenRequest>) -> RpcResult<CreateTokenResponse> {
-        let apply = |api: ScopedApi, actor, params| async move { api.create_token(&actor, params).await };
+        let apply = |api: ScopedApi, actor, params| async move { create_token(&api, &actor, params).await };
         self.run_audited_change(request, "tokens.create", apply, |params| params.group.clone()).await
     }
 
@@ -82,77 +82,75 @@ impl Tokens for AdminServices {
     }
 }
 
-impl ScopedApi {
-    async fn create_token(
-        &self,
-        actor: &Actor,
-        request: CreateTokenRequest,
-    ) -> Result<CreateTokenResponse, Problem> {
-        let group = self.find_group(&request.group).await?;
-        check_customer_owns_group(&request, &group)?;
-        let lifetime = match validate::duration_seconds("ttl", request.ttl, MAX_TOKEN_LIFETIME)? {
-            // A container needs its token every time it is recreated.
-            None | Some(0) if request.ephemeral => MAX_TOKEN_LIFETIME,
-            None | Some(0) => self.context.config.token_lifetime,
-            Some(seconds) => Duration::from_secs(seconds),
-        };
-        let agent_metadata = MetadataUpdate::new(
-            Some(&request.agent_display_name),
-            Some(&request.agent_external_id),
-            &request.agent_labels,
-        )
-        .to_metadata()
-        .map_err(|error| Problem::invalid_field(&format!("agent_{}", error.field), error.message))?;
-        let store = self.store.checked_for_group(&group)?;
-        let members_offline = self.context.control.group(group.id).are_members_offline().await?;
-        let now_s = now_s();
-        let record = TokenRecord {
-            id: TokenId::from_random(rand::rng().random()),
-            group: group.id,
-            customer: group.customer.as_ref().map(|customer| customer.id),
-            created_s: now_s,
-            expires_s: now_s + lifetime.as_secs(),
-            max_uses: (request.max_uses > 0).then_some(request.max_uses),
-            uses: 0,
-            generation: group.generation,
-            revoked_s: None,
-            require_approval: request.require_approval,
-            ephemeral: request.ephemeral,
-            allow_relay: request.allow_relay,
-            members_offline,
-            creator: Some(Creator::from(&actor.0)),
-            agent_metadata,
-        };
-        let claims = TokenClaims {
-            id: record.id,
-            group: group.id,
-            customer: record.customer,
-            org_only: record.customer.is_none(),
-            issued_at: record.created_s,
-            not_before: None,
-            expires_at: record.expires_s,
-            max_uses: record.max_uses,
-            generation: record.generation,
-            ca_fingerprint: Some(self.context.ca.current().gateway_root().fingerprint().to_string()),
-        };
-        let token = self.context.token_key.issue(&claims).map_err(|sign_error| {
-            error!(error = error_chain(&sign_error), "failed to sign registration token");
-            Problem::new(Code::Internal, sign_error.reason(), sign_error.to_string())
-        })?;
-        store.tokens().create(&record).await?;
-        let uses = record.max_uses.map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
-        self.audit.record_new_value(format_args!(
-            "token {}, max uses {uses}, expires {}{}{}",
-            record.id,
-            format_timestamp(record.expires_s),
-            if record.ephemeral { ", ephemeral" } else { "" },
-            if record.allow_relay { ", relay allowed" } else { "" },
-        ));
-        let (expected_agents, has_site_key) = (group.expected_agents, request.site_key_placeholder);
-        let install = InstallRequest { token: &token, record: &record, expected_agents, has_site_key };
-        let install = Some(build_install_commands(&self.context.config, &install));
-        Ok(CreateTokenResponse { info: Some(token_to_proto(&record, &group, now_s)), token, install })
-    }
+async fn create_token(
+    api: &ScopedApi,
+    actor: &Actor,
+    request: CreateTokenRequest,
+) -> Result<CreateTokenResponse, Problem> {
+    let group = api.find_group(&request.group).await?;
+    check_customer_owns_group(&request, &group)?;
+    let lifetime = match validate::duration_seconds("ttl", request.ttl, MAX_TOKEN_LIFETIME)? {
+        // A container needs its token every time it is recreated.
+        None | Some(0) if request.ephemeral => MAX_TOKEN_LIFETIME,
+        None | Some(0) => api.context.config.token_lifetime,
+        Some(seconds) => Duration::from_secs(seconds),
+    };
+    let agent_metadata = MetadataUpdate::new(
+        Some(&request.agent_display_name),
+        Some(&request.agent_external_id),
+        &request.agent_labels,
+    )
+    .to_metadata()
+    .map_err(|error| Problem::invalid_field(&format!("agent_{}", error.field), error.message))?;
+    let store = api.store.checked_for_group(&group)?;
+    let members_offline = api.context.control.group(group.id).are_members_offline().await?;
+    let now_s = now_s();
+    let record = TokenRecord {
+        id: TokenId::from_random(rand::rng().random()),
+        group: group.id,
+        customer: group.customer.as_ref().map(|customer| customer.id),
+        created_s: now_s,
+        expires_s: now_s + lifetime.as_secs(),
+        max_uses: (request.max_uses > 0).then_some(request.max_uses),
+        uses: 0,
+        generation: group.generation,
+        revoked_s: None,
+        require_approval: request.require_approval,
+        ephemeral: request.ephemeral,
+        allow_relay: request.allow_relay,
+        members_offline,
+        creator: Some(Creator::from(&actor.0)),
+        agent_metadata,
+    };
+    let claims = TokenClaims {
+        id: record.id,
+        group: group.id,
+        customer: record.customer,
+        org_only: record.customer.is_none(),
+        issued_at: record.created_s,
+        not_before: None,
+        expires_at: record.expires_s,
+        max_uses: record.max_uses,
+        generation: record.generation,
+        ca_fingerprint: Some(api.context.ca.current().gateway_root().fingerprint().to_string()),
+    };
+    let token = api.context.token_key.issue(&claims).map_err(|sign_error| {
+        error!(error = error_chain(&sign_error), "failed to sign registration token");
+        Problem::new(Code::Internal, sign_error.reason(), sign_error.to_string())
+    })?;
+    store.tokens().create(&record).await?;
+    let uses = record.max_uses.map_or_else(|| "unlimited".to_owned(), |uses| uses.to_string());
+    api.audit.record_new_value(format_args!(
+        "token {}, max uses {uses}, expires {}{}{}",
+        record.id,
+        format_timestamp(record.expires_s),
+        if record.ephemeral { ", ephemeral" } else { "" },
+        if record.allow_relay { ", relay allowed" } else { "" },
+    ));
+    let (expected_agents, has_site_key) = (group.expected_agents, request.site_key_placeholder);
+    let install = InstallRequest { token: &token, record: &record, expected_agents, has_site_key };
+    let install = Some(build_install_commands(&api.context.config, &install));
+    Ok(CreateTokenResponse { info: Some(token_to_proto(&record, &group, now_s)), token, install })
 }
 
 /// Checks that the customer in the request, if any, owns the group.

@@ -27,6 +27,8 @@ mod overview;
 mod topology;
 
 use convert::AgentNames;
+use overview::load_traffic_overview;
+use topology::load_topology;
 
 /// Maximum number of edges in a response, which keeps it below gRPC's default limit of 4 MiB.
 const MAX_EDGES: usize = 10_000;
@@ -35,15 +37,15 @@ const MAX_EDGES: usize = 10_000;
 impl Traffic for AdminServices {
     async fn get_overview(&self, request: Request<GetOverviewRequest>) -> RpcResult<Overview> {
         let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
-        Ok(Response::new(api.load_traffic_overview(fanout, request.into_inner()).await?))
+        Ok(Response::new(load_traffic_overview(&api, fanout, request.into_inner()).await?))
     }
 
     async fn get_group(&self, request: Request<GetGroupTrafficRequest>) -> RpcResult<GroupTraffic> {
         let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
-        let names = api.agent_names_in(&group).await?;
-        let mut traffic = api.local_group_traffic(&group, convert::range(params.range()), &names);
+        let names = agent_names_in(&api, &group).await?;
+        let mut traffic = local_group_traffic(&api, &group, convert::range(params.range()), &names);
         if let Some(fanout) = fanout {
             let on_response = |_, peer: GroupTraffic| merge::add_group_traffic(&mut traffic, peer);
             let failures = api.query_all_peers(&fanout, &params, on_response).await?;
@@ -56,14 +58,14 @@ impl Traffic for AdminServices {
 
     async fn get_topology(&self, request: Request<GetTopologyRequest>) -> RpcResult<Topology> {
         let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
-        Ok(Response::new(api.load_topology(fanout, request.into_inner()).await?))
+        Ok(Response::new(load_topology(&api, fanout, request.into_inner()).await?))
     }
 
     async fn get_current(&self, request: Request<GetCurrentTrafficRequest>) -> RpcResult<CurrentTraffic> {
         let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
         let groups = api.store.groups().await.map_err(Problem::from)?;
         let names = AgentNames::new(&api.store.agents().await.map_err(Problem::from)?);
-        let mut current = api.local_current_traffic(&groups, &names);
+        let mut current = local_current_traffic(&api, &groups, &names);
         if let Some(fanout) = fanout {
             let on_response = |_, peer: CurrentTraffic| {
                 merge::add_rates(&mut current.rates, peer.rates);
@@ -82,58 +84,56 @@ impl Traffic for AdminServices {
     }
 }
 
-impl ScopedApi {
-    async fn agent_names_in(&self, group: &GroupRecord) -> Result<AgentNames, Problem> {
-        Ok(AgentNames::new(&self.store.checked_for_group(group)?.agents().list_in_group(group.id).await?))
-    }
+async fn agent_names_in(api: &ScopedApi, group: &GroupRecord) -> Result<AgentNames, Problem> {
+    Ok(AgentNames::new(&api.store.checked_for_group(group)?.agents().list_in_group(group.id).await?))
+}
 
-    fn local_group_traffic(
-        &self,
-        group: &GroupRecord,
-        range: HistoryRange,
-        names: &AgentNames,
-    ) -> GroupTraffic {
-        let (traffic, empty) = (self.store.traffic(), GroupHistory::default());
-        let (history, timeline) = (traffic.group(group).unwrap_or(&empty), traffic.timeline(range));
-        let agents = history.agents().iter().filter_map(|(id, series)| {
-            let steps = convert::sum_steps([series], range, &timeline);
-            steps.iter().any(|step| *step != TrafficCounts::default()).then(|| TrafficSeries {
-                agent_id: id.to_string(),
-                agent_name: names.get(*id),
-                ..convert::series(&steps, &timeline)
-            })
-        });
-        let markers = history.markers().filter(|marker| marker.time_ms >= timeline.start_s * 1_000);
-        let failures = history.failures().iter();
-        GroupTraffic {
-            start_time: time::from_seconds(timeline.start_s),
-            step: Some(time::seconds(timeline.step_s)),
-            recorded_since_time: time::from_seconds(timeline.recorded_since_s),
-            rates: Some(convert::rates(history.current(), traffic.current_window_s())),
-            total: Some(convert::series(&convert::sum_steps([history.total()], range, &timeline), &timeline)),
-            agents: agents.collect(),
-            markers: markers.map(|marker| convert::marker(marker, group, names)).collect(),
-            failures: failures.map(|failure| convert::failure(failure, Some(group), &traffic)).collect(),
-            unreachable: Vec::new(),
-        }
+fn local_group_traffic(
+    api: &ScopedApi,
+    group: &GroupRecord,
+    range: HistoryRange,
+    names: &AgentNames,
+) -> GroupTraffic {
+    let (traffic, empty) = (api.store.traffic(), GroupHistory::default());
+    let (history, timeline) = (traffic.group(group).unwrap_or(&empty), traffic.timeline(range));
+    let agents = history.agents().iter().filter_map(|(id, series)| {
+        let steps = convert::sum_steps([series], range, &timeline);
+        steps.iter().any(|step| *step != TrafficCounts::default()).then(|| TrafficSeries {
+            agent_id: id.to_string(),
+            agent_name: names.get(*id),
+            ..convert::series(&steps, &timeline)
+        })
+    });
+    let markers = history.markers().filter(|marker| marker.time_ms >= timeline.start_s * 1_000);
+    let failures = history.failures().iter();
+    GroupTraffic {
+        start_time: time::from_seconds(timeline.start_s),
+        step: Some(time::seconds(timeline.step_s)),
+        recorded_since_time: time::from_seconds(timeline.recorded_since_s),
+        rates: Some(convert::rates(history.current(), traffic.current_window_s())),
+        total: Some(convert::series(&convert::sum_steps([history.total()], range, &timeline), &timeline)),
+        agents: agents.collect(),
+        markers: markers.map(|marker| convert::marker(marker, group, names)).collect(),
+        failures: failures.map(|failure| convert::failure(failure, Some(group), &traffic)).collect(),
+        unreachable: Vec::new(),
     }
+}
 
-    fn local_current_traffic(&self, groups: &[GroupRecord], names: &AgentNames) -> CurrentTraffic {
-        let traffic = self.store.traffic();
-        let (window_s, gateway) = (traffic.current_window_s(), self.context.gateway.to_string());
-        let (mut total, mut edges) = (CurrentCounts::default(), Vec::new());
-        for (group, history) in groups.iter().filter_map(|group| Some((group, traffic.group(group)?))) {
-            total += history.current();
-            edges.extend(history.edges().map(|(key, current)| TrafficEdge {
-                gateway: gateway.clone(),
-                group: group.label(),
-                agent_id: key.agent.map(|id| id.to_string()).unwrap_or_default(),
-                agent_name: key.agent.map(|id| names.get(id)).unwrap_or_default(),
-                resource: key.resource.to_string(),
-                rates: Some(convert::rates(current, window_s)),
-                connect_duration: convert::mean_connect_duration(current.counts),
-            }));
-        }
-        CurrentTraffic { rates: Some(convert::rates(total, window_s)), edges, unreachable: Vec::new() }
+fn local_current_traffic(api: &ScopedApi, groups: &[GroupRecord], names: &AgentNames) -> CurrentTraffic {
+    let traffic = api.store.traffic();
+    let (window_s, gateway) = (traffic.current_window_s(), api.context.gateway.to_string());
+    let (mut total, mut edges) = (CurrentCounts::default(), Vec::new());
+    for (group, history) in groups.iter().filter_map(|group| Some((group, traffic.group(group)?))) {
+        total += history.current();
+        edges.extend(history.edges().map(|(key, current)| TrafficEdge {
+            gateway: gateway.clone(),
+            group: group.label(),
+            agent_id: key.agent.map(|id| id.to_string()).unwrap_or_default(),
+            agent_name: key.agent.map(|id| names.get(id)).unwrap_or_default(),
+            resource: key.resource.to_string(),
+            rates: Some(convert::rates(current, window_s)),
+            connect_duration: convert::mean_connect_duration(current.counts),
+        }));
     }
+    CurrentTraffic { rates: Some(convert::rates(total, window_s)), edges, unreachable: Vec::new() }
 }

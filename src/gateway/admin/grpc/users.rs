@@ -19,6 +19,8 @@ use warren_store::{Creator, Scope, UserRecord, UserRole, UserToken, clock::now_s
 
 use super::{AdminServices, RpcResult};
 use crate::{
+    api::revoke_issued_credentials::find_deleted_creator,
+    api::revoke_issued_credentials::list_or_revoke_issued_credentials,
     api::{
         ScopedApi, pagination,
         revoke_issued_credentials::{creator_name, describe_expiry},
@@ -36,7 +38,7 @@ pub(crate) const MAX_TOKEN_OVERLAP: Duration = Duration::from_secs(30 * 86_400);
 impl Users for AdminServices {
     async fn create(&self, request: Request<CreateUserRequest>) -> RpcResult<CreateUserResponse> {
         let apply = |api: ScopedApi, actor: Actor, params: CreateUserRequest| async move {
-            let scope = api.resolve_new_user_scope(&params).await?;
+            let scope = resolve_new_user_scope(&api, &params).await?;
             let ttl = validate::duration_seconds("ttl", params.ttl, MAX_TOKEN_LIFETIME)?;
             let (secret, token) = generate_token(ttl.unwrap_or_default(), now_s());
             let user = UserRecord {
@@ -124,11 +126,11 @@ impl Users for AdminServices {
                     user.id
                 }
                 Err(problem) if params.revoke_tokens && problem.code == Code::NotFound => {
-                    api.find_deleted_creator(&params.user).await?.ok_or(problem)?
+                    find_deleted_creator(&api, &params.user).await?.ok_or(problem)?
                 }
                 Err(problem) => return Err(problem),
             };
-            api.list_or_revoke_issued_credentials(id, params.revoke_tokens).await
+            list_or_revoke_issued_credentials(&api, id, params.revoke_tokens).await
         };
         self.run_audited_change(request, "users.delete", apply, |params| params.user.clone()).await
     }
@@ -166,15 +168,13 @@ impl Users for AdminServices {
     }
 }
 
-impl ScopedApi {
-    /// Returns the scope of a new user, which defaults to that of its creator.
-    async fn resolve_new_user_scope(&self, request: &CreateUserRequest) -> Result<Scope, Problem> {
-        match (request.customer.as_str(), request.group.as_str()) {
-            ("", "") => Ok(self.store.scope().clone()),
-            (customer, "") => Ok(Scope::Customer(self.find_customer(customer).await?.into())),
-            ("", group) => Ok(Scope::from(&self.find_group(group).await?)),
-            _ => Err(Problem::invalid_field("group", "cannot be combined with `customer`")),
-        }
+/// Returns the scope of a new user, which defaults to that of its creator.
+async fn resolve_new_user_scope(api: &ScopedApi, request: &CreateUserRequest) -> Result<Scope, Problem> {
+    match (request.customer.as_str(), request.group.as_str()) {
+        ("", "") => Ok(api.store.scope().clone()),
+        (customer, "") => Ok(Scope::Customer(api.find_customer(customer).await?.into())),
+        ("", group) => Ok(Scope::from(&api.find_group(group).await?)),
+        _ => Err(Problem::invalid_field("group", "cannot be combined with `customer`")),
     }
 }
 

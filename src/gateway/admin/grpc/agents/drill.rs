@@ -15,6 +15,7 @@ use warren_core::state::HealthState;
 use warren_proxy::registry::DrillMode;
 use warren_store::{AgentRecord, GroupRecord};
 
+use super::find_unrevoked_agent;
 use crate::{
     api::ScopedApi,
     error::Problem,
@@ -27,103 +28,104 @@ pub(crate) const MAX_DRILL_DURATION: Duration = Duration::from_secs(300);
 /// How long an agent may need to reconnect after a drill ends.
 const RECONNECT_MARGIN: Duration = Duration::from_secs(10);
 
-impl ScopedApi {
-    pub(crate) async fn run_drill(
-        &self,
-        fanout: Option<FanoutContext>,
-        is_forwarded: bool,
-        params: DrillAgentRequest,
-    ) -> Result<DrillAgentResponse, Problem> {
-        let seconds =
-            validate::duration_seconds("duration", params.duration, MAX_DRILL_DURATION)?.unwrap_or_default();
-        let (agent, group) = self.find_unrevoked_agent(&params.agent).await?;
-        let registry = &self.context.registry;
-        let mut had_tunnel = registry.is_agent_connected(group.id, agent.id);
-        if seconds == 0 {
-            registry.drills().end_drill(group.id, agent.id);
-        } else {
-            let mode = if params.disconnect { DrillMode::Disconnect } else { DrillMode::Drain };
-            let duration = Duration::from_secs(seconds);
-            self.ensure_sessions_can_resume(mode, duration)?;
-            if had_tunnel {
-                self.ensure_failover_exists(&group, &agent).await?;
-            }
-            registry.drills().begin_drill(group.id, agent.id, mode, duration).map_err(|other| {
-                let message = format!("a drill is already running on agent {other}; wait for it to finish");
-                Problem::new(Code::FailedPrecondition, "drill_in_progress", message)
-            })?;
+pub(crate) async fn run_drill(
+    api: &ScopedApi,
+    fanout: Option<FanoutContext>,
+    is_forwarded: bool,
+    params: DrillAgentRequest,
+) -> Result<DrillAgentResponse, Problem> {
+    let seconds =
+        validate::duration_seconds("duration", params.duration, MAX_DRILL_DURATION)?.unwrap_or_default();
+    let (agent, group) = find_unrevoked_agent(api, &params.agent).await?;
+    let registry = &api.context.registry;
+    let mut had_tunnel = registry.is_agent_connected(group.id, agent.id);
+    if seconds == 0 {
+        registry.drills().end_drill(group.id, agent.id);
+    } else {
+        let mode = if params.disconnect { DrillMode::Disconnect } else { DrillMode::Drain };
+        let duration = Duration::from_secs(seconds);
+        ensure_sessions_can_resume(api, mode, duration)?;
+        if had_tunnel {
+            ensure_failover_exists(api, &group, &agent).await?;
         }
-        let request = DrillAgentRequest { agent: agent.id.to_string(), ..params };
-        let failures = match &fanout {
-            Some(fanout) => {
-                let on_response = |_, response: DrillAgentResponse| had_tunnel |= response.was_connected;
-                self.query_all_peers(fanout, &request, on_response).await?
-            }
-            None => Default::default(),
-        };
-        if !had_tunnel && !is_forwarded && seconds > 0 {
-            registry.drills().end_drill(group.id, agent.id);
-            if let Some(fanout) = &fanout {
-                let cancel = DrillAgentRequest { duration: None, ..request };
-                self.query_all_peers(fanout, &cancel, |_, DrillAgentResponse { .. }| {}).await?;
-            }
-            return Err(not_connected_error(&agent, failures));
-        }
-        let failures = failures.into_iter().map(|(gateway, failure)| UnreachableGateway {
-            gateway: gateway.to_string(),
-            message: failure.message,
-        });
-        Ok(DrillAgentResponse { unreachable: failures.collect(), was_connected: had_tunnel })
+        registry.drills().begin_drill(group.id, agent.id, mode, duration).map_err(|other| {
+            let message = format!("a drill is already running on agent {other}; wait for it to finish");
+            Problem::new(Code::FailedPrecondition, "drill_in_progress", message)
+        })?;
     }
-
-    /// Rejects a disconnect that would outlast the resume timeout of the agent's open sessions.
-    fn ensure_sessions_can_resume(&self, mode: DrillMode, duration: Duration) -> Result<(), Problem> {
-        let max_duration = self.context.config.tunnel.resume_timeout.saturating_sub(RECONNECT_MARGIN);
-        if mode == DrillMode::Drain || duration <= max_duration {
-            return Ok(());
+    let request = DrillAgentRequest { agent: agent.id.to_string(), ..params };
+    let failures = match &fanout {
+        Some(fanout) => {
+            let on_response = |_, response: DrillAgentResponse| had_tunnel |= response.was_connected;
+            api.query_all_peers(fanout, &request, on_response).await?
         }
+        None => Default::default(),
+    };
+    if !had_tunnel && !is_forwarded && seconds > 0 {
+        registry.drills().end_drill(group.id, agent.id);
+        if let Some(fanout) = &fanout {
+            let cancel = DrillAgentRequest { duration: None, ..request };
+            api.query_all_peers(fanout, &cancel, |_, DrillAgentResponse { .. }| {}).await?;
+        }
+        return Err(not_connected_error(&agent, failures));
+    }
+    let failures = failures.into_iter().map(|(gateway, failure)| UnreachableGateway {
+        gateway: gateway.to_string(),
+        message: failure.message,
+    });
+    Ok(DrillAgentResponse { unreachable: failures.collect(), was_connected: had_tunnel })
+}
+
+/// Rejects a disconnect that would outlast the resume timeout of the agent's open sessions.
+fn ensure_sessions_can_resume(api: &ScopedApi, mode: DrillMode, duration: Duration) -> Result<(), Problem> {
+    let max_duration = api.context.config.tunnel.resume_timeout.saturating_sub(RECONNECT_MARGIN);
+    if mode == DrillMode::Drain || duration <= max_duration {
+        return Ok(());
+    }
+    let message = format!(
+        "open sessions would fail if an agent were disconnected for more than {}s; shorten the drill or raise the gateway's `tunnel.resume_timeout`",
+        max_duration.as_secs()
+    );
+    Err(Problem::new(Code::FailedPrecondition, "active_sessions", message))
+}
+
+/// Rejects a drill that would make any resource unreachable.
+async fn ensure_failover_exists(
+    api: &ScopedApi,
+    group: &GroupRecord,
+    agent: &AgentRecord,
+) -> Result<(), Problem> {
+    let overview = api.load_overview(group.clone()).await?;
+    let name = &agent.name;
+    if !overview.accepts_sessions(agent.id) {
         let message = format!(
-            "open sessions would fail if an agent were disconnected for more than {}s; shorten the drill or raise the gateway's `tunnel.resume_timeout`",
-            max_duration.as_secs()
+            "cannot run a drill on agent `{name}` ({}) because it is not accepting sessions (status: {})",
+            agent.id,
+            overview.agent_status(agent).json_name()
         );
-        Err(Problem::new(Code::FailedPrecondition, "active_sessions", message))
+        return Err(Problem::new(Code::FailedPrecondition, "not_serving", message));
     }
-
-    /// Rejects a drill that would make any resource unreachable.
-    async fn ensure_failover_exists(&self, group: &GroupRecord, agent: &AgentRecord) -> Result<(), Problem> {
-        let overview = self.load_overview(group.clone()).await?;
-        let name = &agent.name;
-        if !overview.accepts_sessions(agent.id) {
-            let message = format!(
-                "cannot run a drill on agent `{name}` ({}) because it is not accepting sessions (status: {})",
-                agent.id,
-                overview.agent_status(agent).json_name()
-            );
-            return Err(Problem::new(Code::FailedPrecondition, "not_serving", message));
-        }
-        let reject = |message| Err(Problem::new(Code::FailedPrecondition, "no_failover_agent", message));
-        let other_agents = overview.agents.iter().map(|other| other.id).filter(|id| *id != agent.id);
-        let other_agents: Vec<_> = other_agents.filter(|id| overview.accepts_sessions(*id)).collect();
-        if other_agents.is_empty() {
-            return reject(format!(
-                "cannot run a drill on agent `{name}` ({}) because it is the only available agent in its group",
-                agent.id
-            ));
-        }
-        let Some(view) = overview.snapshot() else { return Ok(()) };
-        let can_reach = |id, resource| {
-            view.selects(id, resource) && view.resource_status(id, resource) != HealthState::Down
-        };
-        let stranded = view.resources.keys().find(|resource| {
-            can_reach(agent.id, resource) && !other_agents.iter().any(|other| can_reach(*other, resource))
-        });
-        match stranded {
-            Some(resource) => reject(format!(
-                "cannot run a drill on agent `{name}` ({}) because no other agent can serve resource `{resource}`",
-                agent.id
-            )),
-            None => Ok(()),
-        }
+    let reject = |message| Err(Problem::new(Code::FailedPrecondition, "no_failover_agent", message));
+    let other_agents = overview.agents.iter().map(|other| other.id).filter(|id| *id != agent.id);
+    let other_agents: Vec<_> = other_agents.filter(|id| overview.accepts_sessions(*id)).collect();
+    if other_agents.is_empty() {
+        return reject(format!(
+            "cannot run a drill on agent `{name}` ({}) because it is the only available agent in its group",
+            agent.id
+        ));
+    }
+    let Some(view) = overview.snapshot() else { return Ok(()) };
+    let can_reach =
+        |id, resource| view.selects(id, resource) && view.resource_status(id, resource) != HealthState::Down;
+    let stranded = view.resources.keys().find(|resource| {
+        can_reach(agent.id, resource) && !other_agents.iter().any(|other| can_reach(*other, resource))
+    });
+    match stranded {
+        Some(resource) => reject(format!(
+            "cannot run a drill on agent `{name}` ({}) because no other agent can serve resource `{resource}`",
+            agent.id
+        )),
+        None => Ok(()),
     }
 }
 

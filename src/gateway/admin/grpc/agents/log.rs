@@ -12,24 +12,25 @@ const MAX_LINES: u32 = 1_000;
 /// Maximum length of a returned line, in bytes. Agents are not trusted to limit it.
 const MAX_LINE_BYTES: usize = 4_200;
 
-impl ScopedApi {
-    pub(crate) async fn fetch_agent_log(&self, params: GetAgentLogRequest) -> Result<AgentLog, Problem> {
-        let agent = self.find_agent(&params.agent).await?;
-        let limit = if params.limit == 0 { DEFAULT_LINES } else { params.limit.min(MAX_LINES) };
-        let request = LogRequest { after: params.after_line, limit, verbose: params.debug };
-        let response = runtime::fetch_agent_log(&self.context.registry, agent.group, agent.id, request).await;
-        let Some(response) = response else {
-            let message = format!("agent `{}` is not connected to this gateway", agent.name);
-            return Err(Problem::new(Code::Unavailable, "no_tunnel", message));
-        };
-        let response = response.map_err(|status| match status.code() {
-            Code::PermissionDenied => {
-                Problem::new(Code::PermissionDenied, "remote_logs_disabled", status.message())
-            }
-            _ => Problem::new(Code::Unavailable, "unreachable", status.message()),
-        })?;
-        let lines = response.lines.iter().take(limit as usize);
-        let lines = lines.map(|line| truncate(line, MAX_LINE_BYTES).into_owned());
-        Ok(AgentLog { lines: lines.collect(), last_line: response.last })
-    }
+pub(crate) async fn fetch_agent_log(
+    api: &ScopedApi,
+    params: GetAgentLogRequest,
+) -> Result<AgentLog, Problem> {
+    let agent = api.find_agent(&params.agent).await?;
+    let limit = if params.limit == 0 { DEFAULT_LINES } else { params.limit.min(MAX_LINES) };
+    let request = LogRequest { after: params.after_line, limit, verbose: params.debug };
+    let response = runtime::fetch_agent_log(&api.context.registry, agent.group, agent.id, request).await;
+    let Some(response) = response else {
+        let message = format!("agent `{}` is not connected to this gateway", agent.name);
+        return Err(Problem::new(Code::Unavailable, "no_tunnel", message));
+    };
+    let response = response.map_err(|status| match status.code() {
+        Code::PermissionDenied => {
+            Problem::new(Code::PermissionDenied, "remote_logs_disabled", status.message())
+        }
+        _ => Problem::new(Code::Unavailable, "unreachable", status.message()),
+    })?;
+    let lines = response.lines.iter().take(limit as usize);
+    let lines = lines.map(|line| truncate(line, MAX_LINE_BYTES).into_owned());
+    Ok(AgentLog { lines: lines.collect(), last_line: response.last })
 }

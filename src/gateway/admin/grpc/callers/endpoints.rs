@@ -15,100 +15,97 @@ use warren_store::{CallerRecord, DedicatedPort, GroupRecord};
 
 use crate::api::ScopedApi;
 
-impl ScopedApi {
-    /// Returns the host through which callers reach a local listen address.
-    fn public_host(&self, listen: SocketAddr) -> String {
-        if !listen.ip().is_unspecified() {
-            return listen.ip().to_string();
-        }
-        self.context.config.public_url.as_ref().map_or("localhost", |url| url.host()).to_owned()
+/// Returns the host through which callers reach a local listen address.
+fn public_host(api: &ScopedApi, listen: SocketAddr) -> String {
+    if !listen.ip().is_unspecified() {
+        return listen.ip().to_string();
     }
+    api.context.config.public_url.as_ref().map_or("localhost", |url| url.host()).to_owned()
+}
 
-    /// Returns the host name and port of a resource under the gateway's domain, if it has one.
-    pub(crate) fn resource_host_name(
-        &self,
-        group: &GroupRecord,
-        name: &Name,
-        resource: &Resource,
-    ) -> Option<(String, u16)> {
-        let config = &self.context.config;
-        let host = config.domain.as_ref()?.resource_host(group.id, &group.label(), name);
-        let has_host_name = resource.protocol().is_some_and(Protocol::routes_by_host_name)
-            || config.trust_source_networks
-                && matches!(resource.callers, SourceAcl::Networks(_))
-                && resource.protocol().is_none();
-        has_host_name
-            .then(|| (host, config.public_url.as_ref().map_or(config.listen.port(), |url| url.port())))
-    }
+/// Returns the host name and port of a resource under the gateway's domain, if it has one.
+pub(crate) fn resource_host_name(
+    api: &ScopedApi,
+    group: &GroupRecord,
+    name: &Name,
+    resource: &Resource,
+) -> Option<(String, u16)> {
+    let config = &api.context.config;
+    let host = config.domain.as_ref()?.resource_host(group.id, &group.label(), name);
+    let has_host_name = resource.protocol().is_some_and(Protocol::routes_by_host_name)
+        || config.trust_source_networks
+            && matches!(resource.callers, SourceAcl::Networks(_))
+            && resource.protocol().is_none();
+    has_host_name.then(|| (host, config.public_url.as_ref().map_or(config.listen.port(), |url| url.port())))
+}
 
-    /// Returns the host through which callers reach their dedicated ports.
-    pub(super) fn dedicated_host(&self) -> String {
-        let config = &self.context.config.ingress;
-        let configured = config.dedicated_host.as_ref().map(|host| host.as_str().to_owned());
-        configured.unwrap_or_else(|| self.public_host(SocketAddr::new(config.host, 0)))
-    }
+/// Returns the host through which callers reach their dedicated ports.
+pub(super) fn dedicated_host(api: &ScopedApi) -> String {
+    let config = &api.context.config.ingress;
+    let configured = config.dedicated_host.as_ref().map(|host| host.as_str().to_owned());
+    configured.unwrap_or_else(|| public_host(api, SocketAddr::new(config.host, 0)))
+}
 
-    /// Returns an endpoint for each of the caller's dedicated `ports` or, if it does not use any, for each
-    /// resource that it may use.
-    pub(super) fn list_endpoints(
-        &self,
-        caller: &CallerRecord,
-        groups: &[GroupRecord],
-        ports: &[DedicatedPort],
-        token: &str,
-    ) -> Vec<Endpoint> {
-        let is_granted = |group: &&GroupRecord| caller.allow.iter().any(|grant| grant.group == group.id);
-        let groups: Vec<_> = groups.iter().filter(is_granted).cloned().collect();
-        let mut endpoints = Vec::new();
-        for group in &groups {
-            let table = self.routing_table(group);
-            let mut add = |name: &Name, resource, address, auth: Auth| {
-                let endpoint = Endpoint {
-                    resource: format!("{}/{name}", group.label()),
-                    auth: auth.into(),
-                    ..Endpoint::default()
-                };
-                endpoints.push(complete_endpoint(endpoint, resource, address, &caller.name, token));
+/// Returns an endpoint for each of the caller's dedicated `ports` or, if it does not use any, for each
+/// resource that it may use.
+pub(super) fn list_endpoints(
+    api: &ScopedApi,
+    caller: &CallerRecord,
+    groups: &[GroupRecord],
+    ports: &[DedicatedPort],
+    token: &str,
+) -> Vec<Endpoint> {
+    let is_granted = |group: &&GroupRecord| caller.allow.iter().any(|grant| grant.group == group.id);
+    let groups: Vec<_> = groups.iter().filter(is_granted).cloned().collect();
+    let mut endpoints = Vec::new();
+    for group in &groups {
+        let table = api.routing_table(group);
+        let mut add = |name: &Name, resource, address, auth: Auth| {
+            let endpoint = Endpoint {
+                resource: format!("{}/{name}", group.label()),
+                auth: auth.into(),
+                ..Endpoint::default()
             };
-            for port in ports.iter().filter(|port| port.group == group.id) {
-                let resource = table.resources.get(&port.resource).map(|entry| &entry.resource);
-                add(&port.resource, resource, Some((self.dedicated_host(), port.port)), Auth::DedicatedPort);
-            }
-            if caller.dedicated_port.is_some() {
-                continue;
-            }
-            let may_use = |name: &Name| caller.allow.iter().any(|grant| grant.covers(group.id, name));
-            for (name, entry) in table.resources.iter().filter(|(name, _)| may_use(name)) {
-                let (address, auth) = self.shared_endpoint(group, name, &entry.resource);
-                add(name, Some(&entry.resource), address, auth);
-            }
+            endpoints.push(complete_endpoint(endpoint, resource, address, &caller.name, token));
+        };
+        for port in ports.iter().filter(|port| port.group == group.id) {
+            let resource = table.resources.get(&port.resource).map(|entry| &entry.resource);
+            add(&port.resource, resource, Some((dedicated_host(api), port.port)), Auth::DedicatedPort);
         }
-        endpoints
+        if caller.dedicated_port.is_some() {
+            continue;
+        }
+        let may_use = |name: &Name| caller.allow.iter().any(|grant| grant.covers(group.id, name));
+        for (name, entry) in table.resources.iter().filter(|(name, _)| may_use(name)) {
+            let (address, auth) = shared_endpoint(api, group, name, &entry.resource);
+            add(name, Some(&entry.resource), address, auth);
+        }
     }
+    endpoints
+}
 
-    /// Returns the host and port that all of a resource's callers share, if any, and how they are protected.
-    fn shared_endpoint(
-        &self,
-        group: &GroupRecord,
-        name: &Name,
-        resource: &Resource,
-    ) -> (Option<(String, u16)>, Auth) {
-        // Plain TCP clients do not use TLS by default, which a host name requires.
-        if let Some(host) =
-            self.resource_host_name(group, name, resource).filter(|_| resource.protocol().is_some())
-        {
-            // A host name requires a token, unless the gateway trusts the resource's allowed source networks.
-            let is_trusted = self.context.config.trust_source_networks
-                && matches!(resource.callers, SourceAcl::Networks(_));
-            return (Some(host), if is_trusted { convert::auth(resource) } else { Auth::Token });
-        }
-        // Omit a port that rejects all callers.
-        let is_open =
-            |listen: &SocketAddr| !resource.is_port_closed() && !resource.needs_access_choice(listen.ip());
-        match self.context.ingress.address(group.id, name).filter(is_open) {
-            Some(listen) => (Some((self.public_host(listen), listen.port())), convert::auth(resource)),
-            None => (None, Auth::Token),
-        }
+/// Returns the host and port that all of a resource's callers share, if any, and how they are protected.
+fn shared_endpoint(
+    api: &ScopedApi,
+    group: &GroupRecord,
+    name: &Name,
+    resource: &Resource,
+) -> (Option<(String, u16)>, Auth) {
+    // Plain TCP clients do not use TLS by default, which a host name requires.
+    if let Some(host) =
+        resource_host_name(api, group, name, resource).filter(|_| resource.protocol().is_some())
+    {
+        // A host name requires a token, unless the gateway trusts the resource's allowed source networks.
+        let is_trusted =
+            api.context.config.trust_source_networks && matches!(resource.callers, SourceAcl::Networks(_));
+        return (Some(host), if is_trusted { convert::auth(resource) } else { Auth::Token });
+    }
+    // Omit a port that rejects all callers.
+    let is_open =
+        |listen: &SocketAddr| !resource.is_port_closed() && !resource.needs_access_choice(listen.ip());
+    match api.context.ingress.address(group.id, name).filter(is_open) {
+        Some(listen) => (Some((public_host(api, listen), listen.port())), convert::auth(resource)),
+        None => (None, Auth::Token),
     }
 }
 

@@ -14,39 +14,37 @@ const MAX_MESSAGE_BYTES: usize = 500;
 /// Caps the duration that an agent reports. Very large values cannot be encoded as JSON.
 const MAX_PROBE_DURATION: Duration = Duration::from_secs(3_600);
 
-impl ScopedApi {
-    pub(crate) async fn test_resource(
-        &self,
-        request: TestResourceRequest,
-    ) -> Result<TestResourceResponse, Problem> {
-        let group = self.find_group(&request.group).await?;
-        let name: Name = crate::validate::parse_field("name", &request.name)?;
-        let view = self.routing_table(&group);
-        if !view.resources.contains_key(&name) {
-            return Err(Problem::not_found("resource", name.as_str()));
-        }
-        let mut probes: BTreeMap<_, _> =
-            probe_resource(&self.context.registry, group.id, &name).await.into_iter().collect();
-        let results = view.members.iter().filter(|(id, _)| view.selects(**id, &name)).map(|(id, member)| {
-            let (agent_id, agent_name) = (id.to_string(), member.name.clone());
-            let Some(probe) = probes.remove(id) else {
-                let message = "the agent is not connected to this gateway".to_owned();
-                return ProbeResult {
-                    agent_id,
-                    agent_name,
-                    result: NO_TUNNEL.to_owned(),
-                    message,
-                    duration: None,
-                };
-            };
-            // The agent's result is untrusted, so accept only a short identifier.
-            let is_identifier = probe.result.len() <= 20
-                && probe.result.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-            let result = if is_identifier { probe.result } else { "unknown".to_owned() };
-            let message = truncate(&probe.detail, MAX_MESSAGE_BYTES).into();
-            let duration = Duration::from_micros(probe.duration_us).min(MAX_PROBE_DURATION).try_into().ok();
-            ProbeResult { agent_id, agent_name, result, message, duration }
-        });
-        Ok(TestResourceResponse { results: results.collect() })
+pub(crate) async fn test_resource(
+    api: &ScopedApi,
+    request: TestResourceRequest,
+) -> Result<TestResourceResponse, Problem> {
+    let group = api.find_group(&request.group).await?;
+    let name: Name = crate::validate::parse_field("name", &request.name)?;
+    let view = api.routing_table(&group);
+    if !view.resources.contains_key(&name) {
+        return Err(Problem::not_found("resource", name.as_str()));
     }
+    let mut probes: BTreeMap<_, _> =
+        probe_resource(&api.context.registry, group.id, &name).await.into_iter().collect();
+    let results = view.members.iter().filter(|(id, _)| view.selects(**id, &name)).map(|(id, member)| {
+        let (agent_id, agent_name) = (id.to_string(), member.name.clone());
+        let Some(probe) = probes.remove(id) else {
+            let message = "the agent is not connected to this gateway".to_owned();
+            return ProbeResult {
+                agent_id,
+                agent_name,
+                result: NO_TUNNEL.to_owned(),
+                message,
+                duration: None,
+            };
+        };
+        // The agent's result is untrusted, so accept only a short identifier.
+        let is_identifier = probe.result.len() <= 20
+            && probe.result.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+        let result = if is_identifier { probe.result } else { "unknown".to_owned() };
+        let message = truncate(&probe.detail, MAX_MESSAGE_BYTES).into();
+        let duration = Duration::from_micros(probe.duration_us).min(MAX_PROBE_DURATION).try_into().ok();
+        ProbeResult { agent_id, agent_name, result, message, duration }
+    });
+    Ok(TestResourceResponse { results: results.collect() })
 }

@@ -18,6 +18,7 @@ use super::{
     merge,
 };
 use crate::{
+    api::group_summary::summarize_groups,
     api::{
         ScopedApi,
         group_summary::GroupSummary,
@@ -37,136 +38,128 @@ struct GroupRow {
     online_agents: u32,
 }
 
-impl ScopedApi {
-    pub(super) async fn load_traffic_overview(
-        &self,
-        fanout: Option<FanoutContext>,
-        request: GetOverviewRequest,
-    ) -> Result<Overview, Problem> {
-        let filter = MetadataFilter::parse(&request.search, "", &[])?;
-        let mut groups = self.store.groups().await?;
-        self.retain_customer_groups(&mut groups, &request.customer).await?;
-        groups.retain(|group| request.search.is_empty() || filter.matches(&group.label(), &group.metadata));
-        let (mut summaries, agents) = (self.summarize_groups(groups).await?, self.store.agents().await?);
-        let range = convert::range(request.range());
-        let mut overview = self.local_totals(&summaries, &agents, &request);
-        if let Some(fanout) = fanout {
-            let remote =
-                summaries.iter().map(|summary| summary.group.id).filter(|id| self.is_served_by_peer(*id));
-            let mut remote: BTreeSet<_> = remote.map(|id| id.to_string()).collect();
-            overview.groups = self.local_activities(&summaries, range);
-            // Peers may see different groups as unhealthy, so fetch all of their groups and paginate here.
-            let unpaged = GetOverviewRequest {
-                unhealthy: false,
-                page_size: 0,
-                page_token: String::new(),
-                ..request.clone()
-            };
-            let on_response = |_, peer: Overview| add_peer_overview(&mut overview, peer, &mut remote);
-            let failures = self.query_all_peers(&fanout, &unpaged, on_response).await?;
-            overview.unreachable = unreachable_gateways(failures);
-            let mut all: Vec<_> =
-                overview.groups.drain(..).filter_map(|mut row| Some((row.group.take()?, row))).collect();
-            count_and_paginate(
-                &mut overview,
-                &mut all,
-                &request,
-                |(group, _)| GroupRow {
-                    is_unhealthy: group.state() != GroupState::Healthy,
-                    agents: group.agents,
-                    online_agents: group.online_agents,
-                },
-                |(group, _)| [&group.customer, "/", &group.name].concat(),
-            )?;
-            overview.groups =
-                all.into_iter().map(|(group, row)| GroupActivity { group: Some(group), ..row }).collect();
-        } else {
-            count_and_paginate(
-                &mut overview,
-                &mut summaries,
-                &request,
-                |summary| GroupRow {
-                    is_unhealthy: summary.is_unhealthy(),
-                    agents: summary.agents,
-                    online_agents: summary.health.online_agents,
-                },
-                |summary| pagination::group_sort_key(&summary.group),
-            )?;
-            overview.groups = self.local_activities(&summaries, range);
-        }
-        merge::sort_newest_first(&mut overview.markers, &mut overview.failures);
-        overview.markers.truncate(MAX_RECENT);
-        overview.failures.truncate(MAX_RECENT);
-        Ok(overview)
-    }
-
-    /// Returns an overview with this gateway's traffic, markers and failures, but without groups.
-    fn local_totals(
-        &self,
-        summaries: &[GroupSummary],
-        agents: &[AgentRecord],
-        request: &GetOverviewRequest,
-    ) -> Overview {
-        let (traffic, range) = (self.store.traffic(), convert::range(request.range()));
-        let timeline = traffic.timeline(range);
-        let histories =
-            summaries.iter().filter_map(|summary| Some((&summary.group, traffic.group(&summary.group)?)));
-        let histories: Vec<_> = histories.collect();
-        let mut current = CurrentCounts::default();
-        histories.iter().for_each(|(_, history)| current += history.current());
-        let is_unfiltered = request.customer.is_empty() && request.search.is_empty();
-        let steps = match traffic.total().filter(|_| is_unfiltered) {
-            Some(total) => convert::sum_steps([total], range, &timeline),
-            None => {
-                convert::sum_steps(histories.iter().map(|(_, history)| history.total()), range, &timeline)
-            }
+pub(super) async fn load_traffic_overview(
+    api: &ScopedApi,
+    fanout: Option<FanoutContext>,
+    request: GetOverviewRequest,
+) -> Result<Overview, Problem> {
+    let filter = MetadataFilter::parse(&request.search, "", &[])?;
+    let mut groups = api.store.groups().await?;
+    api.retain_customer_groups(&mut groups, &request.customer).await?;
+    groups.retain(|group| request.search.is_empty() || filter.matches(&group.label(), &group.metadata));
+    let (mut summaries, agents) = (summarize_groups(api, groups).await?, api.store.agents().await?);
+    let range = convert::range(request.range());
+    let mut overview = local_totals(api, &summaries, &agents, &request);
+    if let Some(fanout) = fanout {
+        let remote = summaries.iter().map(|summary| summary.group.id).filter(|id| api.is_served_by_peer(*id));
+        let mut remote: BTreeSet<_> = remote.map(|id| id.to_string()).collect();
+        overview.groups = local_activities(api, &summaries, range);
+        // Peers may see different groups as unhealthy, so fetch all of their groups and paginate here.
+        let unpaged = GetOverviewRequest {
+            unhealthy: false,
+            page_size: 0,
+            page_token: String::new(),
+            ..request.clone()
         };
+        let on_response = |_, peer: Overview| add_peer_overview(&mut overview, peer, &mut remote);
+        let failures = api.query_all_peers(&fanout, &unpaged, on_response).await?;
+        overview.unreachable = unreachable_gateways(failures);
+        let mut all: Vec<_> =
+            overview.groups.drain(..).filter_map(|mut row| Some((row.group.take()?, row))).collect();
+        count_and_paginate(
+            &mut overview,
+            &mut all,
+            &request,
+            |(group, _)| GroupRow {
+                is_unhealthy: group.state() != GroupState::Healthy,
+                agents: group.agents,
+                online_agents: group.online_agents,
+            },
+            |(group, _)| [&group.customer, "/", &group.name].concat(),
+        )?;
+        overview.groups =
+            all.into_iter().map(|(group, row)| GroupActivity { group: Some(group), ..row }).collect();
+    } else {
+        count_and_paginate(
+            &mut overview,
+            &mut summaries,
+            &request,
+            |summary| GroupRow {
+                is_unhealthy: summary.is_unhealthy(),
+                agents: summary.agents,
+                online_agents: summary.health.online_agents,
+            },
+            |summary| pagination::group_sort_key(&summary.group),
+        )?;
+        overview.groups = local_activities(api, &summaries, range);
+    }
+    merge::sort_newest_first(&mut overview.markers, &mut overview.failures);
+    overview.markers.truncate(MAX_RECENT);
+    overview.failures.truncate(MAX_RECENT);
+    Ok(overview)
+}
 
-        // The newest markers are all in the groups that changed last, and likewise for failures.
-        let changed = histories.iter().filter_map(|entry| Some((entry.1.markers().next()?.time_ms, entry)));
-        let markers = keep_newest(changed).flat_map(|(group, history)| {
-            history.markers().map(move |marker| (marker.time_ms, (*group, marker)))
-        });
-        let markers: Vec<_> = keep_newest(markers).collect();
-        let named: BTreeSet<_> = markers.iter().filter_map(|(_, marker)| marker.change.agent()).collect();
-        let names = AgentNames::from_records(agents.iter().filter(|agent| named.contains(&agent.id)));
+/// Returns an overview with this gateway's traffic, markers and failures, but without groups.
+fn local_totals(
+    api: &ScopedApi,
+    summaries: &[GroupSummary],
+    agents: &[AgentRecord],
+    request: &GetOverviewRequest,
+) -> Overview {
+    let (traffic, range) = (api.store.traffic(), convert::range(request.range()));
+    let timeline = traffic.timeline(range);
+    let histories =
+        summaries.iter().filter_map(|summary| Some((&summary.group, traffic.group(&summary.group)?)));
+    let histories: Vec<_> = histories.collect();
+    let mut current = CurrentCounts::default();
+    histories.iter().for_each(|(_, history)| current += history.current());
+    let is_unfiltered = request.customer.is_empty() && request.search.is_empty();
+    let steps = match traffic.total().filter(|_| is_unfiltered) {
+        Some(total) => convert::sum_steps([total], range, &timeline),
+        None => convert::sum_steps(histories.iter().map(|(_, history)| history.total()), range, &timeline),
+    };
 
-        let ungrouped = traffic.failures_without_group().iter().filter(|_| is_unfiltered);
-        let failing = histories.iter().map(|entry| (entry.1.last_failure_ms(), entry));
-        let failures = keep_newest(failing)
-            .flat_map(|(group, history)| {
-                history.failures().iter().map(move |failure| (Some(*group), failure))
-            })
-            .chain(ungrouped.map(|failure| (None, failure)));
-        let failures = keep_newest(failures.map(|entry| (entry.1.last_ms, entry)));
-        Overview {
-            rates: Some(convert::rates(current, traffic.current_window_s())),
-            start_time: time::from_seconds(timeline.start_s),
-            step: Some(time::seconds(timeline.step_s)),
-            recorded_since_time: time::from_seconds(timeline.recorded_since_s),
-            total: Some(convert::series(&steps, &timeline)),
-            markers: markers.iter().map(|(group, marker)| convert::marker(marker, group, &names)).collect(),
-            failures: failures.map(|(group, failure)| convert::failure(failure, group, &traffic)).collect(),
-            ..Default::default()
+    // The newest markers are all in the groups that changed last, and likewise for failures.
+    let changed = histories.iter().filter_map(|entry| Some((entry.1.markers().next()?.time_ms, entry)));
+    let markers = keep_newest(changed)
+        .flat_map(|(group, history)| history.markers().map(move |marker| (marker.time_ms, (*group, marker))));
+    let markers: Vec<_> = keep_newest(markers).collect();
+    let named: BTreeSet<_> = markers.iter().filter_map(|(_, marker)| marker.change.agent()).collect();
+    let names = AgentNames::from_records(agents.iter().filter(|agent| named.contains(&agent.id)));
+
+    let ungrouped = traffic.failures_without_group().iter().filter(|_| is_unfiltered);
+    let failing = histories.iter().map(|entry| (entry.1.last_failure_ms(), entry));
+    let failures = keep_newest(failing)
+        .flat_map(|(group, history)| history.failures().iter().map(move |failure| (Some(*group), failure)))
+        .chain(ungrouped.map(|failure| (None, failure)));
+    let failures = keep_newest(failures.map(|entry| (entry.1.last_ms, entry)));
+    Overview {
+        rates: Some(convert::rates(current, traffic.current_window_s())),
+        start_time: time::from_seconds(timeline.start_s),
+        step: Some(time::seconds(timeline.step_s)),
+        recorded_since_time: time::from_seconds(timeline.recorded_since_s),
+        total: Some(convert::series(&steps, &timeline)),
+        markers: markers.iter().map(|(group, marker)| convert::marker(marker, group, &names)).collect(),
+        failures: failures.map(|(group, failure)| convert::failure(failure, group, &traffic)).collect(),
+        ..Default::default()
+    }
+}
+
+fn local_activities(api: &ScopedApi, summaries: &[GroupSummary], range: HistoryRange) -> Vec<GroupActivity> {
+    let (traffic, empty) = (api.store.traffic(), GroupHistory::default());
+    let (timeline, window_s) = (traffic.timeline(range), traffic.current_window_s());
+    let activities = summaries.iter().map(|summary| {
+        let history = traffic.group(&summary.group).unwrap_or(&empty);
+        GroupActivity {
+            group: Some(summary.to_proto()),
+            rates: Some(convert::rates(history.current(), window_s)),
+            sparkline: convert::sparkline(
+                &convert::sum_steps([history.total()], range, &timeline),
+                &timeline,
+            ),
         }
-    }
-
-    fn local_activities(&self, summaries: &[GroupSummary], range: HistoryRange) -> Vec<GroupActivity> {
-        let (traffic, empty) = (self.store.traffic(), GroupHistory::default());
-        let (timeline, window_s) = (traffic.timeline(range), traffic.current_window_s());
-        let activities = summaries.iter().map(|summary| {
-            let history = traffic.group(&summary.group).unwrap_or(&empty);
-            GroupActivity {
-                group: Some(summary.to_proto()),
-                rates: Some(convert::rates(history.current(), window_s)),
-                sparkline: convert::sparkline(
-                    &convert::sum_steps([history.total()], range, &timeline),
-                    &timeline,
-                ),
-            }
-        });
-        activities.collect()
-    }
+    });
+    activities.collect()
 }
 
 /// Returns the [`MAX_RECENT`] entries with the latest times, in no particular order.

@@ -10,6 +10,8 @@ use warren_core::id::AgentId;
 use warren_proxy::registry::{AgentObservation, GroupObservation};
 use warren_tunnel::Liveness;
 
+use super::agent_names_in;
+use super::local_current_traffic;
 use crate::{
     api::{ScopedApi, pagination::count_u32},
     error::Problem,
@@ -19,37 +21,35 @@ use crate::{
 /// Maximum number of peer links from one gateway. Their number grows with the square of the group's size.
 const MAX_PEER_LINKS: usize = 4_096;
 
-impl ScopedApi {
-    pub(super) async fn load_topology(
-        &self,
-        fanout: Option<FanoutContext>,
-        request: GetTopologyRequest,
-    ) -> Result<Topology, Problem> {
-        let group = self.find_group(&request.group).await?;
-        let names = self.agent_names_in(&group).await?;
-        let observed = self.context.registry.group(group.id);
-        let mut topology = Topology {
-            edges: self.local_current_traffic(slice::from_ref(&group), &names).edges,
-            ..local_links(&self.context.gateway.to_string(), observed.as_deref())
+pub(super) async fn load_topology(
+    api: &ScopedApi,
+    fanout: Option<FanoutContext>,
+    request: GetTopologyRequest,
+) -> Result<Topology, Problem> {
+    let group = api.find_group(&request.group).await?;
+    let names = agent_names_in(api, &group).await?;
+    let observed = api.context.registry.group(group.id);
+    let mut topology = Topology {
+        edges: local_current_traffic(api, slice::from_ref(&group), &names).edges,
+        ..local_links(&api.context.gateway.to_string(), observed.as_deref())
+    };
+    if let Some(fanout) = fanout {
+        let on_response = |_, peer: Topology| {
+            topology.gateways.extend(peer.gateways);
+            topology.tunnels.extend(peer.tunnels);
+            topology.peer_links.extend(peer.peer_links);
+            topology.edges.extend(peer.edges);
         };
-        if let Some(fanout) = fanout {
-            let on_response = |_, peer: Topology| {
-                topology.gateways.extend(peer.gateways);
-                topology.tunnels.extend(peer.tunnels);
-                topology.peer_links.extend(peer.peer_links);
-                topology.edges.extend(peer.edges);
-            };
-            let failures = self.query_all_peers(&fanout, &request, on_response).await?;
-            topology.unreachable = unreachable_gateways(failures);
-        }
-        // Peers respond in any order, which an event stream must not report as a change.
-        topology.gateways.sort();
-        topology.tunnels.sort_by(|a, b| a.gateway.cmp(&b.gateway));
-        topology.edges.sort_by(|a, b| a.gateway.cmp(&b.gateway));
-        topology.peer_links.sort_by(|a, b| (&a.agent_id, &a.peer_id).cmp(&(&b.agent_id, &b.peer_id)));
-        topology.peer_links.dedup_by(|a, b| a.agent_id == b.agent_id && a.peer_id == b.peer_id);
-        Ok(topology)
+        let failures = api.query_all_peers(&fanout, &request, on_response).await?;
+        topology.unreachable = unreachable_gateways(failures);
     }
+    // Peers respond in any order, which an event stream must not report as a change.
+    topology.gateways.sort();
+    topology.tunnels.sort_by(|a, b| a.gateway.cmp(&b.gateway));
+    topology.edges.sort_by(|a, b| a.gateway.cmp(&b.gateway));
+    topology.peer_links.sort_by(|a, b| (&a.agent_id, &a.peer_id).cmp(&(&b.agent_id, &b.peer_id)));
+    topology.peer_links.dedup_by(|a, b| a.agent_id == b.agent_id && a.peer_id == b.peer_id);
+    Ok(topology)
 }
 
 /// Returns the tunnels to this gateway, and the peer links that their agents report.
