@@ -209,48 +209,26 @@ fn add_linked_agent(site: &mut Site, name: &str, gateway: SocketAddr, extra: &[&
     links
 }
 
-/// Which of the three links are cut.
-#[derive(Debug, Clone, Copy)]
-struct Partition {
-    peer_link: bool,
-    uplinks: [bool; 2],
-}
-
-/// Applies each partition in turn while it changes the config, and heals it.
-fn assert_survives(partitions: impl Iterator<Item = Partition>, observation: Duration) {
+/// The control plane's simulation has every other combination of cut links.
+#[test]
+fn agent_that_is_cut_off_from_everything_is_fenced_and_votes_again() {
     let (mut site, mut writer) = (Site::builder().start(), ConfigWriter::default());
     let gateway = site.listen_addr();
     let links = ["agent-1", "agent-2"].map(|name| add_linked_agent(&mut site, name, gateway, &[]));
     let echo = site.create_resource("echo", target::echo());
     writer.assert_healed(&site, 2);
-    for partition in partitions {
-        eprintln!("{partition:?}");
-        let paths = links.iter().zip(partition.uplinks);
-        let paths = paths.flat_map(|(own, is_cut)| [(&own.uplink, is_cut), (&own.peer, partition.peer_link)]);
-        let cut: Vec<&Relay> = paths.filter_map(|(relay, is_cut)| is_cut.then_some(relay)).collect();
-        let grants = |site: &Site| site.gateway.log().matches("epoch grant issued").count();
-        let (grants_before, cut_at) = (grants(&site), Instant::now());
-        cut.iter().for_each(|relay| relay.black_hole(&Direction::BOTH));
-        let is_isolated = partition.uplinks == [true, true];
-        if !is_isolated {
-            writer.wait_until_writable(&site);
-            eprintln!("config was writable after {:?}", cut_at.elapsed());
-            eventually("sessions open", TIMEOUT, || caller::open_echo(echo).ok());
-        }
-        assert_holds("only a connected group accepts changes", observation, || {
-            !is_isolated || !writer.try_write(&site)
-        });
-        let is_tie = partition.peer_link && partition.uplinks[0] != partition.uplinks[1];
-        assert_eq!(grants(&site) > grants_before, is_tie, "{partition:?}: {}", site.gateway.log());
-        // Healing delivers the requests that the black holes have held back.
-        cut.iter().for_each(|relay| relay.heal());
-        writer.assert_healed(&site, 2);
-    }
-}
-
-#[test]
-fn agent_that_is_cut_off_from_everything_is_fenced_and_votes_again() {
-    assert_survives([Partition { peer_link: true, uplinks: [true, false] }].into_iter(), Duration::ZERO);
+    let cut = [&links[0].uplink, &links[0].peer, &links[1].peer];
+    let grants = |site: &Site| site.gateway.log().matches("epoch grant issued").count();
+    let grants_before = grants(&site);
+    let cut_at = Instant::now();
+    cut.iter().for_each(|relay| relay.black_hole(&Direction::BOTH));
+    writer.wait_until_writable(&site);
+    eprintln!("config was writable after {:?}", cut_at.elapsed());
+    eventually("sessions open", TIMEOUT, || caller::open_echo(echo).ok());
+    assert!(grants(&site) > grants_before, "{}", site.gateway.log());
+    // Healing delivers the requests that the black holes have held back.
+    cut.iter().for_each(|relay| relay.heal());
+    writer.assert_healed(&site, 2);
 }
 
 #[test]
@@ -281,12 +259,4 @@ fn tie_is_broken_only_when_no_gateway_reaches_the_other_agent() {
     kill(&mut site, 1);
     writer.wait_until_writable(&site);
     eprintln!("config was writable {:?} after the failure", failed_at.elapsed());
-}
-
-#[test]
-#[ignore = "takes about four minutes"]
-fn every_combination_of_cut_links_has_at_most_one_writer() {
-    let partition =
-        |bits: u8| Partition { peer_link: bits & 1 != 0, uplinks: [bits & 2 != 0, bits & 4 != 0] };
-    assert_survives((0..8).map(partition), OBSERVATION);
 }

@@ -33,12 +33,12 @@ impl World {
         self.after(pause_ms, Self::run_client);
     }
 
-    /// Checks that a group that has converged accepts an edit.
-    pub(crate) fn make_final_edit(&mut self) {
+    /// Makes one edit, and fails unless it is soon acknowledged.
+    pub(crate) fn try_edit(&mut self) -> Result<(), String> {
         let index = self.gateways.iter().position(|gateway| !gateway.tunnels.is_empty()).unwrap_or(0);
         let number = self.start_edit(self.gateway_ref(index), EditMode::Direct);
         self.run_for(3_000);
-        self.check(self.oracle.check_acknowledged(number));
+        self.oracle.check_acknowledged(number)
     }
 
     pub(crate) fn start_automatic_edit(&mut self, gateway: GatewayRef) {

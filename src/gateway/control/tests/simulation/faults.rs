@@ -207,13 +207,13 @@ impl World {
         });
     }
 
-    fn restore_store(&mut self) {
+    pub(crate) fn restore_store(&mut self) {
         self.oracle.has_store_lost_commits = true;
         self.store.row = self.store.backup.clone();
         self.on_store_changed();
     }
 
-    fn crash_gateway(&mut self, index: usize) {
+    pub(crate) fn crash_gateway(&mut self, index: usize) {
         self.oracle.on_gateway_crashed(index);
         let Gateway { boot, is_cut_off, clock_skew_ms, .. } = self.gateways[index];
         let mut stopped = Gateway::new(boot + 1);
@@ -242,7 +242,7 @@ impl World {
         self.agents[process].leader = None;
     }
 
-    fn replace_disk(&mut self, process: usize, disk: Disk) {
+    pub(crate) fn replace_disk(&mut self, process: usize, disk: Disk) {
         self.oracle.has_site_lost_state = true;
         self.crash_agent(process);
         self.agents[process].disk = disk;

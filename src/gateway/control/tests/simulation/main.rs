@@ -16,6 +16,7 @@ mod clients;
 mod faults;
 mod gateway;
 mod oracle;
+mod permutations;
 mod site;
 mod store;
 mod world;

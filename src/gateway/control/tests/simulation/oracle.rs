@@ -138,9 +138,7 @@ impl Oracle {
 
     pub(crate) fn check_acknowledged(&self, number: usize) -> Result<(), String> {
         let outcome = self.edits[number].outcome;
-        require(matches!(outcome, Some(Outcome::Acknowledged(_))), || {
-            format!("the final edit is {outcome:?}")
-        })
+        require(matches!(outcome, Some(Outcome::Acknowledged(_))), || format!("edit {number} is {outcome:?}"))
     }
 
     /// Raft needs no help in a group of three or more whose members keep their logs.

@@ -52,6 +52,10 @@ impl World {
         let mut rng = StdRng::seed_from_u64(seed);
         let gateways = rng.random_range(1..=3);
         let size = [1, 2, 2, 2, 3, 3, 4, 5][rng.random_range(0..8)];
+        Self::with_shape(rng, gateways, size)
+    }
+
+    pub(crate) fn with_shape(rng: StdRng, gateways: usize, size: usize) -> Self {
         Self {
             now: 0,
             rng,
@@ -78,11 +82,17 @@ impl World {
         self.start_faults();
         self.run_client();
         self.run_for(FAULT_PHASE_MS);
+        self.finish()
+    }
+
+    /// Ends all faults, and checks that the group converges with every change that it should have.
+    pub(crate) fn finish(mut self) -> Run {
         self.has_faults = false;
         self.has_clients = false;
         self.heal();
         self.converge("converge");
-        self.make_final_edit();
+        let result = self.try_edit();
+        self.check(result);
         self.converge("converge after the final edit");
         let result = self.oracle.check_final_config(&self.store.row.config);
         self.check(result);
@@ -127,7 +137,7 @@ impl World {
         self.now = end;
     }
 
-    fn converge(&mut self, goal: &str) {
+    pub(crate) fn converge(&mut self, goal: &str) {
         let deadline = self.now + CONVERGENCE_TIMEOUT_MS;
         while self.run.violation.is_none() {
             self.run_for(1_000);
