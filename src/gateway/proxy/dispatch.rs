@@ -522,7 +522,8 @@ impl DispatcherInner {
                 caller: sticky,
                 only: options.only_agent,
             };
-            let forwarder = self.forwarder(recorder, key, from, until, options);
+            let mut forwarder = self.forwarder(recorder, key, from, until, options);
+            forwarder.admitted_at = admitted_at.filter(|_| options.port.is_none());
             let route = match tried.is_empty() {
                 true => self.select_route(&group, routing, options, &forwarder).await?,
                 false => match Self::select_agent(&group, routing) {

@@ -13,7 +13,8 @@ pub struct OpenRequest {
     pub name: String,
     /// The agent's timeout for connecting to the target.
     pub deadline: Duration,
-    /// The minimum config revision that the agent must have applied.
+    /// The minimum config revision that the agent must have applied. Between gateways, the revision of the access
+    /// rule that admitted the caller, or 0.
     pub min_revision: u64,
     /// The W3C trace ID, or all zeros.
     pub trace: [u8; 16],

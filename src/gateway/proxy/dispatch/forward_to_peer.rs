@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use tracing::debug;
 use warren_core::{
     id::{AgentId, GatewayId, GroupId},
+    state::Revision,
     trace::TraceId,
 };
 use warren_net::keyed_limiter::Permit;
@@ -45,6 +46,8 @@ pub(super) struct SessionForwarder<'a> {
     only_agent: Option<AgentId>,
     /// Names the kind of port on which the caller arrived.
     port_suffix: &'static str,
+    /// The revision of the access rule that admitted the caller, if the peer cannot repeat the check.
+    pub(super) admitted_at: Option<Revision>,
 }
 
 /// The result of trying the peer gateways.
@@ -86,6 +89,7 @@ impl DispatcherInner {
             preface,
             only_agent: None,
             port_suffix,
+            admitted_at: None,
         }
     }
 }
@@ -189,6 +193,7 @@ impl SessionForwarder<'_> {
             view.and_then(|view| view.resources.get(&self.key.resource)?.resource.resume_timeout);
         let request = OpenRequest {
             deadline: open_timeout,
+            min_revision: self.admitted_at.unwrap_or(0),
             trace: self.recorder.trace(),
             caller: self.from.to_string(),
             caller_name: self.recorder.caller_name(),

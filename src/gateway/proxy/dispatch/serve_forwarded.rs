@@ -101,11 +101,13 @@ impl DispatcherInner {
             return Self::reject_incoming(incoming, recorder, timed_out());
         };
         let view = self.registry.get_or_create_group(key.group).view();
-        let resource =
-            view.as_ref().and_then(|view| view.resources.get(&key.resource)).map(|known| &known.resource);
-        let is_exempt = resource.is_some_and(|resource| is_exempt_from_limit(resource, &preface));
-        // The peer may not know yet that the resource needs a token.
-        if request.caller_name.is_empty() && !is_exempt && resource.is_some_and(Resource::requires_token) {
+        let known = view.as_ref().and_then(|view| view.resources.get(&key.resource));
+        let is_exempt = known.is_some_and(|known| is_exempt_from_limit(&known.resource, &preface));
+        // The peer may have admitted a caller without a token under an earlier access rule.
+        let needs_token = known.is_some_and(|known| {
+            known.resource.requires_token() || (1..known.access_revision).contains(&request.min_revision)
+        });
+        if needs_token && request.caller_name.is_empty() && !is_exempt {
             let error = DispatchError::new(SessionFailure::CallerDenied, SOURCE_DENIED_DETAIL);
             return Self::reject_incoming(incoming, recorder, error);
         }

@@ -24,7 +24,7 @@ use warren_tunnel::{Budget, Config, Hello, IncomingSession, OpenResult, TunnelHa
 
 use super::PeerListener;
 use crate::{
-    dispatch::{DispatchLimits, Dispatcher, ShutdownPhases},
+    dispatch::{CallerInfo, DispatchLimits, Dispatcher, SessionPurpose, ShutdownPhases},
     peering::{PeerGateways, format_resource_path, parse_resource_path},
     registry::Registry,
     sessions::{ResourceKey, SessionFailure, SessionLog, SessionMeters, SessionOutcome, SessionRecord},
@@ -328,6 +328,24 @@ async fn anonymous_session_from_a_stale_peer_needs_a_token() {
         local.ended_record(1).await.outcome,
         SessionOutcome::NotOpened(SessionFailure::AgentRejected(OpenResult::Denied))
     );
+}
+
+#[tokio::test]
+async fn anonymous_session_by_host_name_needs_the_current_access_rule() {
+    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    local.connect_to(&remote).await;
+    local.registry.set_routing_inputs(test_group_id(), group_at(1, &[1], &["db"]).inputs());
+    let member = remote.connect_agent(echo_handler).await;
+    let open = async || {
+        let key = ResourceKey { group: test_group_id(), resource: name("db") };
+        let caller = CallerInfo { from: "127.0.0.1:1".parse().unwrap(), name: "".into() };
+        local.dispatcher.open_session(key, caller, SessionPurpose::Plain).await.is_ok()
+    };
+    assert!(open().await);
+    let changed = Resource { callers: SourceAcl::Open, ..Resource::new("db.corp:5432".parse().unwrap()) };
+    let group = group_at(1, &[1], &["db"]).with(vec![testing::resource(name("db"), changed)]);
+    group.report(&remote.registry, &member.tunnel);
+    assert!(!open().await);
 }
 
 #[tokio::test]
