@@ -1,10 +1,13 @@
 //! What a gateway's control plane tells its data path.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use crate::{
     epoch_grant::SignedGrant,
-    id::AgentId,
+    id::{AgentId, Name},
     membership::{Members, VoterSet, VoterStatement},
     signed::Signed,
     signed_config::SignedConfig,
@@ -17,6 +20,8 @@ pub struct RoutingInputs {
     pub config: Arc<SignedConfig>,
     /// The latest revision that a majority of the voters has had.
     pub installed_revision: Revision,
+    /// The resources that admit no caller, because a merge that is not committed yet will change their access.
+    pub suspended: BTreeSet<Name>,
     /// The members to route to, and their epoch. A minority may have reported them.
     pub members: Arc<Members>,
     pub epoch: u64,

@@ -225,6 +225,18 @@ impl SignedConfig {
         self.changed_settings(older).flat_map(|new| older.setting(&new.key()).diff(&new)).collect()
     }
 
+    /// Returns the resources that a merge with `other` would delete, or give another port or access rule.
+    pub fn access_outdated_by<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Name> {
+        self.entries.iter().filter_map(|(key, ours)| {
+            let (name, known) = ours.setting.as_resource()?;
+            let is_outdated = other.entry(key).map_or(other.horizon().covers(ours), |theirs| {
+                theirs.stamp > ours.stamp
+                    && theirs.setting.as_resource().is_none_or(|(_, new)| !new.has_same_access(known))
+            });
+            is_outdated.then_some(name)
+        })
+    }
+
     /// Returns whether the head alone shows that this config includes `version`. If it does not, only
     /// [`Self::includes`] can tell.
     pub fn follows(&self, version: ConfigVersion) -> bool {

@@ -542,7 +542,10 @@ impl GroupController {
     pub fn decision(&self, now: Now) -> RoutingInputs {
         let routed = self.routed_membership();
         let routable = self.links.iter().filter(|(_, link)| link.is_routable);
+        let stored = self.stored.iter().map(|stored| &stored.config).filter(|_| !self.is_saved());
+        let suspended = stored.chain(&self.diverged).flat_map(|other| self.config.access_outdated_by(other));
         RoutingInputs {
+            suspended: suspended.cloned().collect(),
             config: self.config.clone(),
             installed_revision: self.installed,
             members: routed.members.clone(),
@@ -799,8 +802,11 @@ impl GroupController {
         }
         // The resource that has the port in the store keeps it. The other one gets a new port on the same host.
         let has_waited = self.unsaved_since_ms.is_some_and(|since_ms| now.ms >= since_ms + PORT_WAIT_MS);
-        let moves = self.taken_addresses.iter().filter(|_| has_waited).filter_map(|name| {
-            let known = write.next.resource(name)?;
+        let is_taken_in_group =
+            |listen| write.next.resources().filter(|(_, other)| other.listen == listen).count() > 1;
+        let moves = self.taken_addresses.iter().filter_map(|name| {
+            let known =
+                write.next.resource(name).filter(|known| has_waited || is_taken_in_group(known.listen))?;
             Some(Setting::resource(
                 name.clone(),
                 known.resource.clone(),

@@ -1,7 +1,7 @@
 //! Cases that the simulation does not produce: lying voters, revocations, other groups' ports and older agents.
 
 use warren_core::{
-    config::{QuickStartDeclaration, Resource},
+    config::{QuickStartDeclaration, Resource, SourceAcl},
     group_view::MembershipRole,
     membership::MemberInfo,
     membership::Members,
@@ -149,6 +149,47 @@ fn restored_resource_waits_for_its_port_before_it_gives_it_up() {
     assert!(attempts.len() < 30, "it backs off");
     attempts.dedup();
     assert_eq!(attempts, [(false, false), (true, true)]);
+}
+
+#[test]
+fn uncommitted_merge_suspends_outdated_access_and_waits_for_no_port_of_its_own_group() {
+    let put = |name: &str, port: &str, callers| {
+        let resource = Resource { callers, ..Resource::new("db:1".parse().unwrap()) };
+        Setting::resource(name.parse().unwrap(), resource, port.parse().unwrap())
+    };
+    let open = [("closed", ":1"), ("deleted", ":2"), ("kept", ":3")]
+        .map(|(name, port)| put(name, port, SourceAcl::Open));
+    let backup = testing::edited(&SignedConfig::default(), open.into());
+    let deletion = Setting::Resource("deleted".parse().unwrap(), None);
+    let lost = vec![put("closed", ":1", SourceAcl::Token), deletion, put("lost", ":4", SourceAcl::Open)];
+    let stored = backup.edit(vec![put("new", ":4", SourceAcl::Open)], testing::input_at(9)).unwrap();
+    let mut controller = controller_of(&[1]);
+    controller.on_loaded(StoredState {
+        config: Arc::new(stored),
+        site: controller.site().clone(),
+        site_version: 0,
+    });
+    controller.finish_fetch(agent(1), Some(testing::edited(&backup, lost)), at(0));
+    let suspended = controller.decision(at(0)).suspended;
+    assert!(suspended.iter().map(Name::as_str).eq(["closed", "deleted"]), "{suspended:?}");
+
+    for ms in (0..2_000).step_by(250) {
+        controller.observe(connected(Vec::new()), at(ms));
+        for task in controller.poll(at(ms)) {
+            if let Task::SaveConfig(write) = task {
+                let name: Name = "lost".parse().unwrap();
+                let has_moved = write.next.resource(&name).unwrap().listen.port == 0;
+                let result = if has_moved {
+                    CommitResult::Committed
+                } else {
+                    CommitResult::AddressesTaken(vec![name])
+                };
+                controller.on_config_saved(&write, &result);
+            }
+            controller.finish_store_task(true, at(ms));
+        }
+    }
+    assert!(controller.is_saved() && controller.decision(at(2_000)).suspended.is_empty());
 }
 
 #[test]

@@ -71,6 +71,8 @@ impl DispatcherInner {
                     }
                 }
                 Ok(chosen) => return Ok(SelectedRoute::Agent(chosen)),
+                // A peer would apply the same outdated rule.
+                Err(denied) if denied.failure == SessionFailure::CallerDenied => return Err(denied),
                 Err(no_agent) => no_agent,
             };
             // An unknown resource is conclusive only while agents are connected. Otherwise, the view may be
@@ -159,6 +161,10 @@ impl DispatcherInner {
             RouteResult::UnknownResource => (
                 SessionFailure::UnknownResource,
                 format!("resource `{}` not found in the group", request.resource),
+            ),
+            RouteResult::Suspended => (
+                SessionFailure::CallerDenied,
+                "the gateway is restoring a later access rule of this resource".to_owned(),
             ),
             RouteResult::NoneSelected => (
                 SessionFailure::NoAgent,

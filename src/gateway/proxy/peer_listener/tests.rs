@@ -349,6 +349,18 @@ async fn anonymous_session_by_host_name_needs_the_current_access_rule() {
 }
 
 #[tokio::test]
+async fn suspended_resource_is_neither_served_nor_forwarded() {
+    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    local.connect_to(&remote).await;
+    let _members = [local.connect_agent(echo_handler).await, remote.connect_agent(echo_handler).await];
+    let mut inputs = group_at(1, &[1], &["db"]).inputs();
+    inputs.suspended.insert(name("db"));
+    local.registry.set_routing_inputs(test_group_id(), inputs);
+    assert!(round_trip(local.connect_caller().await.0, b"hello").await.is_err());
+    assert_eq!(local.ended_record(1).await.outcome, SessionOutcome::NotOpened(SessionFailure::CallerDenied));
+}
+
+#[tokio::test]
 async fn unregistered_or_expired_peer_is_rejected() {
     let local = TestGateway::new(1).await;
     let identity = |number, left_s: i64| {

@@ -39,6 +39,8 @@ pub(crate) enum RouteResult {
     /// No agent of the group has reported anything yet.
     UnknownGroup,
     UnknownResource,
+    /// The resource's access rule is known to be outdated.
+    Suspended,
     /// The resource's agent selector matches no member.
     NoneSelected,
     /// No agent is available for the session.
@@ -115,7 +117,9 @@ impl GroupEntry {
         let state = self.state.lock();
         let view = state.view()?;
         let known = view.resources.get(resource)?;
-        if known.resource.effective_policy() != Policy::ActiveStandby {
+        if known.resource.effective_policy() != Policy::ActiveStandby
+            || state.inputs.suspended.contains(resource)
+        {
             return Some(Vec::new());
         }
         let (drilled, mut remote) = (state.agent_in_drill(Instant::now()), Vec::new());
@@ -182,6 +186,9 @@ impl GroupEntryState {
 
     fn route(&mut self, request: RouteRequest<'_>, random: u64, now: Instant) -> RouteResult {
         let RouteRequest { resource, tried, caller, only } = request;
+        if self.inputs.suspended.contains(resource) {
+            return RouteResult::Suspended;
+        }
         let Some(view) = self.view().cloned() else { return RouteResult::UnknownGroup };
         let Some(known) = view.resources.get(resource) else { return RouteResult::UnknownResource };
         let drilled = self.agent_in_drill(now);
