@@ -441,7 +441,7 @@ impl GroupController {
         let unconfirmed =
             agreed.unconfirmed(&self.voters(), &self.surroundings.local).or(self.unconfirmed.take());
         self.unconfirmed = unconfirmed
-            .filter(|later| later.set.position() > agreed.set.position() && !later.has_same_members(agreed));
+            .filter(|later| later.set.position() >= agreed.set.position() && !later.has_same_members(agreed));
         let is_signed = |signed: &Signed<VoterStatement>| {
             (signed.set.epoch, &signed.set.voters) == (agreed.set.epoch, &agreed.set.voters)
         };

@@ -252,6 +252,11 @@ impl Registry {
         self.get_group(group).is_some_and(|group| group.has_tunnels())
     }
 
+    /// Returns whether the agent is a member. After a restore, it may be known as a voter before it is in the table.
+    pub fn is_member(&self, group: GroupId, agent: AgentId) -> bool {
+        self.get_group(group).is_some_and(|group| group.is_member(agent))
+    }
+
     /// Returns whether this agent has a tunnel to this gateway.
     pub fn is_agent_connected(&self, group: GroupId, agent: AgentId) -> bool {
         self.get_group(group).is_some_and(|group| group.is_agent_connected(agent))

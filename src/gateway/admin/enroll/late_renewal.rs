@@ -165,8 +165,7 @@ impl EnrollmentService {
     /// Returns whether a forgotten agent may return without an admin's approval. It may have been revoked, or
     /// its group deleted, after the backup.
     async fn is_safe_to_admit(&self, agent: &AgentRecord, group: &GroupRecord) -> Result<bool, StoreError> {
-        let view = self.registry.group(group.id).and_then(|observed| observed.view.clone());
-        let is_member = |id| view.as_ref().is_some_and(|view| view.members.contains_key(&id));
+        let is_member = |id| self.registry.is_member(group.id, id);
         if is_member(agent.id) {
             return Ok(true);
         }

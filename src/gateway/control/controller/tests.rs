@@ -193,6 +193,17 @@ fn uncommitted_merge_suspends_outdated_access_and_waits_for_no_port_of_its_own_g
 }
 
 #[test]
+fn members_follow_the_voters_that_a_restored_store_has_learned() {
+    let mut controller = controller_of(&[1, 2]);
+    let mut own = report(20, &[1, 3]);
+    let statement = VoterStatement { group: GROUP, set: Membership::reported(&own).set };
+    own.known_voters = Some(Signed::new(statement, &TestKey));
+    controller.observe(connected(vec![(1, own)]), at(0));
+    assert_eq!(voters(&controller), [1, 3]);
+    assert!(controller.decision(at(0)).members.keys().eq(&[agent(1), agent(3)]));
+}
+
+#[test]
 fn rival_log_of_the_same_epoch_calls_for_a_new_epoch_whichever_is_longer() {
     let with_log = |applied, voter| {
         let mut report = report(applied, &[voter]);

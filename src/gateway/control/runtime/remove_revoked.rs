@@ -25,7 +25,7 @@ use warren_store::{Store, audit_writer};
 use super::agent_requests::{GroupRequestError, request_removal};
 use crate::GatewayKey;
 
-/// How long to wait after a removal was rejected or failed.
+/// How long to wait before a removal is proposed again. Even after a success, the voters may not all report it.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The author of removals in the audit log.
 const AUTHOR: &str = "gateway";
@@ -36,7 +36,7 @@ pub struct RevokedMemberRemover {
     registry: Registry,
     store: Store,
     key: Arc<dyn GatewayKey>,
-    /// The members whose removal failed, and when to retry each.
+    /// The members whose removal was proposed, and when to retry each.
     retry_at: BTreeMap<AgentId, Instant>,
 }
 
@@ -66,22 +66,18 @@ impl RevokedMemberRemover {
             });
         let due: Vec<_> = due.collect();
         let removals = due.iter().map(|(group, member)| self.propose_removal(*group, *member));
-        let results = futures_util::future::join_all(removals).await;
-        let results = due.iter().zip(results).filter(|(_, removed)| !removed);
-        self.retry_at.extend(results.map(|((_, member), _)| (*member, now + RETRY_DELAY)));
+        futures_util::future::join_all(removals).await;
+        self.retry_at.extend(due.iter().map(|(_, member)| (*member, now + RETRY_DELAY)));
     }
 
-    /// Proposes a removal, and returns whether the member is gone.
-    async fn propose_removal(&self, group: GroupId, member: AgentId) -> bool {
+    async fn propose_removal(&self, group: GroupId, member: AgentId) {
         match remove_member(&self.registry, &*self.key, group, member).await {
             Ok(()) => {
                 info!(%group, agent = %member, "removed the revoked agent from its group");
                 audit_writer::write(&self.store, AUTHOR, "agents.remove", &member.to_string(), "ok").await;
-                true
             }
             Err(error) => {
                 warn!(%group, agent = %member, error, "failed to remove a revoked agent from its group, retrying");
-                false
             }
         }
     }
