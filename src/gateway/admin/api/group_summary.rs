@@ -33,13 +33,16 @@ pub(crate) async fn summarize_groups(
     if groups.len() <= MAX_FRESHLY_EVALUATED_GROUPS {
         return Ok(api.load_overviews(groups).await?.iter().map(GroupSummary::from).collect());
     }
-    let (all_agents, mut counts) = (api.store.agents().await?, BTreeMap::<_, (u32, usize)>::new());
+    let all_agents = api.store.agents().await?;
+    let mut counts = BTreeMap::<_, (u32, usize)>::new();
     for agent in all_agents.iter().filter(|agent| !agent.is_revoked()) {
         let (agents, enrolled) = counts.entry(agent.group).or_default();
         *agents += 1;
         *enrolled += usize::from(agent.is_admitted());
     }
-    let (mut summaries, mut stale, now_ms) = (Vec::with_capacity(groups.len()), Vec::new(), now_ms());
+    let mut summaries = Vec::with_capacity(groups.len());
+    let mut stale = Vec::new();
+    let now_ms = now_ms();
     for group in groups {
         let (agents, enrolled) = counts.get(&group.id).copied().unwrap_or_default();
         match api.context.registry.health().cached_group_health(group.id, enrolled, now_ms) {

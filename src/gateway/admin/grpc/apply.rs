@@ -242,8 +242,10 @@ async fn load_current_state(api: &ScopedApi) -> Result<CurrentState, Problem> {
     if store.is_shared() {
         connected = store.agents().connected_to_any_gateway().await?;
     }
-    let (rules, agents) = (store.groups().list_service_accounts().await?, api.store.agents().await?);
-    let (records, mut groups) = (api.store.groups().await?, Vec::new());
+    let rules = store.groups().list_service_accounts().await?;
+    let agents = api.store.agents().await?;
+    let records = api.store.groups().await?;
+    let mut groups = Vec::new();
     let resource_metadata = api.store.resource_metadata(&records).await?;
     api.context.control.refresh_all().await?;
     for record in records {
@@ -300,7 +302,8 @@ fn plan_document(
     }
     let problems = ProblemCollector::default();
     let document = SetupDocument::read(tree, &request.values, &problems);
-    let (user, config) = (&actor.0, &*api.context.config);
+    let user = &actor.0;
+    let config = &*api.context.config;
     let planner =
         Planner { current, user, config, prune: request.prune, now_s: now_s(), problems: &problems };
     let plan = planner.plan(&document);

@@ -36,8 +36,10 @@ impl Gateways for AdminServices {
 }
 
 fn describe_own_gateway(api: &ScopedApi) -> Gateway {
-    let (config, registry) = (&api.context.config, &api.context.registry);
-    let (url, address) = (config.public_url.as_ref(), config.internal_url.as_ref());
+    let config = &api.context.config;
+    let registry = &api.context.registry;
+    let url = config.public_url.as_ref();
+    let address = config.internal_url.as_ref();
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     Gateway {
         id: api.context.gateway.to_string(),

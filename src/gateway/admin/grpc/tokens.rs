@@ -147,7 +147,8 @@ async fn create_token(
         if record.ephemeral { ", ephemeral" } else { "" },
         if record.allow_relay { ", relay allowed" } else { "" },
     ));
-    let (expected_agents, has_site_key) = (group.expected_agents, request.site_key_placeholder);
+    let expected_agents = group.expected_agents;
+    let has_site_key = request.site_key_placeholder;
     let install = InstallRequest { token: &token, record: &record, expected_agents, has_site_key };
     let install = Some(build_install_commands(&api.context.config, &install));
     Ok(CreateTokenResponse { info: Some(token_to_proto(&record, &group, now_s)), token, install })

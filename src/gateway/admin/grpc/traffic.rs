@@ -94,8 +94,10 @@ fn local_group_traffic(
     range: HistoryRange,
     names: &AgentNames,
 ) -> GroupTraffic {
-    let (traffic, empty) = (api.store.traffic(), GroupHistory::default());
-    let (history, timeline) = (traffic.group(group).unwrap_or(&empty), traffic.timeline(range));
+    let traffic = api.store.traffic();
+    let empty = GroupHistory::default();
+    let history = traffic.group(group).unwrap_or(&empty);
+    let timeline = traffic.timeline(range);
     let agents = history.agents().iter().filter_map(|(id, series)| {
         let steps = convert::sum_steps([series], range, &timeline);
         steps.iter().any(|step| *step != TrafficCounts::default()).then(|| TrafficSeries {
@@ -121,8 +123,10 @@ fn local_group_traffic(
 
 fn local_current_traffic(api: &ScopedApi, groups: &[GroupRecord], names: &AgentNames) -> CurrentTraffic {
     let traffic = api.store.traffic();
-    let (window_s, gateway) = (traffic.current_window_s(), api.context.gateway.to_string());
-    let (mut total, mut edges) = (CurrentCounts::default(), Vec::new());
+    let window_s = traffic.current_window_s();
+    let gateway = api.context.gateway.to_string();
+    let mut total = CurrentCounts::default();
+    let mut edges = Vec::new();
     for (group, history) in groups.iter().filter_map(|group| Some((group, traffic.group(group)?))) {
         total += history.current();
         edges.extend(history.edges().map(|(key, current)| TrafficEdge {

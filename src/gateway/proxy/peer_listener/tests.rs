@@ -315,7 +315,8 @@ async fn resource_missing_from_stale_view_is_forwarded() {
 
 #[tokio::test]
 async fn anonymous_session_from_a_stale_peer_needs_a_token() {
-    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     let kind = ResourceKind::Http("app:80".parse().unwrap(), Default::default());
     let closed = Resource { kind, callers: SourceAcl::Token, ..Resource::new("app:80".parse().unwrap()) };
@@ -332,7 +333,8 @@ async fn anonymous_session_from_a_stale_peer_needs_a_token() {
 
 #[tokio::test]
 async fn anonymous_session_by_host_name_needs_the_current_access_rule() {
-    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     local.registry.set_routing_inputs(test_group_id(), group_at(1, &[1], &["db"]).inputs());
     let member = remote.connect_agent(echo_handler).await;
@@ -350,7 +352,8 @@ async fn anonymous_session_by_host_name_needs_the_current_access_rule() {
 
 #[tokio::test]
 async fn suspended_resource_is_neither_served_nor_forwarded() {
-    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     let _members = [local.connect_agent(echo_handler).await, remote.connect_agent(echo_handler).await];
     let mut inputs = group_at(1, &[1], &["db"]).inputs();

@@ -54,7 +54,8 @@ impl Drills<'_> {
         mode: DrillMode,
         duration: Duration,
     ) -> Result<(), AgentId> {
-        let (entry, now) = (self.registry.get_or_create_group(group), Instant::now());
+        let entry = self.registry.get_or_create_group(group);
+        let now = Instant::now();
         if let Some(other) = entry.state.lock().begin_drill(agent, mode, now, duration) {
             return Err(other);
         }

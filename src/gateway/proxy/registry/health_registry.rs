@@ -98,8 +98,8 @@ impl<'a> HealthRegistry<'a> {
 
     /// Evaluates the health of the group and its agents, and records when each last changed.
     pub fn evaluate_health(self, group: GroupId, now_ms: u64) -> GroupHealthReport {
-        let (port_errors, group) =
-            (self.port_errors_of_group(group), self.registry.get_or_create_group(group));
+        let port_errors = self.port_errors_of_group(group);
+        let group = self.registry.get_or_create_group(group);
         let observed = group.observe();
         let remote_agents = group.state.lock().agents_at_peers(Instant::now());
         group.with_health_tracker(|tracker| {

@@ -62,7 +62,8 @@ pub fn describe_local_agents(
 ) -> BTreeMap<AgentId, RemoteAgent> {
     let connected = group.members.iter().filter(|(_, agent)| agent.serving_tunnels() > 0);
     let described = connected.filter_map(|(id, agent)| {
-        let (report, conditions) = (agent.snapshot.as_ref()?, health.members.get(id)?.conditions.iter());
+        let report = agent.snapshot.as_ref()?;
+        let conditions = health.members.get(id)?.conditions.iter();
         let described = RemoteAgent {
             revision: report.config.revision,
             probed_revision: report.self_report.probed_revision,

@@ -40,7 +40,8 @@ pub(super) async fn list_agents(
             && !(request.exclude_revoked && agent.is_revoked())
             && filter.matches(agent.name.as_str(), &agent.metadata)
     };
-    let (matching, mut counts) = (all_agents.iter().filter(is_match).collect::<Vec<_>>(), BTreeMap::new());
+    let matching = all_agents.iter().filter(is_match).collect::<Vec<_>>();
+    let mut counts = BTreeMap::new();
     for agent in &matching {
         *counts.entry(agent.group).or_default() += 1;
     }

@@ -27,7 +27,8 @@ pub(crate) async fn test_resource(
     let mut probes: BTreeMap<_, _> =
         probe_resource(&api.context.registry, group.id, &name).await.into_iter().collect();
     let results = view.members.iter().filter(|(id, _)| view.selects(**id, &name)).map(|(id, member)| {
-        let (agent_id, agent_name) = (id.to_string(), member.name.clone());
+        let agent_id = id.to_string();
+        let agent_name = member.name.clone();
         let Some(probe) = probes.remove(id) else {
             let message = "the agent is not connected to this gateway".to_owned();
             return ProbeResult {

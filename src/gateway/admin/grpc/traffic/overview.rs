@@ -47,7 +47,8 @@ pub(super) async fn load_traffic_overview(
     let mut groups = api.store.groups().await?;
     api.retain_customer_groups(&mut groups, &request.customer).await?;
     groups.retain(|group| request.search.is_empty() || filter.matches(&group.label(), &group.metadata));
-    let (mut summaries, agents) = (summarize_groups(api, groups).await?, api.store.agents().await?);
+    let mut summaries = summarize_groups(api, groups).await?;
+    let agents = api.store.agents().await?;
     let range = convert::range(request.range());
     let mut overview = local_totals(api, &summaries, &agents, &request);
     if let Some(fanout) = fanout {
@@ -106,7 +107,8 @@ fn local_totals(
     agents: &[AgentRecord],
     request: &GetOverviewRequest,
 ) -> Overview {
-    let (traffic, range) = (api.store.traffic(), convert::range(request.range()));
+    let traffic = api.store.traffic();
+    let range = convert::range(request.range());
     let timeline = traffic.timeline(range);
     let histories =
         summaries.iter().filter_map(|summary| Some((&summary.group, traffic.group(&summary.group)?)));
@@ -146,8 +148,10 @@ fn local_totals(
 }
 
 fn local_activities(api: &ScopedApi, summaries: &[GroupSummary], range: HistoryRange) -> Vec<GroupActivity> {
-    let (traffic, empty) = (api.store.traffic(), GroupHistory::default());
-    let (timeline, window_s) = (traffic.timeline(range), traffic.current_window_s());
+    let traffic = api.store.traffic();
+    let empty = GroupHistory::default();
+    let timeline = traffic.timeline(range);
+    let window_s = traffic.current_window_s();
     let activities = summaries.iter().map(|summary| {
         let history = traffic.group(&summary.group).unwrap_or(&empty);
         GroupActivity {
