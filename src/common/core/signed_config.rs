@@ -139,8 +139,8 @@ impl SignedConfig {
         self.head.as_ref()?.merge.as_ref()
     }
 
-    /// Returns the latest revision with a deletion that the config has forgotten, or 0.
-    pub fn forgotten_revision(&self) -> Revision {
+    /// Returns the latest revision of any pruned tombstone, or 0.
+    pub fn pruned_revision(&self) -> Revision {
         self.horizon().revision
     }
 
@@ -205,17 +205,17 @@ impl SignedConfig {
         self.entries.iter().filter(|(key, entry)| older.entry(key) != Some(entry)).map(|(_, entry)| entry)
     }
 
-    /// Returns the entries of `older` that this config has deleted and forgotten.
-    pub fn forgotten_from<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a Arc<Entry>> {
-        let has_forgotten = !self.horizon().is_unset();
-        let candidates = older.entries.iter().take_while(move |_| has_forgotten);
+    /// Returns the entries of `older` that this config has deleted, and whose tombstones it has pruned.
+    pub fn pruned_from<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a Arc<Entry>> {
+        let has_pruned = !self.horizon().is_unset();
+        let candidates = older.entries.iter().take_while(move |_| has_pruned);
         candidates.filter(|(key, _)| self.entry(key).is_none()).map(|(_, entry)| entry)
     }
 
     /// Returns the new values of the settings that have changed since `older`.
     pub fn changed_settings<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Setting> {
         let deleted = self
-            .forgotten_from(older)
+            .pruned_from(older)
             .filter_map(|entry| Some(entry.setting.key().unset()).filter(|unset| *unset != entry.setting));
         self.changes_from(older).map(|entry| entry.setting.clone()).chain(deleted)
     }
@@ -259,7 +259,7 @@ impl SignedConfig {
 
     /// Returns the update for a holder of an included config at `revision`, or `None` for the empty config.
     pub fn update_since(&self, revision: Revision) -> Option<ConfigUpdate> {
-        let revision = if revision < self.forgotten_revision() { 0 } else { revision };
+        let revision = if revision < self.pruned_revision() { 0 } else { revision };
         let entries = self.entries().filter(|entry| entry.revision > revision).cloned().collect();
         Some(ConfigUpdate { head: self.head.clone()?, entries })
     }

@@ -6,7 +6,7 @@ const MIN_RETRY_MS: u64 = 250;
 const MAX_RETRY_MS: u64 = 4_000;
 /// How long to wait for the report that follows a successful install, and for the response of one agent before
 /// another is asked too.
-const PATIENCE_MS: u64 = 1_000;
+const RESPONSE_TIMEOUT_MS: u64 = 1_000;
 
 /// The response to a [`Task::Install`](crate::Task::Install).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,7 +85,7 @@ impl AgentLink {
     pub(crate) fn is_installing(&self, version: ConfigVersion, now_ms: u64) -> bool {
         match self.install.started_ms {
             _ if self.was_catch_up => false,
-            Some(started_ms) => now_ms < started_ms + PATIENCE_MS,
+            Some(started_ms) => now_ms < started_ms + RESPONSE_TIMEOUT_MS,
             None => self.was_applied && self.sent == version && !self.install.is_ready(now_ms),
         }
     }
@@ -104,6 +104,10 @@ impl AgentLink {
     pub(crate) fn finish_install(&mut self, result: &InstallResult, now_ms: u64) {
         self.was_applied = matches!(result, InstallResult::Applied(_));
         self.needs_all_entries = matches!(result, InstallResult::Rejected(_));
-        if self.was_applied { self.install.succeed(now_ms + PATIENCE_MS) } else { self.install.fail(now_ms) }
+        if self.was_applied {
+            self.install.succeed(now_ms + RESPONSE_TIMEOUT_MS)
+        } else {
+            self.install.fail(now_ms)
+        }
     }
 }

@@ -59,7 +59,7 @@ pub fn install(state: &mut GroupState, settings: Vec<Setting>) {
 pub fn churned(config: &SignedConfig, mut input: RevisionInput<'_>) -> SignedConfig {
     let mut churned = config.clone();
     let resource = "db:1".parse().map(Resource::new);
-    while churned.forgotten_revision() <= config.revision() {
+    while churned.pruned_revision() <= config.revision() {
         let names =
             (0..5_000).filter_map(|number| format!("r{}-{number:040}", input.id).parse::<Name>().ok());
         let created = names.clone().filter_map(|name| Some(self::resource(name, resource.clone().ok()?)));

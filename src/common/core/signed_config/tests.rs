@@ -73,7 +73,7 @@ fn oldest_deletions_are_forgotten_and_stay_in_effect() {
     }
     // A restored store makes a change under a revision number that the site has forgotten.
     let store = at(&backup, 300, put("new", 1));
-    assert!(store.revision() <= site.forgotten_revision() && !site.includes(&store));
+    assert!(store.revision() <= site.pruned_revision() && !site.includes(&store));
     for (merged, conflicts) in [store.merge(&site, input_at(301)), site.merge(&store, input_at(301))] {
         assert_eq!(values(&merged), [put("kept", 1), put("new", 1), put("reused", 2)]);
         assert_eq!(conflicts, []);

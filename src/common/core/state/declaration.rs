@@ -66,7 +66,7 @@ impl Declarations<'_> {
     pub fn was_deleted_since(&self, declaration: &QuickStartDeclaration, declared_at: Revision) -> bool {
         match self.config.entry(&SettingKey::Resource(declaration.resource.clone())) {
             Some(entry) => entry.setting.as_resource().is_none() && entry.revision > declared_at,
-            None => self.config.forgotten_revision() > declared_at,
+            None => self.config.pruned_revision() > declared_at,
         }
     }
 

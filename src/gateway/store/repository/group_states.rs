@@ -271,7 +271,7 @@ async fn write_entries(
             .execute(&mut *tx)
             .await?;
     }
-    for entry in next.forgotten_from(base) {
+    for entry in next.pruned_from(base) {
         let delete = "DELETE FROM config_entries WHERE group_id = $1 AND key = $2";
         sql(COMMIT, delete).bind(group).bind(entry.setting.key().to_string()).execute(&mut *tx).await?;
     }
