@@ -85,11 +85,17 @@ fn tcp_resource_by_hostname_requires_allowed_source_network() {
         site.create_resource_with(name, target::echo(), &["--callers", callers]);
     }
     let agent = AgentCredentials::load(&site.agents[0].data_dir());
-    let connect =
-        |name: &str| agent.connect(site.listen_addr(), &format!("{name}--site.{DOMAIN}"), "http/1.1");
-    caller::round_trip(&mut connect("near").unwrap(), b"over TLS").unwrap();
-    for name in ["far", "open"] {
-        let mut stream = connect(name).unwrap();
+    let host_of = |name: &str| {
+        let resource = site.run_json(&["resources", "show", name, "--group", "site"]);
+        resource["host"].as_str().unwrap().split(':').next().unwrap().to_owned()
+    };
+    let connect = |host: &str| agent.connect(site.listen_addr(), host, "http/1.1");
+    caller::round_trip(&mut connect(&host_of("near")).unwrap(), b"over TLS").unwrap();
+    let formerly_near = host_of("near");
+    site.run_json(&["resources", "update", "near", "--group", "site", "--callers", "open"]);
+    // The last is the name that `far` would have as an HTTP resource.
+    for name in [host_of("far"), formerly_near, format!("far--site.{DOMAIN}")] {
+        let mut stream = connect(&name).unwrap();
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
         let mut response = String::new();
         let _ = stream.read_to_string(&mut response);

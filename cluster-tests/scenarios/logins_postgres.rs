@@ -11,6 +11,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+use warren_core::{config::ResourceType, resource_hostname::Domain};
 use warren_testkit::{LaunchEnv, Postgres, Site, assert_holds, eventually, target};
 
 pub(super) const PASSWORD: &str = "only-the-site-knows-this";
@@ -272,8 +273,11 @@ fn postgres_login_is_routed_by_hostname() {
 
     // Callers' mistakes must not affect the agents' health.
     fixture.site.create_resource("plain", format!("127.0.0.1:{}", fixture.database.port()));
+    let group = fixture.site.status()["group_id"].as_str().unwrap().parse().unwrap();
+    let domain: Domain = "db.example.com".parse().unwrap();
+    let plain = domain.resource_host(group, "site", &"plain".parse().unwrap(), ResourceType::Tcp);
     for _ in 0..12 {
-        let error = query("plain--site.db.example.com", "").unwrap_err();
+        let error = query(&plain, "").unwrap_err();
         assert!(error.contains("use `warren connect site/plain`"), "{error}");
     }
     let error = stdout_or_stderr(

@@ -1,6 +1,7 @@
 //! Host names and destinations, as they arrive in SNI, `Host` headers and requests.
 
 use warren_core::{
+    config::ResourceType,
     destination::{DestinationPattern, Target as Destination},
     id::{GroupId, Name},
     resource_hostname::{Domain, HostLabel},
@@ -37,8 +38,9 @@ fn check(input: &[u8]) -> bool {
         (names.as_deref().filter(|names| names.len() <= 3), text.rsplit_once('/'))
     {
         let id = GroupId::from_random(1);
-        let parsed =
-            domain.parse_host(&domain.resource_host(id, group, resource)).expect("a resource's host name");
+        let parsed = domain
+            .parse_host(&domain.resource_host(id, group, resource, ResourceType::Http))
+            .expect("a resource's host name");
         let readable = HostLabel::Readable { group: group.to_owned(), resource: resource.clone() };
         assert!(parsed == readable || parsed == HostLabel::Generated(id), "{parsed:?}");
         return true;

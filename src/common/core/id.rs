@@ -78,7 +78,7 @@ macro_rules! id {
 }
 
 id!(
-    /// A tenant.
+    /// A customer.
     CustomerId, "cus", "a customer"
 );
 id!(
@@ -111,6 +111,28 @@ id!(
     /// An endpoint that receives lifecycle events.
     WebhookId, "whk", "a webhook"
 );
+
+/// Whoever a gateway's shared capacity is charged to: a customer, or a group that has no customer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Tenant {
+    Customer(CustomerId),
+    Group(GroupId),
+}
+
+impl Tenant {
+    pub fn of_group(group: GroupId, customer: Option<CustomerId>) -> Self {
+        customer.map_or(Self::Group(group), Self::Customer)
+    }
+}
+
+impl fmt::Display for Tenant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Customer(id) => id.fmt(f),
+            Self::Group(id) => id.fmt(f),
+        }
+    }
+}
 
 fn write_base32(number: u64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     for digit in (0..DIGITS).rev() {

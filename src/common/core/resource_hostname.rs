@@ -7,6 +7,10 @@
 //! |---|---|---|
 //! | Readable | `shop--site-1`, or `shop--site-1--acme` with a customer | Each name consists of letters, digits and single inner hyphens, and the label fits 63 bytes |
 //! | Generated | `web-v2-1c9e04d7---0k3v9m2xqd` | Otherwise. It ends with a checksum of the resource name and the group's ID |
+//! | TCP | `tcp--cache-5d41402a---0k3v9m2xqd` | The resource has the type `tcp` |
+//!
+//! The gateway passes everything that arrives at a TCP resource's host name to the site. That name therefore differs
+//! from the one to which clients would send tokens if the resource had another type.
 //!
 //! A readable label splits in only one way, a generated label contains its group's ID, and only generated
 //! labels contain three hyphens in a row. No choice of names can therefore produce the host name of a
@@ -16,7 +20,10 @@ use std::{fmt, str::FromStr};
 
 use thiserror::Error;
 
-use crate::id::{GroupId, Name};
+use crate::{
+    config::ResourceType,
+    id::{GroupId, Name},
+};
 
 /// Separates the names in a host name label of the form `RESOURCE--GROUP--CUSTOMER`.
 const NAME_SEPARATOR: &str = "--";
@@ -24,6 +31,7 @@ const NAME_SEPARATOR: &str = "--";
 const ID_SEPARATOR: &str = "---";
 /// Maximum number of bytes of a resource name that are included in a generated host name.
 const MAX_SLUG_LEN: usize = 40;
+const MAX_TCP_SLUG_LEN: usize = 35;
 /// The longest label of a host name, in bytes.
 const MAX_LABEL_LEN: usize = 63;
 const MAX_DOMAIN_LEN: usize = 180;
@@ -53,8 +61,21 @@ impl Domain {
 
     /// Returns the host name of a resource, in lowercase. `group` is `GROUP` or `CUSTOMER/GROUP`, and `id` is
     /// that group's ID.
-    pub fn resource_host(&self, id: GroupId, group: &str, resource: &Name) -> String {
-        let label = readable_label(group, resource).unwrap_or_else(|| generated_label(id, resource));
+    pub fn resource_host(
+        &self,
+        id: GroupId,
+        group: &str,
+        resource: &Name,
+        resource_type: ResourceType,
+    ) -> String {
+        let label = match resource_type {
+            ResourceType::Tcp => {
+                format!("tcp{NAME_SEPARATOR}{}", generated_label(id, resource, MAX_TCP_SLUG_LEN))
+            }
+            _ => {
+                readable_label(group, resource).unwrap_or_else(|| generated_label(id, resource, MAX_SLUG_LEN))
+            }
+        };
         format!("{label}.{}", self.0)
     }
 
@@ -94,10 +115,10 @@ fn readable_label(group: &str, resource: &Name) -> Option<String> {
         .then_some(label)
 }
 
-fn generated_label(group: GroupId, resource: &Name) -> String {
+fn generated_label(group: GroupId, resource: &Name, max_slug_len: usize) -> String {
     let words: Vec<_> = resource.as_str().split(['.', '_', '-']).filter(|word| !word.is_empty()).collect();
     let mut slug = words.join("-");
-    slug.truncate(MAX_SLUG_LEN);
+    slug.truncate(max_slug_len);
     // FNV-1a. It need not resist attacks, because a collision affects only the group whose operator chose
     // both names.
     let checksum = resource
@@ -146,7 +167,12 @@ mod tests {
     }
 
     fn host(id: u64, group: &str, resource: &str) -> String {
-        domain().resource_host(GroupId::from_random(id), group, &resource.parse().unwrap())
+        domain().resource_host(
+            GroupId::from_random(id),
+            group,
+            &resource.parse().unwrap(),
+            ResourceType::Http,
+        )
     }
 
     #[test]
@@ -212,6 +238,20 @@ mod tests {
             let readable = HostLabel::Readable { group, resource: names[0].parse().unwrap() };
             let generated = HostLabel::Generated(GroupId::from_random(id));
             prop_assert!([Some(readable), Some(generated)].contains(&domain().parse_host(&host)), "{}", host);
+        }
+    }
+
+    #[test]
+    fn tcp_resource_never_has_the_host_name_of_another_type() {
+        let domain: Domain = "apps.example.com".parse().unwrap();
+        let id = GroupId::from_random(1);
+        for name in ["db", "db.v2", "tcp--db", &"d".repeat(63)] {
+            let host =
+                |resource_type| domain.resource_host(id, "site", &name.parse().unwrap(), resource_type);
+            let tcp = host(ResourceType::Tcp);
+            assert_ne!(tcp, host(ResourceType::Http));
+            assert_eq!(domain.parse_host(&tcp), Some(HostLabel::Generated(id)));
+            assert!(domain.strip_domain(&tcp).unwrap().len() <= MAX_LABEL_LEN, "{tcp}");
         }
     }
 }

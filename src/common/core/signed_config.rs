@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use crate::{
-    config::{GroupConfig, GroupDocument},
+    config::{GroupConfig, GroupDocument, ListenAddress, Resource, ResourceType},
     id::{AgentId, GroupId, Name},
     signed::{Signed, SigningKey, Statement},
     state::Revision,
@@ -164,6 +164,17 @@ impl SignedConfig {
 
     pub fn resource(&self, name: &Name) -> Option<&ResourceSetting> {
         Some(self.entries.get(&SettingKey::Resource(name.clone()))?.setting.as_resource()?.1)
+    }
+
+    pub fn resource_type(&self, name: &Name) -> Option<ResourceType> {
+        self.resource(name).map(|known| known.resource.resource_type())
+    }
+
+    /// Returns the address for new settings of a resource that name none. A change of type keeps only the host.
+    pub fn kept_address(&self, name: &Name, resource: &Resource) -> ListenAddress {
+        let Some(known) = self.resource(name) else { return ListenAddress::default() };
+        let is_same_type = known.resource.resource_type() == resource.resource_type();
+        if is_same_type { known.listen } else { ListenAddress { port: 0, ..known.listen } }
     }
 
     pub fn secrets(&self) -> impl Iterator<Item = (&Name, &Arc<StoredSecret>)> {

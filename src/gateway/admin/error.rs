@@ -165,15 +165,18 @@ impl From<StoreError> for Problem {
 
 impl From<IngressError> for Problem {
     fn from(error: IngressError) -> Self {
-        let code = match &error {
+        let code = match error {
+            IngressError::Store(error) => return error.into(),
             IngressError::InvalidAddress { .. } => Code::InvalidArgument,
             IngressError::InUse { .. }
             | IngressError::UsedByResource { .. }
             | IngressError::InDedicatedRange { .. } => Code::AlreadyExists,
             IngressError::NoFreePort { .. } | IngressError::QuotaExceeded { .. } => Code::ResourceExhausted,
-            IngressError::Bind { .. } | IngressError::NotLocal { .. } | IngressError::Quarantined { .. } => {
-                Code::FailedPrecondition
-            }
+            IngressError::Bind { .. }
+            | IngressError::NotLocal { .. }
+            | IngressError::Quarantined { .. }
+            | IngressError::CarriedTokens { .. }
+            | IngressError::TypeChanged { .. } => Code::FailedPrecondition,
         };
         if matches!(error, IngressError::InvalidAddress { .. }) {
             return Self::invalid_field("listen", &error).with_reason(error.reason());

@@ -27,7 +27,7 @@ use warren_core::{
     id::{GroupId, Name},
 };
 use warren_gateway_config::config::{IngressConfig, PortRange};
-use warren_store::Store;
+use warren_store::{Store, StoreError};
 
 use crate::{
     callers::Callers,
@@ -49,8 +49,7 @@ mod reservation;
 mod tests;
 
 pub use dedicated::LeaseError;
-use port_allocator::PortAllocator;
-pub use reservation::{PortPolicy, Reservation};
+pub use reservation::{PortBinder, PortPolicy, Reservation};
 
 /// Why a resource could not get a listen address.
 #[derive(Debug, Error)]
@@ -75,6 +74,18 @@ pub enum IngressError {
          address, or ask a global admin to assign this one"
     )]
     Quarantined { address: SocketAddr, until: String },
+    #[error(
+        "{address} belonged to a resource whose clients send tokens, so it cannot be used for a TCP resource; choose \
+         another address, or ask a global admin to assign this one"
+    )]
+    CarriedTokens { address: SocketAddr },
+    #[error(
+        "changing the type of resource `{resource}` retires its address {address}, because its clients expect the old \
+         protocol there; choose another port, or use port 0 to pick a free port"
+    )]
+    TypeChanged { address: SocketAddr, resource: Name },
+    #[error(transparent)]
+    Store(#[from] StoreError),
     #[error("no free port in the range {low}-{high}; expand `ingress.ports` in the gateway's config file")]
     NoFreePort { low: u16, high: u16 },
     #[error(
@@ -108,7 +119,10 @@ impl IngressError {
             Self::InUse { .. } | Self::UsedByResource { .. } | Self::InDedicatedRange { .. } => {
                 "address_in_use"
             }
-            Self::Quarantined { .. } => "address_quarantined",
+            Self::Quarantined { .. } | Self::CarriedTokens { .. } | Self::TypeChanged { .. } => {
+                "address_quarantined"
+            }
+            Self::Store(_) => "store_unavailable",
             Self::NoFreePort { .. } | Self::QuotaExceeded { .. } => "no_port_available",
             Self::Bind { .. } | Self::NotLocal { .. } => "listen_failed",
         }
@@ -133,7 +147,6 @@ struct IngressInner {
     host: IpAddr,
     range: PortRange,
     dead_peer_timeout: Duration,
-    ports: Mutex<PortAllocator>,
     dedicated: dedicated::DedicatedPorts,
     store: Store,
     registry: Registry,
@@ -173,7 +186,6 @@ impl Ingress {
             host,
             range,
             dead_peer_timeout,
-            ports: Mutex::new(PortAllocator::new(range)),
             dedicated: dedicated::DedicatedPorts::new(config),
             store,
             registry,

@@ -228,7 +228,11 @@ static TABLES: [TableSchema; 22] = [
             ("labels", Text),
         ],
     ),
-    table("listeners", "group_id, resource", &[("group_id", Text), ("resource", Text), ("address", Text)]),
+    table(
+        "listeners",
+        "address",
+        &[("address", Text), ("group_id", Text), ("resource", Text), ("type", Text), ("retired_s", Number)],
+    ),
     table(
         "users",
         "id",

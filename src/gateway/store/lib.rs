@@ -33,7 +33,10 @@ pub use import_export::{ExportFormatError, RowCounts, StoreExport};
 pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
 pub use model::*;
 pub use monitor::{StoreHealth, StoreMonitor};
-pub use repository::leases::LeasedTask;
+pub use repository::{
+    leases::LeasedTask,
+    listeners::{PortOwner, RetiredPort},
+};
 pub use revocation_journal::RevocationJournal;
 
 /// A handle to the store. Clones share one connection pool.

@@ -19,6 +19,7 @@ pub mod groups;
 pub mod idempotency_keys;
 pub mod leases;
 pub mod lifecycle_events;
+pub mod listeners;
 mod metadata;
 pub mod notifier;
 pub mod registration_tokens;
@@ -51,6 +52,11 @@ impl Store {
     /// Each group's signed config, its history, and the record of its site.
     pub fn group_states(&self) -> group_states::GroupStateRepository<'_> {
         group_states::GroupStateRepository { db: &self.database }
+    }
+
+    /// The listen addresses that resources have, or used to have.
+    pub fn listeners(&self) -> listeners::ListenerRepository<'_> {
+        listeners::ListenerRepository { db: &self.database }
     }
 
     /// Enrolled agents and their revocations.

@@ -141,7 +141,7 @@ pub(crate) fn settings_of_document(
     for (name, resource) in &document.config.resources {
         let named = document.listen.get(name).map(|listen| listen.with_default_host(ingress.host));
         let named = named.map(|address| ListenAddress::from_local(address, ingress.host));
-        let listen = named.or_else(|| Some(base.resource(name)?.listen)).unwrap_or_default();
+        let listen = named.unwrap_or_else(|| base.kept_address(name, resource));
         settings.push(Setting::resource(name.clone(), resource.clone(), listen));
     }
     settings.push(Setting::Destinations(document.config.destinations.clone()));

@@ -23,8 +23,11 @@ use warren_core::{
     signed_config::{Setting, SignedConfig},
 };
 use warren_identity::bearer_secret;
-use warren_proxy::{ingress::Reservation, registry::Registry};
-use warren_store::{CallerRecord, Scope, audit_writer::MAYBE_APPLIED_LINE, clock::now_s};
+use warren_proxy::{
+    ingress::{PortBinder, Reservation},
+    registry::Registry,
+};
+use warren_store::{CallerRecord, PortOwner, Scope, audit_writer::MAYBE_APPLIED_LINE, clock::now_s};
 
 use super::callers::derive_scram_verifier;
 use crate::{
@@ -113,9 +116,12 @@ async fn load_and_plan(
 ) -> Result<(CurrentState, PlanResult), Problem> {
     let api = ScopedApi::new(&state.context, actor);
     let current = load_current_state(&api).await?;
-    let (user, origin, request) = (actor.clone(), origin.to_owned(), request.clone());
+    let ports = state.context.ingress.port_binder().await?;
+    let user = actor.clone();
+    let origin = origin.to_owned();
+    let request = request.clone();
     let plan = move || {
-        let planned = plan_document(&api, &user, &current, &origin, &request);
+        let planned = plan_document(&api, &user, &current, ports, &origin, &request);
         (current, planned)
     };
     state.documents.run(&actor.0.scope, plan).await
@@ -170,13 +176,25 @@ async fn free_port_of_another_group(
     current: &CurrentState,
     claim: &PortClaim,
 ) -> Result<(), Problem> {
-    let Some((owner, name)) = claim.previous_owner.as_ref().filter(|(owner, _)| *owner != claim.group.id)
+    let Some((owner, name)) = claim.previous_owner.as_ref().filter(|(owner, _)| *owner != claim.owner.group)
     else {
         return Ok(());
     };
     let Some(owner) = current.groups.iter().find(|group| group.record.id == *owner) else { return Ok(()) };
     let ingress = &state.context.ingress;
-    let spare = ingress.reserve(owner.record.id, name, (claim.address.ip(), 0).into(), false)?.address();
+    let Some(resource_type) =
+        state.context.registry.routing_table(owner.record.id).config.resource_type(name)
+    else {
+        return Ok(());
+    };
+    let moved = PortOwner {
+        tenant: owner.record.tenant(),
+        group: owner.record.id,
+        resource: name.clone(),
+        resource_type,
+    };
+    let spare =
+        ingress.port_binder().await?.reserve(&moved, (claim.address.ip(), 0).into(), false)?.address();
     let listen = ListenAddress::from_local(spare, state.context.config.ingress.host);
     let changes = |config: &SignedConfig| {
         Ok(config
@@ -289,6 +307,7 @@ fn plan_document(
     api: &ScopedApi,
     actor: &Actor,
     current: &CurrentState,
+    mut ports: PortBinder,
     origin: &str,
     request: &ApplyRequest,
 ) -> PlanResult {
@@ -308,30 +327,16 @@ fn plan_document(
         Planner { current, user, config, prune: request.prune, now_s: now_s(), problems: &problems };
     let plan = planner.plan(&document);
     let mut held = BTreeMap::<_, Vec<_>>::new();
-    let mut own_groups: BTreeSet<_> = current.groups.iter().map(|group| group.record.id).collect();
-    // Each reservation in a new group counts only that group's ports.
-    let last_in_new_group = plan.ports.iter().rfind(|claim| !own_groups.contains(&claim.group.id));
     for claim in &plan.ports {
         let checked = check_listen_allowed(&config.ingress, actor, claim.address).and_then(|()| {
             if claim.previous_owner.is_none() {
-                let has_quota = user.scope != Scope::All;
-                let port =
-                    api.context.ingress.reserve(claim.group.id, &claim.resource, claim.address, has_quota)?;
-                held.entry(claim.group.id).or_default().push(port);
+                let port = ports.reserve(&claim.owner, claim.address, user.scope != Scope::All)?;
+                held.entry(claim.owner.group).or_default().push(port);
             }
             Ok(())
         });
         if let Err(problem) = checked {
             problems.report(&claim.path, problem.message.trim_start_matches("listen: "));
-        }
-        own_groups.insert(claim.group.id);
-        if user.scope != Scope::All
-            && let Some(last) = last_in_new_group
-            && !api.context.ingress.is_within_quota(&own_groups)
-        {
-            problems
-                .report(&last.path, "the declared ports exceed the customer's port quota on this gateway");
-            break;
         }
         if problems.is_full() {
             break;

@@ -317,8 +317,8 @@ fn updated_resource(
         );
         return Err(Problem::new(Code::FailedPrecondition, "would_remove_auth", message));
     }
-    let listen =
-        parse_listen(request.listen.as_deref().unwrap_or_default(), ingress)?.unwrap_or(current.listen);
+    let named = parse_listen(request.listen.as_deref().unwrap_or_default(), ingress)?;
+    let listen = named.unwrap_or_else(|| config.kept_address(name, &resource));
     let before = Exposure {
         resource: &current.resource,
         listen: Some(current.listen.with_default_host(ingress.host)),

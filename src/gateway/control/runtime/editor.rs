@@ -103,7 +103,7 @@ impl<'a> Editor<'a> {
         let handle = self.handle;
         let ingress = &handle.services.ingress;
         // A port cannot be bound in a transaction, so it is bound first, and accepts callers afterward.
-        let reservations = ingress.reserve_ports(handle.id, base, &mut settings, ports)?;
+        let reservations = ingress.reserve_ports(handle.id, base, &mut settings, ports).await?;
         let now = handle.services.now();
         let write =
             handle.read(|controller| self.edit.propose(controller, base, settings, &audit.actor, now));

@@ -185,11 +185,12 @@ impl ResourceResolver {
             }
         };
         let label = self.registry.directory().group_label(group);
-        let resource =
-            candidates.into_iter().find(|resource| domain.resource_host(group, &label, resource) == host)?;
-        let key = ResourceKey { group, resource };
-        self.dispatcher.with_resource(&key, |_| ())?;
-        Some(key)
+        let mut keys = candidates.into_iter().map(|resource| ResourceKey { group, resource });
+        keys.find(|key| {
+            let resource_type = self.dispatcher.with_resource(key, Resource::resource_type);
+            resource_type
+                .is_some_and(|known| domain.resource_host(group, &label, &key.resource, known) == host)
+        })
     }
 
     /// Returns whether `host` is below the resources' parent domain.

@@ -1,11 +1,6 @@
 //! Makes a group's listeners follow its config. Open sessions are not affected.
 
-use std::{
-    error::Error,
-    net::SocketAddr,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{error::Error, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::{
@@ -36,7 +31,6 @@ impl Ingress {
         for (key, ResourceListener { address, stop, accepting, .. }) in stale {
             stop.cancel();
             info!(%group, resource = %key.resource, %address, "resource listener stopped");
-            self.inner.ports.lock().quarantine(key, address, Instant::now());
             self.inner.closing.lock().push(accepting);
         }
     }

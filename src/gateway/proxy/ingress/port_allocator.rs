@@ -1,268 +1,247 @@
-//! Allocates ports from the configured range.
+//! Decides which listen addresses a resource may have.
 //!
-//! A freed port is quarantined for a day, because callers that still use the old address would reach a
-//! different target. The resource that had the port can get it back immediately.
+//! Clients keep using an address after its resource has lost it, so a retired address goes back to the same resource
+//! with the same type at once, and to any other only after a day of quarantine. An address on which the gateway has
+//! received tokens never becomes a TCP port of the same tenant, whose site would receive them.
 //!
-//! Under [`PortQuota::Shared`], a customer must leave ports for others, and cannot take a port that is
-//! quarantined for another group.
+//! Users with global scope are exempt from these rules, and from the quota that leaves ports for other tenants.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    time::{Duration, Instant},
 };
 
-use warren_core::id::GroupId;
+use warren_core::{config::ResourceType, id::Tenant};
 use warren_gateway_config::config::PortRange;
+use warren_store::{PortOwner, RetiredPort};
 
-use super::ResourceKey;
-
-const QUARANTINE_DURATION: Duration = Duration::from_secs(24 * 3_600);
-/// A customer must leave `1 / RESERVE_DIVISOR` of the ports that are available to it for other customers.
+const QUARANTINE_S: u64 = 24 * 3_600;
+/// A tenant must leave `1 / RESERVE_DIVISOR` of the ports that are available to it for other tenants.
 const RESERVE_DIVISOR: usize = 5;
 
+/// The addresses that are in use or retired, at one moment.
 #[derive(Debug)]
 pub(super) struct PortAllocator {
     range: PortRange,
-    /// Addresses freed less than a day ago, including manually chosen ones outside the range.
-    quarantined: BTreeMap<SocketAddr, (ResourceKey, Instant)>,
+    used: BTreeMap<SocketAddr, Tenant>,
+    /// By port and host, so that the hosts of one port are adjacent.
+    retired: BTreeMap<(u16, IpAddr), RetiredPort>,
+    /// The number of addresses that each tenant uses or has in quarantine, and their sum.
+    held: BTreeMap<Tenant, usize>,
+    total_held: usize,
+    now_s: u64,
 }
 
-/// The addresses that listeners use, and the group of each.
-pub(super) type UsedAddresses = BTreeMap<SocketAddr, GroupId>;
-
-/// The limits that apply to a request for a port.
-#[derive(Debug, Clone)]
-pub(super) enum PortQuota {
-    /// No quota applies, so any port may be taken.
-    Unlimited,
-    /// These groups share one quota, which leaves ports free for other customers.
-    Shared(BTreeSet<GroupId>),
-}
-
-/// Why a free port is denied under [`PortQuota::Shared`].
+/// Why a tenant's own users cannot have an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PortDenial {
-    /// The port is quarantined for another group for this much longer.
-    Quarantined(Duration),
-    /// The groups already hold `held` ports, which uses up their quota.
-    QuotaExceeded { held: usize },
+    Quarantined {
+        until_s: u64,
+    },
+    /// Clients may still send tokens to it.
+    CarriedTokens,
+    /// The tenant already holds `held` ports, which uses up its quota.
+    QuotaExceeded {
+        held: usize,
+    },
 }
 
 impl PortAllocator {
-    pub(super) const fn new(range: PortRange) -> Self {
-        Self { range, quarantined: BTreeMap::new() }
+    /// `host` is that of the addresses that name none.
+    pub(super) fn new(
+        range: PortRange,
+        host: IpAddr,
+        used: BTreeMap<SocketAddr, Tenant>,
+        retired: Vec<RetiredPort>,
+        now_s: u64,
+    ) -> Self {
+        let mut allocator = Self {
+            range,
+            used: BTreeMap::new(),
+            retired: BTreeMap::new(),
+            held: BTreeMap::new(),
+            total_held: 0,
+            now_s,
+        };
+        for port in retired {
+            let address = port.address.with_default_host(host);
+            if allocator.is_quarantined(&port) && !used.contains_key(&address) {
+                allocator.charge(port.owner.tenant);
+            }
+            allocator.retired.insert((address.port(), address.ip()), port);
+        }
+        used.values().for_each(|tenant| allocator.charge(*tenant));
+        Self { used, ..allocator }
     }
 
-    /// Returns the unused ports on `host` in order of preference.
-    pub(super) fn candidate_ports(
-        &mut self,
-        key: &ResourceKey,
-        host: IpAddr,
-        used: &UsedAddresses,
-        quota: &PortQuota,
-        random: u16,
-        now: Instant,
-    ) -> Result<Vec<u16>, PortDenial> {
-        self.expire_quarantine(now);
-        if let PortQuota::Shared(groups) = quota
-            && !self.quarantined.values().any(|(owner, _)| owner.group == key.group)
-        {
-            // Exit early, because automatic allocation retries on every pass.
-            self.check_quota(groups, used)?;
+    pub(super) fn is_used(&self, address: SocketAddr) -> bool {
+        self.used.contains_key(&address)
+    }
+
+    pub(super) fn mark_used(&mut self, address: SocketAddr, tenant: Tenant) {
+        let retired = self.retired.remove(&(address.port(), address.ip()));
+        if !retired.is_some_and(|port| self.is_quarantined(&port)) {
+            self.charge(tenant);
         }
+        self.used.insert(address, tenant);
+    }
+
+    /// Returns the port on `host` that `owner` had last, if it is in the range and free.
+    pub(super) fn previous_port(&self, owner: &PortOwner, host: IpAddr) -> Option<u16> {
+        let own = self.retired.iter().filter(|((_, ip), port)| *ip == host && port.owner == *owner);
+        let (&(port, _), _) = own.max_by_key(|(_, port)| port.retired_s)?;
+        Some(port).filter(|port| self.range.contains(*port) && !self.is_used((host, *port).into()))
+    }
+
+    /// Returns the free ports on `host`: first those that were never used, then those retired longest ago.
+    pub(super) fn candidate_ports(&self, host: IpAddr, random: u16) -> Vec<u16> {
         let PortRange { low, high } = self.range;
-        // Start at a random port, so that gateways on one host do not all take the lowest port while its
-        // owner restarts.
+        // Start at a random port, so that gateways on one host do not all take the lowest port while its owner
+        // restarts.
         let start = low + random % (high - low).saturating_add(1);
-        let free = (start..=high).chain(low..start).filter(|port| !used.contains_key(&(host, *port).into()));
-        let mut ports: Vec<_> =
-            free.map(|port| (self.port_preference_rank(key, (host, port).into()), port)).collect();
-        if let PortQuota::Shared(groups) = quota {
-            let (others, within_quota) =
-                (self.quarantined_for_others(key.group, host), self.check_quota(groups, used));
-            ports.retain(|(_, port)| {
-                !others.contains_key(port)
-                    && (within_quota.is_ok() || self.is_quarantined_for(key.group, (host, *port).into()))
-            });
-            if ports.is_empty() {
-                within_quota?;
+        let mut free: Vec<_> =
+            (start..=high).chain(low..start).filter(|port| !self.is_used((host, *port).into())).collect();
+        free.sort_by_cached_key(|port| {
+            self.overlapping((host, *port).into()).map(|port| port.retired_s).max()
+        });
+        free
+    }
+
+    /// Checks that a tenant's own users may give `address` to `owner`.
+    pub(super) fn check(&self, owner: &PortOwner, address: SocketAddr) -> Result<(), PortDenial> {
+        let mut is_charged = false;
+        for retired in self.overlapping(address) {
+            if retired.owner == *owner {
+                is_charged |= self.is_quarantined(retired);
+            } else if retired.owner.tenant == owner.tenant
+                && retired.owner.resource_type != ResourceType::Tcp
+                && owner.resource_type == ResourceType::Tcp
+            {
+                return Err(PortDenial::CarriedTokens);
+            } else if self.is_quarantined(retired) {
+                return Err(PortDenial::Quarantined { until_s: retired.retired_s + QUARANTINE_S });
             }
         }
-        // The sort is stable: ports of equal rank keep their order.
-        ports.sort_by_key(|(rank, _)| *rank);
-        Ok(ports.into_iter().map(|(_, port)| port).collect())
-    }
-
-    /// Checks that the quota and the quarantine allow the resource to use this address.
-    pub(super) fn check_quota_and_quarantine(
-        &mut self,
-        key: &ResourceKey,
-        address: SocketAddr,
-        used: &UsedAddresses,
-        quota: &PortQuota,
-        now: Instant,
-    ) -> Result<(), PortDenial> {
-        let PortQuota::Shared(groups) = quota else { return Ok(()) };
-        self.expire_quarantine(now);
-        if let Some(since) = self.quarantined_for_others(key.group, address.ip()).get(&address.port()) {
-            return Err(PortDenial::Quarantined(
-                QUARANTINE_DURATION.saturating_sub(now.saturating_duration_since(*since)),
-            ));
-        }
-        if self.is_quarantined_for(key.group, address) { Ok(()) } else { self.check_quota(groups, used) }
-    }
-
-    /// Returns a sort key that orders ports by preference: the resource's own previous port, then ports that
-    /// are not quarantined, then those that have been quarantined longest.
-    fn port_preference_rank(&self, key: &ResourceKey, address: SocketAddr) -> (u8, Option<Instant>) {
-        match self.quarantined.get(&address) {
-            Some((owner, _)) if owner == key => (0, None),
-            None => (1, None),
-            Some((_, since)) => (2, Some(*since)),
-        }
-    }
-
-    pub(super) fn quarantine(&mut self, key: ResourceKey, address: SocketAddr, now: Instant) {
-        self.expire_quarantine(now);
-        self.quarantined.insert(address, (key, now));
-    }
-
-    fn expire_quarantine(&mut self, now: Instant) {
-        self.quarantined.retain(|_, (_, since)| now.saturating_duration_since(*since) < QUARANTINE_DURATION);
-    }
-
-    fn is_quarantined_for(&self, group: GroupId, address: SocketAddr) -> bool {
-        self.quarantined.get(&address).is_some_and(|(owner, _)| owner.group == group)
-    }
-
-    /// Returns the ports that are quarantined for other groups on an address that overlaps `host`, and since
-    /// when.
-    fn quarantined_for_others(&self, group: GroupId, host: IpAddr) -> BTreeMap<u16, Instant> {
-        let all = |ip: IpAddr| ip.is_unspecified();
-        let overlaps = |ip: IpAddr| ip == host || all(ip) || all(host);
-        let others =
-            self.quarantined.iter().filter(|(at, (owner, _))| owner.group != group && overlaps(at.ip()));
-        others.map(|(at, (_, since))| (at.port(), *since)).collect()
-    }
-
-    /// Returns the port on `host` that the resource had last, if it is in the range and still quarantined.
-    pub(super) fn previous_port(&self, key: &ResourceKey, host: IpAddr) -> Option<u16> {
-        let own = self.quarantined.iter().filter(|(at, (owner, _))| owner == key && at.ip() == host);
-        own.max_by_key(|(_, (_, since))| *since)
-            .map(|(at, _)| at.port())
-            .filter(|port| self.range.contains(*port))
-    }
-
-    /// Checks that `groups` may have one more port. Ports quarantined for them count, since no other group
-    /// can use those.
-    pub(super) fn check_quota(
-        &self,
-        groups: &BTreeSet<GroupId>,
-        used: &UsedAddresses,
-    ) -> Result<(), PortDenial> {
-        let quarantined = self.quarantined.iter().filter(|(address, _)| !used.contains_key(address));
-        let all: Vec<&GroupId> =
-            used.values().chain(quarantined.map(|(_, (owner, _))| &owner.group)).collect();
-        let held = all.iter().filter(|group| groups.contains(group)).count();
-        if self.is_within_quota(held, all.len()) { Ok(()) } else { Err(PortDenial::QuotaExceeded { held }) }
-    }
-
-    /// Returns whether a customer with `held` ports may have another when `all` ports are held in total.
-    fn is_within_quota(&self, held: usize, all: usize) -> bool {
+        let held = self.held.get(&owner.tenant).copied().unwrap_or_default();
         let size = usize::from(self.range.high - self.range.low) + 1;
-        held < size.saturating_sub(all) * (RESERVE_DIVISOR - 1)
+        let is_within_quota = held < size.saturating_sub(self.total_held) * (RESERVE_DIVISOR - 1);
+        if is_charged || is_within_quota { Ok(()) } else { Err(PortDenial::QuotaExceeded { held }) }
+    }
+
+    fn charge(&mut self, tenant: Tenant) {
+        *self.held.entry(tenant).or_default() += 1;
+        self.total_held += 1;
+    }
+
+    fn is_quarantined(&self, port: &RetiredPort) -> bool {
+        self.now_s < port.retired_s + QUARANTINE_S
+    }
+
+    /// Returns the retired addresses whose clients could reach `address`.
+    fn overlapping(&self, address: SocketAddr) -> impl Iterator<Item = &RetiredPort> {
+        let from_port = self.retired.range((address.port(), IpAddr::from([0; 4]))..);
+        from_port
+            .take_while(move |((port, _), _)| *port == address.port())
+            .filter(move |((_, ip), _)| {
+                *ip == address.ip() || ip.is_unspecified() || address.ip().is_unspecified()
+            })
+            .map(|(_, port)| port)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use warren_core::{
+        config::LoginProtocol,
+        id::{CustomerId, GroupId},
+    };
+
     use super::*;
 
     const HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn key(name: &str) -> ResourceKey {
-        group_key(1, name)
-    }
-
-    fn group_key(group: u64, name: &str) -> ResourceKey {
-        ResourceKey { group: GroupId::from_random(group), resource: name.parse().unwrap() }
-    }
-
-    fn shared_quota(groups: &[u64]) -> PortQuota {
-        PortQuota::Shared(groups.iter().copied().map(GroupId::from_random).collect())
-    }
-
-    #[test]
-    fn freed_port_is_quarantined_but_preferred_by_its_resource() {
-        let (mut ports, now) = (PortAllocator::new(PortRange { low: 10, high: 13 }), Instant::now());
-        let used = UsedAddresses::from([((HOST, 11).into(), key("c").group)]);
-        let candidates = |ports: &mut PortAllocator, name, now| {
-            ports.candidate_ports(&key(name), HOST, &used, &PortQuota::Unlimited, 2, now).unwrap()
-        };
-        assert_eq!(candidates(&mut ports, "a", now), [12, 13, 10]);
-        ports.quarantine(key("a"), (HOST, 13).into(), now);
-        ports.quarantine(key("b"), (HOST, 12).into(), now + Duration::from_secs(1));
-        let later = now + Duration::from_secs(60);
-        assert_eq!(candidates(&mut ports, "b", later), [12, 10, 13]);
-        assert_eq!(
-            candidates(&mut ports, "c", later),
-            [10, 13, 12],
-            "the longest quarantined port comes first"
-        );
-        assert_eq!(candidates(&mut ports, "c", now + QUARANTINE_DURATION * 2), [12, 13, 10]);
-    }
-
-    #[test]
-    fn quarantined_port_is_denied_to_other_groups_under_quota() {
-        let (mut ports, now) = (PortAllocator::new(PortRange { low: 10, high: 13 }), Instant::now());
-        // An admin chose the second port, which is outside the range.
-        for port in [11, 5_432] {
-            ports.quarantine(group_key(1, "db"), (HOST, port).into(), now);
+    fn owner(customer: u64, resource: &str) -> PortOwner {
+        PortOwner {
+            tenant: Tenant::Customer(CustomerId::from_random(customer)),
+            group: GroupId::from_random(customer),
+            resource: resource.parse().unwrap(),
+            resource_type: ResourceType::Tcp,
         }
-        let (used, quota, later) =
-            (UsedAddresses::new(), shared_quota(&[2]), now + Duration::from_secs(3_600));
-        let mut check = |key: ResourceKey, host: IpAddr, port, quota: &PortQuota, now| {
-            ports.check_quota_and_quarantine(&key, (host, port).into(), &used, quota, now)
-        };
-        let quarantined = Err(PortDenial::Quarantined(QUARANTINE_DURATION - Duration::from_secs(3_600)));
-        let everywhere = IpAddr::from([0, 0, 0, 0]);
-        assert_eq!(check(group_key(2, "db"), HOST, 5_432, &quota, later), quarantined);
+    }
+
+    fn retired(port: u16, owner: PortOwner, retired_s: u64) -> RetiredPort {
+        RetiredPort { address: format!(":{port}").parse().unwrap(), owner, retired_s }
+    }
+
+    fn allocator(high: u16, retired: &[RetiredPort], now_s: u64) -> PortAllocator {
+        PortAllocator::new(PortRange { low: 1, high }, HOST, BTreeMap::new(), retired.to_vec(), now_s)
+    }
+
+    #[test]
+    fn retired_port_is_chosen_last_except_by_its_owner() {
+        let mut ports = allocator(5, &[retired(4, owner(1, "a"), 20), retired(5, owner(1, "b"), 10)], 30);
+        ports.mark_used((HOST, 2).into(), owner(1, "c").tenant);
+        assert_eq!(ports.candidate_ports(HOST, 2), [3, 1, 5, 4]);
+        assert_eq!(ports.previous_port(&owner(1, "a"), HOST), Some(4));
+        let retyped = PortOwner { resource_type: ResourceType::Http, ..owner(1, "a") };
+        assert_eq!(ports.previous_port(&retyped, HOST), None);
+    }
+
+    #[test]
+    fn retired_port_is_quarantined_for_every_other_resource() {
+        let history = [retired(5_432, owner(1, "db"), 10)];
+        let ports = allocator(100, &history, 20);
+        let quarantined = Err(PortDenial::Quarantined { until_s: 10 + QUARANTINE_S });
+        let address = (HOST, 5_432).into();
+        assert_eq!(ports.check(&owner(1, "db"), address), Ok(()));
+        assert_eq!(ports.check(&owner(1, "other"), address), quarantined);
         assert_eq!(
-            check(group_key(2, "db"), everywhere, 5_432, &quota, later),
-            quarantined,
-            "the wildcard address overlaps that host"
+            ports.check(&PortOwner { resource_type: ResourceType::Http, ..owner(1, "db") }, address),
+            quarantined
         );
-        assert_eq!(check(group_key(2, "db"), [127, 0, 0, 2].into(), 5_432, &quota, later), Ok(()));
-        assert_eq!(check(group_key(2, "db"), HOST, 5_432, &PortQuota::Unlimited, later), Ok(()));
-        assert_eq!(check(group_key(1, "other"), HOST, 5_432, &shared_quota(&[1]), later), Ok(()));
-        assert_eq!(check(group_key(2, "db"), HOST, 5_432, &quota, now + QUARANTINE_DURATION), Ok(()));
-        ports.quarantine(group_key(1, "db"), (HOST, 11).into(), now);
-        let candidates = ports.candidate_ports(&group_key(2, "db"), HOST, &used, &quota, 0, later);
-        assert_eq!(candidates, Ok(vec![10, 12, 13]));
+        assert_eq!(ports.check(&owner(2, "db"), address), quarantined);
+        assert_eq!(ports.check(&owner(2, "db"), ([0, 0, 0, 0], 5_432).into()), quarantined);
+        assert_eq!(ports.check(&owner(2, "db"), ([127, 0, 0, 2], 5_432).into()), Ok(()));
+        assert_eq!(allocator(100, &history, 10 + QUARANTINE_S).check(&owner(2, "db"), address), Ok(()));
+    }
+
+    #[test]
+    fn port_that_received_tokens_never_becomes_a_tcp_port_of_its_tenant() {
+        let database =
+            PortOwner { resource_type: ResourceType::Login(LoginProtocol::Postgres), ..owner(1, "db") };
+        let ports = allocator(100, &[retired(7, database, 0)], 1_000 * QUARANTINE_S);
+        assert_eq!(ports.check(&owner(1, "db"), (HOST, 7).into()), Err(PortDenial::CarriedTokens));
+        assert_eq!(ports.check(&owner(2, "db"), (HOST, 7).into()), Ok(()));
     }
 
     /// Otherwise, repeatedly creating and deleting resources could quarantine every port.
     #[test]
     fn quarantined_ports_count_toward_quota() {
-        let (mut ports, now) = (PortAllocator::new(PortRange { low: 1, high: 10 }), Instant::now());
-        let used = UsedAddresses::from([((HOST, 1).into(), GroupId::from_random(1))]);
-        for port in 2..=8 {
-            ports.quarantine(group_key(2, &format!("r{port}")), (HOST, port).into(), now);
-        }
-        let mut candidates = |key: &ResourceKey, groups: &[u64]| {
-            ports.candidate_ports(key, HOST, &used, &shared_quota(groups), 0, now).map(|ports| ports.len())
-        };
-        assert_eq!(candidates(&group_key(1, "db"), &[1]), Ok(2));
-        assert_eq!(candidates(&group_key(2, "db"), &[1, 2]), Ok(7), "only its own quarantined ports");
-        assert_eq!(candidates(&group_key(3, "db"), &[1, 2, 3]), Err(PortDenial::QuotaExceeded { held: 8 }));
-        assert_eq!(candidates(&group_key(3, "db"), &[3]), Ok(2));
+        let history: Vec<_> = (1..=8).map(|port| retired(port, owner(1, &format!("r{port}")), 0)).collect();
+        let ports = allocator(10, &history, 1);
+        assert_eq!(
+            ports.check(&owner(1, "db"), (HOST, 9).into()),
+            Err(PortDenial::QuotaExceeded { held: 8 })
+        );
+        assert_eq!(ports.check(&owner(1, "r3"), (HOST, 3).into()), Ok(()));
+        assert_eq!(ports.check(&owner(2, "db"), (HOST, 9).into()), Ok(()));
+        assert_eq!(allocator(10, &history, QUARANTINE_S).check(&owner(1, "db"), (HOST, 9).into()), Ok(()));
     }
 
     #[test]
-    fn one_group_cannot_take_all_ports() {
-        let ports = PortAllocator::new(PortRange { low: 1, high: 100 });
-        let greedy = |others: usize| (0..).find(|held| !ports.is_within_quota(*held, others + held)).unwrap();
-        assert_eq!((greedy(0), greedy(80), greedy(96)), (80, 16, 4));
+    fn one_tenant_cannot_take_all_ports() {
+        let mut ports = allocator(100, &[], 0);
+        let taken = [1, 2, 3].map(|customer| {
+            let greedy = owner(customer, "db");
+            let mut count = 0;
+            while let Some(&port) = ports.candidate_ports(HOST, 0).first()
+                && ports.check(&greedy, (HOST, port).into()).is_ok()
+            {
+                ports.mark_used((HOST, port).into(), greedy.tenant);
+                count += 1;
+            }
+            count
+        });
+        assert_eq!(taken, [80, 16, 4]);
     }
 }

@@ -6,7 +6,6 @@ use std::{
     error::Error,
     net::{IpAddr, SocketAddr},
     sync::Arc,
-    time::Instant,
 };
 
 use tokio::net::TcpListener;
@@ -17,17 +16,20 @@ use warren_core::{
     signed_config::{Setting, SignedConfig},
 };
 use warren_gateway_config::config::PortRange;
-use warren_store::clock::{format_timestamp, now_s};
+use warren_store::{
+    PortOwner, StoreError,
+    clock::{format_timestamp, now_s},
+};
 
 use super::{
     Ingress, IngressError, IngressInner, ResourceKey, bind,
-    port_allocator::{PortDenial, PortQuota, UsedAddresses},
+    port_allocator::{PortAllocator, PortDenial},
 };
 
 /// The rules for the ports of one change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortPolicy {
-    /// Whether the customer's quota applies, and the quarantine of other groups' ports.
+    /// Whether the tenant's quota applies, and the quarantine of other resources' ports.
     pub has_quota: bool,
     /// Whether the change fails if no free port is left. Otherwise, the resource gets one later, within the quota.
     pub is_required: bool,
@@ -41,10 +43,10 @@ pub struct Reservation {
 }
 
 /// Binds the addresses of one change.
-struct PortBinder<'a> {
-    ingress: &'a Arc<IngressInner>,
-    group: GroupId,
-    used: UsedAddresses,
+#[derive(Debug)]
+pub struct PortBinder {
+    ingress: Arc<IngressInner>,
+    allocator: PortAllocator,
     /// The ports on each host that have not been tried yet. Listing them takes too long to do for each resource.
     free: BTreeMap<IpAddr, std::vec::IntoIter<u16>>,
 }
@@ -60,54 +62,65 @@ impl Drop for Reservation {
     }
 }
 
+impl Reservation {
+    pub const fn address(&self) -> SocketAddr {
+        self.address
+    }
+}
+
 impl Ingress {
     /// Binds the new addresses in `settings`, which are changes to `base`. Replaces each port 0 with the port that the
-    /// resource already has on that host, or else with a free one.
+    /// resource already has on that host, or else with a free one. A resource that changes its type loses its port.
     ///
     /// # Errors
     ///
-    /// Fails if an address is in use or not allowed by `policy`, or if a required port cannot be found.
-    pub fn reserve_ports(
+    /// Fails if an address is in use or not allowed by `policy`, if a required port cannot be found, or if the store
+    /// cannot be read.
+    pub async fn reserve_ports(
         &self,
         group: GroupId,
         base: &SignedConfig,
         settings: &mut [Setting],
         policy: PortPolicy,
     ) -> Result<Vec<Reservation>, IngressError> {
-        let held =
-            |name: &Name| base.resource(name).map(|known| known.listen).filter(|listen| listen.port != 0);
-        // The addresses that the change takes from their resources. They are still bound, and can be handed over.
-        let mut released = BTreeSet::new();
-        for setting in settings.iter_mut() {
-            let Setting::Resource(name, value) = setting else { continue };
-            let Some(held) = held(name) else { continue };
-            match value {
-                Some(new) if new.listen == held => {}
-                Some(new) if new.listen == (ListenAddress { port: 0, ..held }) => {
-                    Arc::make_mut(new).listen = held
-                }
-                _ => _ = released.insert(self.local_address(held)),
-            }
+        let mut released = self.keep_or_release_ports(base, settings)?;
+        if policy.has_quota {
+            released.clear();
         }
         let moved = settings.iter_mut().filter_map(|setting| match setting {
-            Setting::Resource(name, Some(new)) if held(name) != Some(new.listen) => Some((&*name, new)),
+            Setting::Resource(name, Some(new)) if held_address(base, name) != Some(new.listen) => {
+                Some((&*name, new))
+            }
             _ => None,
         });
         let mut moved: Vec<_> = moved.collect();
+        if moved.is_empty() {
+            return Ok(Vec::new());
+        }
         // A request for any free port must not get one that another resource names.
         moved.sort_by_key(|(_, new)| new.listen.port == 0);
-        let mut binder = (!moved.is_empty()).then(|| PortBinder::new(&self.inner, group));
+        let mut binder = self.port_binder().await?;
+        let tenant = self.inner.registry.directory().tenant(group);
         let mut reservations = Vec::new();
         let mut shortage = None;
         for (name, new) in moved {
             let requested = self.local_address(new.listen);
-            let Some(binder) = binder.as_mut().filter(|_| !released.remove(&requested)) else { continue };
+            // It is still bound, and is handed over.
+            if released.remove(&requested) {
+                continue;
+            }
             let is_optional = requested.port() == 0 && !policy.is_required;
             if let Some(error) = shortage.as_ref().filter(|_| is_optional) {
                 self.report_missing_port(group, name, error);
                 continue;
             }
-            match binder.reserve(name, requested, policy.has_quota || is_optional) {
+            let owner = PortOwner {
+                tenant,
+                group,
+                resource: name.clone(),
+                resource_type: new.resource.resource_type(),
+            };
+            match binder.reserve(&owner, requested, policy.has_quota || is_optional) {
                 Ok(reservation) => {
                     Arc::make_mut(new).listen.port = reservation.address.port();
                     reservations.push(reservation);
@@ -123,29 +136,52 @@ impl Ingress {
         Ok(reservations)
     }
 
-    /// Binds one address, where port 0 means any free port. An address that the resource has is an error.
+    /// Returns a binder that knows which addresses are in use or retired now.
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::reserve_ports`].
-    pub fn reserve(
-        &self,
-        group: GroupId,
-        resource: &Name,
-        address: SocketAddr,
-        has_quota: bool,
-    ) -> Result<Reservation, IngressError> {
-        PortBinder::new(&self.inner, group).reserve(resource, address, has_quota)
+    /// Fails if the store cannot be read.
+    pub async fn port_binder(&self) -> Result<PortBinder, StoreError> {
+        let inner = &self.inner;
+        let mut used: Vec<_> =
+            inner.listeners.lock().iter().map(|(key, listener)| (listener.address, key.group)).collect();
+        used.extend(inner.reserved.lock().iter().map(|(address, (group, _))| (*address, *group)));
+        let used = used
+            .into_iter()
+            .map(|(address, group)| (address, inner.registry.directory().tenant(group)))
+            .collect();
+        // Read these second, so that an address that is retired meanwhile is in one of the lists.
+        let retired = inner.store.listeners().list_retired().await?;
+        let allocator = PortAllocator::new(inner.range, inner.host, used, retired, now_s());
+        Ok(PortBinder { ingress: inner.clone(), allocator, free: BTreeMap::new() })
     }
 
-    /// Returns whether the ports that `groups` hold or have reserved fit in one customer's quota. Unlike the check
-    /// for each reservation, this can include groups that do not exist yet.
-    pub fn is_within_quota(&self, groups: &BTreeSet<GroupId>) -> bool {
-        let mut used = self.inner.used_addresses();
-        // The quota decides whether one more port may be added.
-        let Some((&last, _)) = used.iter().find(|(_, group)| groups.contains(group)) else { return true };
-        used.remove(&last);
-        self.inner.ports.lock().check_quota(groups, &used).is_ok()
+    /// Gives each resource that asks for any port the one that it has. Returns the addresses that resources give up.
+    fn keep_or_release_ports(
+        &self,
+        base: &SignedConfig,
+        settings: &mut [Setting],
+    ) -> Result<BTreeSet<SocketAddr>, IngressError> {
+        let mut released = BTreeSet::new();
+        for setting in settings {
+            let Setting::Resource(name, value) = setting else { continue };
+            let Some(held) = held_address(base, name) else { continue };
+            let address = self.local_address(held);
+            match value {
+                Some(new) if base.resource_type(name) != Some(new.resource.resource_type()) => {
+                    if new.listen.port == held.port {
+                        return Err(IngressError::TypeChanged { address, resource: name.clone() });
+                    }
+                    released.insert(address);
+                }
+                Some(new) if new.listen == held => {}
+                Some(new) if new.listen == (ListenAddress { port: 0, ..held }) => {
+                    Arc::make_mut(new).listen = held
+                }
+                _ => _ = released.insert(address),
+            }
+        }
+        Ok(released)
     }
 
     fn report_missing_port(&self, group: GroupId, resource: &Name, error: &IngressError) {
@@ -156,112 +192,78 @@ impl Ingress {
     }
 }
 
-impl Reservation {
-    pub const fn address(&self) -> SocketAddr {
-        self.address
-    }
+fn held_address(config: &SignedConfig, resource: &Name) -> Option<ListenAddress> {
+    config.resource(resource).map(|known| known.listen).filter(|listen| listen.port != 0)
 }
 
-impl IngressInner {
-    fn used_addresses(&self) -> UsedAddresses {
-        let mut used: UsedAddresses =
-            self.listeners.lock().iter().map(|(key, listener)| (listener.address, key.group)).collect();
-        used.extend(self.reserved.lock().iter().map(|(address, (group, _))| (*address, *group)));
-        used
-    }
-}
-
-impl<'a> PortBinder<'a> {
-    fn new(ingress: &'a Arc<IngressInner>, group: GroupId) -> Self {
-        Self { ingress, group, used: ingress.used_addresses(), free: BTreeMap::new() }
-    }
-
-    fn reserve(
+impl PortBinder {
+    /// Binds one address, where port 0 means any free port. `has_quota` is as in [`PortPolicy`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the address is in use, even by `owner`, or is not allowed, or if no port is free.
+    pub fn reserve(
         &mut self,
-        resource: &Name,
+        owner: &PortOwner,
         requested: SocketAddr,
         has_quota: bool,
     ) -> Result<Reservation, IngressError> {
-        let key = ResourceKey { group: self.group, resource: resource.clone() };
-        // All groups of one customer share a quota.
-        let quota = if has_quota {
-            PortQuota::Shared(self.ingress.registry.directory().customer_groups(self.group))
-        } else {
-            PortQuota::Unlimited
-        };
         let socket = match requested.port() {
-            0 => self.bind_free_port(&key, requested.ip(), &quota)?,
-            _ => self.bind_exact(&key, requested, &quota)?,
+            0 => self.bind_free_port(owner, requested.ip(), has_quota)?,
+            _ => self.bind_exact(owner, requested, has_quota)?,
         };
         let address = bind::local_address(&socket)?;
-        self.used.insert(address, self.group);
-        self.ingress.reserved.lock().insert(address, (self.group, socket));
+        self.allocator.mark_used(address, owner.tenant);
+        self.ingress.reserved.lock().insert(address, (owner.group, socket));
         Ok(Reservation { ingress: self.ingress.clone(), address })
     }
 
     fn bind_exact(
         &self,
-        key: &ResourceKey,
+        owner: &PortOwner,
         address: SocketAddr,
-        quota: &PortQuota,
+        has_quota: bool,
     ) -> Result<TcpListener, IngressError> {
         let range = self.ingress.dedicated.range;
         if range.contains(address.port()) {
             return Err(IngressError::InDedicatedRange { port: address.port(), range });
         }
-        let permitted = self.ingress.ports.lock().check_quota_and_quarantine(
-            key,
-            address,
-            &self.used,
-            quota,
-            Instant::now(),
-        );
-        permitted.map_err(|denied| denied.into_error(address))?;
-        if !self.used.contains_key(&address) {
+        if has_quota {
+            self.allocator.check(owner, address).map_err(|denied| denied.into_error(address))?;
+        }
+        if !self.allocator.is_used(address) {
             return bind::bind_resource_port(address, self.ingress.dead_peer_timeout);
         }
         let listeners = self.ingress.listeners.lock();
-        Err(
-            match listeners
-                .iter()
-                .find(|(other, listener)| other.group == key.group && listener.address == address)
-            {
-                Some((other, _)) => {
-                    IngressError::UsedByResource { address, resource: other.resource.clone() }
-                }
-                None => IngressError::InUse { address },
-            },
-        )
+        let mut own = listeners.iter().filter(|(key, _)| key.group == owner.group);
+        Err(match own.find(|(_, listener)| listener.address == address) {
+            Some((key, _)) => IngressError::UsedByResource { address, resource: key.resource.clone() },
+            None => IngressError::InUse { address },
+        })
     }
 
     fn bind_free_port(
         &mut self,
-        key: &ResourceKey,
+        owner: &PortOwner,
         host: IpAddr,
-        quota: &PortQuota,
+        has_quota: bool,
     ) -> Result<TcpListener, IngressError> {
-        let previous = self.ingress.ports.lock().previous_port(key, host);
-        if let Some(socket) = previous.and_then(|port| self.bind_exact(key, (host, port).into(), quota).ok())
+        let previous = self.allocator.previous_port(owner, host);
+        if let Some(socket) =
+            previous.and_then(|port| self.bind_exact(owner, (host, port).into(), has_quota).ok())
         {
             return Ok(socket);
         }
-        if !self.free.contains_key(&host) {
-            let ports = self.ingress.ports.lock().candidate_ports(
-                key,
-                host,
-                &self.used,
-                quota,
-                rand::random(),
-                Instant::now(),
-            );
-            self.free.insert(host, ports.map_err(|denied| denied.into_error((host, 0).into()))?.into_iter());
-        }
+        self.free
+            .entry(host)
+            .or_insert_with(|| self.allocator.candidate_ports(host, rand::random()).into_iter());
         while let Some(port) = self.free.get_mut(&host).and_then(Iterator::next) {
-            match self.bind_exact(key, (host, port).into(), quota) {
+            match self.bind_exact(owner, (host, port).into(), has_quota) {
                 Err(
                     IngressError::InUse { .. }
                     | IngressError::UsedByResource { .. }
-                    | IngressError::Quarantined { .. },
+                    | IngressError::Quarantined { .. }
+                    | IngressError::CarriedTokens { .. },
                 ) => {}
                 result => return result,
             }
@@ -274,9 +276,10 @@ impl<'a> PortBinder<'a> {
 impl PortDenial {
     fn into_error(self, address: SocketAddr) -> IngressError {
         match self {
-            Self::Quarantined(left) => {
-                IngressError::Quarantined { address, until: format_timestamp(now_s() + left.as_secs()) }
+            Self::Quarantined { until_s } => {
+                IngressError::Quarantined { address, until: format_timestamp(until_s) }
             }
+            Self::CarriedTokens => IngressError::CarriedTokens { address },
             Self::QuotaExceeded { held } => IngressError::QuotaExceeded { held },
         }
     }

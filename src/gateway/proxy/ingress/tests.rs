@@ -5,12 +5,12 @@ use tokio::{
     net::TcpStream,
 };
 use warren_core::{
-    config::Resource,
+    config::{Resource, ResourceKind, ResourceType},
     id::CustomerId,
     signed_config::{Setting, SignedConfig, testing},
 };
 use warren_gateway_config::config::GatewayConfig;
-use warren_store::{CustomerRef, GroupRecord};
+use warren_store::{CustomerRef, GroupRecord, PortOwner};
 
 use super::*;
 use crate::{dispatch::DispatchLimits, sessions::SessionLog, testing::*};
@@ -42,21 +42,22 @@ impl IngressFixture {
             Default::default(),
         );
         let config = IngressConfig { host: LOOPBACK, ports, ..GatewayConfig::default().ingress };
-        let ingress = Ingress::new(
-            &config,
-            open_test_store(&dir).await,
-            registry.clone(),
-            dispatcher,
-            CancellationToken::new(),
-        );
+        let store = open_test_store(&dir).await;
+        let ingress = Ingress::new(&config, store, registry.clone(), dispatcher, CancellationToken::new());
         Self { ingress, registry, config: SignedConfig::default(), _dir: dir }
     }
 
     /// Reserves the ports of `settings`, and applies them as the group's controller would.
     async fn commit(&mut self, mut settings: Vec<Setting>, policy: PortPolicy) -> Result<(), IngressError> {
         let _reservations =
-            self.ingress.reserve_ports(test_group_id(), &self.config, &mut settings, policy)?;
-        self.config = testing::edited(&self.config, settings);
+            self.ingress.reserve_ports(test_group_id(), &self.config, &mut settings, policy).await?;
+        let next = testing::edited(&self.config, settings);
+        if next.revision() == self.config.revision() {
+            return Ok(());
+        }
+        let audit = vec![Default::default()];
+        self.ingress.inner.store.group_states().commit(test_group_id(), &self.config, &next, audit).await?;
+        self.config = next;
         self.ingress.close_stale_ports(test_group_id(), &self.config);
         self.ingress.open_ports(test_group_id(), &self.config);
         self.ingress.wait_for_port_changes(test_group_id(), false).await;
@@ -66,6 +67,18 @@ impl IngressFixture {
     async fn listen(&mut self, resource: &str, listen: &str) -> Result<SocketAddr, IngressError> {
         self.commit(vec![setting(resource, listen)], REQUIRED).await?;
         Ok(self.address(resource).unwrap())
+    }
+
+    async fn reserve(
+        &self,
+        group: GroupId,
+        resource: &str,
+        address: SocketAddr,
+        has_quota: bool,
+    ) -> Result<Reservation, IngressError> {
+        let tenant = self.registry.directory().tenant(group);
+        let owner = PortOwner { tenant, group, resource: name(resource), resource_type: ResourceType::Tcp };
+        self.ingress.port_binder().await?.reserve(&owner, address, has_quota)
     }
 
     fn address(&self, resource: &str) -> Option<SocketAddr> {
@@ -100,8 +113,7 @@ async fn resource_keeps_its_port_until_it_is_deleted() {
 #[tokio::test]
 async fn port_of_a_change_that_is_not_committed_is_freed() {
     let fixture = IngressFixture::new(WIDE_RANGE).await;
-    let reservation =
-        fixture.ingress.reserve(test_group_id(), &name("db"), (LOOPBACK, 0).into(), false).unwrap();
+    let reservation = fixture.reserve(test_group_id(), "db", (LOOPBACK, 0).into(), false).await.unwrap();
     let address = reservation.address();
     assert!(bind::bind(address).is_err());
     drop(reservation);
@@ -124,8 +136,7 @@ async fn resources_can_swap_their_ports() {
 #[tokio::test]
 async fn address_in_use_at_startup_is_bound_once_free() {
     let fixture = IngressFixture::new(WIDE_RANGE).await;
-    let squatter =
-        fixture.ingress.reserve(GroupId::from_random(2), &name("db"), (LOOPBACK, 0).into(), false).unwrap();
+    let squatter = fixture.reserve(GroupId::from_random(2), "db", (LOOPBACK, 0).into(), false).await.unwrap();
     let address = squatter.address();
     let group = group_at(1, &[1], &[]).with(vec![setting("db", &address.to_string())]);
     fixture.ingress.open_ports(test_group_id(), &group.config);
@@ -179,15 +190,18 @@ async fn groups_of_one_customer_share_port_quota() {
         let record = GroupRecord::new(id, name(&format!("g{number}")), customer, 1);
         fixture.registry.directory().set_group_record(&record);
     }
-    let reserve = |group: usize, resource: usize| {
-        fixture.ingress.reserve(groups[group], &name(&format!("r{resource}")), (LOOPBACK, 0).into(), true)
+    let reserve = async |group: usize, resource: usize| {
+        fixture.reserve(groups[group], &format!("r{resource}"), (LOOPBACK, 0).into(), true).await
     };
-    let held: Vec<_> = (0..10).map_while(|number| reserve(number % 2, number).ok()).collect();
+    let mut held = Vec::new();
+    for number in 0..10 {
+        held.extend(reserve(number % 2, number).await);
+    }
     assert_eq!(held.len(), 8);
-    let refused = reserve(0, 10).unwrap_err();
+    let refused = reserve(0, 10).await.unwrap_err();
     assert!(matches!(refused, IngressError::QuotaExceeded { held: 8 }), "{refused}");
-    assert!(reserve(2, 0).is_ok(), "a group without a customer has its own quota");
-    assert!(fixture.ingress.reserve(groups[0], &name("asked-for"), (LOOPBACK, 0).into(), false).is_ok());
+    assert!(reserve(2, 0).await.is_ok(), "a group without a customer has its own quota");
+    assert!(fixture.reserve(groups[0], "asked-for", (LOOPBACK, 0).into(), false).await.is_ok());
 }
 
 #[tokio::test]
@@ -201,8 +215,31 @@ async fn quarantine_error_states_end_time() {
         moment.split_once('T').unwrap().0.to_owned()
     };
     let before = tomorrow();
-    let refused = fixture.ingress.reserve(other, &name("db"), address, true).unwrap_err();
+    let refused = fixture.reserve(other, "db", address, true).await.unwrap_err();
     assert_eq!(refused.reason(), "address_quarantined");
     let mentions = |day: &str| refused.to_string().contains(&format!("until {day}T"));
     assert!(mentions(&before) || mentions(&tomorrow()), "{refused}");
+}
+
+#[tokio::test]
+async fn change_of_type_retires_the_port() {
+    let mut fixture = IngressFixture::new(WIDE_RANGE).await;
+    let tcp = fixture.listen("db", ":0").await.unwrap();
+    let http = |port: u16| {
+        let kind = ResourceKind::Http("app:80".parse().unwrap(), Default::default());
+        let resource = Resource { kind, ..Resource::new("app:80".parse().unwrap()) };
+        vec![Setting::resource(name("db"), resource, format!(":{port}").parse().unwrap())]
+    };
+    let refused = fixture.commit(http(tcp.port()), REQUIRED).await.unwrap_err();
+    assert!(matches!(refused, IngressError::TypeChanged { .. }), "{refused}");
+    fixture.commit(http(0), REQUIRED).await.unwrap();
+    let retired = fixture.address("db").unwrap();
+    assert_ne!(retired, tcp);
+    assert_eq!(fixture.listen("db", ":0").await.unwrap(), tcp, "the old type gets its port back");
+
+    let as_tenant = PortPolicy { has_quota: true, is_required: true };
+    let refused = fixture.commit(vec![setting("other", &retired.to_string())], as_tenant).await.unwrap_err();
+    assert!(matches!(refused, IngressError::CarriedTokens { .. }), "{refused}");
+    let handover = vec![Setting::Resource(name("db"), None), setting("other", &format!(":{}", tcp.port()))];
+    assert_eq!(fixture.commit(handover, as_tenant).await.unwrap_err().reason(), "address_in_use");
 }

@@ -1,8 +1,8 @@
 //! The names and customers of the groups, as last read from the store.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
-use warren_core::id::GroupId;
+use warren_core::id::{CustomerId, GroupId, Tenant};
 use warren_store::{GroupRecord, Scope};
 
 use super::{GroupObservation, Registry};
@@ -60,19 +60,12 @@ impl GroupDirectory<'_> {
         }
     }
 
-    /// Returns all groups of the customer that owns `group`, or only `group` if it has no customer.
-    pub(crate) fn customer_groups(self, group: GroupId) -> BTreeSet<GroupId> {
-        let customer = self.registry.get_group(group).and_then(|group| group.customer());
-        let groups = self.registry.inner.groups.read();
-        let customer_groups =
-            groups.values().filter(|other| customer.is_some() && other.customer() == customer);
-        customer_groups.map(|other| other.id).chain([group]).collect()
+    pub fn tenant(self, group: GroupId) -> Tenant {
+        Tenant::of_group(group, self.customer(group))
     }
 
-    /// Returns the ID of the group's customer, or of the group if it has none.
-    pub(crate) fn tenant_id(self, group: GroupId) -> String {
-        let customer = self.registry.get_group(group).and_then(|group| group.customer());
-        customer.map_or_else(|| group.to_string(), |customer| customer.to_string())
+    pub(crate) fn customer(self, group: GroupId) -> Option<CustomerId> {
+        self.registry.get_group(group)?.customer()
     }
 
     /// Returns whether the groups belong to more than one customer. Groups without a customer count as one.

@@ -1,6 +1,6 @@
 //! Scopes, which limit users and callers to a customer or a group.
 
-use warren_core::id::{CustomerId, GroupId, Name};
+use warren_core::id::{CustomerId, GroupId, Name, Tenant};
 
 use super::{CustomerRef, GroupRecord};
 
@@ -56,6 +56,17 @@ impl Scope {
         }
     }
 
+    /// Returns the tenant that this scope is part of, or `None` for the global scope.
+    pub fn tenant(&self) -> Option<Tenant> {
+        match self {
+            Self::All => None,
+            Self::Customer(customer) => Some(Tenant::Customer(customer.id)),
+            Self::Group(group) => {
+                Some(Tenant::of_group(group.id, group.customer.as_ref().map(|customer| customer.id)))
+            }
+        }
+    }
+
     pub const fn level(&self) -> ScopeLevel {
         match self {
             Self::All => ScopeLevel::All,
@@ -75,6 +86,12 @@ impl Scope {
             }
             Self::Group(group) => Some(group.name.to_string()),
         }
+    }
+}
+
+impl GroupRecord {
+    pub fn tenant(&self) -> Tenant {
+        Tenant::of_group(self.id, self.customer.as_ref().map(|customer| customer.id))
     }
 }
 

@@ -11,7 +11,7 @@ use warren_core::{
     state::Revision,
 };
 
-use super::{audit_log, dedicated_ports, resource_metadata};
+use super::{audit_log, dedicated_ports, listeners, resource_metadata};
 use crate::{
     AuditRecord, Result, StoreError,
     audit_writer::ProvisionalEntry,
@@ -47,7 +47,7 @@ pub enum CommitOutcome {
     Committed {
         /// The first of the audit entries.
         audit: ProvisionalEntry,
-        /// Whether deleted resources had dedicated ports.
+        /// Whether resources that were deleted, or changed their type, had dedicated ports.
         has_released_ports: bool,
     },
     /// The stored config is not the expected one.
@@ -136,16 +136,19 @@ impl GroupStateRepository<'_> {
         if replaced == 0 {
             return tx.rollback().await.map(|()| CommitOutcome::Conflict);
         }
-        let taken = move_listeners(&mut tx, group, base, next).await?;
+        let taken = listeners::apply_change(&mut tx, group, base, next).await?;
         if !taken.is_empty() {
             return tx.rollback().await.map(|()| CommitOutcome::AddressesTaken(taken));
         }
         write_entries(&mut tx, group, base, next).await?;
         let mut has_released_ports = false;
         for setting in next.changed_settings(base) {
+            let Setting::Resource(name, new) = &setting else { continue };
             // A later resource of the same name must not inherit these.
-            if let Setting::Resource(name, None) = &setting {
+            if new.is_none() {
                 resource_metadata::delete(&mut tx, group, name).await?;
+            }
+            if base.resource_type(name).is_some_and(|old| next.resource_type(name) != Some(old)) {
                 has_released_ports |= dedicated_ports::release_resource(&mut tx, group, name).await?;
             }
         }
@@ -202,9 +205,10 @@ impl GroupStateRepository<'_> {
     }
 }
 
-/// Deletes everything about a group.
+/// Deletes everything about a group, and retires its listen addresses.
 pub(super) async fn delete(tx: &mut Transaction, group: GroupId) -> Result<()> {
-    for table in ["listeners", "config_history", "config_entries", "group_states"] {
+    listeners::retire_group(tx, group).await?;
+    for table in ["config_history", "config_entries", "group_states"] {
         sql("delete a group's config", format!("DELETE FROM {table} WHERE group_id = $1"))
             .bind(group)
             .execute(&mut *tx)
@@ -276,39 +280,6 @@ async fn write_entries(
         sql(COMMIT, delete).bind(group).bind(entry.setting.key().to_string()).execute(&mut *tx).await?;
     }
     Ok(())
-}
-
-/// Returns the resources whose new addresses belong to others.
-async fn move_listeners(
-    tx: &mut Transaction,
-    group: GroupId,
-    base: &SignedConfig,
-    next: &SignedConfig,
-) -> Result<Vec<Name>> {
-    let address = |config: &SignedConfig, name: &Name| {
-        config.resource(name).map(|it| it.listen).filter(|listen| listen.port != 0)
-    };
-    let changed = next.changed_settings(base).filter_map(|setting| match setting {
-        Setting::Resource(name, _) if address(base, &name) != address(next, &name) => Some(name),
-        _ => None,
-    });
-    let changed: Vec<_> = changed.collect();
-    // Resources may swap their addresses.
-    for name in changed.iter().filter(|name| address(base, name).is_some()) {
-        let delete = "DELETE FROM listeners WHERE group_id = $1 AND resource = $2";
-        sql(COMMIT, delete).bind(group).bind(name).execute(&mut *tx).await?;
-    }
-    let mut taken = Vec::new();
-    for name in &changed {
-        let Some(address) = address(next, name) else { continue };
-        let insert =
-            "INSERT INTO listeners (group_id, resource, address) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING";
-        if sql(COMMIT, insert).bind(group).bind(name).bind(address.to_string()).execute(&mut *tx).await? == 0
-        {
-            taken.push(name.clone());
-        }
-    }
-    Ok(taken)
 }
 
 async fn append_history(

@@ -57,7 +57,7 @@ impl ConfigPatch {
         let mut settings: Vec<_> = pruned.map(|(name, _)| Setting::Resource(name.clone(), None)).collect();
         for (name, resource) in declared.resources {
             let named = listen.get(&name).map(|address| ListenAddress::from_local(*address, host));
-            let listen = named.or_else(|| Some(base.resource(&name)?.listen)).unwrap_or_default();
+            let listen = named.unwrap_or_else(|| base.kept_address(&name, &resource));
             settings.push(Setting::resource(name, resource, listen));
         }
         let is_set = |key: &str| self.prune || self.config.get(key).is_some_and(|value| !value.is_null());

@@ -7,15 +7,16 @@ use std::{
 
 use warren_api::v1::{AppliedChange, ChangeAction, ObjectKind};
 use warren_core::{
-    config::{GroupConfig, MAX_RESOURCES},
+    config::{GroupConfig, MAX_RESOURCES, Resource},
     config_reader::{ProblemCollector, format_duration},
     id::{CallerId, CustomerId, GroupId, Name},
     metadata::{Metadata, MetadataUpdate},
 };
 use warren_gateway_config::config::GatewayConfig;
 use warren_identity::bearer_secret::hash_secret;
+use warren_proxy::ingress::IngressError;
 use warren_store::{
-    CallerRecord, Creator, Credential, CustomerRecord, CustomerRef, GroupRecord, ResourceGrant,
+    CallerRecord, Creator, Credential, CustomerRecord, CustomerRef, GroupRecord, PortOwner, ResourceGrant,
     RevocationJournal, Scope, StoreError, UserRecord, UserRole,
 };
 
@@ -89,8 +90,7 @@ pub(super) struct Step {
 /// A port that a resource is to get.
 pub(super) struct PortClaim {
     pub(super) path: String,
-    pub(super) group: GroupRecord,
-    pub(super) resource: Name,
+    pub(super) owner: PortOwner,
     pub(super) address: SocketAddr,
     /// The resource that gives up the port in the same document.
     pub(super) previous_owner: Option<(GroupId, Name)>,
@@ -438,8 +438,28 @@ impl Planner<'_> {
             {
                 self.problems.report(format!("{}.resources.{name}", declared.path), problem.message);
             }
+            let is_retyped =
+                old.zip(new).is_some_and(|(old, new)| old.resource_type() != new.resource_type());
+            if is_retyped && let Some(held) = group.listen.remove(name) {
+                if wanted.is_some_and(|wanted| wanted.port() == held.port()) {
+                    let error = IngressError::TypeChanged { address: held, resource: name.clone() };
+                    self.problems.report(format!("{}.resources.{name}.listen", declared.path), error);
+                } else if wanted.is_none() {
+                    diff.push(format!("- listen {held}"));
+                }
+            }
+            // As in an update, a resource that needs a token loses that protection only on request.
+            if old.is_some_and(Resource::requires_token)
+                && new.is_some_and(|new| !new.requires_token() && new.callers.is_auto())
+            {
+                let message = "this change would allow connections without a token; set `callers` to `token` to \
+                               require a token, or to `open` to confirm the change";
+                self.problems.report(format!("{}.resources.{name}", declared.path), message);
+            }
             let is_held = |wanted: &SocketAddr| {
-                held.is_some_and(|held| held.ip() == wanted.ip() && [0, held.port()].contains(&wanted.port()))
+                held.is_some_and(|held| {
+                    !is_retyped && held.ip() == wanted.ip() && [0, held.port()].contains(&wanted.port())
+                })
             };
             if let Some(wanted) = wanted.filter(|wanted| !is_held(wanted)) {
                 let describe = |address| format!("listen {address}");
@@ -543,6 +563,7 @@ impl Planner<'_> {
     fn claim_ports(&self, draft: &mut Draft<'_>, declared: &[&DeclaredGroup]) {
         let (before, after) = (owners_by_port(&self.current.groups), owners_by_port(&draft.groups));
         for (declared, group) in declared.iter().zip(&draft.groups) {
+            let resources = read_tree(declared.config.clone()).config.resources;
             for name in declared.listen.keys() {
                 let Some(&address) = group.listen.get(name) else { continue };
                 let path = format!("{}.resources.{name}.listen", declared.path);
@@ -560,13 +581,17 @@ impl Planner<'_> {
                     );
                     continue;
                 }
-                // The port of another group is quarantined for everyone but global users.
-                let previous = holders
-                    .first()
-                    .filter(|(owner, _)| owner.id == group.record.id || self.user.scope == Scope::All);
+                // The port of another resource is quarantined for everyone but global users.
+                let previous = holders.first().filter(|_| self.user.scope == Scope::All);
                 let previous_owner = previous.map(|(owner, resource)| (owner.id, Name::clone(resource)));
-                let (group, resource) = (group.record.clone(), name.clone());
-                draft.plan.ports.push(PortClaim { path, group, resource, address, previous_owner });
+                let Some(known) = resources.get(name) else { continue };
+                let owner = PortOwner {
+                    tenant: group.record.tenant(),
+                    group: group.record.id,
+                    resource: name.clone(),
+                    resource_type: known.resource_type(),
+                };
+                draft.plan.ports.push(PortClaim { path, owner, address, previous_owner });
             }
         }
         // A request for any free port must not get one that another resource names.

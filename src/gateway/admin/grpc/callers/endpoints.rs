@@ -31,7 +31,8 @@ pub(crate) fn resource_host_name(
     resource: &Resource,
 ) -> Option<(String, u16)> {
     let config = &api.context.config;
-    let host = config.domain.as_ref()?.resource_host(group.id, &group.label(), name);
+    let host =
+        config.domain.as_ref()?.resource_host(group.id, &group.label(), name, resource.resource_type());
     let has_host_name = resource.protocol().is_some_and(Protocol::routes_by_host_name)
         || config.trust_source_networks
             && matches!(resource.callers, SourceAcl::Networks(_))

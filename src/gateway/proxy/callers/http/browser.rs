@@ -13,6 +13,7 @@ use axum::{
     body::Body,
     http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header},
 };
+use warren_core::config::ResourceType;
 use warren_core::preauth_admission::client_source_address;
 use warren_identity::BrowserSession;
 use warren_net::sampled;
@@ -50,7 +51,7 @@ impl HttpConnection {
         }
         let group = self.resource_key.group;
         let label = self.services().resolver.registry.directory().group_label(group);
-        let own = domain.resource_host(group, &label, &self.resource_key.resource);
+        let own = domain.resource_host(group, &label, &self.resource_key.resource, ResourceType::Http);
         let text = "this hostname does not belong to the resource on this port";
         (host != own).then(|| self.reject(StatusCode::MISDIRECTED_REQUEST, "host_mismatch", text))
     }

@@ -157,7 +157,7 @@ impl IngressInner {
                 .registry
                 .directory()
                 .has_multiple_customers()
-                .then(|| self.registry.directory().tenant_id(key.group));
+                .then(|| self.registry.directory().tenant(key.group).to_string());
             let (port, listener) = loop {
                 let request = PortRequest { key, tenant: tenant.as_deref(), skipped, random: rand::random() };
                 let chosen = self.dedicated.state.lock().pool.reserve(&request);

@@ -153,13 +153,17 @@ CREATE TABLE resource_metadata (
 );
 CREATE UNIQUE INDEX resource_metadata_by_external_id ON resource_metadata (group_id, external_id) WHERE external_id <> '';
 
--- The listen addresses in the configs, so that no two resources get the same one.
+-- The current or last use of each listen address, so that no two resources get the same one.
 CREATE TABLE listeners (
+    address TEXT COLLATE "C" NOT NULL PRIMARY KEY,
     group_id TEXT COLLATE "C" NOT NULL REFERENCES groups (id) DEFERRABLE,
     resource TEXT COLLATE "C" NOT NULL,
-    address TEXT NOT NULL UNIQUE,
-    PRIMARY KEY (group_id, resource)
+    type TEXT NOT NULL,
+    -- NULL while the resource has the address.
+    retired_s BIGINT
 );
+
+CREATE INDEX listeners_by_resource ON listeners (group_id, resource);
 
 CREATE TABLE group_states (
     group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),

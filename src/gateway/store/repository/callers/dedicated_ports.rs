@@ -15,6 +15,8 @@ use crate::{
     db::{Database, DbRow, Statement, Transaction, not_found, sql},
 };
 
+/// Replaces the group of a port whose resource no longer exists.
+const NO_GROUP: GroupId = GroupId::from_random(u64::MAX);
 /// A released port is not used again for this many ticks of the database's clock, so for more than a second.
 /// By then, no gateway serves it for its previous caller.
 pub const MIN_REUSE_DELAY_S: u64 = 2;
@@ -186,7 +188,14 @@ pub(crate) async fn release_invalid(tx: &mut Transaction) -> Result<u64> {
 /// Releases the ports that lead to a resource. Returns whether there were any.
 pub(crate) async fn release_resource(tx: &mut Transaction, group: GroupId, resource: &Name) -> Result<bool> {
     let statement = release(tx, "caller IS NOT NULL AND group_id = $1 AND resource = $2");
-    Ok(!statement.bind(group).bind(resource).fetch_rows(tx).await?.is_empty())
+    let released = statement.bind(group).bind(resource).fetch_rows(&mut *tx).await?;
+    // A resource gets its own ports back during their quarantine. A later one of the same name must not.
+    let disown = format!(
+        "UPDATE dedicated_ports SET group_id = $3, version = {} WHERE group_id = $1 AND resource = $2",
+        next_version(tx)
+    );
+    sql("release dedicated ports", disown).bind(group).bind(resource).bind(NO_GROUP).execute(tx).await?;
+    Ok(!released.is_empty())
 }
 
 pub(super) async fn release_all_of(tx: &mut Transaction, caller: CallerId) -> Result<Vec<PortRecord>> {
