@@ -57,7 +57,9 @@ impl MysqlFixture {
             site.create_resource_with("shop", target, &["--mysql", login, "--health-check", interval]);
         let created = site.run_json(&["callers", "create", "etl", "--allow", "site/shop"]);
         let token = created["token"].as_str().unwrap().to_owned();
-        assert_eq!(created["endpoints"][0]["url"], format!("mysql://etl:{token}@{address}/shop"));
+        let group = site.status()["group_id"].as_str().unwrap().to_owned();
+        let url = format!("mysql://{group}.shop:{token}@{address}/shop?ssl-mode=VERIFY_IDENTITY");
+        assert_eq!(created["endpoints"][0]["url"], url);
         Self { site, database, address, token }
     }
 

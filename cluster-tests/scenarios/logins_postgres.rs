@@ -68,7 +68,8 @@ impl PostgresFixture {
         let token = created["token"].as_str().unwrap().to_owned();
         let url = created["endpoints"][0]["url"].as_str().unwrap();
         let port = site.listen_addr().port();
-        let named = format!("postgresql://etl:{token}@{HOST}:{port}/shop?sslmode=verify-full");
+        let group = site.status()["group_id"].as_str().unwrap().to_owned();
+        let named = format!("postgresql://{group}.shop:{token}@{HOST}:{port}/shop?sslmode=verify-full");
         assert_eq!(url, named);
         Self { site, database, address: addr, token }
     }

@@ -219,9 +219,11 @@ pub enum ClientCredential<'a> {
     Proof { caller: &'a str, proof: &'a dyn TokenProof },
 }
 
-/// Fields of a login that select the resource if neither the port nor SNI did. Each may be empty.
+/// Fields of a login that can name its resource. Each may be empty.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ResourceHint<'a> {
+    /// The user name or bind DN. If it names a resource, the login succeeds for no other.
+    pub user: &'a str,
     /// The host name that the client says it connected to.
     pub host: &'a str,
     /// The requested database, which may be a resource's name.

@@ -103,11 +103,11 @@ export async function connectClients() {
   await click(main, 'Connect orders');
   const psql = await shownCommand();
   await dialog.getByRole('tab', { name: 'warren connect' }).click();
-  assert.match(await shownCommand(), /^warren connect acme\/plant\/orders /);
+  assert.match(await shownCommand(), /^WARREN_TOKEN=\$CALLER_TOKEN warren connect acme\/plant\/orders /);
   await click(dialog, 'Create caller token');
   await fill(dialog, { Name: 'etl', 'acme/plant/wiki': true, 'acme/plant/invoices': true });
   await click(dialog, 'Create');
-  const variables = { WARREN_TOKEN: await dialog.locator('[data-secret]').textContent() };
+  const variables = { CALLER_TOKEN: await dialog.locator('[data-secret]').textContent() };
   await closeWith('Done');
   await closeWith('Done');
 

@@ -44,7 +44,7 @@ pub use keyword_enum::KeywordError;
 use keyword_enum::keywords;
 pub(crate) use login::parse_sha256_hex;
 pub use login::{LoginConfig, SecretRef, TargetTls};
-pub use login_protocol::{DatabaseUse, LoginProtocol, Protocol, ProtocolInfo};
+pub use login_protocol::{DatabaseUse, LoginProtocol, Protocol, ProtocolInfo, resource_in_user};
 pub use oauth::{OAuthConfig, TokenUrl, TokenUrlError};
 pub use resource_kind::{LocalService, LoginTarget, ResourceKind, ResourceType};
 pub use source_acl::{SourceAcl, SourceAclError, parse_network};

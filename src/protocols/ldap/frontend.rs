@@ -49,7 +49,7 @@ pub enum UnboundOutcome {
     /// The client's StartTLS request was accepted, and the TLS handshake follows.
     StartTls,
     /// A bind that has not been answered yet. The token is empty for an anonymous bind in a tunnel.
-    Bind { id: u32, token: Zeroizing<String> },
+    Bind { id: u32, name: String, token: Zeroizing<String> },
     /// The client has disconnected or unbound.
     Closed,
 }
@@ -67,10 +67,10 @@ impl Frontend for LdapFrontend {
         };
         let Some(mut stream) = stream else { return Ok(None) };
         let outcome = serve_unbound(&mut stream, ClientTransport::Tls).await;
-        let UnboundOutcome::Bind { id, token } = outcome.map_err(handshake_error)? else {
+        let UnboundOutcome::Bind { id, name, token } = outcome.map_err(handshake_error)? else {
             return Ok(None);
         };
-        let session = match authenticate(&token, gateway).await {
+        let session = match authenticate(&name, &token, gateway).await {
             Ok(caller) => caller.open_session(preface(id)).await,
             Err(rejection) => Err(rejection),
         };
@@ -92,8 +92,11 @@ impl Frontend for LdapFrontend {
             gateway.count_failure(HandshakeFailure::Timeout);
             return Ok(None);
         };
-        let UnboundOutcome::Bind { id, token } = outcome.map_err(handshake_error)? else { return Ok(None) };
-        let rejection = if token.is_empty() { None } else { authenticate(&token, gateway).await.err() };
+        let UnboundOutcome::Bind { id, name, token } = outcome.map_err(handshake_error)? else {
+            return Ok(None);
+        };
+        let rejection =
+            if token.is_empty() { None } else { authenticate(&name, &token, gateway).await.err() };
         let session = match rejection {
             None => caller.open_session(preface(id)).await,
             Some(rejection) => Err(rejection),
@@ -168,7 +171,8 @@ async fn answer_requests(
                 Some((code, diagnostic)) => codec::encode_bind_result(id, code, &diagnostic),
                 None => {
                     let token = String::from_utf8_lossy(bind.password.unwrap_or_default()).into_owned();
-                    return Ok(UnboundOutcome::Bind { id, token: token.into() });
+                    let name = String::from_utf8_lossy(bind.name).into_owned();
+                    return Ok(UnboundOutcome::Bind { id, name, token: token.into() });
                 }
             },
             LdapRequest::StartTls if transport == ClientTransport::Cleartext => {
@@ -217,10 +221,11 @@ fn local_bind_result(bind: &BindRequest<'_>, transport: ClientTransport) -> Opti
 }
 
 async fn authenticate(
+    user: &str,
     token: &str,
     gateway: &dyn FrontendContext,
 ) -> Result<Box<dyn AuthorizedCaller>, Rejection> {
-    gateway.authenticate(ClientCredential::Token(token), ResourceHint::default()).await
+    gateway.authenticate(ClientCredential::Token(token), ResourceHint { user, ..Default::default() }).await
 }
 
 /// Builds the session preface: a bind request with the client's message ID, but without its name and token.

@@ -55,8 +55,8 @@ async fn serve(input: &[u8], transport: ClientTransport) -> (Option<UnboundOutco
     (outcome, responses, unread.len())
 }
 
-fn login(id: u32, token: &str) -> Option<UnboundOutcome> {
-    Some(UnboundOutcome::Bind { id, token: token.to_owned().into() })
+fn login(id: u32, name: &str, token: &str) -> Option<UnboundOutcome> {
+    Some(UnboundOutcome::Bind { id, name: name.to_owned(), token: token.to_owned().into() })
 }
 
 #[test]
@@ -75,7 +75,7 @@ async fn bind_accepts_any_name_and_leaves_pipelined_requests_unread() {
     for name in ["cn=etl,dc=corp", "etl@corp.internal", "CORP\\etl", ""] {
         let input = [bind(7, name, &token), pipelined.clone()].concat();
         let (outcome, responses, unread) = serve(&input, ClientTransport::Tls).await;
-        assert!(outcome == login(7, &token) && responses.is_empty(), "{name}");
+        assert!(outcome == login(7, name, &token) && responses.is_empty(), "{name}");
         assert_eq!(unread, pipelined.len());
     }
 }
@@ -97,7 +97,7 @@ async fn unbound_client_gets_an_error_for_everything_but_anonymous_binds() {
         let (outcome, responses, _) =
             serve(&[request, bind(2, "", TOKEN)].concat(), ClientTransport::Tls).await;
         assert!(expect_result(&responses, 1, response, code).is_empty());
-        assert!(outcome == login(2, TOKEN), "the client can still bind after result {code}");
+        assert!(outcome == login(2, "", TOKEN), "the client can still bind after result {code}");
     }
 }
 
@@ -113,7 +113,7 @@ async fn token_requires_tls_and_start_tls_reads_no_further() {
 
 #[tokio::test]
 async fn anonymous_bind_in_a_tunnel_is_a_login() {
-    assert!(serve(&bind(1, "", ""), ClientTransport::Tunnel).await.0 == login(1, ""));
+    assert!(serve(&bind(1, "", ""), ClientTransport::Tunnel).await.0 == login(1, "", ""));
     assert!(serve(&bind(1, "cn=ann", ""), ClientTransport::Tunnel).await.0 == Some(UnboundOutcome::Closed));
 }
 

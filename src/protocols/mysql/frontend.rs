@@ -66,7 +66,9 @@ impl Frontend for MysqlFrontend {
         let credential =
             if token.is_empty() { ClientCredential::Missing } else { ClientCredential::Token(&token) };
         let opened = async {
-            let caller = gateway.authenticate(credential, ResourceHint::default()).await?;
+            let user = String::from_utf8_lossy(&response.user);
+            let caller =
+                gateway.authenticate(credential, ResourceHint { user: &user, ..Default::default() }).await?;
             let greeted = open_session(&*caller).await?;
             Ok::<_, Rejection>((caller, greeted))
         };

@@ -217,8 +217,9 @@ async fn authenticate(
         FirstPacket::CancelRequest(packet) => return Ok(Some(ClientRequest::Cancel(packet))),
         FirstPacket::SslRequest | FirstPacket::GssEncRequest => return Ok(None),
     };
-    let hint = ResourceHint { host: "", database: startup.get("database").unwrap_or_default() };
-    let scram_user = startup.get("user").unwrap_or_default().strip_prefix(SCRAM_USER_PREFIX);
+    let user = startup.get("user").unwrap_or_default();
+    let hint = ResourceHint { user, host: "", database: startup.get("database").unwrap_or_default() };
+    let scram_user = user.strip_prefix(SCRAM_USER_PREFIX).and_then(|name| name.split('@').next());
     let caller = if let Some(name) = scram_user {
         let binding = stream.local_certificate().and_then(|certificate| channel_binding(certificate));
         let Some(proof) = request_scram_proof(stream, binding.as_deref()).await.map_err(reject)? else {

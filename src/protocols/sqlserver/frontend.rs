@@ -137,7 +137,8 @@ async fn authenticate(
     gateway: &dyn FrontendContext,
 ) -> Result<Box<dyn AuthorizedCaller>, Rejection> {
     let (token, host, database) = (login.take_password(), parse_host(&login.server()), login.database());
-    let hint = ResourceHint { host: &host, database: &database };
+    let user = login.user();
+    let hint = ResourceHint { user: &user, host: &host, database: &database };
     if token.is_empty() {
         // Some clients send an empty password instead of one that is too long for them.
         let message = "empty password; use a caller token as the password".to_owned();

@@ -207,6 +207,10 @@ impl Login7 {
         decode_utf16(&std::mem::take(&mut self.fields[PASSWORD]))
     }
 
+    pub(super) fn user(&self) -> String {
+        decode_utf16(&self.fields[USER])
+    }
+
     /// Returns the requested database, or an empty string.
     pub fn database(&self) -> String {
         decode_utf16(&self.fields[DATABASE])

@@ -4,6 +4,7 @@
 //! The wire protocols themselves are in `warren-protocols`. See "Adding a protocol" in `CONTRIBUTING.md`.
 
 use super::keyword_enum::keywords;
+use crate::id::{GroupId, Name};
 
 /// Invokes `$callback!` with its arguments followed by the login protocols, as `{ Variant = "name", .. }`.
 ///
@@ -27,7 +28,27 @@ with_login_protocols!(keywords! {
     LoginProtocol
 });
 
+/// Makes a user name valid where it must be a list of attributes.
+const COMMON_NAME_PREFIX: &str = "cn=";
+
+/// Returns the resource that a client's user name names, if it has the form of [`LoginProtocol::user_for`]. It may
+/// follow any text and an `@`.
+pub fn resource_in_user(user: &str) -> Option<(GroupId, Name)> {
+    let name = user.rsplit('@').next()?;
+    let (group, resource) = name.strip_prefix(COMMON_NAME_PREFIX).unwrap_or(name).split_once('.')?;
+    Some((group.parse().ok()?, resource.parse().ok()?))
+}
+
 impl LoginProtocol {
+    /// Returns the user name that ties a login to one resource, such as `grp-0k3v9m2xqd.orders`.
+    ///
+    /// The gateway's certificate is valid on all of its ports, so TLS alone does not tell a client which resource it has
+    /// reached. The name is at most 81 bytes long, which every client library accepts.
+    pub fn user_for(self, group: GroupId, resource: &Name) -> String {
+        let prefix = if self.info().user_attributes.is_empty() { "" } else { COMMON_NAME_PREFIX };
+        format!("{prefix}{group}.{resource}")
+    }
+
     /// Returns the properties of the protocol.
     pub const fn info(self) -> ProtocolInfo {
         match self {
@@ -50,8 +71,8 @@ impl LoginProtocol {
                 database: DatabaseUse::Optional,
                 user_attributes: &[],
                 implicit_tls_ports: &[],
-                // MySQL drivers have no common parameter for TLS.
-                url_template: "mysql://{user}:{token}@{address}/{database}",
+                // MySQL Reference Manual, "Connecting to the Server Using URI-Like Strings or Key-Value Pairs".
+                url_template: "mysql://{user}:{token}@{address}/{database}?ssl-mode=VERIFY_IDENTITY",
             },
             Self::Sqlserver => ProtocolInfo {
                 flag_help: "SQL Server account that agents log in with; takes the same settings as --postgres",
@@ -60,7 +81,7 @@ impl LoginProtocol {
                 database: DatabaseUse::Optional,
                 user_attributes: &[],
                 implicit_tls_ports: &[],
-                url_template: "sqlserver://{user}:{token}@{address}?database={database}&encrypt=true",
+                url_template: "sqlserver://{user}:{token}@{address}?database={database}&encrypt=true&TrustServerCertificate=false",
             },
             Self::Ldap => ProtocolInfo {
                 flag_help: "Directory account that agents bind with, such as \
@@ -129,6 +150,24 @@ impl Protocol {
         match self {
             Self::Login(protocol) => protocol.info().routes_by_host_name,
             Self::Http => true,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn issued_user_names_its_resource_in_every_protocol() {
+        let named = (GroupId::from_random(7), "orders.v2".parse().unwrap());
+        for protocol in LoginProtocol::ALL {
+            let user = protocol.user_for(named.0, &named.1);
+            assert_eq!(resource_in_user(&user).as_ref(), Some(&named), "{user}");
+            assert_eq!(resource_in_user(&format!("scram.etl@{user}")).as_ref(), Some(&named), "{user}");
+        }
+        for user in ["", "etl", "site.orders", "ann@corp.example", "cn=etl,dc=corp"] {
+            assert_eq!(resource_in_user(user), None, "{user}");
         }
     }
 }

@@ -11,7 +11,7 @@ import { t } from './i18n.js';
 export function connect(group, resource) {
   const name = [group.customer, group.name, resource.name].filter(Boolean).join('/');
   const createToken = async () => (await import('./caller-form.js')).createCaller({ allow: [name] }, () => {});
-  const clients = clientCommands(name, resource).map(([client, text]) => [client, () => [
+  const clients = clientCommands(name, group, resource).map(([client, text]) => [client, () => [
     copyableText(text, client),
     client === 'warren connect' && el('p', { class: 'soft' },
       t`Forwards a local port through the gateway’s HTTPS port. Clients of the local port need no token.`),
@@ -20,7 +20,7 @@ export function connect(group, resource) {
     directAccess(resource),
     el('h3', {}, t`With a caller token`),
     el('p', {}, richText(
-      t`Set \`WARREN_TOKEN\` to a token that allows \`${name}\`, and save the gateway’s CA certificate as \`ca.pem\`.`,
+      t`Set \`CALLER_TOKEN\` to a caller’s token that allows \`${name}\`, and save the gateway’s CA certificate as \`ca.pem\`.`,
     )),
     can('operator') && actionButton(t`Create caller token`, createToken),
     tabPanels(t`Client`, clients),

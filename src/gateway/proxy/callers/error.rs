@@ -47,6 +47,14 @@ pub(super) enum CallerError {
     Ambiguous { requested: String, candidates: String },
     #[error("this token has access to multiple databases; set the database name to one of {candidates}")]
     AmbiguousDatabase { candidates: String },
+    #[error("an API token cannot be used as a password; create a caller, and use its token")]
+    ApiTokenAsPassword,
+    #[error("the user name is for a different resource than this endpoint")]
+    WrongResource,
+    #[error(
+        "this token has access to several customers, so the login must name its resource; log in as user `{user}`"
+    )]
+    ResourceNotNamed { user: String },
     #[error("no resource matches the hostname `{host}`")]
     UnknownHost { host: String },
     #[error(
@@ -82,6 +90,9 @@ impl CallerError {
             Self::Signature(error) => error.reason(),
             Self::UnknownHost { .. } => "unknown_resource",
             Self::LoginUnsupported { .. } => "not_a_database",
+            Self::ApiTokenAsPassword => "api_token_not_allowed",
+            Self::WrongResource => "wrong_resource",
+            Self::ResourceNotNamed { .. } => "resource_not_named",
             Self::HttpVersion => "unsupported_http_version",
             Self::TokenExpired { .. } => "token_expired",
             Self::ViewerRole { .. } => "permission_denied",
@@ -107,6 +118,9 @@ impl CallerError {
                 | Self::AmbiguousDatabase { .. }
                 | Self::UnknownHost { .. }
                 | Self::LoginUnsupported { .. }
+                | Self::ApiTokenAsPassword
+                | Self::WrongResource
+                | Self::ResourceNotNamed { .. }
                 | Self::TunnelLimit
         )
     }
@@ -139,6 +153,9 @@ impl CallerError {
             Self::ViewerRole { .. }
             | Self::NotAllowed { .. }
             | Self::NoResources { .. }
+            | Self::ApiTokenAsPassword
+            | Self::WrongResource
+            | Self::ResourceNotNamed { .. }
             | Self::InvalidAccessKey
             | Self::Signature(_) => StatusCode::FORBIDDEN,
             Self::Ambiguous { .. }

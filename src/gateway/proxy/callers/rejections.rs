@@ -107,6 +107,7 @@ fn customer_visible_detail(error: &CallerError) -> String {
         }
         CallerError::UnknownHost { .. } => "no resource matches the hostname",
         CallerError::LoginUnsupported { .. } => "the resource does not accept this type of database login",
+        CallerError::ResourceNotNamed { .. } => "the login does not name its resource",
         CallerError::InvalidAccessKey => "invalid S3 access key",
         CallerError::Signature(_) => "invalid or expired S3 signature",
         CallerError::Upgrade(_) => "invalid tunnel request",
@@ -114,6 +115,8 @@ fn customer_visible_detail(error: &CallerError) -> String {
         | CallerError::InvalidProof
         | CallerError::RegistrationToken
         | CallerError::NotAToken
+        | CallerError::ApiTokenAsPassword
+        | CallerError::WrongResource
         | CallerError::HttpVersion
         | CallerError::OpenFailed(_)
         | CallerError::Stopping

@@ -5,6 +5,7 @@
 //! which the agents resolve the target, because servers such as JMX send their clients there.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -274,6 +275,14 @@ impl ResourceResolver {
             && self.current_permissions(principal).allows(key.group, &key.resource)
     }
 
+    /// Returns whether the caller may use the resources of more than one customer. Groups without a customer count as
+    /// one.
+    pub(super) fn spans_customers(&self, principal: &Principal) -> bool {
+        let groups = self.accessible_groups(principal).into_iter();
+        let mut customers = groups.map(|group| self.registry.directory().customer(group));
+        customers.next().is_some_and(|first| customers.any(|other| other != first))
+    }
+
     /// Returns the error for a caller that may not use the resource.
     pub(super) fn not_allowed_error(&self, principal: &Principal, key: &ResourceKey) -> CallerError {
         self.unresolved_error(principal, self.full_name(key))
@@ -295,13 +304,17 @@ impl ResourceResolver {
     }
 
     fn accessible_groups(&self, principal: &Principal) -> Vec<GroupId> {
-        let (mut groups, permissions) =
-            (self.registry.directory().stored_group_ids(), self.current_permissions(principal));
-        groups.retain(|group| match &permissions {
-            CallerPermissions::Explicit(grants) => grants.iter().any(|grant| grant.group == *group),
-            CallerPermissions::Scoped(scope) => self.registry.directory().is_in_scope(*group, scope),
-        });
-        groups
+        let directory = self.registry.directory();
+        match self.current_permissions(principal) {
+            CallerPermissions::Explicit(grants) => {
+                let groups: BTreeSet<_> = grants.iter().map(|grant| grant.group).collect();
+                groups.into_iter().filter(|group| directory.is_stored(*group)).collect()
+            }
+            CallerPermissions::Scoped(scope) => {
+                let groups = directory.stored_group_ids().into_iter();
+                groups.filter(|group| directory.is_in_scope(*group, &scope)).collect()
+            }
+        }
     }
 }
 

@@ -45,6 +45,10 @@ impl GroupDirectory<'_> {
         groups.values().filter(|group| group.exists_in_store()).map(|group| group.id).collect()
     }
 
+    pub(crate) fn is_stored(self, group: GroupId) -> bool {
+        self.registry.get_group(group).is_some_and(|group| group.exists_in_store())
+    }
+
     pub(crate) fn group_label(self, group: GroupId) -> Arc<str> {
         self.registry.get_or_create_group(group).label()
     }

@@ -61,13 +61,20 @@ pub(super) fn list_endpoints(
     let mut endpoints = Vec::new();
     for group in &groups {
         let table = api.routing_table(group);
-        let mut add = |name: &Name, resource, address, auth: Auth| {
+        let mut add = |name: &Name, resource: Option<&Resource>, address, auth: Auth| {
+            let user = match resource.and_then(Resource::protocol) {
+                Some(Protocol::Login(protocol)) => protocol.user_for(group.id, name),
+                // Basic authentication requires a user name, although the token alone identifies the caller.
+                Some(Protocol::Http) => caller.name.to_string(),
+                None => String::new(),
+            };
             let endpoint = Endpoint {
                 resource: format!("{}/{name}", group.label()),
+                user,
                 auth: auth.into(),
                 ..Endpoint::default()
             };
-            endpoints.push(complete_endpoint(endpoint, resource, address, &caller.name, token));
+            endpoints.push(complete_endpoint(endpoint, resource, address, token));
         };
         for port in ports.iter().filter(|port| port.group == group.id) {
             let resource = table.resources.get(&port.resource).map(|entry| &entry.resource);
@@ -115,7 +122,6 @@ fn complete_endpoint(
     endpoint: Endpoint,
     resource: Option<&Resource>,
     address: Option<(String, u16)>,
-    caller: &Name,
     token: &str,
 ) -> Endpoint {
     let (protocol, (host, port)) = (resource.and_then(Resource::protocol), address.unwrap_or_default());
@@ -129,8 +135,6 @@ fn complete_endpoint(
             Some(Protocol::Http) => ResourceType::Http,
         })
         .into(),
-        // Drivers require a user name, although the token alone identifies the caller.
-        user: protocol.map(|_| caller.to_string()).unwrap_or_default(),
         database: database.unwrap_or_default().to_owned(),
         ..endpoint
     };

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use warren_core::{
-    config::{LoginProtocol, Protocol},
+    config::{LoginProtocol, Protocol, resource_in_user},
     preauth_admission::client_source_address,
 };
 use warren_net::tls::TlsStream;
@@ -25,7 +25,7 @@ use warren_protocols::{
 
 use super::{LoginRoute, LoginServer, authorized_caller::LoginCaller, scoped_cancel_key};
 use crate::{
-    callers::{CallerError, Principal},
+    callers::{CallerError, Principal, principal::CallerPermissions},
     dispatch::{CallerInfo, SessionPurpose},
     metrics::count_rejected_request,
     port_access::PortAccess,
@@ -66,25 +66,41 @@ impl ConnectionContext {
         self.resource.clone().or_else(|| self.server.services.resolver.resolve_host(self.server_name.get()?))
     }
 
-    /// Selects the resource for a login and checks that the caller may use it. The resource is `addressed` if
-    /// the port or SNI selected one. Otherwise it is the one that `database` names, or else the caller's only
-    /// resource with this protocol.
+    /// Returns the resources that the client has named inside TLS, where nobody on the path can change them.
+    fn named_resources(&self, hint: ResourceHint<'_>) -> Vec<ResourceKey> {
+        let resolver = &self.server.services.resolver;
+        let by_user = resource_in_user(hint.user).map(|(group, resource)| ResourceKey { group, resource });
+        let hosts = self.server_name.get().map(String::as_str).into_iter().chain([hint.host]);
+        by_user.into_iter().chain(hosts.filter_map(|host| resolver.resolve_host(host))).collect()
+    }
+
+    /// Selects the resource for a login and checks that the caller may use it. That is the port's resource, or one of
+    /// the `named` ones, or the one that `database` names, or else the caller's only resource with this protocol.
     fn authorize(
         &self,
         principal: Principal,
-        addressed: Option<ResourceKey>,
+        named: &[ResourceKey],
         database: &str,
     ) -> Result<LoginCaller, CallerError> {
+        // Clients send a password to whichever server answers, and an API token is worth too much for that.
+        if matches!(principal.permissions, CallerPermissions::Scoped(_)) {
+            return Err(CallerError::ApiTokenAsPassword);
+        }
         if !principal.may_use_port(&self.port) {
             return Err(CallerError::UnknownToken);
         }
         let services = &self.server.services;
-        let (resolver, protocol) = (&services.resolver, Protocol::Login(self.protocol));
+        let resolver = &services.resolver;
+        let protocol = Protocol::Login(self.protocol);
+        let addressed = self.resource.as_ref().or(named.first());
         let (resource_key, is_routed_by_database) = if let Some(resource_key) = addressed {
-            if !resolver.is_allowed(&principal, &resource_key) {
-                return Err(resolver.not_allowed_error(&principal, &resource_key));
+            if named.iter().any(|other| other != resource_key) {
+                return Err(CallerError::WrongResource);
             }
-            (resource_key, false)
+            if !resolver.is_allowed(&principal, resource_key) {
+                return Err(resolver.not_allowed_error(&principal, resource_key));
+            }
+            (resource_key.clone(), false)
         } else if let Some(host) = self.server_name.get().filter(|host| resolver.is_in_domain(host)) {
             return Err(CallerError::UnknownHost { host: host.clone() });
         } else if let Ok(resource_key) = resolver.resolve(&principal, database, None) {
@@ -92,6 +108,11 @@ impl ConnectionContext {
         } else {
             (resolver.find_sole_allowed_resource(&principal, protocol, database)?, false)
         };
+        // One customer could pass the connection on to another's endpoint.
+        if named.is_empty() && !is_routed_by_database && resolver.spans_customers(&principal) {
+            let user = self.protocol.user_for(resource_key.group, &resource_key.resource);
+            return Err(CallerError::ResourceNotNamed { user });
+        }
         if services.dispatcher.protocol(&resource_key) != Some(protocol) {
             return Err(CallerError::LoginUnsupported { resource: resolver.full_name(&resource_key) });
         }
@@ -127,7 +148,7 @@ impl FrontendContext for ConnectionContext {
         hint: ResourceHint<'_>,
     ) -> Result<Box<dyn AuthorizedCaller>, Rejection> {
         let services = &self.server.services;
-        let addressed = self.addressed_resource().or_else(|| services.resolver.resolve_host(hint.host));
+        let named = self.named_resources(hint);
         let principal = match credential {
             ClientCredential::Missing => Err(CallerError::MissingToken),
             ClientCredential::Token(token) => services.authenticator.authenticate_token(token).await,
@@ -135,14 +156,20 @@ impl FrontendContext for ConnectionContext {
                 services.authenticator.authenticate_proof(caller, proof).await
             }
         };
-        match principal.and_then(|principal| self.authorize(principal, addressed.clone(), hint.database)) {
+        match principal.and_then(|principal| self.authorize(principal, &named, hint.database)) {
             Ok(caller) => {
                 self.authenticated.cancel();
                 Ok(Box::new(caller))
             }
             Err(error) => {
-                let resource_key =
-                    addressed.or_else(|| services.resolver.resolve_for_rejection_record(hint.database));
+                let addressed = self
+                    .resource
+                    .iter()
+                    .chain(&named)
+                    .find(|key| services.dispatcher.protocol(key).is_some());
+                let resource_key = addressed
+                    .cloned()
+                    .or_else(|| services.resolver.resolve_for_rejection_record(hint.database));
                 let context = services.rejections.report(&error, self.remote_addr, resource_key.as_ref());
                 Err(error.to_rejection(context))
             }
