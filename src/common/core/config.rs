@@ -83,7 +83,7 @@ pub struct Resource {
     pub when_down: WhenDown,
     /// Whether agents send the caller's address in a PROXY protocol v2 header, which the target must expect.
     pub proxy_protocol: bool,
-    /// Who may connect to the resource's port.
+    /// Who may connect to the resource.
     pub callers: SourceAcl,
     /// The agents that serve the resource.
     pub agents: AgentSelector,
@@ -195,6 +195,18 @@ impl Resource {
         self.target().into_iter().chain(&self.fallback_targets)
     }
 
+    /// Describes each place that a session can lead to, such as `db.corp:5432` or `folder invoices`. For a login, that
+    /// includes the account, as in `app@db.corp:5432`.
+    pub fn target_names(&self) -> Vec<String> {
+        let account =
+            self.login_target().map(|server| format!("{}@", server.login.user.as_str())).unwrap_or_default();
+        let fallbacks = self.fallback_targets.iter().map(ToString::to_string);
+        std::iter::once(self.kind.to_string())
+            .chain(fallbacks)
+            .map(|target| format!("{account}{target}"))
+            .collect()
+    }
+
     /// The same resource with `target` as its only target.
     #[must_use]
     pub fn with_only_target(&self, target: &Target) -> Self {
@@ -221,7 +233,7 @@ impl Resource {
     /// Whether every caller needs a token. This is always true if the resource uses the site's credentials,
     /// files or commands.
     pub fn requires_token(&self) -> bool {
-        self.uses_site_privileges() || self.callers == SourceAcl::Token
+        self.uses_site_privileges() || self.callers.requires_token()
     }
 
     /// Returns whether the resource uses the site's credentials, files or commands.
@@ -233,18 +245,6 @@ impl Resource {
         }
     }
 
-    /// Whether `from` may connect to the resource's port. With `callers: token`, the port stays open if its
-    /// protocol can carry a token.
-    pub fn port_allows(&self, from: IpAddr) -> bool {
-        (self.callers == SourceAcl::Token && self.protocol().is_some()) || self.callers.allows(from)
-    }
-
-    /// Whether `from` may reach the resource by host name without a token. The gateway's main port is public,
-    /// so this requires an explicit list of networks.
-    pub fn host_name_allows_without_token(&self, from: IpAddr) -> bool {
-        matches!(self.callers, SourceAcl::Networks(_)) && self.callers.allows(from) && !self.requires_token()
-    }
-
     /// Whether a port on `listen` would expose the resource to the network without protection, although nobody
     /// has chosen that. Such a port stays closed.
     pub fn needs_access_choice(&self, listen: IpAddr) -> bool {
@@ -253,7 +253,7 @@ impl Resource {
 
     /// Whether the resource's port refuses all connections, whatever its address.
     pub fn is_port_closed(&self) -> bool {
-        self.callers == SourceAcl::Token && self.protocol().is_none()
+        self.callers.requires_token() && self.protocol().is_none()
     }
 
     /// Whether the resource uses a setting added in feature level 3: health checks, `when_down` or the PROXY

@@ -8,7 +8,7 @@
 //! | `GET /tunnel` (`warren connect`), for any number of sessions | [`CallerTunnels`] |
 //!
 //! All of them use the [`Authenticator`] and the [`ResourceResolver`]. Each gateway revalidates the tokens of its
-//! connected callers twice a second, and closes the sessions of any that were deleted, replaced or have expired.
+//! connected callers twice a second, and passes any change on to their sessions.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -33,10 +33,10 @@ use warren_store::Store;
 use warren_tunnel::{Budget, Config};
 
 use crate::{
+    access::{Access, AccessRequest, Credential, Denial, EntryPoint, Port, Principal},
     client_info::ClientInfo,
     dispatch::Dispatcher,
     error_response::rejection_response,
-    port_access::PortAccess,
     registry::Registry,
     sessions::{ResourceKey, SessionMeters},
     tcp_check::{TCP_CHECK_WINDOW, is_tcp_check},
@@ -47,7 +47,6 @@ mod connect;
 mod error;
 mod http;
 mod logins;
-mod principal;
 mod rejections;
 mod resolve;
 mod revocation;
@@ -60,7 +59,6 @@ use cli_tunnels::CallerTunnels;
 use error::CallerError;
 use http::HttpFrontend;
 use logins::{LoginRoute, LoginServer};
-use principal::Principal;
 use rejections::RejectionReporter;
 use resolve::ResourceResolver;
 pub(crate) use sni::SniRoute;
@@ -123,6 +121,15 @@ struct CallerServices {
     dispatcher: Dispatcher,
     tasks: TaskTracker,
     draining: CancellationToken,
+}
+
+impl CallerServices {
+    /// Returns the access of a caller that has selected a resource by name.
+    fn named_access(&self, key: ResourceKey, from: SocketAddr, credential: Arc<Credential>) -> Access {
+        let protocol = self.dispatcher.protocol(&key);
+        self.dispatcher
+            .access(AccessRequest { key, from, entry: EntryPoint::Authenticated, protocol }, Some(credential))
+    }
 }
 
 impl Callers {
@@ -217,36 +224,33 @@ impl Callers {
         &self,
         socket: TcpStream,
         remote_addr: SocketAddr,
-        key: ResourceKey,
-        port: PortAccess,
-        ticket: Ticket,
+        protocol: Protocol,
+        port: Port,
     ) {
+        let ticket = self.admit_unauthenticated(remote_addr);
         let tasks = &self.services.tasks;
-        match self.services.dispatcher.protocol(&key) {
-            Some(Protocol::Login(protocol)) => {
-                let (logins, client) = (self.logins.clone(), ClientConnection::Tcp(socket));
-                let route = LoginRoute { resource: Some(key), server_name: None, port };
-                tasks.spawn(logins.serve(protocol, client, remote_addr, route, ticket));
+        match protocol {
+            Protocol::Login(protocol) => {
+                let route = LoginRoute { resource: Some(port.key), server_name: None, lease: port.lease };
+                tasks.spawn(self.logins.clone().serve(
+                    protocol,
+                    ClientConnection::Tcp(socket),
+                    remote_addr,
+                    route,
+                    ticket,
+                ));
             }
-            Some(Protocol::Http) => {
-                tasks.spawn(self.http.clone().serve_port(socket, remote_addr, key, port, ticket));
+            Protocol::Http => {
+                tasks.spawn(self.http.clone().serve_port(socket, remote_addr, port, ticket));
             }
-            // The resource has just been changed or deleted.
-            None => {}
         }
     }
 
-    /// Spawns a task to reject a connection from outside the resource's allowed networks. A load balancer is
-    /// often outside them, so its health checks are not recorded.
-    pub(crate) fn deny_source(
-        &self,
-        socket: TcpStream,
-        remote_addr: SocketAddr,
-        key: ResourceKey,
-        meters: Arc<SessionMeters>,
-    ) {
-        let (mut ticket, dispatcher) =
-            (self.admit_unauthenticated(remote_addr), self.services.dispatcher.clone());
+    /// Spawns a task to reject a connection to a resource's port. A load balancer is often outside the allowed
+    /// networks, so its health checks are not recorded.
+    pub(crate) fn deny(&self, socket: TcpStream, access: Access, denial: Denial, meters: Arc<SessionMeters>) {
+        let mut ticket = self.admit_unauthenticated(access.request.from);
+        let dispatcher = self.services.dispatcher.clone();
         self.services.tasks.spawn(async move {
             let is_check = tokio::select! {
                 is_check = timeout(TCP_CHECK_WINDOW, is_tcp_check(&socket)) => matches!(is_check, Ok(Ok(true) | Err(_))),
@@ -256,7 +260,7 @@ impl Callers {
                 // This fails only if the client has already reset the connection.
                 let _ = socket.set_zero_linger();
             } else {
-                dispatcher.reset_denied_caller(socket, remote_addr, &key, &meters);
+                dispatcher.reset_denied_caller(socket, &access, denial, &meters);
             }
         });
     }

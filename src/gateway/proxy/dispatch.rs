@@ -47,9 +47,9 @@ use warren_tunnel::{
 };
 
 use crate::{
+    access::{Access, AccessRequest, Credential, Denial, Port},
     metrics,
     peering::PeerGateways,
-    port_access::PortAccess,
     registry::{AgentLease, ChosenAgent, Registry, RouteRequest},
     sessions::{
         ResourceKey, SessionAttempt, SessionFailure, SessionLog, SessionMeters, SessionOutcome,
@@ -72,20 +72,16 @@ mod serve_forwarded;
 mod tests;
 
 use attempt::{AttemptError, AttemptTunnel, try_open_on_agent};
-pub(crate) use caller_session::{
-    CallerInfo, CallerSession, OpenFailure, RequestSession, SessionPurpose, TOKEN_INVALID_DETAIL,
-};
+pub(crate) use caller_session::{CallerSession, OpenFailure, RequestSession, SessionPurpose};
 use cancel_keys::CancelKeys;
 pub(crate) use cancel_keys::{CANCEL_LOOKUP, CancelTarget};
 use early_data::{EarlyData, EarlyDataSource};
 pub(crate) use early_write_stream::PendingStream;
 use forward_to_peer::{ForwardOutcome, ForwardedSession};
-use group_source_limits::SessionLimiter;
+use group_source_limits::{SessionLimiter, SessionPermit};
 pub(crate) use reuse::ReusableSession;
 use select::SelectedRoute;
 
-pub(crate) const SOURCE_DENIED_DETAIL: &str = "the source address is not in this resource's allowed networks";
-const PORT_CLOSED_DETAIL: &str = "the caller's dedicated port has closed";
 static NO_PREFACE: Bytes = Bytes::new();
 /// Maximum number of retries after the first attempt.
 const MAX_RETRIES: usize = 2;
@@ -159,13 +155,6 @@ struct DispatchError {
     detail: String,
 }
 
-/// A raw TCP connection to a resource's port or to a dedicated port.
-struct TcpCaller {
-    socket: TcpStream,
-    from: SocketAddr,
-    port: PortAccess,
-}
-
 /// A session that has reached its target.
 struct OpenedSession {
     session: SessionStream,
@@ -209,8 +198,6 @@ struct SessionOpenOptions<'a> {
     /// Data for the agent that precedes the caller's bytes, such as login parameters. May be empty. It never
     /// reaches a target, so it can always be replayed.
     preface: &'a Bytes,
-    /// The port on which a raw TCP caller arrived.
-    port: Option<&'a PortAccess>,
 }
 
 impl DispatchError {
@@ -220,6 +207,12 @@ impl DispatchError {
 
     fn stopping() -> Self {
         Self::new(SessionFailure::Stopping, "gateway is shutting down")
+    }
+}
+
+impl From<Denial> for DispatchError {
+    fn from(denial: Denial) -> Self {
+        Self::new(denial.failure(), denial.to_string())
     }
 }
 
@@ -250,50 +243,52 @@ impl Dispatcher {
         Self { inner: Arc::new(inner) }
     }
 
+    /// Returns the access of a caller, which is anonymous unless it has a `credential`.
+    pub(crate) fn access(&self, request: AccessRequest, credential: Option<Arc<Credential>>) -> Access {
+        let policy = self.inner.registry.get_or_create_group(request.key.group).watch_policy();
+        Access::new(request, credential, policy)
+    }
+
+    /// Returns the access that a connection has because of its port alone.
+    pub(crate) fn port_access(&self, port: &Port, from: SocketAddr) -> Access {
+        let request =
+            AccessRequest { key: port.key.clone(), from, entry: port.entry, protocol: port.protocol };
+        self.access(request, port.credential())
+    }
+
     /// Spawns a task that opens a session for a raw TCP caller and proxies it.
-    pub(crate) fn spawn_tcp_session(
-        &self,
-        caller: TcpStream,
-        from: SocketAddr,
-        key: ResourceKey,
-        meters: Arc<SessionMeters>,
-        port: PortAccess,
-    ) {
-        if !self.allows_source(&key, &port, from.ip()) {
-            return self.reset_denied_caller(caller, from, &key, &meters);
-        }
+    pub(crate) fn spawn_tcp_session(&self, caller: TcpStream, access: Access, meters: Arc<SessionMeters>) {
         let inner = self.inner.clone();
         let opening = inner.opening.token();
-        let recorder = inner.sessions.begin(&key, &meters, from, rand::random());
-        if let Some(lease) = port.lease() {
-            recorder.set_caller_name(lease.caller.clone());
-        }
-        let permit = match inner.limiter.try_acquire(key.group, from.ip()) {
+        let recorder = self.begin_tcp_record(&access, &meters);
+        let permit = match inner.acquire_permit(&access) {
             Ok(permit) => permit,
-            Err(error) => {
-                let error = DispatchError::new(SessionFailure::SessionLimit, error.to_string());
-                return DispatcherInner::reset_caller(caller, recorder, error);
-            }
+            Err(error) => return DispatcherInner::reset_caller(caller, recorder, error),
         };
         self.inner.tasks.spawn(async move {
-            inner
-                .serve_tcp_caller(TcpCaller { socket: caller, from, port }, recorder, key, meters, opening)
-                .await;
+            inner.serve_tcp_caller(caller, &access, recorder, meters, opening).await;
             drop(permit);
         });
     }
 
-    /// Records and resets a connection whose source address the resource does not allow.
+    /// Records and resets a connection that is denied.
     pub(crate) fn reset_denied_caller(
         &self,
         caller: TcpStream,
-        from: SocketAddr,
-        key: &ResourceKey,
+        access: &Access,
+        denial: Denial,
         meters: &Arc<SessionMeters>,
     ) {
-        let recorder = self.inner.sessions.begin(key, meters, from, rand::random());
-        let error = DispatchError::new(SessionFailure::CallerDenied, SOURCE_DENIED_DETAIL);
-        DispatcherInner::reset_caller(caller, recorder, error);
+        DispatcherInner::reset_caller(caller, self.begin_tcp_record(access, meters), denial.into());
+    }
+
+    fn begin_tcp_record(&self, access: &Access, meters: &Arc<SessionMeters>) -> SessionRecorder {
+        let recorder =
+            self.inner.sessions.begin(&access.request.key, meters, access.request.from, rand::random());
+        if access.credential.is_some() {
+            recorder.set_caller_name(access.caller_name());
+        }
+        recorder
     }
 
     pub(crate) fn group_meters(&self, group: GroupId) -> Arc<SessionMeters> {
@@ -322,9 +317,8 @@ impl Dispatcher {
 
     /// Calls `read` with the resource's current config. Returns `None` if the resource does not exist.
     pub(crate) fn with_resource<T>(&self, key: &ResourceKey, read: impl FnOnce(&Resource) -> T) -> Option<T> {
-        let view = self.inner.registry.get_or_create_group(key.group).view();
-        let known = view.as_ref().and_then(|view| view.resources.get(&key.resource));
-        known.map(|known| read(&known.resource))
+        let policy = self.inner.registry.get_group(key.group)?.policy();
+        policy.resources.get(&key.resource).map(|known| read(&known.resource))
     }
 
     /// Applies the resource's resume timeout to a session that arrives on a caller's or a peer gateway's
@@ -347,11 +341,6 @@ impl Dispatcher {
         let group = self.inner.registry.get_or_create_group(key.group);
         let changes = group.watch();
         Some((group.view()?.resources.get(&key.resource)?.revision, changes))
-    }
-
-    /// Returns whether this source address may reach the resource through `port`.
-    pub(crate) fn allows_source(&self, key: &ResourceKey, port: &PortAccess, from: IpAddr) -> bool {
-        self.inner.allows_source(key, port, from)
     }
 
     /// Returns how long callers wait for an agent.
@@ -384,12 +373,10 @@ impl DispatcherInner {
         })
     }
 
-    /// Returns whether this source address may reach the resource through `port`. An unknown resource is
-    /// rejected later, during routing.
-    fn allows_source(&self, key: &ResourceKey, port: &PortAccess, from: IpAddr) -> bool {
-        let view = self.registry.get_or_create_group(key.group).view();
-        let known = view.as_ref().and_then(|view| view.resources.get(&key.resource));
-        port.allows(known.map(|known| &known.resource), from)
+    /// Counts a session against the gateway's limits.
+    fn acquire_permit(&self, access: &Access) -> Result<SessionPermit, DispatchError> {
+        let permit = self.limiter.try_acquire(access.request.key.group, access.request.from.ip());
+        permit.map_err(|error| DispatchError::new(SessionFailure::SessionLimit, error.to_string()))
     }
 
     fn default_options<'a>(&self, preface: &'a Bytes) -> SessionOpenOptions<'a> {
@@ -402,21 +389,20 @@ impl DispatcherInner {
             is_idempotent: false,
             takes_resource_slot: true,
             only_agent: None,
-            port: None,
             preface,
         }
     }
 
     async fn serve_tcp_caller(
         self: Arc<Self>,
-        TcpCaller { socket: caller, from, port }: TcpCaller,
+        caller: TcpStream,
+        access: &Access,
         recorder: SessionRecorder,
-        key: ResourceKey,
         meters: Arc<SessionMeters>,
         opening: TaskTrackerToken,
     ) {
         let started = Instant::now();
-        let options = SessionOpenOptions { port: Some(&port), ..self.default_options(&NO_PREFACE) };
+        let options = self.default_options(&NO_PREFACE);
         let mut is_check = false;
         let watch_caller = async {
             match is_tcp_check(&caller).await {
@@ -429,16 +415,14 @@ impl DispatcherInner {
         let opened = tokio::select! {
             // `watch_caller` must see the caller's data before the open consumes it.
             biased;
-            () = port.ended() => Err(DispatchError::new(SessionFailure::CallerDenied, PORT_CLOSED_DETAIL)),
             reset = Box::pin(watch_caller) => Err(DispatchError::new(reset.failure(), reset.describe(""))),
-            opened = Box::pin(self.open_with_retries(EarlyDataSource::Socket(&caller), &recorder, &key, from, options)) => opened,
-            () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
+            opened = Box::pin(self.open(EarlyDataSource::Socket(&caller), &recorder, access, options)) => opened,
         };
         drop(opening);
         match opened {
             Ok(opened) => {
                 meters.record_open_duration(started.elapsed());
-                Self::splice_tcp_caller(caller, opened, recorder, &key, &meters, &port).await;
+                Self::splice_tcp_caller(caller, opened, recorder, access, &meters).await;
             }
             Err(mut error) => {
                 if is_check {
@@ -453,23 +437,21 @@ impl DispatcherInner {
         caller: TcpStream,
         opened: OpenedSession,
         recorder: SessionRecorder,
-        key: &ResourceKey,
+        access: &Access,
         meters: &SessionMeters,
-        port: &PortAccess,
     ) {
         let report = tokio::select! {
             report = splice(opened.session, caller, ResetReason::CallerDisconnected) => report,
             // Dropping the splice resets both sides.
-            () = port.ended_after_grace() => {
-                recorder.end(SessionOutcome::Reset(ResetReason::Revoked), PORT_CLOSED_DETAIL.to_owned());
-                return;
+            denial = access.revoked() => {
+                return recorder.end(SessionOutcome::Reset(ResetReason::Revoked), denial.to_string());
             }
         };
         let (outcome, detail) = session_outcome_of_splice(report.end);
         debug!(
             session = recorder.id(),
             group = &*meters.label,
-            resource = %key.resource,
+            resource = %access.request.key.resource,
             trace_id = %TraceId(recorder.trace()),
             outcome = outcome.as_str(),
             detail,
@@ -481,23 +463,36 @@ impl DispatcherInner {
         drop(opened.slot);
     }
 
+    /// Opens the session, unless the caller is denied or the gateway stops first.
+    async fn open(
+        &self,
+        caller: EarlyDataSource<'_>,
+        recorder: &SessionRecorder,
+        access: &Access,
+        options: SessionOpenOptions<'_>,
+    ) -> Result<OpenedSession, DispatchError> {
+        tokio::select! {
+            biased;
+            denial = access.denied() => Err(denial.into()),
+            opened = self.open_with_retries(caller, recorder, access, options) => opened,
+            () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
+        }
+    }
+
     /// Opens the session on the best available agent, with retries. Falls back to peer gateways.
     async fn open_with_retries(
         &self,
         caller: EarlyDataSource<'_>,
         recorder: &SessionRecorder,
-        key: &ResourceKey,
-        from: SocketAddr,
+        access: &Access,
         options: SessionOpenOptions<'_>,
     ) -> Result<OpenedSession, DispatchError> {
+        let AccessRequest { ref key, from, .. } = access.request;
         // Tokio may run the most recently woken task first. Yielding lets a tunnel notice a close that has
         // already arrived, which saves a failed attempt. A tunnel that still has not noticed checks its
         // socket on open.
         tokio::task::yield_now().await;
         let group = self.registry.get_or_create_group(key.group);
-        let access_revision =
-            || group.view().and_then(|view| Some(view.resources.get(&key.resource)?.access_revision));
-        let admitted_at = access_revision();
         let resource_slot = if options.takes_resource_slot {
             let limit =
                 group.view().and_then(|view| view.resources.get(&key.resource)?.resource.max_sessions);
@@ -522,8 +517,7 @@ impl DispatcherInner {
                 caller: sticky,
                 only: options.only_agent,
             };
-            let mut forwarder = self.forwarder(recorder, key, from, until, options);
-            forwarder.admitted_at = admitted_at.filter(|_| options.port.is_none());
+            let forwarder = self.forwarder(recorder, access, until, options);
             let route = match tried.is_empty() {
                 true => self.select_route(&group, routing, options, &forwarder).await?,
                 false => match Self::select_agent(&group, routing) {
@@ -546,7 +540,7 @@ impl DispatcherInner {
                     }
                 },
             };
-            let ChosenAgent { plan, lease, name, revision, min_revision, resume_timeout, shapers } =
+            let ChosenAgent { plan, lease, name, targets, revision, min_revision, resume_timeout, shapers } =
                 match route {
                     SelectedRoute::Agent(chosen) => chosen,
                     SelectedRoute::Forwarded(ForwardedSession { session, gateway, permit }) => {
@@ -558,25 +552,14 @@ impl DispatcherInner {
                         });
                     }
                 };
-            // The resource may have appeared, or its access rule changed, while the caller waited. After a restore of
-            // the store, the gateway learns the current rule only from the first agent that connects.
-            let is_denied = match options.port {
-                Some(port) => !self.allows_source(key, port, from.ip()),
-                None => {
-                    admitted_at.is_some()
-                        && admitted_at != access_revision()
-                        && recorder.caller_name().is_empty()
-                }
-            };
-            if is_denied {
-                return Err(DispatchError::new(SessionFailure::CallerDenied, SOURCE_DENIED_DETAIL));
-            }
+            // Another thread may have changed the config since `open` last checked.
+            access.check()?;
             let agent = lease.tunnel.agent;
             // Agent names go to authenticated callers only. A raw TCP caller is never sent the detail.
             let may_name = matches!(caller, EarlyDataSource::Socket(_)) || !recorder.caller_name().is_empty();
             let agent_label =
                 if may_name && !name.is_empty() { format!("agent {name}") } else { "the agent".to_owned() };
-            recorder.record_attempt_started(agent, name);
+            recorder.record_attempt_started(agent, name, targets);
             let request = OpenRequest {
                 deadline: options.open_timeout,
                 min_revision,

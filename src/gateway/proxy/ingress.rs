@@ -30,10 +30,10 @@ use warren_gateway_config::config::{IngressConfig, PortRange};
 use warren_store::{Store, StoreError};
 
 use crate::{
+    access::{Denial, EntryPoint, Port},
     callers::Callers,
     client_address::{TRUSTED_SILENCE, UNTRUSTED_SILENCE, read_client_address},
     dispatch::Dispatcher,
-    port_access::PortAccess,
     registry::{PortErrors, Registry},
     sessions::{ResourceKey, SessionMeters},
 };
@@ -161,6 +161,7 @@ struct IngressInner {
 #[derive(Debug)]
 struct ResourceListener {
     address: SocketAddr,
+    protocol: Option<Protocol>,
     /// Canceled to stop this listener's accept loop, or its attempts to bind.
     stop: CancellationToken,
     is_bound: bool,
@@ -227,14 +228,16 @@ impl Ingress {
 
 impl IngressInner {
     fn spawn_accept_loop(self: Arc<Self>, key: ResourceKey, listener: TcpListener, stop: CancellationToken) {
-        let open = self.listeners.lock().get(&key).map(|entry| entry.accepting.subscribe());
+        let entry =
+            self.listeners.lock().get(&key).map(|entry| (entry.accepting.subscribe(), entry.protocol));
         // The listener may have been closed meanwhile.
-        let Some(open) = open else { return };
+        let Some((open, protocol)) = entry else { return };
         self.set_port_error(&key, None);
         let ResourceKey { group, resource } = key.clone();
         let address = listener.local_addr().ok().map(tracing::field::display);
         info!(%group, %resource, address, "resource listener started");
         let listen = listener.local_addr().map_or(IpAddr::from([0; 4]), |address| address.ip());
+        let port = Port { key: key.clone(), entry: EntryPoint::of_port(listen), protocol, lease: None };
         let inner = self.clone();
         self.tasks.spawn(async move {
             let mut meters = SessionMeters::for_group(inner.registry.directory().group_label(group));
@@ -243,7 +246,7 @@ impl IngressInner {
                 if label != meters.label {
                     meters = SessionMeters::for_group(label);
                 }
-                inner.accept_caller(socket, from, key.clone(), meters.clone(), PortAccess::SharedOn(listen));
+                inner.accept_caller(socket, from, port.clone(), meters.clone());
             };
             let pool = inner.logins.get().map(Callers::unauthenticated_pool);
             let on_listen = |error: Option<String>| inner.set_port_error(&key, error);
@@ -259,45 +262,41 @@ impl IngressInner {
         self: &Arc<Self>,
         mut socket: TcpStream,
         from: SocketAddr,
-        key: ResourceKey,
+        port: Port,
         meters: Arc<SessionMeters>,
-        port: PortAccess,
     ) {
         let Some(callers) = self.logins.get().filter(|callers| !callers.trusted_proxies().is_empty()) else {
-            return self.dispatch_caller(socket, from, key, meters, port);
+            return self.dispatch_caller(socket, from, port, meters);
         };
         let (inner, callers, ticket) = (self.clone(), callers.clone(), callers.admit_unauthenticated(from));
         self.tasks.spawn(async move {
             let trusted = callers.trusted_proxies();
             let silence = if trusted.contains(from.ip()) { TRUSTED_SILENCE } else { UNTRUSTED_SILENCE };
             if let Some(client) = read_client_address(&mut socket, from, trusted, silence, ticket).await {
-                inner.dispatch_caller(socket, client, key, meters, port);
+                inner.dispatch_caller(socket, client, port, meters);
             }
         });
     }
 
-    fn dispatch_caller(
-        &self,
-        socket: TcpStream,
-        from: SocketAddr,
-        key: ResourceKey,
-        meters: Arc<SessionMeters>,
-        port: PortAccess,
-    ) {
-        if let Some(callers) = self.logins.get() {
-            let protocol = self.dispatcher.protocol(&key);
-            // Each request from an HTTP proxy names its own client, and is checked by itself.
-            let is_http_proxy =
-                matches!(protocol, Some(Protocol::Http)) && callers.trusted_proxies().contains(from.ip());
-            if !is_http_proxy && !self.dispatcher.allows_source(&key, &port, from.ip()) {
-                return callers.deny_source(socket, from, key, meters);
+    fn dispatch_caller(&self, socket: TcpStream, from: SocketAddr, port: Port, meters: Arc<SessionMeters>) {
+        let access = self.dispatcher.port_access(&port, from);
+        let Some(callers) = self.logins.get() else {
+            return self.dispatcher.spawn_tcp_session(socket, access, meters);
+        };
+        // Each request from an HTTP proxy names its own client, and is checked by itself.
+        let is_http_proxy =
+            port.protocol == Some(Protocol::Http) && callers.trusted_proxies().contains(from.ip());
+        match (port.protocol, access.check()) {
+            (None, Ok(())) => self.dispatcher.spawn_tcp_session(socket, access, meters),
+            (None, Err(denial)) => callers.deny(socket, access, denial, meters),
+            (Some(_), Err(denial @ (Denial::SourceNotAllowed | Denial::SourceNotAllowedForCaller)))
+                if !is_http_proxy =>
+            {
+                callers.deny(socket, access, denial, meters);
             }
-            if protocol.is_some() {
-                let ticket = callers.admit_unauthenticated(from);
-                return callers.serve_resource_port(socket, from, key, port, ticket);
-            }
+            // These clients authenticate first, and learn of any other denial in their own protocol.
+            (Some(protocol), _) => callers.serve_resource_port(socket, from, protocol, port),
         }
-        self.dispatcher.spawn_tcp_session(socket, from, key, meters, port);
     }
 
     /// Records why a resource's port is not listening, or that it is listening again.

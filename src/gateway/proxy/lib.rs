@@ -13,6 +13,7 @@
 //! Invariants: this crate decides nothing about a group's config or members, and only `warren_core::balance`
 //! decides which agent gets a session.
 
+mod access;
 pub mod agent_control_client;
 pub mod agent_monitor;
 pub mod callers;
@@ -28,7 +29,6 @@ pub mod metrics;
 pub mod peer_listener;
 pub mod peer_relay;
 pub mod peering;
-mod port_access;
 pub mod registry;
 pub mod sessions;
 pub mod store_sync;

@@ -37,12 +37,11 @@ use crate::{
     metrics::{RejectionReason, count_rejection},
     peer_relay::PeerRelay,
     peering::{
-        PeerGateways, forwarded_api, parse_forwarded_name,
+        ForwardedName, PeerGateways, forwarded_api,
         port_sync::{LEASE_LIST, PORT_SYNC},
         successor::TAKE_OVER,
     },
     registry::Registry,
-    sessions::ResourceKey,
     tunnel_handshake_drain,
 };
 
@@ -293,19 +292,14 @@ impl PeerListenerInner {
             }
             SessionKind::Relay => drop(self.tasks.spawn(self.relay.clone().serve_forwarded(incoming))),
             SessionKind::Resource => {
-                let Some((group, resource, agent)) = parse_forwarded_name(&incoming.request().name) else {
+                let Some(name) = ForwardedName::parse(&incoming.request().name) else {
                     return incoming.reject(OpenResult::Unknown, "invalid group or resource name");
                 };
-                if !self.registry.can_serve_locally(group) {
+                if !self.registry.can_serve_locally(name.key.group) {
                     return incoming
                         .reject(OpenResult::Busy, "no agents in the group are connected to that gateway");
                 }
-                self.dispatcher.spawn_forwarded_session(
-                    incoming,
-                    ResourceKey { group, resource },
-                    agent,
-                    from,
-                );
+                self.dispatcher.spawn_forwarded_session(incoming, name, from);
             }
         }
     }

@@ -22,21 +22,23 @@ use std::{
 use parking_lot::RwLock;
 use rustls::ClientConfig;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
-use warren_core::id::{AgentId, GatewayId, GroupId, Name};
+use warren_core::id::{GatewayId, GroupId, Name};
 use warren_net::keyed_limiter::KeyedLimiter;
 use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
 
-use crate::{metrics, port_access::PORT_SEPARATOR};
+use crate::metrics;
 
 mod dialer;
 mod forward_throttle;
 pub mod forwarded_api;
+mod forwarded_name;
 pub(crate) mod forwarded_tunnel;
 pub(crate) mod port_sync;
 pub(crate) mod successor;
 
 pub use dialer::PeerConnector;
 use forward_throttle::ForwardThrottle;
+pub(crate) use forwarded_name::ForwardedName;
 
 /// Maximum number of groups with a preferred peer. The map is cleared when it is full.
 const MAX_PREFERRED_PEERS: usize = 100_000;
@@ -232,19 +234,6 @@ impl PeerGateways {
 /// Formats a resource as `GROUP_ID/NAME`, which identifies it between gateways.
 pub(crate) fn format_resource_path(group: GroupId, resource: &Name) -> String {
     format!("{group}/{resource}")
-}
-
-/// Follows the resource path in a forwarded request, if the request names the agent that must serve it.
-pub(crate) const AGENT_SEPARATOR: char = '@';
-
-/// Parses the name in a forwarded request: a resource path, optionally followed by an agent and a kind of port.
-pub(crate) fn parse_forwarded_name(text: &str) -> Option<(GroupId, Name, Option<AgentId>)> {
-    let text = text.split(PORT_SEPARATOR).next()?;
-    let (path, agent) = match text.split_once(AGENT_SEPARATOR) {
-        Some((path, agent)) => (path, Some(agent.parse().ok()?)),
-        None => (text, None),
-    };
-    parse_resource_path(path).map(|(group, resource)| (group, resource, agent))
 }
 
 pub(crate) fn parse_resource_path(text: &str) -> Option<(GroupId, Name)> {

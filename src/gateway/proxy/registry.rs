@@ -154,7 +154,10 @@ impl Registry {
     /// Closes all of a group's tunnels and removes the group. Returns the number of tunnels.
     pub fn remove_group(&self, group: GroupId, reason: CloseReason) -> usize {
         let removed = self.inner.groups.write().remove(&group);
-        let closed = removed.map_or(0, |group| group.close_tunnels(None, reason));
+        let closed = removed.map_or(0, |group| {
+            group.update_policy(|policy| policy.resources = Arc::default());
+            group.close_tunnels(None, reason)
+        });
         self.notify_changed();
         closed
     }
@@ -321,7 +324,7 @@ impl Registry {
         self.inner.groups.read().values().cloned().collect()
     }
 
-    fn get_group(&self, group: GroupId) -> Option<Arc<GroupEntry>> {
+    pub(crate) fn get_group(&self, group: GroupId) -> Option<Arc<GroupEntry>> {
         self.inner.groups.read().get(&group).cloned()
     }
 

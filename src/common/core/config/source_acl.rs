@@ -1,12 +1,11 @@
-//! The source address ACL of a resource's port (the `callers` setting).
+//! Who may connect to a resource (the `callers` and `allowed_networks` settings).
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
 use thiserror::Error;
 
-/// Which addresses may connect to a resource's port. This does not restrict callers that use a token at the
-/// gateway's main port.
+/// Whether callers need a token, and where they may connect from. The networks apply at every entry point.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub enum SourceAcl {
     /// Like [`Self::Open`], except that a port that needs no token is closed unless it is on a loopback address.
@@ -18,10 +17,15 @@ pub enum SourceAcl {
     Token,
     /// Callers from one of these networks; never empty.
     Networks(Vec<IpNet>),
+    /// Callers that have a token and are in one of these networks; never empty.
+    TokenFrom(Vec<IpNet>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("expected `auto`, `open`, `token`, or comma-separated networks such as 10.1.0.0/16,192.168.7.4")]
+#[error(
+    "expected `auto`, `open`, `token`, or comma-separated networks such as 10.1.0.0/16,192.168.7.4, which may follow \
+     `token,`"
+)]
 pub struct SourceAclError;
 
 impl SourceAcl {
@@ -29,18 +33,24 @@ impl SourceAcl {
         *self == Self::Auto
     }
 
-    /// The allowed networks as CIDR ranges. Empty unless this is [`Self::Networks`].
-    pub fn cidr_ranges(&self) -> Vec<String> {
-        let Self::Networks(networks) = self else { return Vec::new() };
-        networks.iter().map(ToString::to_string).collect()
+    pub const fn requires_token(&self) -> bool {
+        matches!(self, Self::Token | Self::TokenFrom(_))
     }
 
-    /// Whether a caller with the address `from` may connect to the port.
+    /// The allowed networks as CIDR ranges. Empty if any address is allowed.
+    pub fn cidr_ranges(&self) -> Vec<String> {
+        self.networks().iter().map(ToString::to_string).collect()
+    }
+
+    /// Whether a caller may connect from this address. It may also need a token.
     pub fn allows(&self, from: IpAddr) -> bool {
+        self.networks().is_empty() || self.networks().iter().any(|network| network_contains(network, from))
+    }
+
+    fn networks(&self) -> &[IpNet] {
         match self {
-            Self::Auto | Self::Open => true,
-            Self::Token => false,
-            Self::Networks(networks) => networks.iter().any(|network| network_contains(network, from)),
+            Self::Auto | Self::Open | Self::Token => &[],
+            Self::Networks(networks) | Self::TokenFrom(networks) => networks,
         }
     }
 }
@@ -55,8 +65,13 @@ impl FromStr for SourceAcl {
             "open" => Ok(Self::Open),
             "token" => Ok(Self::Token),
             _ => {
-                let networks = text.split(',').map(|word| parse_network(word.trim())).collect::<Option<_>>();
-                networks.map(Self::Networks).ok_or(SourceAclError)
+                let with_token = text.strip_prefix("token,");
+                let words = with_token.unwrap_or(text).split(',');
+                let networks = words
+                    .map(|word| parse_network(word.trim()))
+                    .collect::<Option<_>>()
+                    .ok_or(SourceAclError)?;
+                Ok(if with_token.is_some() { Self::TokenFrom(networks) } else { Self::Networks(networks) })
             }
         }
     }
@@ -70,6 +85,7 @@ impl fmt::Display for SourceAcl {
             Self::Open => f.write_str("open"),
             Self::Token => f.write_str("token"),
             Self::Networks(_) => f.write_str(&self.cidr_ranges().join(",")),
+            Self::TokenFrom(_) => write!(f, "token,{}", self.cidr_ranges().join(",")),
         }
     }
 }
@@ -117,7 +133,8 @@ mod tests {
         for invalid in ["closed", "10.1.0.0/33", "10.1.0.0/16,", "db.corp"] {
             assert!(invalid.parse::<SourceAcl>().is_err(), "{invalid}");
         }
-        assert!(!SourceAcl::Token.allows([127, 0, 0, 1].into()));
+        let with_token: SourceAcl = "token,10.1.0.0/16".parse().unwrap();
+        assert!(with_token.allows([10, 1, 0, 1].into()) && !with_token.allows([127, 0, 0, 1].into()));
     }
 
     #[test]

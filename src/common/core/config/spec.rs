@@ -244,15 +244,13 @@ impl ResourceSpec {
     /// Sets `callers` and `allowed_networks`.
     #[must_use]
     pub fn with_callers(self, callers: &SourceAcl) -> Self {
-        let (callers, allowed_networks) = match callers {
-            SourceAcl::Auto => (CallerAccess::Auto, Vec::new()),
-            SourceAcl::Open => (CallerAccess::Open, Vec::new()),
-            SourceAcl::Token => (CallerAccess::Token, Vec::new()),
-            SourceAcl::Networks(all) => {
-                (CallerAccess::Networks, all.iter().map(ToString::to_string).collect())
-            }
+        let access = match callers {
+            SourceAcl::Auto => CallerAccess::Auto,
+            SourceAcl::Open => CallerAccess::Open,
+            SourceAcl::Token | SourceAcl::TokenFrom(_) => CallerAccess::Token,
+            SourceAcl::Networks(_) => CallerAccess::Networks,
         };
-        Self { callers: Some(callers), allowed_networks, ..self }
+        Self { callers: Some(access), allowed_networks: callers.cidr_ranges(), ..self }
     }
 }
 

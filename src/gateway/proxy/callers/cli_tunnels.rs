@@ -41,7 +41,7 @@ use super::{
     token_auth::MAX_TOKEN_LEN,
 };
 use crate::{
-    dispatch::TOKEN_INVALID_DETAIL,
+    access::Denial,
     metrics::{RejectionReason, count_rejection},
     tunnel_handshake_drain,
 };
@@ -202,9 +202,10 @@ impl CallerTunnels {
         info!(caller = &*client.principal().name, %remote_addr, "caller tunnel established");
         tokio::select! {
             () = self.accept_sessions(&handle, &client, remote_addr) => {}
-            () = client.revocation.revoked() => {
-                handle.close(CloseReason::Revoked, TOKEN_INVALID_DETAIL);
-                self.bundles.reset_parked_for_peer(client.bundle_id, TOKEN_INVALID_DETAIL);
+            () = client.credential.ended() => {
+                let detail = Denial::TokenRevoked.to_string();
+                handle.close(CloseReason::Revoked, &detail);
+                self.bundles.reset_parked_for_peer(client.bundle_id, &detail);
             }
         }
         let closed = handle.closed().await;
@@ -305,7 +306,7 @@ impl CallerTunnels {
         if !client.has_token(&principal.token_hash) {
             self.check_tunnel_limit(&principal)?;
         }
-        let previous = client.principal().name;
+        let previous = client.principal().name.clone();
         info!(caller = &*principal.name, previous_caller = &*previous, %remote_addr, "caller tunnel switched to a new token");
         client.renew(principal, |principal, key| self.services.resolver.is_allowed(principal, key));
         Ok(())
@@ -320,8 +321,8 @@ impl CallerTunnels {
         };
         let services = &self.services;
         let resolve = |principal: &Principal| services.resolver.resolve(principal, host, port);
-        let access = match client.authorize(remote_addr, resolve) {
-            Ok(access) => access,
+        let access = match client.authorize(resolve) {
+            Ok((key, credential)) => services.named_access(key, remote_addr, credential),
             Err(error) => {
                 let key = services.resolver.resolve_for_rejection_record(host);
                 let context = services.rejections.report(&error, remote_addr, key.as_ref());
@@ -329,27 +330,17 @@ impl CallerTunnels {
                 return;
             }
         };
-        let Some(incoming) = services.dispatcher.apply_resume_timeout(incoming, &access.resource_key) else {
+        let Some(incoming) = services.dispatcher.apply_resume_timeout(incoming, &access.request.key) else {
             return;
         };
-        match services.dispatcher.protocol(&access.resource_key) {
+        match access.request.protocol {
             Some(Protocol::Login(protocol)) => {
                 services.tasks.spawn(self.logins.clone().serve_tunneled(protocol, incoming, access));
             }
             Some(Protocol::Http) => {
                 services.tasks.spawn(self.http.clone().serve_tunneled(incoming, access));
             }
-            None => {
-                // A session may outlive the tunnel that it began on.
-                let (caller_info, revocation) = (access.caller_info(), access.revocation);
-                let revoked = async move { revocation.revoked().await };
-                services.dispatcher.spawn_tunneled_session(
-                    incoming,
-                    access.resource_key,
-                    caller_info,
-                    revoked,
-                );
-            }
+            None => services.dispatcher.spawn_tunneled_session(incoming, access),
         }
     }
 }

@@ -33,9 +33,13 @@ impl Callers {
         let (host, port) = authority.map_or(("", None), |authority| (authority.host(), authority.port_u16()));
         let services = &self.services;
         let resource_key = services.resolver.resolve(&principal, host, port)?;
-        let access = services.authenticator.track_resource_access(principal, remote_addr, resource_key);
+        let access = services.named_access(
+            resource_key,
+            remote_addr,
+            services.authenticator.revocations.track(principal),
+        );
         let (dispatcher, tasks) = (&services.dispatcher, &services.tasks);
-        match dispatcher.protocol(&access.resource_key) {
+        match access.request.protocol {
             Some(Protocol::Login(protocol)) => {
                 let upgrading = PendingUpgrade::from_request(request);
                 tasks.spawn(self.logins.clone().serve_connect(protocol, upgrading, access));
@@ -44,14 +48,14 @@ impl Callers {
                 tasks.spawn(self.http.clone().serve_connect(PendingUpgrade::from_request(request), access));
             }
             None => {
-                let opened = access.open_session(dispatcher, SessionPurpose::Plain).await;
+                let opened = dispatcher.open_session(access, SessionPurpose::Plain).await;
                 let session = opened.map_err(CallerError::OpenFailed)?;
-                let (upgrading, revocation) = (PendingUpgrade::from_request(request), access.revocation);
+                let upgrading = PendingUpgrade::from_request(request);
                 tasks.spawn(async move {
                     match upgrading.into_stream::<TlsStream>().await {
                         Ok(upgraded) => {
                             let client = ProxyStream::new(upgraded.stream);
-                            session.splice(client, upgraded.read_buf, revocation.revoked()).await;
+                            session.splice(client, upgraded.read_buf).await;
                         }
                         Err(error) => debug!(
                             %remote_addr,

@@ -140,7 +140,7 @@ impl CallerError {
         Rejection { kind, message, context: Some(context) }
     }
 
-    const fn status(&self) -> StatusCode {
+    fn status(&self) -> StatusCode {
         match self {
             Self::HttpVersion => StatusCode::HTTP_VERSION_NOT_SUPPORTED,
             Self::MissingToken

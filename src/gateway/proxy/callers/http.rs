@@ -19,6 +19,7 @@ use axum::{
     http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header, uri::Authority},
 };
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
@@ -33,7 +34,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, trace};
 use warren_core::{
-    config::{Resource, ResourceKind},
+    config::{Protocol, Resource, ResourceKind},
     preauth_admission::client_source_address,
 };
 use warren_identity::{CookieKey, bearer_secret, tls};
@@ -47,13 +48,12 @@ use warren_protocols::{
     s3::{headers_from_query, is_signed},
 };
 
-use super::{CallerError, CallerServices, Principal, revocation::RevocationSignal};
+use super::{CallerError, CallerServices};
 use crate::{
+    access::{Access, AccessRequest, Credential, Denial, EntryPoint, Port, PortLease},
     client_address::{peek_first_byte, request_address},
-    dispatch::SOURCE_DENIED_DETAIL,
     error_response::rejection_response,
     metrics::count_rejected_request,
-    port_access::PortAccess,
     sessions::ResourceKey,
 };
 
@@ -117,28 +117,22 @@ struct HttpConnection {
     /// The ports that a request's `Host` header may name. Empty if the caller authenticated earlier, with a
     /// caller tunnel or `CONNECT`.
     ports: Vec<u16>,
-    /// The kind of port, if the caller connected to one other than the main port.
-    port: PortAccess,
+    entry: EntryPoint,
+    /// Set on a dedicated port.
+    lease: Option<Arc<PortLease>>,
     /// Whether other customers' resources share this connection's host name. That is the case on a
     /// resource's own port if the gateway has several customers.
     shares_host_with_customers: bool,
     /// Whether the caller authenticated before this connection began, with a caller tunnel or `CONNECT`.
     is_preauthenticated: bool,
     /// The caller that last authenticated on this connection.
-    last_caller: Arc<Mutex<Option<AuthenticatedCaller>>>,
+    last_caller: Arc<Mutex<Option<Arc<Credential>>>>,
     /// Canceled when the first request is authorized.
     authorized: CancellationToken,
     /// Cloned by each request in progress, so the reference count shows whether the connection is idle.
     busy: Arc<()>,
     /// The number of requests so far.
     request_count: Arc<AtomicU64>,
-}
-
-/// An authenticated caller whose token is being watched for revocation.
-#[derive(Clone)]
-struct AuthenticatedCaller {
-    principal: Principal,
-    revocation: Arc<RevocationSignal>,
 }
 
 /// The settings of the resource as they apply to one request.
@@ -191,8 +185,7 @@ impl HttpFrontend {
         self: Arc<Self>,
         socket: TcpStream,
         remote_addr: SocketAddr,
-        resource_key: ResourceKey,
-        port: PortAccess,
+        port: Port,
         mut ticket: Ticket,
     ) {
         let Ok(permit) = self.connection_limiter.try_acquire(client_source_address(remote_addr.ip())) else {
@@ -205,9 +198,10 @@ impl HttpFrontend {
         };
         let state = |is_tls| HttpConnection {
             ports: vec![local.port()],
-            port,
+            entry: port.entry,
+            lease: port.lease,
             shares_host_with_customers: self.services.resolver.registry.directory().has_multiple_customers(),
-            ..HttpConnection::new(&self, resource_key, remote_addr, is_tls, None)
+            ..HttpConnection::new(&self, port.key, remote_addr, is_tls, None)
         };
         match accepted {
             Ok(Ok(AcceptedStream::Tls(stream))) => {
@@ -244,6 +238,7 @@ impl HttpFrontend {
         limit_unsent_socket_bytes(stream.socket());
         let mut state = HttpConnection::new(&self, resource_key, remote_addr, true, None);
         state.server_name = Some(host);
+        state.entry = self.services.resolver.host_name_entry();
         let Ok(local) = stream.socket().local_addr() else {
             return count_rejected_request("handshake_failed");
         };
@@ -288,7 +283,7 @@ impl HttpConnection {
         resource_key: ResourceKey,
         remote_addr: SocketAddr,
         is_tls: bool,
-        authenticated: Option<AuthenticatedCaller>,
+        authenticated: Option<Arc<Credential>>,
     ) -> Self {
         Self {
             frontend: frontend.clone(),
@@ -297,7 +292,8 @@ impl HttpConnection {
             is_tls,
             server_name: None,
             ports: Vec::new(),
-            port: PortAccess::default(),
+            entry: EntryPoint::Authenticated,
+            lease: None,
             shares_host_with_customers: false,
             is_preauthenticated: authenticated.is_some(),
             last_caller: Arc::new(Mutex::new(authenticated)),
@@ -319,6 +315,13 @@ impl HttpConnection {
 
     fn services(&self) -> &CallerServices {
         &self.frontend.services
+    }
+
+    fn access(&self, credential: Option<Arc<Credential>>) -> Access {
+        let key = self.resource_key.clone();
+        let request =
+            AccessRequest { key, from: self.remote_addr, entry: self.entry, protocol: Some(Protocol::Http) };
+        self.services().dispatcher.access(request, credential)
     }
 
     /// Serves requests until the connection closes. `ticket` is held until the first request is authorized.
@@ -394,7 +397,7 @@ impl HttpConnection {
         };
         tokio::select! {
             () = self.services().draining.cancelled() => {}
-            () = self.port.ended() => {}
+            Some(()) = OptionFuture::from(self.lease.as_ref().map(|lease| lease.credential.ended())) => {}
             () = idle => {}
         }
     }
@@ -432,8 +435,10 @@ impl HttpConnection {
         let host = request_authority(&request);
         let origin = Origin::new(self.is_tls, &host);
         let dispatcher = &self.services().dispatcher;
-        let policy =
-            dispatcher.with_resource(&self.resource_key, |resource| self.request_policy(resource, &origin));
+        let anonymous = self.access(None).check();
+        let policy = dispatcher.with_resource(&self.resource_key, |resource| {
+            self.request_policy(resource, &origin, anonymous == Err(Denial::TokenRequired))
+        });
         let Some(Some(policy)) = policy else {
             return rejection_response(
                 StatusCode::BAD_GATEWAY,
@@ -453,12 +458,11 @@ impl HttpConnection {
         if policy.requires_token && !self.is_tls && !self.is_preauthenticated {
             return tls_required_response(&request, &host);
         }
-        // The resource may have been changed since the caller connected.
-        let is_at_port = !self.is_preauthenticated && self.server_name.is_none();
-        if is_at_port && !dispatcher.allows_source(&self.resource_key, &self.port, self.remote_addr.ip()) {
-            let (reason, text) = ("caller_denied", SOURCE_DENIED_DETAIL);
-            dispatcher.sessions().record_rejection(Some(&self.resource_key), self.remote_addr, reason, text);
-            return rejection_response(StatusCode::FORBIDDEN, reason, text);
+        if let Err(denial @ Denial::SourceNotAllowed) = anonymous {
+            let reason = denial.failure().as_str();
+            let text = denial.to_string();
+            dispatcher.sessions().record_rejection(Some(&self.resource_key), self.remote_addr, reason, &text);
+            return rejection_response(StatusCode::FORBIDDEN, reason, &text);
         }
         if self.is_preauthenticated && !policy.is_trusted_host {
             count_rejected_request("host_not_allowed");
@@ -550,10 +554,10 @@ impl HttpConnection {
         }
         let signed_in = authenticated.as_ref().filter(|_| is_basic);
         let cookie = signed_in
-            .and_then(|caller| self.issue_session_cookie(caller.principal.token_hash, session, &origin));
+            .and_then(|caller| self.issue_session_cookie(caller.principal().token_hash, session, &origin));
         let is_served_by_agent = policy.is_folder || policy.has_commands;
         let is_index = policy.is_folder && !is_s3 && request.uri().path().ends_with('/');
-        let mut response = self.forward_request(request, policy, authenticated).await;
+        let mut response = self.forward_request(request, policy, self.access(authenticated)).await;
         if is_served_by_agent {
             response.headers_mut().remove(header::SET_COOKIE);
         }
@@ -566,7 +570,12 @@ impl HttpConnection {
         response
     }
 
-    fn request_policy(&self, resource: &Resource, origin: &Origin) -> Option<RequestPolicy> {
+    fn request_policy(
+        &self,
+        resource: &Resource,
+        origin: &Origin,
+        refuses_anonymous: bool,
+    ) -> Option<RequestPolicy> {
         let public = origin.clone();
         let rewriter = match &resource.kind {
             ResourceKind::Http(target, http) => OriginRewriter::new(target, http, public),
@@ -580,15 +589,10 @@ impl HttpConnection {
         let name = format!("{}.{}", label.rsplit('/').next().unwrap_or_default(), self.resource_key.resource);
         let target_host = resource.target().map_or(name.as_str(), |target| target.server_name());
         let is_trusted_host = rewriter.is_trusted_host(&[&name, &full_name, target_host]);
-        let is_trusted_source = resolver.allows_source_without_token(resource, self.remote_addr.ip());
-        let is_untrusted_source = self.server_name.is_some() && !is_trusted_source;
         let is_folder = matches!(resource.kind, ResourceKind::Folder(_));
         let has_commands = matches!(resource.kind, ResourceKind::Commands(_));
         let is_privileged = resource.uses_site_privileges();
-        let requires_token = match self.port.lease() {
-            Some(_) => is_privileged,
-            None => resource.requires_token() || is_untrusted_source,
-        };
+        let requires_token = if self.lease.is_some() { is_privileged } else { refuses_anonymous };
         Some(RequestPolicy {
             rewriter,
             requires_token,
@@ -604,33 +608,24 @@ impl HttpConnection {
         &self,
         proof: Option<RequestProof<'_>>,
         requires_token: bool,
-    ) -> Result<Option<AuthenticatedCaller>, CallerError> {
-        let last = self.last_caller.lock().clone();
-        let last = last.filter(|caller| !caller.revocation.is_revoked());
+    ) -> Result<Option<Arc<Credential>>, CallerError> {
+        let last = self.last_caller.lock().clone().filter(|credential| !credential.has_ended());
         if self.is_preauthenticated {
-            let AuthenticatedCaller { principal, revocation } = last.ok_or(CallerError::UnknownToken)?;
-            // The caller tunnel may have switched to another caller's token.
-            let principal = revocation.followed_principal().unwrap_or(principal);
-            return Ok(Some(AuthenticatedCaller { principal, revocation }));
+            return last.map(Some).ok_or(CallerError::UnknownToken);
         }
-        let hash = match proof {
-            None if requires_token => return Err(CallerError::MissingToken),
-            None => match self.port.lease() {
-                Some(lease) => lease.token_hash,
-                None => return Ok(None),
-            },
-            Some(RequestProof::Token(token)) => bearer_secret::hash_secret(token),
-            Some(RequestProof::Signed(hash)) => hash,
+        let hash = match (&proof, &self.lease) {
+            (None, _) if requires_token => return Err(CallerError::MissingToken),
+            (None, None) => return Ok(None),
+            (None, Some(lease)) => lease.token_hash(),
+            (Some(RequestProof::Token(token)), _) => bearer_secret::hash_secret(token),
+            (Some(RequestProof::Signed(hash)), _) => *hash,
         };
-        if let Some(lease) = self.port.lease() {
-            if hash != lease.token_hash || lease.ended.is_cancelled() {
-                return Err(CallerError::UnknownToken);
-            }
-            let revocation = Arc::new(RevocationSignal::from_cancellation(&lease.ended));
-            return Ok(Some(AuthenticatedCaller { principal: Principal::for_lease(lease), revocation }));
+        if let Some(lease) = &self.lease {
+            let is_own = hash == lease.token_hash() && !lease.credential.has_ended();
+            return is_own.then(|| Some(lease.credential.clone())).ok_or(CallerError::UnknownToken);
         }
-        if let Some(authenticated) = last.filter(|caller| caller.principal.token_hash == hash) {
-            return Ok(Some(authenticated));
+        if let Some(credential) = last.filter(|credential| credential.principal().token_hash == hash) {
+            return Ok(Some(credential));
         }
         let CallerServices { authenticator, resolver, .. } = self.services();
         let principal = match proof {
@@ -640,10 +635,9 @@ impl HttpConnection {
         if !resolver.is_allowed(&principal, &self.resource_key) {
             return Err(resolver.not_allowed_error(&principal, &self.resource_key));
         }
-        let authenticated =
-            AuthenticatedCaller { revocation: authenticator.revocations.track(&principal), principal };
-        *self.last_caller.lock() = Some(authenticated.clone());
-        Ok(Some(authenticated))
+        let credential = authenticator.revocations.track(principal);
+        *self.last_caller.lock() = Some(credential.clone());
+        Ok(Some(credential))
     }
 }
 

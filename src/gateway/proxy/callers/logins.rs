@@ -23,8 +23,12 @@ use warren_protocols::{
 };
 use warren_tunnel::{IncomingSession, accept_websocket::PendingUpgrade};
 
-use super::{CallerServices, revocation::ResourceAccess};
-use crate::{metrics::count_rejected_request, port_access::PortAccess, sessions::ResourceKey};
+use super::CallerServices;
+use crate::{
+    access::{Access, PortLease},
+    metrics::count_rejected_request,
+    sessions::ResourceKey,
+};
 
 mod authorized_caller;
 mod frontend_context;
@@ -56,7 +60,8 @@ pub(super) struct LoginRoute {
     pub(super) resource: Option<ResourceKey>,
     /// The SNI in lowercase, if the TLS handshake is complete.
     pub(super) server_name: Option<String>,
-    pub(super) port: PortAccess,
+    /// Set on a dedicated port.
+    pub(super) lease: Option<Arc<PortLease>>,
 }
 
 #[derive(Debug)]
@@ -140,7 +145,7 @@ impl LoginServer {
         self: Arc<Self>,
         protocol: LoginProtocol,
         incoming: IncomingSession,
-        access: ResourceAccess,
+        access: Access,
     ) {
         let mut client = incoming.accept();
         let session = self.handshake_tunneled(protocol, &mut client, access).await;
@@ -157,7 +162,7 @@ impl LoginServer {
         self: Arc<Self>,
         protocol: LoginProtocol,
         upgrading: PendingUpgrade,
-        access: ResourceAccess,
+        access: Access,
     ) {
         let Ok(upgraded) = upgrading.into_stream::<TlsStream>().await else { return };
         // Clients must wait for the response to `CONNECT`.
@@ -175,16 +180,16 @@ impl LoginServer {
         self: &Arc<Self>,
         protocol: LoginProtocol,
         client: &mut DynStream,
-        access: ResourceAccess,
+        access: Access,
     ) -> Option<Box<dyn AgentSession>> {
-        let remote_addr = access.remote_addr;
-        let route = LoginRoute { resource: Some(access.resource_key.clone()), ..LoginRoute::default() };
+        let remote_addr = access.request.from;
+        let route = LoginRoute { resource: Some(access.request.key.clone()), ..LoginRoute::default() };
         let context = ConnectionContext::new(self.clone(), protocol, remote_addr, route);
         let caller = LoginCaller {
             server: self.clone(),
             protocol,
+            name: access.caller_name(),
             access,
-            port: PortAccess::Shared,
             is_routed_by_database: false,
         };
         let result = self.protocols[&protocol].frontend.handshake_tunneled(client, &caller, &context).await;

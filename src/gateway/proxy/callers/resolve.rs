@@ -18,12 +18,13 @@ use warren_core::{
     resource_hostname::{Domain, HostLabel},
 };
 
-use super::{
-    error::CallerError,
-    principal::{CallerPermissions, Principal},
-    revocation::RevocationTracker,
+use super::{error::CallerError, revocation::RevocationTracker};
+use crate::{
+    access::{CallerPermissions, EntryPoint, Principal},
+    dispatch::Dispatcher,
+    registry::Registry,
+    sessions::ResourceKey,
 };
-use crate::{dispatch::Dispatcher, registry::Registry, sessions::ResourceKey};
 
 /// Resolves names and host names to resources, and checks callers' permissions.
 #[derive(Debug)]
@@ -79,7 +80,7 @@ impl ResourceResolver {
     ) -> Result<ResourceKey, CallerError> {
         let text = text.trim_start_matches('/');
         let permissions = self.current_permissions(principal);
-        let is_allowed = |group, resource: &Name| permissions.allows(group, resource);
+        let is_allowed = |key: &ResourceKey| self.permits(&permissions, key);
         let (is_full_name, mut found) =
             self.best_matches(text, self.accessible_groups(principal), is_allowed);
         // Any customer can choose names that spell a target's address, so a short name does not take
@@ -148,13 +149,13 @@ impl ResourceResolver {
         &self,
         text: &str,
         groups: Vec<GroupId>,
-        is_allowed: impl Fn(GroupId, &Name) -> bool,
+        is_allowed: impl Fn(&ResourceKey) -> bool,
     ) -> (bool, Vec<ResourceKey>) {
         let mut matches: Vec<(NameMatch, ResourceKey)> = Vec::new();
         for group in groups {
             let matched = match_name(text, group, &self.registry.directory().group_label(group));
-            let allowed = matched.filter(|(_, resource)| is_allowed(group, resource));
-            matches.extend(allowed.map(|(rank, resource)| (rank, ResourceKey { group, resource })));
+            let found = matched.map(|(rank, resource)| (rank, ResourceKey { group, resource }));
+            matches.extend(found.filter(|(_, key)| is_allowed(key)));
         }
         let best = matches.iter().map(|(rank, _)| *rank).min().unwrap_or(NameMatch::Short);
         let found = matches.into_iter().filter(|(rank, _)| *rank == best).map(|(_, key)| key).collect();
@@ -199,9 +200,9 @@ impl ResourceResolver {
         self.domain.as_ref().is_some_and(|domain| domain.strip_domain(host).is_some())
     }
 
-    /// Returns whether a client at `source_ip` may use the resource's host name without a token.
-    pub(super) fn allows_source_without_token(&self, resource: &Resource, source_ip: IpAddr) -> bool {
-        self.trust_source_networks && resource.host_name_allows_without_token(source_ip)
+    /// Returns what it means that a caller has arrived at a resource's host name.
+    pub(super) const fn host_name_entry(&self) -> EntryPoint {
+        if self.trust_source_networks { EntryPoint::TrustedHostName } else { EntryPoint::Authenticated }
     }
 
     /// Returns the resource that a rejected caller named, without checking permissions. Returns `None` if the
@@ -209,7 +210,7 @@ impl ResourceResolver {
     /// one.
     pub(super) fn resolve_for_rejection_record(&self, text: &str) -> Option<ResourceKey> {
         let mut matches =
-            self.best_matches(text, self.registry.directory().stored_group_ids(), |_, _| true).1.into_iter();
+            self.best_matches(text, self.registry.directory().stored_group_ids(), |_| true).1.into_iter();
         let key = matches.next()?;
         (matches.next().is_none() && self.dispatcher.with_resource(&key, |_| ()).is_some()).then_some(key)
     }
@@ -252,8 +253,10 @@ impl ResourceResolver {
             let Some(view) = self.registry.get_or_create_group(group).view() else { continue };
             let label = self.registry.directory().group_label(group);
             let resources = view.resources.iter();
-            let allowed = resources
-                .filter(|(name, entry)| permissions.allows(group, name) && predicate(&entry.resource));
+            let allowed = resources.filter(|(name, entry)| {
+                self.permits(&permissions, &ResourceKey { group, resource: Name::clone(name) })
+                    && predicate(&entry.resource)
+            });
             endpoints.extend(allowed.map(|(name, entry)| CallerEndpoint {
                 resource: format!("{label}/{name}"),
                 // Folders and commands are served over HTTP.
@@ -271,8 +274,12 @@ impl ResourceResolver {
 
     /// Returns whether the caller may use the resource.
     pub(super) fn is_allowed(&self, principal: &Principal, key: &ResourceKey) -> bool {
-        self.accessible_groups(principal).contains(&key.group)
-            && self.current_permissions(principal).allows(key.group, &key.resource)
+        self.registry.directory().is_stored(key.group)
+            && self.permits(&self.current_permissions(principal), key)
+    }
+
+    fn permits(&self, permissions: &CallerPermissions, key: &ResourceKey) -> bool {
+        permissions.allows(key, self.registry.directory().customer(key.group))
     }
 
     /// Returns whether the caller may use the resources of more than one customer. Groups without a customer count as
@@ -300,7 +307,7 @@ impl ResourceResolver {
     fn current_permissions(&self, principal: &Principal) -> CallerPermissions {
         self.revocations
             .connected_principal(&principal.token_hash)
-            .map_or_else(|| principal.permissions.clone(), |principal| principal.permissions)
+            .map_or_else(|| principal.permissions.clone(), |principal| principal.permissions.clone())
     }
 
     fn accessible_groups(&self, principal: &Principal) -> Vec<GroupId> {

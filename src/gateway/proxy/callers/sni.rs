@@ -3,7 +3,7 @@
 //! ```text
 //! shop--site-1.apps.example.com     HTTP    each request carries a token
 //! orders--site-1.apps.example.com   login   the token is the password
-//! cache--site-1.apps.example.com    TCP     only from allowed networks, with `trust_source_networks`
+//! tcp--cache-….apps.example.com     TCP     only from allowed networks, with `trust_source_networks`
 //! ```
 //!
 //! [`warren_core::resource_hostname`] defines the host names. A client that names no resource but offers a
@@ -26,7 +26,8 @@ use warren_protocols::{frontend::ClientConnection, stream::ProxyStream};
 
 use super::{Callers, LoginRoute};
 use crate::{
-    dispatch::{CallerInfo, SessionPurpose},
+    access::{Access, AccessRequest, Denial},
+    dispatch::SessionPurpose,
     error_response::rejection_response,
     sessions::ResourceKey,
 };
@@ -91,16 +92,27 @@ impl Callers {
 
     fn destination_of_host(&self, host: &str, source_ip: IpAddr) -> Option<SniDestination> {
         let key = self.services.resolver.resolve_host(host)?;
-        let routable = |resource: &Resource| match resource.protocol() {
-            Some(protocol) => protocol.routes_by_host_name().then_some(Some(protocol)),
-            None => self.services.resolver.allows_source_without_token(resource, source_ip).then_some(None),
+        let protocol = self.services.dispatcher.with_resource(&key, Resource::protocol)?;
+        let is_routable = match protocol {
+            Some(protocol) => protocol.routes_by_host_name(),
+            None => {
+                let decision = self.tcp_access(key.clone(), (source_ip, 0).into()).check();
+                !matches!(decision, Err(Denial::SourceNotAllowed | Denial::TokenRequired))
+            }
         };
-        let protocol = self.services.dispatcher.with_resource(&key, routable)??;
+        if !is_routable {
+            return None;
+        }
         Some(match protocol {
             Some(Protocol::Login(protocol)) => SniDestination::Login(protocol, Some(key)),
             Some(Protocol::Http) => SniDestination::Http(key),
             None => SniDestination::Tcp(key),
         })
+    }
+
+    fn tcp_access(&self, key: ResourceKey, from: SocketAddr) -> Access {
+        let entry = self.services.resolver.host_name_entry();
+        self.services.dispatcher.access(AccessRequest { key, from, entry, protocol: None }, None)
     }
 
     /// Spawns a task to serve a connection that was routed by SNI.
@@ -123,11 +135,11 @@ impl Callers {
                 tasks.spawn(self.http.clone().serve_sni(stream, remote_addr, host, key, ticket));
             }
             SniDestination::Tcp(key) => {
-                let (dispatcher, caller) =
-                    (self.services.dispatcher.clone(), CallerInfo { from: remote_addr, name: "".into() });
+                let dispatcher = self.services.dispatcher.clone();
+                let access = self.tcp_access(key, remote_addr);
                 tasks.spawn(async move {
-                    if let Ok(session) = dispatcher.open_session(key, caller, SessionPurpose::Plain).await {
-                        session.splice(ProxyStream::new(stream), Bytes::new(), std::future::pending()).await;
+                    if let Ok(session) = dispatcher.open_session(access, SessionPurpose::Plain).await {
+                        session.splice(ProxyStream::new(stream), Bytes::new()).await;
                     }
                 });
             }

@@ -1,20 +1,16 @@
 //! Authenticates callers by their tokens, or by proofs and signatures made with them.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::sync::Arc;
 
 use axum::http::{HeaderMap, header};
-use warren_core::id::Name;
+use warren_core::{config::SourceAcl, id::Name};
 use warren_identity::{AccessKeys, bearer_secret};
 use warren_protocols::{frontend::TokenProof, http::parse_token};
 use warren_store::{CallerRecord, Store, UserRole, clock::now_s};
 
-use super::{
-    error::CallerError,
-    principal::{CallerPermissions, Principal},
-    revocation::{ResourceAccess, RevocationTracker},
-};
+use super::{error::CallerError, revocation::RevocationTracker};
 use crate::{
-    sessions::ResourceKey,
+    access::{CallerPermissions, Principal},
     token_lookup::{TokenLookup, TokenOwner},
 };
 
@@ -39,17 +35,6 @@ impl Authenticator {
     /// Revalidates the tokens of connected callers. Never returns.
     pub(super) async fn revalidate_tokens_forever(&self) {
         self.revocations.run(&self.store).await;
-    }
-
-    /// Starts watching the token of a caller that has been authorized to use the resource.
-    pub(super) fn track_resource_access(
-        &self,
-        principal: Principal,
-        remote_addr: SocketAddr,
-        resource_key: ResourceKey,
-    ) -> ResourceAccess {
-        let revocation = self.revocations.track(&principal);
-        ResourceAccess { revocation, principal, remote_addr, resource_key }
     }
 
     /// Authenticates a request by its `Proxy-Authorization` or `Authorization` header.
@@ -106,7 +91,11 @@ impl Authenticator {
             Ok(_) => return Err(CallerError::UnknownToken),
             // A caller that is already connected may open more connections during a store outage.
             Err(error) => {
-                return self.revocations.connected_principal(&hash).ok_or(CallerError::Store(error));
+                return self
+                    .revocations
+                    .connected_principal(&hash)
+                    .map(Arc::unwrap_or_clone)
+                    .ok_or(CallerError::Store(error));
             }
         };
         let expires_s = user.matching_token_expiry(&is_match).ok_or(CallerError::UnknownToken)?;
@@ -118,7 +107,9 @@ impl Authenticator {
         }
         Ok(Principal {
             name: user.label().into(),
+            caller: None,
             token_hash: hash,
+            networks: SourceAcl::Open,
             permissions: CallerPermissions::Scoped(user.scope),
             expires_s: Some(expires_s),
         })
@@ -126,15 +117,11 @@ impl Authenticator {
 }
 
 fn principal_from_caller_record(caller: &CallerRecord, now_s: u64) -> Result<Principal, CallerError> {
-    let name = caller.label();
     if caller.is_expired(now_s) {
-        return Err(CallerError::TokenExpired { caller: name, grants: caller.allow.as_slice().into() });
+        return Err(CallerError::TokenExpired {
+            caller: caller.label(),
+            grants: caller.allow.as_slice().into(),
+        });
     }
-    let permissions = CallerPermissions::Explicit(caller.allow.as_slice().into());
-    Ok(Principal {
-        name: name.into(),
-        token_hash: caller.token_hash,
-        permissions,
-        expires_s: caller.expires_s,
-    })
+    Ok(caller.into())
 }

@@ -2,8 +2,6 @@
 
 use std::{
     io,
-    net::SocketAddr,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -28,19 +26,13 @@ use super::{
     ReusableSession, RouteSlot, SessionOpenOptions, SessionSlot, attempt::AttemptError,
     cancel_keys::CancelKeyGuard, group_source_limits::SessionPermit, session_outcome_of_splice,
 };
-use crate::sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder};
+use crate::{
+    access::{Access, Denial},
+    sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder},
+};
 
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 static CACHED_GREETING: Bytes = Bytes::from_static(backend::CACHED_GREETING);
-/// The detail recorded when a session is reset because its token expired or was revoked.
-pub(crate) const TOKEN_INVALID_DETAIL: &str = "the caller's token is no longer valid";
-
-#[derive(Debug, Clone)]
-pub(crate) struct CallerInfo {
-    pub(crate) from: SocketAddr,
-    pub(crate) name: Arc<str>,
-}
-
 /// What a session is for, which determines its preface and retry behavior.
 #[derive(Debug)]
 pub(crate) enum SessionPurpose {
@@ -68,6 +60,7 @@ pub(crate) struct OpenFailure {
 /// A session that has reached its target and is ready to be joined with the caller's stream.
 pub(crate) struct CallerSession {
     opened: OpenedSession,
+    access: Access,
     recorder: SessionRecorder,
     pub(super) cancel_key: Option<CancelKeyGuard>,
     _permit: SessionPermit,
@@ -88,11 +81,10 @@ impl Dispatcher {
     /// Opens a session for a caller that sends no early data.
     pub(crate) async fn open_session(
         &self,
-        key: ResourceKey,
-        caller: CallerInfo,
+        access: Access,
         purpose: SessionPurpose,
     ) -> Result<CallerSession, OpenFailure> {
-        self.open_with_permit(EarlyDataSource::Silent, key, caller, purpose).await
+        self.open_with_permit(EarlyDataSource::Silent, access, purpose).await
     }
 
     /// Opens a session for the HTTP request that is being written to a [`PendingStream`]. The request's first
@@ -100,14 +92,14 @@ impl Dispatcher {
     pub(crate) async fn open_request_session(
         &self,
         stream: &PendingStream,
-        key: ResourceKey,
-        caller: CallerInfo,
+        access: Access,
         purpose: SessionPurpose,
     ) -> Result<RequestSession, OpenFailure> {
-        let revision = self.watch_resource(&key).map(|(revision, _)| revision);
+        let revision = self.watch_resource(&access.request.key).map(|(revision, _)| revision);
         // An idle session would keep other requests from getting the resource's slots.
-        let may_pool = self.with_resource(&key, |resource| resource.max_sessions.is_none()) == Some(true);
-        let session = self.open_with_permit(EarlyDataSource::Request(stream), key, caller, purpose).await?;
+        let may_pool =
+            self.with_resource(&access.request.key, |resource| resource.max_sessions.is_none()) == Some(true);
+        let session = self.open_with_permit(EarlyDataSource::Request(stream), access, purpose).await?;
         let member = session.agent_id().zip(revision).filter(|_| may_pool);
         let CallerSession { opened: OpenedSession { session, slot }, recorder, _permit, _task, .. } = session;
         let reusable = ReusableSession { member, session_id: session.id(), meter: session.meter() };
@@ -118,29 +110,23 @@ impl Dispatcher {
     async fn open_with_permit(
         &self,
         source: EarlyDataSource<'_>,
-        key: ResourceKey,
-        caller: CallerInfo,
+        access: Access,
         purpose: SessionPurpose,
     ) -> Result<CallerSession, OpenFailure> {
         let inner = &self.inner;
         let (task, opening) = (inner.tasks.token(), inner.opening.token());
-        let (recorder, opened) = inner.open_and_record(source, &key, &caller, &purpose).await;
+        let (recorder, opened) = inner.open_and_record(source, &access, &purpose).await;
         drop(opening);
         match opened {
             Ok((opened, permit)) => {
-                Ok(CallerSession { opened, recorder, cancel_key: None, _permit: permit, _task: task })
+                Ok(CallerSession { opened, access, recorder, cancel_key: None, _permit: permit, _task: task })
             }
-            Err(error) => Err(self.record_open_failure(&recorder, &key, error)),
+            Err(error) => Err(self.record_open_failure(&recorder, &access.request.key, error)),
         }
     }
 
     /// Records that `session` has ended with `error` before the result of its login arrived.
-    pub(crate) fn fail_login(
-        &self,
-        session: &CallerSession,
-        key: &ResourceKey,
-        error: &io::Error,
-    ) -> OpenFailure {
+    pub(crate) fn fail_login(&self, session: &CallerSession, error: &io::Error) -> OpenFailure {
         let agent = session.recorder.agent_label();
         let error = match SessionError::from_io_error(error).and_then(backend::parse_aborted_login) {
             Some((result, cause)) => {
@@ -152,7 +138,7 @@ impl Dispatcher {
                 DispatchError::new(SessionFailure::TunnelLost, detail)
             }
         };
-        self.record_open_failure(&session.recorder, key, error)
+        self.record_open_failure(&session.recorder, &session.access.request.key, error)
     }
 
     /// Returns the context for an error message to the caller of a session. The names of the customer, the
@@ -189,22 +175,15 @@ impl Dispatcher {
         OpenFailure { failure, detail, context }
     }
 
-    /// Spawns a task that opens and relays a session requested over a caller's own tunnel. The session is
-    /// reset when `revoked` resolves.
-    pub(crate) fn spawn_tunneled_session(
-        &self,
-        incoming: IncomingSession,
-        key: ResourceKey,
-        caller: CallerInfo,
-        revoked: impl Future<Output = ()> + Send + 'static,
-    ) {
+    /// Spawns a task that opens and relays a session requested over a caller's own tunnel.
+    pub(crate) fn spawn_tunneled_session(&self, incoming: IncomingSession, access: Access) {
         let (dispatcher, opening) = (self.clone(), self.inner.opening.token());
         self.inner.tasks.spawn(async move {
             let source = EarlyDataSource::CallerTunnel(&incoming);
-            let opened = dispatcher.open_with_permit(source, key, caller, SessionPurpose::Plain).await;
+            let opened = dispatcher.open_with_permit(source, access, SessionPurpose::Plain).await;
             drop(opening);
             match opened {
-                Ok(session) => session.relay(incoming.accept(), revoked).await,
+                Ok(session) => session.relay(incoming.accept()).await,
                 Err(OpenFailure { failure, detail, context }) => {
                     incoming.reject(failure.open_result(), &context.compose(&detail, MAX_MESSAGE_LEN));
                 }
@@ -240,30 +219,24 @@ impl DispatcherInner {
     async fn open_and_record(
         &self,
         source: EarlyDataSource<'_>,
-        key: &ResourceKey,
-        caller: &CallerInfo,
+        access: &Access,
         purpose: &SessionPurpose,
     ) -> (SessionRecorder, Result<(OpenedSession, SessionPermit), DispatchError>) {
         let started = Instant::now();
+        let key = &access.request.key;
         let meters = self.group_meters(key.group);
         let is_internal = matches!(purpose, SessionPurpose::CachedGreeting);
         let recorder = match is_internal {
-            true => self.sessions.begin_internal(key, &meters, caller.from),
-            false => self.sessions.begin(key, &meters, caller.from, rand::random()),
+            true => self.sessions.begin_internal(key, &meters, access.request.from),
+            false => self.sessions.begin(key, &meters, access.request.from, rand::random()),
         };
-        recorder.set_caller_name(caller.name.clone());
+        recorder.set_caller_name(access.caller_name());
         recorder.treat_drop_as_disconnect();
-        let permit = match self.limiter.try_acquire(key.group, caller.from.ip()) {
+        let permit = match self.acquire_permit(access) {
             Ok(permit) => permit,
-            Err(error) => {
-                return (recorder, Err(DispatchError::new(SessionFailure::SessionLimit, error.to_string())));
-            }
+            Err(error) => return (recorder, Err(error)),
         };
-        let options = purpose.open_options(self);
-        let opened = tokio::select! {
-            opened = Box::pin(self.open_with_retries(source, &recorder, key, caller.from, options)) => opened,
-            () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
-        };
+        let opened = Box::pin(self.open(source, &recorder, access, purpose.open_options(self))).await;
         if opened.is_ok() && !is_internal {
             meters.record_open_duration(started.elapsed());
         }
@@ -272,10 +245,10 @@ impl DispatcherInner {
 }
 
 impl CallerSession {
-    /// Proxies between the caller's stream and the session until both directions finish or `revoked`
-    /// resolves. `early` holds bytes that were already read from the stream.
-    pub(crate) async fn splice(self, stream: ProxyStream, early: Bytes, revoked: impl Future<Output = ()>) {
-        let Self { opened: OpenedSession { session, slot }, recorder, .. } = self;
+    /// Proxies between the caller's stream and the session until both directions finish or the caller
+    /// loses access. `early` holds bytes that were already read from the stream.
+    pub(crate) async fn splice(self, stream: ProxyStream, early: Bytes) {
+        let Self { opened: OpenedSession { session, slot }, access, recorder, .. } = self;
         if !early.is_empty() {
             // If this fails, the splice below fails too.
             let _ = session.send_bytes(early).await;
@@ -283,7 +256,7 @@ impl CallerSession {
         let (outcome, detail) = tokio::select! {
             report = stream.splice(session, ResetReason::CallerDisconnected) => session_outcome_of_splice(report.end),
             // Dropping the splice resets both sides.
-            () = revoked => revoked_outcome(),
+            denial = access.revoked() => revoked_outcome(denial),
         };
         debug!(session = recorder.id(), trace_id = %TraceId(recorder.trace()), outcome = outcome.as_str(), detail, "caller session closed");
         recorder.end(outcome, detail);
@@ -291,31 +264,30 @@ impl CallerSession {
     }
 
     /// Like [`Self::splice`], for a caller that has its own tunnel.
-    pub(crate) async fn relay(self, caller: SessionStream, revoked: impl Future<Output = ()>) {
-        let Self { opened: OpenedSession { session, slot }, recorder, .. } = self;
+    pub(crate) async fn relay(self, caller: SessionStream) {
+        let Self { opened: OpenedSession { session, slot }, access, recorder, .. } = self;
         let (outcome, detail) = tokio::select! {
             end = relay(caller, session) => session_outcome_of_relay(end),
             // Dropping the relay resets both sides.
-            () = revoked => revoked_outcome(),
+            denial = access.revoked() => revoked_outcome(denial),
         };
         recorder.end(outcome, detail);
         drop(slot);
     }
 
     /// Like [`Self::splice`], for any kind of stream.
-    pub(crate) async fn copy(self, caller: &mut (dyn ByteStream + '_), revoked: impl Future<Output = ()>) {
-        let Self { opened: OpenedSession { mut session, slot }, recorder, .. } = self;
+    pub(crate) async fn copy(self, caller: &mut (dyn ByteStream + '_)) {
+        let Self { opened: OpenedSession { mut session, slot }, access, recorder, .. } = self;
         let copied = tokio::select! {
-            copied = copy_bidirectional(caller, &mut session) => copied.map_err(Some),
-            () = revoked => Err(None),
+            copied = copy_bidirectional(caller, &mut session) => copied,
+            denial = access.revoked() => {
+                return recorder.end(SessionOutcome::Reset(ResetReason::Revoked), denial.to_string());
+            }
         };
         let (outcome, detail) = match (copied, session.wait_for_reset().now_or_never()) {
             (Ok(_), _) => (SessionOutcome::Closed, String::new()),
-            (Err(None), _) => revoked_outcome(),
             (Err(_), Some(reset)) => (SessionOutcome::Reset(reset.reason), reset.detail),
-            (Err(Some(error)), None) => {
-                (SessionOutcome::Reset(ResetReason::CallerDisconnected), error.to_string())
-            }
+            (Err(error), None) => (SessionOutcome::Reset(ResetReason::CallerDisconnected), error.to_string()),
         };
         recorder.end(outcome, detail);
         drop(slot);
@@ -327,6 +299,10 @@ impl CallerSession {
             RouteSlot::Lease { lease } => Some(lease.tunnel.agent),
             RouteSlot::Forwarded { .. } => None,
         }
+    }
+
+    pub(crate) const fn access(&self) -> &Access {
+        &self.access
     }
 
     /// Returns the stream to the agent, for the exchange that precedes the caller's data.
@@ -367,8 +343,8 @@ impl RequestSession {
     }
 }
 
-fn revoked_outcome() -> (SessionOutcome, String) {
-    (SessionOutcome::Reset(ResetReason::Revoked), TOKEN_INVALID_DETAIL.to_owned())
+fn revoked_outcome(denial: Denial) -> (SessionOutcome, String) {
+    (SessionOutcome::Reset(ResetReason::Revoked), denial.to_string())
 }
 
 /// Returns the outcome of a relay between a caller's session (first) and an agent's session (second).

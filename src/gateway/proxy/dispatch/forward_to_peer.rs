@@ -3,17 +3,13 @@
 //! None of the caller's bytes are sent until the peer has reached the target, so a failed attempt can always
 //! be retried on the next peer.
 
-use std::{
-    net::SocketAddr,
-    time::{Duration, Instant, SystemTime},
-};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use tokio::time::timeout;
 use tracing::debug;
 use warren_core::{
     id::{AgentId, GatewayId, GroupId},
-    state::Revision,
     trace::TraceId,
 };
 use warren_net::keyed_limiter::Permit;
@@ -24,9 +20,9 @@ use super::{
     preface_len,
 };
 use crate::{
+    access::Access,
     metrics,
-    peering::{self, AGENT_SEPARATOR, PeerGateway},
-    port_access::PortAccess,
+    peering::{ForwardedName, PeerGateway},
     sessions::{ForwardAttempt, ResourceKey, SessionFailure, SessionRecorder},
 };
 
@@ -37,17 +33,12 @@ const PEER_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
 pub(super) struct SessionForwarder<'a> {
     dispatcher: &'a DispatcherInner,
     recorder: &'a SessionRecorder,
-    key: &'a ResourceKey,
-    from: SocketAddr,
+    access: &'a Access,
     /// No peer is tried after this time.
     until: Instant,
     preface: &'a Bytes,
     /// The only agent that the peer may use.
     only_agent: Option<AgentId>,
-    /// Names the kind of port on which the caller arrived.
-    port_suffix: &'static str,
-    /// The revision of the access rule that admitted the caller, if the peer cannot repeat the check.
-    pub(super) admitted_at: Option<Revision>,
 }
 
 /// The result of trying the peer gateways.
@@ -74,22 +65,17 @@ impl DispatcherInner {
     pub(super) fn forwarder<'a>(
         &'a self,
         recorder: &'a SessionRecorder,
-        key: &'a ResourceKey,
-        from: SocketAddr,
+        access: &'a Access,
         until: Instant,
         options: SessionOpenOptions<'a>,
     ) -> SessionForwarder<'a> {
-        let (preface, port_suffix) = (options.preface, options.port.map_or("", PortAccess::forwarded_suffix));
         SessionForwarder {
             dispatcher: self,
             recorder,
-            key,
-            from,
+            access,
             until,
-            preface,
+            preface: options.preface,
             only_agent: None,
-            port_suffix,
-            admitted_at: None,
         }
     }
 }
@@ -99,7 +85,8 @@ impl SessionForwarder<'_> {
     /// rejection is final. Cancel safe.
     pub(super) async fn try_peers(&self, early: &EarlyData) -> Result<ForwardOutcome, DispatchError> {
         let mut last = None;
-        let (peers, group) = (&self.dispatcher.peers, self.key.group);
+        let peers = &self.dispatcher.peers;
+        let group = self.access.request.key.group;
         for peer in peers.candidates_for(group) {
             let gateway = peer.gateway;
             let left = self.until.saturating_duration_since(Instant::now());
@@ -116,7 +103,7 @@ impl SessionForwarder<'_> {
             let failed = match opened {
                 Ok((session, permit)) => {
                     peers.set_preferred_peer(group, gateway);
-                    if peers.throttle().lift(group, &self.key.resource) {
+                    if peers.throttle().lift(group, &self.access.request.key.resource) {
                         self.dispatcher.registry.notify_group_changed(group);
                     }
                     metrics::count_forwarded_session(OpenResult::Ok.as_str());
@@ -162,13 +149,13 @@ impl SessionForwarder<'_> {
 
     /// Returns `Ok` if this caller may try the peers now, and otherwise the time at which to check again.
     pub(super) fn check_throttle(&self) -> Result<(), tokio::time::Instant> {
-        let ResourceKey { group, resource } = self.key;
+        let ResourceKey { group, resource } = &self.access.request.key;
         self.dispatcher.peers.throttle().try_acquire(*group, resource, tokio::time::Instant::now())
     }
 
     /// Records that all peers declined, and returns when to try again.
     pub(super) fn record_all_declined(&self) -> tokio::time::Instant {
-        let ResourceKey { group, resource } = self.key;
+        let ResourceKey { group, resource } = &self.access.request.key;
         self.dispatcher.peers.throttle().record_declined(*group, resource, tokio::time::Instant::now())
     }
 
@@ -179,27 +166,24 @@ impl SessionForwarder<'_> {
         session_id: &mut Option<u64>,
     ) -> Result<(SessionStream, Permit<GroupId>), AttemptError> {
         let PeerGateway { tunnel, limits, .. } = to;
-        let group = self.key.group;
+        let group = self.access.request.key.group;
         let (Ok(_open), Ok(permit)) = (limits.opens.try_acquire(group), limits.sessions.try_acquire(group))
         else {
             let detail = "the group has reached its limit of forwarded sessions".to_owned();
             return Err(AttemptError::Rejected { result: OpenResult::Busy, detail });
         };
-        let mut path = peering::format_resource_path(group, &self.key.resource);
-        path.extend(self.only_agent.map(|agent| format!("{AGENT_SEPARATOR}{agent}")));
-        path.push_str(self.port_suffix);
+        let name = ForwardedName::new(self.access, self.only_agent);
         let view = self.dispatcher.registry.get_or_create_group(group).view();
-        let resume_timeout =
-            view.and_then(|view| view.resources.get(&self.key.resource)?.resource.resume_timeout);
+        let resume_timeout = view
+            .and_then(|view| view.resources.get(&self.access.request.key.resource)?.resource.resume_timeout);
         let request = OpenRequest {
             deadline: open_timeout,
-            min_revision: self.admitted_at.unwrap_or(0),
             trace: self.recorder.trace(),
-            caller: self.from.to_string(),
+            caller: self.access.request.from.to_string(),
             caller_name: self.recorder.caller_name(),
             preface: preface_len(self.preface),
             public_id: self.recorder.public_id(),
-            ..OpenRequest::resource(path)
+            ..OpenRequest::resource(name.to_string())
         };
         let open_timeout = open_timeout + self.dispatcher.limits.response_grace;
         let mut status = tunnel.status();

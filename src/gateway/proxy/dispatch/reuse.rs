@@ -11,10 +11,11 @@ use std::{
 use warren_core::{balance::SelectionRule, id::AgentId, state::Revision};
 use warren_tunnel::{OpenResult, SessionMeter};
 
-use super::{CallerInfo, Dispatcher, RequestSession, RouteSlot, SessionSlot, sticky_routing_key};
+use super::{Dispatcher, RequestSession, RouteSlot, SessionSlot, sticky_routing_key};
 use crate::{
+    access::{Access, AccessRequest},
     registry::{ChosenAgent, RouteRequest, RouteResult},
-    sessions::{ResourceKey, SessionAttempt},
+    sessions::SessionAttempt,
 };
 
 /// What a later request needs to know about an open session.
@@ -33,8 +34,7 @@ impl Dispatcher {
     /// resource revision, if there is one. Returns `None` if the request needs a new session.
     pub(crate) fn reuse_session<T>(
         &self,
-        key: &ResourceKey,
-        caller: &CallerInfo,
+        access: &Access,
         take: impl FnOnce(AgentId, Revision) -> Option<(T, ReusableSession)>,
     ) -> Option<(T, RequestSession)> {
         let (inner, started) = (&self.inner, Instant::now());
@@ -42,17 +42,20 @@ impl Dispatcher {
             // Agents emit one span per session, so tracing needs a session for each request.
             return None;
         }
+        // Opening a new session reports the denial.
+        access.check().ok()?;
+        let AccessRequest { ref key, from, .. } = access.request;
         let group = inner.registry.get_or_create_group(key.group);
         let request = RouteRequest {
             resource: &key.resource,
             tried: &[],
-            caller: sticky_routing_key(caller.from),
+            caller: sticky_routing_key(from),
             only: None,
         };
         let RouteResult::Agent(chosen) = group.route(request, rand::random(), started) else {
             return None;
         };
-        let ChosenAgent { plan, lease, name, revision, .. } = chosen;
+        let ChosenAgent { plan, lease, name, targets, revision, .. } = chosen;
         let member = lease.tunnel.agent;
         let prefers_peer = !self.is_standalone()
             && group.preferred_remote_agents(&key.resource).is_some_and(|agents| !agents.is_empty());
@@ -60,12 +63,12 @@ impl Dispatcher {
             return None;
         }
         let (idle, reusable) = take(member, revision)?;
-        let permit = inner.limiter.try_acquire(key.group, caller.from.ip()).ok()?;
+        let permit = inner.acquire_permit(access).ok()?;
         let meters = inner.group_meters(key.group);
-        let recorder = inner.sessions.begin(key, &meters, caller.from, rand::random());
-        recorder.set_caller_name(caller.name.clone());
+        let recorder = inner.sessions.begin(key, &meters, from, rand::random());
+        recorder.set_caller_name(access.caller_name());
         recorder.treat_drop_as_disconnect();
-        recorder.record_attempt_started(member, name);
+        recorder.record_attempt_started(member, name, targets);
         let attempt = SessionAttempt {
             candidates: plan.records,
             chosen: member,

@@ -10,6 +10,7 @@ use warren_tunnel::{CloseReason, IncomingSession};
 
 use super::*;
 use crate::{
+    access::loopback_access,
     sessions::{SessionFilter, SessionRecord},
     testing::*,
 };
@@ -53,12 +54,9 @@ impl DispatchFixture {
 
     async fn connect_caller(&self) -> TcpStream {
         let (client, accepted) = tcp_pair().await;
-        let (resource_key, meters) = (
-            ResourceKey { group: test_group_id(), resource: name("db") },
-            SessionMeters::for_group("site".into()),
-        );
+        let meters = SessionMeters::for_group("site".into());
         let from = accepted.peer_addr().unwrap();
-        self.dispatcher.spawn_tcp_session(accepted, from, resource_key, meters, Default::default());
+        self.dispatcher.spawn_tcp_session(accepted, loopback_access(&self.dispatcher, from, ""), meters);
         client
     }
 
@@ -141,14 +139,8 @@ async fn failed_session_records_agent_name() {
 async fn only_authenticated_callers_learn_the_agent_name() {
     let (fixture, _members) = DispatchFixture::with_agents(&[reject_as_denied]).await;
     for (caller, agent) in [("etl", "agent a1"), ("", "the agent")] {
-        let resource_key = ResourceKey { group: test_group_id(), resource: name("db") };
-        let caller_info = CallerInfo { from: ([127, 0, 0, 1], 1).into(), name: caller.into() };
-        let failed = fixture
-            .dispatcher
-            .open_session(resource_key, caller_info, SessionPurpose::Plain)
-            .await
-            .err()
-            .unwrap();
+        let access = loopback_access(&fixture.dispatcher, ([127, 0, 0, 1], 1).into(), caller);
+        let failed = fixture.dispatcher.open_session(access, SessionPurpose::Plain).await.err().unwrap();
         assert_eq!(failed.detail, format!("access denied by {agent}: by the site's rules"));
     }
 }

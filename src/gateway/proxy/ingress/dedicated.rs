@@ -23,15 +23,16 @@ use std::{
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::DropGuard;
+use warren_core::config::Protocol;
 use warren_gateway_config::config::{IngressConfig, PortRange};
 use warren_net::sampled;
 use warren_store::{PortHolder, PortRecord, StoreError, clock::now_s};
 
 use super::{IngressInner, accept::accept_loop, bind};
 use crate::{
+    access::{EntryPoint, Port, PortLease},
     callers::Callers,
     metrics::{DedicatedPortEvent, count_dedicated_port_event, count_rejected_request},
-    port_access::{PortAccess, PortLease},
     sessions::ResourceKey,
 };
 
@@ -92,7 +93,7 @@ impl DedicatedPorts {
 
 impl Drop for LeasedPort {
     fn drop(&mut self) {
-        self.lease.ended.cancel();
+        self.lease.close();
     }
 }
 
@@ -113,7 +114,7 @@ impl DedicatedState {
         };
         self.pool.set(port, key.clone(), &record.tenant, None, record.version);
         let current = self.leased.get(&port).map(|leased| &leased.lease);
-        match current.filter(|lease| lease.token_hash == caller.token_hash && lease.key == key) {
+        match current.filter(|lease| lease.token_hash() == caller.token_hash && lease.key == key) {
             Some(lease) => lease.set_expiry(caller.expires_s),
             None => {
                 let lease = Arc::new(PortLease::new(key, caller));
@@ -151,6 +152,7 @@ impl IngressInner {
         let (inner, lease, stop) = (self.clone(), leased.lease.clone(), self.stop.child_token());
         leased.listening = Some(stop.clone().drop_guard());
         leased.may_have_sessions = true;
+        *lease.protocol.lock() = self.dispatcher.protocol(&lease.key);
         self.tasks.spawn(async move {
             let pool = inner.logins.get().map(Callers::unauthenticated_pool);
             accept_loop(&listener, |socket, from| inner.accept_if_current(socket, from, &lease), pool, &stop)
@@ -160,18 +162,23 @@ impl IngressInner {
 
     /// Serves a connection once it is certain that the port still belongs to this lease.
     fn accept_if_current(self: &Arc<Self>, socket: TcpStream, from: SocketAddr, lease: &Arc<PortLease>) {
-        if self.is_port_table_fresh(MAX_STALENESS) {
-            return self.accept_for_lease(socket, from, lease.clone());
+        let protocol = self.dispatcher.protocol(&lease.key);
+        // If the protocol differs, only a later read shows whether the lease is from before or after the change.
+        let is_same_protocol = protocol == *lease.protocol.lock();
+        if is_same_protocol && self.is_port_table_fresh(MAX_STALENESS) {
+            return self.accept_for_lease(socket, from, lease.clone(), protocol);
         }
+        let max_age = if is_same_protocol { MAX_STALENESS } else { Duration::ZERO };
         let Some(callers) = self.logins.get() else { return };
         let (inner, lease, mut ticket) = (self.clone(), lease.clone(), callers.admit_unauthenticated(from));
         self.tasks.spawn(async move {
             let is_fresh = tokio::select! {
-                is_fresh = inner.dispatcher.peers().port_sync().wait_until_fresh(MAX_STALENESS) => is_fresh,
+                is_fresh = inner.dispatcher.peers().port_sync().wait_until_fresh(max_age) => is_fresh,
                 () = ticket.evicted() => false,
             };
             if is_fresh {
-                return inner.accept_for_lease(socket, from, lease);
+                *lease.protocol.lock() = protocol;
+                return inner.accept_for_lease(socket, from, lease, protocol);
             }
             let reason = "dedicated_port_unverified";
             count_rejected_request(reason);
@@ -181,10 +188,22 @@ impl IngressInner {
         });
     }
 
-    fn accept_for_lease(self: &Arc<Self>, socket: TcpStream, from: SocketAddr, lease: Arc<PortLease>) {
+    fn accept_for_lease(
+        self: &Arc<Self>,
+        socket: TcpStream,
+        from: SocketAddr,
+        lease: Arc<PortLease>,
+        protocol: Option<Protocol>,
+    ) {
         if lease.is_valid(now_s()) {
-            let (key, meters) = (lease.key.clone(), self.dispatcher.group_meters(lease.key.group));
-            self.accept_caller(socket, from, key, meters, PortAccess::Dedicated(lease));
+            let meters = self.dispatcher.group_meters(lease.key.group);
+            let port = Port {
+                key: lease.key.clone(),
+                entry: EntryPoint::Authenticated,
+                protocol,
+                lease: Some(lease),
+            };
+            self.accept_caller(socket, from, port, meters);
         }
     }
 
@@ -246,7 +265,7 @@ mod tests {
         let lease = state.leased[&PORT].lease.clone();
         state.apply(&record(2, None));
         state.apply(&record(1, Some(1)));
-        assert!(state.leased.is_empty() && lease.ended.is_cancelled());
+        assert!(state.leased.is_empty() && lease.credential.has_ended());
     }
 
     #[test]
@@ -257,7 +276,7 @@ mod tests {
         state.apply(&record(2, Some(1)));
         assert!(lease.is_valid(0));
         state.apply(&record(4, Some(2)));
-        assert!(!lease.is_valid(0) && state.leased[&PORT].lease.token_hash == [2; 32]);
+        assert!(!lease.is_valid(0) && state.leased[&PORT].lease.token_hash() == [2; 32]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use tokio::{
 };
 use tracing::{info, warn};
 use warren_core::{
+    config::ResourceType,
     id::{GroupId, Name},
     signed_config::SignedConfig,
 };
@@ -19,11 +20,14 @@ use super::{Ingress, IngressError, IngressInner, ResourceKey, ResourceListener, 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Ingress {
-    /// Closes the group's listeners whose address is not that of their resource in `config`.
+    /// Closes the group's listeners whose address or protocol is not that of their resource in `config`.
     pub fn close_stale_ports(&self, group: GroupId, config: &SignedConfig) {
         let mut listeners = self.inner.listeners.lock();
         let stale = listeners.extract_if(.., |key, listener| {
-            key.group == group && self.wanted_address(config, &key.resource) != Some(listener.address)
+            key.group == group
+                && (self.wanted_address(config, &key.resource) != Some(listener.address)
+                    || config.resource_type(&key.resource).and_then(ResourceType::protocol)
+                        != listener.protocol)
         });
         let stale: Vec<_> = stale.collect();
         drop(listeners);
@@ -38,7 +42,7 @@ impl Ingress {
     /// Starts a listener for each resource in `config` that has a port and no listener. An address that is in use is
     /// retried in the background.
     pub fn open_ports(&self, group: GroupId, config: &SignedConfig) {
-        for (name, _) in config.resources().filter(|(name, _)| self.address(group, name).is_none()) {
+        for (name, known) in config.resources().filter(|(name, _)| self.address(group, name).is_none()) {
             let Some(address) = self.wanted_address(config, name).filter(|_| !self.inner.stop.is_cancelled())
             else {
                 continue;
@@ -47,6 +51,7 @@ impl Ingress {
             let stop = self.inner.stop.child_token();
             let listener = ResourceListener {
                 address,
+                protocol: known.resource.protocol(),
                 stop: stop.clone(),
                 is_bound: false,
                 accepting: watch::Sender::new(true),

@@ -24,10 +24,11 @@ use warren_tunnel::{Budget, Config, Hello, IncomingSession, OpenResult, TunnelHa
 
 use super::PeerListener;
 use crate::{
-    dispatch::{CallerInfo, DispatchLimits, Dispatcher, SessionPurpose, ShutdownPhases},
+    access::loopback_access,
+    dispatch::{DispatchLimits, Dispatcher, SessionPurpose, ShutdownPhases},
     peering::{PeerGateways, format_resource_path, parse_resource_path},
     registry::Registry,
-    sessions::{ResourceKey, SessionFailure, SessionLog, SessionMeters, SessionOutcome, SessionRecord},
+    sessions::{SessionFailure, SessionLog, SessionMeters, SessionOutcome, SessionRecord},
     testing::*,
 };
 
@@ -91,9 +92,8 @@ impl TestGateway {
     async fn connect_caller(&self) -> (TcpStream, SocketAddr) {
         let (near, accepted) = tcp_pair().await;
         let meters = SessionMeters::for_group("site".into());
-        let resource_key = ResourceKey { group: test_group_id(), resource: name("db") };
         let from = accepted.peer_addr().unwrap();
-        self.dispatcher.spawn_tcp_session(accepted, from, resource_key, meters, Default::default());
+        self.dispatcher.spawn_tcp_session(accepted, loopback_access(&self.dispatcher, from, ""), meters);
         (near, from)
     }
 
@@ -332,22 +332,27 @@ async fn anonymous_session_from_a_stale_peer_needs_a_token() {
 }
 
 #[tokio::test]
-async fn anonymous_session_by_host_name_needs_the_current_access_rule() {
+async fn peer_with_a_later_access_rule_ends_and_refuses_forwarded_sessions() {
     let local = TestGateway::new(1).await;
     let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     local.registry.set_routing_inputs(test_group_id(), group_at(1, &[1], &["db"]).inputs());
     let member = remote.connect_agent(echo_handler).await;
-    let open = async || {
-        let key = ResourceKey { group: test_group_id(), resource: name("db") };
-        let caller = CallerInfo { from: "127.0.0.1:1".parse().unwrap(), name: "".into() };
-        local.dispatcher.open_session(key, caller, SessionPurpose::Plain).await.is_ok()
+    let open = async |caller| {
+        let access = loopback_access(&local.dispatcher, "127.0.0.1:1".parse().unwrap(), caller);
+        local.dispatcher.open_session(access, SessionPurpose::Plain).await
     };
-    assert!(open().await);
-    let changed = Resource { callers: SourceAcl::Open, ..Resource::new("db.corp:5432".parse().unwrap()) };
+    let mut anonymous = open("").await.unwrap();
+    let _with_token = open("etl").await.unwrap();
+    let changed = Resource { callers: SourceAcl::Token, ..Resource::new("db.corp:5432".parse().unwrap()) };
     let group = group_at(1, &[1], &["db"]).with(vec![testing::resource(name("db"), changed)]);
     group.report(&remote.registry, &member.tunnel);
-    assert!(!open().await);
+    anonymous.agent_stream().wait_for_reset().await;
+    wait_until("only the caller with a token is left", || remote.sessions.open_session_count() == 1).await;
+    assert_eq!(remote.sessions.get(1).unwrap().detail, "this resource requires a token");
+    assert_eq!(remote.sessions.get(2).unwrap().outcome, SessionOutcome::Open);
+    assert!(open("").await.is_err());
+    assert!(open("etl").await.is_ok());
 }
 
 #[tokio::test]

@@ -57,9 +57,7 @@ impl GroupDirectory<'_> {
     pub(crate) fn is_in_scope(self, group: GroupId, scope: &Scope) -> bool {
         match scope {
             Scope::All => true,
-            Scope::Customer(customer) => {
-                self.registry.get_or_create_group(group).customer() == Some(customer.id)
-            }
+            Scope::Customer(customer) => self.customer(group) == Some(customer.id),
             Scope::Group(own) => own.id == group,
         }
     }

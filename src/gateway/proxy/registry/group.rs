@@ -28,13 +28,15 @@ use super::{
     TunnelAdmissionError, drill::Drill, health::HealthTracker, inbound_pacing::InboundPacing,
     routing_table::LocalReports, tunnel::MAX_TUNNELS_PER_AGENT,
 };
+use crate::access::GroupPolicy;
 
 #[derive(Debug)]
 pub(crate) struct GroupEntry {
     pub(super) id: GroupId,
     /// The group's name, once it is known.
     label: RwLock<Option<Arc<str>>>,
-    customer: RwLock<Option<CustomerId>>,
+    /// Every open session of the group watches this.
+    policy: watch::Sender<Arc<GroupPolicy>>,
     pub(crate) report_budget: ReportBudget,
     /// Number of revocations that this gateway has seen in the group.
     revocations: AtomicU64,
@@ -89,7 +91,7 @@ impl GroupEntry {
         Self {
             id,
             label: RwLock::default(),
-            customer: RwLock::default(),
+            policy: watch::Sender::default(),
             report_budget: ReportBudget::default(),
             revocations: AtomicU64::new(0),
             state: Mutex::new(state),
@@ -100,11 +102,26 @@ impl GroupEntry {
 
     pub(super) fn set_label_and_customer(&self, label: &str, customer: Option<CustomerId>) {
         *self.label.write() = Some(label.into());
-        *self.customer.write() = customer;
+        if self.customer() != customer {
+            self.update_policy(|policy| policy.customer = customer);
+        }
     }
 
     pub(super) fn customer(&self) -> Option<CustomerId> {
-        *self.customer.read()
+        self.policy.borrow().customer
+    }
+
+    pub(crate) fn policy(&self) -> Arc<GroupPolicy> {
+        self.policy.borrow().clone()
+    }
+
+    pub(crate) fn watch_policy(&self) -> watch::Receiver<Arc<GroupPolicy>> {
+        self.policy.subscribe()
+    }
+
+    /// Changes the policy, which makes each of the group's sessions repeat its access decision.
+    pub(super) fn update_policy(&self, change: impl FnOnce(&mut GroupPolicy)) {
+        self.policy.send_modify(|policy| change(Arc::make_mut(policy)));
     }
 
     pub(super) fn exists_in_store(&self) -> bool {
@@ -216,6 +233,9 @@ impl GroupEntry {
         state.inputs = Arc::new(inputs);
         state.rebuild_table();
         let table = state.table.clone();
+        if !Arc::ptr_eq(&self.policy().resources, &table.resources) {
+            self.update_policy(|policy| policy.resources = table.resources.clone());
+        }
         state.members.retain(|id, member| !member.tunnels.is_empty() || table.members.contains_key(id));
         drop(state);
         self.notify_changed();

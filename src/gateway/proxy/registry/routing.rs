@@ -67,6 +67,8 @@ pub(crate) struct ChosenAgent {
     pub(crate) lease: AgentLease,
     /// The agent's name.
     pub(crate) name: String,
+    /// See [`SessionRecord::targets`](crate::sessions::SessionRecord::targets).
+    pub(crate) targets: Arc<[String]>,
     /// The revision of the resource that is in effect.
     pub(crate) revision: Revision,
     /// The config revision that the agent must have applied.
@@ -226,7 +228,17 @@ impl GroupEntryState {
         let lease = AgentLease::new(tunnel, sessions);
         let resume_timeout = known.resource.resume_timeout;
         let shapers = self.pacing.shapers_for(resource);
-        RouteResult::Agent(ChosenAgent { plan, lease, name, revision, min_revision, resume_timeout, shapers })
+        let targets = known.serving_targets(view.installed_revision);
+        RouteResult::Agent(ChosenAgent {
+            plan,
+            lease,
+            name,
+            targets,
+            revision,
+            min_revision,
+            resume_timeout,
+            shapers,
+        })
     }
 }
 

@@ -43,6 +43,8 @@ pub struct RoutedResource {
     pub revision: Revision,
     pub target_revision: Revision,
     pub access_revision: Revision,
+    /// [`Resource::target_names`], which the records of its sessions share.
+    pub targets: Arc<[String]>,
     /// The last installed settings that this gateway knows, if they are not these.
     replaced: Option<Arc<Resource>>,
 }
@@ -75,6 +77,7 @@ impl RoutedResource {
             revision: entry.revision,
             target_revision: entry.target_revision,
             access_revision: entry.access_revision,
+            targets: known.resource.target_names().into(),
             replaced: None,
         };
         Some((name, resource))
@@ -84,6 +87,15 @@ impl RoutedResource {
     pub(super) fn serving(&self, installed: Revision) -> &Resource {
         let is_old_serving = self.required_revision(installed) < self.target_revision;
         self.replaced.as_deref().filter(|_| is_old_serving).unwrap_or(&self.resource)
+    }
+
+    pub(super) fn serving_targets(&self, installed: Revision) -> Arc<[String]> {
+        let serving = self.serving(installed);
+        if std::ptr::eq(serving, &self.resource) {
+            self.targets.clone()
+        } else {
+            serving.target_names().into()
+        }
     }
 
     /// Returns the revision that an agent needs to serve the resource. While a new target is pending, the old one

@@ -101,6 +101,7 @@ mod tests {
             caller_name: Some("run-7".into()),
             member: Some(agent),
             member_name: "a\"1\n".into(),
+            targets: Default::default(),
             opened: SystemTime::now(),
             closed: Some(SystemTime::now()),
             bytes_up: 1,

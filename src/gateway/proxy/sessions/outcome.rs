@@ -59,8 +59,10 @@ impl SessionFailure {
     }
 
     /// Returns the status for the caller of an HTTP request, including `CONNECT`.
-    pub(crate) const fn http_status(self) -> StatusCode {
+    pub(crate) fn http_status(self) -> StatusCode {
         match self {
+            Self::Rejected("invalid_token" | "token_expired") => StatusCode::UNAUTHORIZED,
+            Self::Rejected("locked" | "resource_not_allowed") | Self::CallerDenied => StatusCode::FORBIDDEN,
             Self::AgentTimeout => StatusCode::GATEWAY_TIMEOUT,
             _ => status_for_open_result(self.open_result()),
         }

@@ -28,6 +28,9 @@ pub struct SessionRecord {
     pub member: Option<AgentId>,
     /// The agent's name or, for a forwarded session, `via` and the peer gateway's ID.
     pub member_name: String,
+    /// The targets that the resource had when the agent was chosen, in order of preference. Empty without an agent.
+    #[serde(default)]
+    pub targets: Arc<[String]>,
     /// When the caller connected.
     pub opened: SystemTime,
     /// When the session ended, or `None` while it is open.
@@ -59,6 +62,7 @@ impl SessionRecord {
             caller_name: None,
             member: None,
             member_name: String::new(),
+            targets: Arc::default(),
             opened: SystemTime::now(),
             closed: None,
             bytes_up: 0,

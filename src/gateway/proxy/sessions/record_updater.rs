@@ -87,13 +87,14 @@ impl SessionRecorder {
     }
 
     /// Records that the session is being tried on this agent.
-    pub(crate) fn record_attempt_started(&self, member: AgentId, name: String) {
+    pub(crate) fn record_attempt_started(&self, member: AgentId, name: String, targets: Arc<[String]>) {
         if !self.is_internal {
             self.publish_as_open();
         }
         self.update(|active| {
             active.record.member = Some(member);
             active.record.member_name = name;
+            active.record.targets = targets;
         });
     }
 

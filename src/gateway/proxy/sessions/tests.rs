@@ -36,7 +36,7 @@ fn attempt() -> SessionAttempt {
 fn session_is_listed_while_open_and_after_ending() {
     let log = SessionLog::default();
     let recorder = begin(&log);
-    recorder.record_attempt_started(AgentId::from_random(2), "a".into());
+    recorder.record_attempt_started(AgentId::from_random(2), "a".into(), Default::default());
     recorder.record_opened(attempt(), Arc::default());
     let filter = SessionFilter { limit: 10, ..Default::default() };
     let (open, total) = log.list(&filter);
@@ -60,7 +60,7 @@ fn forwarded_session_is_listed_once_agent_is_tried() {
     let everything = SessionFilter { ended: true, limit: 10, ..Default::default() };
     assert_eq!((log.list(&everything).0.len(), log.open_session_count()), (0, 0));
     let (own, forwarded) = (begin(&log), forwarded());
-    forwarded.record_attempt_started(AgentId::from_random(2), "a".into());
+    forwarded.record_attempt_started(AgentId::from_random(2), "a".into(), Default::default());
     assert_eq!(log.open_sessions_by_group()[&resource_key().group], OpenSessions { local: 1, forwarded: 1 });
     forwarded.end(SessionOutcome::Closed, String::new());
     assert_eq!(log.list(&everything).0.len(), 2);
@@ -77,7 +77,7 @@ fn forwarded_session_is_counted_by_one_of_its_two_gateways() {
     let totals = || [&first, &second].map(|log| log.search(&filter).into_counts().values().sum::<u32>());
     let forward = || {
         let records = [begin(&first), begin_forwarded(&second)];
-        records[1].record_attempt_started(AgentId::from_random(2), "a".into());
+        records[1].record_attempt_started(AgentId::from_random(2), "a".into(), Default::default());
         records
     };
 
@@ -167,7 +167,7 @@ fn request_appears_once_in_detail_for_any_outcome() {
         (None, "POST /reindex: gateway shut down"),
     ] {
         let recorder = begin(&log);
-        recorder.record_attempt_started(AgentId::from_random(2), "a".into());
+        recorder.record_attempt_started(AgentId::from_random(2), "a".into(), Default::default());
         recorder.set_request_summary("POST /reindex".into());
         match end {
             Some(end) => recorder.end(SessionOutcome::Closed, end.into()),

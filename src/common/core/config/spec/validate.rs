@@ -280,16 +280,20 @@ impl SpecValidator {
             (Some(CallerAccess::Open), true) => Some(SourceAcl::Open),
             (Some(CallerAccess::Token), true) => Some(SourceAcl::Token),
             (Some(CallerAccess::Networks), true) => self.reject(KEY, "required when `callers` is `networks`"),
-            (Some(other @ (CallerAccess::Auto | CallerAccess::Open | CallerAccess::Token)), false) => {
+            (Some(other @ (CallerAccess::Auto | CallerAccess::Open)), false) => {
                 self.reject(KEY, format_args!("not allowed when `callers` is `{other}`"))
             }
-            (None | Some(CallerAccess::Networks), false) => {
+            (None | Some(CallerAccess::Networks | CallerAccess::Token), false) => {
                 let parsed = networks.iter().enumerate().filter_map(|(index, text)| {
                     let invalid =
                         || format!("invalid network `{text}`, expected an IP address or a CIDR range");
                     self.check(&format!("{KEY}[{index}]"), parse_network(text).ok_or_else(invalid))
                 });
-                Some(SourceAcl::Networks(parsed.collect()))
+                let networks = parsed.collect();
+                Some(match callers {
+                    Some(CallerAccess::Token) => SourceAcl::TokenFrom(networks),
+                    _ => SourceAcl::Networks(networks),
+                })
             }
         }
     }

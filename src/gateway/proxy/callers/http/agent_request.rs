@@ -1,6 +1,6 @@
 //! Sends one request to an agent over a new or pooled session, and returns the response.
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::{error::Error, time::Duration};
 
 use axum::{
     body::Body,
@@ -31,17 +31,15 @@ use warren_protocols::{
 use warren_tunnel::{ResetReason, SessionError};
 
 use super::{
-    AuthenticatedCaller, HttpConnection, MAX_HEAD_LEN, RequestPolicy, agent_error, command_outcome,
+    HttpConnection, MAX_HEAD_LEN, RequestPolicy, agent_error, command_outcome,
     draining_body::DrainingBody,
     pool::PooledSession,
     response_body::{StallDetector, StreamedBody},
 };
 use crate::{
-    callers::revocation::RevocationSignal,
-    dispatch::{
-        CallerInfo, OpenFailure, PendingStream, RequestSession, SessionPurpose, TOKEN_INVALID_DETAIL,
-    },
-    error_response::{failure_response, rejection_response},
+    access::{Access, Denial},
+    dispatch::{OpenFailure, PendingStream, RequestSession, SessionPurpose},
+    error_response::failure_response,
     sessions::SessionOutcome,
 };
 
@@ -72,17 +70,12 @@ enum UpstreamBody {
 
 /// Why a request got no usable response.
 enum UpstreamError {
-    NotOpened(OpenFailure),
+    /// The session could not be opened, or the caller has lost access.
+    Refused(OpenFailure),
     /// The session was lost before the application responded.
-    Lost {
-        context: Box<FailureContext>,
-        detail: String,
-    },
+    Lost { context: Box<FailureContext>, detail: String },
     /// The client would repeat the request forever.
-    RedirectLoop {
-        context: Box<FailureContext>,
-        detail: String,
-    },
+    RedirectLoop { context: Box<FailureContext>, detail: String },
 }
 
 impl HttpConnection {
@@ -90,11 +83,8 @@ impl HttpConnection {
         &self,
         mut request: Request<DrainingBody>,
         policy: RequestPolicy,
-        authenticated: Option<AuthenticatedCaller>,
+        access: Access,
     ) -> Response<Body> {
-        let (name, revocation) =
-            authenticated.map(|caller| (caller.principal.name, caller.revocation)).unzip();
-        let caller = CallerInfo { from: self.remote_addr, name: name.unwrap_or_default() };
         let upgrading = is_upgrade_request(request.headers()).then(|| on(&mut request));
         let (mut head, body) = request.into_parts();
         let mut summary = request_summary(&head.method, &head.uri);
@@ -103,7 +93,8 @@ impl HttpConnection {
             may_retry: may_use_pooled_connection(&head) && body.is_end_stream(),
         };
         let is_chunked = !body.is_end_stream() && body.size_hint().exact().is_none();
-        let forwarded = ForwardedCaller { address: self.remote_addr.ip(), name: &caller.name };
+        let name = access.caller_name();
+        let forwarded = ForwardedCaller { address: self.remote_addr.ip(), name: &name };
         policy.rewriter.rewrite_request(&mut head, forwarded);
         if policy.has_commands {
             command_outcome::request_trailers(&mut head.headers);
@@ -119,12 +110,7 @@ impl HttpConnection {
             Some(continued) => defer_body_until_continue(request, continued).map(Body::new).into_parts(),
             None => request.map(Body::new).into_parts(),
         };
-        let result = tokio::select! {
-            result = self.send_with_retries(head, body, &caller, preface) => result,
-            () = wait_for_revocation(revocation.clone()) => {
-                return rejection_response(StatusCode::UNAUTHORIZED, "token_expired", TOKEN_INVALID_DETAIL);
-            }
-        };
+        let result = self.send_with_retries(head, body, &access, preface).await;
         // The caller may or may not send a body that was never asked for, so no request can follow it.
         let close = continued.filter(|continued| !continued.is_cancelled());
         let close = close.map(|_| (header::CONNECTION, HeaderValue::from_static("close")));
@@ -176,7 +162,7 @@ impl HttpConnection {
             (Some(application), reply) => {
                 let busy = self.busy.clone();
                 self.services().tasks.spawn(async move {
-                    proxy_upgraded(upgrading, application, guard, summary, revocation).await;
+                    proxy_upgraded(upgrading, application, guard, summary, &access).await;
                     // The client task must live until it has handed over the upgraded connection.
                     drop((reply, busy));
                 });
@@ -189,7 +175,7 @@ impl HttpConnection {
             (None, UpstreamBody::Streaming(body, client, stall_detector)) => {
                 let busy = self.busy.clone();
                 let mut streamed =
-                    StreamedBody::new(body, guard, summary, client, stall_detector, busy, revocation);
+                    StreamedBody::new(body, guard, summary, client, stall_detector, busy, access);
                 streamed.is_command = policy.has_commands;
                 Body::new(streamed)
             }
@@ -211,7 +197,7 @@ impl HttpConnection {
         &self,
         head: request::Parts,
         body: Body,
-        caller: &CallerInfo,
+        access: &Access,
         preface: HttpPreface,
     ) -> Result<UpstreamResponse, UpstreamError> {
         if preface.may_retry
@@ -220,8 +206,8 @@ impl HttpConnection {
         {
             let request = Request::from_parts(head.clone(), Body::empty());
             // If the pooled session has closed, the request falls back to a new one.
-            if let Some(result) = self.send_on_pooled(request, caller).await {
-                return Ok(result);
+            if let Some(result) = self.send_on_pooled(request, access).await {
+                return result;
             }
         }
         let is_idempotent = is_retryable(&head) && body.is_end_stream();
@@ -230,7 +216,7 @@ impl HttpConnection {
         loop {
             let request = Request::from_parts(head.clone(), body.take().unwrap_or_default());
             let mut has_response = false;
-            match self.send_on_new_session(request, caller, preface, is_idempotent, &mut has_response).await {
+            match self.send_on_new_session(request, access, preface, is_idempotent, &mut has_response).await {
                 // The application has executed the request, and only the response body was lost.
                 outcome if has_response && !head.method.is_safe() => return outcome,
                 Err(UpstreamError::Lost { context, detail }) if retries_left > 0 => {
@@ -247,23 +233,27 @@ impl HttpConnection {
     async fn send_on_pooled(
         &self,
         mut request: Request<Body>,
-        caller: &CallerInfo,
-    ) -> Option<UpstreamResponse> {
+        access: &Access,
+    ) -> Option<Result<UpstreamResponse, UpstreamError>> {
         let take = |agent, revision| {
             let session = self.frontend.session_pool.take(&self.resource_key, agent, revision)?;
             let reuse_info = session.reuse_info.clone();
             Some((session, reuse_info))
         };
-        let (mut session, guard) =
-            self.services().dispatcher.reuse_session(&self.resource_key, caller, take)?;
+        let (mut session, guard) = self.services().dispatcher.reuse_session(access, take)?;
         guard.set_request(request_summary(request.method(), request.uri()));
         request.headers_mut().insert(SESSION_HEADER, error_header_value(&guard.recorder().public_id()));
-        let result = async {
+        let exchange = async {
             session.sender.ready().await?;
-            session.sender.send_request(request).await
+            let result = session.sender.send_request(request).await;
+            self.buffer_or_stream_response(result, session).await
         };
-        match self.buffer_or_stream_response(result.await, session).await {
-            Ok(response) => Some(UpstreamResponse { response, guard }),
+        let read = tokio::select! {
+            read = exchange => read,
+            denial = access.revoked() => return Some(Err(self.end_denied(guard, denial))),
+        };
+        match read {
+            Ok(response) => Some(Ok(UpstreamResponse { response, guard })),
             Err(error) => {
                 let detail = describe_error(&error);
                 debug!(session = guard.id(), detail, "pooled session closed before the target responded");
@@ -278,7 +268,7 @@ impl HttpConnection {
     async fn send_on_new_session(
         &self,
         request: Request<Body>,
-        caller: &CallerInfo,
+        access: &Access,
         preface: HttpPreface,
         is_idempotent: bool,
         has_response: &mut bool,
@@ -292,25 +282,33 @@ impl HttpConnection {
             })?;
         let purpose =
             SessionPurpose::Request { preface: Bytes::copy_from_slice(&preface.to_bytes()), is_idempotent };
-        let (dispatcher, key) = (&self.services().dispatcher, self.resource_key.clone());
-        let opened = dispatcher.open_request_session(&stream, key, caller.clone(), purpose).await;
-        let guard = opened.map_err(UpstreamError::NotOpened)?;
+        let opened = self.services().dispatcher.open_request_session(&stream, access.clone(), purpose).await;
+        let guard = opened.map_err(UpstreamError::Refused)?;
         guard.set_request(summary);
         drop(stream);
-        let result = response_future.await;
-        // The agent's reset can overtake the head of a truncated response.
-        *has_response = match &result {
-            Ok(_) => true,
-            Err(error) => session_error(error).is_some_and(|reset| reset.reason == ResetReason::TargetReset),
-        };
-        let read = match sender {
-            Some(sender) => {
-                let reuse_info = guard.reusable().clone();
-                let session = PooledSession { sender, client, stall_detector, reuse_info };
-                self.buffer_or_stream_response(result, session).await
+        let exchange = async {
+            let result = response_future.await;
+            // The agent's reset can overtake the head of a truncated response.
+            *has_response = match &result {
+                Ok(_) => true,
+                Err(error) => {
+                    session_error(error).is_some_and(|reset| reset.reason == ResetReason::TargetReset)
+                }
+            };
+            match sender {
+                Some(sender) => {
+                    let reuse_info = guard.reusable().clone();
+                    let session = PooledSession { sender, client, stall_detector, reuse_info };
+                    self.buffer_or_stream_response(result, session).await
+                }
+                None => result.map(|response| {
+                    response.map(|body| UpstreamBody::Streaming(body, client, stall_detector))
+                }),
             }
-            None => result
-                .map(|response| response.map(|body| UpstreamBody::Streaming(body, client, stall_detector))),
+        };
+        let read = tokio::select! {
+            read = exchange => read,
+            denial = access.revoked() => return Err(self.end_denied(guard, denial)),
         };
         match read {
             Ok(response) => Ok(UpstreamResponse { response, guard }),
@@ -332,6 +330,14 @@ impl HttpConnection {
                 Err(UpstreamError::Lost { context, detail })
             }
         }
+    }
+
+    /// Records that the caller lost access before the response arrived.
+    fn end_denied(&self, guard: RequestSession, denial: Denial) -> UpstreamError {
+        let failure = denial.failure();
+        let context = Box::new(self.failure_context(FailureHop::Gateway, failure.as_str(), &guard));
+        guard.end(SessionOutcome::Reset(ResetReason::Revoked), denial.to_string());
+        UpstreamError::Refused(OpenFailure { failure, detail: denial.to_string(), context })
     }
 
     /// Buffers a short response and returns its session to the pool. Streams any other response.
@@ -456,7 +462,7 @@ async fn proxy_upgraded(
     application: OnUpgrade,
     guard: RequestSession,
     summary: String,
-    revocation: Option<Arc<RevocationSignal>>,
+    access: &Access,
 ) {
     let Some(caller) = caller else {
         return guard.end(SessionOutcome::Reset(ResetReason::Internal), summary);
@@ -472,23 +478,15 @@ async fn proxy_upgraded(
             Ok(Err(error)) => (SessionOutcome::Reset(ResetReason::CallerDisconnected), format!("{summary}: {error}")),
             Err(error) => (SessionOutcome::Reset(ResetReason::CallerDisconnected), format!("{summary}: {error}")),
         },
-        () = wait_for_revocation(revocation) => (SessionOutcome::Reset(ResetReason::Revoked), TOKEN_INVALID_DETAIL.to_owned()),
+        denial = access.revoked() => (SessionOutcome::Reset(ResetReason::Revoked), denial.to_string()),
     };
     guard.end(outcome, detail);
-}
-
-/// Resolves when the caller's token is revoked. Never resolves for a caller without a token.
-pub(super) async fn wait_for_revocation(revocation: Option<Arc<RevocationSignal>>) {
-    match revocation {
-        Some(revocation) => revocation.revoked().await,
-        None => std::future::pending().await,
-    }
 }
 
 impl UpstreamError {
     fn into_response(self, summary: &str, policy: &RequestPolicy) -> Response<Body> {
         let (status, context, detail) = match self {
-            Self::NotOpened(OpenFailure { failure, context, detail }) => {
+            Self::Refused(OpenFailure { failure, context, detail }) => {
                 (failure.http_status(), context, detail)
             }
             Self::Lost { context, detail } | Self::RedirectLoop { context, detail } => {

@@ -16,11 +16,11 @@ use warren_protocols::{frontend::TLS_HANDSHAKE, stream::ProxyStream};
 use warren_tunnel::{IncomingSession, accept_websocket::PendingUpgrade};
 
 use super::{
-    AuthenticatedCaller, HttpConnection, HttpFrontend,
+    HttpConnection, HttpFrontend,
     disconnect_monitor::{DownstreamStream, GracefulClose},
 };
 use crate::{
-    callers::revocation::ResourceAccess,
+    access::{Access, AccessRequest},
     dispatch::{CallerSession, SessionPurpose},
 };
 
@@ -33,7 +33,7 @@ impl HttpFrontend {
     pub(in crate::callers) async fn serve_connect(
         self: Arc<Self>,
         upgrading: PendingUpgrade,
-        access: ResourceAccess,
+        access: Access,
     ) {
         let Ok(upgraded) = upgrading.into_stream::<TlsStream>().await else { return };
         let mut stream = upgraded.stream;
@@ -42,7 +42,7 @@ impl HttpFrontend {
             return self.serve_preauthenticated(stream, first_bytes, access).await;
         }
         if let Some(upstream) = self.open_passthrough(&access).await {
-            upstream.splice(ProxyStream::new(stream), first_bytes, access.revocation.revoked()).await;
+            upstream.splice(ProxyStream::new(stream), first_bytes).await;
         }
     }
 
@@ -50,7 +50,7 @@ impl HttpFrontend {
     pub(in crate::callers) async fn serve_tunneled(
         self: Arc<Self>,
         incoming: IncomingSession,
-        access: ResourceAccess,
+        access: Access,
     ) {
         let mut session = incoming.accept();
         let Some(first_bytes) = read_first_bytes(&mut session, Bytes::new()).await else { return };
@@ -60,7 +60,7 @@ impl HttpFrontend {
         if let Some(mut upstream) = self.open_passthrough(&access).await {
             // If this fails, so does the relay that follows.
             let _ = upstream.agent_stream().send_bytes(first_bytes).await;
-            upstream.relay(session, access.revocation.revoked()).await;
+            upstream.relay(session).await;
         }
     }
 
@@ -68,19 +68,18 @@ impl HttpFrontend {
         self: &Arc<Self>,
         stream: impl GracefulClose,
         first_bytes: Bytes,
-        access: ResourceAccess,
+        access: Access,
     ) {
-        let ResourceAccess { principal, revocation, remote_addr, resource_key } = access;
+        let AccessRequest { key, from, .. } = access.request;
         let downstream = DownstreamStream::new(stream, first_bytes);
-        let caller = Some(AuthenticatedCaller { principal, revocation });
-        let connection = HttpConnection::new(self, resource_key, remote_addr, false, caller);
+        let connection = HttpConnection::new(self, key, from, false, access.credential);
         Arc::new(connection).serve(downstream, None).await;
     }
 
-    async fn open_passthrough(&self, access: &ResourceAccess) -> Option<CallerSession> {
-        let upstream = access.open_session(&self.services.dispatcher, SessionPurpose::Plain).await;
+    async fn open_passthrough(&self, access: &Access) -> Option<CallerSession> {
+        let upstream = self.services.dispatcher.open_session(access.clone(), SessionPurpose::Plain).await;
         if let Err(error) = &upstream {
-            debug!(remote_addr = %access.remote_addr, detail = error.detail, "failed to open session for caller");
+            debug!(remote_addr = %access.request.from, detail = error.detail, "failed to open session for caller");
         }
         upstream.ok()
     }

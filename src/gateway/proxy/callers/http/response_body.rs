@@ -12,33 +12,38 @@ use std::{
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use warren_tunnel::ResetReason;
 
-use super::{
-    agent_request::{describe_error, wait_for_revocation},
-    command_outcome,
-};
+use super::{agent_request::describe_error, command_outcome};
 use crate::{
-    callers::revocation::RevocationSignal,
-    dispatch::{RequestSession, TOKEN_INVALID_DETAIL},
+    access::{Access, Denial},
+    dispatch::RequestSession,
     sessions::SessionOutcome,
 };
 
 pub(super) struct StreamedBody {
     body: Incoming,
-    /// The session that carries the request, and a summary of the request for the session record.
-    session: Option<(RequestSession, String)>,
+    session: Arc<Mutex<StreamedSession>>,
     /// The task that reads the response. It closes the session after a complete response.
     client: Option<AbortOnDropHandle<()>>,
     stall_detector: StallDetector,
     /// Keeps the caller's connection from counting as idle.
     _busy: Arc<()>,
-    revoked: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    /// Ends the session when the caller loses access. It is a task, because a caller that stops reading the response
+    /// can still send a request body.
+    watcher: Option<AbortOnDropHandle<()>>,
     /// Whether the trailers hold a command's result, which is recorded instead of forwarded.
     pub(super) is_command: bool,
+}
+
+struct StreamedSession {
+    /// The session that carries the request, and a summary of the request for the session record.
+    open: Option<(RequestSession, String)>,
+    denial: Option<Denial>,
 }
 
 /// Detects callers that stop reading a response. They could otherwise hold all the memory that sessions
@@ -87,8 +92,8 @@ impl StallDetector {
 pub(super) enum BodyError {
     #[error(transparent)]
     Lost(#[from] hyper::Error),
-    #[error("{TOKEN_INVALID_DETAIL}")]
-    Revoked,
+    #[error(transparent)]
+    Revoked(Denial),
 }
 
 impl StreamedBody {
@@ -99,22 +104,30 @@ impl StreamedBody {
         client: AbortOnDropHandle<()>,
         stall_detector: StallDetector,
         busy: Arc<()>,
-        revocation: Option<Arc<RevocationSignal>>,
+        access: Access,
     ) -> Self {
-        let revoked = revocation.map(|revocation| Box::pin(wait_for_revocation(Some(revocation))) as _);
-        Self {
-            body,
-            session: Some((session, summary)),
-            client: Some(client),
-            stall_detector,
-            _busy: busy,
-            revoked,
-            is_command: false,
-        }
+        let session = Arc::new(Mutex::new(StreamedSession { open: Some((session, summary)), denial: None }));
+        let watched = session.clone();
+        let reader = client.abort_handle();
+        let watcher = tokio::spawn(async move {
+            let denial = access.revoked().await;
+            let mut session = watched.lock();
+            session.denial = Some(denial);
+            session.end(SessionOutcome::Reset(ResetReason::Revoked), &denial.to_string());
+            reader.abort();
+        });
+        let watcher = Some(AbortOnDropHandle::new(watcher));
+        Self { body, session, client: Some(client), stall_detector, _busy: busy, watcher, is_command: false }
     }
 
-    fn end_session(&mut self, outcome: SessionOutcome, detail: &str) {
-        if let Some((session, summary)) = self.session.take() {
+    fn end_session(&self, outcome: SessionOutcome, detail: &str) {
+        self.session.lock().end(outcome, detail);
+    }
+}
+
+impl StreamedSession {
+    fn end(&mut self, outcome: SessionOutcome, detail: &str) {
+        if let Some((session, summary)) = self.open.take() {
             session.end(outcome, if detail.is_empty() { summary } else { format!("{summary}: {detail}") });
         }
     }
@@ -128,14 +141,12 @@ impl Body for StreamedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        if let Some(revoked) = &mut self.revoked
-            && revoked.as_mut().poll(cx).is_ready()
-        {
-            self.revoked = None;
-            self.end_session(SessionOutcome::Reset(ResetReason::Revoked), TOKEN_INVALID_DETAIL);
-            return Poll::Ready(Some(Err(BodyError::Revoked)));
-        }
+        self.watcher.take_if(|watcher| Pin::new(watcher).poll(cx).is_ready());
         let polled = Pin::new(&mut self.body).poll_frame(cx);
+        // Check this second, so that an aborted body never passes for a complete one.
+        if let Some(denial) = self.session.lock().denial {
+            return Poll::Ready(Some(Err(BodyError::Revoked(denial))));
+        }
         self.stall_detector.record_poll(polled.is_ready());
         match ready!(polled) {
             Some(Ok(frame)) if self.is_command && frame.is_trailers() => {

@@ -25,10 +25,10 @@ use warren_protocols::{
 
 use super::{LoginRoute, LoginServer, authorized_caller::LoginCaller, scoped_cancel_key};
 use crate::{
-    callers::{CallerError, Principal, principal::CallerPermissions},
-    dispatch::{CallerInfo, SessionPurpose},
+    access::{AccessRequest, CallerPermissions, Credential, EntryPoint, PortLease, Principal},
+    callers::CallerError,
+    dispatch::SessionPurpose,
     metrics::count_rejected_request,
-    port_access::PortAccess,
     sessions::ResourceKey,
 };
 
@@ -40,7 +40,7 @@ pub(super) struct ConnectionContext {
     resource: Option<ResourceKey>,
     /// The client's SNI in lowercase, once the TLS handshake has started.
     server_name: OnceLock<String>,
-    port: PortAccess,
+    lease: Option<Arc<PortLease>>,
     authenticated: CancellationToken,
 }
 
@@ -49,11 +49,11 @@ impl ConnectionContext {
         server: Arc<LoginServer>,
         protocol: LoginProtocol,
         remote_addr: SocketAddr,
-        LoginRoute { resource, server_name, port }: LoginRoute,
+        LoginRoute { resource, server_name, lease }: LoginRoute,
     ) -> Self {
         let server_name = server_name.map_or_else(OnceLock::new, OnceLock::from);
         let authenticated = CancellationToken::new();
-        Self { server, protocol, remote_addr, resource, server_name, port, authenticated }
+        Self { server, protocol, remote_addr, resource, server_name, lease, authenticated }
     }
 
     /// Resolves when the client has been authenticated and authorized.
@@ -86,7 +86,8 @@ impl ConnectionContext {
         if matches!(principal.permissions, CallerPermissions::Scoped(_)) {
             return Err(CallerError::ApiTokenAsPassword);
         }
-        if !principal.may_use_port(&self.port) {
+        // A dedicated port accepts only its own token.
+        if self.lease.as_ref().is_some_and(|lease| lease.token_hash() != principal.token_hash) {
             return Err(CallerError::UnknownToken);
         }
         let services = &self.server.services;
@@ -116,13 +117,20 @@ impl ConnectionContext {
         if services.dispatcher.protocol(&resource_key) != Some(protocol) {
             return Err(CallerError::LoginUnsupported { resource: resolver.full_name(&resource_key) });
         }
-        let access = services.authenticator.track_resource_access(principal, self.remote_addr, resource_key);
-        let server = self.server.clone();
+        let name = principal.name.clone();
+        let credential = match &self.lease {
+            Some(lease) => lease.credential.clone(),
+            None => services.authenticator.revocations.track(principal),
+        };
+        let entry = EntryPoint::Authenticated;
+        let request =
+            AccessRequest { key: resource_key, from: self.remote_addr, entry, protocol: Some(protocol) };
+        let access = services.dispatcher.access(request, Some(credential));
         Ok(LoginCaller {
-            server,
+            server: self.server.clone(),
             protocol: self.protocol,
             access,
-            port: self.port.clone(),
+            name,
             is_routed_by_database,
         })
     }
@@ -206,9 +214,11 @@ impl FrontendContext for ConnectionContext {
             count_rejected_request("cancel_rate_limited");
             return;
         }
-        let (resource, caller) =
-            (target.resource_key.resource.clone(), CallerInfo { from: remote_addr, name: target.caller });
-        match dispatcher.open_session(target.resource_key, caller, SessionPurpose::Cancel(preface)).await {
+        let resource = target.resource_key.resource.clone();
+        let credential = Credential::new(Principal::for_resource(target.caller, &target.resource_key));
+        let access =
+            dispatcher.access(AccessRequest::internal(target.resource_key, remote_addr), Some(credential));
+        match dispatcher.open_session(access, SessionPurpose::Cancel(preface)).await {
             Ok(session) => session.finish(),
             Err(error) => {
                 debug!(%remote_addr, %resource, detail = error.detail, "failed to forward a query cancellation request");

@@ -18,8 +18,9 @@ use tracing::debug;
 use warren_core::state::Revision;
 
 use crate::{
+    access::AccessRequest,
     callers::CallerServices,
-    dispatch::{CallerInfo, Dispatcher, SessionPurpose},
+    dispatch::{Dispatcher, SessionPurpose},
     sessions::ResourceKey,
 };
 
@@ -145,8 +146,9 @@ impl GreetingTable {
 }
 
 async fn fetch_greeting(dispatcher: &Dispatcher, key: ResourceKey, remote_addr: SocketAddr) -> Option<Bytes> {
-    let (resource, caller) = (key.resource.clone(), CallerInfo { from: remote_addr, name: "".into() });
-    let mut session = match dispatcher.open_session(key, caller, SessionPurpose::CachedGreeting).await {
+    let resource = key.resource.clone();
+    let access = dispatcher.access(AccessRequest::internal(key, remote_addr), None);
+    let mut session = match dispatcher.open_session(access, SessionPurpose::CachedGreeting).await {
         Ok(session) => session,
         Err(error) => {
             debug!(%resource, detail = error.detail, "failed to fetch the server's greeting from an agent");

@@ -199,7 +199,7 @@ impl IngressInner {
             state.pool.unreserve(claimed.port);
             // The caller may already have been deleted again.
             let leased = state.leased.get_mut(&claimed.port);
-            if let Some(leased) = leased.filter(|leased| leased.lease.token_hash == caller.token_hash) {
+            if let Some(leased) = leased.filter(|leased| leased.lease.token_hash() == caller.token_hash) {
                 self.listen_for_lease(leased, listener);
             }
         }

@@ -119,7 +119,7 @@ impl IngressInner {
             for leased in state.leased.values_mut() {
                 let is_valid = leased.lease.is_valid(now_s);
                 if !is_valid {
-                    leased.lease.ended.cancel();
+                    leased.lease.close();
                 }
                 if !is_valid || !is_fresh {
                     leased.listening = None;
@@ -138,7 +138,7 @@ impl IngressInner {
             sleep(RELEASE_INTERVAL).await;
             let is_due = {
                 let state = self.dedicated.state.lock();
-                state.leased.values().any(|leased| leased.lease.ended.is_cancelled())
+                state.leased.values().any(|leased| leased.lease.credential.has_ended())
                     || state.pool.latest_version() > 0 && purged_at.elapsed() >= PURGE_INTERVAL
             };
             if is_due {
@@ -169,12 +169,12 @@ impl DedicatedState {
         let (held, pool) = (held.collect::<BTreeSet<_>>(), &mut self.pool);
         self.leased.retain(|port, leased| {
             let is_lost =
-                pool.version(*port) <= Some(known) && !held.contains(&(*port, leased.lease.token_hash));
+                pool.version(*port) <= Some(known) && !held.contains(&(*port, leased.lease.token_hash()));
             if is_lost {
                 pool.quarantine(*port);
                 sampled!(
                     warn,
-                    caller = &*leased.lease.caller,
+                    caller = &*leased.lease.credential.principal().name,
                     "closing a dedicated port that the store has lost"
                 );
             }

@@ -39,6 +39,7 @@ fn traced_session(outcome: SessionOutcome, attempts: Vec<SessionAttempt>) -> Tra
         caller_name: None,
         member: Some(AgentId::from_random(9)),
         member_name: "a9".into(),
+        targets: Default::default(),
         opened,
         closed: Some(opened + Duration::from_secs(1)),
         bytes_up: 5,
@@ -150,7 +151,7 @@ fn attempt_spans_are_emitted_once_at_open() {
     let names = || std::mem::take(&mut *sink.0.lock());
 
     let recorder = begin();
-    recorder.record_attempt_started(AgentId::from_random(9), "a9".into());
+    recorder.record_attempt_started(AgentId::from_random(9), "a9".into(), Default::default());
     recorder.record_failed_attempt(attempt("busy", 0, Some(1)));
     assert_eq!(names(), [""; 0]);
     recorder.record_opened(attempt("ok", 1, Some(2)), Arc::default());

@@ -1,0 +1,109 @@
+//! Decides who may use a resource, when a session opens and for as long as it lasts.
+//!
+//! ```text
+//! the group's controller ─▶ GroupPolicy ─┐
+//! the token or the lease ─▶ Credential ──┼─▶ decide ─▶ allowed, or a Denial
+//! the entry point ─▶ AccessRequest ──────┘
+//! ```
+//! Every session has an [`Access`], which repeats the decision whenever the policy or the credential changes.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{sync::watch, time::sleep};
+
+mod credential;
+mod decision;
+mod port;
+
+pub(crate) use credential::{CallerPermissions, CallerState, Credential, Principal};
+pub(crate) use decision::{AccessRequest, Denial, EntryPoint, GroupPolicy};
+pub(crate) use port::{Port, PortLease};
+
+/// How long a session outlives its dedicated port. Clients release the port right after they disconnect, when
+/// their last bytes and their close may still be on the way to the target.
+const PORT_CLOSE_GRACE: Duration = Duration::from_millis(250);
+
+/// One caller's access to one resource.
+#[derive(Debug, Clone)]
+pub(crate) struct Access {
+    pub(crate) request: AccessRequest,
+    /// `None` for a caller without a token or a dedicated port.
+    pub(crate) credential: Option<Arc<Credential>>,
+    policy: watch::Receiver<Arc<GroupPolicy>>,
+    /// Whether the resource existed at first. If not, this gateway may only have been behind its peers.
+    was_known: bool,
+}
+
+impl Access {
+    pub(crate) fn new(
+        request: AccessRequest,
+        credential: Option<Arc<Credential>>,
+        policy: watch::Receiver<Arc<GroupPolicy>>,
+    ) -> Self {
+        let was_known = policy.borrow().resources.contains_key(&request.key.resource);
+        Self { request, credential, policy, was_known }
+    }
+
+    /// Returns the name that appears in session records, which is empty for an anonymous caller.
+    pub(crate) fn caller_name(&self) -> Arc<str> {
+        self.credential.as_ref().map(|credential| credential.principal().name.clone()).unwrap_or_default()
+    }
+
+    /// Decides by the current policy and credential.
+    ///
+    /// # Errors
+    ///
+    /// Returns why the caller may not use the resource. A resource that this gateway has not heard of is no error,
+    /// because routing waits for it or leaves the decision to a peer.
+    pub(crate) fn check(&self) -> Result<(), Denial> {
+        let caller = self.credential.as_ref().map(|credential| credential.state());
+        let policy = self.policy.borrow().clone();
+        match decision::decide(&self.request, caller.as_ref(), &policy) {
+            Err(Denial::ResourceDeleted) if !self.was_known => Ok(()),
+            decision => decision,
+        }
+    }
+
+    /// Waits until the caller may no longer use the resource. Cancel safe.
+    pub(crate) async fn denied(&self) -> Denial {
+        let mut policy = self.policy.clone();
+        let mut caller = self.credential.as_ref().map(|credential| credential.subscribe());
+        policy.mark_unchanged();
+        loop {
+            if let Err(denial) = self.check() {
+                return denial;
+            }
+            tokio::select! {
+                Ok(()) = policy.changed() => {}
+                Some(Ok(())) = async { Some(caller.as_mut()?.changed().await) } => {}
+                else => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Like [`Self::denied`], for a session that has reached its target.
+    pub(crate) async fn revoked(&self) -> Denial {
+        let denial = self.denied().await;
+        if denial == Denial::PortClosed {
+            sleep(PORT_CLOSE_GRACE).await;
+        }
+        denial
+    }
+}
+
+/// Returns the access of a caller at the loopback port of the TCP resource `db`. It is anonymous if `caller` is empty.
+#[cfg(test)]
+pub(crate) fn loopback_access(
+    dispatcher: &crate::dispatch::Dispatcher,
+    from: std::net::SocketAddr,
+    caller: &str,
+) -> Access {
+    let key = crate::sessions::ResourceKey {
+        group: crate::testing::test_group_id(),
+        resource: crate::testing::name("db"),
+    };
+    let credential =
+        (!caller.is_empty()).then(|| Credential::new(Principal::for_resource(caller.into(), &key)));
+    dispatcher
+        .access(AccessRequest { key, from, entry: EntryPoint::LoopbackPort, protocol: None }, credential)
+}

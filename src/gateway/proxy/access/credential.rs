@@ -1,0 +1,130 @@
+//! An authenticated caller, and the token or lease that its sessions depend on.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use warren_core::{
+    config::SourceAcl,
+    id::{CallerId, CustomerId},
+};
+use warren_store::{CallerRecord, ResourceGrant, Scope};
+
+use super::Denial;
+use crate::sessions::ResourceKey;
+
+/// A caller or user with a valid token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Principal {
+    /// The name that appears in session records.
+    pub(crate) name: Arc<str>,
+    /// `None` for a user.
+    pub(crate) caller: Option<CallerId>,
+    pub(crate) token_hash: [u8; 32],
+    pub(crate) permissions: CallerPermissions,
+    /// Where the token may be used from.
+    pub(crate) networks: SourceAcl,
+    pub(crate) expires_s: Option<u64>,
+}
+
+/// The resources that a caller may use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum CallerPermissions {
+    Explicit(Arc<[ResourceGrant]>),
+    /// All resources of all groups in the scope, for users with the operator role or higher.
+    Scoped(Scope),
+}
+
+/// What is currently known about a credential.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CallerState {
+    pub(crate) principal: Arc<Principal>,
+    /// Why the credential no longer works. This is final.
+    pub(crate) ended: Option<Denial>,
+}
+
+/// A token or a dedicated port. Its sessions share it, and are notified of its changes.
+#[derive(Debug)]
+pub(crate) struct Credential(watch::Sender<CallerState>);
+
+impl Principal {
+    /// Returns a caller without a token of its own that may use one resource.
+    pub(crate) fn for_resource(name: Arc<str>, key: &ResourceKey) -> Self {
+        let grant = ResourceGrant { group: key.group, resource: Some(key.resource.clone()) };
+        Self {
+            name,
+            caller: None,
+            token_hash: [0; 32],
+            permissions: CallerPermissions::Explicit([grant].into()),
+            networks: SourceAcl::Open,
+            expires_s: None,
+        }
+    }
+}
+
+impl From<&CallerRecord> for Principal {
+    fn from(caller: &CallerRecord) -> Self {
+        Self {
+            name: caller.label().into(),
+            caller: Some(caller.id),
+            token_hash: caller.token_hash,
+            permissions: CallerPermissions::Explicit(caller.allow.as_slice().into()),
+            networks: caller.dedicated_port.clone().unwrap_or(SourceAcl::Open),
+            expires_s: caller.expires_s,
+        }
+    }
+}
+
+impl CallerPermissions {
+    /// Returns whether these permissions allow a resource whose group belongs to `customer`.
+    pub(crate) fn allows(&self, key: &ResourceKey, customer: Option<CustomerId>) -> bool {
+        match self {
+            Self::Explicit(grants) => grants.iter().any(|grant| grant.covers(key.group, &key.resource)),
+            Self::Scoped(Scope::All) => true,
+            Self::Scoped(Scope::Customer(own)) => customer == Some(own.id),
+            Self::Scoped(Scope::Group(own)) => own.id == key.group,
+        }
+    }
+}
+
+impl Credential {
+    pub(crate) fn new(principal: impl Into<Arc<Principal>>) -> Arc<Self> {
+        Arc::new(Self(watch::Sender::new(CallerState { principal: principal.into(), ended: None })))
+    }
+
+    pub(crate) fn state(&self) -> CallerState {
+        self.0.borrow().clone()
+    }
+
+    pub(crate) fn principal(&self) -> Arc<Principal> {
+        self.0.borrow().principal.clone()
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.0.borrow().ended.is_some()
+    }
+
+    pub(crate) fn end(&self, reason: Denial) {
+        self.update(CallerState { principal: self.principal(), ended: Some(reason) });
+    }
+
+    /// Replaces the state, unless the credential has ended.
+    pub(crate) fn update(&self, new: CallerState) {
+        self.0.send_if_modified(|state| {
+            let is_changed = state.ended.is_none() && *state != new;
+            if is_changed {
+                *state = new;
+            }
+            is_changed
+        });
+    }
+
+    /// Waits until the credential has ended.
+    pub(crate) async fn ended(&self) {
+        // This cannot fail, because `self` is the sender.
+        let _ = self.subscribe().wait_for(|state| state.ended.is_some()).await;
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<CallerState> {
+        self.0.subscribe()
+    }
+}

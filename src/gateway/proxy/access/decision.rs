@@ -1,0 +1,243 @@
+//! The one function that decides whether a caller may use a resource.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
+
+use thiserror::Error;
+use warren_core::{
+    config::{Protocol, Resource, SourceAcl},
+    id::{CustomerId, Name},
+};
+
+use super::credential::CallerState;
+use crate::{
+    registry::RoutedResource,
+    sessions::{ResourceKey, SessionFailure},
+};
+
+/// The facts about a session that never change.
+#[derive(Debug, Clone)]
+pub(crate) struct AccessRequest {
+    pub(crate) key: ResourceKey,
+    pub(crate) from: SocketAddr,
+    pub(crate) entry: EntryPoint,
+    /// The protocol in which the gateway serves the caller, or `None` for plain TCP.
+    pub(crate) protocol: Option<Protocol>,
+}
+
+/// How a caller has reached the gateway, as far as that decides whether it needs a token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum EntryPoint {
+    /// The resource's own port, on a loopback address.
+    LoopbackPort,
+    /// The resource's own port, on any other address.
+    ExposedPort,
+    /// The resource's host name, on a gateway that has `trust_source_networks` set.
+    TrustedHostName,
+    /// Any other host name, a login at the main port, `CONNECT`, a caller tunnel or a dedicated port.
+    Authenticated,
+    /// The gateway itself, which fetches a server's greeting or cancels a query.
+    Internal,
+}
+
+/// Everything about a group that the decision depends on.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct GroupPolicy {
+    pub(crate) resources: Arc<BTreeMap<Name, Arc<RoutedResource>>>,
+    pub(crate) customer: Option<CustomerId>,
+}
+
+/// Why a caller may not use a resource. Both the caller and the resource's customer see these messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub(crate) enum Denial {
+    #[error("the source address is not in this resource's allowed networks")]
+    SourceNotAllowed,
+    #[error("the source address is not in the caller's allowed networks")]
+    SourceNotAllowedForCaller,
+    #[error("this resource requires a token")]
+    TokenRequired,
+    #[error("the caller's token has expired")]
+    TokenExpired,
+    #[error("the caller's token is no longer valid")]
+    TokenRevoked,
+    #[error("the caller's dedicated port has closed")]
+    PortClosed,
+    #[error("the caller is no longer allowed to use this resource")]
+    NotGranted,
+    #[error("the resource has changed its type")]
+    TypeChanged,
+    #[error("the resource has been deleted")]
+    ResourceDeleted,
+}
+
+/// Decides whether `caller`, which is `None` if it is anonymous, may use the resource.
+///
+/// # Errors
+///
+/// Returns the first rule that is violated. An anonymous caller that gets [`Denial::TokenRequired`] may go on to
+/// authenticate.
+pub(super) fn decide(
+    request: &AccessRequest,
+    caller: Option<&CallerState>,
+    policy: &GroupPolicy,
+) -> Result<(), Denial> {
+    if request.entry == EntryPoint::Internal {
+        return Ok(());
+    }
+    let from = request.from.ip();
+    let resource = policy.resources.get(&request.key.resource).map(|known| &known.resource);
+    if let Some(resource) = resource {
+        require(resource.protocol() == request.protocol, Denial::TypeChanged)?;
+        require(resource.callers.allows(from), Denial::SourceNotAllowed)?;
+        require(caller.is_some() || admits_anonymous(request.entry, resource), Denial::TokenRequired)?;
+    }
+    if let Some(CallerState { principal, ended }) = caller {
+        ended.map_or(Ok(()), Err)?;
+        require(principal.networks.allows(from), Denial::SourceNotAllowedForCaller)?;
+        require(principal.permissions.allows(&request.key, policy.customer), Denial::NotGranted)?;
+    }
+    require(resource.is_some(), Denial::ResourceDeleted)
+}
+
+fn admits_anonymous(entry: EntryPoint, resource: &Resource) -> bool {
+    let is_open = match entry {
+        EntryPoint::LoopbackPort | EntryPoint::Internal => true,
+        EntryPoint::ExposedPort => !resource.needs_access_choice(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+        // The main port is public, so this takes an explicit list of networks.
+        EntryPoint::TrustedHostName => matches!(resource.callers, SourceAcl::Networks(_)),
+        EntryPoint::Authenticated => false,
+    };
+    is_open && !resource.requires_token()
+}
+
+const fn require(condition: bool, denial: Denial) -> Result<(), Denial> {
+    if condition { Ok(()) } else { Err(denial) }
+}
+
+impl AccessRequest {
+    /// Returns a request that the gateway makes itself, because of the client at `from`.
+    pub(crate) const fn internal(key: ResourceKey, from: SocketAddr) -> Self {
+        Self { key, from, entry: EntryPoint::Internal, protocol: None }
+    }
+}
+
+impl Denial {
+    /// Returns the outcome of a session that is refused for this reason.
+    pub(crate) const fn failure(self) -> SessionFailure {
+        match self {
+            Self::SourceNotAllowed
+            | Self::SourceNotAllowedForCaller
+            | Self::TokenRequired
+            | Self::PortClosed
+            | Self::TypeChanged => SessionFailure::CallerDenied,
+            Self::TokenExpired => SessionFailure::Rejected("token_expired"),
+            Self::TokenRevoked => SessionFailure::Rejected("invalid_token"),
+            Self::NotGranted => SessionFailure::Rejected("resource_not_allowed"),
+            Self::ResourceDeleted => SessionFailure::UnknownResource,
+        }
+    }
+}
+
+impl EntryPoint {
+    pub(crate) const ALL: [Self; 5] =
+        [Self::LoopbackPort, Self::ExposedPort, Self::TrustedHostName, Self::Authenticated, Self::Internal];
+
+    pub(crate) fn of_port(listen: IpAddr) -> Self {
+        if listen.to_canonical().is_loopback() { Self::LoopbackPort } else { Self::ExposedPort }
+    }
+
+    /// Returns the name by which a peer gateway learns the entry point of a forwarded session.
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::LoopbackPort => "loopback",
+            Self::ExposedPort => "exposed",
+            Self::TrustedHostName => "host",
+            Self::Authenticated => "token",
+            Self::Internal => "internal",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use warren_core::{
+        config::ResourceKind,
+        signed_config::{SignedConfig, testing},
+    };
+
+    use super::{
+        Denial::*,
+        EntryPoint::{Authenticated, ExposedPort, LoopbackPort, TrustedHostName},
+        *,
+    };
+    use crate::{
+        access::Principal,
+        testing::{name, test_group_id},
+    };
+
+    const ENTRIES: [EntryPoint; 4] = [LoopbackPort, ExposedPort, TrustedHostName, Authenticated];
+
+    fn policy_of(resource: Resource) -> GroupPolicy {
+        let config = testing::edited(&SignedConfig::default(), vec![testing::resource(name("db"), resource)]);
+        let resources = config.entries().filter_map(|entry| RoutedResource::from_entry(entry));
+        let resources = resources.map(|(name, resource)| (name.clone(), Arc::new(resource))).collect();
+        GroupPolicy { resources: Arc::new(resources), ..GroupPolicy::default() }
+    }
+
+    fn policy(callers: &str) -> GroupPolicy {
+        policy_of(Resource { callers: callers.parse().unwrap(), ..Resource::new("db:1".parse().unwrap()) })
+    }
+
+    fn request(entry: EntryPoint) -> AccessRequest {
+        let key = ResourceKey { group: test_group_id(), resource: name("db") };
+        AccessRequest { key, from: "192.0.2.1:9".parse().unwrap(), entry, protocol: None }
+    }
+
+    fn caller(resource: &str, networks: &str) -> CallerState {
+        let key = ResourceKey { group: test_group_id(), resource: name(resource) };
+        let principal =
+            Principal { networks: networks.parse().unwrap(), ..Principal::for_resource("etl".into(), &key) };
+        CallerState { principal: Arc::new(principal), ended: None }
+    }
+
+    #[test]
+    fn anonymous_callers_need_an_entry_point_that_the_resource_opens() {
+        for (callers, expected) in [
+            ("auto", [Ok(()), Err(TokenRequired), Err(TokenRequired), Err(TokenRequired)]),
+            ("open", [Ok(()), Ok(()), Err(TokenRequired), Err(TokenRequired)]),
+            ("192.0.2.0/24", [Ok(()), Ok(()), Ok(()), Err(TokenRequired)]),
+            ("token", [Err(TokenRequired); 4]),
+            ("token,192.0.2.0/24", [Err(TokenRequired); 4]),
+            ("10.0.0.0/8", [Err(SourceNotAllowed); 4]),
+        ] {
+            assert_eq!(
+                ENTRIES.map(|entry| decide(&request(entry), None, &policy(callers))),
+                expected,
+                "{callers}"
+            );
+        }
+    }
+
+    #[test]
+    fn token_is_subject_to_the_same_rules_at_every_entry_point() {
+        let valid = caller("db", "open");
+        let kind = ResourceKind::Http("db:1".parse().unwrap(), Default::default());
+        let http = policy_of(Resource { kind, ..Resource::new("db:1".parse().unwrap()) });
+        for (caller, policy, expected) in [
+            (valid.clone(), policy("token"), Ok(())),
+            (valid.clone(), policy("token,192.0.2.1"), Ok(())),
+            (valid.clone(), policy("token,10.0.0.0/8"), Err(SourceNotAllowed)),
+            (valid.clone(), policy("10.0.0.0/8"), Err(SourceNotAllowed)),
+            (valid.clone(), http, Err(TypeChanged)),
+            (valid.clone(), GroupPolicy::default(), Err(ResourceDeleted)),
+            (caller("db", "10.0.0.0/8"), policy("open"), Err(SourceNotAllowedForCaller)),
+            (caller("wiki", "open"), policy("open"), Err(NotGranted)),
+            (CallerState { ended: Some(TokenExpired), ..valid }, policy("open"), Err(TokenExpired)),
+        ] {
+            assert_eq!(ENTRIES.map(|entry| decide(&request(entry), Some(&caller), &policy)), [expected; 4]);
+        }
+    }
+}
