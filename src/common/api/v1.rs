@@ -3640,6 +3640,10 @@ pub struct ResourceView {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// The number of open sessions that still use an earlier target or account, if this request has changed one. They
+    /// continue until they close or are terminated.
+    #[prost(uint32, tag = "28")]
+    pub outdated_sessions: u32,
     #[prost(oneof = "resource_view::Settings", tags = "21, 22, 23, 24, 25, 26, 27")]
     pub settings: ::core::option::Option<resource_view::Settings>,
 }
@@ -4833,6 +4837,10 @@ pub struct ChangeResponse {
     /// The group's config revision after the change.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
+    /// The number of open sessions that still use an earlier target or account, if this request has changed one. They
+    /// continue until they close or are terminated.
+    #[prost(uint32, tag = "2")]
+    pub outdated_sessions: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListResourcesRequest {
@@ -5186,6 +5194,10 @@ pub struct ApplyResponse {
     /// The declared groups that have not committed this or an earlier request's changes yet.
     #[prost(string, repeated, tag = "3")]
     pub pending_groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The number of open sessions that still use an earlier target or account, if this request has changed one. They
+    /// continue until they close or are terminated.
+    #[prost(uint32, tag = "4")]
+    pub outdated_sessions: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppliedChange {
@@ -5297,6 +5309,10 @@ pub struct Session {
     /// ID of the gateway that recorded the session. A forwarded session has a record on both gateways.
     #[prost(string, tag = "16")]
     pub gateway: ::prost::alloc::string::String,
+    /// The targets that the resource had when the session opened, in order of preference. A login's target starts with the
+    /// account, as in `app@db.corp:5432`. Empty unless this record names an agent.
+    #[prost(string, repeated, tag = "17")]
+    pub targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// One attempt to open a session through an agent.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5390,6 +5406,9 @@ pub struct ListSessionsRequest {
     /// Also return `counts`, for intervals of this length, from 1 second to 30 days.
     #[prost(message, optional, tag = "15")]
     pub count_interval: ::core::option::Option<::prost_types::Duration>,
+    /// Return only sessions whose resource has changed its target or account since they opened.
+    #[prost(bool, tag = "16")]
+    pub outdated: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListSessionsResponse {
@@ -5447,6 +5466,36 @@ pub struct TerminateSessionRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TerminateSessionResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BatchTerminateSessionsRequest {
+    /// Only the sessions of this group (name or ID).
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// Only sessions to the resource with this name.
+    #[prost(string, tag = "2")]
+    pub resource: ::prost::alloc::string::String,
+    /// Only sessions handled by this agent (name or ID).
+    #[prost(string, tag = "3")]
+    pub agent: ::prost::alloc::string::String,
+    /// Only sessions from this caller (name or source address).
+    #[prost(string, tag = "4")]
+    pub caller: ::prost::alloc::string::String,
+    /// Only sessions whose resource has changed its target or account since they opened.
+    #[prost(bool, tag = "5")]
+    pub outdated: bool,
+    /// Count the sessions, but do not terminate them.
+    #[prost(bool, tag = "6")]
+    pub dry_run: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BatchTerminateSessionsResponse {
+    /// The number of sessions that were terminated or, in a dry run, would be.
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// The gateways whose sessions are not included.
+    #[prost(message, repeated, tag = "2")]
+    pub unreachable: ::prost::alloc::vec::Vec<UnreachableGateway>,
+}
 /// Current traffic. Rates are averages over the last 10 seconds.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct TrafficRates {
@@ -11763,6 +11812,34 @@ pub mod sessions_client {
                 .insert(GrpcMethod::new("warren.v1.Sessions", "Terminate"));
             self.inner.unary(req, path, codec).await
         }
+        /// Terminate matching sessions
+        ///
+        /// Terminates the open sessions on all gateways that match every given filter. At least one filter is required. Callers
+        /// can connect again, unless their access is removed or locked.
+        pub async fn batch_terminate(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BatchTerminateSessionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BatchTerminateSessionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Sessions/BatchTerminate",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Sessions", "BatchTerminate"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -11803,6 +11880,17 @@ pub mod sessions_server {
             request: tonic::Request<super::TerminateSessionRequest>,
         ) -> std::result::Result<
             tonic::Response<super::TerminateSessionResponse>,
+            tonic::Status,
+        >;
+        /// Terminate matching sessions
+        ///
+        /// Terminates the open sessions on all gateways that match every given filter. At least one filter is required. Callers
+        /// can connect again, unless their access is removed or locked.
+        async fn batch_terminate(
+            &self,
+            request: tonic::Request<super::BatchTerminateSessionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BatchTerminateSessionsResponse>,
             tonic::Status,
         >;
     }
@@ -12003,6 +12091,51 @@ pub mod sessions_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TerminateSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Sessions/BatchTerminate" => {
+                    #[allow(non_camel_case_types)]
+                    struct BatchTerminateSvc<T: Sessions>(pub Arc<T>);
+                    impl<
+                        T: Sessions,
+                    > tonic::server::UnaryService<super::BatchTerminateSessionsRequest>
+                    for BatchTerminateSvc<T> {
+                        type Response = super::BatchTerminateSessionsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::BatchTerminateSessionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Sessions>::batch_terminate(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BatchTerminateSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

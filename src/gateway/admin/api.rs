@@ -9,7 +9,7 @@ use warren_gateway_config::{config::GatewayConfig, setup::Ca};
 use warren_identity::TokenKey;
 use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry};
 
-use crate::{audit::AuditRecorder, auth::Actor, context::AdminContext};
+use crate::{audit::AuditRecorder, auth::Actor, context::AdminContext, peers::forward::FanoutContext};
 
 pub(crate) mod access_choice;
 pub(crate) mod config_editor;
@@ -31,6 +31,8 @@ pub(crate) struct ScopedApi {
     pub(crate) store: ScopedStore,
     /// Collects details for the request's audit entry.
     pub(crate) audit: AuditRecorder,
+    /// Set if the request may query peer gateways.
+    pub(crate) fanout: Option<FanoutContext>,
 }
 
 /// The gateway components that handlers may use directly. The store and the session log are missing on
@@ -79,6 +81,7 @@ impl ScopedApi {
             },
             store: ScopedStore::new(context, user.scope.clone()),
             audit: AuditRecorder::default(),
+            fanout: None,
         }
     }
 }

@@ -11,7 +11,7 @@ use warren_store::audit_writer::{MAYBE_APPLIED_LINE, client_address, with_client
 
 use crate::{
     api::ScopedApi, audit::AuditRecorder, auth::Actor, error::Problem, framing::MAX_REQUEST_BYTES,
-    preauth_limits::ApiState,
+    peers::forward::FanoutContext, preauth_limits::ApiState,
 };
 
 mod agents;
@@ -76,7 +76,8 @@ struct AdminServices {
 impl AdminServices {
     /// Returns the API as seen by the user that the auth middleware identified.
     fn scoped_api<T>(&self, request: &Request<T>) -> Result<ScopedApi, Status> {
-        Ok(ScopedApi::new(&self.state.context, &Actor::from_request(request)?))
+        let api = ScopedApi::new(&self.state.context, &Actor::from_request(request)?);
+        Ok(ScopedApi { fanout: FanoutContext::from_request(request), ..api })
     }
 
     /// Runs a mutating request and writes its audit entry. The change runs in its own task, so a client that

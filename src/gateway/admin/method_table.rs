@@ -17,6 +17,8 @@ pub(super) struct MethodSpec {
     pub(super) target: Option<RoutingTarget>,
     /// Whether the request is sent to all gateways, each of which has part of the result.
     pub(super) fans_out: bool,
+    /// Whether the method asks all gateways for the sessions that it leaves on an old target.
+    pub(super) counts_sessions: bool,
     /// Whether the method can change state.
     pub(super) is_mutating: bool,
 }
@@ -32,7 +34,7 @@ pub(super) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(super) static METHODS: [MethodSpec; 76] = [
+pub(super) static METHODS: [MethodSpec; 77] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
@@ -60,7 +62,7 @@ pub(super) static METHODS: [MethodSpec; 76] = [
     operator_method("Resources/Create").routed_by(RoutingTarget::Group),
     viewer_method("Resources/List").routed_by(RoutingTarget::Group),
     viewer_method("Resources/Get").routed_by(RoutingTarget::Group),
-    operator_method("Resources/Update").routed_by(RoutingTarget::Group),
+    operator_method("Resources/Update").routed_by(RoutingTarget::Group).counting_sessions(),
     operator_method("Resources/Delete").routed_by(RoutingTarget::Group),
     operator_method("Resources/Test").routed_by(RoutingTarget::Group).read_only(),
     admin_method("Tokens/Create"),
@@ -68,15 +70,16 @@ pub(super) static METHODS: [MethodSpec; 76] = [
     admin_method("Tokens/Rotate"),
     admin_method("Tokens/Revoke"),
     viewer_method("Config/Get").routed_by(RoutingTarget::Group),
-    operator_method("Config/Set").routed_by(RoutingTarget::Group),
+    operator_method("Config/Set").routed_by(RoutingTarget::Group).counting_sessions(),
     operator_method("Config/Validate").routed_by(RoutingTarget::Group).read_only(),
     viewer_method("Config/GetHistory").routed_by(RoutingTarget::Group),
-    operator_method("Config/Rollback").routed_by(RoutingTarget::Group),
+    operator_method("Config/Rollback").routed_by(RoutingTarget::Group).counting_sessions(),
     // Each change in a document also needs the permission of the method that makes it on its own.
-    operator_method("Config/Apply").with_min_scope(ScopeLevel::Customer),
+    operator_method("Config/Apply").with_min_scope(ScopeLevel::Customer).counting_sessions(),
     viewer_method("Sessions/List").with_fanout(),
     viewer_method("Sessions/Get").with_fanout(),
     operator_method("Sessions/Terminate").with_fanout(),
+    operator_method("Sessions/BatchTerminate").with_fanout(),
     viewer_method("Traffic/GetOverview").with_fanout(),
     viewer_method("Traffic/GetGroup").with_fanout(),
     viewer_method("Traffic/GetTopology").with_fanout(),
@@ -125,6 +128,7 @@ const fn viewer_method(method: &'static str) -> MethodSpec {
         min_scope: ScopeLevel::Group,
         target: None,
         fans_out: false,
+        counts_sessions: false,
         is_mutating: false,
     }
 }
@@ -149,6 +153,10 @@ impl MethodSpec {
 
     const fn routed_by(self, target: RoutingTarget) -> Self {
         Self { target: Some(target), ..self }
+    }
+
+    const fn counting_sessions(self) -> Self {
+        Self { counts_sessions: true, ..self }
     }
 
     const fn with_fanout(self) -> Self {

@@ -151,6 +151,12 @@ impl Registry {
         })
     }
 
+    /// Returns whether the session may be connected to a target that its resource no longer has.
+    pub(crate) fn is_outdated(&self, session: &SessionRecord) -> bool {
+        let Some(policy) = self.get_group(session.group).map(|group| group.policy()) else { return false };
+        policy.resources.get(&session.resource).is_some_and(|current| !current.has_targets(&session.targets))
+    }
+
     /// Closes all of a group's tunnels and removes the group. Returns the number of tunnels.
     pub fn remove_group(&self, group: GroupId, reason: CloseReason) -> usize {
         let removed = self.inner.groups.write().remove(&group);

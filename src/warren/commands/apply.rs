@@ -76,6 +76,7 @@ pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result
     if !args.dry_run && !response.changes.is_empty() {
         response = send(&api, v1::ApplyRequest { dry_run: false, ..request }).await?;
     }
+    super::sessions::print_outdated_sessions(response.outdated_sessions, None);
     let changes = response.changes.into_iter().map(ChangeView::from).collect();
     format.show(&ApplyReport { dry_run: args.dry_run, changes, pending_groups: response.pending_groups })
 }

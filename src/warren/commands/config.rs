@@ -8,6 +8,7 @@ use warren_api::v1;
 use super::ApiCommand;
 use crate::{
     client::{AdminClient, with_deadline},
+    commands::sessions::print_outdated_sessions,
     output::{OutputFormat, RowList, print_stderr},
     views::{ChangeOutput, ConfigDocumentView, HistoryEntryView},
 };
@@ -130,6 +131,7 @@ pub(crate) async fn run(command: ApiCommand<ConfigCommand>, format: OutputFormat
             let group = target.group.clone();
             let request = v1::RollbackConfigRequest { group, revision, expected_revision: expect_revision };
             let changed = with_deadline(config.rollback(request)).await?;
+            print_outdated_sessions(changed.outdated_sessions, Some(&target.group));
             let message = if changed.revision == revision || before == Some(changed.revision) {
                 format!("No changes made: group {} already matches revision {revision}.", target.group)
             } else {
@@ -176,6 +178,7 @@ async fn set_config(
             print_stderr(format_args!("warning: resource `{}`: {warning}", resource.name));
         }
     }
+    print_outdated_sessions(changed.outdated_sessions, Some(&group));
     let message = format!("Applied the configuration to group {group} (revision {}).", changed.revision);
     format.show_result(&ChangeOutput { id: &group, revision: changed.revision }, message)
 }

@@ -256,6 +256,7 @@ impl ResourceFlags {
 fn show_resource(view: v1::ResourceView, format: OutputFormat) -> anyhow::Result<()> {
     let resource = ResourceDetails::from(view);
     format.show(&resource)?;
+    super::sessions::print_outdated_sessions(resource.outdated_sessions, Some(&resource.group));
     resource.no_auth_warning().iter().flat_map(|warning| warning.lines()).for_each(print_stderr);
     resource.warnings.iter().for_each(|warning| print_stderr(format!("warning: {warning}")));
     if resource.warnings.iter().any(|warning| warning.ends_with(warren_core::target_usage::DEVICE_ADVICE)) {

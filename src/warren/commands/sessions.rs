@@ -1,6 +1,6 @@
 //! `warren sessions`: lists, inspects and terminates sessions.
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use serde::Serialize;
 use warren_api::v1;
@@ -22,18 +22,8 @@ pub(crate) enum SessionsCommand {
     ///
     /// The routing decisions for each session are included in JSON and YAML output.
     List {
-        /// Show only sessions in this group (name or ID)
-        #[arg(long, value_name = "GROUP")]
-        group: Option<String>,
-        /// Show only sessions to this resource
-        #[arg(long, value_name = "NAME")]
-        resource: Option<String>,
-        /// Show only sessions on this agent (name or ID)
-        #[arg(long = "agent", value_name = "AGENT")]
-        agent: Option<String>,
-        /// Show only sessions from this caller (name or address)
-        #[arg(long, value_name = "CALLER")]
-        caller: Option<String>,
+        #[command(flatten)]
+        filter: FilterArgs,
         /// Show only failed or interrupted sessions (implies --all)
         #[arg(long)]
         failed: bool,
@@ -64,11 +54,47 @@ pub(crate) enum SessionsCommand {
         /// Session ID or trace ID
         id: String,
     },
-    /// Terminate a session by resetting the connections to the caller and the target
+    /// Terminate a session, or all open sessions that match filters
+    ///
+    /// The connections to the caller and the target are reset. Callers can connect again; to prevent that, use `warren lock`.
+    #[command(
+        after_help = "Examples:\n  warren sessions terminate 42\n  warren sessions terminate --group site-1 --resource orders --outdated"
+    )]
     Terminate {
         /// Session ID or trace ID
-        id: String,
+        #[arg(conflicts_with_all = ["FilterArgs", "dry_run"], required_unless_present = "FilterArgs")]
+        id: Option<String>,
+        #[command(flatten)]
+        filter: FilterArgs,
+        /// Count the matching sessions, but do not terminate them
+        #[arg(long)]
+        dry_run: bool,
     },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct FilterArgs {
+    /// Only sessions in this group (name or ID)
+    #[arg(long, value_name = "GROUP")]
+    group: Option<String>,
+    /// Only sessions to this resource
+    #[arg(long, value_name = "NAME")]
+    resource: Option<String>,
+    /// Only sessions on this agent (name or ID)
+    #[arg(long = "agent", value_name = "AGENT")]
+    agent: Option<String>,
+    /// Only sessions from this caller (name or address)
+    #[arg(long, value_name = "CALLER")]
+    caller: Option<String>,
+    /// Only sessions whose resource has changed its target or account since they opened
+    #[arg(long)]
+    outdated: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct TerminatedSessions {
+    count: u32,
+    dry_run: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -80,10 +106,7 @@ pub(crate) async fn run(command: ApiCommand<SessionsCommand>, format: OutputForm
     let mut sessions = command.api.connect().await?.sessions();
     match command.subcommand {
         SessionsCommand::List {
-            group,
-            resource,
-            agent,
-            caller,
+            filter: FilterArgs { group, resource, agent, caller, outdated },
             failed,
             since,
             until,
@@ -98,6 +121,7 @@ pub(crate) async fn run(command: ApiCommand<SessionsCommand>, format: OutputForm
                 resource: resource.unwrap_or_default(),
                 agent: agent.unwrap_or_default(),
                 caller: caller.unwrap_or_default(),
+                outdated,
                 failed,
                 since_time: since.and_then(to_api_timestamp),
                 until_time: until.and_then(to_api_timestamp),
@@ -123,7 +147,27 @@ pub(crate) async fn run(command: ApiCommand<SessionsCommand>, format: OutputForm
             }
             format.show(&response.sessions.into_iter().map(SessionView::from).collect::<RowList<_>>())
         }
-        SessionsCommand::Terminate { id } => {
+        SessionsCommand::Terminate { id: None, filter, dry_run } => {
+            let request = v1::BatchTerminateSessionsRequest {
+                group: filter.group.unwrap_or_default(),
+                resource: filter.resource.unwrap_or_default(),
+                agent: filter.agent.unwrap_or_default(),
+                caller: filter.caller.unwrap_or_default(),
+                outdated: filter.outdated,
+                dry_run,
+            };
+            let response = with_deadline(sessions.batch_terminate(request)).await?;
+            let verb = if dry_run { "Would terminate" } else { "Terminated" };
+            let message = format!("{verb} {}.", count_sessions(response.count));
+            format.show_result(&TerminatedSessions { count: response.count, dry_run }, message)?;
+            match response.unreachable.first() {
+                Some(v1::UnreachableGateway { gateway, message }) => {
+                    anyhow::bail!("sessions on gateway {gateway} are not included: {message}")
+                }
+                None => Ok(()),
+            }
+        }
+        SessionsCommand::Terminate { id: Some(id), .. } => {
             with_deadline(sessions.terminate(v1::TerminateSessionRequest { id: id.clone() })).await?;
             format
                 .show_result(&TerminatedSession { terminated: &id }, format_args!("Terminated session {id}."))
@@ -132,4 +176,22 @@ pub(crate) async fn run(command: ApiCommand<SessionsCommand>, format: OutputForm
             format.show(&SessionView::from(with_deadline(sessions.get(v1::GetSessionRequest { id })).await?))
         }
     }
+}
+
+/// Reports the sessions that a change has left on old targets, if there are any. `group` is `None` for all groups.
+pub(crate) fn print_outdated_sessions(count: u32, group: Option<&str>) {
+    if count > 0 {
+        let group = group.map(|group| format!(" --group {group}")).unwrap_or_default();
+        print_stderr(format_args!(
+            "warning: an earlier target or account is still in use by {}",
+            count_sessions(count)
+        ));
+        print_stderr(format_args!(
+            "hint: to end them now, run `warren sessions terminate{group} --outdated`"
+        ));
+    }
+}
+
+fn count_sessions(count: u32) -> String {
+    format!("{count} open session{}", if count == 1 { "" } else { "s" })
 }

@@ -32,6 +32,9 @@ pub(crate) struct ResourceDetails {
     conditions: Vec<ConditionView>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) warnings: Vec<String>,
+    /// The sessions that an update has left on an earlier target.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(crate) outdated_sessions: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -41,6 +44,10 @@ enum GatewayAuth {
     SourceNetwork,
     Token,
     Unknown,
+}
+
+const fn is_zero(count: &u32) -> bool {
+    *count == 0
 }
 
 impl From<v1::ResourceView> for ResourceDetails {
@@ -66,6 +73,7 @@ impl From<v1::ResourceView> for ResourceDetails {
             pending_agents: view.pending_agents,
             problems: view.problems,
             warnings: view.warnings,
+            outdated_sessions: view.outdated_sessions,
         }
     }
 }

@@ -16,6 +16,7 @@ pub(crate) struct SessionView {
     caller_name: Option<String>,
     agent_id: Option<String>,
     agent_name: Option<String>,
+    targets: Vec<String>,
     opened: DisplayTime,
     closed: DisplayTime,
     bytes_to_target: u64,
@@ -59,6 +60,7 @@ impl From<v1::Session> for SessionView {
             caller_name: non_empty(session.caller_name),
             agent_id: non_empty(session.agent_id),
             agent_name: non_empty(session.agent_name),
+            targets: session.targets,
             opened: DisplayTime::from(session.start_time),
             closed: DisplayTime::from(session.end_time),
             bytes_to_target: session.bytes_to_target,
@@ -133,6 +135,9 @@ impl View for SessionView {
             None => self.caller_address.clone(),
         };
         page.field("caller", caller);
+        if !self.targets.is_empty() {
+            page.field("target", self.targets.join(" or "));
+        }
         let agent = match (&self.agent_name, &self.agent_id) {
             (Some(name), Some(id)) => format!("{name} ({id})"),
             (_, id) => id.clone().unwrap_or_else(|| "none".into()),

@@ -284,7 +284,7 @@ async fn change_settings(
         Ok(vec![Setting::Agent(agent, change(config, config.member_settings(agent))?)])
     };
     let outcome = ConfigEditor::new(api, group, actor).run(&changes).await?;
-    Ok(ChangeResponse { revision: outcome.config.revision() })
+    Ok(ChangeResponse { revision: outcome.config.revision(), outdated_sessions: 0 })
 }
 
 pub(crate) async fn find_unrevoked_agent(

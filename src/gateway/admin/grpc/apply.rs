@@ -67,7 +67,7 @@ pub(super) async fn dry_run(
     match load_and_plan(state, actor, "document", request).await?.1.map(|(plan, _)| plan) {
         Ok(SetupPlan { steps, groups, .. }) => {
             let pending_groups = list_pending_groups(&state.context.registry, groups);
-            Ok(ApplyResponse { changes: merge_changes(steps), errors: Vec::new(), pending_groups })
+            Ok(ApplyResponse { changes: merge_changes(steps), pending_groups, ..ApplyResponse::default() })
         }
         Err(error) => {
             let errors = error.problems.into_iter().map(error_to_proto).collect();
@@ -104,7 +104,7 @@ pub(crate) async fn run(
     wait_for_pending_changes(state, declared, online).await;
     let pending_groups = list_pending_groups(&state.context.registry, groups);
     create_callers_or_none(state, actor, generated).await?;
-    Ok(ApplyResponse { changes: merge_changes(steps), errors: Vec::new(), pending_groups })
+    Ok(ApplyResponse { changes: merge_changes(steps), pending_groups, ..ApplyResponse::default() })
 }
 
 /// Reads the current state, and plans the document against it on a worker thread.

@@ -6,9 +6,10 @@ use tonic::{Request, Response};
 use warren_api::{
     time,
     v1::{
-        ApplyRequest, ApplyResponse, ChangeResponse, ConfigDocument, ConfigHistory, GetConfigHistoryRequest,
-        GetConfigRequest, HistoryEntry, RollbackConfigRequest, SetConfigRequest, ValidateConfigRequest,
-        ValidateConfigResponse, config_server::Config,
+        AppliedChange, ApplyRequest, ApplyResponse, ChangeAction, ChangeResponse, ConfigDocument,
+        ConfigHistory, GetConfigHistoryRequest, GetConfigRequest, HistoryEntry, ObjectKind,
+        RollbackConfigRequest, SetConfigRequest, ValidateConfigRequest, ValidateConfigResponse,
+        config_server::Config,
     },
 };
 use warren_core::{
@@ -19,7 +20,10 @@ use warren_core::{
 };
 use warren_store::{GroupRecord, repository::group_states::HistoryRecord};
 
-use super::{AdminServices, RpcResult, apply};
+use super::{
+    AdminServices, RpcResult, apply,
+    sessions::batch::{count_left_behind, count_outdated},
+};
 use crate::{
     api::{
         ScopedApi,
@@ -72,11 +76,13 @@ impl Config for AdminServices {
                             Err(Problem { field: Some("document".into()), message, ..problem })
                         }
                     };
+                let before = api.routing_table(&group);
                 let outcome = ConfigEditor::new(&api, &group, &actor)
                     .expecting(params.expected_revision)
                     .run(&changes)
                     .await?;
-                Ok(ChangeResponse { revision: outcome.config.revision() })
+                let outdated_sessions = count_left_behind(&api, &group, &before).await;
+                Ok(ChangeResponse { revision: outcome.config.revision(), outdated_sessions })
             };
         self.run_audited_change(request, "config.set", apply, |params| params.group.clone()).await
     }
@@ -142,11 +148,13 @@ impl Config for AdminServices {
             let changes = |config: &SignedConfig| {
                 Ok(settings_of_document(config, &document, &api.context.config.ingress))
             };
+            let before = api.routing_table(&group);
             let outcome = ConfigEditor::new(&api, &group, &actor)
                 .expecting(params.expected_revision)
                 .run(&changes)
                 .await?;
-            Ok(ChangeResponse { revision: outcome.config.revision() })
+            let outdated_sessions = count_left_behind(&api, &group, &before).await;
+            Ok(ChangeResponse { revision: outcome.config.revision(), outdated_sessions })
         };
         let subject =
             |params: &RollbackConfigRequest| format!("{} to revision {}", params.group, params.revision);
@@ -159,8 +167,15 @@ impl Config for AdminServices {
             let actor = Actor::from_request(&request)?;
             return Ok(Response::new(apply::dry_run(&state, &actor, request.get_ref()).await?));
         }
-        let run = |_, actor: Actor, params: ApplyRequest| async move {
-            apply::run(&state, &actor, "document", &params).await
+        let run = |api: ScopedApi, actor: Actor, params: ApplyRequest| async move {
+            let mut response = apply::run(&state, &actor, "document", &params).await?;
+            let is_updated_resource = |change: &AppliedChange| {
+                change.kind() == ObjectKind::Resource && change.action() == ChangeAction::Update
+            };
+            if response.changes.iter().any(is_updated_resource) {
+                response.outdated_sessions = count_outdated(&api, String::new()).await;
+            }
+            Ok(response)
         };
         let subject = |params: &ApplyRequest| if params.prune { "with prune" } else { "" }.to_owned();
         self.run_audited_change(request, "config.apply", run, subject).await

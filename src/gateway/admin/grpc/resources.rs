@@ -40,7 +40,7 @@ use crate::{
     },
     auth::Actor,
     error::Problem,
-    grpc::callers::endpoints::resource_host_name,
+    grpc::{callers::endpoints::resource_host_name, sessions::batch::count_left_behind},
     validate,
 };
 
@@ -154,7 +154,7 @@ impl Resources for AdminServices {
             if let Some(address) = address {
                 api.audit.record_old_value(format_args!("listen {address}"));
             }
-            Ok(ChangeResponse { revision: outcome.config.revision() })
+            Ok(ChangeResponse { revision: outcome.config.revision(), outdated_sessions: 0 })
         };
         let subject = |params: &DeleteResourceRequest| format!("{}/{}", params.group, params.name);
         self.run_audited_change(request, "resources.delete", apply, subject).await
@@ -259,6 +259,7 @@ async fn update_resource(
     let ingress = &api.context.config.ingress;
     let changes = |config: &SignedConfig| Ok(vec![updated_resource(config, &name, &request, ingress)?]);
     let mut config = api.read_config(&group).await?;
+    let before = api.routing_table(&group);
     let is_unchanged = changes(&config)? == [config.setting(&SettingKey::Resource(name.clone()))];
     if is_unchanged && metadata.is_some() {
         // Metadata needs no quorum.
@@ -271,7 +272,8 @@ async fn update_resource(
     if let Some(update) = &metadata {
         update_resource_metadata(api, &group, &name, update).await?;
     }
-    describe_resource(api, group, &config, &name).await
+    let outdated_sessions = count_left_behind(api, &group, &before).await;
+    Ok(ResourceView { outdated_sessions, ..describe_resource(api, group, &config, &name).await? })
 }
 
 async fn describe_resource(

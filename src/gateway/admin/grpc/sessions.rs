@@ -9,8 +9,9 @@ use std::{
 use tokio::task::yield_now;
 use tonic::{Code, Request, Response};
 use warren_api::v1::{
-    GetSessionRequest, ListSessionsRequest, ListSessionsResponse, Session, TerminateSessionRequest,
-    TerminateSessionResponse, sessions_server::Sessions,
+    BatchTerminateSessionsRequest, BatchTerminateSessionsResponse, GetSessionRequest, ListSessionsRequest,
+    ListSessionsResponse, Session, TerminateSessionRequest, TerminateSessionResponse,
+    sessions_server::Sessions,
 };
 use warren_core::{
     id::{AgentId, GroupId},
@@ -30,6 +31,7 @@ use crate::{
     validate,
 };
 
+pub(super) mod batch;
 mod convert;
 mod counts;
 mod cursor;
@@ -172,6 +174,23 @@ impl Sessions for AdminServices {
         };
         self.run_audited_change(request, "sessions.terminate", apply, |params| params.id.clone()).await
     }
+
+    async fn batch_terminate(
+        &self,
+        request: Request<BatchTerminateSessionsRequest>,
+    ) -> RpcResult<BatchTerminateSessionsResponse> {
+        if request.get_ref().dry_run {
+            return Ok(Response::new(
+                batch::terminate(&self.scoped_api(&request)?, "", request.get_ref()).await?,
+            ));
+        }
+        let apply = |api: ScopedApi, Actor(user): Actor, params| async move {
+            let response = batch::terminate(&api, &user.label(), &params).await?;
+            api.audit.record_old_value(format_args!("{} sessions", response.count));
+            Ok(response)
+        };
+        self.run_audited_change(request, "sessions.batch-terminate", apply, batch::describe_filters).await
+    }
 }
 
 async fn group_names(api: &ScopedApi) -> Result<BTreeMap<GroupId, String>, Problem> {
@@ -198,6 +217,7 @@ async fn build_session_filter(
         },
         member: resolve_agent_filter(api, &request.agent).await?,
         caller: (!request.caller.is_empty()).then(|| CallerFilter::new(&request.caller)),
+        outdated_in: request.outdated.then(|| api.context.registry.clone()),
         failed: request.failed,
         since: (since_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(since_ms)),
         until: (until_ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(until_ms)),

@@ -58,6 +58,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 #[derive(Clone)]
 pub(crate) struct FanoutContext(pub(crate) Parts);
 
+impl std::fmt::Debug for FanoutContext {
+    /// Omits the headers, which include the token.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("FanoutContext").finish_non_exhaustive()
+    }
+}
+
 impl FanoutContext {
     /// Returns `None` if the request is not to be sent to peer gateways.
     pub(crate) fn from_request<M>(request: &tonic::Request<M>) -> Option<Self> {
@@ -88,7 +95,7 @@ pub(crate) async fn forward_middleware(
     let Some(spec) = method_table::find_spec(auth::method_name(request.uri())) else {
         return next.run(request).await;
     };
-    if spec.fans_out && !is_forwarded && !peers.is_standalone() {
+    if (spec.fans_out && !is_forwarded || spec.counts_sessions) && !peers.is_standalone() {
         let (mut head, body) = request.into_parts();
         let fanout = FanoutContext(head.clone());
         head.extensions.insert(fanout);

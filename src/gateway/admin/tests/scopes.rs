@@ -252,6 +252,9 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         }
         "Sessions/Get" => GetSessionRequest { id: session }.encode_to_vec(),
         "Sessions/Terminate" => TerminateSessionRequest { id: session }.encode_to_vec(),
+        "Sessions/BatchTerminate" => {
+            BatchTerminateSessionsRequest { group, ..Default::default() }.encode_to_vec()
+        }
         "Users/Create" => {
             let (name, role) = ("eve".into(), v1::UserRole::Admin.into());
             CreateUserRequest { name, role, group: non_empty_or(group, "-"), ..Default::default() }

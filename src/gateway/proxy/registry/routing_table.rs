@@ -89,6 +89,10 @@ impl RoutedResource {
         self.replaced.as_deref().filter(|_| is_old_serving).unwrap_or(&self.resource)
     }
 
+    pub fn has_targets(&self, targets: &[String]) -> bool {
+        targets.iter().all(|target| self.targets.contains(target))
+    }
+
     pub(super) fn serving_targets(&self, installed: Revision) -> Arc<[String]> {
         let serving = self.serving(installed);
         if std::ptr::eq(serving, &self.resource) {

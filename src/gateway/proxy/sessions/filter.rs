@@ -13,6 +13,7 @@ use warren_core::{
 };
 
 use super::{SessionRecord, TextSearch};
+use crate::registry::Registry;
 
 /// Selects sessions. A field that is `None` matches any session.
 #[derive(Debug, Clone, Default)]
@@ -21,6 +22,8 @@ pub struct SessionFilter {
     pub resource: Option<Name>,
     pub member: Option<AgentId>,
     pub caller: Option<CallerFilter>,
+    /// Only sessions with a target that their resource no longer has in this registry.
+    pub outdated_in: Option<Registry>,
     /// Only sessions that failed to open or were reset, other than by their caller.
     pub failed: bool,
     /// Only sessions that started at or after this time.
@@ -60,6 +63,7 @@ impl SessionFilter {
             && (!self.failed || record.outcome.is_failure())
             && self.until.is_none_or(|until| record.opened < until)
             && self.outcome.as_deref().is_none_or(|outcome| outcome == record.outcome.as_str())
+            && self.outdated_in.as_ref().is_none_or(|registry| registry.is_outdated(record))
             && self.text.matches(record)
     }
 

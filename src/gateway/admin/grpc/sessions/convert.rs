@@ -31,6 +31,7 @@ impl GatewayHandles {
             caller_name: record.caller_name.map(|name| name.to_string()).unwrap_or_default(),
             agent_id: record.member.map(|member| member.to_string()).unwrap_or_default(),
             agent_name: record.member_name,
+            targets: record.targets.to_vec(),
             start_time: to_timestamp(record.opened),
             end_time: record.closed.and_then(to_timestamp),
             bytes_to_target: record.bytes_up,

@@ -1,0 +1,70 @@
+//! Terminates or counts the open sessions that match a filter, on all gateways.
+
+use axum::http::Uri;
+use warren_api::v1::{BatchTerminateSessionsRequest, BatchTerminateSessionsResponse, ListSessionsRequest};
+use warren_proxy::{registry::RoutingTable, sessions::SessionFilter};
+use warren_store::GroupRecord;
+
+use super::build_session_filter;
+use crate::{api::ScopedApi, error::Problem, peers::fanout::unreachable_gateways};
+
+const GRPC_PATH: &str = "/warren.v1.Sessions/BatchTerminate";
+
+pub(super) async fn terminate(
+    api: &ScopedApi,
+    user: &str,
+    request: &BatchTerminateSessionsRequest,
+) -> Result<BatchTerminateSessionsResponse, Problem> {
+    if describe_filters(request).is_empty() {
+        return Err(Problem::invalid(
+            "set at least one of `group`, `resource`, `agent`, `caller` and `outdated`",
+        ));
+    }
+    let BatchTerminateSessionsRequest { group, resource, agent, caller, outdated, dry_run } = request.clone();
+    let list = ListSessionsRequest { group, resource, agent, caller, outdated, ..Default::default() };
+    let filter = SessionFilter { limit: usize::MAX, ..build_session_filter(api, &list).await? };
+    let (sessions, _) = api.store.sessions(filter).await?;
+    let detail = format!("terminated by {user}");
+    let mut response = BatchTerminateSessionsResponse::default();
+    // A forwarded session counts at the gateway that knows its agent.
+    for session in sessions.iter().filter(|session| session.member.is_some()) {
+        response.count += u32::from(dry_run || api.context.registry.reset_session(session, &detail));
+    }
+    if let Some(mut fanout) = api.fanout.clone() {
+        fanout.0.uri = Uri::from_static(GRPC_PATH);
+        let add = |_, peer: BatchTerminateSessionsResponse| response.count += peer.count;
+        let failures = api.query_all_peers(&fanout, request, add).await?;
+        response.unreachable = unreachable_gateways(failures);
+    }
+    Ok(response)
+}
+
+/// Returns the number of sessions that a change has left on old targets. `before` is the group's table before it.
+pub(in crate::grpc) async fn count_left_behind(
+    api: &ScopedApi,
+    group: &GroupRecord,
+    before: &RoutingTable,
+) -> u32 {
+    let after = api.routing_table(group);
+    let mut kept = before.resources.iter().filter_map(|(name, old)| Some((old, after.resources.get(name)?)));
+    if kept.all(|(old, new)| new.has_targets(&old.targets)) {
+        return 0;
+    }
+    count_outdated(api, group.id.to_string()).await
+}
+
+/// Counts the outdated sessions of a group, or of all groups if `group` is empty. The change that they have missed has
+/// succeeded, so errors are ignored.
+pub(in crate::grpc) async fn count_outdated(api: &ScopedApi, group: String) -> u32 {
+    let request =
+        BatchTerminateSessionsRequest { group, outdated: true, dry_run: true, ..Default::default() };
+    Box::pin(terminate(api, "", &request)).await.map_or(0, |response| response.count)
+}
+
+pub(super) fn describe_filters(request: &BatchTerminateSessionsRequest) -> String {
+    let BatchTerminateSessionsRequest { group, resource, agent, caller, outdated, .. } = request;
+    let named = [("group", group), ("resource", resource), ("agent", agent), ("caller", caller)];
+    let set =
+        named.into_iter().filter(|(_, value)| !value.is_empty()).map(|(key, value)| format!("{key} {value}"));
+    set.chain(outdated.then(|| "outdated".to_owned())).collect::<Vec<_>>().join(", ")
+}
