@@ -5,7 +5,7 @@ use clap::{Args, Parser, Subcommand};
 use crate::{
     commands::{
         ApiCommand, agents, apply, audit, ca, callers, completion, config, connect, contexts, customers,
-        doctor, drill, events, groups, import, login, man, notifications, readiness_probe, recover,
+        doctor, drill, events, groups, import, locks, login, man, notifications, readiness_probe, recover,
         resources, secrets, sessions, site_key, status, tokens, top, users, version, webhooks, whoami,
     },
     demo::DemoArgs,
@@ -116,6 +116,13 @@ pub(crate) enum CliCommand {
     Import(import::ImportArgs),
     /// Inspect sessions and how they were routed
     Sessions(ApiCommand<sessions::SessionsCommand>),
+    /// Suspend access to a resource, group or customer, or by a caller
+    ///
+    /// Open sessions end, and new ones are refused until you run `warren unlock`. A lock changes no config or token, and
+    /// needs neither quorum nor an agent.
+    Lock(locks::LockArgs),
+    /// Resume access after `warren lock`
+    Unlock(ApiCommand<locks::Target>),
     /// Manage users of the admin API
     Users(ApiCommand<users::UsersCommand>),
     /// Manage callers (the clients allowed to use resources)

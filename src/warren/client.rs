@@ -65,6 +65,7 @@ service_clients! {
     traffic: traffic_client::TrafficClient;
     users: users_client::UsersClient;
     callers: callers_client::CallersClient;
+    locks: locks_client::LocksClient;
     secrets: secrets_client::SecretsClient;
     notifications: notifications_client::NotificationsClient;
     webhooks: webhooks_client::WebhooksClient;

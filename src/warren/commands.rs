@@ -19,6 +19,7 @@ pub(crate) mod drill;
 pub(crate) mod events;
 pub(crate) mod groups;
 pub(crate) mod import;
+pub(crate) mod locks;
 pub(crate) mod login;
 pub(crate) mod man;
 mod metadata_flags;

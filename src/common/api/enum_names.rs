@@ -47,6 +47,7 @@ api_enums!(
     DeliveryState,
     GroupState,
     HealthStatus,
+    LockKind,
     MemberRole,
     ObjectKind,
     ReceiverType,

@@ -108,6 +108,10 @@ id!(
 );
 
 id!(
+    /// A lock, which suspends access until it is removed.
+    LockId, "lck", "lock"
+);
+id!(
     /// An endpoint that receives lifecycle events.
     WebhookId, "whk", "a webhook"
 );

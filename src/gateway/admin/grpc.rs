@@ -24,6 +24,7 @@ mod gateways;
 mod groups;
 pub(crate) mod health_reflection;
 mod lifecycle_events;
+mod locks;
 mod notifications;
 pub(crate) mod resources;
 mod secrets;
@@ -59,6 +60,7 @@ pub(crate) fn mount(routes: Routes, state: &ApiState) -> Routes {
         gateways_server::GatewaysServer,
         users_server::UsersServer,
         callers_server::CallersServer,
+        locks_server::LocksServer,
         secrets_server::SecretsServer,
         notifications_server::NotificationsServer,
         webhooks_server::WebhooksServer,

@@ -34,7 +34,7 @@ pub(super) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(super) static METHODS: [MethodSpec; 77] = [
+pub(super) static METHODS: [MethodSpec; 80] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
@@ -98,6 +98,9 @@ pub(super) static METHODS: [MethodSpec; 77] = [
     viewer_method("Callers/List"),
     viewer_method("Callers/Get"),
     operator_method("Callers/Delete"),
+    operator_method("Locks/Create"),
+    viewer_method("Locks/List"),
+    operator_method("Locks/Delete"),
     operator_method("Secrets/Set").routed_by(RoutingTarget::Group),
     viewer_method("Secrets/List").routed_by(RoutingTarget::Group),
     operator_method("Secrets/Delete").routed_by(RoutingTarget::Group),

@@ -38,6 +38,7 @@ mod group;
 mod health;
 mod health_registry;
 mod inbound_pacing;
+mod locks;
 mod remote_agents;
 mod report_budget;
 mod routing;
@@ -56,6 +57,7 @@ pub use health::{
 };
 use health_registry::GatewayHealthFacts;
 pub use health_registry::{ConditionSubject, ConditionsBySubject, HealthRegistry, PortErrors};
+pub(crate) use locks::GroupLocks;
 pub use remote_agents::{RemoteAgent, RemoteAgents, describe_local_agents};
 pub(crate) use report_budget::ReportBudget;
 pub(crate) use routing::{AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult};
@@ -78,6 +80,7 @@ struct RegistryInner {
     arrivals: Mutex<BTreeSet<AgentId>>,
     last_tunnel_id: AtomicU64,
     health: GatewayHealthFacts,
+    locks: locks::LockTable,
     /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
     signer: OnceLock<Arc<TokenKey>>,

@@ -80,7 +80,7 @@ const fn auto_increment_table(
     TableSchema { name, order: "number", columns, has_sequence: true }
 }
 
-static TABLES: [TableSchema; 22] = [
+static TABLES: [TableSchema; 23] = [
     table("settings", "key", &[("key", Text), ("value", Text)]),
     table(
         "customers",
@@ -228,6 +228,7 @@ static TABLES: [TableSchema; 22] = [
             ("labels", Text),
         ],
     ),
+    table("locks", "id", &[("id", Text), ("record", Text)]),
     table(
         "listeners",
         "address",

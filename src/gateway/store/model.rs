@@ -11,6 +11,7 @@ mod caller;
 mod dedicated_port;
 mod idempotency;
 mod lifecycle_event;
+mod lock;
 mod revocation;
 mod scope;
 mod user;
@@ -24,6 +25,7 @@ pub use lifecycle_event::{
     EventFilter, EventId, EventIdError, EventRecord, EventSubject, GroupSubjects, LifecycleChange,
     LifecycleState, NewEvent,
 };
+pub use lock::{LockRecord, LockTarget};
 pub use revocation::{Credential, Revocation};
 pub use scope::{GroupRef, Scope, ScopeLevel};
 pub use user::{Creator, PreviousToken, UserRecord, UserRole, UserRoleError, UserToken};

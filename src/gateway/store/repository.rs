@@ -20,6 +20,7 @@ pub mod idempotency_keys;
 pub mod leases;
 pub mod lifecycle_events;
 pub mod listeners;
+pub mod locks;
 mod metadata;
 pub mod notifier;
 pub mod registration_tokens;
@@ -57,6 +58,11 @@ impl Store {
     /// The listen addresses that resources have, or used to have.
     pub fn listeners(&self) -> listeners::ListenerRepository<'_> {
         listeners::ListenerRepository { db: &self.database }
+    }
+
+    /// The locks of customers, groups, resources and callers.
+    pub fn locks(&self) -> locks::LockRepository<'_> {
+        locks::LockRepository { db: &self.database }
     }
 
     /// Enrolled agents and their revocations.

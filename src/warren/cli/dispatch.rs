@@ -10,8 +10,8 @@ use crate::serve::agent as run_agent;
 use crate::{
     commands::{
         agents, apply, audit, ca, callers, completion, config, connect, contexts, customers, doctor, drill,
-        events, groups, import, login, man, notifications, readiness_probe, recover, resources, secrets,
-        sessions, site_key, status, tokens, top, users, version, webhooks, whoami,
+        events, groups, import, locks, login, man, notifications, readiness_probe, recover, resources,
+        secrets, sessions, site_key, status, tokens, top, users, version, webhooks, whoami,
     },
     demo, install,
     output::{OutputFormat, print_stderr},
@@ -92,6 +92,8 @@ async fn run_client_command(command: CliCommand, format: OutputFormat) -> anyhow
         CliCommand::Apply(args) => Box::pin(apply::run(args, format)).await,
         CliCommand::Import(args) => import::run(&args, format),
         CliCommand::Sessions(args) => sessions::run(args, format).await,
+        CliCommand::Lock(args) => locks::lock(args, format).await,
+        CliCommand::Unlock(args) => locks::unlock(args, format).await,
         CliCommand::Users(args) => users::run(args, format).await,
         CliCommand::Callers(args) => callers::run(args, format).await,
         CliCommand::S3Keys(args) => connect::s3_keys(args, format).await,

@@ -9,7 +9,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Get started", &["demo", "login", "status"]),
     ("Run", &["gateway", "agent", "ca", "site-key"]),
     ("Manage sites", &["groups", "agents", "tokens", "resources", "secrets", "config", "apply", "import"]),
-    ("Manage access", &["customers", "users", "callers"]),
+    ("Manage access", &["customers", "users", "callers", "lock", "unlock"]),
     ("Connect", &["connect", "s3-keys"]),
     ("Monitor", &["top", "sessions", "events", "audit", "notifications", "webhooks"]),
     ("Troubleshoot", &["doctor", "probe", "drill", "recover"]),

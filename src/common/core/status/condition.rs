@@ -207,6 +207,8 @@ condition_kinds! {
         NoAgentsServing: Critical "no_agents_serving", "no agent is serving sessions",
             "repair at least one agent, starting with the conditions that it shows",
             "warren agents list --group {group}";
+        GroupLocked: Warning "group_locked", "locked by an operator: all sessions are refused",
+            "unlock the group or its customer when access should resume", "warren lock list";
         ConfigRolledBack: Warning "config_rolled_back", "config went back in time",
             "wait for the gateway to restore the newest config; if the gateway's store is unavailable, repair it first";
         ConfigConflict: Warning "config_conflict", "a restore led to conflicting changes, and the later ones were kept",
@@ -223,6 +225,8 @@ condition_kinds! {
             "start the group's agents; the changes take effect as soon as the group has quorum";
     }
     Resource {
+        ResourceLocked: Warning "resource_locked", "locked by an operator: all sessions are refused",
+            "unlock the resource when access should resume", "warren unlock resource {group}/{subject}";
         PortUnavailable: Critical "port_unavailable", "port is not listening",
             "stop the process that holds the port, or move the resource to another port; the gateway keeps \
              retrying";

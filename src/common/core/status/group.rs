@@ -82,6 +82,8 @@ health_reasons! {
     NoTunnel: Down "no_tunnel",
     NoMembers: Down "group_empty",
     NoAgentsServing { members }: Down "no_agents_serving",
+    /// The agents may be healthy, but callers cannot use them.
+    Locked: Degraded "group_locked",
     NoQuorum: Degraded "no_quorum",
     ConfigRolledBack: Degraded "config_rolled_back",
     /// The ports of these resources are not listening on some gateway.
@@ -111,6 +113,7 @@ impl fmt::Display for GroupHealthReason {
                 write!(f, "0 of {} available", pluralize(*members, "agent", "agents"))
             }
             Self::NoQuorum => write!(f, "no quorum: sessions continue, but config changes are rejected"),
+            Self::Locked => f.write_str(ConditionKind::GroupLocked.summary()),
             Self::ConfigRolledBack => f.write_str(ConditionKind::ConfigRolledBack.summary()),
             Self::PortsUnavailable { resources } => write!(f, "{} not listening", are(*resources)),
             Self::ResourcesUnreachable { resources } => write!(f, "{} unavailable", are(*resources)),
@@ -228,6 +231,7 @@ fn worst_reason(observed: &GroupObservations) -> GroupHealthReason {
     let needs_failover = expected != 1;
     match serving {
         0 => GroupHealthReason::NoAgentsServing { members },
+        _ if observed.raised.contains(ConditionKind::GroupLocked) => GroupHealthReason::Locked,
         _ if !observed.quorum => GroupHealthReason::NoQuorum,
         _ if observed.raised.contains(ConditionKind::ConfigRolledBack) => GroupHealthReason::ConfigRolledBack,
         _ if observed.unavailable_ports > 0 => {

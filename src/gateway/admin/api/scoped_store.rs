@@ -13,7 +13,8 @@ use warren_core::{
 use warren_proxy::sessions::{SessionCounts, SessionFilter, SessionLog, SessionRecord};
 use warren_store::{
     AgentRecord, AuditFilter, AuditRecord, CallerRecord, CustomerRecord, EventFilter, EventRecord,
-    GatewayRecord, GroupRecord, Result, Scope, Store, TokenRecord, UserRecord, WebhookRecord,
+    GatewayRecord, GroupRecord, LockRecord, LockTarget, Result, Scope, Store, TokenRecord, UserRecord,
+    WebhookRecord,
 };
 
 use super::{resource_metadata::ResourceMetadata, scoped_traffic::ScopedTraffic};
@@ -116,6 +117,20 @@ impl ScopedStore {
         let mut callers = self.store.callers().list().await?;
         callers.retain(|caller| self.scope.contains(&caller.scope));
         Ok(callers)
+    }
+
+    /// Lists the locks of the targets in the scope, and that of a group's customer.
+    pub(crate) async fn locks(&self) -> Result<Vec<LockRecord>> {
+        let mut locks = self.store.locks().list().await?;
+        locks.retain(|lock| match (&self.scope, &lock.target) {
+            (Scope::All, _) => true,
+            (Scope::Customer(own), _) => lock.customer == Some(own.id),
+            (Scope::Group(own), LockTarget::Customer(id)) => {
+                own.customer.as_ref().is_some_and(|own| own.id == *id)
+            }
+            (Scope::Group(own), _) => lock.group == Some(own.id),
+        });
+        Ok(locks)
     }
 
     pub(crate) async fn webhooks(&self) -> Result<Vec<WebhookRecord>> {

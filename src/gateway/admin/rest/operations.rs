@@ -20,7 +20,7 @@ const HTTP_METHODS: [(&str, Method); 5] = [
 ];
 
 /// The required fields of each method, which proto3 cannot express.
-const REQUIRED_FIELDS: [(&str, &[&str]); 16] = [
+const REQUIRED_FIELDS: [(&str, &[&str]); 17] = [
     ("Customers/Create", &["name"]),
     ("Groups/Create", &["name"]),
     ("Agents/SetAdminState", &["admin_state"]),
@@ -35,6 +35,7 @@ const REQUIRED_FIELDS: [(&str, &[&str]); 16] = [
     ("Users/Create", &["name", "role"]),
     ("Callers/Create", &["name", "allow"]),
     ("Callers/Update", &["allow"]),
+    ("Locks/Create", &["kind", "target"]),
     ("Secrets/Set", &["sealed_value"]),
     ("Webhooks/Create", &["url"]),
 ];

@@ -142,7 +142,11 @@ impl Tenant {
                 .find(|known| known.id.to_string() == self.ids.webhook)
                 .map(|known| (known.url, known.secret, known.paused)),
         );
-        let people = (store.users().list().await.unwrap(), store.callers().list().await.unwrap());
+        let people = (
+            store.users().list().await.unwrap(),
+            store.callers().list().await.unwrap(),
+            store.locks().list().await.unwrap(),
+        );
         format!("{own:?}{all:?}{people:?}{:?}", self.site.authors())
     }
 }
@@ -255,6 +259,12 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         "Sessions/BatchTerminate" => {
             BatchTerminateSessionsRequest { group, ..Default::default() }.encode_to_vec()
         }
+        "Locks/Create" => {
+            CreateLockRequest { kind: LockKind::Caller.into(), target: caller, ..Default::default() }
+                .encode_to_vec()
+        }
+        "Locks/List" => ListLocksRequest::default().encode_to_vec(),
+        "Locks/Delete" => DeleteLockRequest { kind: LockKind::Caller.into(), target: caller }.encode_to_vec(),
         "Users/Create" => {
             let (name, role) = ("eve".into(), v1::UserRole::Admin.into());
             CreateUserRequest { name, role, group: non_empty_or(group, "-"), ..Default::default() }

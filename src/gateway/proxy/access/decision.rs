@@ -11,10 +11,11 @@ use warren_core::{
     config::{Protocol, Resource, SourceAcl},
     id::{CustomerId, Name},
 };
+use warren_store::LockTarget;
 
 use super::credential::CallerState;
 use crate::{
-    registry::RoutedResource,
+    registry::{GroupLocks, RoutedResource},
     sessions::{ResourceKey, SessionFailure},
 };
 
@@ -48,6 +49,7 @@ pub(crate) enum EntryPoint {
 pub(crate) struct GroupPolicy {
     pub(crate) resources: Arc<BTreeMap<Name, Arc<RoutedResource>>>,
     pub(crate) customer: Option<CustomerId>,
+    pub(crate) locks: GroupLocks,
 }
 
 /// Why a caller may not use a resource. Both the caller and the resource's customer see these messages.
@@ -71,6 +73,9 @@ pub(crate) enum Denial {
     TypeChanged,
     #[error("the resource has been deleted")]
     ResourceDeleted,
+    /// Holds the kind of the lock's target.
+    #[error("an operator has locked this {0}")]
+    Locked(&'static str),
 }
 
 /// Decides whether `caller`, which is `None` if it is anonymous, may use the resource.
@@ -98,6 +103,16 @@ pub(super) fn decide(
         ended.map_or(Ok(()), Err)?;
         require(principal.networks.allows(from), Denial::SourceNotAllowedForCaller)?;
         require(principal.permissions.allows(&request.key, policy.customer), Denial::NotGranted)?;
+    }
+    let ResourceKey { group, resource: name } = &request.key;
+    let lockable = [
+        policy.customer.map(LockTarget::Customer),
+        Some(LockTarget::Group(*group)),
+        Some(LockTarget::Resource(*group, name.clone())),
+        caller.and_then(|caller| caller.principal.caller).map(LockTarget::Caller),
+    ];
+    if let Some(locked) = lockable.iter().flatten().find(|target| policy.locks.contains(target)) {
+        return Err(Denial::Locked(locked.kind()));
     }
     require(resource.is_some(), Denial::ResourceDeleted)
 }
@@ -136,6 +151,7 @@ impl Denial {
             Self::TokenExpired => SessionFailure::Rejected("token_expired"),
             Self::TokenRevoked => SessionFailure::Rejected("invalid_token"),
             Self::NotGranted => SessionFailure::Rejected("resource_not_allowed"),
+            Self::Locked(_) => SessionFailure::Rejected("locked"),
             Self::ResourceDeleted => SessionFailure::UnknownResource,
         }
     }
@@ -165,6 +181,7 @@ impl EntryPoint {
 mod tests {
     use warren_core::{
         config::ResourceKind,
+        id::CallerId,
         signed_config::{SignedConfig, testing},
     };
 
@@ -238,6 +255,25 @@ mod tests {
             (CallerState { ended: Some(TokenExpired), ..valid }, policy("open"), Err(TokenExpired)),
         ] {
             assert_eq!(ENTRIES.map(|entry| decide(&request(entry), Some(&caller), &policy)), [expected; 4]);
+        }
+    }
+
+    #[test]
+    fn lock_denies_only_its_own_target() {
+        let mut etl = caller("db", "open");
+        Arc::make_mut(&mut etl.principal).caller = Some(CallerId::from_random(1));
+        for (target, expected) in [
+            (LockTarget::Customer(CustomerId::from_random(1)), Err(Locked("customer"))),
+            (LockTarget::Customer(CustomerId::from_random(2)), Ok(())),
+            (LockTarget::Group(test_group_id()), Err(Locked("group"))),
+            (LockTarget::Resource(test_group_id(), name("db")), Err(Locked("resource"))),
+            (LockTarget::Resource(test_group_id(), name("wiki")), Ok(())),
+            (LockTarget::Caller(CallerId::from_random(1)), Err(Locked("caller"))),
+            (LockTarget::Caller(CallerId::from_random(2)), Ok(())),
+        ] {
+            let customer = Some(CustomerId::from_random(1));
+            let policy = GroupPolicy { customer, locks: GroupLocks::of(target), ..policy("open") };
+            assert_eq!(ENTRIES.map(|entry| decide(&request(entry), Some(&etl), &policy)), [expected; 4]);
         }
     }
 }

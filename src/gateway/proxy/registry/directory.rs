@@ -17,7 +17,9 @@ impl GroupDirectory<'_> {
     /// Records a group's label, customer and expected number of agents.
     pub fn set_group_record(self, group: &GroupRecord) {
         let customer = group.customer.as_ref().map(|customer| customer.id);
-        self.registry.get_or_create_group(group.id).set_label_and_customer(&group.label(), customer);
+        let entry = self.registry.get_or_create_group(group.id);
+        entry.set_label_and_customer(&group.label(), customer);
+        self.registry.apply_locks(&entry);
         self.registry.health().set_expected_agents(group);
     }
 

@@ -69,6 +69,9 @@ pub struct GroupFacts {
     pub raised: ConditionsBySubject,
     /// Why each resource's port is not listening, on this gateway or a peer.
     pub port_errors: BTreeMap<Name, String>,
+    /// The kind of target whose lock covers the whole group, if there is one.
+    pub locked_by: Option<&'static str>,
+    pub locked_resources: BTreeSet<Name>,
     /// The agents that have a working tunnel to a peer gateway.
     pub remote_agents: BTreeMap<AgentId, RemoteAgent>,
     /// An agent certificate with fewer seconds left than this is overdue for renewal.
@@ -114,6 +117,10 @@ impl GroupFacts {
     /// repair if the gateway is about to remove them in favor of a connected agent.
     fn raised_for_group(&self, view: Option<&RoutingTable>, seen: Option<&ObservedAgents>) -> ConditionSet {
         let mut raised = self.raised_for(&ConditionSubject::Group);
+        raised.set(
+            ConditionKind::GroupLocked,
+            self.locked_by.map(|kind| format!("the {kind} has a lock")).as_deref(),
+        );
         let mut holders = view.into_iter().flat_map(|view| view.members.keys());
         let mut connected = seen.into_iter().flatten().filter(|(_, agent)| !agent.tunnels.is_empty());
         if raised.contains(ConditionKind::LogHoldersOffline)
@@ -402,6 +409,7 @@ fn evaluate_resources(
     let (mut result, down_by_resource) = (ResourceEvaluation::default(), agents_down_by_resource(view));
     for (name, known) in view.resources.iter() {
         let mut conditions = facts.raised_for(&ConditionSubject::Resource(name.clone()));
+        conditions.set(ConditionKind::ResourceLocked, facts.locked_resources.contains(name).then_some(""));
         // Callers do not use a port that is closed on purpose.
         if let Some(error) = facts.port_errors.get(name).filter(|_| !known.resource.is_port_closed()) {
             conditions.raise(ConditionKind::PortUnavailable, error);

@@ -16,7 +16,7 @@ use warren_core::{
     status::{ConditionKind, ConditionSet},
 };
 use warren_net::conditions::ProcessConditions;
-use warren_store::{AgentRecord, GroupRecord};
+use warren_store::{AgentRecord, GroupRecord, LockTarget};
 
 use super::{GroupHealthReport, HealthSummary, Registry, evaluate_group};
 use crate::traffic::GroupStateSample;
@@ -102,8 +102,14 @@ impl<'a> HealthRegistry<'a> {
         let group = self.registry.get_or_create_group(group);
         let observed = group.observe();
         let remote_agents = group.state.lock().agents_at_peers(Instant::now());
+        let policy = group.policy();
+        let mut covering =
+            policy.customer.map(LockTarget::Customer).into_iter().chain([LockTarget::Group(group.id)]);
+        let locked_by = covering.find(|target| policy.locks.contains(target)).map(|target| target.kind());
         group.with_health_tracker(|tracker| {
             let facts = &mut tracker.facts;
+            facts.locked_by = locked_by;
+            facts.locked_resources = policy.locks.resources_of(group.id).cloned().collect();
             // Agents renew when half of the lifetime is left.
             facts.renewal_overdue_s = self.facts().certificate_lifetime_s.load(Relaxed) / 4;
             (facts.port_errors, facts.remote_agents, facts.now_s) =

@@ -3,9 +3,9 @@
 use std::{cmp::Ordering, fmt, str::FromStr};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use warren_core::id::{AgentId, CallerId, GroupId, TokenId, UserId, WebhookId};
+use warren_core::id::{AgentId, CallerId, GroupId, LockId, TokenId, UserId, WebhookId};
 
-use super::{CallerRecord, ResourceGrant, UserRecord};
+use super::{CallerRecord, LockRecord, ResourceGrant, UserRecord};
 
 /// Something that gives access, and that an operator can take away.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,6 +23,10 @@ pub enum Credential {
     /// The part of a caller's lifetime that begins when the revocation takes effect.
     Lifetime(CallerId),
     Webhook(WebhookId),
+    /// The access that a lock suspends. The revocation holds until that of [`Self::Lock`].
+    LockedAccess(Box<LockRecord>),
+    /// A lock, which is revoked by unlocking.
+    Lock(LockId),
 }
 
 /// The record that a credential was taken away. Like rows of the store, records are equal if they differ only in
@@ -139,6 +143,14 @@ impl fmt::Display for Credential {
             Self::Grant(id, grant) => write!(f, "grant {id} {grant}"),
             Self::Lifetime(id) => write!(f, "lifetime {id}"),
             Self::Webhook(id) => write!(f, "webhook {id}"),
+            Self::LockedAccess(lock) => {
+                write!(
+                    f,
+                    "locked_access {}",
+                    STANDARD.encode(serde_json::to_vec(lock).map_err(|_| fmt::Error)?)
+                )
+            }
+            Self::Lock(id) => write!(f, "lock {id}"),
         }
     }
 }
@@ -164,6 +176,10 @@ impl FromStr for Credential {
             ["grant", id, grant] => Self::Grant(parse(id)?, parse(grant)?),
             ["lifetime", id] => Self::Lifetime(parse(id)?),
             ["webhook", id] => Self::Webhook(parse(id)?),
+            ["locked_access", lock] => Self::LockedAccess(
+                serde_json::from_slice(&STANDARD.decode(lock).map_err(drop)?).map_err(drop)?,
+            ),
+            ["lock", id] => Self::Lock(parse(id)?),
             _ => return Err(()),
         })
     }

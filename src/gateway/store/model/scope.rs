@@ -1,5 +1,6 @@
 //! Scopes, which limit users and callers to a customer or a group.
 
+use serde::{Deserialize, Serialize};
 use warren_core::id::{CustomerId, GroupId, Name, Tenant};
 
 use super::{CustomerRef, GroupRecord};
@@ -23,7 +24,8 @@ pub struct GroupRef {
 }
 
 /// The kind of a scope, ordered from narrowest to widest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum ScopeLevel {
     Group,
     Customer,

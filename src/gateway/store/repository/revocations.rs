@@ -4,11 +4,12 @@
 //! a change takes access away ─▶ a row, in the same transaction ─▶ each gateway's journal
 //! a journal has a revocation that the table lacks ─▶ apply it again, with its row
 //! ```
-//! A revocation only ever takes access away, so gateways can apply them again in any order.
+//! A revocation only ever takes access away, so gateways can apply them again in any order. Unlocking is the exception,
+//! and wins over its lock whichever comes first.
 
 use tracing::warn;
 
-use super::{agents, callers, groups, registration_tokens, users, webhooks};
+use super::{agents, callers, groups, locks, registration_tokens, users, webhooks};
 use crate::{
     Credential, Result, Revocation, RevocationJournal, StoreError,
     clock::now_s,
@@ -160,6 +161,14 @@ async fn apply(tx: &mut Transaction, revocation: &Revocation) -> Result<Option<S
         Credential::Grant(id, grant) => callers::remove_grant(tx, *id, grant).await?,
         Credential::Lifetime(id) => callers::limit_lifetime(tx, *id, revocation.effective_s).await?,
         Credential::Webhook(id) => webhooks::delete_row(tx, *id).await?,
+        Credential::LockedAccess(lock) => {
+            let is_restored =
+                !exists(tx, &Credential::Lock(lock.id)).await? && locks::insert(tx, lock).await?;
+            return Ok(
+                is_restored.then(|| format!("+ lock {} of {} {}", lock.id, lock.target.kind(), lock.target))
+            );
+        }
+        Credential::Lock(id) => locks::delete_row(tx, *id).await?,
     };
     Ok(has_changed.then(|| format!("- {credential}")))
 }

@@ -259,6 +259,13 @@ CREATE UNIQUE INDEX callers_by_scoped_name ON callers (coalesce(group_id, custom
 CREATE INDEX callers_by_name ON callers (name);
 CREATE INDEX callers_by_expiry ON callers (expires_s);
 
+-- Locks, which suspend access. They have no foreign keys, because a restored store may get one back before its target.
+CREATE TABLE locks (
+    id TEXT NOT NULL PRIMARY KEY,
+    -- The lock as JSON.
+    record TEXT NOT NULL
+) STRICT;
+
 -- The current or last use of each dedicated port. Rows are never deleted, and there is at most one per port.
 CREATE TABLE dedicated_ports (
     port INTEGER NOT NULL PRIMARY KEY,

@@ -1,0 +1,80 @@
+//! Distributes the store's locks to the groups that they can affect.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use parking_lot::Mutex;
+use warren_core::id::{GroupId, Name, Tenant};
+use warren_store::{LockTarget, Store, StoreError};
+
+use super::{GroupEntry, Registry};
+
+type LockSet = Arc<BTreeSet<LockTarget>>;
+
+/// The locks as last read from the store.
+#[derive(Debug, Default)]
+pub(super) struct LockTable {
+    /// The key is `None` for the locks of callers with global scope.
+    by_tenant: Mutex<BTreeMap<Option<Tenant>, LockSet>>,
+    /// Held during a read, so that an earlier read cannot replace a later one.
+    reading: tokio::sync::Mutex<()>,
+}
+
+/// The locks that can affect one group. Only a change to these wakes the group's sessions.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct GroupLocks {
+    of_tenant: LockSet,
+    of_global_callers: LockSet,
+}
+
+impl GroupLocks {
+    pub(crate) fn contains(&self, target: &LockTarget) -> bool {
+        self.of_tenant.contains(target) || self.of_global_callers.contains(target)
+    }
+
+    pub(super) fn resources_of(&self, group: GroupId) -> impl Iterator<Item = &Name> {
+        self.of_tenant.iter().filter_map(move |target| match target {
+            LockTarget::Resource(own, name) if *own == group => Some(name),
+            _ => None,
+        })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn of(target: LockTarget) -> Self {
+        Self { of_tenant: Arc::new([target].into()), ..Self::default() }
+    }
+}
+
+impl Registry {
+    /// Reads the locks, and applies them to new and open sessions.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be read, in which case the known locks stay in effect.
+    pub async fn reload_locks(&self, store: &Store) -> Result<(), StoreError> {
+        let table = &self.inner.locks;
+        let _reading = table.reading.lock().await;
+        let mut by_tenant = BTreeMap::<_, LockSet>::new();
+        for lock in store.locks().list().await? {
+            Arc::make_mut(by_tenant.entry(lock.tenant()).or_default()).insert(lock.target);
+        }
+        if *table.by_tenant.lock() != by_tenant {
+            *table.by_tenant.lock() = by_tenant;
+            self.all_groups().iter().for_each(|group| self.apply_locks(group));
+        }
+        Ok(())
+    }
+
+    /// Call this whenever the group's customer may have changed.
+    pub(super) fn apply_locks(&self, group: &GroupEntry) {
+        let by_tenant = self.inner.locks.by_tenant.lock();
+        let locks_of = |tenant| by_tenant.get(&tenant).cloned().unwrap_or_default();
+        let tenant = Tenant::of_group(group.id, group.customer());
+        let locks = GroupLocks { of_tenant: locks_of(Some(tenant)), of_global_callers: locks_of(None) };
+        if group.policy().locks != locks {
+            group.update_policy(|policy| policy.locks = locks);
+        }
+    }
+}

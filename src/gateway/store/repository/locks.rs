@@ -1,0 +1,74 @@
+//! Locks. Both locking and unlocking are recorded as revocations, so that a restore undoes neither.
+
+use warren_core::id::LockId;
+
+use super::revocations;
+use crate::{
+    Credential, LockRecord, Result, Revocation, StoreError,
+    clock::now_ms,
+    db::{Database, DbRow, Transaction, sql},
+};
+
+/// Repository returned by [`Store::locks`](crate::Store::locks).
+#[derive(Debug, Clone, Copy)]
+pub struct LockRepository<'a> {
+    pub(crate) db: &'a Database,
+}
+
+impl LockRepository<'_> {
+    /// Creates a lock, and notifies all gateways.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn create(self, lock: &LockRecord) -> Result<()> {
+        let mut tx = self.db.begin("create a lock").await?;
+        insert(&mut tx, lock).await?;
+        let access = Credential::LockedAccess(Box::new(lock.clone()));
+        revocations::record(&mut tx, [Revocation::new(access, None, now_ms())]).await?;
+        tx.commit_and_notify().await
+    }
+
+    /// Removes locks, and notifies all gateways.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn delete(self, ids: &[LockId]) -> Result<()> {
+        let mut tx = self.db.begin("remove locks").await?;
+        for id in ids {
+            delete_row(&mut tx, *id).await?;
+            revocations::record(&mut tx, [Revocation::new(Credential::Lock(*id), None, now_ms())]).await?;
+        }
+        tx.commit_and_notify().await
+    }
+
+    /// Lists all locks by ID, including those of deleted targets.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list(self) -> Result<Vec<LockRecord>> {
+        sql("list locks", "SELECT record FROM locks ORDER BY id").fetch_all(self.db, lock_from_row).await
+    }
+}
+
+/// Returns `false` if the lock exists.
+pub(super) async fn insert(tx: &mut Transaction, lock: &LockRecord) -> Result<bool> {
+    let record = serde_json::to_string(lock).map_err(corrupt)?;
+    let insert =
+        sql("create a lock", "INSERT INTO locks (id, record) VALUES ($1, $2) ON CONFLICT (id) DO NOTHING");
+    Ok(insert.bind(lock.id.to_string()).bind(record).execute(tx).await? > 0)
+}
+
+pub(super) async fn delete_row(tx: &mut Transaction, id: LockId) -> Result<bool> {
+    Ok(sql("remove a lock", "DELETE FROM locks WHERE id = $1").bind(id.to_string()).execute(tx).await? > 0)
+}
+
+fn lock_from_row(row: &DbRow) -> Result<LockRecord> {
+    serde_json::from_str(&row.text("record")?).map_err(corrupt)
+}
+
+fn corrupt(error: serde_json::Error) -> StoreError {
+    StoreError::Corrupt { what: "a lock", found: error.to_string() }
+}
