@@ -4111,6 +4111,9 @@ pub struct Customer {
     /// Names of the customer's groups.
     #[prost(string, repeated, tag = "4")]
     pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The limit of each quota, by name, whether it is set for this customer or inherited from the gateway.
+    #[prost(map = "string, uint64", tag = "5")]
+    pub quotas: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
     /// A name to show to users. Empty if there is none.
     #[prost(string, tag = "70")]
     pub display_name: ::prost::alloc::string::String,
@@ -4183,6 +4186,9 @@ pub struct UpdateCustomerRequest {
     /// Customer name or ID.
     #[prost(string, tag = "1")]
     pub customer: ::prost::alloc::string::String,
+    /// Limits to set for this customer, by the quota's name. 0 restores the gateway's limit, and omitted quotas are kept.
+    #[prost(map = "string, uint64", tag = "2")]
+    pub quotas: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
     /// A name to show to users, up to 128 characters. An empty string removes it.
     #[prost(string, optional, tag = "70")]
     pub display_name: ::core::option::Option<::prost::alloc::string::String>,

@@ -23,6 +23,7 @@ pub mod message_formatting;
 pub mod metadata;
 pub mod metric_description;
 pub mod preauth_admission;
+pub mod quota;
 pub mod resource_hostname;
 pub mod routing_inputs;
 pub mod sealed_secret_format;

@@ -17,6 +17,7 @@ pub(crate) mod group_agent_status;
 pub(crate) mod group_summary;
 mod lookup;
 pub(crate) mod pagination;
+mod quotas;
 pub(crate) mod resource_metadata;
 pub(crate) mod revoke_issued_credentials;
 mod scoped_store;

@@ -44,6 +44,9 @@ impl ApiState {
             source: user.id.to_string(),
             ..audit_writer::new_entry(&user.label(), action, subject, outcome.err().unwrap_or("ok"))
         };
+        if let Some(tenant) = user.scope.tenant().filter(|_| has_effect) {
+            self.quotas.charge_audit_entry(tenant, entry.size_bytes());
+        }
         match details.provisional {
             Some(provisional) => provisional.replace(&self.context.store, entry).await,
             None => audit_writer::append(&self.context.store, entry).await,

@@ -21,7 +21,9 @@ use warren_store::{
     with_cached_reads,
 };
 
-use crate::{audit::AuditDetails, error::Problem, method_table, preauth_limits::ApiState};
+use crate::{
+    api_quotas::ApiPermit, audit::AuditDetails, error::Problem, method_table, preauth_limits::ApiState,
+};
 
 /// Deadline for an authenticated request, including its body. It exceeds the timeout of any proposal.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -73,7 +75,7 @@ pub(super) async fn auth_middleware(State(state): State<ApiState>, request: Requ
     let Some(client) = request.extensions().get::<ClientInfo>().cloned() else {
         return reject(missing_address_error());
     };
-    with_client_address(client.address, authorize_and_serve(state, client, request, next)).await
+    with_client_address(client.address, Box::pin(authorize_and_serve(state, client, request, next))).await
 }
 
 async fn authorize_and_serve(
@@ -92,7 +94,14 @@ async fn authorize_and_serve(
         with_timeout(UNAUTHENTICATED_TIMEOUT, authorize(&state, &method, bearer.as_deref())).await;
     match authorized {
         Ok(user) => {
-            client.auth_state.mark_authenticated();
+            client.auth_state.mark_authenticated(user.scope.tenant());
+            if request.extensions().get::<ApiPermit>().is_none() {
+                match admit(&state, &user, &method).await {
+                    Ok(permit) => _ = request.extensions_mut().insert(permit),
+                    Err(problem) => return error_response(problem),
+                }
+            }
+            let _permit = request.extensions().get::<ApiPermit>().cloned();
             request.extensions_mut().insert(Actor(user));
             let response = respond_with_timeout(REQUEST_TIMEOUT, next.run(request));
             match method_table::find_spec(&method).is_some_and(|spec| !spec.is_mutating) {
@@ -102,6 +111,13 @@ async fn authorize_and_serve(
         }
         Err(problem) => reject(problem),
     }
+}
+
+/// Charges a request to the user's tenant. Call this before reading the body, and add the result to the request's
+/// extensions.
+pub(super) async fn admit(state: &ApiState, user: &UserRecord, method: &str) -> Result<ApiPermit, Problem> {
+    let Some(spec) = method_table::find_spec(method) else { return Ok(ApiPermit::default()) };
+    Ok(state.quotas.admit(user.scope.tenant(), spec).await?)
 }
 
 /// Serves a method that needs no API token. A registration token is in the body, so the body must be read
@@ -129,7 +145,7 @@ pub(super) async fn authorize_request(
     let authorized = with_timeout(UNAUTHENTICATED_TIMEOUT, authorize(state, method, token));
     let user = with_client_address(client.address, authorized).await;
     let user = user.inspect_err(|problem| count_rejected_request(&problem.reason))?;
-    client.auth_state.mark_authenticated();
+    client.auth_state.mark_authenticated(user.scope.tenant());
     Ok((user, token.unwrap_or_default().to_owned()))
 }
 

@@ -11,6 +11,8 @@ use warren_identity::TokenKey;
 use warren_proxy::{ingress::Ingress, peering::PeerGateways, registry::Registry, sessions::SessionLog};
 use warren_store::Store;
 
+use crate::ApiThreads;
+
 /// The gateway components that the admin API, the console and enrollment use.
 #[derive(Debug, Clone)]
 pub struct AdminContext {
@@ -29,6 +31,7 @@ pub struct AdminContext {
     /// The receivers of alert notifications.
     pub receivers: Receivers,
     pub webhooks: WebhookSender,
+    pub threads: ApiThreads,
     /// Canceled when the gateway starts to drain.
     pub drain: CancellationToken,
 }

@@ -13,7 +13,7 @@ use tokio::{
     time::timeout,
 };
 use tonic::Code;
-use warren_core::id::{CustomerId, GroupId};
+use warren_core::id::Tenant;
 use warren_net::sampled;
 use warren_store::Scope;
 
@@ -24,21 +24,14 @@ const WORKERS: usize = 2;
 /// How long a document waits for a worker.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 
+type Queue = AsyncMutex<()>;
+
 /// A bounded pool in which each customer has at most one document in progress. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct DocumentWorkers {
     workers: Arc<Semaphore>,
     /// The queue of each tenant that has a document waiting or in progress.
-    queues: Arc<Mutex<BTreeMap<Tenant, Weak<AsyncMutex<()>>>>>,
-}
-
-/// The users that share one slot.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Tenant {
-    Global,
-    Customer(CustomerId),
-    /// A group that belongs to no customer.
-    Group(GroupId),
+    queues: Arc<Mutex<BTreeMap<Option<Tenant>, Weak<Queue>>>>,
 }
 
 impl DocumentWorkers {
@@ -62,7 +55,7 @@ impl DocumentWorkers {
     }
 
     async fn spawn(&self, scope: &Scope, work: Box<dyn FnOnce() + Send>) -> Result<(), Problem> {
-        let queue = self.queue_of(Tenant::from(scope));
+        let queue = self.queue_of(scope.tenant());
         let acquire = async { (queue.lock_owned().await, self.workers.clone().acquire_owned().await) };
         let Ok(permits) = timeout(QUEUE_TIMEOUT, acquire).await else {
             sampled!(warn, scope = scope.label(), "config document timed out waiting for a worker");
@@ -77,7 +70,7 @@ impl DocumentWorkers {
         Ok(())
     }
 
-    fn queue_of(&self, tenant: Tenant) -> Arc<AsyncMutex<()>> {
+    fn queue_of(&self, tenant: Option<Tenant>) -> Arc<Queue> {
         let mut queues = self.queues.lock();
         if let Some(queue) = queues.get(&tenant).and_then(Weak::upgrade) {
             return queue;
@@ -89,19 +82,6 @@ impl DocumentWorkers {
     }
 }
 
-impl From<&Scope> for Tenant {
-    fn from(scope: &Scope) -> Self {
-        match scope {
-            Scope::All => Self::Global,
-            Scope::Customer(customer) => Self::Customer(customer.id),
-            Scope::Group(group) => match &group.customer {
-                Some(customer) => Self::Customer(customer.id),
-                None => Self::Group(group.id),
-            },
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
@@ -109,6 +89,7 @@ mod tests {
     use warren_store::CustomerRef;
 
     use super::*;
+    use warren_core::id::CustomerId;
 
     fn customer(number: u64) -> Scope {
         Scope::Customer(CustomerRef { id: CustomerId::from_random(number), name: "acme".parse().unwrap() })

@@ -28,6 +28,7 @@ use warren_core::{
     keyed_rate_limit::RateLimit,
     message_formatting::error_chain,
     preauth_admission::client_source_address,
+    quota::{Quota, QuotaExceeded},
 };
 use warren_gateway_config::setup::Ca;
 use warren_identity::{
@@ -114,6 +115,18 @@ impl EnrollmentService {
         EnrollmentServer::new(self).max_decoding_message_size(MAX_REQUEST_BYTES)
     }
 
+    /// Fails if the group's tenant has no room for another agent. An agent that repeats its enrollment needs none.
+    async fn check_agent_quota(&self, agent: &NewAgent) -> Result<(), Problem> {
+        let tenant = self.registry.directory().tenant(agent.group);
+        let limit = self.registry.quotas().limit(tenant, Quota::Agents);
+        if self.store.usage().measure(tenant, Quota::Agents).await? < limit
+            || self.store.agents().is_enrolled(agent).await?
+        {
+            return Ok(());
+        }
+        Err(QuotaExceeded { quota: Quota::Agents, limit }.into())
+    }
+
     async fn enroll_agent(&self, params: EnrollRequest, from: SocketAddr) -> Result<EnrollResponse, Problem> {
         if let Some(token) = ServiceAccountToken::parse(&params.token) {
             return Box::pin(self.enroll_pod(&token, &params, from)).await;
@@ -123,6 +136,7 @@ impl EnrollmentService {
         self.check_rate_limit(claims.id.to_string(), from)?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         let new_agent = describe_new_agent(&params, &request, claims.group)?;
+        Box::pin(self.check_agent_quota(&new_agent)).await?;
         // Only holders of a correctly signed token get audit entries. Anyone else could flood the log.
         let actor = format!("token {}", claims.id);
         let enrolled = match (self.store.agents().enroll(&new_agent, claims.id, now_s()).await?, expired) {
@@ -173,6 +187,7 @@ impl EnrollmentService {
         self.check_rate_limit(format!("{group} {}", rule.account), from)?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
         let new_agent = describe_new_agent(params, &request, group)?;
+        Box::pin(self.check_agent_quota(&new_agent)).await?;
         let actor = service_accounts::audit_actor(token);
         let agents = self.store.agents();
         match agents.enroll_service_account(&new_agent, &rule.account, rule.allow_relay, now_s()).await? {

@@ -10,11 +10,13 @@ use warren_core::{
     id::NameError,
     message_formatting::{error_chain, truncate},
     metadata::MetadataError,
+    quota::QuotaExceeded,
 };
 use warren_net::sampled;
 use warren_proxy::{
     client_info::REASON_HEADER,
     ingress::{IngressError, LeaseError},
+    metrics::count_exceeded_quota,
 };
 use warren_store::StoreError;
 
@@ -160,6 +162,14 @@ impl From<StoreError> for Problem {
                 Self::new(Code::Unavailable, "store_failed", message)
             }
         }
+    }
+}
+
+impl From<QuotaExceeded> for Problem {
+    fn from(error: QuotaExceeded) -> Self {
+        count_exceeded_quota(error.quota);
+        sampled!(warn, quota = error.quota.as_str(), limit = error.limit, "request refused by a quota");
+        Self::new(Code::ResourceExhausted, "quota_exceeded", error.to_string())
     }
 }
 

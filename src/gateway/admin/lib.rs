@@ -15,6 +15,8 @@ use axum::middleware::from_fn_with_state;
 use tonic::service::Routes;
 
 mod api;
+mod api_quotas;
+mod api_threads;
 mod audit;
 mod auth;
 pub mod console;
@@ -35,6 +37,7 @@ mod service_account_rule;
 mod token_sign_in;
 mod validate;
 
+pub use api_threads::ApiThreads;
 pub use context::AdminContext;
 pub use grpc::apply::external_values::{list_external_sources, read_external_values};
 
@@ -45,16 +48,19 @@ pub fn routes(context: AdminContext) -> Routes {
     let routes = Routes::new(enroll::EnrollmentService::new(&context).into_server());
     let routes = grpc::mount(routes, &state);
     let routes = grpc::health_reflection::mount(routes, rest::DESCRIPTORS, context.drain);
+    let threads = from_fn_with_state(context.threads.clone(), api_threads::middleware);
     let grpc = routes
         .into_axum_router()
         .layer(from_fn_with_state(state.clone(), peers::forward::forward_middleware))
-        .layer(from_fn_with_state(state.clone(), auth::auth_middleware));
+        .layer(from_fn_with_state(state.clone(), auth::auth_middleware))
+        // Event streams call this router from their response bodies.
+        .layer(threads.clone());
     let rest = rest::router(&grpc, &state);
     let sign_in_url = oidc::sign_in_url(context.config.oidc.as_ref(), context.config.public_url.as_ref());
     let pages = console::router(sign_in_url.as_deref())
         .merge(oidc::router(&state))
         .merge(token_sign_in::router(&state));
-    Routes::from(grpc.merge(rest).merge(pages))
+    Routes::from(grpc.merge(rest.merge(pages).layer(threads)))
 }
 
 #[cfg(test)]

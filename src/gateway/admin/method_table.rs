@@ -21,6 +21,8 @@ pub(super) struct MethodSpec {
     pub(super) counts_sessions: bool,
     /// Whether the method can change state.
     pub(super) is_mutating: bool,
+    /// Whether the method only takes access away, so that a full audit quota must not refuse it.
+    pub(super) removes_access: bool,
 }
 
 /// The kind of object that a request names, which determines the gateway that handles it. The object's name
@@ -45,7 +47,7 @@ pub(super) static METHODS: [MethodSpec; 80] = [
     viewer_method("Groups/Get").routed_by(RoutingTarget::Group),
     // With group scope, a user could probe the external IDs of the customer's other groups.
     operator_method("Groups/Update").with_min_scope(ScopeLevel::Customer).routed_by(RoutingTarget::Group),
-    admin_method("Groups/Delete").with_min_scope(ScopeLevel::Customer),
+    admin_method("Groups/Delete").with_min_scope(ScopeLevel::Customer).removing_access(),
     viewer_method("Groups/GetStatus").routed_by(RoutingTarget::Group),
     admin_method("Groups/Recover").routed_by(RoutingTarget::Group),
     viewer_method("Agents/List").routed_by(RoutingTarget::Group).with_fanout(),
@@ -58,17 +60,17 @@ pub(super) static METHODS: [MethodSpec; 80] = [
     operator_method("Agents/Drill").with_fanout(),
     admin_method("Agents/Approve"),
     admin_method("Agents/ClearClone"),
-    admin_method("Agents/Revoke").routed_by(RoutingTarget::Agent),
+    admin_method("Agents/Revoke").routed_by(RoutingTarget::Agent).removing_access(),
     operator_method("Resources/Create").routed_by(RoutingTarget::Group),
     viewer_method("Resources/List").routed_by(RoutingTarget::Group),
     viewer_method("Resources/Get").routed_by(RoutingTarget::Group),
     operator_method("Resources/Update").routed_by(RoutingTarget::Group).counting_sessions(),
-    operator_method("Resources/Delete").routed_by(RoutingTarget::Group),
+    operator_method("Resources/Delete").routed_by(RoutingTarget::Group).removing_access(),
     operator_method("Resources/Test").routed_by(RoutingTarget::Group).read_only(),
     admin_method("Tokens/Create"),
     viewer_method("Tokens/List"),
     admin_method("Tokens/Rotate"),
-    admin_method("Tokens/Revoke"),
+    admin_method("Tokens/Revoke").removing_access(),
     viewer_method("Config/Get").routed_by(RoutingTarget::Group),
     operator_method("Config/Set").routed_by(RoutingTarget::Group).counting_sessions(),
     operator_method("Config/Validate").routed_by(RoutingTarget::Group).read_only(),
@@ -89,7 +91,7 @@ pub(super) static METHODS: [MethodSpec; 80] = [
     viewer_method("Users/List"),
     viewer_method("Users/Get"),
     admin_method("Users/Renew"),
-    admin_method("Users/Delete"),
+    admin_method("Users/Delete").removing_access(),
     viewer_method("Users/Whoami"),
     viewer_method("Users/SignOut"),
     operator_method("Callers/Create"),
@@ -97,13 +99,13 @@ pub(super) static METHODS: [MethodSpec; 80] = [
     operator_method("Callers/Rotate"),
     viewer_method("Callers/List"),
     viewer_method("Callers/Get"),
-    operator_method("Callers/Delete"),
-    operator_method("Locks/Create"),
+    operator_method("Callers/Delete").removing_access(),
+    operator_method("Locks/Create").removing_access(),
     viewer_method("Locks/List"),
     operator_method("Locks/Delete"),
     operator_method("Secrets/Set").routed_by(RoutingTarget::Group),
     viewer_method("Secrets/List").routed_by(RoutingTarget::Group),
-    operator_method("Secrets/Delete").routed_by(RoutingTarget::Group),
+    operator_method("Secrets/Delete").routed_by(RoutingTarget::Group).removing_access(),
     viewer_method("Notifications/List").with_min_scope(ScopeLevel::All),
     admin_method("Notifications/Test").with_min_scope(ScopeLevel::All),
     admin_method("Webhooks/Create").with_min_scope(ScopeLevel::Customer),
@@ -111,7 +113,7 @@ pub(super) static METHODS: [MethodSpec; 80] = [
     admin_method("Webhooks/List").with_min_scope(ScopeLevel::Customer).read_only(),
     admin_method("Webhooks/Get").with_min_scope(ScopeLevel::Customer).read_only(),
     admin_method("Webhooks/Update").with_min_scope(ScopeLevel::Customer),
-    admin_method("Webhooks/Delete").with_min_scope(ScopeLevel::Customer),
+    admin_method("Webhooks/Delete").with_min_scope(ScopeLevel::Customer).removing_access(),
     admin_method("Webhooks/Rotate").with_min_scope(ScopeLevel::Customer),
     admin_method("Webhooks/Test").with_min_scope(ScopeLevel::Customer),
     admin_method("Webhooks/ListDeliveries").with_min_scope(ScopeLevel::Customer).read_only(),
@@ -133,6 +135,7 @@ const fn viewer_method(method: &'static str) -> MethodSpec {
         fans_out: false,
         counts_sessions: false,
         is_mutating: false,
+        removes_access: false,
     }
 }
 
@@ -160,6 +163,10 @@ impl MethodSpec {
 
     const fn counting_sessions(self) -> Self {
         Self { counts_sessions: true, ..self }
+    }
+
+    const fn removing_access(self) -> Self {
+        Self { removes_access: true, ..self }
     }
 
     const fn with_fanout(self) -> Self {

@@ -146,10 +146,7 @@ async fn handle_callback(
     let sign_in = Box::pin(sso.sign_in(&client, attempt, query));
     let signed_in = with_client_address(client.address, sign_in).await;
     let response = match signed_in {
-        Ok(token) => {
-            client.auth_state.mark_authenticated();
-            render_sign_in_result(StatusCode::OK, "session", &token, &page)
-        }
+        Ok(token) => render_sign_in_result(StatusCode::OK, "session", &token, &page),
         // Already audited under the user's name.
         Err(error @ SignInError::NoRole(_)) => sign_in_error_page(&client, &error, &page),
         Err(error) => {

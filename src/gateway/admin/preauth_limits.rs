@@ -14,7 +14,7 @@ use warren_core::{id::UserId, keyed_rate_limit::RateLimit, preauth_admission::cl
 use warren_net::preauth_pool::Pool;
 use warren_proxy::token_lookup::TokenLookup;
 
-use crate::{context::AdminContext, document_workers::DocumentWorkers};
+use crate::{api_quotas::ApiQuotas, context::AdminContext, document_workers::DocumentWorkers};
 
 /// Audit entries per second for the failed requests of one user at one address. Bursts may be twice that.
 const AUDITED_FAILURES_PER_SECOND: u32 = 5;
@@ -32,6 +32,7 @@ pub(super) struct ApiState {
     pub(super) tokens: TokenLookup,
     pub(super) anonymous_requests: Pool,
     pub(super) documents: DocumentWorkers,
+    pub(super) quotas: ApiQuotas,
     audit_limits: Arc<Mutex<AuditRateLimits>>,
     sign_ins: Arc<Mutex<RateLimit<UserId>>>,
 }
@@ -55,6 +56,7 @@ impl ApiState {
             tokens: TokenLookup::new(context.store.clone()),
             anonymous_requests: Pool::new(MAX_ANONYMOUS_REQUESTS),
             documents: DocumentWorkers::new(),
+            quotas: ApiQuotas::new(context.registry.clone()),
             audit_limits: Arc::new(Mutex::new(limits)),
             sign_ins: Arc::new(Mutex::new(RateLimit::new(Duration::from_secs(60), SIGN_IN_BURST))),
             context,

@@ -18,6 +18,7 @@ use warren_core::{
     config_reader::{ConfigError, ProblemCollector, format_duration},
     destination::{PublicEgress, Target},
     log_format::LogFormat,
+    quota::Quotas,
     resource_hostname::Domain,
     serialize_as,
     threads::ThreadCount,
@@ -100,6 +101,8 @@ pub struct GatewayConfig {
     /// Maximum number of bulk connections to each agent or `warren connect` process. Zero disables them. Default: 20.
     pub max_bulk_connections: u16,
     pub limits: GatewayLimits,
+    /// The quotas of every tenant, unless a customer has its own.
+    pub quotas: Quotas,
     pub notify: Vec<notify::ReceiverConfig>,
     pub webhooks: WebhooksConfig,
     #[serde(serialize_with = "config_dump::display")]
@@ -415,6 +418,7 @@ impl Default for GatewayConfig {
                 sessions: 100_000,
                 enrollments_per_second: 20,
             },
+            quotas: Quotas::default(),
             notify: Vec::new(),
             webhooks: WebhooksConfig::default(),
             access_log: AccessLogTarget::Off,

@@ -10,6 +10,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::{sync::watch, time::sleep};
+use warren_core::id::Tenant;
 
 mod credential;
 mod decision;
@@ -47,6 +48,11 @@ impl Access {
     /// Returns the name that appears in session records, which is empty for an anonymous caller.
     pub(crate) fn caller_name(&self) -> Arc<str> {
         self.credential.as_ref().map(|credential| credential.principal().name.clone()).unwrap_or_default()
+    }
+
+    /// Returns the tenant that the resource belongs to.
+    pub(crate) fn tenant(&self) -> Tenant {
+        Tenant::of_group(self.request.key.group, self.policy.borrow().customer)
     }
 
     /// Decides by the current policy and credential.

@@ -332,7 +332,7 @@ impl Callers {
             return Err(CallerError::Stopping);
         }
         let principal = self.services.authenticator.authenticate_headers(headers).await?;
-        client.auth_state.mark_authenticated();
+        client.auth_state.mark_authenticated(principal.tenant);
         Ok(principal)
     }
 

@@ -1,8 +1,9 @@
 //! What request handlers know about the client of a connection to the main port.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, sync::Arc};
 
-use tokio_util::sync::CancellationToken;
+use tokio::sync::SetOnce;
+use warren_core::id::Tenant;
 use warren_identity::{IdentityError, PeerIdentity};
 
 /// The header or trailer that carries a stable code for why a request was rejected.
@@ -21,16 +22,17 @@ pub struct ClientInfo {
 /// Records whether a connection has authenticated, which happens when one of its requests presents a valid
 /// token.
 #[derive(Debug, Clone, Default)]
-pub struct ConnectionAuthState(CancellationToken);
+pub struct ConnectionAuthState(Arc<SetOnce<Option<Tenant>>>);
 
 impl ConnectionAuthState {
-    /// Waits until the connection is authenticated.
-    pub async fn wait_until_authenticated(&self) {
-        self.0.cancelled().await;
+    /// Waits until the connection is authenticated. Returns the tenant that it counts against, if any.
+    pub async fn wait_until_authenticated(&self) -> Option<Tenant> {
+        *self.0.wait().await
     }
 
-    /// Marks the connection as authenticated.
-    pub fn mark_authenticated(&self) {
-        self.0.cancel();
+    /// Marks the connection as authenticated by a token of `tenant`, which is `None` for global scope.
+    pub fn mark_authenticated(&self, tenant: Option<Tenant>) {
+        // Only the first token counts.
+        let _ = self.0.set(tenant);
     }
 }

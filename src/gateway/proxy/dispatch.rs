@@ -33,7 +33,8 @@ use tracing::debug;
 use warren_core::{
     balance::{OpenOutcome, caller_key},
     config::{Protocol, Resource},
-    id::{AgentId, GroupId},
+    id::{AgentId, GroupId, Tenant},
+    quota::Quota,
     state::Revision,
     trace::TraceId,
 };
@@ -64,10 +65,10 @@ mod cancel_keys;
 mod early_data;
 mod early_write_stream;
 mod forward_to_peer;
-mod group_source_limits;
 mod reuse;
 mod select;
 mod serve_forwarded;
+mod session_limits;
 #[cfg(test)]
 mod tests;
 
@@ -78,9 +79,9 @@ pub(crate) use cancel_keys::{CANCEL_LOOKUP, CancelTarget};
 use early_data::{EarlyData, EarlyDataSource};
 pub(crate) use early_write_stream::PendingStream;
 use forward_to_peer::{ForwardOutcome, ForwardedSession};
-use group_source_limits::{SessionLimiter, SessionPermit};
 pub(crate) use reuse::ReusableSession;
 use select::SelectedRoute;
+use session_limits::{SessionLimiter, SessionPermit};
 
 static NO_PREFACE: Bytes = Bytes::new();
 /// Maximum number of retries after the first attempt.
@@ -99,7 +100,7 @@ pub struct DispatchLimits {
     /// If it expires, the outcome of the attempt is unknown. Default 1.5 s, which is shorter than the
     /// tunnel's own timeout.
     pub response_grace: Duration,
-    /// Maximum number of concurrent sessions. Further callers are reset. One group or source address may use
+    /// Maximum number of concurrent sessions. Further callers are reset. One tenant or source address may use
     /// at most four fifths of them.
     pub max_sessions: usize,
 }
@@ -172,7 +173,7 @@ enum RouteSlot {
     /// A slot on a local agent.
     Lease { lease: AgentLease },
     /// A slot on the tunnel to a peer gateway.
-    Forwarded { _permit: Permit<GroupId> },
+    Forwarded { _permit: Permit<Tenant> },
 }
 
 /// Options for opening one session.
@@ -375,7 +376,9 @@ impl DispatcherInner {
 
     /// Counts a session against the gateway's limits.
     fn acquire_permit(&self, access: &Access) -> Result<SessionPermit, DispatchError> {
-        let permit = self.limiter.try_acquire(access.request.key.group, access.request.from.ip());
+        let tenant = access.tenant();
+        let quota = self.registry.quotas().limit(tenant, Quota::Sessions);
+        let permit = self.limiter.try_acquire(tenant, quota, access.request.from.ip());
         permit.map_err(|error| DispatchError::new(SessionFailure::SessionLimit, error.to_string()))
     }
 

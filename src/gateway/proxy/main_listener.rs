@@ -41,9 +41,10 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::Code;
 use tower::ServiceExt;
 use tracing::{debug, trace};
+use warren_core::id::Tenant;
 use warren_core::{config::LoginProtocol, id::GatewayId};
 use warren_identity::{GatewayIdentity, PeerIdentity, tls::failure_reason};
-use warren_net::{listen::is_disconnect, preauth_pool::Ticket, tls::TlsStream};
+use warren_net::{keyed_limiter::KeyedLimiter, listen::is_disconnect, preauth_pool::Ticket, tls::TlsStream};
 use warren_tunnel::{
     accept_websocket::{self, PendingUpgrade},
     websocket_transport,
@@ -106,7 +107,7 @@ pub struct MainListener {
     peer_listener: PeerListener,
     callers: Callers,
     limits: ListenerLimits,
-    connection_permits: Semaphore,
+    connection_permits: ConnectionPermits,
     stop: CancellationToken,
 }
 
@@ -155,7 +156,7 @@ impl MainListener {
         limits: ListenerLimits,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        let connection_permits = Semaphore::new(limits.max_connections);
+        let connection_permits = ConnectionPermits::new(limits.max_connections);
         let (gateway, peers) = (peer_listener.own_id(), peer_listener.peer_gateways());
         Arc::new(Self {
             tls,
@@ -432,7 +433,7 @@ fn is_size_rejection(response: &Response<Body>) -> bool {
 /// for one of `connection_permits`.
 async fn enforce_connection_limits(
     ticket: &mut Option<Ticket>,
-    connection_permits: &Semaphore,
+    connection_permits: &ConnectionPermits,
     client: &MainPortClient,
 ) -> DisconnectReason {
     let deadline = async {
@@ -443,13 +444,15 @@ async fn enforce_connection_limits(
         sleep(AUTHENTICATION_TIMEOUT - REQUEST_HEADER_TIMEOUT).await;
         DisconnectReason::AuthenticationTimeout
     };
-    tokio::select! {
+    let tenant = tokio::select! {
         biased;
-        () = client.info.auth_state.wait_until_authenticated() => {}
+        tenant = client.info.auth_state.wait_until_authenticated() => tenant,
         () = wait_for_eviction(ticket) => return DisconnectReason::Evicted,
         reason = deadline => return reason,
-    }
-    let Ok(_permit) = connection_permits.try_acquire() else { return DisconnectReason::ConnectionLimit };
+    };
+    let share = tenant.map(|tenant| connection_permits.by_tenant.try_acquire(tenant)).transpose();
+    let Ok(_share) = share else { return DisconnectReason::ConnectionLimit };
+    let Ok(_permit) = connection_permits.all.try_acquire() else { return DisconnectReason::ConnectionLimit };
     *ticket = None;
     std::future::pending().await
 }
@@ -458,6 +461,19 @@ async fn wait_for_eviction(ticket: &mut Option<Ticket>) {
     match ticket {
         Some(ticket) => ticket.evicted().await,
         None => std::future::pending().await,
+    }
+}
+
+/// Limits the authenticated connections. One tenant can have at most half of them.
+#[derive(Debug)]
+struct ConnectionPermits {
+    all: Semaphore,
+    by_tenant: KeyedLimiter<Tenant>,
+}
+
+impl ConnectionPermits {
+    fn new(limit: usize) -> Self {
+        Self { all: Semaphore::new(limit), by_tenant: KeyedLimiter::fair_share(limit, 1) }
     }
 }
 
@@ -498,14 +514,14 @@ mod tests {
 
     fn authenticated_client() -> MainPortClient {
         let client = client(true);
-        client.info.auth_state.mark_authenticated();
+        client.info.auth_state.mark_authenticated(None);
         client
     }
 
     /// `None` if the connection is still open after ten minutes.
     async fn disconnect_reason(
         pool: &Pool,
-        connection_permits: &Semaphore,
+        connection_permits: &ConnectionPermits,
         client: MainPortClient,
     ) -> Option<DisconnectReason> {
         let mut ticket = Some(pool.admit(client.info.address.ip()));
@@ -516,7 +532,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_unauthenticated_connections_time_out() {
-        let (pool, connection_permits) = (Pool::new(9), Semaphore::new(9));
+        let (pool, connection_permits) = (Pool::new(9), ConnectionPermits::new(9));
         let started = tokio::time::Instant::now();
         assert_eq!(
             disconnect_reason(&pool, &connection_permits, client(false)).await,
@@ -533,7 +549,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn authenticated_and_unauthenticated_connections_have_separate_limits() {
-        let (pool, connection_permits) = (Pool::new(1), Semaphore::new(1));
+        let (pool, connection_permits) = (Pool::new(1), ConnectionPermits::new(1));
         let outcomes = tokio::join!(
             disconnect_reason(&pool, &connection_permits, client(true)),
             disconnect_reason(&pool, &connection_permits, authenticated_client()),

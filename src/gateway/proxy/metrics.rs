@@ -354,6 +354,11 @@ pub fn count_rejected_request(reason: &str) {
     counter!(REJECTED_TOTAL, "reason" => reason.to_owned()).increment(1);
 }
 
+/// Counts a request that a tenant's quota has refused.
+pub fn count_exceeded_quota(quota: warren_core::quota::Quota) {
+    count_rejected_request(&format!("quota_{quota}"));
+}
+
 /// What happened to an access log entry.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum LogWriteResult {

@@ -14,7 +14,7 @@ use rand::seq::IndexedRandom;
 use thiserror::Error;
 use tokio::time::sleep;
 use tracing::debug;
-use warren_core::id::{AgentId, GroupId};
+use warren_core::id::{AgentId, GroupId, Tenant};
 use warren_net::{
     keyed_limiter::{KeyedLimiter, Permit},
     sampled,
@@ -53,7 +53,7 @@ pub struct PeerRelay {
     registry: Registry,
     store: Store,
     gateways: PeerGateways,
-    group_limiter: KeyedLimiter<GroupId>,
+    tenant_limiter: KeyedLimiter<Tenant>,
     agent_limiter: KeyedLimiter<AgentId>,
 }
 
@@ -90,7 +90,7 @@ enum RelayRejection {
 /// Counts a stream toward the limits and the gauge until it is dropped.
 #[derive(Debug)]
 struct StreamPermit {
-    _group: Permit<GroupId>,
+    _tenant: Permit<Tenant>,
     _agent: Permit<AgentId>,
 }
 
@@ -99,8 +99,8 @@ impl PeerRelay {
         // Export the series before the first stream, so that dashboards show zero instead of nothing.
         gauge!(RELAY_STREAMS).increment(0.0);
         counter!(RELAY_REQUESTS_TOTAL, "result" => "ok").increment(0);
-        let group_limiter = KeyedLimiter::fair_share(MAX_STREAMS, 1);
-        Self { registry, store, gateways, group_limiter, agent_limiter: KeyedLimiter::default() }
+        let tenant_limiter = KeyedLimiter::fair_share(MAX_STREAMS, 1);
+        Self { registry, store, gateways, tenant_limiter, agent_limiter: KeyedLimiter::default() }
     }
 
     /// Keeps one offer open on `tunnel`, and serves the agent's requests. Never returns. The caller drops
@@ -222,11 +222,13 @@ impl PeerRelay {
 
     fn acquire_permit(&self, request: &RelayRequest) -> Result<StreamPermit, RelayRejection> {
         let agent = self.agent_limiter.try_acquire_up_to(request.source, MAX_STREAMS_PER_AGENT);
-        let (Ok(_agent), Ok(_group)) = (agent, self.group_limiter.try_acquire(request.group)) else {
+        let (Ok(_agent), Ok(_tenant)) =
+            (agent, self.tenant_limiter.try_acquire(self.registry.directory().tenant(request.group)))
+        else {
             return Err(RelayRejection::Limit);
         };
         gauge!(RELAY_STREAMS).increment(1.0);
-        Ok(StreamPermit { _group, _agent })
+        Ok(StreamPermit { _tenant, _agent })
     }
 }
 

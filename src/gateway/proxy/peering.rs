@@ -22,7 +22,7 @@ use std::{
 use parking_lot::RwLock;
 use rustls::ClientConfig;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
-use warren_core::id::{GatewayId, GroupId, Name};
+use warren_core::id::{GatewayId, GroupId, Name, Tenant};
 use warren_net::keyed_limiter::KeyedLimiter;
 use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
 
@@ -102,8 +102,8 @@ pub struct PeerGateway {
 #[derive(Debug, Clone)]
 pub(crate) struct PeerLimits {
     /// Limits the session open requests that are waiting for the peer's response, per group.
-    pub(crate) opens: KeyedLimiter<GroupId>,
-    pub(crate) sessions: KeyedLimiter<GroupId>,
+    pub(crate) opens: KeyedLimiter<Tenant>,
+    pub(crate) sessions: KeyedLimiter<Tenant>,
 }
 
 impl Default for PeerLimits {

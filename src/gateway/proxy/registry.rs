@@ -39,6 +39,7 @@ mod health;
 mod health_registry;
 mod inbound_pacing;
 mod locks;
+mod quotas;
 mod remote_agents;
 mod report_budget;
 mod routing;
@@ -58,6 +59,7 @@ pub use health::{
 use health_registry::GatewayHealthFacts;
 pub use health_registry::{ConditionSubject, ConditionsBySubject, HealthRegistry, PortErrors};
 pub(crate) use locks::GroupLocks;
+pub use quotas::QuotaTable;
 pub use remote_agents::{RemoteAgent, RemoteAgents, describe_local_agents};
 pub(crate) use report_budget::ReportBudget;
 pub(crate) use routing::{AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult};
@@ -81,6 +83,7 @@ struct RegistryInner {
     last_tunnel_id: AtomicU64,
     health: GatewayHealthFacts,
     locks: locks::LockTable,
+    quotas: QuotaTable,
     /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
     signer: OnceLock<Arc<TokenKey>>,
@@ -97,6 +100,10 @@ impl Registry {
 
     pub const fn drills(&self) -> Drills<'_> {
         Drills { registry: self }
+    }
+
+    pub fn quotas(&self) -> &QuotaTable {
+        &self.inner.quotas
     }
 
     /// Sets the key that signs this gateway's statements. Only the first call has an effect.

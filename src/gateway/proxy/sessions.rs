@@ -22,7 +22,10 @@ use warren_core::{
     trace::SpanId,
 };
 
-use crate::traffic::{TrafficHistory, TrafficSample};
+use crate::{
+    registry::Registry,
+    traffic::{TrafficHistory, TrafficSample},
+};
 
 mod access_log;
 mod appender;
@@ -86,6 +89,8 @@ struct SessionLogState {
     /// Number of open sessions per group. Groups without any are omitted.
     counts: BTreeMap<GroupId, OpenSessions>,
     history: SessionHistory,
+    /// Knows each group's tenant.
+    registry: Registry,
     rejections: RejectionLimits,
     /// What has not been added to the traffic history yet.
     sample: TrafficSample,
@@ -95,6 +100,11 @@ impl SessionLogState {
     fn insert_open(&mut self, active: ActiveSession) {
         *self.counts.entry(active.group).or_default().counter_for(&active) += 1;
         self.open.insert(active.record.id, active);
+    }
+
+    /// Adds the record of an ended session to the history, and returns the one that it evicts.
+    fn add_ended(&mut self, record: Box<SessionRecord>) -> Option<Box<SessionRecord>> {
+        self.history.add(self.registry.directory().tenant(record.group), record)
     }
 
     fn remove_open(&mut self, id: u64) -> Option<ActiveSession> {
@@ -111,6 +121,11 @@ impl SessionLogState {
 impl SessionLog {
     pub fn new(spans: SessionTracer) -> Self {
         Self { spans, ..Self::default() }
+    }
+
+    /// Makes the groups of one customer share their part of the history.
+    pub fn set_registry(&self, registry: Registry) {
+        self.state.lock().registry = registry;
     }
 
     /// Appends `@GATEWAY` to the session IDs in messages and logs. Call this if the gateway may have peers.
@@ -132,7 +147,7 @@ impl SessionLog {
         let (records, failed_log) = failed_sessions_file::load_and_open(path, SystemTime::now());
         let mut log = self.state.lock();
         log.last_id = records.iter().map(|record| record.id).max().unwrap_or_default();
-        records.into_iter().for_each(|record| drop(log.history.add(Box::new(record))));
+        records.into_iter().for_each(|record| drop(log.add_ended(Box::new(record))));
         drop(log);
         Self { failed_log, ..self }
     }

@@ -1,6 +1,6 @@
 //! Keeps this gateway's in-memory state in sync with changes that other gateways make in the shared store.
 //!
-//! Users, tokens and agents are read from the store on every use. Revocations, locks and group names
+//! Users, tokens and agents are read from the store on every use. Revocations, locks, quotas and group names
 //! are cached, and are reloaded when the store's change counter moves. PostgreSQL sends a
 //! notification for each change, and the counter is also polled twice a second. Each round also compares the
 //! store with this gateway's revocation journal.
@@ -84,6 +84,7 @@ impl StoreSync {
         }
         self.disconnect_revoked_agents().await?;
         self.registry.reload_locks(&self.store).await?;
+        self.registry.quotas().reload(&self.store).await?;
         self.sync_groups().await?;
         self.change_counter = Some(change_counter);
         Ok(())

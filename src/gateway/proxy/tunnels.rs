@@ -21,6 +21,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 use warren_core::{
+    id::Tenant,
     id::{AgentId, GatewayId, GroupId},
     instance::INSTANCE_HEADER,
 };
@@ -54,7 +55,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 /// A tunnel is closed after this many consecutive failed echo checks, even if it still answers pings.
 const MAX_ECHO_FAILURES: u32 = 2;
-/// The factor for the fair-share limiter. A value of 1 lets one group use at most half of the tunnel limit.
+/// The factor for the fair-share limiter. A value of 1 lets one tenant use at most half of the tunnel limit.
 /// The cap is needed because a group's registration token can enroll any number of agents.
 const FAIR_SHARE_FACTOR: usize = 1;
 /// How long a tunnel may outlive its agent's newest certificate, in seconds.
@@ -76,10 +77,10 @@ struct AgentTunnelsInner {
     resume_timeout: Duration,
     echo_interval: Duration,
     hello: Hello,
-    limiter: KeyedLimiter<GroupId>,
+    limiter: KeyedLimiter<Tenant>,
     throughput_tests: link_tests::ThroughputTests,
     /// Bulk connections have their own limit, so that they never keep an agent from connecting.
-    bulk_limiter: KeyedLimiter<GroupId>,
+    bulk_limiter: KeyedLimiter<Tenant>,
     tasks: TaskTracker,
     draining: CancellationToken,
 }
@@ -231,7 +232,7 @@ impl AgentTunnels {
         {
             return Err(AgentTunnelRejection::Drill(left));
         }
-        let permit = self.inner.limiter.try_acquire(identity.group);
+        let permit = self.inner.limiter.try_acquire(self.inner.registry.directory().tenant(identity.group));
         let permit = permit.map_err(|held| AgentTunnelRejection::TunnelLimit { held })?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
         let (inner, identity) = (self.inner.clone(), identity.clone());
@@ -265,7 +266,7 @@ impl AgentTunnelsInner {
         upgrading: PendingUpgrade,
         identity: PeerIdentity,
         remote_ip: Option<IpAddr>,
-        permit: Permit<GroupId>,
+        permit: Permit<Tenant>,
     ) {
         let negotiated = match tunnel_handshake_drain::upgrade_and_handshake(
             &self.bundles,
@@ -293,7 +294,8 @@ impl AgentTunnelsInner {
         };
         if negotiated.peer.is_bulk_connection() {
             drop(permit);
-            let Ok(_permit) = self.bulk_limiter.try_acquire(identity.group) else {
+            let Ok(_permit) = self.bulk_limiter.try_acquire(self.registry.directory().tenant(identity.group))
+            else {
                 count_rejection(RejectionReason::NotAdmitted("bulk_connection_limit"));
                 return debug!(agent = %identity.agent, "bulk connection rejected: limit reached");
             };

@@ -26,7 +26,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use warren_admin::{
-    AdminContext,
+    AdminContext, ApiThreads,
     reconcilers::{apply_file, publish_ca},
 };
 use warren_alerting::{Receivers, lifecycle::WebhookSender};
@@ -84,6 +84,8 @@ const FAILED_SESSIONS_FILE: &str = "failed-sessions.jsonl";
 /// Why a gateway failed to start.
 #[derive(Debug, Error)]
 pub enum GatewayStartError {
+    #[error("failed to start the threads of the API")]
+    ApiThreads(#[source] io::Error),
     #[error("failed to initialize the gateway")]
     Setup(#[from] SetupError),
     #[error("failed to start the gateway's main listener")]
@@ -151,6 +153,7 @@ struct GatewayComponents {
     budget: Budget,
     receivers: Receivers,
     webhooks: WebhookSender,
+    api_threads: ApiThreads,
     shutdown: ShutdownTokens,
 }
 
@@ -201,7 +204,8 @@ impl Gateway {
             .map_err(|(path, source)| GatewayStartError::AccessLog { path, source })?;
         let sessions = SessionLog::new(SessionTracer::new(tracer, info.id)).with_access_log(access_log);
         let sessions = sessions.with_failed_log(&config.data_dir.join(FAILED_SESSIONS_FILE));
-        let components = GatewayComponents::new(&config, state, certificates, &info, sessions);
+        let api_threads = ApiThreads::start().map_err(GatewayStartError::ApiThreads)?;
+        let components = GatewayComponents::new(&config, state, certificates, &info, sessions, api_threads);
         let store = components.state.store.clone();
         let monitor = StoreMonitor::start(store.clone(), config.store.clone(), config.store_cache()).await;
         degraded::update_conditions(&components.registry, &store, &config.data_dir).await;
@@ -377,6 +381,7 @@ impl GatewayComponents {
         certificates: GatewayCertificates,
         info: &GatewayInfo,
         sessions: SessionLog,
+        api_threads: ApiThreads,
     ) -> Self {
         let GatewayCertificates { certificate, caller_certificate, login_tls } = certificates;
         let shutdown = ShutdownTokens::default();
@@ -389,6 +394,8 @@ impl GatewayComponents {
         };
         let registry = Registry::default();
         registry.set_signing_key(state.token_key.clone());
+        sessions.set_registry(registry.clone());
+        registry.quotas().set_defaults(config.quotas.clone(), config.limits.sessions);
         registry.health().set_certificate_lifetime(config.certificate_lifetime);
         registry.health().gateway_conditions().raise(ConditionKind::NotAccepting, "the gateway is starting");
         let limits = DispatchLimits {
@@ -470,6 +477,7 @@ impl GatewayComponents {
             budget,
             receivers: Receivers::new(config.notify.clone(), &info.url.to_string()),
             webhooks,
+            api_threads,
             shutdown,
         }
     }
@@ -526,6 +534,7 @@ impl GatewayComponents {
             config: config.clone(),
             receivers: self.receivers.clone(),
             webhooks: self.webhooks.clone(),
+            threads: self.api_threads.clone(),
             drain: self.shutdown.drain.clone(),
         }
     }

@@ -93,6 +93,7 @@ static TABLES: [TableSchema; 23] = [
             ("display_name", Text),
             ("external_id", Text),
             ("labels", Text),
+            ("quotas", Text),
         ],
     ),
     table(

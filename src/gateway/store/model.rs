@@ -4,6 +4,7 @@ use thiserror::Error;
 use warren_core::{
     id::{AgentId, CustomerId, GatewayId, GroupId, Name, TokenId},
     metadata::Metadata,
+    quota::Quotas,
 };
 
 mod audit_entry;
@@ -38,12 +39,13 @@ pub struct CustomerRecord {
     pub name: Name,
     pub created_s: u64,
     pub metadata: Metadata,
+    pub quotas: Quotas,
 }
 
 impl CustomerRecord {
     /// Creates a customer without metadata.
     pub fn new(id: CustomerId, name: Name, created_s: u64) -> Self {
-        Self { id, name, created_s, metadata: Metadata::default() }
+        Self { id, name, created_s, metadata: Metadata::default(), quotas: Quotas::default() }
     }
 }
 

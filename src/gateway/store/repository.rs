@@ -27,6 +27,7 @@ pub mod registration_tokens;
 pub mod resource_metadata;
 pub mod revocations;
 pub mod settings;
+pub mod usage;
 pub mod users;
 pub mod webhook_deliveries;
 pub mod webhooks;
@@ -63,6 +64,11 @@ impl Store {
     /// The locks of customers, groups, resources and callers.
     pub fn locks(&self) -> locks::LockRepository<'_> {
         locks::LockRepository { db: &self.database }
+    }
+
+    /// How much of its quotas each tenant uses.
+    pub fn usage(&self) -> usage::UsageRepository<'_> {
+        usage::UsageRepository { db: &self.database }
     }
 
     /// Enrolled agents and their revocations.

@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use warren_api::v1;
+use warren_core::quota::Quota;
 
 use super::{
     ApiCommand,
@@ -34,19 +35,28 @@ pub(crate) enum CustomersCommand {
         /// Customer name or ID
         customer: String,
     },
-    /// Change a customer's display name, external ID or labels
-    #[command(group = MetadataArgs::required_group())]
+    /// Change a customer's display name, external ID, labels or quotas
+    #[command(group = MetadataArgs::required_group().arg("quotas"))]
     Update {
         /// Customer name or ID
         customer: String,
         #[command(flatten)]
         metadata: MetadataArgs,
+        /// Set a quota, such as groups=500; 0 restores the gateway's limit (repeatable; `customers show` lists them)
+        #[arg(long = "quota", value_name = "NAME=LIMIT", value_parser = parse_quota)]
+        quotas: Vec<(String, u64)>,
     },
     /// Delete a customer that has no groups
     Delete {
         /// Customer name or ID
         customer: String,
     },
+}
+
+fn parse_quota(text: &str) -> Result<(String, u64), String> {
+    let (name, limit) = text.split_once('=').ok_or("expected NAME=LIMIT, such as groups=500")?;
+    name.parse::<Quota>().map_err(|error| error.to_string())?;
+    Ok((name.to_owned(), limit.parse().map_err(|_| "the limit must be a whole number")?))
 }
 
 pub(crate) async fn run(command: ApiCommand<CustomersCommand>, format: OutputFormat) -> anyhow::Result<()> {
@@ -62,9 +72,10 @@ pub(crate) async fn run(command: ApiCommand<CustomersCommand>, format: OutputFor
             let created = with_deadline(customers.create(request)).await?;
             format.show(&CustomerView::from(created))
         }
-        CustomersCommand::Update { customer, metadata } => {
+        CustomersCommand::Update { customer, metadata, quotas } => {
             let request = v1::UpdateCustomerRequest {
                 customer,
+                quotas: quotas.into_iter().collect(),
                 labels: metadata.labels(),
                 display_name: metadata.display_name,
                 external_id: metadata.external_id,

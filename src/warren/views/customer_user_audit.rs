@@ -1,5 +1,7 @@
 //! Output of `warren customers`, `warren users` and `warren audit`.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use warren_api::{enum_names::ApiEnum, v1};
 
@@ -13,6 +15,7 @@ pub(crate) struct CustomerView {
     #[serde(flatten)]
     metadata: MetadataView,
     groups: Vec<String>,
+    quotas: BTreeMap<String, u64>,
     created: DisplayTime,
 }
 
@@ -59,9 +62,17 @@ pub(crate) struct AuditEntryView {
 
 impl From<v1::Customer> for CustomerView {
     fn from(customer: v1::Customer) -> Self {
-        let v1::Customer { id, name, create_time, groups, display_name, external_id, labels } = customer;
+        let v1::Customer { id, name, create_time, groups, quotas, display_name, external_id, labels } =
+            customer;
         let metadata = MetadataView::new(display_name, external_id, labels);
-        Self { id, name, metadata, groups, created: DisplayTime::from(create_time) }
+        Self {
+            id,
+            name,
+            metadata,
+            groups,
+            quotas: quotas.into_iter().collect(),
+            created: DisplayTime::from(create_time),
+        }
     }
 }
 
@@ -119,6 +130,8 @@ impl View for CustomerView {
         page.field("name", &self.name);
         self.metadata.render(page);
         page.field("groups", self.groups.join(", "));
+        let quotas: Vec<_> = self.quotas.iter().map(|(name, limit)| format!("{name}={limit}")).collect();
+        page.field("quotas", quotas.join(", "));
         page.field("created", self.created.absolute_and_relative());
     }
 }

@@ -6,8 +6,8 @@ use thiserror::Error;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("invalid value `{found}`, expected one of: {}", expected.join(", "))]
 pub struct KeywordError {
-    pub(super) found: String,
-    pub(super) expected: Vec<&'static str>,
+    pub(crate) found: String,
+    pub(crate) expected: Vec<&'static str>,
 }
 
 /// Defines an enum with `ALL`, `as_str`, `Display`, `FromStr` and serde support.

@@ -72,6 +72,7 @@ impl<'a> ConfigEditor<'a> {
             check_revision(&base, self.expected_revision)?;
             let settings = changes(&base)?;
             self.check_listen_addresses(&base, &settings)?;
+            self.api.check_config_quota(&base, &settings).await?;
             let ports =
                 PortPolicy { has_quota: self.actor.0.scope != Scope::All, is_required: self.requires_ports };
             if let Some((config, entry)) = editor.commit(&base, settings, ports, self.audit_entry()).await? {

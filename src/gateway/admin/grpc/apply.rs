@@ -20,6 +20,7 @@ use warren_core::{
     config::ListenAddress,
     config_reader::{ConfigError, ConfigProblem, ProblemCollector, ProblemLocation, parse_yaml},
     id::GroupId,
+    quota::Quota,
     signed_config::{Setting, SignedConfig},
 };
 use warren_identity::bearer_secret;
@@ -370,6 +371,7 @@ async fn carry_out(
     match &*operation {
         Operation::CreateCustomer(customer) => store.customers().create(customer).await?,
         Operation::CreateGroup(group) => {
+            api.check_quota(Quota::Groups, 1).await?;
             store.groups().create(group).await?;
             api.context.registry.directory().set_group_record(group);
         }
@@ -397,6 +399,7 @@ async fn carry_out(
             return ConfigEditor::new(api, group, actor).deferred().run(&changes).await.map(drop);
         }
         Operation::CreateCaller(caller, declared) => {
+            api.check_quota(Quota::Callers, 1).await?;
             let token = declared.clone().unwrap_or_else(bearer_secret::generate_secret);
             store.callers().create(&with_token(caller, &token).await?).await?;
             if let (None, Some(change)) = (declared, changes.first_mut()) {

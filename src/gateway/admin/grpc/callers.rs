@@ -17,6 +17,7 @@ use warren_core::{
     config::{SourceAcl, parse_network},
     config_reader::format_duration,
     id::{CallerId, GroupId, Name},
+    quota::Quota,
 };
 use warren_identity::bearer_secret;
 use warren_protocols::postgres::{SCRAM_USER_PREFIX, ScramVerifier};
@@ -58,6 +59,7 @@ impl Callers for AdminServices {
                 customer => Scope::Customer(api.find_customer(customer).await?.into()),
             };
             let allow = parse_grants(&api, &params.allow, &scope).await?;
+            api.check_quota(Quota::Callers, 1).await?;
             let (token, created_s) = (bearer_secret::generate_secret(), now_s());
             let scram_verifier = Some(derive_scram_verifier(&token).await?);
             let caller = CallerRecord {
@@ -123,6 +125,7 @@ impl Callers for AdminServices {
     async fn rotate(&self, request: Request<RotateCallerRequest>) -> RpcResult<CallerToken> {
         let apply = |api: ScopedApi, actor: Actor, params: RotateCallerRequest| async move {
             let previous = api.find_caller(&params.caller).await?;
+            api.check_quota(Quota::Callers, previous.is_expired(now_s()).into()).await?;
             let mut caller = previous.clone();
             api.audit.record_old_value(describe_expiry(caller.expires_s));
             let (token, now_s) = (bearer_secret::generate_secret(), now_s());

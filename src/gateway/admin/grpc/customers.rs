@@ -1,5 +1,7 @@
 //! The `Customers` service: manages the tenants that own groups.
 
+use std::collections::HashMap;
+
 use rand::Rng;
 use tonic::{Request, Response};
 use warren_api::{
@@ -12,6 +14,7 @@ use warren_api::{
 use warren_core::{
     id::CustomerId,
     metadata::{Metadata, MetadataFilter, MetadataUpdate},
+    quota::{MAX_LIMIT, Quota, Quotas},
 };
 use warren_store::{CustomerRecord, GroupRecord, Scope, Updated, clock::now_s};
 
@@ -35,7 +38,7 @@ impl Customers for AdminServices {
             api.store.checked_for_scope(&Scope::All)?.customers().create(&customer).await?;
             api.audit.record_new_value(format_args!("customer {}", customer.id));
             api.audit.record_lines(Metadata::default().diff(&customer.metadata));
-            Ok(customer_to_proto(customer, &[]))
+            Ok(customer_to_proto(&api, customer, &[]))
         };
         self.run_audited_change(request, "customers.create", apply, |params| params.name.clone()).await
     }
@@ -52,7 +55,8 @@ impl Customers for AdminServices {
         let next = pagination::paginate(&mut customers, params.page_size, &params.page_token, |customer| {
             customer.name.to_string()
         })?;
-        let customers = customers.into_iter().map(|customer| customer_to_proto(customer, &groups)).collect();
+        let customers =
+            customers.into_iter().map(|customer| customer_to_proto(&api, customer, &groups)).collect();
         Ok(Response::new(ListCustomersResponse { customers, next_page_token: next, total_size: total }))
     }
 
@@ -60,7 +64,7 @@ impl Customers for AdminServices {
         let api = self.scoped_api(&request)?;
         let customer = api.find_customer(&request.into_inner().customer).await?;
         let groups = api.store.groups().await.map_err(Problem::from)?;
-        Ok(Response::new(customer_to_proto(customer, &groups)))
+        Ok(Response::new(customer_to_proto(&api, customer, &groups)))
     }
 
     async fn update(&self, request: Request<UpdateCustomerRequest>) -> RpcResult<Customer> {
@@ -71,10 +75,22 @@ impl Customers for AdminServices {
                 params.external_id.as_deref(),
                 &params.labels,
             );
-            let Updated { old, new } =
-                api.store.checked_for_scope(&Scope::All)?.customers().update(id, &update).await?;
+            let quotas = parse_quotas(&params.quotas)?;
+            let store = api.store.checked_for_scope(&Scope::All)?;
+            let Updated { old, mut new } = store.customers().update(id, &update).await?;
             api.audit.record_lines(old.metadata.diff(&new.metadata));
-            Ok(customer_to_proto(new, &groups))
+            if !quotas.0.is_empty() {
+                new = store.customers().update_quotas(id, &quotas).await?.new;
+                api.audit.record_commit();
+                for quota in quotas.0.keys() {
+                    let lines = [('-', &old), ('+', &new)].into_iter().filter_map(|(sign, customer)| {
+                        Some(format!("{sign} quota {quota} {}", customer.quotas.0.get(quota)?))
+                    });
+                    api.audit.record_lines(lines.collect());
+                }
+                api.context.registry.quotas().reload(store).await?;
+            }
+            Ok(customer_to_proto(&api, new, &groups))
         };
         self.run_audited_change(request, "customers.update", apply, |params| params.customer.clone()).await
     }
@@ -90,13 +106,29 @@ impl Customers for AdminServices {
     }
 }
 
-fn customer_to_proto(customer: CustomerRecord, groups: &[GroupRecord]) -> Customer {
+fn parse_quotas(limits: &HashMap<String, u64>) -> Result<Quotas, Problem> {
+    let mut quotas = Quotas::default();
+    for (name, limit) in limits {
+        if *limit > MAX_LIMIT {
+            return Err(Problem::invalid_field("quotas", format!("a limit must be at most {MAX_LIMIT}")));
+        }
+        quotas.0.insert(validate::parse_field("quotas", name)?, *limit);
+    }
+    Ok(quotas)
+}
+
+fn customer_to_proto(api: &ScopedApi, customer: CustomerRecord, groups: &[GroupRecord]) -> Customer {
+    let defaults = api.context.registry.quotas().defaults();
     let owned = groups.iter().filter(|group| group.belongs_to(customer.id));
     Customer {
         id: customer.id.to_string(),
         name: customer.name.to_string(),
         create_time: time::from_seconds(customer.created_s),
         groups: owned.map(|group| group.name.to_string()).collect(),
+        quotas: Quota::ALL
+            .iter()
+            .map(|quota| (quota.to_string(), customer.quotas.limit(*quota, &defaults)))
+            .collect(),
         display_name: customer.metadata.display_name,
         external_id: customer.metadata.external_id,
         labels: customer.metadata.labels.into_iter().collect(),

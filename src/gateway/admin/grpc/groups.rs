@@ -10,6 +10,7 @@ use warren_api::v1::{
 use warren_core::{
     id::GroupId,
     metadata::{Metadata, MetadataUpdate},
+    quota::Quota,
     status::MAX_EXPECTED_AGENTS,
 };
 use warren_store::{GroupRecord, Scope, Updated, clock::now_s};
@@ -49,6 +50,7 @@ impl Groups for AdminServices {
             let expected_agents = check_expected_agents(params.expected_agents)?;
             let group =
                 GroupRecord { metadata, expected_agents, ..GroupRecord::new(id, name, customer, now_s()) };
+            api.check_quota(Quota::Groups, 1).await?;
             api.store.checked_for_group(&group)?.groups().create(&group).await?;
             api.audit.set_scope(Scope::from(&group));
             api.audit.record_new_value(format_args!("group {}", group.id));

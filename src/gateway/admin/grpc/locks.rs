@@ -10,7 +10,7 @@ use warren_api::{
         LockKind, locks_server::Locks,
     },
 };
-use warren_core::id::LockId;
+use warren_core::{id::LockId, quota::Quota};
 use warren_store::{LockRecord, LockTarget, Scope, audit_writer::scope_ids, clock::now_s};
 
 use super::{AdminServices, RpcResult};
@@ -76,6 +76,7 @@ async fn create_lock(
     let lock = match existing {
         Some(lock) => lock,
         None => {
+            api.check_quota(Quota::Locks, 1).await?;
             let (customer, group) = scope_ids(Some(&scope));
             let lock = LockRecord {
                 id: LockId::from_random(rand::rng().random()),

@@ -13,7 +13,7 @@ use warren_api::{
         tokens_server::Tokens,
     },
 };
-use warren_core::{id::TokenId, message_formatting::error_chain, metadata::MetadataUpdate};
+use warren_core::{id::TokenId, message_formatting::error_chain, metadata::MetadataUpdate, quota::Quota};
 use warren_identity::TokenClaims;
 use warren_store::{
     Creator, GroupRecord, TokenRecord,
@@ -103,6 +103,7 @@ async fn create_token(
     .to_metadata()
     .map_err(|error| Problem::invalid_field(&format!("agent_{}", error.field), error.message))?;
     let store = api.store.checked_for_group(&group)?;
+    api.check_quota(Quota::Tokens, 1).await?;
     let members_offline = api.context.control.group(group.id).are_members_offline().await?;
     let now_s = now_s();
     let record = TokenRecord {

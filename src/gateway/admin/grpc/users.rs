@@ -13,7 +13,7 @@ use warren_api::{
         SignOutResponse, User, WhoamiRequest, WhoamiResponse, users_server::Users,
     },
 };
-use warren_core::id::UserId;
+use warren_core::{id::UserId, quota::Quota};
 use warren_identity::bearer_secret;
 use warren_store::{Creator, Scope, UserRecord, UserRole, UserToken, clock::now_s};
 
@@ -60,6 +60,7 @@ impl Users for AdminServices {
                 previous_token: None,
                 creator: Some(Creator::from(&actor.0)),
             };
+            api.check_quota(Quota::Users, 1).await?;
             api.store.checked_for_scope(&user.scope)?.users().create(&user).await?;
             api.audit.set_scope(user.scope.clone());
             let expiry = describe_expiry(user.token.expires_s);

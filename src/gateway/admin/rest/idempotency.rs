@@ -66,8 +66,9 @@ async fn run_or_replay(
     request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
     let (user, token) = auth::authorize_request(&state, &head, &operation.name).await?;
+    head.extensions.insert(auth::admit(&state, &user, &operation.name).await?);
     let body = timeout(auth::REQUEST_TIMEOUT, to_bytes(body, MAX_REQUEST_BYTES))
         .await
         .map_err(|_| auth::timeout_error())?;
@@ -79,7 +80,7 @@ async fn run_or_replay(
     let seal_key = OperatorKey::from_text(&format!("{SEAL_CONTEXT} {token}")).map_err(internal_error)?;
     let (store, request) = (state.context.store.clone(), Request::from_parts(head, body.into()));
     // Use a separate task, so that the response is saved even if the client disconnects.
-    let task = tokio::spawn(async move {
+    let task = state.context.threads.spawn(async move {
         match store.idempotency_keys().claim(&keyed, now_ms()).await? {
             IdempotencyState::New => {}
             IdempotencyState::Completed(sealed) => return replay_response(&seal_key, &sealed),

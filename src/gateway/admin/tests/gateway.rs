@@ -101,6 +101,7 @@ impl TestGateway {
             Control::new(store.clone(), registry.clone(), ingress.clone(), key, gateway, stop.clone());
         tokio::spawn(control.clone().run());
         let context = AdminContext {
+            threads: crate::ApiThreads::start().unwrap(),
             control,
             store,
             registry,

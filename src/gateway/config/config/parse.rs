@@ -7,6 +7,7 @@ use warren_core::{
     config_reader::{
         ConfigError, ProblemCollector, SectionReader, format_duration, parse_duration, parse_yaml,
     },
+    quota::{MAX_LIMIT, Quota, Quotas},
     timing::Timing,
     trace::OtlpConfig,
 };
@@ -121,6 +122,7 @@ pub(super) fn parse_config(
     set_if_some(&mut config.max_bulk_connections, max_bulk_connections);
     parse_tunnel_section(root.section("tunnel"), &mut config);
     parse_limits_section(root.section("limits"), &mut config);
+    config.quotas = parse_quotas_section(root.section("quotas"));
 
     config.notify = notify::parse_receivers(&mut root);
     parse_webhooks_section(root.section("webhooks"), &mut config);
@@ -298,6 +300,14 @@ fn parse_kubernetes_section(
         );
     }
     section.finish();
+}
+
+fn parse_quotas_section(mut section: SectionReader<'_>) -> Quotas {
+    let limits =
+        Quota::ALL.iter().filter_map(|quota| Some((*quota, section.integer(quota.as_str(), 1..=MAX_LIMIT)?)));
+    let quotas = Quotas(limits.collect());
+    section.finish();
+    quotas
 }
 
 fn parse_limits_section(mut section: SectionReader<'_>, config: &mut GatewayConfig) {

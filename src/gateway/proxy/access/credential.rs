@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use warren_core::{
     config::SourceAcl,
-    id::{CallerId, CustomerId},
+    id::{CallerId, CustomerId, Tenant},
 };
 use warren_store::{CallerRecord, ResourceGrant, Scope};
 
@@ -19,6 +19,8 @@ pub(crate) struct Principal {
     pub(crate) name: Arc<str>,
     /// `None` for a user.
     pub(crate) caller: Option<CallerId>,
+    /// The tenant that owns the token. `None` for global scope.
+    pub(crate) tenant: Option<Tenant>,
     pub(crate) token_hash: [u8; 32],
     pub(crate) permissions: CallerPermissions,
     /// Where the token may be used from.
@@ -53,6 +55,7 @@ impl Principal {
         Self {
             name,
             caller: None,
+            tenant: None,
             token_hash: [0; 32],
             permissions: CallerPermissions::Explicit([grant].into()),
             networks: SourceAcl::Open,
@@ -66,6 +69,7 @@ impl From<&CallerRecord> for Principal {
         Self {
             name: caller.label().into(),
             caller: Some(caller.id),
+            tenant: caller.scope.tenant(),
             token_hash: caller.token_hash,
             permissions: CallerPermissions::Explicit(caller.allow.as_slice().into()),
             networks: caller.dedicated_port.clone().unwrap_or(SourceAcl::Open),

@@ -23,9 +23,15 @@ use tokio::{
     time::timeout,
 };
 use tracing::{debug, info};
-use warren_core::{config::Protocol, id::GatewayId};
+use warren_core::{
+    config::Protocol,
+    id::{GatewayId, Tenant},
+};
 use warren_identity::s3_access_key::access_key_id_for_hash;
-use warren_net::{keyed_limiter::KeyedLimiter, tls::TlsStream};
+use warren_net::{
+    keyed_limiter::{KeyedLimiter, Permit},
+    tls::TlsStream,
+};
 use warren_protocols::{caller_tunnel::RENEW_TOKEN_SESSION, rejection::MAX_MESSAGE_LEN, s3::KEYS_SESSION};
 use warren_store::clock::now_ms;
 use warren_tunnel::{
@@ -54,7 +60,7 @@ use client::TunnelClient;
 const MAX_TUNNELS: usize = 10_000;
 /// Maximum number of concurrent tunnels per token. Each client process opens one.
 const MAX_TUNNELS_PER_TOKEN: usize = 100;
-/// Maximum number of concurrent bulk connections of all callers. One token gets at most half of them.
+/// Maximum number of concurrent bulk connections of all callers. One tenant or token gets at most half of them.
 const MAX_BULK_CONNECTIONS: usize = 1024;
 /// How long a caller has to send its request, and to read the response, on a control session.
 const CONTROL_READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,8 +81,17 @@ pub(super) struct CallerTunnels {
     /// The open tunnels, and closed ones whose sessions wait to resume, by connection sequence number.
     tunnels: Mutex<BTreeMap<u64, CallerTunnel>>,
     permits: Arc<Semaphore>,
-    /// Counts bulk connections by token hash.
-    bulk_limiter: KeyedLimiter<[u8; 32]>,
+    /// Keeps one tenant's tokens from taking all of `permits`.
+    tenant_limiter: KeyedLimiter<Tenant>,
+    bulk_limiter: KeyedLimiter<BulkOwner>,
+}
+
+/// Whom a bulk connection counts against.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum BulkOwner {
+    Tenant(Tenant),
+    /// A token with global scope, by its hash.
+    Token([u8; 32]),
 }
 
 #[derive(Debug)]
@@ -105,6 +120,7 @@ impl CallerTunnels {
             connection_seq: AtomicU64::new(0),
             tunnels: Mutex::default(),
             permits: Arc::new(Semaphore::new(MAX_TUNNELS)),
+            tenant_limiter: KeyedLimiter::fair_share(MAX_TUNNELS, 1),
             bulk_limiter: KeyedLimiter::fair_share(MAX_BULK_CONNECTIONS, 1),
         }
     }
@@ -150,6 +166,8 @@ impl CallerTunnels {
     ) -> Result<Response<Body>, CallerError> {
         self.check_tunnel_limit(&principal)?;
         let permit = self.permits.clone().try_acquire_owned().map_err(|_| CallerError::TunnelLimit)?;
+        let share = principal.tenant.map(|tenant| self.tenant_limiter.try_acquire(tenant)).transpose();
+        let permit = (permit, share.map_err(|_| CallerError::TunnelLimit)?);
         let (response, upgrading) = accept_websocket::upgrade(request)?;
         self.services.tasks.spawn(self.clone().serve(upgrading, principal, remote_addr, permit));
         Ok(response)
@@ -160,7 +178,7 @@ impl CallerTunnels {
         upgrading: PendingUpgrade,
         principal: Principal,
         remote_addr: SocketAddr,
-        permit: OwnedSemaphorePermit,
+        permit: (OwnedSemaphorePermit, Option<Permit<Tenant>>),
     ) {
         let connection_seq = self.connection_seq.fetch_add(1, Relaxed) + 1;
         let hello =
@@ -229,7 +247,8 @@ impl CallerTunnels {
                 "bulk connection rejected: the caller has no such tunnel"
             );
         };
-        let Ok(_permit) = self.bulk_limiter.try_acquire(principal.token_hash) else {
+        let owner = principal.tenant.map_or(BulkOwner::Token(principal.token_hash), BulkOwner::Tenant);
+        let Ok(_permit) = self.bulk_limiter.try_acquire(owner) else {
             count_rejection(RejectionReason::NotAdmitted("bulk_connection_limit"));
             return debug!(caller = &*principal.name, "bulk connection rejected: limit reached");
         };

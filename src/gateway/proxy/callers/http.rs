@@ -8,7 +8,7 @@ use std::{
     net::{IpAddr, SocketAddr},
     pin::pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -35,10 +35,15 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, trace};
 use warren_core::{
     config::{Protocol, Resource, ResourceKind},
+    id::Tenant,
     preauth_admission::client_source_address,
 };
 use warren_identity::{CookieKey, bearer_secret, tls};
-use warren_net::{keyed_limiter::KeyedLimiter, preauth_pool::Ticket, tls::TlsStream};
+use warren_net::{
+    keyed_limiter::{KeyedLimiter, Permit},
+    preauth_pool::Ticket,
+    tls::TlsStream,
+};
 use warren_protocols::{
     frontend::TLS_HANDSHAKE,
     http::{
@@ -102,6 +107,8 @@ pub(super) struct HttpFrontend {
     public_port: Option<u16>,
     /// Limits connections. One source address can take at most four fifths of the permits.
     connection_limiter: KeyedLimiter<IpAddr>,
+    /// Counts the connections that have had a request authorized. One tenant can have at most four fifths of them.
+    tenant_limiter: KeyedLimiter<Tenant>,
     session_pool: HttpSessionPool,
 }
 
@@ -129,6 +136,7 @@ struct HttpConnection {
     last_caller: Arc<Mutex<Option<Arc<Credential>>>>,
     /// Canceled when the first request is authorized.
     authorized: CancellationToken,
+    tenant_permit: Arc<OnceLock<Permit<Tenant>>>,
     /// Cloned by each request in progress, so the reference count shows whether the connection is idle.
     busy: Arc<()>,
     /// The number of requests so far.
@@ -172,6 +180,7 @@ impl HttpFrontend {
             cookie_key,
             public_port,
             connection_limiter,
+            tenant_limiter: KeyedLimiter::fair_share(MAX_CONNECTIONS, 4),
             session_pool: HttpSessionPool::default(),
         }
     }
@@ -298,6 +307,7 @@ impl HttpConnection {
             is_preauthenticated: authenticated.is_some(),
             last_caller: Arc::new(Mutex::new(authenticated)),
             authorized: CancellationToken::new(),
+            tenant_permit: Arc::default(),
             busy: Arc::default(),
             request_count: Arc::default(),
         }
@@ -515,6 +525,15 @@ impl HttpConnection {
                 return error.into_response(&context, false);
             }
         };
+        if self.tenant_permit.get().is_none() {
+            let tenant = self.services().resolver.registry.directory().tenant(self.resource_key.group);
+            let Ok(permit) = self.frontend.tenant_limiter.try_acquire(tenant) else {
+                let text =
+                    "this customer's resources have reached their share of the gateway's HTTP connections";
+                return self.reject(StatusCode::SERVICE_UNAVAILABLE, "http_connection_limit", text);
+            };
+            self.tenant_permit.get_or_init(|| permit);
+        }
         self.authorized.cancel();
         if is_refused_method(request.method()) {
             return rejection_response(

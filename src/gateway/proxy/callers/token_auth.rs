@@ -108,6 +108,7 @@ impl Authenticator {
         Ok(Principal {
             name: user.label().into(),
             caller: None,
+            tenant: user.scope.tenant(),
             token_hash: hash,
             networks: SourceAcl::Open,
             permissions: CallerPermissions::Scoped(user.scope),

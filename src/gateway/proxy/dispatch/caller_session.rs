@@ -24,7 +24,7 @@ use warren_tunnel::{
 use super::{
     DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, NO_PREFACE, OpenedSession, PendingStream,
     ReusableSession, RouteSlot, SessionOpenOptions, SessionSlot, attempt::AttemptError,
-    cancel_keys::CancelKeyGuard, group_source_limits::SessionPermit, session_outcome_of_splice,
+    cancel_keys::CancelKeyGuard, session_limits::SessionPermit, session_outcome_of_splice,
 };
 use crate::{
     access::{Access, Denial},

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::time::timeout;
 use tracing::debug;
 use warren_core::{
-    id::{AgentId, GatewayId, GroupId},
+    id::{AgentId, GatewayId, Tenant},
     trace::TraceId,
 };
 use warren_net::keyed_limiter::Permit;
@@ -52,7 +52,7 @@ pub(super) enum ForwardOutcome {
 pub(super) struct ForwardedSession {
     pub(super) session: SessionStream,
     pub(super) gateway: GatewayId,
-    pub(super) permit: Permit<GroupId>,
+    pub(super) permit: Permit<Tenant>,
 }
 
 /// A peer's rejection that allows trying the next peer.
@@ -164,12 +164,16 @@ impl SessionForwarder<'_> {
         to: &PeerGateway,
         open_timeout: Duration,
         session_id: &mut Option<u64>,
-    ) -> Result<(SessionStream, Permit<GroupId>), AttemptError> {
+    ) -> Result<(SessionStream, Permit<Tenant>), AttemptError> {
         let PeerGateway { tunnel, limits, .. } = to;
         let group = self.access.request.key.group;
-        let (Ok(_open), Ok(permit)) = (limits.opens.try_acquire(group), limits.sessions.try_acquire(group))
+        let tenant = self.access.tenant();
+        let Ok((_open, permit)) = limits
+            .opens
+            .try_acquire(tenant)
+            .and_then(|open| Ok((open, limits.sessions.try_acquire(tenant)?)))
         else {
-            let detail = "the group has reached its limit of forwarded sessions".to_owned();
+            let detail = "the group or its customer has reached its limit of forwarded sessions".to_owned();
             return Err(AttemptError::Rejected { result: OpenResult::Busy, detail });
         };
         let name = ForwardedName::new(self.access, self.only_agent);

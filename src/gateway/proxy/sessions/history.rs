@@ -1,22 +1,29 @@
 //! Bounded in-memory history of ended sessions, with separate buffers for closed, failed and rejected ones.
+//!
+//! A full buffer evicts from the tenant that has the most records in it, so no tenant can erase the history of another.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use warren_core::id::Tenant;
 
 use super::{MAX_CLOSED, MAX_FAILED, MAX_REJECTED, SessionRecord};
 
 #[derive(Debug, Default)]
 pub(super) struct SessionHistory {
-    closed: RecordRing,
-    failed: RecordRing,
-    rejected: RecordRing,
+    closed: RecordBuffer,
+    failed: RecordBuffer,
+    rejected: RecordBuffer,
 }
 
-/// A ring buffer of records, oldest first.
 #[derive(Debug, Default)]
-struct RecordRing {
-    records: VecDeque<Box<SessionRecord>>,
-    /// Number of evicted records, which is also the absolute index of the oldest remaining one.
-    evicted: usize,
+struct RecordBuffer {
+    /// By position, which increases with each record.
+    records: BTreeMap<usize, Box<SessionRecord>>,
+    next_position: usize,
+    /// The positions of each tenant's records, oldest first.
+    positions: BTreeMap<Tenant, VecDeque<usize>>,
+    /// The tenants, by how many records they have.
+    by_count: BTreeSet<(usize, Tenant)>,
 }
 
 /// A position in the history. It stays valid while records are added and evicted.
@@ -36,52 +43,68 @@ impl HistoryCursor {
 
 impl SessionHistory {
     /// Adds a record, and returns the one that it evicts.
-    pub(super) fn add(&mut self, record: Box<SessionRecord>) -> Option<Box<SessionRecord>> {
+    pub(super) fn add(&mut self, tenant: Tenant, record: Box<SessionRecord>) -> Option<Box<SessionRecord>> {
         match record.outcome.is_failure() {
-            true if record.outcome.is_rejection() => self.rejected.add(record, MAX_REJECTED),
-            true => self.failed.add(record, MAX_FAILED),
-            false => self.closed.add(record, MAX_CLOSED),
+            true if record.outcome.is_rejection() => self.rejected.add(tenant, record, MAX_REJECTED),
+            true => self.failed.add(tenant, record, MAX_FAILED),
+            false => self.closed.add(tenant, record, MAX_CLOSED),
         }
     }
 
     /// Returns a cursor positioned after the newest record.
     pub(super) fn end_cursor(&self) -> HistoryCursor {
         HistoryCursor {
-            closed: self.closed.end_index(),
-            failed: self.failed.end_index(),
-            rejected: self.rejected.end_index(),
+            closed: self.closed.next_position,
+            failed: self.failed.next_position,
+            rejected: self.rejected.next_position,
         }
     }
 
     /// Returns the newest record before the cursor, and moves the cursor past it.
     pub(super) fn next_older(&self, cursor: &mut HistoryCursor) -> Option<&SessionRecord> {
-        let rings = [
+        let buffers = [
             (&self.rejected, &mut cursor.rejected),
             (&self.failed, &mut cursor.failed),
             (&self.closed, &mut cursor.closed),
         ];
-        let candidates = rings.into_iter().filter_map(|(ring, at)| Some((ring.record_before(*at)?, at)));
-        let (found, at) = candidates.max_by_key(|(record, _)| record.closed)?;
-        *at -= 1;
+        let candidates =
+            buffers.into_iter().filter_map(|(buffer, at)| Some((buffer.record_before(*at)?, at)));
+        let ((position, found), at) = candidates.max_by_key(|((_, record), _)| record.closed)?;
+        *at = position;
         Some(found)
     }
 }
 
-impl RecordRing {
-    fn add(&mut self, record: Box<SessionRecord>, capacity: usize) -> Option<Box<SessionRecord>> {
-        let oldest = if self.records.len() == capacity { self.records.pop_front() } else { None };
-        self.evicted += usize::from(oldest.is_some());
-        self.records.push_back(record);
-        oldest
+impl RecordBuffer {
+    fn add(
+        &mut self,
+        tenant: Tenant,
+        record: Box<SessionRecord>,
+        capacity: usize,
+    ) -> Option<Box<SessionRecord>> {
+        let position = self.next_position;
+        self.next_position += 1;
+        self.records.insert(position, record);
+        self.update_positions(tenant, |positions| positions.push_back(position));
+        let &(_, largest) = self.by_count.last().filter(|_| self.records.len() > capacity)?;
+        let oldest = self.update_positions(largest, VecDeque::pop_front)?;
+        self.records.remove(&oldest)
     }
 
-    fn end_index(&self) -> usize {
-        self.evicted + self.records.len()
+    fn update_positions<T>(&mut self, tenant: Tenant, change: impl FnOnce(&mut VecDeque<usize>) -> T) -> T {
+        let positions = self.positions.entry(tenant).or_default();
+        self.by_count.remove(&(positions.len(), tenant));
+        let result = change(positions);
+        if positions.is_empty() {
+            self.positions.remove(&tenant);
+        } else {
+            self.by_count.insert((positions.len(), tenant));
+        }
+        result
     }
 
-    /// Returns the record just before this absolute index, unless it has been evicted.
-    fn record_before(&self, position: usize) -> Option<&SessionRecord> {
-        let index = position.checked_sub(self.evicted + 1)?;
-        self.records.get(index).map(|record| &**record)
+    /// Returns the newest record before this position, and its own position.
+    fn record_before(&self, position: usize) -> Option<(usize, &SessionRecord)> {
+        self.records.range(..position).next_back().map(|(position, record)| (*position, &**record))
     }
 }

@@ -198,7 +198,7 @@ impl SessionRecorder {
             let caller = record.caller_name.clone().filter(|name| !name.is_empty());
             (record.resource.clone(), caller, record.detail.clone())
         });
-        let oldest = if is_listed { log.history.add(active.record) } else { None };
+        let oldest = if is_listed { log.add_ended(active.record) } else { None };
         drop(log);
         if let Some((resource, caller, detail)) = failure {
             sampled!(

@@ -89,7 +89,7 @@ impl SessionLog {
         let is_listed = log.rejections.admit(&mut record, Instant::now());
         log.sample.add_failure(record.group, record.to_recent_failure(is_listed));
         if is_listed {
-            log.history.add(record);
+            log.add_ended(record);
         }
         self.public_id(log.last_id)
     }

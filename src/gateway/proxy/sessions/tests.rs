@@ -201,7 +201,7 @@ fn pagination_continues_after_ended_or_evicted_session() {
     ] {
         let closed = Some(SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
         let record = SessionRecord { id, outcome, closed, ..log.get(1).unwrap() };
-        log.state.lock().history.add(Box::new(record));
+        log.state.lock().add_ended(Box::new(record));
     }
     assert_eq!(ids(2, 0), [1, 6, 5, 4, 3]);
     assert_eq!(ids(5, 30), [4, 3]);
@@ -212,4 +212,31 @@ fn pagination_continues_after_ended_or_evicted_session() {
     drop(open);
     assert_eq!(ids(2, 0), [2, 1, 6, 5, 4, 3], "those that end meanwhile are not lost");
     assert!(log.open_sessions_by_group().is_empty());
+}
+
+#[test]
+fn busy_customer_does_not_evict_the_history_of_another() {
+    use warren_core::id::CustomerId;
+    use warren_store::{CustomerRef, GroupRecord};
+
+    let log = SessionLog::default();
+    let registry = Registry::default();
+    log.set_registry(registry.clone());
+    let meters = SessionMeters::for_group("site".into());
+    let record = |group: u64, customer: u64| {
+        let name: Name = "db".parse().unwrap();
+        let customer = CustomerRef { id: CustomerId::from_random(customer), name: name.clone() };
+        let group = GroupId::from_random(group);
+        registry.directory().set_group_record(&GroupRecord::new(group, name.clone(), Some(customer), 1));
+        let recorder =
+            log.begin(&ResourceKey { group, resource: name }, &meters, ([127, 0, 0, 1], 1).into(), [0; 16]);
+        recorder.end(SessionOutcome::Closed, String::new());
+    };
+    (0..1_000).for_each(|_| record(1, 1));
+    (0..2 * MAX_CLOSED as u64).for_each(|number| record(2 + number % 100, 2));
+    let count = |group| {
+        log.list(&SessionFilter { group, ended: true, limit: usize::MAX, ..Default::default() }).0.len()
+    };
+    assert_eq!(count(Some(GroupId::from_random(1))), 1_000);
+    assert_eq!(count(None), MAX_CLOSED);
 }

@@ -107,7 +107,8 @@ async fn one_group_cannot_take_all_tunnels() {
     };
     let limiter = &tunnels.inner.limiter;
     assert_eq!(reason().await, "invalid_upgrade", "below the limit, the request fails only at the upgrade");
-    let held: Vec<_> = std::iter::from_fn(|| limiter.try_acquire(test_group_id()).ok()).collect();
+    let held: Vec<_> =
+        std::iter::from_fn(|| limiter.try_acquire(Tenant::Group(test_group_id())).ok()).collect();
     assert_eq!((held.len(), reason().await), (5, "tunnel_limit".into()));
-    limiter.try_acquire(GroupId::from_random(2)).unwrap();
+    limiter.try_acquire(Tenant::Group(GroupId::from_random(2))).unwrap();
 }

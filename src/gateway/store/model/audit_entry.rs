@@ -35,6 +35,16 @@ pub struct AuditRecord {
     pub group_name: String,
 }
 
+impl AuditRecord {
+    /// Returns about how much room the entry takes in the store, with its indexes.
+    pub fn size_bytes(&self) -> usize {
+        const FIXED_BYTES: usize = 200;
+        let texts =
+            [&self.actor, &self.action, &self.subject, &self.outcome].into_iter().chain(&self.changes);
+        FIXED_BYTES + texts.map(String::len).sum::<usize>()
+    }
+}
+
 /// Selects audit entries. All conditions must match.
 #[derive(Debug, Clone)]
 pub struct AuditFilter {

@@ -1,6 +1,6 @@
 //! Customers, which own groups.
 
-use warren_core::{id::CustomerId, metadata::MetadataUpdate};
+use warren_core::{id::CustomerId, metadata::MetadataUpdate, quota::Quotas};
 
 use super::{
     callers,
@@ -60,6 +60,39 @@ impl CustomerRepository<'_> {
         query.bind_metadata(&new.metadata).bind(id).execute(&mut tx).await?;
         tx.commit().await?;
         Ok(Updated { old, new })
+    }
+
+    /// Sets some of a customer's quotas, where a limit of 0 removes one, and notifies all gateways.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the customer does not exist, or the database operation fails.
+    pub async fn update_quotas(self, id: CustomerId, update: &Quotas) -> Result<Updated<CustomerRecord>> {
+        let op = "update a customer's quotas";
+        let mut tx = self.db.begin(op).await?;
+        let old = fetch(&mut tx, id).await?.ok_or_else(|| not_found("customer", id));
+        let (mut tx, old) = tx.continue_if_ok(old).await?;
+        let mut new = old.clone();
+        new.quotas.0.extend(&update.0);
+        new.quotas.0.retain(|_, limit| *limit > 0);
+        let text = serde_json::to_string(&new.quotas).map_err(corrupt_quotas)?;
+        sql(op, "UPDATE customers SET quotas = $1 WHERE id = $2")
+            .bind(text)
+            .bind(id)
+            .execute(&mut tx)
+            .await?;
+        tx.commit_and_notify().await?;
+        Ok(Updated { old, new })
+    }
+
+    /// Lists the customers that have quotas of their own.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list_with_quotas(self) -> Result<Vec<CustomerRecord>> {
+        let select = "SELECT * FROM customers WHERE deleted_s IS NULL AND quotas <> '{}'";
+        sql("list quotas", select).fetch_all(self.db, customer_from_row).await
     }
 
     /// Returns a customer, unless it has been deleted.
@@ -142,5 +175,10 @@ fn customer_from_row(row: &DbRow) -> Result<CustomerRecord> {
         name: row.parse("name")?,
         created_s: row.number("created_s")?,
         metadata: metadata_from_row(row)?,
+        quotas: serde_json::from_str(&row.text("quotas")?).map_err(corrupt_quotas)?,
     })
+}
+
+fn corrupt_quotas(error: serde_json::Error) -> StoreError {
+    StoreError::Corrupt { what: "quotas", found: error.to_string() }
 }

@@ -17,6 +17,16 @@ const OPERATION: &str = "enroll an agent";
 const MAX_PENDING_APPROVALS: u32 = 1_000;
 
 impl AgentRepository<'_> {
+    /// Returns whether an agent with this key has enrolled in the group.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn is_enrolled(self, agent: &NewAgent) -> Result<bool> {
+        let query = sql(OPERATION, "SELECT id FROM agents WHERE group_id = $1 AND key_hash = $2");
+        Ok(!query.bind(agent.group).bind(&agent.key_hash).fetch_rows(self.db).await?.is_empty())
+    }
+
     /// Atomically consumes one use of `token` and records the agent.
     ///
     /// A key that is already enrolled gets the same agent back without consuming a use, so an agent can

@@ -13,6 +13,8 @@ CREATE TABLE customers (
     display_name TEXT NOT NULL DEFAULT '',
     external_id TEXT NOT NULL DEFAULT '',
     labels TEXT NOT NULL DEFAULT '{}',
+    -- The customer's own limits, as a JSON object.
+    quotas TEXT NOT NULL DEFAULT '{}',
     created_s INTEGER NOT NULL,
     deleted_s INTEGER
 ) STRICT;
