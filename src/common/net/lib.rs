@@ -9,6 +9,7 @@ pub mod http_client;
 pub mod keepalive;
 pub mod keyed_limiter;
 pub mod kubernetes;
+pub mod line_appender;
 pub mod listen;
 pub mod log_sampling;
 pub mod preauth_pool;

@@ -8,6 +8,7 @@ use warren_core::metric_description::{
     MetricKind::{self, Counter, Gauge, Histogram},
 };
 use warren_identity::bearer_secret::hash_secret;
+use warren_net::line_appender::LineResult;
 
 /// Verified tunnels.
 pub const TUNNELS: &str = "warren_gateway_tunnels";
@@ -359,24 +360,8 @@ pub fn count_exceeded_quota(quota: warren_core::quota::Quota) {
     count_rejected_request(&format!("quota_{quota}"));
 }
 
-/// What happened to an access log entry.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum LogWriteResult {
-    Written,
-    Dropped,
-    Failed,
-}
-
-impl LogWriteResult {
-    pub(crate) const ALL: [Self; 3] = [Self::Written, Self::Dropped, Self::Failed];
-}
-
-pub(crate) fn count_access_log_entries(result: LogWriteResult, lines: u64) {
-    let result = match result {
-        LogWriteResult::Written => "written",
-        LogWriteResult::Dropped => "dropped",
-        LogWriteResult::Failed => "failed",
-    };
+pub(crate) fn count_access_log_entries(result: LineResult, lines: u64) {
+    let result = result.as_str();
     counter!(ACCESS_LOG_ENTRIES_TOTAL, "result" => result).increment(lines);
 }
 

@@ -21,6 +21,7 @@ use warren_core::{
     id::{GatewayId, GroupId, Name},
     trace::SpanId,
 };
+use warren_net::line_appender::LineAppender;
 
 use crate::{
     registry::Registry,
@@ -28,7 +29,6 @@ use crate::{
 };
 
 mod access_log;
-mod appender;
 mod failed_sessions_file;
 mod filter;
 mod history;
@@ -44,7 +44,6 @@ mod text_search;
 mod traffic_sampling;
 
 pub use access_log::AccessLog;
-use appender::LineAppender;
 pub use filter::{CallerFilter, SessionFilter, SessionListPosition};
 use history::SessionHistory;
 use live_record::ActiveSession;

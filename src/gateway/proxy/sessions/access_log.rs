@@ -10,13 +10,10 @@ use warren_core::{
     trace::TraceId,
 };
 use warren_gateway_config::config::AccessLogTarget;
+use warren_net::line_appender::{AppenderOptions, LineAppender, LineResult, LogRotation};
 
-use super::{
-    SessionOutcome,
-    appender::{LineAppender, LogRotation},
-    live_record::ActiveSession,
-};
-use crate::metrics::{LogWriteResult, count_access_log_entries};
+use super::{SessionOutcome, live_record::ActiveSession};
+use crate::metrics::count_access_log_entries;
 
 /// Where access log entries are written. Cheap to clone, and off by default.
 #[derive(Debug, Clone, Default)]
@@ -54,13 +51,19 @@ impl AccessLog {
     /// Returns the file's path and the I/O error if the file cannot be opened.
     pub fn open(to: &AccessLogTarget, gateway: GatewayId) -> Result<Self, (PathBuf, io::Error)> {
         // Register every result up front. `rate()` misses the first increment of a new series.
-        LogWriteResult::ALL.into_iter().for_each(|result| count_access_log_entries(result, 0));
+        LineResult::ALL.into_iter().for_each(|result| count_access_log_entries(result, 0));
         match to {
             AccessLogTarget::Off => Ok(Self::Off),
             AccessLogTarget::Log => Ok(Self::Log),
             AccessLogTarget::File(path) => {
                 let line = move |line: &AccessLogEntry, text: &mut Vec<u8>| line.write_json(gateway, text);
-                let file = LineAppender::start(path, LogRotation::External, line);
+                let options = AppenderOptions {
+                    rotation: LogRotation::External,
+                    queue_capacity: 16_384,
+                    count: count_access_log_entries,
+                    format_gap: |_, _| {},
+                };
+                let file = LineAppender::start(path, options, line);
                 file.map(Self::File).map_err(|error| (path.clone(), error))
             }
         }

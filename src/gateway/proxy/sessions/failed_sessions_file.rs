@@ -8,11 +8,9 @@ use std::{
 };
 
 use tracing::warn;
+use warren_net::line_appender::{AppenderOptions, LineAppender, LogRotation, rotated_path};
 
-use super::{
-    SessionRecord,
-    appender::{LineAppender, LogRotation, rotated_path},
-};
+use super::SessionRecord;
 
 /// Maximum age of the records that are loaded at startup. It is limited because records contain callers'
 /// addresses.
@@ -37,7 +35,7 @@ pub(super) fn load_and_open(
         );
     };
     let mut records = Vec::new();
-    for path in [&rotated_path(path), path] {
+    for path in [&rotated_path(path, 1), path] {
         match fs::read(path) {
             Ok(text) => {
                 records.extend(text.split(|byte| *byte == b'\n').filter_map(|line| parse_line(line, now)))
@@ -46,7 +44,13 @@ pub(super) fn load_and_open(
             Err(error) => failed(&error),
         }
     }
-    let appender = LineAppender::start(path, LogRotation::BySize(MAX_FILE_BYTES), format_line);
+    let options = AppenderOptions {
+        rotation: LogRotation::BySize { max_bytes: MAX_FILE_BYTES as u64, keep: 1 },
+        queue_capacity: 1_024,
+        count: crate::metrics::count_access_log_entries,
+        format_gap: |_, _| {},
+    };
+    let appender = LineAppender::start(path, options, format_line);
     (records, appender.inspect_err(failed).ok())
 }
 
