@@ -40,7 +40,10 @@ fn exit_code_of_cause(cause: &(dyn Error + 'static)) -> Option<Exit> {
     }
     match cause.downcast_ref() {
         Some(warren_gateway::GatewayStartError::Setup(error)) => return Some(setup_error_exit_code(error)),
-        Some(warren_gateway::GatewayStartError::AccessLog { .. }) => return Some(Exit::Usage),
+        Some(
+            warren_gateway::GatewayStartError::AccessLog { .. }
+            | warren_gateway::GatewayStartError::AuditLog { .. },
+        ) => return Some(Exit::Usage),
         _ => {}
     }
     if let Some(error) = cause.downcast_ref() {

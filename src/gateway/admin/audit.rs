@@ -27,21 +27,24 @@ impl ApiState {
     ) {
         let from = audit_writer::client_address().map(|caller| caller.ip());
         let is_uncertain = details.changes.iter().any(|line| line == audit_writer::MAYBE_APPLIED_LINE);
-        if outcome.is_err() && from.is_some_and(|from| !self.should_audit_failure(user.id, from)) {
+        let has_effect = outcome.is_ok() || details.has_commit || is_uncertain;
+        if outcome.is_err()
+            && !details.has_commit
+            && from.is_some_and(|from| !self.should_audit_failure(user.id, from))
+        {
             count_dropped_entries(AuditDropReason::RateLimited, 1);
             return;
         }
         // An error is written for its user, and may name anything in that user's scope. So a narrower scope sees
         // a failed request only if it may have changed something there.
-        let has_effect = outcome.is_ok() || details.has_commit || is_uncertain;
         let scope = details.scope.as_ref().filter(|_| has_effect).unwrap_or(&user.scope);
         let (customer, group) = audit_writer::scope_ids(Some(scope));
         let entry = AuditRecord {
             actor_id: user.id.to_string(),
-            changes: audit_writer::truncate_changes(&details.changes),
+            changes: details.changes,
             customer,
             group,
-            source: user.id.to_string(),
+            source: if has_effect { String::new() } else { user.id.to_string() },
             ..audit_writer::new_entry(&user.label(), action, subject, outcome.err().unwrap_or("ok"))
         };
         if let Some(tenant) = user.scope.tenant().filter(|_| has_effect) {

@@ -107,6 +107,8 @@ pub struct GatewayConfig {
     pub webhooks: WebhooksConfig,
     #[serde(serialize_with = "config_dump::display")]
     pub access_log: AccessLogTarget,
+    /// A file that gets a copy of the audit entries that this gateway writes, as JSON lines.
+    pub audit_log: Option<PathBuf>,
     pub log: LogConfig,
     pub otlp: OtlpConfig,
     pub oidc: Option<OidcConfig>,
@@ -422,6 +424,7 @@ impl Default for GatewayConfig {
             notify: Vec::new(),
             webhooks: WebhooksConfig::default(),
             access_log: AccessLogTarget::Off,
+            audit_log: None,
             log: LogConfig { filter: "info".to_owned(), format: LogFormat::Text },
             otlp: OtlpConfig::default(),
             oidc: None,

@@ -59,7 +59,7 @@ use warren_proxy::{
     store_sync::StoreSync,
     tunnels::{AgentTunnels, TunnelLimits},
 };
-use warren_store::{GatewayRecord, StoreError, StoreMonitor, with_cached_reads};
+use warren_store::{GatewayRecord, StoreError, StoreMonitor, audit_writer, with_cached_reads};
 use warren_tunnel::Budget;
 
 mod alerts;
@@ -84,6 +84,8 @@ const FAILED_SESSIONS_FILE: &str = "failed-sessions.jsonl";
 /// Why a gateway failed to start.
 #[derive(Debug, Error)]
 pub enum GatewayStartError {
+    #[error("failed to open the audit log file {}", path.display())]
+    AuditLog { path: PathBuf, source: io::Error },
     #[error("failed to start the threads of the API")]
     ApiThreads(#[source] io::Error),
     #[error("failed to initialize the gateway")]
@@ -202,6 +204,10 @@ impl Gateway {
         let config = Arc::new(GatewayConfig { public_url: Some(info.url.clone()), ..config });
         let access_log = AccessLog::open(&config.access_log, info.id)
             .map_err(|(path, source)| GatewayStartError::AccessLog { path, source })?;
+        if let Some(path) = &config.audit_log {
+            audit_writer::open_file(&state.store, path, info.id)
+                .map_err(|source| GatewayStartError::AuditLog { path: path.clone(), source })?;
+        }
         let sessions = SessionLog::new(SessionTracer::new(tracer, info.id)).with_access_log(access_log);
         let sessions = sessions.with_failed_log(&config.data_dir.join(FAILED_SESSIONS_FILE));
         let api_threads = ApiThreads::start().map_err(GatewayStartError::ApiThreads)?;
@@ -280,7 +286,7 @@ impl Gateway {
             RevokedMemberRemover::new(registry.clone(), store.clone(), components.state.token_key.clone())
                 .run()
                 .boxed(),
-            warren_store::audit_writer::enforce_retention(store.clone(), config.audit_retention).boxed(),
+            audit_writer::enforce_retention(store.clone(), config.audit_retention).boxed(),
         ]
         .map(tokio::spawn);
         // Only a shared store has other gateways.
@@ -317,6 +323,7 @@ impl Gateway {
         }
         background_tasks.iter().for_each(JoinHandle::abort);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, components.sessions.flush()).await);
+        drop(timeout(SHUTDOWN_STEP_TIMEOUT, audit_writer::flush_file(store)).await);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, store.close()).await);
         info!(terminated_sessions = terminated, "gateway stopped");
         terminated

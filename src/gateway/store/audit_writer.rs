@@ -11,15 +11,16 @@ use warren_core::{
 
 use crate::{AuditRecord, Scope, Store, StoreError, clock::now_ms};
 
+mod file;
 mod retention;
 
+pub use file::{copy_to_file, flush_file, open_file};
 pub use retention::enforce_retention;
 
 /// Name of the metric that counts dropped audit entries.
 pub const AUDIT_ENTRIES_DROPPED_TOTAL: &str = "warren_gateway_audit_entries_dropped_total";
 /// Maximum length of an entry's field, in bytes. Subjects and outcomes contain user input.
 const MAX_FIELD_BYTES: usize = 1_024;
-const MAX_CHANGES_BYTES: usize = 4_096;
 
 /// The change line that marks a request whose outcome is unknown.
 pub const MAYBE_APPLIED_LINE: &str = "? may have been applied";
@@ -70,12 +71,17 @@ pub async fn write_entry_with_changes(
     };
     let (customer, _) = scope_ids(scope.as_ref());
     let actor_id = actor.split_once(' ').filter(|_| group.is_some()).map_or("", |(_, id)| id);
+    let source = match group {
+        Some(group) => group.to_string(),
+        None if outcome == "ok" => String::new(),
+        None => actor.to_owned(),
+    };
     let entry = AuditRecord {
         actor_id: actor_id.to_owned(),
-        changes: truncate_changes(&changes),
+        changes,
         customer,
         group,
-        source: group.map_or_else(|| actor.to_owned(), |group| group.to_string()),
+        source,
         ..new_entry(actor, action, subject, outcome)
     };
     append(store, entry).await;
@@ -108,14 +114,10 @@ pub fn new_entry(actor: &str, action: &str, subject: &str, outcome: &str) -> Aud
     AuditRecord { at_ms: now_ms(), actor, address, action, subject, outcome, ..AuditRecord::default() }
 }
 
-/// Truncates change lines to 4 KiB in total.
-pub fn truncate_changes(changes: &[String]) -> Vec<String> {
-    truncate(&changes.join("\n"), MAX_CHANGES_BYTES).lines().map(str::to_owned).collect()
-}
-
 /// Stores an entry. If that fails, logs the entry and counts it as dropped, since the action has already
 /// happened.
 pub async fn append(store: &Store, entry: AuditRecord) {
+    copy_to_file(store, &entry);
     if let Err(error) = store.audit_log().append(&entry).await {
         log_dropped_entry(&entry, &error);
     }
@@ -123,19 +125,20 @@ pub async fn append(store: &Store, entry: AuditRecord) {
 
 /// The entry that a config change writes in its own transaction. The request's final entry replaces it, unless the
 /// store fails or the gateway dies first.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct ProvisionalEntry {
-    number: u64,
+    numbers: Vec<u64>,
 }
 
 impl ProvisionalEntry {
-    pub(crate) const fn new(number: u64) -> Self {
-        Self { number }
+    pub(crate) const fn new(numbers: Vec<u64>) -> Self {
+        Self { numbers }
     }
 
     /// Replaces this entry with the final one. Errors are handled as in [`append`].
     pub async fn replace(self, store: &Store, entry: AuditRecord) {
-        if let Err(error) = store.audit_log().replace(self.number, &entry).await {
+        copy_to_file(store, &entry);
+        if let Err(error) = store.audit_log().replace(&self.numbers, &entry).await {
             log_dropped_entry(&entry, &error);
         }
     }
@@ -171,10 +174,13 @@ pub enum AuditDropReason {
     RateLimited,
     StoreUnavailable,
     Evicted,
+    /// The entry is missing only from the copy in a file.
+    FileUnwritable,
 }
 
 impl AuditDropReason {
-    pub const ALL: [Self; 3] = [Self::RateLimited, Self::StoreUnavailable, Self::Evicted];
+    pub const ALL: [Self; 4] =
+        [Self::RateLimited, Self::StoreUnavailable, Self::Evicted, Self::FileUnwritable];
 }
 
 /// Adds `entries` to the metric of dropped audit entries.
@@ -183,6 +189,7 @@ pub fn count_dropped_entries(reason: AuditDropReason, entries: u64) {
         AuditDropReason::RateLimited => "rate_limited",
         AuditDropReason::StoreUnavailable => "store_unavailable",
         AuditDropReason::Evicted => "evicted",
+        AuditDropReason::FileUnwritable => "file_unwritable",
     };
     counter!(AUDIT_ENTRIES_DROPPED_TOTAL, "reason" => reason).increment(entries);
 }

@@ -6,10 +6,11 @@
 //! Several gateways may share one PostgreSQL store. Everything that may happen only once, such as using a
 //! token or bootstrapping a group, is therefore decided by a single statement.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
+use warren_net::line_appender::LineAppender;
 
 pub mod audit_writer;
 mod cache_file;
@@ -46,6 +47,7 @@ pub struct Store {
     change_listener: ChangeListener,
     list_caches: Arc<ListCaches>,
     health: watch::Sender<StoreHealth>,
+    audit_file: Arc<OnceLock<LineAppender<AuditRecord>>>,
 }
 
 impl Store {
@@ -93,6 +95,7 @@ impl Store {
             change_listener: ChangeListener::default(),
             list_caches: Arc::default(),
             health: watch::Sender::default(),
+            audit_file: Arc::default(),
         }
     }
 

@@ -760,6 +760,20 @@ async fn audit_log_expires_by_age_then_evicts_largest_source(fixture: TestStore)
         store.audit_log().evict_over_limit(3).await.unwrap(),
     );
     assert_eq!((deleted, left().await), ((2, 0), vec![6, 5, 3]));
+
+    for at_ms in 7..=10 {
+        store.audit_log().append(&audit_entry(at_ms)).await.unwrap();
+    }
+    while store.audit_log().evict_over_limit(0).await.unwrap() > 0 {}
+    assert_eq!(left().await, [10, 9, 8, 7], "administrative entries are never evicted");
+
+    let changes = vec!["a".repeat(3_000), "b".repeat(3_000), "é".repeat(5_000), "+ target".to_owned()];
+    store.audit_log().append(&AuditRecord { changes: changes.clone(), ..audit_entry(11) }).await.unwrap();
+    let parts =
+        store.audit_log().query(&AuditFilter { since_ms: 11, ..AuditFilter::newest(9) }).await.unwrap();
+    assert_eq!(parts[0].subject, "site (part 5 of 5)");
+    let lines: Vec<_> = parts.into_iter().rev().flat_map(|part| part.changes).collect();
+    assert_eq!(lines.join("\n").replace("\n… ", ""), changes.join("\n"), "no change is cut");
 }
 
 async fn change_counter_tracks_only_cached_data(fixture: TestStore) {

@@ -105,7 +105,6 @@ impl<'a> ConfigEditor<'a> {
         AuditRecord {
             actor_id: user.id.to_string(),
             group: Some(self.group.id),
-            source: user.id.to_string(),
             ..audit_writer::new_entry(&user.label(), "config.write", &self.group.label(), "ok")
         }
     }

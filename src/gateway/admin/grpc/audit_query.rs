@@ -15,6 +15,8 @@ use crate::{error::Problem, validate};
 
 const DEFAULT_PAGE_SIZE: u32 = 100;
 const MAX_PAGE_SIZE: u32 = 10_000;
+/// gRPC clients accept 4 MiB by default.
+const MAX_PAGE_BYTES: usize = 3 << 20;
 pub(crate) const MAX_FILTER_CHARS: usize = 255;
 
 #[tonic::async_trait]
@@ -49,8 +51,14 @@ impl Audit for AdminServices {
             })
         };
         let page_size = filter.limit as usize;
-        let entries = api.store.query_audit_log(filter).await.map_err(Problem::from)?;
-        let last = entries.last().filter(|_| entries.len() == page_size);
+        let mut entries = api.store.query_audit_log(filter).await.map_err(Problem::from)?;
+        let found = entries.len();
+        let mut bytes = 0;
+        entries.retain(|entry| {
+            bytes += entry.size_bytes();
+            bytes <= MAX_PAGE_BYTES
+        });
+        let last = entries.last().filter(|_| found == page_size || entries.len() < found);
         let next_page_token = last.map(|last| last.number.to_string()).unwrap_or_default();
         let agents = api.store.agents().await.map_err(Problem::from)?;
         let agents: BTreeMap<_, _> = agents.iter().map(|agent| (agent.id, agent)).collect();

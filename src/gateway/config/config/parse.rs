@@ -127,6 +127,7 @@ pub(super) fn parse_config(
     config.notify = notify::parse_receivers(&mut root);
     parse_webhooks_section(root.section("webhooks"), &mut config);
     config.access_log = parse_access_log(&mut root);
+    config.audit_log = root.parse("audit_log");
     let mut log = root.section("log");
     set_if_some(&mut config.log.filter, log.parse_with_override("filter", overrides.log_filter.as_deref()));
     set_if_some(&mut config.log.format, log.parse_with_override("format", overrides.log_format.as_deref()));

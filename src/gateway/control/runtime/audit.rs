@@ -23,7 +23,8 @@ pub(super) fn entry(group: GroupId, actor: &str, action: &str, outcome: &str) ->
     AuditRecord {
         actor_id: actor.split_once(' ').map_or("", |(_, id)| id).to_owned(),
         group: Some(group),
-        source: group.to_string(),
+        // An agent can declare any number of changes.
+        source: if actor.starts_with("agent ") { group.to_string() } else { String::new() },
         ..audit_writer::new_entry(actor, action, &group.to_string(), outcome)
     }
 }
@@ -31,7 +32,7 @@ pub(super) fn entry(group: GroupId, actor: &str, action: &str, outcome: &str) ->
 /// Returns the entries for a write that brings back what the store had lost: one for it, and one for each conflict.
 pub(super) fn repair_entries(group: GroupId, write: &ConfigWrite) -> Vec<AuditRecord> {
     let with_changes = |action, outcome: &str, lines: Vec<String>| AuditRecord {
-        changes: audit_writer::truncate_changes(&lines),
+        changes: lines,
         ..entry(group, ACTOR, action, outcome)
     };
     let conflicts = write.conflicts.iter().map(|conflict| {

@@ -108,7 +108,7 @@ impl<'a> Editor<'a> {
         let write =
             handle.read(|controller| self.edit.propose(controller, base, settings, &audit.actor, now));
         let Some(write) = write else { return Ok(None) };
-        audit.changes = audit_writer::truncate_changes(&audit::describe_revision(base, &write.next));
+        audit.changes = audit::describe_revision(base, &write.next);
         let outcome = handle.store().group_states().commit(handle.id, base, &write.next, vec![audit]).await;
         let outcome = outcome.inspect_err(|_| handle.update(|controller, _| controller.on_store_changed()));
         let outcome = outcome.map_err(CommitError::Write)?;
@@ -141,7 +141,12 @@ pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
         while let EditorStep::Prepare(base) = editor.next().await? {
             let Some(edit) = handle.read(GroupController::automatic_edit) else { return Ok(true) };
             let entry = audit::entry(handle.id, &edit.author, "config.write", "ok");
-            has_changed = editor.commit(&base, edit.settings, PortPolicy::AUTOMATIC, entry).await?.is_some();
+            let committed = editor.commit(&base, edit.settings, PortPolicy::AUTOMATIC, entry.clone()).await?;
+            has_changed = committed.is_some();
+            if let Some((config, _)) = committed {
+                let changes = audit::describe_revision(&base, &config);
+                audit_writer::copy_to_file(handle.store(), &AuditRecord { changes, ..entry });
+            }
         }
         Ok::<_, CommitError>(has_changed)
     };

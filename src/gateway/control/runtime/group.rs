@@ -326,7 +326,11 @@ impl GroupHandle {
 
     async fn save_repair(&self, write: &ConfigWrite) -> Result<(), StoreError> {
         let entries = audit::repair_entries(self.id, write);
-        let outcome = self.store().group_states().commit(self.id, &write.base, &write.next, entries).await?;
+        let outcome =
+            self.store().group_states().commit(self.id, &write.base, &write.next, entries.clone()).await?;
+        if matches!(outcome, CommitOutcome::Committed { .. }) {
+            entries.iter().for_each(|entry| warren_store::audit_writer::copy_to_file(self.store(), entry));
+        }
         let result = commit_result(&outcome);
         audit::report_repair(self.id, write, &result);
         self.update(|controller, _| controller.on_config_saved(write, &result));

@@ -14,7 +14,7 @@ use crate::{
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Pause between two batches, which lets other writers proceed.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
-/// Maximum number of audit entries, which take up about half a gigabyte.
+/// Maximum number of entries that are not administrative. They take up about half a gigabyte.
 const MAX_ENTRIES: u64 = 2_000_000;
 
 /// Deletes entries older than `retention` every hour. Runs until it is dropped.

@@ -26,8 +26,9 @@ pub struct AuditRecord {
     /// The affected customer.
     pub customer: Option<CustomerId>,
     pub group: Option<GroupId>,
-    /// The origin of the entry: a user's ID or, for an agent or token, its group's ID. When the log is full,
-    /// entries are evicted from the source that has the most.
+    /// Who can cause any number of such entries: the user of a failed request, or the group of an agent or token.
+    /// When there are too many, they are evicted from the source that has the most. Empty for an administrative entry,
+    /// which stays until its retention ends.
     pub source: String,
     /// The name of `customer`, even if it has been deleted. Queries look it up, and it is never written.
     pub customer_name: String,

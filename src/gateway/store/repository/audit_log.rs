@@ -2,10 +2,12 @@
 
 use crate::{
     AuditFilter, AuditRecord, Result, Scope,
-    db::{Database, DbRow, SqlExecutor, SqlValue, sql},
+    db::{Database, DbRow, SqlExecutor, SqlValue, Transaction, sql},
 };
 
 const APPEND: &str = "write an audit log entry";
+/// The size of the changes in one row, in bytes. It bounds the size of a page of entries.
+const MAX_CHANGES_BYTES: usize = 4_096;
 /// Number of entries deleted per statement, which keeps other writers waiting only for milliseconds.
 const DELETE_BATCH_SIZE: u64 = 1_000;
 const SELECT: &str = "SELECT audit.*, \
@@ -34,13 +36,18 @@ impl AuditLogRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn append(self, entry: &AuditRecord) -> Result<()> {
-        insert(self.db, entry).await.map(drop)
+        match split_changes(&entry.changes).as_slice() {
+            [changes] => insert_row(self.db, entry, &entry.subject, changes).await.map(drop),
+            _ => self.replace(&[], entry).await,
+        }
     }
 
-    /// Atomically deletes the entry with this number and appends `entry`.
-    pub(crate) async fn replace(self, number: u64, entry: &AuditRecord) -> Result<()> {
+    /// Atomically deletes the rows with these numbers and appends `entry`.
+    pub(crate) async fn replace(self, numbers: &[u64], entry: &AuditRecord) -> Result<()> {
         let mut tx = self.db.begin(APPEND).await?;
-        sql(APPEND, "DELETE FROM audit WHERE number = $1").bind(number).execute(&mut tx).await?;
+        for number in numbers {
+            sql(APPEND, "DELETE FROM audit WHERE number = $1").bind(*number).execute(&mut tx).await?;
+        }
         insert(&mut tx, entry).await?;
         tx.commit().await
     }
@@ -109,8 +116,8 @@ impl AuditLogRepository<'_> {
             .await
     }
 
-    /// If the log has more than `max_entries`, finds the source with the most entries and deletes a batch of
-    /// its oldest ones. This keeps one source from displacing the others. Returns the number deleted; call it
+    /// If more than `max_entries` have a [source](AuditRecord::source), finds the source with the most and deletes a
+    /// batch of its oldest ones. This keeps one source from displacing the others. Returns the number deleted; call it
     /// until that is 0.
     ///
     /// # Errors
@@ -118,13 +125,13 @@ impl AuditLogRepository<'_> {
     /// Fails if the database operation fails.
     pub async fn evict_over_limit(self, max_entries: u64) -> Result<u64> {
         let op = "evict audit log entries";
-        let count = sql(op, "SELECT count(*) AS entries FROM audit")
+        let count = sql(op, "SELECT count(*) AS entries FROM audit WHERE source > ''")
             .fetch_optional(self.db, |row| row.number::<u64>("entries"));
         let excess = count.await?.unwrap_or_default().saturating_sub(max_entries);
         if excess == 0 {
             return Ok(0);
         }
-        let largest_source = "SELECT source, count(*) AS entries FROM audit GROUP BY source ORDER BY entries DESC, source LIMIT 1";
+        let largest_source = "SELECT source, count(*) AS entries FROM audit WHERE source > '' GROUP BY source ORDER BY entries DESC, source LIMIT 1";
         let source = sql(op, largest_source)
             .fetch_optional(self.db, |row| row.text("source"))
             .await?
@@ -143,8 +150,48 @@ fn escape_like(text: &str) -> String {
     text.replace('!', "!!").replace('%', "!%").replace('_', "!_")
 }
 
-/// Inserts an entry and returns its number.
-pub(super) async fn insert(executor: impl Into<SqlExecutor<'_>>, entry: &AuditRecord) -> Result<u64> {
+/// Inserts an entry, as several rows if it has many changes. Returns their numbers.
+pub(super) async fn insert(tx: &mut Transaction, entry: &AuditRecord) -> Result<Vec<u64>> {
+    let parts = split_changes(&entry.changes);
+    let mut numbers = Vec::new();
+    for (index, changes) in parts.iter().enumerate() {
+        let subject = match parts.len() {
+            1 => entry.subject.clone(),
+            count => format!("{} (part {} of {count})", entry.subject, index + 1),
+        };
+        numbers.push(insert_row(&mut *tx, entry, &subject, changes).await?);
+    }
+    Ok(numbers)
+}
+
+/// Joins the lines into at least one text, each of about [`MAX_CHANGES_BYTES`] at most. Only a line that is longer than
+/// that by itself is split, and its later pieces start with `… `.
+fn split_changes(changes: &[String]) -> Vec<String> {
+    let mut parts = Vec::new();
+    let mut part = String::new();
+    for line in changes {
+        if !part.is_empty() && part.len() + line.len() >= MAX_CHANGES_BYTES {
+            parts.push(std::mem::take(&mut part));
+        }
+        part += if part.is_empty() { "" } else { "\n" };
+        let mut rest = line.as_str();
+        while rest.len() > MAX_CHANGES_BYTES {
+            let (piece, later) = rest.split_at(rest.floor_char_boundary(MAX_CHANGES_BYTES));
+            parts.push(std::mem::replace(&mut part, "… ".to_owned()) + piece);
+            rest = later;
+        }
+        part += rest;
+    }
+    parts.push(part);
+    parts
+}
+
+async fn insert_row(
+    executor: impl Into<SqlExecutor<'_>>,
+    entry: &AuditRecord,
+    subject: &str,
+    changes: &str,
+) -> Result<u64> {
     let number = sql(
         APPEND,
         "INSERT INTO audit (at_ms, actor, actor_id, address, action, subject, outcome, changes, customer, group_id, source) \
@@ -155,9 +202,9 @@ pub(super) async fn insert(executor: impl Into<SqlExecutor<'_>>, entry: &AuditRe
     .bind(entry.actor_id.as_str())
     .bind(entry.address.as_str())
     .bind(entry.action.as_str())
-    .bind(entry.subject.as_str())
+    .bind(subject)
     .bind(entry.outcome.as_str())
-    .bind(entry.changes.join("\n"))
+    .bind(changes)
     .bind(entry.customer.map(|customer| customer.to_string()))
     .bind(entry.group.map(|group| group.to_string()))
     .bind(entry.source.as_str())

@@ -299,7 +299,7 @@ CREATE TABLE audit (
     -- The entry's scope. Both are NULL for gateway-wide events.
     customer TEXT,
     group_id TEXT,
-    -- Whose quota the entry counts against: a user, or the group of an agent or token.
+    -- Who caused an entry that may be evicted: a user, or the group of an agent or token. Empty for all others.
     source TEXT NOT NULL DEFAULT ''
 );
 CREATE INDEX audit_by_time ON audit (at_ms);
