@@ -38,6 +38,11 @@ pub const CACHED_GREETING: &[u8] = b"cached-greeting";
 /// [locks accounts](Self::servers_lock_accounts), unless the server's password is seen to change.
 #[async_trait]
 pub trait Backend: Debug + Send + Sync {
+    /// Returns whether sessions refuse writes if [`BackendContext::is_read_only`] says so.
+    fn enforces_read_only(&self) -> bool {
+        false
+    }
+
     /// Returns the protocol's safest authentication method. If a secret's policy refuses even this method,
     /// the login fails early.
     fn safest_auth_method(&self) -> AuthMethod;
@@ -90,6 +95,11 @@ pub trait Backend: Debug + Send + Sync {
 /// What the agent offers a backend. There is one per login.
 #[async_trait]
 pub trait BackendContext: Send + Sync {
+    /// Returns whether the policy of the account that has logged in forbids writes.
+    fn is_read_only(&self) -> bool {
+        false
+    }
+
     /// Returns the resource's settings, with the most recently connected server as the target.
     fn resource(&self) -> &LoginTarget;
 

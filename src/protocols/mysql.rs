@@ -15,6 +15,7 @@
 
 mod auth;
 mod backend;
+mod change_user_filter;
 mod client_exchange;
 mod error;
 mod frontend;
@@ -59,6 +60,7 @@ mod capability {
     pub(super) const PLUGIN_AUTH: u32 = 1 << 19;
     pub(super) const CONNECT_ATTRS: u32 = 1 << 20;
     pub(super) const ZSTD_COMPRESSION_ALGORITHM: u32 = 1 << 26;
+    pub(super) const ANY_COMPRESSION: u32 = COMPRESS | ZSTD_COMPRESSION_ALGORITHM;
     /// Flags that have no effect after the login. The top two bits are client-side options.
     pub(super) const LOGIN_ONLY: u32 = LONG_PASSWORD | SSL | (0b11 << 30);
 }

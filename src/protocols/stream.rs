@@ -58,7 +58,7 @@ impl From<TargetStream> for ProxyStream {
             TargetStream::Plain(socket) => {
                 Self(Box::new(move |session, reason| splice(session, socket, reason)))
             }
-            TargetStream::Tls(stream) => Self::new(FramedTls { stream: *stream, is_shut_down: false }),
+            TargetStream::Tls(stream) => Self::new(FramedTls::new(*stream)),
         }
     }
 }
@@ -71,10 +71,16 @@ impl fmt::Debug for ProxyStream {
 
 /// A TLS connection to a database, on which a close without `close_notify` is a normal close. MariaDB ends
 /// every connection that way, and the protocol's own framing reveals a truncated message to the client.
-struct FramedTls {
+pub(crate) struct FramedTls {
     stream: TlsStream,
     /// The client has finished. A server that has already closed answers `close_notify` with a reset.
     is_shut_down: bool,
+}
+
+impl FramedTls {
+    pub(crate) const fn new(stream: TlsStream) -> Self {
+        Self { stream, is_shut_down: false }
+    }
 }
 
 impl SocketStream for FramedTls {

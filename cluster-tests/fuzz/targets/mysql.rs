@@ -12,7 +12,7 @@ use crate::{Target, input::Input, stream::parse_whole_and_split};
 pub(super) const CLIENT: Target = Target { name: "mysql_client", check: check_client, seeds: client_seeds };
 /// Input: a write size, a [`Policy`], then what a server sends to the agent.
 pub(super) const SERVER: Target = Target { name: "mysql_server", check: check_server, seeds: server_seeds };
-/// Input: a read size, whether compression is on, then what a client sends after its login, which the gateway scans for `KILL`.
+/// Input: a read size, then what a client sends after its login, which the gateway scans for `KILL`.
 pub(super) const COMMANDS: Target =
     Target { name: "mysql_commands", check: check_commands, seeds: command_seeds };
 
@@ -94,16 +94,11 @@ fn server_seeds() -> Vec<Vec<u8>> {
 
 fn check_commands(input: &[u8]) -> bool {
     let mut input = Input(input);
-    let (read_size, is_compressed) = (input.read_size(), input.byte() & 1 == 1);
-    let mut response = response("", "libmysql");
-    if is_compressed {
-        response[0] |= CLIENT_COMPRESS as u8;
-    }
-    let response = HandshakeResponse::parse(&response).expect("a valid response");
-    let greeting = Greeting::parse(&greeting("")).expect("a valid greeting");
+    let read_size = input.read_size();
     let [whole, split] = [usize::MAX, read_size].map(|size| {
-        let (mut scanner, mut stream, mut forwarded) =
-            (KillScanner::new(&greeting, &response), Vec::new(), 0);
+        let mut scanner = KillScanner::default();
+        let mut stream = Vec::new();
+        let mut forwarded = 0;
         for piece in input.0.chunks(size) {
             stream.extend_from_slice(piece);
             loop {
@@ -124,9 +119,8 @@ fn command_seeds() -> Vec<Vec<u8>> {
     let alias = Greeting::fallback().with_aliased_connection_id(1).connection_id();
     let query = mysql::encode(0, format!("\x03KILL QUERY {alias};").as_bytes());
     vec![
-        [&[0, 0][..], &mysql::encode(0, b"\x03SELECT 1"), &query].concat(),
-        [&[2, 0][..], &mysql::encode(0, &[&[0x0c][..], &alias.to_le_bytes()].concat())].concat(),
-        [&[4, 1, query.len() as u8][..], &[0; 6], &query].concat(),
+        [&[0][..], &mysql::encode(0, b"\x03SELECT 1"), &query].concat(),
+        [&[2][..], &mysql::encode(0, &[&[0x0c][..], &alias.to_le_bytes()].concat())].concat(),
     ]
 }
 

@@ -9,8 +9,8 @@ use warren_core::{
     destination::Target,
     id::Name,
     secret_policy::{
-        AuthMethod, IntendedUse, MinTls, PolicyRefusal, Recipient, SecretPolicy, SecretUse, Transport,
-        ValueKind,
+        AccountLimits, AuthMethod, IntendedUse, MinTls, PolicyRefusal, Recipient, SecretPolicy, SecretUse,
+        Transport, ValueKind,
     },
     signed_config::StoredSecret,
 };
@@ -131,6 +131,27 @@ impl Secret {
         may_use_tls: bool,
     ) -> Result<(), SecretNotAllowed> {
         self.check_policy(purpose, if may_use_tls { Transport::VerifiedTls } else { Transport::Plain })
+    }
+
+    /// Checks the policy's limits for a login to `target` as `user`. See [`AccountLimits::check_login`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the limit that refuses the login, and counts the refusal.
+    pub fn check_login(
+        &self,
+        target: &Target,
+        user: Option<&str>,
+        enforces_read_only: bool,
+    ) -> Result<(), SecretNotAllowed> {
+        // A user name that came with the password is the site's own choice.
+        let decision =
+            self.policy.limits.check_login(user.filter(|_| self.user().is_none()), enforces_read_only);
+        decision.map_err(|rule| self.record_refusal(Recipient::Server(target), rule))
+    }
+
+    pub fn limits(&self) -> &AccountLimits {
+        &self.policy.limits
     }
 
     /// Releases the secret as a client certificate for one handshake with `target`.
@@ -280,6 +301,11 @@ const fn rule_label(rule: PolicyRefusal) -> &'static str {
         PolicyRefusal::WeakAuth => "weak_auth",
         PolicyRefusal::TlsRequired => "tls_required",
         PolicyRefusal::TlsUnverified => "tls_unverified",
+        PolicyRefusal::User => "user",
+        PolicyRefusal::ReadOnly => "read_only",
+        PolicyRefusal::Method => "method",
+        PolicyRefusal::Path => "path",
+        PolicyRefusal::RequestOverride => "request_override",
     }
 }
 

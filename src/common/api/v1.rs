@@ -57,6 +57,18 @@ pub struct SecretPolicy {
     /// Whether weak challenge-response methods, such as PostgreSQL's MD5, are allowed.
     #[prost(bool, tag = "8")]
     pub allow_weak_auth: bool,
+    /// The user names that resources may log in with. Empty allows any.
+    #[prost(string, repeated, tag = "9")]
+    pub users: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The HTTP methods that requests with the secret may have. Empty allows any.
+    #[prost(string, repeated, tag = "10")]
+    pub methods: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The paths that HTTP requests with the secret may have or be below. Empty allows any.
+    #[prost(string, repeated, tag = "11")]
+    pub paths: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether LDAP operations that change the directory are refused.
+    #[prost(bool, tag = "12")]
+    pub read_only: bool,
 }
 /// An agent's entry in its group's replicated state.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

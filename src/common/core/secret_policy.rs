@@ -14,9 +14,11 @@ use crate::{
     destination::{DestinationPattern, Target},
 };
 
+mod account_limits;
 mod decision;
 mod field_types;
 
+pub use account_limits::{AccountLimits, RequestLine};
 pub use decision::{AuthMethod, IntendedUse, PolicyRefusal, Recipient, Transport};
 pub use field_types::{MinTls, SecretUse, ServerPin, ValueKind, VirtualHost};
 
@@ -58,6 +60,9 @@ pub struct SecretPolicy {
     /// Allows [`AuthMethod::Weak`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_weak_auth: bool,
+    /// What may be done with the account.
+    #[serde(default, skip_serializing_if = "AccountLimits::is_unlimited")]
+    pub limits: AccountLimits,
 }
 
 /// Why a policy, or a part of one, is invalid. No message quotes the input.
@@ -96,6 +101,10 @@ pub enum PolicyError {
     MinTls,
     #[error("invalid server pin: expected sha256: followed by 64 hexadecimal digits")]
     ServerPin,
+    #[error("invalid HTTP method: expected a name in upper case, such as GET")]
+    Method,
+    #[error("invalid path: expected a prefix such as /api/orders, without a query, wildcard or `..`")]
+    Path,
 }
 
 impl SecretPolicy {
@@ -149,7 +158,10 @@ impl SecretPolicy {
             (!is_oauth && self.token_url.is_some(), PolicyError::UnusedTokenUrl),
             (self.server_ca.as_deref().is_some_and(is_bad_ca), PolicyError::ServerCa),
         ];
-        rules.into_iter().find(|(is_broken, _)| *is_broken).map_or(Ok(()), |(_, error)| Err(error))
+        rules
+            .into_iter()
+            .find(|(is_broken, _)| *is_broken)
+            .map_or_else(|| self.limits.validate(), |(_, error)| Err(error))
     }
 
     /// Whether `target` is one of the policy's servers.
@@ -194,6 +206,15 @@ impl fmt::Display for SecretPolicy {
         }
         if self.allow_weak_auth {
             f.write_str(" allow_weak_auth")?;
+        }
+        let AccountLimits { users, methods, paths, read_only } = &self.limits;
+        for (key, list) in [("users", users), ("methods", methods), ("paths", paths)] {
+            if !list.is_empty() {
+                write!(f, " {key}={}", join(list))?;
+            }
+        }
+        if *read_only {
+            f.write_str(" read_only")?;
         }
         Ok(())
     }

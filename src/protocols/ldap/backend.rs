@@ -45,6 +45,10 @@ pub(crate) struct LdapBackend;
 
 #[async_trait]
 impl Backend for LdapBackend {
+    fn enforces_read_only(&self) -> bool {
+        true
+    }
+
     fn safest_auth_method(&self) -> AuthMethod {
         AuthMethod::Cleartext
     }
@@ -68,7 +72,12 @@ impl Backend for LdapBackend {
         };
         let stream = connect_and_bind(socket, client_id, agent).await?;
         let response = codec::encode_bind_result(client_id, result_code::SUCCESS, "").into();
-        Ok(LoginOutcome::LoggedIn { stream: ProxyStream::new(DirectoryFilter::new(stream)), response })
+        let filter = if agent.is_read_only() {
+            DirectoryFilter::read_only(stream)
+        } else {
+            DirectoryFilter::new(stream)
+        };
+        Ok(LoginOutcome::LoggedIn { stream: ProxyStream::new(filter), response })
     }
 
     async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError> {

@@ -33,6 +33,8 @@ const RESPONSE_NAME: u8 = 0x8a;
 const CONTROLS: u8 = 0xa0;
 
 const START_TLS_OID: &[u8] = b"1.3.6.1.4.1.1466.20037";
+/// RFC 4532, section 2.1.
+pub(super) const WHO_AM_I_OID: &[u8] = b"1.3.6.1.4.1.4203.1.11.3";
 const NOTICE_OF_DISCONNECTION_OID: &[u8] = b"1.3.6.1.4.1.1466.20036";
 
 /// Tag numbers of `protocolOp` (RFC 4511, appendix B).
@@ -46,6 +48,7 @@ pub(super) mod operation {
     /// Tag numbers of the modify, add, delete, modify DN and compare requests. Each response's tag number is
     /// one higher than its request's.
     pub(crate) const ENTRY_REQUESTS: [u8; 5] = [6, 8, 10, 12, 14];
+    pub(crate) const COMPARE_REQUEST: u8 = 14;
     pub(crate) const ABANDON_REQUEST: u8 = 16;
     pub(crate) const SEARCH_RESULT_REFERENCE: u8 = 19;
     pub(crate) const EXTENDED_REQUEST: u8 = 23;
@@ -88,6 +91,7 @@ pub(super) enum LdapRequest<'a> {
     Unbind,
     Abandon,
     StartTls,
+    WhoAmI,
     /// A search for the root DSE, which describes the server (RFC 4512, section 5.1).
     ReadRootDse,
     /// Any other operation, with the tag number of its response.
@@ -286,6 +290,7 @@ pub(super) fn decode_request(message: &[u8]) -> Result<(u32, LdapRequest<'_>), C
         },
         operation::EXTENDED_REQUEST => match fields.read(REQUEST_NAME)? {
             START_TLS_OID => LdapRequest::StartTls,
+            WHO_AM_I_OID => LdapRequest::WhoAmI,
             _ => LdapRequest::Other { response: operation::EXTENDED_RESPONSE },
         },
         _ if operation::ENTRY_REQUESTS.contains(&number) => LdapRequest::Other { response: number + 1 },
@@ -351,7 +356,12 @@ pub(super) fn encode_unbind(id: u32) -> Vec<u8> {
 
 /// Encodes a StartTLS request (RFC 4511, section 4.14.1).
 pub(super) fn encode_start_tls(id: u32) -> Vec<u8> {
-    encode_message(id, operation::EXTENDED_REQUEST, &[&element(REQUEST_NAME, &[START_TLS_OID])]).to_vec()
+    encode_extended_request(id, START_TLS_OID)
+}
+
+/// Encodes an extended request that has no value.
+pub(super) fn encode_extended_request(id: u32, oid: &[u8]) -> Vec<u8> {
+    encode_message(id, operation::EXTENDED_REQUEST, &[&element(REQUEST_NAME, &[oid])]).to_vec()
 }
 
 fn result_fields(code: u32, diagnostic: &str) -> Vec<u8> {

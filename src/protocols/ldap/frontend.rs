@@ -114,6 +114,7 @@ impl Frontend for LdapFrontend {
             LdapRequest::ReadRootDse => {
                 codec::encode_result(id, codec::operation::SEARCH_RESULT_DONE, code, &text)
             }
+            LdapRequest::WhoAmI => codec::encode_result(id, codec::operation::EXTENDED_RESPONSE, code, &text),
             LdapRequest::Other { response } => codec::encode_result(id, response, code, &text),
             LdapRequest::Abandon | LdapRequest::Unbind => return None,
         }))
@@ -185,10 +186,8 @@ async fn answer_requests(
                 codec::encode_start_tls_result(id, result_code::OPERATIONS_ERROR, diagnostic)
             }
             LdapRequest::ReadRootDse => codec::encode_root_dse(id),
-            LdapRequest::Other { response } => {
-                let diagnostic = format!("authentication required; {BIND_HINT}");
-                codec::encode_result(id, response, result_code::INSUFFICIENT_ACCESS_RIGHTS, &diagnostic)
-            }
+            LdapRequest::WhoAmI => refuse_unbound(id, codec::operation::EXTENDED_RESPONSE),
+            LdapRequest::Other { response } => refuse_unbound(id, response),
             LdapRequest::Abandon => continue,
             LdapRequest::Unbind => return Ok(UnboundOutcome::Closed),
         };
@@ -218,6 +217,11 @@ fn local_bind_result(bind: &BindRequest<'_>, transport: ClientTransport) -> Opti
         }
         _ => return None,
     })
+}
+
+fn refuse_unbound(id: u32, response: u8) -> Vec<u8> {
+    let diagnostic = format!("authentication required; {BIND_HINT}");
+    codec::encode_result(id, response, result_code::INSUFFICIENT_ACCESS_RIGHTS, &diagnostic)
 }
 
 async fn authenticate(

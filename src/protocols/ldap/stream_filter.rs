@@ -1,9 +1,11 @@
-//! Stream wrappers for a bound session. They follow message boundaries and copy all but two types of message.
+//! Stream wrappers for a bound session. They follow message boundaries and copy all but a few types of message.
 //!
 //! **Binds** never reach the directory. It would log a token as a wrong password, and guessed passwords could
 //! lock any account. The gateway removes the credentials from each bind ([`RebindFilter`]), and the agent
 //! answers it ([`DirectoryFilter`]). A bind with the session's token succeeds. Any other bind fails and ends the
 //! session, because the connection cannot return to the anonymous state (RFC 4511, section 4.2.1).
+//!
+//! **Writes** are answered by the agent too, if the account's policy is read-only.
 //!
 //! **Search references** never reach the client. They name servers in the site's network, and clients that try
 //! to follow them hang or fail.
@@ -29,9 +31,10 @@ const MALFORMED_MESSAGE: [u8; 2] = [0x30, 0];
 /// Maximum size in bytes of the agent's own responses that the client has not read yet.
 const MAX_QUEUED_RESPONSE_BYTES: usize = 64 * 1024;
 
-/// Separates the messages of one type from a byte stream. Other messages pass through without being buffered.
+/// Separates some types of message from a byte stream. Other messages pass through without being buffered.
 struct MessageSplitter {
-    intercepted: u8,
+    /// Takes the number of a message's operation.
+    is_intercepted: fn(u8) -> bool,
     /// Bytes that have been received but not yet processed.
     input: BytesMut,
     /// The number of bytes left in the message that is passing through.
@@ -39,8 +42,8 @@ struct MessageSplitter {
 }
 
 impl MessageSplitter {
-    fn new(intercepted: u8) -> Self {
-        Self { intercepted, input: BytesMut::new(), remaining: 0 }
+    fn new(is_intercepted: fn(u8) -> bool) -> Self {
+        Self { is_intercepted, input: BytesMut::new(), remaining: 0 }
     }
 
     /// Moves input to `output` up to the next intercepted message, and returns that message. Returns `None` if
@@ -51,7 +54,7 @@ impl MessageSplitter {
                 return Ok(None);
             }
             let Some(prefix) = MessagePrefix::parse(&self.input)? else { return Ok(None) };
-            if prefix.operation != self.intercepted {
+            if !(self.is_intercepted)(prefix.operation) {
                 self.remaining = prefix.len;
             } else if prefix.len > MAX_MESSAGE_LEN {
                 return Err(CodecError::TooLong);
@@ -109,7 +112,7 @@ impl<S> RebindFilter<S> {
         Self {
             stream,
             token_digest: digest(&SHA256, token.as_bytes()),
-            requests: MessageSplitter::new(operation::BIND_REQUEST),
+            requests: MessageSplitter::new(|number| number == operation::BIND_REQUEST),
             to_agent: BytesMut::new(),
             has_failed: false,
         }
@@ -192,8 +195,8 @@ impl<S> DirectoryFilter<S> {
     pub fn new(stream: S) -> Self {
         Self {
             stream,
-            requests: MessageSplitter::new(operation::BIND_REQUEST),
-            responses: MessageSplitter::new(operation::SEARCH_RESULT_REFERENCE),
+            requests: MessageSplitter::new(|number| number == operation::BIND_REQUEST),
+            responses: MessageSplitter::new(|number| number == operation::SEARCH_RESULT_REFERENCE),
             to_directory: BytesMut::new(),
             to_client: BytesMut::new(),
             own_responses: BytesMut::new(),
@@ -202,17 +205,41 @@ impl<S> DirectoryFilter<S> {
         }
     }
 
+    /// Like [`Self::new`], but also refuses every operation that is not known to leave the directory unchanged.
+    pub fn read_only(stream: S) -> Self {
+        use operation::{ABANDON_REQUEST, COMPARE_REQUEST, SEARCH_REQUEST, UNBIND_REQUEST};
+        let is_intercepted =
+            |number| !matches!(number, SEARCH_REQUEST | COMPARE_REQUEST | ABANDON_REQUEST | UNBIND_REQUEST);
+        Self { requests: MessageSplitter::new(is_intercepted), ..Self::new(stream) }
+    }
+
     fn filter_requests(&mut self) -> Result<(), CodecError> {
         while !self.is_closing
             && let Some(message) = self.requests.next_intercepted(&mut self.to_directory)?
         {
             let (id, request) = codec::decode_request(&message)?;
-            let response = if matches!(request, LdapRequest::Bind(bind) if bind.is_anonymous()) {
-                codec::encode_bind_result(id, result_code::SUCCESS, "")
-            } else {
-                self.is_closing = true;
-                let diagnostic = "cannot bind with other credentials on this connection";
-                codec::encode_bind_result(id, result_code::INVALID_CREDENTIALS, diagnostic)
+            let response = match request {
+                LdapRequest::Bind(bind) if bind.is_anonymous() => {
+                    codec::encode_bind_result(id, result_code::SUCCESS, "")
+                }
+                LdapRequest::Bind(_) => {
+                    self.is_closing = true;
+                    let diagnostic = "cannot bind with other credentials on this connection";
+                    codec::encode_bind_result(id, result_code::INVALID_CREDENTIALS, diagnostic)
+                }
+                LdapRequest::WhoAmI => {
+                    self.to_directory
+                        .extend_from_slice(&codec::encode_extended_request(id, codec::WHO_AM_I_OID));
+                    continue;
+                }
+                other => {
+                    let response = match other {
+                        LdapRequest::Other { response } => response,
+                        _ => operation::EXTENDED_RESPONSE,
+                    };
+                    let diagnostic = "the site allows this account only to read";
+                    codec::encode_result(id, response, result_code::INSUFFICIENT_ACCESS_RIGHTS, diagnostic)
+                }
             };
             self.own_responses.extend_from_slice(&response);
         }

@@ -218,6 +218,25 @@ async fn large_messages_pass_and_search_references_are_dropped() {
 }
 
 #[tokio::test]
+async fn read_only_session_forwards_only_requests_that_change_nothing() {
+    let reads = [search(2, "dc=corp", b"\x87\x02cn"), message(3, 0x6e, b"")].concat();
+    let password_change = message(4, 0x77, &element(0x80, b"1.3.6.1.4.1.4203.1.11.1"));
+    // Modify, add, delete and rename.
+    let writes = [0x66, 0x68, 0x4a, 0x6c].map(|identifier| message(5, identifier, b"")).concat();
+    let mut to_directory = Vec::new();
+    let mut to_client = Vec::new();
+    let mut agent = DirectoryFilter::read_only(join(&b""[..], &mut to_directory));
+    agent.write_all(&[password_change, writes, reads.clone()].concat()).await.unwrap();
+    agent.flush().await.unwrap();
+    agent.read_to_end(&mut to_client).await.unwrap();
+    drop(agent);
+    assert_eq!(to_directory, reads);
+    let rest = expect_result(&to_client, 4, operation::EXTENDED_RESPONSE, 50);
+    let rest = [7, 9, 11, 13].into_iter().fold(rest, |rest, response| expect_result(rest, 5, response, 50));
+    assert!(rest.is_empty());
+}
+
+#[tokio::test]
 async fn second_bind_with_the_same_token_succeeds_without_leaving_the_gateway() {
     let request = search(3, "dc=corp", b"\x87\x02cn");
     let [to_agent, to_directory, to_client] =

@@ -15,13 +15,13 @@ use warren_tunnel::SessionStream;
 
 use super::{
     CACHING_SHA2_PLUGIN, CLEAR_PASSWORD_PLUGIN, CONNECT_PREFACE, ED25519_PLUGIN, Greeting, HandshakeResponse,
-    MAX_PAYLOAD_LEN, NATIVE_PASSWORD_PLUGIN, auth, capability, packet,
+    MAX_PAYLOAD_LEN, NATIVE_PASSWORD_PLUGIN, auth, capability, change_user_filter::ChangeUserFilter, packet,
 };
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome, PendingLogin, TlsSettings},
     reader::ByteReader,
     site_account::{Account, ErrorCause, LoginError, ServerError},
-    stream::TargetStream,
+    stream::{FramedTls, ProxyStream, TargetStream},
 };
 
 /// How long the frontend has to send the handshake response. Servers wait 10 seconds by default.
@@ -96,10 +96,16 @@ impl PendingLogin for GreetedConnection {
             return connection.log_in_and_quit(agent).await.map(|()| LoginOutcome::Done);
         };
         loop {
+            let flags = response.flags & connection.greeting.flags;
             match connection.authenticate(response.clone(), &caller, agent).await {
                 Ok((stream, ok_packet)) => {
-                    let response = packet::encode(0, &ok_packet);
-                    return Ok(LoginOutcome::LoggedIn { stream: stream.into(), response });
+                    let stream = match stream {
+                        TargetStream::Plain(_) => ProxyStream::new(ChangeUserFilter::new(stream, flags)),
+                        TargetStream::Tls(stream) => {
+                            ProxyStream::new(ChangeUserFilter::new(FramedTls::new(*stream), flags))
+                        }
+                    };
+                    return Ok(LoginOutcome::LoggedIn { stream, response: packet::encode(0, &ok_packet) });
                 }
                 Err(LoginError::Server(error)) if error.cause == ErrorCause::Password => {
                     let socket = agent.reconnect_after_rejection(error).await?;
@@ -188,7 +194,7 @@ pub async fn log_in(
     settings: &TlsSettings,
 ) -> Result<(TargetStream, Bytes), LoginError> {
     response.apply_account(account.user, account.database, account.caller);
-    response.flags &= !capability::SSL;
+    response.flags &= !(capability::SSL | capability::ANY_COMPRESSION);
     let mut sequence_id = 1;
     let mut stream = match &settings.verification {
         Some(verification) if greeting.flags & capability::SSL != 0 => {

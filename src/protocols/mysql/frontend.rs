@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::{
-    CONNECT_PREFACE, Greeting, HandshakeResponse, KillScanner, MAX_PAYLOAD_LEN,
+    CONNECT_PREFACE, Greeting, HandshakeResponse, MAX_PAYLOAD_LEN,
     client_exchange::{ClientExchange, malformed_response},
     error::{encode_greeting_error, encode_rejection, parse_greeting_error},
     kill_rewriter::KillRewriter,
@@ -88,12 +88,11 @@ impl Frontend for MysqlFrontend {
             reject(&mut exchange, &mut stream, &settings_changed_rejection()).await;
             return Ok(None);
         };
-        let scanner = KillScanner::new(&offered, &response);
         let login =
             forward_login(&mut stream, &mut exchange, &mut *session, caller.name(), response, &mut greeting);
         if run_login_with_timeout(login, gateway).await {
             let resolver = register_alias(&mut *session, &offered, &greeting);
-            let client = ProxyStream::new(KillRewriter::new(stream, scanner, resolver));
+            let client = ProxyStream::new(KillRewriter::new(stream, resolver));
             return Ok(Some(Established { session, client }));
         }
         session.finish();
@@ -118,11 +117,9 @@ impl Frontend for MysqlFrontend {
         let needs_alias = caller.has_fallback_targets();
         let offered =
             if needs_alias { greeting.with_aliased_connection_id(rand::random()) } else { greeting.clone() };
-        let mut scanner = None;
         let login = async {
             let mut exchange = ClientExchange::send_greeting(&mut client, &offered, false).await?;
             let response = exchange.read_response(&mut client).await?.ok_or_else(malformed_response)?;
-            scanner = needs_alias.then(|| KillScanner::new(&offered, &response));
             exchange.accept_any_password(&mut client, &response).await?;
             forward_login(&mut client, &mut exchange, &mut *session, caller.name(), response, &mut greeting)
                 .await
@@ -131,9 +128,11 @@ impl Frontend for MysqlFrontend {
             session.finish();
             return Ok(None);
         }
-        let Some(scanner) = scanner else { return Ok(Some(session)) };
+        if !needs_alias {
+            return Ok(Some(session));
+        }
         let resolver = register_alias(&mut *session, &offered, &greeting);
-        let mut filtered = KillRewriter::new(client, scanner, resolver);
+        let mut filtered = KillRewriter::new(client, resolver);
         session.copy(&mut filtered).await;
         Ok(None)
     }

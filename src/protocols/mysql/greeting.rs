@@ -98,7 +98,8 @@ impl Greeting {
     #[must_use]
     pub(super) fn for_gateway(&self, target: &str) -> Self {
         let hash = digest(&SHA256, target.as_bytes());
-        Self { nonce: std::array::from_fn(|index| hash.as_ref()[index]), ..self.clone() }
+        let flags = self.flags & !capability::ANY_COMPRESSION;
+        Self { nonce: std::array::from_fn(|index| hash.as_ref()[index]), flags, ..self.clone() }
     }
 
     /// Returns a value that differs between the targets of a resource, for a greeting that an agent has sent.

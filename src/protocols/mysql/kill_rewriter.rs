@@ -33,8 +33,15 @@ pub(super) struct KillRewriter<S> {
 
 impl<S> KillRewriter<S> {
     /// Wraps a client's stream. The next byte of `stream` must be the start of a command.
-    pub(super) fn new(stream: S, scanner: KillScanner, resolve: AliasResolver) -> Self {
-        Self { stream, scanner, resolve, buffer: BytesMut::new(), scanned: 0, pending: None }
+    pub(super) fn new(stream: S, resolve: AliasResolver) -> Self {
+        Self {
+            stream,
+            scanner: KillScanner::default(),
+            resolve,
+            buffer: BytesMut::new(),
+            scanned: 0,
+            pending: None,
+        }
     }
 }
 
@@ -126,7 +133,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     use super::*;
-    use crate::mysql::{Greeting, HandshakeResponse, encode};
+    use crate::mysql::encode;
 
     #[tokio::test]
     async fn only_known_aliases_change_and_no_byte_is_lost() {
@@ -144,8 +151,7 @@ mod tests {
                 }
                 .boxed()
             });
-            let scanner = KillScanner::new(&Greeting::fallback(), &HandshakeResponse::for_probe());
-            let mut rewriter = KillRewriter::new(gateway, scanner, resolve);
+            let mut rewriter = KillRewriter::new(gateway, resolve);
             let send = async move { client.write_all(&stream(b"\x03KILL QUERY 1234567890")).await.unwrap() };
             let receive = async {
                 let (mut received, mut buffer) = (Vec::new(), vec![0; read_len]);

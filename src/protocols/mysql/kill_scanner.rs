@@ -1,28 +1,24 @@
 //! Finds `KILL` commands in the bytes that a client sends after its login.
 //!
 //! Clients cancel a query by sending `KILL QUERY <id>` on a second connection, where the ID comes from the
-//! first connection's greeting. The gateway greets with an alias (see [`Greeting::with_aliased_connection_id`]), so it has to
+//! first connection's greeting. The gateway greets with an alias (see [`super::Greeting::with_aliased_connection_id`]), so it has to
 //! replace the alias with the server's connection ID. An alias has ten digits, so the replacement never
 //! changes a packet's length.
 
 use std::ops::Range;
 
-use super::{Greeting, HandshakeResponse, capability, greeting::MIN_ALIAS};
+use super::greeting::MIN_ALIAS;
 
 const COM_QUERY: u8 = 0x03;
 const COM_PROCESS_KILL: u8 = 0x0c;
 const HEADER_LEN: usize = 4;
-/// Length of a packet header in the compressed protocol. Its last three bytes are the uncompressed length, or
-/// 0 if the payload is not compressed.
-const COMPRESSED_HEADER_LEN: usize = 7;
 /// Longest payload that is inspected, in bytes. Longer packets pass through without being buffered.
 const MAX_INSPECTED_LEN: usize = 64;
 const ALIAS_DIGITS: usize = 10;
 
 /// Tracks packet boundaries in the stream from a client to a server. Holds no data.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct KillScanner {
-    header_len: usize,
     /// Bytes of the current packet that have not been scanned yet.
     remaining: usize,
     /// Whether the sequence number has just wrapped around during a long upload. If so, the next packet has
@@ -41,15 +37,6 @@ pub struct KillCommand {
 }
 
 impl KillScanner {
-    /// Returns a scanner for a client that received `greeting` and answered with `response`.
-    pub const fn new(greeting: &Greeting, response: &HandshakeResponse) -> Self {
-        let is_compressed =
-            greeting.flags & response.flags & (capability::COMPRESS | capability::ZSTD_COMPRESSION_ALGORITHM)
-                != 0;
-        let header_len = if is_compressed { COMPRESSED_HEADER_LEN } else { HEADER_LEN };
-        Self { header_len, remaining: 0, wraps: false }
-    }
-
     /// Returns how many leading bytes of `input` can be forwarded unchanged. The next call must start with the rest.
     ///
     /// If a [`KillCommand`] is returned, the rest starts with its complete packet, which the next call lets
@@ -61,21 +48,17 @@ impl KillScanner {
             self.remaining -= skipped;
             scanned += skipped;
             let rest = &input[scanned..];
-            let Some(&[a, b, c, sequence, ref uncompressed_len @ ..]) = rest.get(..self.header_len) else {
+            let Some(&[a, b, c, sequence]) = rest.first_chunk() else {
                 return (scanned, None);
             };
             let length = usize::from(a) | (usize::from(b) << 8) | (usize::from(c) << 16);
-            let is_short_command = sequence == 0
-                && !self.wraps
-                && length <= MAX_INSPECTED_LEN
-                && uncompressed_len.iter().all(|byte| *byte == 0);
+            let is_short_command = sequence == 0 && !self.wraps && length <= MAX_INSPECTED_LEN;
             let mut kill = None;
             if is_short_command {
-                let Some(packet) = rest.get(..self.header_len + length) else { return (scanned, None) };
-                let outer_len = if uncompressed_len.is_empty() { 0 } else { COMPRESSED_HEADER_LEN };
-                kill = KillCommand::parse(packet, outer_len + HEADER_LEN);
+                let Some(packet) = rest.get(..HEADER_LEN + length) else { return (scanned, None) };
+                kill = KillCommand::parse(packet);
             }
-            self.remaining = self.header_len + length;
+            self.remaining = HEADER_LEN + length;
             // An empty packet ends an upload.
             self.wraps = sequence == u8::MAX && length > 0;
             if kill.is_some() {
@@ -96,10 +79,10 @@ impl KillCommand {
         }
     }
 
-    fn parse(packet: &[u8], payload_start: usize) -> Option<Self> {
-        let (alias, position) = match *packet.get(payload_start..)? {
+    fn parse(packet: &[u8]) -> Option<Self> {
+        let (alias, position) = match *packet.get(HEADER_LEN..)? {
             [COM_PROCESS_KILL, a, b, c, d] => {
-                (u32::from_le_bytes([a, b, c, d]), payload_start + 1..packet.len())
+                (u32::from_le_bytes([a, b, c, d]), HEADER_LEN + 1..packet.len())
             }
             // With `CLIENT_QUERY_ATTRIBUTES`, two bytes for "no attributes" precede the statement.
             [COM_QUERY, 0, 1, ref statement @ ..] | [COM_QUERY, ref statement @ ..] => {
@@ -128,8 +111,8 @@ mod tests {
     const REWRITTEN: &[u8] = b"\x03KILL QUERY         42";
 
     /// Feeds `input` to a scanner in chunks, and replaces every alias with 42.
-    fn rewrite(header_len: usize, input: &[u8], chunk_len: usize) -> Vec<u8> {
-        let mut scanner = KillScanner { header_len, remaining: 0, wraps: false };
+    fn rewrite(input: &[u8], chunk_len: usize) -> Vec<u8> {
+        let mut scanner = KillScanner::default();
         let (mut buffer, mut output) = (Vec::new(), Vec::new());
         for chunk in input.chunks(chunk_len) {
             buffer.extend_from_slice(chunk);
@@ -158,7 +141,7 @@ mod tests {
         let stream = |payload| [encode(0, &[3; 300]), encode(0, payload), encode(0, b"\x01")].concat();
         for (sent, expected) in cases {
             for chunk_len in [1, 2, 7, 1_000] {
-                assert_eq!(rewrite(HEADER_LEN, &stream(sent), chunk_len), stream(expected));
+                assert_eq!(rewrite(&stream(sent), chunk_len), stream(expected));
             }
         }
     }
@@ -178,17 +161,6 @@ mod tests {
             encode(0, KILL),
         ]
         .concat();
-        assert_eq!(rewrite(HEADER_LEN, &input, 5), input);
-    }
-
-    #[test]
-    fn alias_is_replaced_in_an_uncompressed_packet_of_the_compressed_protocol() {
-        let frame = |payload: &[u8], uncompressed_len: u8| {
-            let packet = encode(0, payload);
-            [&[u8::try_from(packet.len()).unwrap(), 0, 0, 0, uncompressed_len, 0, 0][..], &packet].concat()
-        };
-        let input = [frame(KILL, 99), frame(KILL, 0)].concat();
-        let expected = [frame(KILL, 99), frame(REWRITTEN, 0)].concat();
-        assert_eq!(rewrite(COMPRESSED_HEADER_LEN, &input, 3), expected);
+        assert_eq!(rewrite(&input, 5), input);
     }
 }

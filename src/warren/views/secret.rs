@@ -27,6 +27,10 @@ struct SecretPolicyView {
     server_ca_count: u32,
     server_pins: Vec<String>,
     allow_weak_auth: bool,
+    users: Vec<String>,
+    methods: Vec<String>,
+    paths: Vec<String>,
+    read_only: bool,
 }
 
 impl From<v1::Secret> for SecretView {
@@ -48,6 +52,10 @@ impl From<v1::SecretPolicy> for SecretPolicyView {
             server_ca_count: policy.server_ca_count,
             server_pins: policy.server_pins,
             allow_weak_auth: policy.allow_weak_auth,
+            users: policy.users,
+            methods: policy.methods,
+            paths: policy.paths,
+            read_only: policy.read_only,
         }
     }
 }
@@ -73,6 +81,10 @@ impl SecretPolicyView {
             ("server-ca", self.server_ca_count > 0),
             ("server-pin", !self.server_pins.is_empty()),
             ("allow-weak-auth", self.allow_weak_auth),
+            ("users", !self.users.is_empty()),
+            ("methods", !self.methods.is_empty()),
+            ("paths", !self.paths.is_empty()),
+            ("read-only", self.read_only),
         ];
         options.extend(flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned()));
         join_or_default(&options, "-")
@@ -116,5 +128,14 @@ impl View for SecretView {
         page.field("minimum TLS", policy.min_tls.as_deref().unwrap_or(DEFAULT_TLS));
         page.field("trust anchors", policy.trust_anchors());
         page.field("weak auth", if policy.allow_weak_auth { "allowed" } else { "refused" });
+        for (name, list) in [("users", &policy.users), ("methods", &policy.methods), ("paths", &policy.paths)]
+        {
+            if !list.is_empty() {
+                page.field(name, list.join("; "));
+            }
+        }
+        if policy.read_only {
+            page.field("writes", "refused");
+        }
     }
 }

@@ -7,9 +7,12 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::http::request;
 use tokio::time::timeout;
 use warren_core::{
     config::{HostHeader, HttpCredentials, HttpTls, OAuthConfig},
+    destination::Target,
+    secret_policy::RequestLine,
     secret_policy::{AuthMethod, Recipient, SecretUse},
 };
 use warren_net::tls::{CertVerification, TlsPeer};
@@ -42,6 +45,28 @@ pub(super) enum RequestCredential {
     Ntlm(ntlm::NtlmAccount),
 }
 
+impl ResourceSecrets {
+    /// Checks a request to `target` against the limits of each secret that authenticates it.
+    pub(super) fn check_request(&self, target: &Target, head: &request::Parts) -> Result<(), LoginFailure> {
+        let line = RequestLine {
+            method: head.method.as_str(),
+            path: head.uri.path(),
+            query: head.uri.query().unwrap_or_default(),
+            upgrade: head
+                .headers
+                .get_all(header::UPGRADE)
+                .iter()
+                .map(HeaderValue::as_bytes)
+                .max_by_key(|name| !name.eq_ignore_ascii_case(b"websocket")),
+        };
+        for secret in self.credential.iter().chain(&self.tls.certificate) {
+            let decision = secret.limits().check_request(line, head.headers.keys().map(HeaderName::as_str));
+            decision.map_err(|rule| secret.record_refusal(Recipient::Server(target), rule))?;
+        }
+        Ok(())
+    }
+}
+
 impl ApplicationClient {
     /// Reads the resource's secrets. Fails early if their policies would forbid this use on any connection.
     pub(super) async fn read_secrets(
@@ -57,11 +82,19 @@ impl ApplicationClient {
         if let Some(certificate) = &http.client_certificate {
             let secret = self.secrets.get(&certificate.secret, false).await?;
             secret.precheck_policy(&SecretPurpose::client_certificate(&key.target, &hosts), is_tls)?;
+            secret.check_login(&key.target, None, false)?;
             secrets.tls.certificate = Some(secret);
         }
         if let Some(credentials) = &http.credentials {
             let secret = self.secrets.get(credentials.secret(), false).await?;
             secret.precheck_policy(&application.secret_purpose(credentials, &hosts), is_tls)?;
+            let user = match credentials {
+                HttpCredentials::Basic { user, .. } | HttpCredentials::Ntlm { user, .. } => {
+                    Some(user.as_str())
+                }
+                _ => None,
+            };
+            secret.check_login(&key.target, user, false)?;
             self.rotations.update(&key.target, &secret, |rotation| rotation.observe(&secret, Instant::now()));
             secrets.credential = Some(secret);
         }

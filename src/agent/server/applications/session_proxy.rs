@@ -207,7 +207,11 @@ impl HttpSessionProxy {
         let has_ntlm = self.upstream.application().is_some_and(|app| app.http.has_ntlm());
         let mut must_close = has_ntlm || uses_connection_bound_auth(&head.headers);
         let retryable = retryable && body.is_end_stream();
-        let result = self.send_with_rotation(head, body, &secrets, retryable).await;
+        let application = self.upstream.application();
+        let result = match application.map_or(Ok(()), |app| secrets.check_request(&app.key.target, &head)) {
+            Ok(()) => self.send_with_rotation(head, body, &secrets, retryable).await,
+            Err(refusal) => Err(refusal.into()),
+        };
         must_close |= self.state.lock().must_close;
         let mut response = match result {
             Ok(mut response) => {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use warren_core::{
     config_reader::SectionReader,
     id::Name,
-    secret_policy::{PolicyError, SecretPolicy, ValueKind},
+    secret_policy::{AccountLimits, PolicyError, SecretPolicy, ValueKind},
 };
 use warren_secrets::{LocalSecret, SecretSource, SecretsConfig};
 
@@ -41,6 +41,12 @@ pub(super) fn serialize<S: Serializer>(config: &SecretsConfig, serializer: S) ->
         if let (true, Some(fields)) = (secret.policy.uses.is_empty(), fields.as_object_mut()) {
             fields.remove("use");
         }
+        // The file has the limits next to the other keys.
+        if let Some(fields) = fields.as_object_mut()
+            && let Some(Value::Object(limits)) = fields.remove("limits")
+        {
+            fields.extend(limits);
+        }
         if let Some(path) = &secret.server_ca_path {
             fields["server_ca"] = json!(path);
         }
@@ -73,6 +79,12 @@ fn read_secret(mut fields: SectionReader<'_>) -> Result<Option<LocalSecret>, Pol
         server_ca: server_ca.map_err(|problem| fields.report("server_ca", problem)).ok().flatten(),
         server_pins: fields.list("server_pin").unwrap_or_default(),
         allow_weak_auth: fields.boolean("allow_weak_auth").unwrap_or_default(),
+        limits: AccountLimits {
+            users: read_limit(&mut fields, "users"),
+            methods: read_limit(&mut fields, "methods"),
+            paths: read_limit(&mut fields, "paths"),
+            read_only: fields.boolean("read_only").unwrap_or_default(),
+        },
     };
     fields.finish();
     if !is_complete {
@@ -85,6 +97,11 @@ fn read_secret(mut fields: SectionReader<'_>) -> Result<Option<LocalSecret>, Pol
     }
     complete.validate()?;
     Ok(source.map(|source| LocalSecret { source, policy, server_ca_path }))
+}
+
+fn read_limit(fields: &mut SectionReader<'_>, key: &'static str) -> Vec<String> {
+    fields.reject_empty_list(key, "list at least one value, or remove the key to allow all");
+    fields.list(key).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -101,7 +118,7 @@ mod tests {
 
     #[test]
     fn secret_policy_round_trips_through_dump() {
-        let yaml = "a: {source: 'env:A', for: ['db:1']}\n\
+        let yaml = "a: {source: 'env:A', for: ['db:1'], users: [app]}\n\
             b: {source: 'env:B', for: 'erp:443', use: ['header:X-Key'], min_tls: none, virtual_hosts: [x.corp]}";
         let secrets = parse(parse_yaml("test", yaml).unwrap()).unwrap();
         assert_eq!(secrets.len(), 2);

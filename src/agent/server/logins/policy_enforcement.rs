@@ -297,6 +297,10 @@ impl BackendContext for LoginContext {
         Ok(self.retry_with_other_password(error).await?)
     }
 
+    fn is_read_only(&self) -> bool {
+        self.password.as_ref().is_none_or(|choice| choice.password.limits().read_only)
+    }
+
     fn record_greeting(&self, greeting: Bytes) {
         self.logins.greetings.insert(&self.configured.target, greeting);
     }
@@ -315,8 +319,14 @@ impl TargetPassword {
     /// safest authentication method.
     fn new(secret: Secret, resource: &LoginTarget) -> Result<Self, SecretNotAllowed> {
         let password = Self { secret, target: resource.target.clone() };
-        let method = backend_for(resource.protocol).safest_auth_method();
+        let backend = backend_for(resource.protocol);
+        let method = backend.safest_auth_method();
         password.secret.precheck_policy(&password.purpose(method), resource.login.tls != TargetTls::Off)?;
+        password.secret.check_login(
+            &resource.target,
+            Some(resource.login.user.as_str()),
+            backend.enforces_read_only(),
+        )?;
         Ok(password)
     }
 

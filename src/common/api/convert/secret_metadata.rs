@@ -19,5 +19,9 @@ pub fn secret_policy_to_proto(policy: &SecretPolicy) -> v1::SecretPolicy {
         server_ca_count: u32::try_from(certificates).unwrap_or(u32::MAX),
         server_pins: to_strings(&policy.server_pins),
         allow_weak_auth: policy.allow_weak_auth,
+        users: policy.limits.users.clone(),
+        methods: policy.limits.methods.clone(),
+        paths: policy.limits.paths.clone(),
+        read_only: policy.limits.read_only,
     }
 }

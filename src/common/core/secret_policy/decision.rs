@@ -76,6 +76,16 @@ pub enum PolicyRefusal {
          `server_ca` or `server_pin`, or lower `min_tls`"
     )]
     TlsUnverified,
+    #[error("its policy does not list this user; the site can add the name to `users`")]
+    User,
+    #[error("its policy is `read_only`, which only LDAP resources can enforce")]
+    ReadOnly,
+    #[error("its policy does not allow this HTTP method; the site can add the method to `methods`")]
+    Method,
+    #[error("its policy does not allow this path; the site can add a prefix to `paths`")]
+    Path,
+    #[error("its policy limits methods or paths, and the request could make the server use others")]
+    RequestOverride,
 }
 
 impl SecretPolicy {

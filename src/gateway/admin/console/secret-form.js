@@ -64,6 +64,7 @@ function policyFields({ servers = [], uses = ['database', 'authorization'], ...p
   });
   const hasTlsSettings = Boolean(policy.min_tls || policy.server_ca_count || policy.server_pins?.length
     || policy.virtual_hosts?.length || policy.allow_weak_auth);
+  const hasLimits = Boolean(policy.users?.length || policy.methods?.length || policy.paths?.length || policy.read_only);
   return [
     field('servers', t`Allowed servers`, t`Only these can receive it. For example, db.corp:5432, *.corp:443`,
       { value: servers.join(', '), required: true }),
@@ -77,6 +78,17 @@ function policyFields({ servers = [], uses = ['database', 'authorization'], ...p
     conditional(({ use }) => use.includes('oauth-client'),
       field('token_url', t`OAuth token URL`, '', { type: 'url', value: policy.token_url, required: true })),
     disclosure(t`Server verification`, verificationFields(policy), hasTlsSettings),
+    disclosure(t`Account limits`, limitFields(policy), hasLimits),
+  ];
+}
+
+function limitFields(policy) {
+  return [
+    field('users', t`Allowed user names`, t`By default, any.`, { value: policy.users?.join(', ') }),
+    field('methods', t`Allowed HTTP methods`, t`For example, GET, HEAD`, { value: policy.methods?.join(', ') }),
+    field('paths', t`Allowed HTTP paths`, t`Each includes the paths below it.`, { value: policy.paths?.join(', ') }),
+    field('read_only', t`Read-only LDAP`, t`Agents refuse operations that change the directory.`,
+      { type: 'checkbox', checked: policy.read_only }),
   ];
 }
 
@@ -137,5 +149,11 @@ function readPolicy(values, current) {
     server_ca: values.server_ca.trim() ? values.server_ca : undefined,
     server_pin: splitList(values.server_pins),
     allow_weak_auth: values.allow_weak_auth,
+    limits: {
+      users: splitList(values.users),
+      methods: splitList(values.methods.toUpperCase()),
+      paths: splitList(values.paths),
+      read_only: values.read_only,
+    },
   };
 }

@@ -6,7 +6,9 @@ use clap::Args;
 use warren_core::{
     config::TokenUrl,
     destination::DestinationPattern,
-    secret_policy::{MinTls, PolicyError, SecretPolicy, SecretUse, ServerPin, ValueKind, VirtualHost},
+    secret_policy::{
+        AccountLimits, MinTls, PolicyError, SecretPolicy, SecretUse, ServerPin, ValueKind, VirtualHost,
+    },
 };
 use warren_net::text_file;
 
@@ -38,6 +40,18 @@ pub(super) struct PolicyFlags {
     /// Allow PostgreSQL MD5 authentication, and SCRAM with fewer than 4,096 iterations
     #[arg(long)]
     allow_weak_auth: bool,
+    /// User name that resources may log in with (repeatable) [default: any]
+    #[arg(long = "user", value_name = "NAME")]
+    users: Vec<String>,
+    /// HTTP method that requests with this secret may have, such as GET (repeatable) [default: any]
+    #[arg(long = "method", value_name = "METHOD", value_delimiter = ',')]
+    methods: Vec<String>,
+    /// Path that requests with this secret may have or be below, such as /api/orders (repeatable) [default: any]
+    #[arg(long = "path", value_name = "PREFIX")]
+    paths: Vec<String>,
+    /// Refuse LDAP operations that change the directory
+    #[arg(long)]
+    read_only: bool,
 }
 
 impl PolicyFlags {
@@ -52,6 +66,12 @@ impl PolicyFlags {
             server_ca: self.server_ca.as_deref().map(read_server_ca).transpose()?,
             server_pins: self.server_pins.clone(),
             allow_weak_auth: self.allow_weak_auth,
+            limits: AccountLimits {
+                users: self.users.clone(),
+                methods: self.methods.iter().map(|method| method.to_ascii_uppercase()).collect(),
+                paths: self.paths.clone(),
+                read_only: self.read_only,
+            },
         };
         validate_policy(policy)
     }
