@@ -13,6 +13,8 @@ use tokio::sync::watch;
 use warren_core::{
     group_view::GroupView,
     id::{GroupId, Name},
+    sealed_secret_format::SealedSecret,
+    secret_policy::SecretPolicy,
     signed_config::StoredSecret,
 };
 use warren_identity::{SiteKey, SiteKeyError, SitePublicKey};
@@ -135,6 +137,15 @@ impl SecretStore {
             return self.get_sealed(name).map(|decrypted| decrypted.secret);
         };
         Ok(Secret::new(name.clone(), self.read_local(name, source, refresh).await?, policy, None))
+    }
+
+    /// Returns the current policy of the secret called `name`, without reading or authenticating its value. Use it only
+    /// to take access away.
+    pub fn unverified_policy(&self, name: &Name) -> Option<SecretPolicy> {
+        match (self.config)().local.get(name) {
+            Some(local) => Some(local.policy.clone()),
+            None => Some(SealedSecret::parse(&self.sealed.get(name).ok()?.text).ok()?.policy),
+        }
     }
 
     async fn read_local(

@@ -192,6 +192,7 @@ impl Agent {
         let (serving, dialing, tasks) =
             (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
         for task in [
+            sessions.clone().enforce_rules(serving.clone()).boxed(),
             background.bandwidth.run(serving.clone()).boxed(),
             background.listener.run(group.clone(), serving.clone()).boxed(),
             background.peer_paths.report(group.watch_view(), conditions.clone(), serving.clone()).boxed(),

@@ -34,7 +34,7 @@ use policy_enforcement::LoginContext;
 #[derive(Debug, Clone)]
 pub(crate) struct LoginClient {
     targets: TargetDialer,
-    secrets: SecretStore,
+    pub(crate) secrets: SecretStore,
     passwords: Arc<Mutex<PasswordHistory>>,
     pub(crate) greetings: GreetingCache,
 }

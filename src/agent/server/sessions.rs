@@ -12,15 +12,15 @@ use std::{
 
 use ::metrics::{Counter, Gauge, Histogram};
 use bytes::Bytes;
-use futures_util::{FutureExt, TryFutureExt, future::join_all};
+use futures_util::{FutureExt, future::join_all};
 use tokio::{
     net::TcpStream,
     sync::{Semaphore, watch},
     time::timeout,
 };
+use tokio_util::sync::CancellationToken;
 use warren_core::{
     config::{HealthCheckMode, Resource, ResourceKind},
-    destination::Target,
     group_view::GroupView,
     id::Name,
     state::Revision,
@@ -56,8 +56,10 @@ use crate::{
     tunnel_verified_flag::TunnelVerification,
 };
 
+mod grant;
 mod status_page_tracker;
 
+use grant::{CurrentRules, SessionGrant};
 pub(crate) use status_page_tracker::SessionLists;
 use status_page_tracker::SessionTracker;
 
@@ -158,6 +160,38 @@ impl SessionHandler {
         let _ = self.0.open_count.subscribe().wait_for(|open_count| *open_count == 0).await;
     }
 
+    /// Ends each open session as soon as the rules no longer allow it, until `stop` is canceled.
+    pub(crate) async fn enforce_rules(self, stop: CancellationToken) {
+        let mut view = self.0.view.clone();
+        let mut config = self.0.config.clone();
+        let mut denied_names = self.0.targets.watch_denied_names();
+        loop {
+            let version = view.borrow_and_update().state.signed_config.version();
+            let open = self.0.tracker.list_grants();
+            self.with_rules(|rules| {
+                for (grant, resetter) in open {
+                    if let Err(error) = grant.check(rules) {
+                        resetter.reset(ResetReason::Revoked, &error.to_string());
+                    }
+                }
+            });
+            tokio::select! {
+                () = stop.cancelled() => return,
+                Ok(_) = view.wait_for(|view| view.state.signed_config.version() != version) => {}
+                Ok(()) = config.changed() => {}
+                Ok(()) = denied_names.changed() => {}
+            }
+        }
+    }
+
+    fn with_rules<T>(&self, decide: impl FnOnce(CurrentRules<'_>) -> T) -> T {
+        let group = self.0.view.borrow().state.config.clone();
+        let site = self.0.config.borrow().clone();
+        let denied_names = self.0.targets.watch_denied_names().borrow().clone();
+        let secret_policy = &|name: &Name| self.0.logins.secrets.unverified_policy(name);
+        decide(CurrentRules { group: &group, site: &site, denied_names: &denied_names, secret_policy })
+    }
+
     /// Spawns a task that serves one session. `gateway` is the gateway's numeric ID.
     pub(crate) fn serve(
         &self,
@@ -220,7 +254,7 @@ impl SessionHandler {
                 return None;
             }
         };
-        let (permit, backend, target) = match opened {
+        let (permit, OpenedBackend { backend, grant }) = match opened {
             Ok(opened) => opened,
             Err(OpenRejection { result, detail }) => {
                 let resource = &*incoming.request().name;
@@ -245,10 +279,21 @@ impl SessionHandler {
             }
         };
         self.0.metrics.opened.increment(1);
-        let resource = incoming.request().name.parse::<Name>().ok();
-        let (tracked, session) = self.0.tracker.accept(incoming);
-        let session = self.0.shapers.attach(session, resource.as_ref());
-        let connection = target.map(|target| self.0.targets.connections.track(target, session.meter()));
+        let grant = Arc::new(grant);
+        let (tracked, session) = self.0.tracker.accept(incoming, grant.clone());
+        // The rules may have changed while the session was opening, when it was not listed yet.
+        if let Err(error) = self.with_rules(|rules| grant.check(rules)) {
+            session.reset(ResetReason::Revoked, &error.to_string());
+        }
+        let session = self.0.shapers.attach(session, Some(&grant.resource));
+        // The session is a passive health check, but only a plain TCP session suspends the checks of a device port.
+        let is_tcp = matches!(grant.kind, ResourceKind::Tcp(_));
+        let target = grant
+            .kind
+            .target()
+            .filter(|target| grant.address.is_some() && (is_tcp || !is_device_port(target.port())));
+        let connection =
+            target.map(|target| self.0.targets.connections.track(target.clone(), session.meter()));
         let relaying = match backend {
             // Plain TCP is the common case. Box the other kinds, so that they do not enlarge its future.
             SessionBackend::Socket(socket) => splice(session, socket, ResetReason::TargetReset),
@@ -270,12 +315,11 @@ impl SessionHandler {
         })
     }
 
-    /// Opens the session's backend. Also returns the target for which the session is a passive health check.
     async fn open_target(
         &self,
         incoming: &IncomingSession,
         traced: Option<&SessionTrace>,
-    ) -> Result<(SessionPermit, SessionBackend, Option<Target>), OpenRejection> {
+    ) -> Result<(SessionPermit, OpenedBackend), OpenRejection> {
         let request = incoming.request();
         let busy = |detail: &str| OpenRejection { result: OpenResult::Busy, detail: detail.to_owned() };
         if self.0.draining.load(Ordering::Relaxed) {
@@ -298,8 +342,10 @@ impl SessionHandler {
             incoming.set_resume_timeout(resume_timeout).map_err(|error| busy(&error.to_string()))?;
         }
         if resource.login_target().is_some() && request.caller_name.is_empty() {
-            let reply = self.serve_cached_greeting_or_deny(incoming, name, resource).await?;
-            return Ok((permit, reply, None));
+            let backend = self.serve_cached_greeting_or_deny(incoming, name, resource).await?;
+            let grant =
+                self.with_rules(|rules| SessionGrant::new(name.clone(), resource.kind.clone(), rules));
+            return Ok((permit, OpenedBackend { backend, grant }));
         }
         let preface = read_preface(incoming, resource).await?;
         let is_cancel = matches!(preface, SessionPreface::Login { is_cancel: true, .. });
@@ -311,23 +357,15 @@ impl SessionHandler {
         }
         let request = &TargetRequest { open: request, name, resource, preface, traced };
         let opened = if is_cancel {
-            self.cancel_on_all_targets(request, time_limit).await.map(|backend| (backend, None))
+            self.cancel_on_all_targets(request, time_limit).await
         } else {
             let failed = &self.0.targets.failed;
             let failover = TargetFailover { failed, name, resource, purpose: FailoverPurpose::Session };
             failover
-                .run(time_limit, |one, time_limit| {
-                    // Only a plain TCP session suspends the checks of a device port.
-                    let is_tcp = matches!(one.kind, ResourceKind::Tcp(_));
-                    let target =
-                        one.target().filter(|target| is_tcp || !is_device_port(target.port())).cloned();
-                    Box::pin(self.open_backend(request, one, time_limit))
-                        .map_ok(move |backend| (backend, target))
-                })
+                .run(time_limit, |one, time_limit| Box::pin(self.open_backend(request, one, time_limit)))
                 .await
         };
-        let (backend, target) = opened?;
-        Ok((permit, backend, target))
+        Ok((permit, opened?))
     }
 
     /// Connects to the only target of `one`, which is the requested resource with one of its targets.
@@ -336,10 +374,13 @@ impl SessionHandler {
         request: &TargetRequest<'_>,
         one: Cow<'_, Resource>,
         time_limit: Duration,
-    ) -> Result<SessionBackend, LoginFailure> {
+    ) -> Result<OpenedBackend, LoginFailure> {
+        let mut grant =
+            self.with_rules(|rules| SessionGrant::new(request.name.clone(), one.kind.clone(), rules));
         if let SessionPreface::Http(preface) = request.preface {
             let exchange = self.open_http_exchange(request, &one, preface, time_limit).await?;
-            return Ok(SessionBackend::Application(Box::new(exchange)));
+            grant.address = exchange.peer_address();
+            return Ok(OpenedBackend { backend: SessionBackend::Application(Box::new(exchange)), grant });
         }
         if let Some(target) = one.login_target() {
             self.0.logins.check_before_connecting(target).await?;
@@ -355,16 +396,17 @@ impl SessionHandler {
             traced.export_dial_span(&dial_attempt_for_trace(&one, &dial_result, start, elapsed));
         }
         let socket = dial_result?;
+        grant.address = socket.peer_addr().ok().map(|peer| peer.ip());
         self.0.metrics.dial_duration.record(elapsed);
         let (Some(target), SessionPreface::Login { bytes, .. }) = (one.login_target(), &request.preface)
         else {
-            return Ok(SessionBackend::Socket(socket));
+            return Ok(OpenedBackend { backend: SessionBackend::Socket(socket), grant });
         };
         let remaining = time_limit.saturating_sub(elapsed);
         let proxy_source = one.proxy_protocol.then(|| ProxySource::Caller(request.open.caller.clone()));
         let caller = LoginCaller { name: request.open.caller_name.clone(), proxy_source };
         let login = self.0.logins.log_in(socket, target, bytes, caller, remaining).await?;
-        Ok(SessionBackend::Login(Box::new(login)))
+        Ok(OpenedBackend { backend: SessionBackend::Login(Box::new(login)), grant })
     }
 
     /// Sends a cancel request to every target, since any of them may run the query. The others ignore the key.
@@ -372,7 +414,7 @@ impl SessionHandler {
         &self,
         request: &TargetRequest<'_>,
         time_limit: Duration,
-    ) -> Result<SessionBackend, LoginFailure> {
+    ) -> Result<OpenedBackend, LoginFailure> {
         let mut attempts = Vec::new();
         for target in request.resource.targets() {
             let one = Cow::Owned(request.resource.with_only_target(target));
@@ -476,6 +518,12 @@ enum SessionPreface {
     None,
     Login { bytes: Bytes, is_cancel: bool },
     Http(HttpPreface),
+}
+
+#[derive(Debug)]
+struct OpenedBackend {
+    backend: SessionBackend,
+    grant: SessionGrant,
 }
 
 /// The agent-side endpoint of an accepted session.

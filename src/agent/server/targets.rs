@@ -130,6 +130,11 @@ impl TargetDialer {
         self.view.clone()
     }
 
+    /// Subscribes to the addresses of the hostnames that the egress policy denies.
+    pub(crate) fn watch_denied_names(&self) -> watch::Receiver<Arc<ResolvedNames>> {
+        self.egress.watch_denied_names()
+    }
+
     /// Sends dial outcomes to `outcomes` for resources whose probes are disabled.
     pub(crate) fn with_outcome_sender(self, outcomes: mpsc::Sender<DialOutcome>) -> Self {
         Self { outcomes: Some(outcomes), ..self }
@@ -272,7 +277,7 @@ impl TargetDialer {
 
 /// Returns the addresses that both the `group` and the `site` rules allow. If all addresses are denied,
 /// returns the error for the first one.
-fn filter_allowed_addresses(
+pub(crate) fn filter_allowed_addresses(
     target: &Target,
     addresses: &[IpAddr],
     group: &EgressRules,

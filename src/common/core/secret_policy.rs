@@ -179,6 +179,15 @@ impl SecretPolicy {
         };
         !target.embeds_ipv4() && self.servers.iter().any(is_listed)
     }
+
+    /// Returns whether a session to `target` that began under the policy `old` may continue under this one. The
+    /// requirements for TLS are not compared, since they protect the value, which has been sent already.
+    pub fn still_allows(&self, old: &Self, target: &Target) -> bool {
+        let has_uses = self.uses.is_empty() || old.uses.iter().all(|usage| self.uses.contains(usage));
+        has_uses
+            && self.limits.includes(&old.limits)
+            && (self.allows_server(target) || !old.allows_server(target))
+    }
 }
 
 /// Formats the policy as one line, with the keys of the agent's config file. CA certificates are only

@@ -42,7 +42,7 @@ pub use handle::{PeerDrain, TunnelClosed, TunnelHandle, TunnelStats, TunnelStatu
 pub use handshake::NegotiatedTunnel;
 pub use open::{DelayedOpenError, IncomingSession, OpenError, PendingOpen};
 pub use session_slot::SessionMeter;
-pub use stream::{SessionError, SessionInfo, SessionStream};
+pub use stream::{SessionError, SessionInfo, SessionResetter, SessionStream};
 use websocket_io::Transport;
 
 /// Runs a standalone tunnel on `stream`, whose first bytes may already be in `read_buf`. Its sessions are not

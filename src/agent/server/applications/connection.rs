@@ -172,6 +172,11 @@ impl UpstreamConnection {
     /// Prepares an idle connection for another request. The host must acknowledge that request within
     /// `dial_timeout`, as it would have to accept a new connection.
     ///
+    /// Returns the peer's address, unless the connection is to a service inside the agent.
+    pub(super) fn peer_address(&self) -> Option<IpAddr> {
+        self.peer.as_ref().map(|peer| peer.address)
+    }
+
     /// Returns the peer's address if it is time to check that the target still resolves to it. If it does
     /// not, the connection must be dropped.
     pub(super) fn reuse(&mut self, dial_timeout: Duration) -> Option<IpAddr> {

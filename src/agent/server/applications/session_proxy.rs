@@ -113,6 +113,11 @@ impl fmt::Debug for HttpSessionProxy {
 }
 
 impl HttpSessionProxy {
+    /// Returns the address of the application, or `None` for a folder or a command set.
+    pub(crate) fn peer_address(&self) -> Option<std::net::IpAddr> {
+        self.state.lock().connection.as_ref()?.peer_address()
+    }
+
     /// Serves the session's requests until it ends. `public_id` is the session ID of the first one.
     pub(crate) async fn serve(self, session: SessionStream, public_id: Arc<str>) -> SpliceReport {
         let (proxy, meter) = (Arc::new(self), session.meter());

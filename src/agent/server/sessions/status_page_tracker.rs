@@ -1,4 +1,4 @@
-//! Tracks open and recently ended sessions for the agent's status page.
+//! Tracks open and recently ended sessions for the agent's status page, and to check open sessions again.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -8,8 +8,11 @@ use std::{
 use parking_lot::Mutex;
 use serde::Serialize;
 use warren_core::{message_formatting::truncate, trace::TraceId};
-use warren_tunnel::{IncomingSession, OpenRequest, SessionMeter, SessionStream, frame::MAX_DETAIL_LEN};
+use warren_tunnel::{
+    IncomingSession, OpenRequest, SessionMeter, SessionResetter, SessionStream, frame::MAX_DETAIL_LEN,
+};
 
+use super::grant::SessionGrant;
 use crate::{session_spans::SessionSummary, time::now_ms};
 
 /// Maximum number of ended sessions to remember. Failed sessions are also kept in a second list of this size,
@@ -56,9 +59,17 @@ pub(super) struct SessionTracker(Arc<Mutex<SessionTable>>);
 #[derive(Debug, Default)]
 struct SessionTable {
     last_id: u64,
-    sessions: BTreeMap<u64, (SessionInfo, Arc<SessionMeter>)>,
+    sessions: BTreeMap<u64, OpenSession>,
     ended: VecDeque<SessionRecord>,
     failed: VecDeque<SessionRecord>,
+}
+
+#[derive(Debug)]
+struct OpenSession {
+    info: SessionInfo,
+    meter: Arc<SessionMeter>,
+    grant: Arc<SessionGrant>,
+    resetter: SessionResetter,
 }
 
 /// Keeps a session listed as open until dropped.
@@ -70,12 +81,23 @@ pub(super) struct TrackedSession {
 
 impl SessionTracker {
     /// Accepts the session and lists it as open.
-    pub(super) fn accept(&self, incoming: IncomingSession) -> (TrackedSession, SessionStream) {
-        let (info, session) = (SessionInfo::from_request(incoming.request()), incoming.accept());
-        let (meter, mut table) = (session.meter(), self.0.lock());
+    pub(super) fn accept(
+        &self,
+        incoming: IncomingSession,
+        grant: Arc<SessionGrant>,
+    ) -> (TrackedSession, SessionStream) {
+        let info = SessionInfo::from_request(incoming.request());
+        let session = incoming.accept();
+        let open = OpenSession { info, meter: session.meter(), grant, resetter: session.resetter() };
+        let mut table = self.0.lock();
         let id = table.next_id();
-        table.sessions.insert(id, (info, meter));
+        table.sessions.insert(id, open);
         (TrackedSession { tracker: self.clone(), id }, session)
+    }
+
+    /// Returns what each open session uses, with a handle that ends it.
+    pub(super) fn list_grants(&self) -> Vec<(Arc<SessionGrant>, SessionResetter)> {
+        self.0.lock().sessions.values().map(|open| (open.grant.clone(), open.resetter.clone())).collect()
     }
 
     /// Records a session that was rejected or canceled before it opened.
@@ -89,7 +111,7 @@ impl SessionTracker {
     pub(super) fn list(&self, max: usize) -> SessionLists {
         let table = self.0.lock();
         let open = table.sessions.iter().rev().take(max);
-        let open = open.map(|(&id, (info, meter))| SessionRecord {
+        let open = open.map(|(&id, OpenSession { info, meter, .. })| SessionRecord {
             id,
             info: info.clone(),
             summary: SessionSummary::in_progress(meter),
@@ -105,7 +127,7 @@ impl SessionTracker {
 impl TrackedSession {
     pub(super) fn finish(self, summary: SessionSummary) {
         let mut table = self.tracker.0.lock();
-        if let Some((info, _)) = table.sessions.remove(&self.id) {
+        if let Some(OpenSession { info, .. }) = table.sessions.remove(&self.id) {
             table.push_ended(SessionRecord { id: self.id, info, summary });
         }
     }

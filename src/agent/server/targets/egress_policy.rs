@@ -39,6 +39,11 @@ impl EgressPolicy {
         self.config.borrow().clone()
     }
 
+    /// Subscribes to the addresses of the denied hostnames.
+    pub(crate) fn watch_denied_names(&self) -> watch::Receiver<Arc<ResolvedNames>> {
+        self.names.clone()
+    }
+
     /// Returns the current config and the addresses of its denied hostnames. Waits until each hostname has
     /// been looked up once.
     pub(crate) async fn config_with_resolved_denied_names(

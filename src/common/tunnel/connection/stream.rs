@@ -6,7 +6,7 @@ use std::{
     io,
     pin::Pin,
     sync::{Arc, atomic::Ordering::Relaxed},
-    task::{Context, Poll, ready},
+    task::{Context, Poll, Waker, ready},
     time::Duration,
 };
 
@@ -311,6 +311,11 @@ impl SessionStream {
         });
     }
 
+    /// Returns a handle with which another task can reset the session.
+    pub fn resetter(&self) -> SessionResetter {
+        SessionResetter { shared: self.shared.clone(), session: self.session }
+    }
+
     /// Closes the sending direction, then discards input until the peer closes too. Gives up if the peer
     /// reads nothing for 20 s. Simply dropping the stream would reset the session and could lose unread data.
     pub async fn close_gracefully(self) {
@@ -372,6 +377,27 @@ impl SessionStream {
             ))),
             Err(SessionSendError::Gone) => Poll::Ready(Err(state.session_error(self.session).into())),
         }
+    }
+}
+
+/// Resets a session that another task is using.
+#[derive(Debug, Clone)]
+pub struct SessionResetter {
+    shared: Arc<SharedBundle>,
+    session: u64,
+}
+
+impl SessionResetter {
+    /// Like [`SessionStream::reset`], and wakes the tasks that use the stream. Does nothing once it has been dropped.
+    pub fn reset(&self, reason: ResetReason, detail: &str) {
+        let mut wakers = Vec::new();
+        self.shared.with_session(self.session, |state| {
+            if let Some(slot) = state.slots.get_mut(&self.session) {
+                slot.fail(SessionError { reason, detail: detail.to_owned(), by_peer: false }, &mut wakers);
+                state.bundle.reset(self.session, reason, detail);
+            }
+        });
+        wakers.into_iter().for_each(Waker::wake);
     }
 }
 

@@ -149,7 +149,7 @@ codes! {
         /// The peer does not know the session.
         Unknown = 5 "unknown",
         Internal = 6 "internal",
-        /// The agent's credential was revoked.
+        /// Access was taken away: that of the caller, of the agent, or to the target.
         Revoked = 7 "revoked",
         /// The agent or the resource was disabled.
         Disabled = 8 "disabled",
