@@ -194,9 +194,17 @@ pub(crate) struct GatewayCommand {
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct AgentCommand {
     #[command(subcommand)]
-    pub(crate) service: Option<AgentServiceCommand>,
+    pub(crate) command: Option<AgentSubcommand>,
     #[command(flatten)]
     pub(crate) run: AgentArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum AgentSubcommand {
+    #[command(flatten)]
+    Service(AgentServiceCommand),
+    #[command(flatten)]
+    Site(crate::commands::site::SiteCommand),
 }
 
 #[cfg(test)]

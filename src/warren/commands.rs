@@ -29,6 +29,7 @@ pub(crate) mod recover;
 pub(crate) mod resources;
 pub(crate) mod secrets;
 pub(crate) mod sessions;
+pub(crate) mod site;
 pub(crate) mod site_key;
 pub(crate) mod status;
 pub(crate) mod tokens;

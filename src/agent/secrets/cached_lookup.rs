@@ -22,7 +22,7 @@ use warren_identity::{SiteKey, SiteKeyError, SitePublicKey};
 use crate::{
     config::{CurrentConfig, LocalSecret, SecretSource, SecretsConfig},
     local_sources::SourceError,
-    release::{Secret, SecretValue},
+    release::{Secret, SecretEvent, SecretObserver, SecretValue},
     vault::VaultClient,
 };
 
@@ -58,6 +58,7 @@ pub struct SecretStore {
     /// A cache of sealed secrets that have been decrypted, by name. Decryption costs about as much as 100
     /// cache lookups.
     decrypted: Arc<Mutex<BTreeMap<Name, DecryptedSecret>>>,
+    observer: SecretObserver,
     pub vault_client: VaultClient,
 }
 
@@ -118,8 +119,15 @@ impl SecretStore {
             sealed,
             cache: Arc::default(),
             decrypted: Arc::default(),
+            observer: SecretObserver::default(),
             vault_client,
         }
+    }
+
+    /// Calls `observe` whenever one of this store's secrets is released or refused.
+    #[must_use]
+    pub fn with_observer(self, observe: impl Fn(SecretEvent<'_>) + Send + Sync + 'static) -> Self {
+        Self { observer: SecretObserver(Some(Arc::new(observe))), ..self }
     }
 
     /// Returns the secret called `name`. If its source fails, returns the last value that was read.
@@ -133,10 +141,13 @@ impl SecretStore {
     pub async fn get(&self, name: &Name, refresh: bool) -> Result<Secret, SecretError> {
         let local = (self.config)().local.get(name).cloned();
         // The config file takes precedence over the group's sealed secrets.
-        let Some(LocalSecret { source, policy, .. }) = local else {
-            return self.get_sealed(name).map(|decrypted| decrypted.secret);
+        let secret = match local {
+            Some(LocalSecret { source, policy, .. }) => {
+                Secret::new(name.clone(), self.read_local(name, source, refresh).await?, policy, None)
+            }
+            None => self.get_sealed(name)?.secret,
         };
-        Ok(Secret::new(name.clone(), self.read_local(name, source, refresh).await?, policy, None))
+        Ok(secret.with_observer(self.observer.clone()))
     }
 
     /// Returns the current policy of the secret called `name`, without reading or authenticating its value. Use it only

@@ -20,5 +20,7 @@ pub use config::{
     VaultConfig, VaultSecretRef, VaultSecretRefError, VaultUrl, VaultUrlError,
 };
 pub use local_sources::{SiteKeyFileError, SourceError, load_site_key};
-pub use release::{SECRET_REFUSALS_TOTAL, Secret, SecretChannel, SecretPurpose, SecretValue, VerifiesServer};
+pub use release::{
+    SECRET_REFUSALS_TOTAL, Secret, SecretChannel, SecretEvent, SecretPurpose, SecretValue, VerifiesServer,
+};
 pub use vault::VaultClient;

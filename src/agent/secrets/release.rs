@@ -42,6 +42,23 @@ pub struct Secret {
     sealed: Option<(Arc<StoredSecret>, SitePublicKey)>,
     policy: Arc<SecretPolicy>,
     value: SecretValue,
+    observer: SecretObserver,
+}
+
+/// Is told about every release of a secret, and every refusal. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct SecretObserver(pub(crate) Option<Arc<ObserverFn>>);
+
+type ObserverFn = dyn Fn(SecretEvent<'_>) + Send + Sync;
+
+/// A secret was released or refused.
+#[derive(Debug)]
+pub struct SecretEvent<'a> {
+    pub secret: &'a Name,
+    /// The server or the token endpoint that it was meant for.
+    pub recipient: String,
+    /// What it was released as, or the name of the rule that refused it.
+    pub result: Result<&'a SecretUse, &'static str>,
 }
 
 /// What the agent is about to do with a secret.
@@ -88,7 +105,11 @@ impl Secret {
         if policy.uses.is_empty() {
             policy.uses = value.kind.default_uses(policy.token_url.is_some());
         }
-        Self { name, sealed, policy: Arc::new(policy), value }
+        Self { name, sealed, policy: Arc::new(policy), value, observer: SecretObserver::default() }
+    }
+
+    pub(crate) fn with_observer(self, observer: SecretObserver) -> Self {
+        Self { observer, ..self }
     }
 
     /// Returns the secret's bytes if its policy allows `purpose` on `channel`.
@@ -116,6 +137,7 @@ impl Secret {
             certificate: certificate.filter(|_| refusal.rule == PolicyRefusal::TlsUnverified),
             ..refusal
         })?;
+        self.report(purpose.recipient, Ok(&purpose.usage));
         Ok(self.value.bytes.as_slice())
     }
 
@@ -221,11 +243,19 @@ impl Secret {
     /// Counts a refusal and returns its error.
     pub fn record_refusal(&self, recipient: Recipient<'_>, rule: PolicyRefusal) -> SecretNotAllowed {
         metrics::counter!(SECRET_REFUSALS_TOTAL, "rule" => rule_label(rule)).increment(1);
-        let recipient = match recipient {
-            Recipient::Server(target) => target.to_string(),
-            Recipient::TokenEndpoint(url) => url.to_string(),
-        };
-        SecretNotAllowed { secret: self.name.clone(), recipient, rule, certificate: None }
+        self.report(recipient, Err(rule_label(rule)));
+        SecretNotAllowed {
+            secret: self.name.clone(),
+            recipient: describe_recipient(recipient),
+            rule,
+            certificate: None,
+        }
+    }
+
+    fn report(&self, recipient: Recipient<'_>, result: Result<&SecretUse, &'static str>) {
+        if let Some(observe) = &self.observer.0 {
+            observe(SecretEvent { secret: &self.name, recipient: describe_recipient(recipient), result });
+        }
     }
 
     fn needs_verified_tls(&self, method: AuthMethod) -> bool {
@@ -288,6 +318,22 @@ impl fmt::Debug for SecretValue {
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Secret").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+/// The observer is no part of a secret's identity.
+impl PartialEq for SecretObserver {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for SecretObserver {}
+
+fn describe_recipient(recipient: Recipient<'_>) -> String {
+    match recipient {
+        Recipient::Server(target) => target.to_string(),
+        Recipient::TokenEndpoint(url) => url.to_string(),
     }
 }
 

@@ -10,6 +10,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
     message_formatting,
+    signed_config::SignedConfig,
     status::{ConditionKind, ConditionSet},
     trace::Tracer,
 };
@@ -18,6 +19,7 @@ use warren_net::{conditions::ProcessConditions, drain::serve_until_replaceable};
 use warren_secrets::VaultClient;
 
 use crate::{
+    audit_log::{AuditEntry, AuditLog, record_config_changes},
     bandwidth::BandwidthTask,
     cert_renewal::RenewalTask,
     config::{AgentConfig, ReloadableConfig},
@@ -66,6 +68,7 @@ pub struct Agent {
     uplink_status: watch::Receiver<UplinkStatus>,
     conditions: ProcessConditions,
     status_reader: StatusReader,
+    audit_log: AuditLog,
     background: BackgroundTasks,
 }
 
@@ -85,6 +88,8 @@ struct BackgroundTasks {
     declaration: DeclarationTask,
     renewal: RenewalTask,
     vault_client: VaultClient,
+    /// The config from which the audit log records changes.
+    initial_config: Arc<SignedConfig>,
 }
 
 impl Agent {
@@ -187,12 +192,20 @@ impl Agent {
             uplink_status,
             conditions,
             status_reader: _,
+            audit_log,
             background,
         } = self;
         let (serving, dialing, tasks) =
             (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
         for task in [
             sessions.clone().enforce_rules(serving.clone()).boxed(),
+            record_config_changes(
+                audit_log.clone(),
+                background.initial_config,
+                group.watch_view(),
+                serving.clone(),
+            )
+            .boxed(),
             background.bandwidth.run(serving.clone()).boxed(),
             background.listener.run(group.clone(), serving.clone()).boxed(),
             background.peer_paths.report(group.watch_view(), conditions.clone(), serving.clone()).boxed(),
@@ -212,7 +225,7 @@ impl Agent {
             tokio::select! {
                 () = drain.cancelled() => break,
                 () = stop.cancelled() => break,
-                Some(()) = reload.recv() => reload_config(&config, &reloadable_config),
+                Some(()) = reload.recv() => audit_log.record(reload_config(&config, &reloadable_config)),
             }
         }
         // A request to leave expires, so it is read before any waiting.
@@ -282,6 +295,7 @@ impl Agent {
         tasks.close();
         let stopped = async {
             tasks.wait().await;
+            audit_log.flush().await;
             group.shutdown().await;
         };
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, stopped).await.is_err() {
@@ -292,7 +306,10 @@ impl Agent {
 }
 
 /// Reloads the config file. If the file is invalid, the current config stays in effect.
-fn reload_config(config: &AgentConfig, reloadable_config: &watch::Sender<Arc<ReloadableConfig>>) {
+fn reload_config(
+    config: &AgentConfig,
+    reloadable_config: &watch::Sender<Arc<ReloadableConfig>>,
+) -> AuditEntry {
     match config.reload() {
         Ok(reload) => {
             let changed = reloadable_config.send_if_modified(|current| {
@@ -307,8 +324,12 @@ fn reload_config(config: &AgentConfig, reloadable_config: &watch::Sender<Arc<Rel
                 let keys = reload.needs_restart.join(", ");
                 tracing::warn!(keys, "restart required to apply these settings");
             }
+            AuditEntry::ConfigFileReloaded { changed, egress: reloadable_config.borrow().egress.clone() }
         }
-        Err(error) => tracing::error!(%error, "failed to reload the config file; keeping the current config"),
+        Err(error) => {
+            tracing::error!(%error, "failed to reload the config file; keeping the current config");
+            AuditEntry::ConfigFileRejected { message: error.to_string() }
+        }
     }
 }
 

@@ -148,6 +148,7 @@ impl ApplicationClient {
             is_current,
             fallback_rewriter: None,
             may_pool: true,
+            audit: None,
             counters: ResponseCounters::new(name),
             state: Mutex::new(ProxyState::new(connection)),
         })

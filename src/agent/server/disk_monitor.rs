@@ -2,21 +2,28 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
 use tokio_util::sync::CancellationToken;
 use warren_core::{instance::AgentInstance, message_formatting::error_chain, status::ConditionKind};
 use warren_net::conditions::ProcessConditions;
 
-use crate::identity::{AgentIdentity, DataDir};
+use crate::{
+    audit_log::AuditLog,
+    identity::{AgentIdentity, DataDir},
+};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The task that owns [`ConditionKind::DiskUnwritable`].
+/// The task that owns [`ConditionKind::DiskUnwritable`] and [`ConditionKind::AuditLogIncomplete`].
 #[derive(Debug, Clone)]
 pub(crate) struct DiskMonitor {
     pub(crate) data_dir: DataDir,
     pub(crate) identity: Arc<AgentIdentity>,
     pub(crate) instance: AgentInstance,
+    pub(crate) audit_log: AuditLog,
     pub(crate) conditions: ProcessConditions,
 }
 
@@ -27,6 +34,13 @@ impl DiskMonitor {
                 let monitor = self.clone();
                 // The task fails only while the runtime shuts down.
                 drop(spawn_blocking(move || monitor.probe()).await);
+                // This writes the marker for a gap, if the disk allows it again.
+                let is_stalled = timeout(PROBE_INTERVAL, self.audit_log.flush()).await.is_err();
+                let gap = self
+                    .audit_log
+                    .describe_gap()
+                    .or_else(|| is_stalled.then(|| "the disk does not respond".to_owned()));
+                self.conditions.set(ConditionKind::AuditLogIncomplete, gap.as_deref());
                 sleep(PROBE_INTERVAL).await;
             }
         };

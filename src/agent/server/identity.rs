@@ -10,6 +10,7 @@
 //! | `boot-id` | The IDs of the latest starts | On each start |
 //! | `lock` | Nothing; the running agent locks it | On the first start |
 //! | `agent.revocations` | Signed proofs of the group's revocations | When a gateway sends new ones |
+//! | `audit.sessions.jsonl`, `audit.secrets.jsonl`, `audit.changes.jsonl` | The site's audit log | Appended to, with mode 0640 |
 //! | `peer.port`, `peer.address` | The address advertised to peers | On each start that detects it |
 //! | `leave-requested` | A request to leave the group on shutdown | By the uninstaller |
 //! | `left-group` | The ID of an agent that has left its group | On leaving; the next start enrolls again |

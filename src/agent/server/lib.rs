@@ -24,6 +24,7 @@
 mod advertise_address;
 mod agent;
 mod applications;
+mod audit_log;
 mod bandwidth;
 mod cert_renewal;
 pub mod config;
@@ -61,6 +62,7 @@ mod uplink;
 mod usage_sampler;
 
 pub use agent::{Agent, StartError};
+pub use audit_log::AuditFile;
 pub use config::{
     AgentConfig, ConfigOverrides, GatewayUrl, ProxySettings, ProxyUrl, QuickStartResource, RegistrationToken,
     ReloadResult, ReloadableConfig, SiteKeyArgument, StatusPageAccess,

@@ -18,6 +18,7 @@ pub const RESOURCE_CONDITION: &str = "warren_agent_resource_condition";
 pub const TARGET_FAILOVERS_TOTAL: &str = "warren_agent_target_failovers_total";
 pub const RECONNECTS_TOTAL: &str = "warren_agent_reconnects_total";
 pub const CERTIFICATE_EXPIRY: &str = "warren_agent_certificate_expiry_timestamp_seconds";
+pub const AUDIT_LOG_LINES_TOTAL: &str = "warren_agent_audit_log_lines_total";
 pub const EGRESS_DENIED_TOTAL: &str = "warren_agent_egress_denied_total";
 pub const PREVIOUS_SECRET_USES_TOTAL: &str = "warren_agent_previous_secret_uses_total";
 pub const BANDWIDTH_SHARE: &str = "warren_agent_bandwidth_share_bytes_per_second";
@@ -94,6 +95,12 @@ pub const CATALOG: &[MetricInfo] = &[
         kind: MetricKind::Counter,
         labels: &["resource"],
         help: "Number of times that a session or health check moved on to a resource's next target because one failed.",
+    },
+    MetricInfo {
+        name: AUDIT_LOG_LINES_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["result"],
+        help: "Number of entries for the site's audit log, by result: written, dropped (the disk is too slow) or failed.",
     },
     MetricInfo {
         name: RECONNECTS_TOTAL,

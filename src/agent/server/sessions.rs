@@ -45,6 +45,7 @@ use warren_tunnel::{
 
 use crate::{
     applications::{ApplicationClient, HttpSessionProxy},
+    audit_log::AuditLog,
     bandwidth::SessionShapers,
     config::ReloadableConfig,
     control_service::ControlContext,
@@ -73,6 +74,13 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct SessionLimits {
     pub(crate) sessions: usize,
     pub(crate) pending_dials: usize,
+}
+
+/// Where sessions are recorded.
+#[derive(Debug)]
+pub(crate) struct SessionRecorders {
+    pub(crate) tracer: Tracer,
+    pub(crate) audit_log: AuditLog,
 }
 
 /// Serves the sessions of all tunnels. Cheap to clone.
@@ -114,7 +122,7 @@ impl SessionHandler {
         view: watch::Receiver<Arc<GroupView>>,
         config: watch::Receiver<Arc<ReloadableConfig>>,
         limits: SessionLimits,
-        tracer: Tracer,
+        recorders: SessionRecorders,
     ) -> Self {
         Self(Arc::new(SessionHandlerInner {
             targets,
@@ -127,10 +135,10 @@ impl SessionHandler {
             resource_slots: SlotLimiter::default(),
             shapers: Arc::default(),
             open_count: watch::Sender::new(0),
-            tracker: SessionTracker::default(),
+            tracker: SessionTracker::new(recorders.audit_log),
             draining: AtomicBool::new(false),
             metrics: SessionMetrics::new(),
-            tracer,
+            tracer: recorders.tracer,
         }))
     }
 
@@ -254,7 +262,7 @@ impl SessionHandler {
                 return None;
             }
         };
-        let (permit, OpenedBackend { backend, grant }) = match opened {
+        let (permit, OpenedBackend { mut backend, grant }) = match opened {
             Ok(opened) => opened,
             Err(OpenRejection { result, detail }) => {
                 let resource = &*incoming.request().name;
@@ -294,6 +302,9 @@ impl SessionHandler {
             .filter(|target| grant.address.is_some() && (is_tcp || !is_device_port(target.port())));
         let connection =
             target.map(|target| self.0.targets.connections.track(target.clone(), session.meter()));
+        if let SessionBackend::Application(exchange) = &mut backend {
+            exchange.audit = tracked.audit();
+        }
         let relaying = match backend {
             // Plain TCP is the common case. Box the other kinds, so that they do not enlarge its future.
             SessionBackend::Socket(socket) => splice(session, socket, ResetReason::TargetReset),
@@ -301,8 +312,9 @@ impl SessionHandler {
         };
         Some(async move {
             let report = relaying.await;
-            drop((permit, connection));
+            // Before the permit, which a shutdown waits for.
             tracked.finish(SessionSummary::from_report(&report));
+            drop((permit, connection));
             if let SpliceOutcome::Socket(error) = &report.end {
                 sampled!(in sampler, info, session = %public_id, trace_id = %trace, %error, "session failed");
             }

@@ -3,7 +3,7 @@
 use std::{fs, io, path::Path};
 
 /// Name prefixes of the files that an agent or its Raft store creates.
-const OWNED_PREFIXES: [&str; 3] = ["agent.", "peer.", "group."];
+const OWNED_PREFIXES: [&str; 4] = ["agent.", "audit.", "peer.", "group."];
 /// Full names of an agent's other files.
 const OWNED_NAMES: [&str; 6] =
     ["ca-bundle.pem", "boot-id", "pending-approval", "left-group", "leave-requested", "lock"];

@@ -4,14 +4,14 @@ use clap::CommandFactory;
 
 #[cfg(windows)]
 use super::windows_service::run_agent;
-use super::{Cli, CliCommand};
+use super::{AgentSubcommand, Cli, CliCommand};
 #[cfg(not(windows))]
 use crate::serve::agent as run_agent;
 use crate::{
     commands::{
         agents, apply, audit, ca, callers, completion, config, connect, contexts, customers, doctor, drill,
         events, groups, import, locks, login, man, notifications, readiness_probe, recover, resources,
-        secrets, sessions, site_key, status, tokens, top, users, version, webhooks, whoami,
+        secrets, sessions, site, site_key, status, tokens, top, users, version, webhooks, whoami,
     },
     demo, install,
     output::{OutputFormat, print_stderr},
@@ -33,8 +33,9 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<()> {
             }
             serve::gateway(&gateway.run, cli.output)
         }
-        CliCommand::Agent(agent) => match agent.service {
-            Some(subcommand) => {
+        CliCommand::Agent(agent) => match agent.command {
+            Some(AgentSubcommand::Site(subcommand)) => site::run(&subcommand, cli.output),
+            Some(AgentSubcommand::Service(subcommand)) => {
                 install::hide_secrets()?;
                 runtime::run_command(install::run(subcommand, cli.output))
             }

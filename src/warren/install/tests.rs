@@ -33,7 +33,9 @@ fn paths() -> InstallPaths {
 fn args(line: &str) -> AgentInstallArgs {
     let words = ["warren", "agent", "install"].into_iter().chain(line.split_whitespace());
     let CliCommand::Agent(agent) = Cli::try_parse_from(words).unwrap().command else { panic!("an agent") };
-    let Some(AgentServiceCommand::Install(args)) = agent.service else { panic!("an installation") };
+    let Some(crate::cli::AgentSubcommand::Service(AgentServiceCommand::Install(args))) = agent.command else {
+        panic!("an installation")
+    };
     *args
 }
 

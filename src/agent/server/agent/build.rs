@@ -24,6 +24,7 @@ use super::{Agent, BackgroundTasks, conditions::ConditionTask};
 use crate::{
     advertise_address::initial_peer_address,
     applications::ApplicationClient,
+    audit_log::{AuditEntry, AuditLog},
     bandwidth::BandwidthTask,
     cert_renewal::{LateRenewal, RenewalTask},
     config::{AgentConfig, RegistrationToken, ReloadableConfig},
@@ -42,7 +43,7 @@ use crate::{
     peers::{PeerListener, PeerPaths, RelayEndpoint, TlsPeerDialer},
     probes::HealthChecker,
     self_decommission::Decommission,
-    sessions::{SessionHandler, SessionLimits},
+    sessions::{SessionHandler, SessionLimits, SessionRecorders},
     status::{AgentInfo, StatusReader},
     targets::{EgressPolicy, TargetDialer},
     uplink::{self, TunnelContext, Uplink},
@@ -63,6 +64,8 @@ pub enum StartError {
     Listen { address: SocketAddr, source: io::Error },
     #[error("enrollment failed")]
     Enroll(#[from] EnrollError),
+    #[error("failed to open the audit log in the data directory (--data-dir)")]
+    AuditLog(#[source] io::Error),
     #[error("failed to open the Raft log")]
     Group(#[from] OpenLogError),
 }
@@ -74,7 +77,12 @@ impl StartError {
         match self {
             Self::Ca { .. } | Self::Enroll(EnrollError::NoToken | EnrollError::TokenFile { .. }) => 2,
             Self::Enroll(EnrollError::Rejected(_) | EnrollError::WrongTokenType) => 3,
-            Self::Identity(_) | Self::Tls(_) | Self::Listen { .. } | Self::Enroll(_) | Self::Group(_) => 1,
+            Self::Identity(_)
+            | Self::Tls(_)
+            | Self::Listen { .. }
+            | Self::Enroll(_)
+            | Self::AuditLog(_)
+            | Self::Group(_) => 1,
         }
     }
 }
@@ -116,6 +124,13 @@ pub(super) async fn build(
     let dialer =
         TlsPeerDialer::new(&identity, egress.clone(), &info.peer_address)?.with_paths(peer_paths.clone());
     let group = open_group(&config, &info, dialer).await?;
+    let audit_log = AuditLog::open(&config.data_dir).map_err(StartError::AuditLog)?;
+    let initial_config = group.watch_view().borrow().state.signed_config.clone();
+    audit_log.record(AuditEntry::AgentStarted {
+        version: crate::VERSION,
+        revision: initial_config.revision(),
+        egress: config.reloadable.egress.clone(),
+    });
     let listeners = config.metrics_bound.into_iter().chain(peer_bound);
     let targets = TargetDialer::new(group.watch_view(), egress)
         .with_listeners(listeners)
@@ -123,6 +138,8 @@ pub(super) async fn build(
     let limits = SessionLimits { sessions: config.max_sessions, pending_dials: config.max_pending_dials };
     let sealed_secrets = SealedSecrets { group: info.group, view: group.watch_view() };
     let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.subscribe()), sealed_secrets);
+    let secret_log = audit_log.clone();
+    let secrets = secrets.with_observer(move |event| secret_log.record(event.into()));
     let vault_client = secrets.vault_client.clone();
     let logins = LoginClient::new(targets.clone(), secrets.clone());
     let applications = ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live.subscribe()));
@@ -141,7 +158,7 @@ pub(super) async fn build(
         group.watch_view(),
         live.subscribe(),
         limits,
-        tracer,
+        SessionRecorders { tracer, audit_log: audit_log.clone() },
     );
     let bandwidth = BandwidthTask {
         shapers: sessions.shapers(),
@@ -158,6 +175,7 @@ pub(super) async fn build(
         data_dir: data_dir.clone(),
         identity: identity.clone(),
         instance: instance.clone(),
+        audit_log: audit_log.clone(),
         conditions: conditions.clone(),
     };
     let connector = config.proxy.connector(extra_ca.iter().chain([&identity.gateway_cas]));
@@ -255,6 +273,7 @@ pub(super) async fn build(
         declaration,
         renewal: RenewalTask::new(identity, client, renewed_tx, late_renewal),
         vault_client,
+        initial_config,
     };
 
     Ok(Agent {
@@ -268,6 +287,7 @@ pub(super) async fn build(
         uplink_status,
         conditions,
         status_reader,
+        audit_log,
         background,
     })
 }

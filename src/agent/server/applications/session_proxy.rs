@@ -37,6 +37,7 @@ use super::{
     Application, ApplicationClient, ResourceSecrets, Upstream, UpstreamConnection, connection::Body,
     credentials::RequestCredential, ntlm, response_counters::ResponseCounters,
 };
+use crate::audit_log::AuditedSession;
 use crate::logins::LoginFailure;
 
 mod rotation_retry;
@@ -64,6 +65,8 @@ pub(crate) struct HttpSessionProxy {
     pub(crate) fallback_rewriter: Option<OriginRewriter>,
     /// Whether the connection may stay open for another session after this one ends.
     pub(crate) may_pool: bool,
+    /// Set once the session is accepted.
+    pub(crate) audit: Option<AuditedSession>,
     pub(super) counters: ResponseCounters,
     pub(super) state: Mutex<ProxyState>,
 }
@@ -209,6 +212,9 @@ impl HttpSessionProxy {
             true => (self.secrets.clone(), self.may_retry),
             false => (self.reload_secrets().await?, may_use_pooled_connection(&head)),
         };
+        if let Some(audit) = &self.audit {
+            audit.record_request(head.method.as_str(), head.uri.path());
+        }
         let has_ntlm = self.upstream.application().is_some_and(|app| app.http.has_ntlm());
         let mut must_close = has_ntlm || uses_connection_bound_auth(&head.headers);
         let retryable = retryable && body.is_end_stream();

@@ -1,4 +1,4 @@
-//! Tracks open and recently ended sessions for the agent's status page, and to check open sessions again.
+//! Tracks open and recently ended sessions for the status page and the audit log, and to check open sessions again.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,7 +13,11 @@ use warren_tunnel::{
 };
 
 use super::grant::SessionGrant;
-use crate::{session_spans::SessionSummary, time::now_ms};
+use crate::{
+    audit_log::{AuditEntry, AuditLog, AuditedSession, SessionTarget},
+    session_spans::SessionSummary,
+    time::now_ms,
+};
 
 /// Maximum number of ended sessions to remember. Failed sessions are also kept in a second list of this size,
 /// so that successful ones cannot displace them.
@@ -53,8 +57,11 @@ struct SessionInfo {
 }
 
 /// The registry of open and recently ended sessions. Cheap to clone.
-#[derive(Debug, Clone, Default)]
-pub(super) struct SessionTracker(Arc<Mutex<SessionTable>>);
+#[derive(Debug, Clone)]
+pub(super) struct SessionTracker {
+    table: Arc<Mutex<SessionTable>>,
+    audit_log: AuditLog,
+}
 
 #[derive(Debug, Default)]
 struct SessionTable {
@@ -70,6 +77,7 @@ struct OpenSession {
     meter: Arc<SessionMeter>,
     grant: Arc<SessionGrant>,
     resetter: SessionResetter,
+    audit: AuditedSession,
 }
 
 /// Keeps a session listed as open until dropped.
@@ -80,6 +88,10 @@ pub(super) struct TrackedSession {
 }
 
 impl SessionTracker {
+    pub(super) fn new(audit_log: AuditLog) -> Self {
+        Self { table: Arc::default(), audit_log }
+    }
+
     /// Accepts the session and lists it as open.
     pub(super) fn accept(
         &self,
@@ -87,29 +99,38 @@ impl SessionTracker {
         grant: Arc<SessionGrant>,
     ) -> (TrackedSession, SessionStream) {
         let info = SessionInfo::from_request(incoming.request());
+        let mut target =
+            SessionTarget::new(incoming.request(), grant.resource.clone(), &grant.kind, grant.address);
         let session = incoming.accept();
-        let open = OpenSession { info, meter: session.meter(), grant, resetter: session.resetter() };
-        let mut table = self.0.lock();
+        let mut table = self.table.lock();
         let id = table.next_id();
+        target.session = id;
+        let audit = AuditedSession::open(&self.audit_log, target);
+        let open = OpenSession { info, meter: session.meter(), grant, resetter: session.resetter(), audit };
         table.sessions.insert(id, open);
         (TrackedSession { tracker: self.clone(), id }, session)
     }
 
     /// Returns what each open session uses, with a handle that ends it.
     pub(super) fn list_grants(&self) -> Vec<(Arc<SessionGrant>, SessionResetter)> {
-        self.0.lock().sessions.values().map(|open| (open.grant.clone(), open.resetter.clone())).collect()
+        self.table.lock().sessions.values().map(|open| (open.grant.clone(), open.resetter.clone())).collect()
     }
 
     /// Records a session that was rejected or canceled before it opened.
     pub(super) fn record_rejected(&self, request: &OpenRequest, summary: SessionSummary) {
-        let mut table = self.0.lock();
+        self.audit_log.record(AuditEntry::SessionRefused {
+            resource: request.name.clone(),
+            summary: summary.clone(),
+            gateway_claims: request.into(),
+        });
+        let mut table = self.table.lock();
         let id = table.next_id();
         table.push_ended(SessionRecord { id, info: SessionInfo::from_request(request), summary });
     }
 
     /// Returns the current lists, with at most `max` open sessions.
     pub(super) fn list(&self, max: usize) -> SessionLists {
-        let table = self.0.lock();
+        let table = self.table.lock();
         let open = table.sessions.iter().rev().take(max);
         let open = open.map(|(&id, OpenSession { info, meter, .. })| SessionRecord {
             id,
@@ -125,9 +146,14 @@ impl SessionTracker {
 }
 
 impl TrackedSession {
+    pub(super) fn audit(&self) -> Option<AuditedSession> {
+        self.tracker.table.lock().sessions.get(&self.id).map(|open| open.audit.clone())
+    }
+
     pub(super) fn finish(self, summary: SessionSummary) {
-        let mut table = self.tracker.0.lock();
-        if let Some(OpenSession { info, .. }) = table.sessions.remove(&self.id) {
+        let mut table = self.tracker.table.lock();
+        if let Some(OpenSession { info, audit, .. }) = table.sessions.remove(&self.id) {
+            audit.close(summary.clone());
             table.push_ended(SessionRecord { id: self.id, info, summary });
         }
     }
@@ -135,7 +161,7 @@ impl TrackedSession {
 
 impl Drop for TrackedSession {
     fn drop(&mut self) {
-        self.tracker.0.lock().sessions.remove(&self.id);
+        self.tracker.table.lock().sessions.remove(&self.id);
     }
 }
 
@@ -180,7 +206,9 @@ mod tests {
 
     #[test]
     fn failed_sessions_have_their_own_bounded_list() {
-        let (open, request) = (SessionTracker::default(), OpenRequest::echo());
+        let dir = tempfile::tempdir().unwrap();
+        let open = SessionTracker::new(AuditLog::open(dir.path()).unwrap());
+        let request = OpenRequest::echo();
         for summary in
             [SessionSummary::rejected(OpenResult::Busy, &"x".repeat(9_000)), SessionSummary::canceled()]
         {

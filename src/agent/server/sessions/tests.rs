@@ -62,7 +62,10 @@ fn serve_sessions(
     let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.clone()), member.sealed_secrets());
     let logins = LoginClient::new(targets.clone(), secrets.clone());
     let applications = ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live.clone()));
-    let sessions = SessionHandler::new(targets, logins, applications, view, live, limits, tracer);
+    // The scenarios check the log. Here, its directory is gone once the files are open.
+    let audit_log = AuditLog::open(tempfile::tempdir().unwrap().path()).unwrap();
+    let recorders = SessionRecorders { tracer, audit_log };
+    let sessions = SessionHandler::new(targets, logins, applications, view, live, limits, recorders);
     let control = ControlContext::new(
         member.group.clone(),
         member.identity.clone(),

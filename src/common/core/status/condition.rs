@@ -165,6 +165,8 @@ condition_kinds! {
             "expected after a restore, or a restart on a full disk; otherwise, find out who changed it";
         DiskUnwritable: Warning "disk_unwritable", "cannot write to its data directory",
             "free disk space or make the data directory writable";
+        AuditLogIncomplete: Warning "audit_log_incomplete", "cannot write the site's audit log",
+            "free disk space or use a faster disk; sessions continue, and a marker in the log will say what is missing";
         RaftStopped: Warning "raft_stopped", "Raft has stopped",
             "fix the reported error; the agent restarts Raft and keeps serving sessions meanwhile";
         Resynchronizing: Warning "resynchronizing", "resynchronizing with its group",

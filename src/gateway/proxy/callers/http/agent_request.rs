@@ -200,10 +200,7 @@ impl HttpConnection {
         access: &Access,
         preface: HttpPreface,
     ) -> Result<UpstreamResponse, UpstreamError> {
-        if preface.may_retry
-            && !preface.is_http2
-            && self.frontend.session_pool.has_sessions(&self.resource_key)
-        {
+        if preface.may_retry && !preface.is_http2 && self.frontend.session_pool.has_sessions(access) {
             let request = Request::from_parts(head.clone(), Body::empty());
             // If the pooled session has closed, the request falls back to a new one.
             if let Some(result) = self.send_on_pooled(request, access).await {
@@ -236,7 +233,7 @@ impl HttpConnection {
         access: &Access,
     ) -> Option<Result<UpstreamResponse, UpstreamError>> {
         let take = |agent, revision| {
-            let session = self.frontend.session_pool.take(&self.resource_key, agent, revision)?;
+            let session = self.frontend.session_pool.take(access, agent, revision)?;
             let reuse_info = session.reuse_info.clone();
             Some((session, reuse_info))
         };
@@ -246,7 +243,7 @@ impl HttpConnection {
         let exchange = async {
             session.sender.ready().await?;
             let result = session.sender.send_request(request).await;
-            self.buffer_or_stream_response(result, session).await
+            self.buffer_or_stream_response(result, session, access).await
         };
         let read = tokio::select! {
             read = exchange => read,
@@ -299,7 +296,7 @@ impl HttpConnection {
                 Some(sender) => {
                     let reuse_info = guard.reusable().clone();
                     let session = PooledSession { sender, client, stall_detector, reuse_info };
-                    self.buffer_or_stream_response(result, session).await
+                    self.buffer_or_stream_response(result, session, access).await
                 }
                 None => result.map(|response| {
                     response.map(|body| UpstreamBody::Streaming(body, client, stall_detector))
@@ -345,6 +342,7 @@ impl HttpConnection {
         &self,
         result: hyper::Result<Response<Incoming>>,
         session: PooledSession,
+        access: &Access,
     ) -> hyper::Result<Response<UpstreamBody>> {
         let (head, body) = result?.into_parts();
         let is_short = body.size_hint().exact().is_some_and(|length| length <= MAX_BUFFERED_BODY_LEN);
@@ -354,7 +352,7 @@ impl HttpConnection {
             return Ok(Response::from_parts(head, body));
         }
         let bytes = body.collect().await?.to_bytes();
-        self.frontend.session_pool.put(&self.resource_key, session);
+        self.frontend.session_pool.put(access, session);
         Ok(Response::from_parts(head, UpstreamBody::Buffered(bytes)))
     }
 }

@@ -1,7 +1,10 @@
-//! A pool of idle HTTP sessions, by resource, agent and revision.
+//! A pool of idle HTTP sessions, by resource and caller.
+//!
+//! Callers never share a session, because the site's audit log attributes all of it to the caller that opened it.
 
 use std::{
     collections::HashMap,
+    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -14,14 +17,14 @@ use tokio_util::task::AbortOnDropHandle;
 use warren_core::{id::AgentId, state::Revision};
 
 use super::response_body::StallDetector;
-use crate::{dispatch::ReusableSession, sessions::ResourceKey};
+use crate::{access::Access, dispatch::ReusableSession, sessions::ResourceKey};
 
 /// How long a session stays in the pool. This also delays an agent's drain.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an upload may continue after the application has sent its whole response.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of idle sessions per resource and agent.
-const MAX_IDLE_PER_KEY: usize = 128;
+/// Maximum number of idle sessions per resource and caller.
+const MAX_IDLE_PER_KEY: usize = 256;
 
 /// Idle sessions that later HTTP requests can reuse. Cheap to clone.
 #[derive(Clone, Default)]
@@ -38,8 +41,18 @@ pub(super) struct PooledSession {
 #[derive(PartialEq, Eq, Hash)]
 struct SessionPoolKey {
     resource: ResourceKey,
-    agent: AgentId,
-    revision: Revision,
+    caller: Arc<str>,
+    address: IpAddr,
+}
+
+impl From<&Access> for SessionPoolKey {
+    fn from(access: &Access) -> Self {
+        Self {
+            resource: access.request.key.clone(),
+            caller: access.caller_name(),
+            address: access.request.from.ip(),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -51,46 +64,45 @@ struct IdleSessions {
 }
 
 impl HttpSessionPool {
-    /// Returns whether the pool may have a session for the resource.
-    pub(super) fn has_sessions(&self, resource: &ResourceKey) -> bool {
-        self.0.lock().idle.keys().any(|key| key.resource == *resource)
+    /// Returns whether the pool may have a session for the caller.
+    pub(super) fn has_sessions(&self, access: &Access) -> bool {
+        let key = access.into();
+        self.0.lock().idle.get(&key).is_some_and(|idle| !idle.is_empty())
     }
 
-    pub(super) fn take(
-        &self,
-        resource: &ResourceKey,
-        agent: AgentId,
-        revision: Revision,
-    ) -> Option<PooledSession> {
+    pub(super) fn take(&self, access: &Access, agent: AgentId, revision: Revision) -> Option<PooledSession> {
+        let key = access.into();
         let mut sessions = self.0.lock();
-        let idle = sessions.idle.get_mut(&SessionPoolKey { resource: resource.clone(), agent, revision })?;
-        while let Some((last_used, session)) = idle.pop() {
-            if last_used.elapsed() < IDLE_TIMEOUT && !session.sender.is_closed() {
-                return Some(session);
-            }
-        }
-        None
+        let idle = sessions.idle.get_mut(&key)?;
+        let position = idle.iter().rposition(|(last_used, session)| {
+            session.reuse_info.member == Some((agent, revision))
+                && last_used.elapsed() < IDLE_TIMEOUT
+                && !session.sender.is_closed()
+        })?;
+        Some(idle.remove(position).1)
     }
 
     /// Adds a session whose response has been read. A request body that is still being sent is finished
     /// first, because the next request would have to wait for it.
-    pub(super) fn put(&self, resource: &ResourceKey, mut session: PooledSession) {
+    pub(super) fn put(&self, access: &Access, mut session: PooledSession) {
+        let key = access.into();
         if session.sender.is_ready() {
-            return self.put_idle(resource, session);
+            return self.put_idle(key, session);
         }
-        let (pool, resource) = (self.clone(), resource.clone());
+        let pool = self.clone();
         tokio::spawn(async move {
             if let Ok(Ok(())) = timeout(UPLOAD_TIMEOUT, session.sender.ready()).await {
-                pool.put_idle(&resource, session);
+                pool.put_idle(key, session);
             }
         });
     }
 
-    fn put_idle(&self, resource: &ResourceKey, session: PooledSession) {
-        let Some((agent, revision)) = session.reuse_info.member else { return };
+    fn put_idle(&self, key: SessionPoolKey, session: PooledSession) {
+        if session.reuse_info.member.is_none() {
+            return;
+        }
         let mut sessions = self.0.lock();
-        let idle =
-            sessions.idle.entry(SessionPoolKey { resource: resource.clone(), agent, revision }).or_default();
+        let idle = sessions.idle.entry(key).or_default();
         if idle.len() < MAX_IDLE_PER_KEY && !session.sender.is_closed() {
             idle.push((Instant::now(), session));
         }

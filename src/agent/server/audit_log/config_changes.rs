@@ -1,0 +1,60 @@
+//! Records each change to the group's config that this agent applies.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use warren_core::{group_view::GroupView, signed_config::SignedConfig, state::GroupState};
+
+use super::{AuditEntry, AuditLog, entry::AuthorClaims};
+
+/// Records the changes since `logged` until `stop` is canceled.
+pub(crate) async fn record_config_changes(
+    log: AuditLog,
+    mut logged: Arc<SignedConfig>,
+    mut views: watch::Receiver<Arc<GroupView>>,
+    stop: CancellationToken,
+) {
+    loop {
+        let view = views.borrow_and_update().clone();
+        if view.state.signed_config.version() != logged.version() {
+            describe_changes(&logged, &view.state).into_iter().for_each(|entry| log.record(entry));
+            logged = view.state.signed_config.clone();
+        }
+        drop(view);
+        tokio::select! {
+            () = stop.cancelled() => return,
+            Ok(()) = views.changed() => {}
+        }
+    }
+}
+
+/// Returns an entry for each revision after `old`. The group keeps only the start of each description, so the last entry
+/// has the agent's own comparison of `old` with the current config.
+fn describe_changes(old: &SignedConfig, state: &GroupState) -> Vec<AuditEntry> {
+    let mut entries = Vec::new();
+    let mut previous_revision = old.revision();
+    let mut latest_author = None;
+    for change in state.recent_changes.iter().filter(|change| change.revision > old.revision()) {
+        let gateway_claims = Some(AuthorClaims { author: change.author.clone(), time: change.at_ms });
+        if change.revision == state.revision {
+            latest_author = gateway_claims;
+            break;
+        }
+        let revision = change.revision;
+        entries.push(AuditEntry::ConfigChanged {
+            previous_revision,
+            revision,
+            changes: change.diff.clone(),
+            gateway_claims,
+        });
+        previous_revision = revision;
+    }
+    entries.push(AuditEntry::ConfigChanged {
+        previous_revision: old.revision(),
+        revision: state.revision,
+        changes: state.signed_config.diff_from(old),
+        gateway_claims: latest_author,
+    });
+    entries
+}

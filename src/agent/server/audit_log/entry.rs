@@ -1,0 +1,205 @@
+//! The entries of the site's audit log.
+
+use std::{
+    net::IpAddr,
+    sync::Arc,
+    time::{Instant, SystemTime},
+};
+
+use serde::Serialize;
+use warren_core::{
+    config::ResourceKind, destination::EgressRules, id::Name, message_formatting::truncate, state::Revision,
+};
+use warren_secrets::SecretEvent;
+use warren_tunnel::OpenRequest;
+
+use super::{AuditFile, AuditLog, serialize_time};
+use crate::session_spans::SessionSummary;
+
+const MAX_PATH_BYTES: usize = 1_024;
+
+#[derive(Debug, Serialize)]
+#[serde(tag = "event", rename_all = "snake_case")]
+pub(crate) enum AuditEntry {
+    SessionOpened(Arc<SessionTarget>),
+    SessionClosed {
+        #[serde(flatten)]
+        session: Arc<SessionTarget>,
+        #[serde(flatten)]
+        summary: SessionSummary,
+        duration_ms: u64,
+    },
+    SessionRefused {
+        resource: String,
+        #[serde(flatten)]
+        summary: SessionSummary,
+        gateway_claims: CallerClaims,
+    },
+    /// Written before the request is sent. One session can carry many.
+    HttpRequest {
+        #[serde(flatten)]
+        session: Arc<SessionTarget>,
+        method: String,
+        path: String,
+    },
+    SecretUsed {
+        secret: Name,
+        recipient: String,
+        #[serde(rename = "use")]
+        usage: String,
+    },
+    SecretRefused {
+        secret: Name,
+        recipient: String,
+        rule: &'static str,
+    },
+    ConfigChanged {
+        previous_revision: Revision,
+        revision: Revision,
+        changes: Vec<String>,
+        gateway_claims: Option<AuthorClaims>,
+    },
+    AgentStarted {
+        version: &'static str,
+        revision: Revision,
+        egress: EgressRules,
+    },
+    ConfigFileReloaded {
+        changed: bool,
+        egress: EgressRules,
+    },
+    ConfigFileRejected {
+        message: String,
+    },
+    Gap {
+        lost_entries: u64,
+        #[serde(serialize_with = "serialize_time")]
+        first: SystemTime,
+        #[serde(serialize_with = "serialize_time")]
+        last: SystemTime,
+        cause: String,
+    },
+}
+
+/// Where a session leads, and for whom.
+#[derive(Debug, Serialize)]
+pub(crate) struct SessionTarget {
+    /// Counts this process's sessions. Unlike the gateway's ID, it links the entries of one session reliably.
+    pub(crate) session: u64,
+    resource: Name,
+    #[serde(rename = "type")]
+    kind: &'static str,
+    target: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    target_address: Option<IpAddr>,
+    /// The account that the agent logs in with, unless its secret names another.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    secrets: Vec<Name>,
+    gateway_claims: CallerClaims,
+}
+
+/// What the gateway says about a session. The agent cannot verify it.
+#[derive(Debug, Serialize)]
+pub(crate) struct CallerClaims {
+    session_id: String,
+    /// Empty for a caller without a token.
+    caller: String,
+    caller_address: String,
+}
+
+/// What the gateway says about a config change.
+#[derive(Debug, Serialize)]
+pub(crate) struct AuthorClaims {
+    pub(super) author: String,
+    #[serde(serialize_with = "crate::time::serialize_rfc3339")]
+    pub(super) time: u64,
+}
+
+/// Records the entries of one open session.
+#[derive(Debug, Clone)]
+pub(crate) struct AuditedSession {
+    log: AuditLog,
+    session: Arc<SessionTarget>,
+    opened: Instant,
+}
+
+impl AuditEntry {
+    pub(super) const fn file(&self) -> AuditFile {
+        match self {
+            Self::SessionOpened(_)
+            | Self::SessionClosed { .. }
+            | Self::SessionRefused { .. }
+            | Self::HttpRequest { .. } => AuditFile::Sessions,
+            Self::SecretUsed { .. } | Self::SecretRefused { .. } => AuditFile::Secrets,
+            _ => AuditFile::Changes,
+        }
+    }
+}
+
+impl From<SecretEvent<'_>> for AuditEntry {
+    fn from(event: SecretEvent<'_>) -> Self {
+        let secret = event.secret.clone();
+        let recipient = event.recipient;
+        match event.result {
+            Ok(usage) => Self::SecretUsed { secret, recipient, usage: usage.to_string() },
+            Err(rule) => Self::SecretRefused { secret, recipient, rule },
+        }
+    }
+}
+
+impl SessionTarget {
+    pub(crate) fn new(
+        request: &OpenRequest,
+        resource: Name,
+        kind: &ResourceKind,
+        address: Option<IpAddr>,
+    ) -> Self {
+        let user = match kind {
+            ResourceKind::Login(server) => Some(server.login.user.as_str().to_owned()),
+            _ => None,
+        };
+        Self {
+            session: 0,
+            resource,
+            kind: kind.resource_type().as_str(),
+            target: kind.to_string(),
+            target_address: address,
+            user,
+            secrets: kind.credential_secrets().into_iter().cloned().collect(),
+            gateway_claims: request.into(),
+        }
+    }
+}
+
+impl From<&OpenRequest> for CallerClaims {
+    fn from(request: &OpenRequest) -> Self {
+        Self {
+            session_id: request.public_id.clone(),
+            caller: request.caller_name.clone(),
+            caller_address: request.caller.clone(),
+        }
+    }
+}
+
+impl AuditedSession {
+    /// Records that the session has opened.
+    pub(crate) fn open(log: &AuditLog, session: SessionTarget) -> Self {
+        let session = Arc::new(session);
+        log.record(AuditEntry::SessionOpened(session.clone()));
+        Self { log: log.clone(), session, opened: Instant::now() }
+    }
+
+    /// `path` must not include the query, which may hold a secret.
+    pub(crate) fn record_request(&self, method: &str, path: &str) {
+        let method = truncate(method, MAX_PATH_BYTES).into_owned();
+        let path = truncate(path, MAX_PATH_BYTES).into_owned();
+        self.log.record(AuditEntry::HttpRequest { session: self.session.clone(), method, path });
+    }
+
+    pub(crate) fn close(&self, summary: SessionSummary) {
+        let duration_ms = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.log.record(AuditEntry::SessionClosed { session: self.session.clone(), summary, duration_ms });
+    }
+}

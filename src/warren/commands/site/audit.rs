@@ -1,0 +1,139 @@
+//! `warren agent audit`: searches the site's audit log.
+
+use std::{
+    fs::File,
+    io::{self, BufRead, BufReader},
+    path::Path,
+};
+
+use anyhow::Context;
+use clap::Args;
+use jiff::Timestamp;
+use serde_json::{Map, Value};
+use warren_agent::AuditFile;
+
+use super::DataDirArg;
+use crate::{
+    exit::CliError,
+    output::{self, OutputFormat, print_stderr},
+    value_parsers::parse_since,
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct SearchArgs {
+    #[command(flatten)]
+    dir: DataDirArg,
+    /// Show only entries since this time, such as 7d (7 days ago) or 2027-01-31T08:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
+    since: Option<Timestamp>,
+    /// Show only entries before this time
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
+    until: Option<Timestamp>,
+    /// Show only events whose name starts with this, such as session, secret_used or config
+    #[arg(long, value_name = "EVENT")]
+    event: Option<String>,
+    /// Show only the sessions and requests of this resource
+    #[arg(long, value_name = "NAME")]
+    resource: Option<String>,
+    /// Show only the sessions and requests that the gateway attributes to this caller
+    #[arg(long, value_name = "NAME")]
+    caller: Option<String>,
+    /// Show only entries that contain this text
+    #[arg(long, value_name = "TEXT")]
+    search: Option<String>,
+}
+
+struct LogEntry {
+    time: Timestamp,
+    line: String,
+    fields: Map<String, Value>,
+}
+
+pub(super) fn search(args: &SearchArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let dir = &args.dir.data_dir;
+    let mut files = Vec::new();
+    for file in AuditFile::ALL {
+        let copies = open_copies(file, dir)
+            .with_context(|| format!("failed to open the audit log in `{}`", dir.display()))?;
+        if !copies.is_empty() {
+            files.push(copies.into_iter().flat_map(read_entries).peekable());
+        }
+    }
+    if files.is_empty() {
+        return Err(
+            CliError::not_found(format!("`{}` has no audit log; check --data-dir", dir.display())).into()
+        );
+    }
+    loop {
+        // An error has no time, so it comes first.
+        let next_times = files
+            .iter_mut()
+            .enumerate()
+            .filter_map(|(index, file)| Some((file.peek()?.as_ref().ok().map(|entry| entry.time), index)));
+        let Some(entry) = next_times.min().and_then(|(_, index)| files[index].next()) else { return Ok(()) };
+        let entry = entry.context("failed to read the audit log")?;
+        if args.matches(&entry) {
+            output::print(&if format.is_table() { entry.to_text() } else { entry.line })?;
+        }
+    }
+}
+
+/// Opens all copies at once, so that a rotation during the search hides nothing. Returns the oldest first.
+fn open_copies(file: AuditFile, dir: &Path) -> io::Result<Vec<File>> {
+    let opened = file.paths(dir).into_iter().map(File::open);
+    opened.filter(|result| !matches!(result, Err(error) if error.kind() == io::ErrorKind::NotFound)).collect()
+}
+
+fn read_entries(file: File) -> impl Iterator<Item = io::Result<LogEntry>> {
+    let parse_or_warn = |line: Vec<u8>| {
+        let entry = LogEntry::parse(line);
+        if entry.is_none() {
+            print_stderr("Skipped an incomplete entry, which a crash or a full disk has left.");
+        }
+        entry
+    };
+    BufReader::new(file).split(b'\n').filter_map(move |line| line.map(parse_or_warn).transpose())
+}
+
+impl SearchArgs {
+    /// A gap in the period always matches, since it may hide a match.
+    fn matches(&self, entry: &LogEntry) -> bool {
+        let event = entry.text("event");
+        let caller = entry
+            .fields
+            .get("gateway_claims")
+            .and_then(|claims| claims["caller"].as_str())
+            .unwrap_or_default();
+        let is_caller = |name: &String| caller == name || caller.rsplit('/').next() == Some(name);
+        let has_content = self.event.as_ref().is_none_or(|prefix| event.starts_with(prefix))
+            && self.resource.as_ref().is_none_or(|name| entry.text("resource") == name)
+            && self.caller.as_ref().is_none_or(is_caller)
+            && self.search.as_ref().is_none_or(|text| entry.line.contains(text));
+        let start = entry.text("first").parse().unwrap_or(entry.time);
+        self.since.is_none_or(|since| entry.time >= since)
+            && self.until.is_none_or(|until| start < until)
+            && (has_content || event == "gap")
+    }
+}
+
+impl LogEntry {
+    fn parse(line: Vec<u8>) -> Option<Self> {
+        let line = String::from_utf8(line).ok()?;
+        let fields: Map<String, Value> = serde_json::from_str(&line).ok()?;
+        Some(Self { time: fields.get("time")?.as_str()?.parse().ok()?, line, fields })
+    }
+
+    fn text(&self, key: &str) -> &str {
+        self.fields.get(key).and_then(Value::as_str).unwrap_or_default()
+    }
+
+    /// Values stay in JSON syntax, so that no gateway's claim can pass for another field or line.
+    fn to_text(&self) -> String {
+        let details = self
+            .fields
+            .iter()
+            .filter(|(key, value)| !["time", "event"].contains(&key.as_str()) && *value != "");
+        let details: Vec<_> = details.map(|(key, value)| format!("{key}={value}")).collect();
+        format!("{:.3}  {}  {}", self.time, self.text("event"), details.join(" "))
+    }
+}
