@@ -1,7 +1,7 @@
 //! Authorizes members' requests on the leader.
 //!
-//! On its own behalf, a member may only report its probe results, declare its labels and quick-start resource, and
-//! leave the group. A config, or the removal of another member, needs a gateway's signature.
+//! On its own behalf, a member may only report its probe results, declare its labels and quick-start resource,
+//! publish its pauses, and leave the group. A config, or the removal of another member, needs a gateway's signature.
 
 use warren_core::{
     config::{MAX_LABELS, MAX_RESOURCES},
@@ -50,6 +50,7 @@ pub(crate) fn authorize_request(
             GroupCommand::Declare { member, attributes } => {
                 *member == from && attributes.labels.len() <= MAX_LABELS
             }
+            GroupCommand::Pause { member, notice } => *member == from && notice.is_within_limits(),
             // Only the leader itself issues these commands.
             GroupCommand::Join { .. } | GroupCommand::Leave { .. } | GroupCommand::Level { .. } => false,
         },

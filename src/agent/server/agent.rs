@@ -27,6 +27,7 @@ use crate::{
     disk_monitor::DiskMonitor,
     log_buffer::LogBuffer,
     membership_task::{MembershipTask, current_view},
+    pause::PauseTask,
     peers::{PeerListener, PeerPaths},
     probes::HealthChecker,
     self_decommission::{self, Decommission},
@@ -88,6 +89,7 @@ struct BackgroundTasks {
     declaration: DeclarationTask,
     renewal: RenewalTask,
     vault_client: VaultClient,
+    pause: PauseTask,
     /// The config from which the audit log records changes.
     initial_config: Arc<SignedConfig>,
 }
@@ -206,6 +208,7 @@ impl Agent {
                 serving.clone(),
             )
             .boxed(),
+            background.pause.run(serving.clone()).boxed(),
             background.bandwidth.run(serving.clone()).boxed(),
             background.listener.run(group.clone(), serving.clone()).boxed(),
             background.peer_paths.report(group.watch_view(), conditions.clone(), serving.clone()).boxed(),

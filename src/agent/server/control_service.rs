@@ -35,6 +35,7 @@ use warren_group::{Group, ProposeError, TrustUpdate};
 use warren_tunnel::{Bundles, OpenResult};
 
 use crate::{
+    audit_log::{AuditEntry, AuditLog},
     config::ReloadableConfig,
     enrollment_client::error_chain,
     identity::AgentIdentity,
@@ -77,6 +78,7 @@ pub(crate) struct ControlContext {
     tunnels: Option<Bundles>,
     probe_permits: Arc<Semaphore>,
     log_buffer: Option<LogBuffer>,
+    audit_log: Option<AuditLog>,
     conditions: watch::Receiver<ConditionSet>,
     peer_paths: PeerPaths,
 }
@@ -102,6 +104,7 @@ impl ControlContext {
             tunnels: None,
             probe_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)),
             log_buffer: None,
+            audit_log: None,
             conditions: watch::channel(ConditionSet::default()).1,
             peer_paths: PeerPaths::default(),
         }
@@ -130,6 +133,16 @@ impl ControlContext {
         log_buffer: LogBuffer,
     ) -> Self {
         Self { config, prober: Some(prober), log_buffer: Some(log_buffer), ..self }
+    }
+
+    pub(crate) fn with_audit_log(self, audit_log: AuditLog) -> Self {
+        Self { audit_log: Some(audit_log), ..self }
+    }
+
+    fn record_request(&self, request: &'static str, resource: Option<Name>) {
+        if let Some(log) = &self.audit_log {
+            log.record(AuditEntry::GatewayRequest { request, resource });
+        }
     }
 
     /// Samples the tunnels' TCP statistics for each report, which also keeps their metrics current.
@@ -313,6 +326,7 @@ impl Control for ControlService {
                 "remote log access is disabled on this agent (`remote_logs: false`)",
             ));
         };
+        self.context.record_request("read_log", None);
         let v1::LogRequest { after, limit, verbose } = *request.get_ref();
         if verbose {
             log_buffer.enable_verbose();
@@ -330,6 +344,7 @@ impl Control for ControlService {
         };
         let name = request.get_ref().resource.parse::<Name>();
         let name = name.map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+        self.context.record_request("check_resource", Some(name.clone()));
         let start = Instant::now();
         let (result, detail) = match prober.probe_by_name(&name).await {
             Ok(()) => (OpenResult::Ok, String::new()),

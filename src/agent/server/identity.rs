@@ -11,6 +11,8 @@
 //! | `lock` | Nothing; the running agent locks it | On the first start |
 //! | `agent.revocations` | Signed proofs of the group's revocations | When a gateway sends new ones |
 //! | `audit.sessions.jsonl`, `audit.secrets.jsonl`, `audit.changes.jsonl` | The site's audit log | Appended to, with mode 0640 |
+//! | `agent.pause` | The pauses that the agent knows | When one begins or ends |
+//! | `agent.pause-requested`, `agent.resume-requested` | Nothing | By `warren agent pause` and `resume` |
 //! | `peer.port`, `peer.address` | The address advertised to peers | On each start that detects it |
 //! | `leave-requested` | A request to leave the group on shutdown | By the uninstaller |
 //! | `left-group` | The ID of an agent that has left its group | On leaving; the next start enrolls again |
@@ -305,7 +307,7 @@ pub(crate) fn warn_if_not_saved<T>(result: Result<T, StoredIdentityError>) {
     }
 }
 
-fn remove_if_present(path: &Path) -> io::Result<()> {
+pub(crate) fn remove_if_present(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
         .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

@@ -186,6 +186,7 @@ impl HealthChecker {
                     self.forget_deleted_secrets();
                     self.scheduler.make_all_due(Instant::now());
                 }
+                Ok(()) = self.prober.targets.is_paused.changed() => self.scheduler.make_all_due(Instant::now()),
                 () = sleep_until_deadline(due) => {}
             }
         }

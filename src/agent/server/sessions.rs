@@ -173,6 +173,7 @@ impl SessionHandler {
         let mut view = self.0.view.clone();
         let mut config = self.0.config.clone();
         let mut denied_names = self.0.targets.watch_denied_names();
+        let mut is_paused = self.0.targets.is_paused.clone();
         loop {
             let version = view.borrow_and_update().state.signed_config.version();
             let open = self.0.tracker.list_grants();
@@ -187,6 +188,7 @@ impl SessionHandler {
                 () = stop.cancelled() => return,
                 Ok(_) = view.wait_for(|view| view.state.signed_config.version() != version) => {}
                 Ok(()) = config.changed() => {}
+                Ok(()) = is_paused.changed() => {}
                 Ok(()) = denied_names.changed() => {}
             }
         }
@@ -197,7 +199,14 @@ impl SessionHandler {
         let site = self.0.config.borrow().clone();
         let denied_names = self.0.targets.watch_denied_names().borrow().clone();
         let secret_policy = &|name: &Name| self.0.logins.secrets.unverified_policy(name);
-        decide(CurrentRules { group: &group, site: &site, denied_names: &denied_names, secret_policy })
+        let is_paused = *self.0.targets.is_paused.borrow();
+        decide(CurrentRules {
+            is_paused,
+            group: &group,
+            site: &site,
+            denied_names: &denied_names,
+            secret_policy,
+        })
     }
 
     /// Spawns a task that serves one session. `gateway` is the gateway's numeric ID.

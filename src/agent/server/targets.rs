@@ -80,6 +80,8 @@ pub(crate) struct TargetDialer {
     listeners: Arc<[SocketAddr]>,
     /// Takes the place of the group's record of this agent, which may be stale or lost.
     own: Option<Arc<OwnDeclaration>>,
+    /// While the site is paused, nothing is dialed or served.
+    pub(crate) is_paused: watch::Receiver<bool>,
     pub(crate) failed: FailedTargets,
     pub(crate) connections: OpenConnections,
     pub(crate) resolved: ResolvedTargets,
@@ -95,6 +97,7 @@ impl TargetDialer {
             resolver: CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS),
             listeners: Arc::default(),
             own: None,
+            is_paused: watch::channel(false).1,
             failed: FailedTargets::default(),
             connections: OpenConnections::default(),
             resolved: ResolvedTargets::default(),
@@ -107,6 +110,14 @@ impl TargetDialer {
         Self { listeners: listeners.into_iter().collect(), ..self }
     }
 
+    pub(crate) fn with_pause(self, is_paused: watch::Receiver<bool>) -> Self {
+        Self { is_paused, ..self }
+    }
+
+    fn check_not_paused(&self) -> Result<(), DialFailure> {
+        if *self.is_paused.borrow() { Err(DialFailure::Paused) } else { Ok(()) }
+    }
+
     /// Sets the agent's own name, labels and quick-start declaration, which a resource's selector must match.
     pub(crate) fn with_declaration(self, name: String, attributes: AgentAttributes) -> Self {
         Self { own: Some(Arc::new(OwnDeclaration { name, attributes })), ..self }
@@ -115,6 +126,7 @@ impl TargetDialer {
     /// Returns the resource called `name`, if it selects this agent. An agent that has dropped a label or its
     /// quick-start resource stops serving at once, even if the group has no quorum to record that.
     pub(crate) fn selected_resource(&self, name: &Name) -> Result<Resource, DialFailure> {
+        self.check_not_paused()?;
         let view = self.view.borrow();
         let resource = view.state.config.resources.get(name);
         let resource = resource.ok_or_else(|| DialFailure::UnknownResource(name.to_string()))?;
@@ -257,6 +269,7 @@ impl TargetDialer {
 
     /// Resolves `target` to the addresses that all rules allow.
     async fn resolve_allowed(&self, target: &Target) -> Result<Vec<SocketAddr>, DialFailure> {
+        self.check_not_paused()?;
         let failed = |source| DialFailure::Dns { host: target.host().to_owned(), source };
         let mut addresses = self.resolver.resolve(target.host()).await.map_err(failed)?;
         addresses.truncate(MAX_ADDRESSES);

@@ -22,6 +22,7 @@ pub mod membership;
 pub mod message_formatting;
 pub mod metadata;
 pub mod metric_description;
+pub mod pause;
 pub mod preauth_admission;
 pub mod quota;
 pub mod resource_hostname;

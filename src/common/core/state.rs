@@ -13,6 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::{
     config::{AgentAttributes, GroupConfig},
     id::{AgentId, Name},
+    pause::PauseNotice,
     signed_config::{MemberSettings, SignedConfig, StoredSecret},
 };
 
@@ -67,6 +68,9 @@ pub struct GroupState {
     /// The health of each resource as seen from each member. A missing entry means up.
     #[serde(rename = "resource_verdicts")]
     pub resource_health: BTreeMap<AgentId, BTreeMap<Name, HealthRecord>>,
+    /// What each member has published about the site's pauses.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pause_notices: BTreeMap<AgentId, PauseNotice>,
     /// The latest installed revisions, oldest first, for the site's status page.
     pub recent_changes: VecDeque<Arc<ConfigChange>>,
     /// The results of the latest [`MAX_CACHED_RESULTS`] requests, oldest first.

@@ -6,7 +6,7 @@
 
 use std::{fmt, str::FromStr};
 
-use aws_lc_rs::{agreement, digest, hkdf};
+use aws_lc_rs::{agreement, digest, hkdf, hmac};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use rustls::crypto::{
     aws_lc_rs::hpke::DH_KEM_X25519_HKDF_SHA256_AES_256,
@@ -14,6 +14,7 @@ use rustls::crypto::{
 };
 use thiserror::Error;
 use warren_core::{
+    id::GroupId,
     sealed_secret_format::{
         ENCAPSULATED_KEY_BYTES, MAX_SEALED_VALUE_LEN, SealedFormatError, SealedSecret, format_header,
     },
@@ -116,6 +117,15 @@ impl SiteKey {
 
     pub fn public(&self) -> &SitePublicKey {
         &self.public
+    }
+
+    /// Derives the key that ends the pause with this nonce, so that any agent of the site can resume.
+    pub fn derive_pause_key(&self, group: GroupId, nonce: &str) -> String {
+        hex::encode(self.derive(&format!("warren pause 1 {group} {nonce}")))
+    }
+
+    fn derive(&self, purpose: &str) -> hmac::Tag {
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.private.secret_bytes()), purpose.as_bytes())
     }
 
     /// Decrypts the output of [`SitePublicKey::seal`] for the same `secret_path`.

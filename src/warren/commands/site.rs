@@ -3,14 +3,27 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use warren_agent::config::DEFAULT_DATA_DIR;
+use warren_agent::{PauseRequest, config::DEFAULT_DATA_DIR};
 
 use crate::output::OutputFormat;
 
 mod audit;
+mod pause;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SiteCommand {
+    /// End all sessions through this agent's group, and refuse new ones until you resume
+    ///
+    /// Run this on the agent's host. The pause spreads to the other agents and outlasts restarts. The cloud sees it and cannot lift it.
+    #[command(
+        after_help = "Examples:\n  sudo warren agent pause\n  docker exec warren-agent warren agent pause"
+    )]
+    Pause(DataDirArg),
+    /// End a pause
+    ///
+    /// Run this on the host of the agent that was paused, or of any agent that has the same site key. On any other agent, it resumes that agent only.
+    #[command(after_help = "Examples:\n  sudo warren agent resume")]
+    Resume(DataDirArg),
     /// Search this agent's audit log of sessions, config changes and uses of secrets
     ///
     /// Prints the matching entries, oldest first. With `--output json`, each is one line of JSON. The agent cannot verify the fields under `gateway_claims`.
@@ -29,6 +42,12 @@ pub(crate) struct DataDirArg {
 
 pub(crate) fn run(command: &SiteCommand, format: OutputFormat) -> anyhow::Result<()> {
     match command {
+        SiteCommand::Pause(dir) => {
+            crate::runtime::run_command(pause::request(PauseRequest::Pause, &dir.data_dir, format))
+        }
+        SiteCommand::Resume(dir) => {
+            crate::runtime::run_command(pause::request(PauseRequest::Resume, &dir.data_dir, format))
+        }
         SiteCommand::Audit(args) => audit::search(args, format),
     }
 }

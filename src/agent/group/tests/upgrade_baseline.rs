@@ -126,6 +126,8 @@ fn proposals() -> Vec<Proposal> {
     let resource = |target| serde_json::from_value(json!({ "target": target })).unwrap();
     let health =
         HealthChange { member, resource: Some(name()), status: HealthState::Down, detail: "refused".into() };
+    let mut pauses = warren_core::pause::PauseLedger::default();
+    pauses.pause("agent-1", "nonce".into(), "key".into());
     let commands = [
         join(member),
         join(departed),
@@ -140,6 +142,7 @@ fn proposals() -> Vec<Proposal> {
         install(Setting::Bandwidth("5Mbit".parse().unwrap())),
         install(Setting::Destinations(serde_json::from_value(json!({ "deny": ["10.0.0.0/8"] })).unwrap())),
         GroupCommand::Declare { member, attributes: Default::default() },
+        GroupCommand::Pause { member, notice: pauses.notice().clone() },
         GroupCommand::Health { changes: vec![health] },
         GroupCommand::Level { level: FeatureLevel::OLDEST },
         GroupCommand::Leave { member: departed },

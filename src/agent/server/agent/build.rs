@@ -40,6 +40,7 @@ use crate::{
     logins::LoginClient,
     membership_task::MembershipTask,
     metrics,
+    pause::{PauseRequest, PauseState, PauseTask},
     peers::{PeerListener, PeerPaths, RelayEndpoint, TlsPeerDialer},
     probes::HealthChecker,
     self_decommission::Decommission,
@@ -66,6 +67,8 @@ pub enum StartError {
     Enroll(#[from] EnrollError),
     #[error("failed to open the audit log in the data directory (--data-dir)")]
     AuditLog(#[source] io::Error),
+    #[error("failed to read `agent.pause` in the data directory; delete that file to start without a pause")]
+    Pause(#[source] io::Error),
     #[error("failed to open the Raft log")]
     Group(#[from] OpenLogError),
 }
@@ -82,6 +85,7 @@ impl StartError {
             | Self::Listen { .. }
             | Self::Enroll(_)
             | Self::AuditLog(_)
+            | Self::Pause(_)
             | Self::Group(_) => 1,
         }
     }
@@ -131,9 +135,26 @@ pub(super) async fn build(
         revision: initial_config.revision(),
         egress: config.reloadable.egress.clone(),
     });
+    let stored_pause = PauseState::load(&config.data_dir).map_err(StartError::Pause)?;
+    let mut pause = PauseTask {
+        data_dir: config.data_dir.clone(),
+        name: config.name.clone(),
+        group_id: info.group,
+        group: group.clone(),
+        config: live.subscribe(),
+        conditions: conditions.clone(),
+        audit_log: audit_log.clone(),
+        is_paused: watch::Sender::new(false),
+        state: stored_pause.clone(),
+        stored: stored_pause,
+        applied: None,
+    };
+    // Before anything is dialed or served.
+    pause.update(PauseRequest::pending(&config.data_dir));
     let listeners = config.metrics_bound.into_iter().chain(peer_bound);
     let targets = TargetDialer::new(group.watch_view(), egress)
         .with_listeners(listeners)
+        .with_pause(pause.is_paused.subscribe())
         .with_declaration(config.name.clone(), config.attributes());
     let limits = SessionLimits { sessions: config.max_sessions, pending_dials: config.max_pending_dials };
     let sealed_secrets = SealedSecrets { group: info.group, view: group.watch_view() };
@@ -216,6 +237,7 @@ pub(super) async fn build(
         .with_conditions(conditions.subscribe())
         .with_peer_paths(peer_paths.clone())
         .with_expected_agents(expected_agents_tx)
+        .with_audit_log(audit_log.clone())
         .with_tcp_stats(bundles.clone())
         .with_diagnostics(live.subscribe(), health_checker.prober(), log_buffer),
         relay,
@@ -273,6 +295,7 @@ pub(super) async fn build(
         declaration,
         renewal: RenewalTask::new(identity, client, renewed_tx, late_renewal),
         vault_client,
+        pause,
         initial_config,
     };
 

@@ -1,6 +1,6 @@
-//! Records each change to the group's config that this agent applies.
+//! Records each change to the group's config and members that this agent applies.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -15,11 +15,18 @@ pub(crate) async fn record_config_changes(
     mut views: watch::Receiver<Arc<GroupView>>,
     stop: CancellationToken,
 ) {
+    let mut logged_members = (0, BTreeMap::new());
     loop {
         let view = views.borrow_and_update().clone();
         if view.state.signed_config.version() != logged.version() {
             describe_changes(&logged, &view.state).into_iter().for_each(|entry| log.record(entry));
             logged = view.state.signed_config.clone();
+        }
+        if view.epoch != logged_members.0 || !view.state.members.keys().eq(logged_members.1.keys()) {
+            let members: BTreeMap<_, _> =
+                view.state.members.iter().map(|(id, member)| (*id, member.name.clone())).collect();
+            log.record(AuditEntry::MembersChanged { epoch: view.epoch, members: members.clone() });
+            logged_members = (view.epoch, members);
         }
         drop(view);
         tokio::select! {

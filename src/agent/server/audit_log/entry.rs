@@ -1,6 +1,7 @@
 //! The entries of the site's audit log.
 
 use std::{
+    collections::BTreeMap,
     net::IpAddr,
     sync::Arc,
     time::{Instant, SystemTime},
@@ -8,7 +9,11 @@ use std::{
 
 use serde::Serialize;
 use warren_core::{
-    config::ResourceKind, destination::EgressRules, id::Name, message_formatting::truncate, state::Revision,
+    config::ResourceKind,
+    destination::EgressRules,
+    id::{AgentId, Name},
+    message_formatting::truncate,
+    state::Revision,
 };
 use warren_secrets::SecretEvent;
 use warren_tunnel::OpenRequest;
@@ -59,6 +64,17 @@ pub(crate) enum AuditEntry {
         changes: Vec<String>,
         gateway_claims: Option<AuthorClaims>,
     },
+    /// The group's members have changed, or a recovery has started a new epoch.
+    MembersChanged {
+        epoch: u64,
+        members: BTreeMap<AgentId, String>,
+    },
+    /// A gateway has asked for something other than a session.
+    GatewayRequest {
+        request: &'static str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        resource: Option<Name>,
+    },
     AgentStarted {
         version: &'static str,
         revision: Revision,
@@ -71,6 +87,12 @@ pub(crate) enum AuditEntry {
     ConfigFileRejected {
         message: String,
     },
+    PauseRequested,
+    ResumeRequested,
+    Paused {
+        at_agent: String,
+    },
+    Resumed,
     Gap {
         lost_entries: u64,
         #[serde(serialize_with = "serialize_time")]
@@ -131,6 +153,7 @@ impl AuditEntry {
             Self::SessionOpened(_)
             | Self::SessionClosed { .. }
             | Self::SessionRefused { .. }
+            | Self::GatewayRequest { .. }
             | Self::HttpRequest { .. } => AuditFile::Sessions,
             Self::SecretUsed { .. } | Self::SecretRefused { .. } => AuditFile::Secrets,
             _ => AuditFile::Changes,

@@ -34,6 +34,7 @@ pub(crate) struct SessionGrant {
 /// The rules that apply now.
 #[derive(Clone, Copy)]
 pub(super) struct CurrentRules<'a> {
+    pub(super) is_paused: bool,
     pub(super) group: &'a GroupConfig,
     pub(super) site: &'a ReloadableConfig,
     pub(super) denied_names: &'a ResolvedNames,
@@ -70,6 +71,9 @@ impl SessionGrant {
     }
 
     pub(super) fn check(&self, rules: CurrentRules<'_>) -> Result<(), GrantError> {
+        if rules.is_paused {
+            return Err(DialFailure::Paused.into());
+        }
         let current = rules.group.resources.get(&self.resource);
         if current.is_none_or(|current| current.kind.resource_type() != self.kind.resource_type()) {
             return Err(GrantError::Resource);

@@ -43,6 +43,8 @@ pub(crate) enum DialFailure {
     UnknownResource(String),
     #[error("resource `{0}` does not select this agent")]
     NotSelected(String),
+    #[error("the site has paused access through its agents")]
+    Paused,
     #[error("failed to resolve `{host}`: {source}")]
     Dns { host: String, source: io::Error },
     #[error("{target} ({address}) is {}", describe_denial(*rule_set, denial))]
@@ -69,7 +71,7 @@ impl DialFailure {
         match self {
             Self::UnknownResource(_) | Self::NotSelected(_) => OpenResult::Unknown,
             Self::Dns { .. } => OpenResult::DnsFailed,
-            Self::Denied { .. } | Self::AgentListener { .. } => OpenResult::Denied,
+            Self::Paused | Self::Denied { .. } | Self::AgentListener { .. } => OpenResult::Denied,
             Self::Refused { .. } => OpenResult::Refused,
             Self::Timeout { .. } | Self::KernelTimeout { .. } => OpenResult::Timeout,
             Self::Unreachable { .. } => OpenResult::Unreachable,
@@ -81,7 +83,7 @@ impl DialFailure {
     /// be transient.
     pub(crate) const fn health_check_result(&self) -> CheckResult {
         match self {
-            Self::Denied { .. } | Self::AgentListener { .. } => CheckResult::PermanentFail,
+            Self::Paused | Self::Denied { .. } | Self::AgentListener { .. } => CheckResult::PermanentFail,
             _ => CheckResult::Fail,
         }
     }

@@ -65,6 +65,10 @@ impl GroupState {
                 record.declared_at = self.revision;
                 self.clear_unselected_health(*member);
             }
+            GroupCommand::Pause { member, .. } if !self.members.contains_key(member) => {
+                return Err(ProposalRejection::UnknownMember(*member));
+            }
+            GroupCommand::Pause { member, notice } => _ = self.pause_notices.insert(*member, notice.clone()),
             GroupCommand::Leave { member } => self.remove_permanently(*member),
             GroupCommand::Health { changes } => {
                 changes.iter().for_each(|change| self.set_health(change, proposal.at_ms));
@@ -113,6 +117,7 @@ impl GroupState {
     fn remove_permanently(&mut self, id: AgentId) {
         self.members.remove(&id);
         self.resource_health.remove(&id);
+        self.pause_notices.remove(&id);
         if self.departed.contains(&id) {
             return;
         }

@@ -111,9 +111,11 @@ impl GroupCommand {
             Self::Install { update } => {
                 update.entries.iter().map(|entry| entry.setting.required_level()).max().unwrap_or_default()
             }
-            Self::Join { .. } | Self::Declare { .. } | Self::Leave { .. } | Self::Health { .. } => {
-                FeatureLevel::OLDEST
-            }
+            Self::Join { .. }
+            | Self::Declare { .. }
+            | Self::Pause { .. }
+            | Self::Leave { .. }
+            | Self::Health { .. } => FeatureLevel::OLDEST,
         }
     }
 }

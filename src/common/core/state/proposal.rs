@@ -9,6 +9,7 @@ use super::{FeatureLevel, HealthState, Revision};
 use crate::{
     config::AgentAttributes,
     id::{AgentId, Name},
+    pause::PauseNotice,
     signed_config::{ConfigUpdate, ConfigVersion},
 };
 
@@ -36,6 +37,8 @@ pub enum GroupCommand {
     Join { member: AgentId, name: String, peer_address: String, version: String },
     /// Records a member's labels and quick-start declaration. A gateway then creates the declared resource.
     Declare { member: AgentId, attributes: AgentAttributes },
+    /// Replaces what a member has published about the site's pauses.
+    Pause { member: AgentId, notice: PauseNotice },
     /// Permanently removes an agent, whether or not it is a member. This is idempotent.
     Leave { member: AgentId },
     /// A batch of health changes.

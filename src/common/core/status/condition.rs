@@ -152,6 +152,8 @@ condition_kinds! {
             "check that the group's other agents are running and have quorum", "warren groups status {group}";
         CatchingUp: Critical "catching_up", "catching up with its group after a restart",
             "wait before you restart another agent; this takes at most 45 seconds";
+        Paused: Warning "paused", "paused by the site",
+            "ask the site's admin to resume the agent, which is possible only on its host";
         Disabled: Info "disabled", "disabled by an operator",
             "enable the agent to return it to service", "warren agents enable {agent}";
         Drained: Info "drained", "drained by an operator",

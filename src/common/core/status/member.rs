@@ -264,6 +264,9 @@ fn out_of_service(observed: &MemberObservations) -> Option<(MemberStatus, Condit
         let kind = if observed.is_removal_automatic { BeingReplaced } else { Replaced };
         return with(MemberStatus::NoResponse, kind, &successor.to_string());
     }
+    if let Some(pause) = observed.reported.get(ConditionKind::Paused).filter(|_| is_connected) {
+        return Some((MemberStatus::Disabled, pause.clone()));
+    }
     match observed.admin_state {
         None if is_connected => with(MemberStatus::AwaitingSetup, NotJoined, "connected to the gateway"),
         None => with(MemberStatus::AwaitingSetup, NoTunnel, "has not joined its group yet"),

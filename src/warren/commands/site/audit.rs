@@ -19,6 +19,26 @@ use crate::{
     value_parsers::parse_since,
 };
 
+const EVENTS: [&str; 17] = [
+    "session_opened",
+    "session_closed",
+    "session_refused",
+    "http_request",
+    "gateway_request",
+    "secret_used",
+    "secret_refused",
+    "config_changed",
+    "config_file_reloaded",
+    "config_file_rejected",
+    "members_changed",
+    "agent_started",
+    "pause_requested",
+    "resume_requested",
+    "paused",
+    "resumed",
+    "gap",
+];
+
 #[derive(Debug, Args)]
 pub(crate) struct SearchArgs {
     #[command(flatten)]
@@ -30,7 +50,7 @@ pub(crate) struct SearchArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     until: Option<Timestamp>,
     /// Show only events whose name starts with this, such as session, secret_used or config
-    #[arg(long, value_name = "EVENT")]
+    #[arg(long, value_name = "EVENT", value_parser = parse_event)]
     event: Option<String>,
     /// Show only the sessions and requests of this resource
     #[arg(long, value_name = "NAME")]
@@ -76,6 +96,14 @@ pub(super) fn search(args: &SearchArgs, format: OutputFormat) -> anyhow::Result<
             output::print(&if format.is_table() { entry.to_text() } else { entry.line })?;
         }
     }
+}
+
+/// Refuses a prefix that matches no event, so that a typo does not look like an empty log.
+fn parse_event(prefix: &str) -> Result<String, String> {
+    if EVENTS.iter().any(|event| event.starts_with(prefix)) {
+        return Ok(prefix.to_owned());
+    }
+    Err(format!("expected the start of one of: {}", EVENTS.join(", ")))
 }
 
 /// Opens all copies at once, so that a rotation during the search hides nothing. Returns the oldest first.
