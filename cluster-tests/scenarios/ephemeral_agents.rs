@@ -29,6 +29,31 @@ fn all_containers_are_replaced_at_once_under_new_names() {
 }
 
 #[test]
+fn only_a_holder_of_the_site_key_replaces_the_group() {
+    let mut site = Site::builder().gateway_config("ephemeral_timeout: 10s\n").start();
+    let token = site.create_token(&["--ephemeral"]);
+    let key = site.site_key();
+    site.agents = vec![site.start_agent("agent", &token, &["--site-key", &key])];
+    wait_until_only_members(&mut site);
+    let echo = site.create_resource("echo", target::echo());
+    let original = site.agents.remove(0).id;
+
+    let thief = site.start_agent("thief", &token, &["--site-key", &warren_identity::SiteKey::generate()]);
+    assert_holds("the token alone removes nobody", Duration::from_secs(14), || {
+        !site.gateway.log().contains("swept")
+    });
+    site.run(&["agents", "revoke", &original, "--force"]).assert_success();
+    eventually("the token alone does not inherit the group", TIMEOUT, || {
+        thief.process.log().contains("an admin must approve").then_some(())
+    });
+    assert!(caller::open_echo(echo).is_err());
+    drop(thief);
+
+    let _successor = site.start_agent("successor", &token, &["--site-key", &key]);
+    eventually("the port serves again", TIMEOUT, || caller::open_echo(echo).ok());
+}
+
+#[test]
 fn swept_agent_enrolls_again_but_revoked_one_does_not() {
     let (mut site, _) = ephemeral_site(3, "10s");
     let (swept, revoked) = (site.agents[1].id.clone(), site.agents[2].id.clone());

@@ -53,6 +53,7 @@ pub(crate) struct MembershipTask {
     pub(crate) address_detector: Option<AddressDetector>,
     pub(crate) conditions: ProcessConditions,
     pub(crate) uplink: watch::Receiver<UplinkStatus>,
+    pub(crate) config: watch::Receiver<Arc<crate::config::ReloadableConfig>>,
 }
 
 /// The gateway's response to a discovery request: bootstrap the group, or join through these peers.
@@ -127,9 +128,13 @@ impl MembershipTask {
         wait_until_member(self.group.watch_view(), self.me).await;
         tracing::info!(agent = %self.me, address = self.address, "joined the group");
         let mut discovered_at = Instant::now();
+        let mut config = self.config.clone();
         loop {
             sleep(CUT_OFF_DISCOVERY_INTERVAL).await;
-            if !current_view(&self.group).quorum
+            // A reload may have brought a site key, which the gateway must know of.
+            let has_reloaded = config.borrow_and_update().has_changed();
+            if has_reloaded
+                || !current_view(&self.group).quorum
                 || self.group.is_epoch_outdated()
                 || discovered_at.elapsed() >= DISCOVERY_INTERVAL
             {
@@ -226,7 +231,9 @@ impl MembershipTask {
 
     async fn discover_peers(&self, has_log: bool) -> Result<Discovery, GatewayRequestError> {
         let (peer_address, name) = (self.address.clone(), self.name.clone());
-        let request = v1::DiscoverRequest { peer_address, has_log, name };
+        let site_key = self.config.borrow().secrets.site_key.clone();
+        let site_key_proof = site_key.map(|key| key.prove_possession(self.me)).unwrap_or_default().into();
+        let request = v1::DiscoverRequest { peer_address, has_log, name, site_key_proof };
         let response = self.enrollment_client.call_any_gateway(|mut client| {
             let request = request.clone();
             async move { client.discover(request).await }

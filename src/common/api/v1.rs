@@ -2686,6 +2686,10 @@ pub struct DiscoverRequest {
     /// Current display name of the agent. An empty value leaves the name unchanged.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
+    /// Proof that the agent has a site key: a 32-byte Ed25519 public key that is derived from it, and a signature of the
+    /// agent's ID. Empty if the agent has none.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub site_key_proof: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DiscoverResponse {

@@ -49,5 +49,5 @@ pub use peer_identity::{GatewayIdentity, IdentityError, PeerIdentity, Unverified
 pub use private_key::{KeyError, PrivateKey};
 pub use registration_token::{TokenClaims, TokenError, TokenKey, TokenVerifier};
 pub use s3_access_key::AccessKeys;
-pub use site_secret_encryption::{OpenedSecret, SiteKey, SiteKeyError, SitePublicKey};
+pub use site_secret_encryption::{OpenedSecret, SiteKey, SiteKeyError, SitePublicKey, verify_site_key_proof};
 pub use tls::{SwappableKey, TlsError, TrustStore};

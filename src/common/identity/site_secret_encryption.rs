@@ -6,7 +6,10 @@
 
 use std::{fmt, str::FromStr};
 
-use aws_lc_rs::{agreement, digest, hkdf, hmac};
+use aws_lc_rs::{
+    agreement, digest, hkdf, hmac,
+    signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey},
+};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use rustls::crypto::{
     aws_lc_rs::hpke::DH_KEM_X25519_HKDF_SHA256_AES_256,
@@ -14,7 +17,7 @@ use rustls::crypto::{
 };
 use thiserror::Error;
 use warren_core::{
-    id::GroupId,
+    id::{AgentId, GroupId},
     sealed_secret_format::{
         ENCAPSULATED_KEY_BYTES, MAX_SEALED_VALUE_LEN, SealedFormatError, SealedSecret, format_header,
     },
@@ -124,6 +127,15 @@ impl SiteKey {
         hex::encode(self.derive(&format!("warren pause 1 {group} {nonce}")))
     }
 
+    /// Proves that `agent` has this key: an Ed25519 public key that is derived from it, then a signature of the ID (RFC
+    /// 8032). [`verify_site_key_proof`] checks the result.
+    pub fn prove_possession(&self, agent: AgentId) -> Vec<u8> {
+        let Ok(pair) = Ed25519KeyPair::from_seed_unchecked(self.derive("warren proof 1").as_ref()) else {
+            return Vec::new();
+        };
+        [pair.public_key().as_ref(), pair.sign(agent.to_string().as_bytes()).as_ref()].concat()
+    }
+
     fn derive(&self, purpose: &str) -> hmac::Tag {
         hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.private.secret_bytes()), purpose.as_bytes())
     }
@@ -181,6 +193,13 @@ impl SitePublicKey {
     }
 }
 
+/// Checks the output of [`SiteKey::prove_possession`]. Returns a text that is the same for all agents with that site key.
+pub fn verify_site_key_proof(proof: &[u8], agent: AgentId) -> Option<String> {
+    let (key, signature) = proof.split_at_checked(KEY_BYTES)?;
+    UnparsedPublicKey::new(&ED25519, key).verify(agent.to_string().as_bytes(), signature).ok()?;
+    Some(hex::encode(key))
+}
+
 fn associated_data(header: &str, secret_path: &str) -> Vec<u8> {
     format!("{header}.{secret_path}").into_bytes()
 }
@@ -236,6 +255,18 @@ mod tests {
 
     fn new_key() -> SiteKey {
         SiteKey::from_text(&SiteKey::generate()).unwrap()
+    }
+
+    #[test]
+    fn proof_identifies_the_key_and_is_valid_for_one_agent() {
+        let [site, other] = [(); 2].map(|()| SiteKey::from_text(&SiteKey::generate()).unwrap());
+        let [first, second] = [1, 2].map(AgentId::from_random);
+        let proven =
+            |key: &SiteKey, agent| verify_site_key_proof(&key.prove_possession(agent), agent).unwrap();
+        assert_eq!(proven(&site, first), proven(&site, second));
+        assert_ne!(proven(&site, first), proven(&other, first));
+        assert_eq!(verify_site_key_proof(&site.prove_possession(first), second), None);
+        assert_eq!(verify_site_key_proof(b"", first), None);
     }
 
     #[test]

@@ -33,7 +33,7 @@ use warren_core::{
 use warren_gateway_config::setup::Ca;
 use warren_identity::{
     AgentCsr, CaError, IdentityError, IssuedCertificate, PeerIdentity, TokenClaims, TokenError, TokenKey,
-    service_account_token::ServiceAccountToken,
+    service_account_token::ServiceAccountToken, verify_site_key_proof,
 };
 use warren_proxy::{
     client_info::ClientInfo,
@@ -287,7 +287,13 @@ impl EnrollmentService {
         instance: Option<AgentInstance>,
     ) -> Result<DiscoverResponse, Problem> {
         check_peer_address(&request.peer_address)?;
-        let (agent, ..) = self.authenticate_agent(client, instance).await?;
+        let (mut agent, ..) = self.authenticate_agent(client, instance).await?;
+        if let Some(key) = verify_site_key_proof(&request.site_key_proof, agent.id)
+            && key != agent.history.proven_site_key
+        {
+            self.store.agents().set_proven_site_key(agent.id, &key).await?;
+            agent.history.proven_site_key = key;
+        }
         self.store.agents().set_peer_address(agent.id, &request.peer_address).await?;
         if !request.name.is_empty() {
             let name = parse_agent_name(&request.name)?;

@@ -346,12 +346,12 @@ impl AgentMonitor {
                 })
             })
             .collect();
-        // An outsider with a default token must neither hasten nor prevent a removal.
-        let trusted = online.iter().filter(|other| other.is_member || other.agent.ephemeral);
-        let members = trusted.filter_map(|other| observed.members.get(&other.agent.id));
-        let reports: Vec<_> = members.filter_map(|member| member.snapshot.as_deref()).collect();
         let gone = candidates.iter().filter_map(|&agent| {
             let (id, presence) = (agent.id, self.presence.get(&agent.id)?);
+            // An outsider must neither hasten nor prevent a removal.
+            let trusted = online.iter().filter(|other| other.is_trusted_about(agent));
+            let members = trusted.filter_map(|other| observed.members.get(&other.agent.id));
+            let reports: Vec<_> = members.filter_map(|member| member.snapshot.as_deref()).collect();
             let offline = OfflineAgent {
                 agent,
                 offline_for: presence.since.elapsed(),

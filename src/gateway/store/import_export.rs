@@ -169,6 +169,7 @@ static TABLES: [TableSchema; 23] = [
             ("renewal_approval", Number),
             ("swept", Number),
             ("replacement_token_s", Number),
+            ("proven_site_key", Text),
             ("service_account", Text),
             ("display_name", Text),
             ("external_id", Text),

@@ -193,6 +193,8 @@ pub struct AgentHistory {
     pub is_adopted: bool,
     /// When its registration token was created, if all of the group's members were offline then.
     pub replacement_token_s: Option<u64>,
+    /// Identifies the site key that the agent has last proven to have. Empty if it never has.
+    pub proven_site_key: String,
 }
 
 /// An agent that enrolled after the backup from which the store was restored.
@@ -208,6 +210,12 @@ pub struct ForgottenAgent {
 }
 
 impl AgentRecord {
+    /// Returns whether this agent has the site key of `other`, or `other` has none.
+    pub fn has_site_key_of(&self, other: &Self) -> bool {
+        other.history.proven_site_key.is_empty()
+            || self.history.proven_site_key == other.history.proven_site_key
+    }
+
     /// When the agent was revoked or swept.
     pub const fn revoked_s(&self) -> Option<u64> {
         match self.state {

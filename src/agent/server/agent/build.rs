@@ -254,6 +254,7 @@ pub(super) async fn build(
         name: config.name.clone(),
         address: info.peer_address.clone(),
         address_detector,
+        config: live.subscribe(),
         conditions: conditions.clone(),
         uplink: uplink_status.clone(),
     };

@@ -117,9 +117,13 @@ fn may_replace(agent: &AgentRecord, agents: &[AgentRecord], members: &BTreeSet<A
                 && member.history.last_seen_s.is_none_or(|seen_s| seen_s <= token_s + LAST_SEEN_DELAY_S)
         })
     };
+    let mut keyed = agents
+        .iter()
+        .filter(|other| members.contains(&other.id) && !other.history.proven_site_key.is_empty());
+    let has_site_key = keyed.clone().next().is_none() || keyed.any(|member| agent.has_site_key_of(member));
     members.is_empty()
         || members.contains(&agent.id)
-        || agent.ephemeral
+        || agent.ephemeral && has_site_key
         || agent.may_join_by_relay()
         || agent.history.replacement_token_s.is_some_and(were_gone_by)
 }

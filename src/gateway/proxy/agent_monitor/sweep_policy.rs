@@ -37,6 +37,14 @@ pub(super) struct OnlineAgent<'a> {
     pub(super) is_member: bool,
 }
 
+impl OnlineAgent<'_> {
+    /// Returns whether this agent's presence and reports count toward the removal of `offline`. If every agent's did, a
+    /// stolen token would be enough to take over the group during a redeployment or an outage of the site.
+    pub(super) fn is_trusted_about(&self, offline: &AgentRecord) -> bool {
+        self.is_member || self.agent.ephemeral && self.agent.has_site_key_of(offline)
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SweepReason {
     /// This newer ephemeral agent has the same name, or cannot join the group.
@@ -74,15 +82,19 @@ pub(super) fn sweep_reason(
         let is_newer = other.agent.ephemeral && other.agent.enrolled_s >= offline.agent.enrolled_s;
         let took_its_name =
             other.agent.name == offline.agent.name && other.online_for <= offline.offline_for + MAX_OVERLAP;
-        is_newer && (took_its_name || !other.is_member) && witnessed(other) >= wait
+        is_newer
+            && other.is_trusted_about(offline.agent)
+            && (took_its_name || !other.is_member)
+            && witnessed(other) >= wait
     };
     if let Some(replacement) = online.iter().find(is_replacement) {
         return Some(SweepReason::ReplacedBy(replacement.agent.id));
     }
     let timeout = timeout.max(wait);
-    // Otherwise, a stolen ordinary token would be enough to take over the group during an outage of the site.
-    let mut trusted = online.iter().filter(|other| other.is_member || other.agent.ephemeral);
-    trusted.any(|other| witnessed(other) >= timeout).then_some(SweepReason::OfflineFor(timeout))
+    online
+        .iter()
+        .any(|other| other.is_trusted_about(offline.agent) && witnessed(other) >= timeout)
+        .then_some(SweepReason::OfflineFor(timeout))
 }
 
 #[cfg(test)]

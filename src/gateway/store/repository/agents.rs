@@ -173,6 +173,16 @@ impl AgentRepository<'_> {
         .map(drop)
     }
 
+    /// Records which site key an agent has proven to have.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn set_proven_site_key(self, id: AgentId, key: &str) -> Result<()> {
+        let query = sql("record a site key", "UPDATE agents SET proven_site_key = $2 WHERE id = $1");
+        query.bind(id).bind(key).execute(self.db).await.map(drop)
+    }
+
     /// Sets the Warren version that an agent reported when its tunnel connected.
     ///
     /// # Errors
@@ -308,6 +318,7 @@ fn agent_from_row(row: &DbRow) -> Result<AgentRecord> {
             is_renewal_approved: row.number::<u32>("renewal_approval")? == 2,
             is_adopted: row.parse_optional::<TokenId>("token")?.is_none()
                 && row.parse_optional::<String>("service_account")?.is_none(),
+            proven_site_key: row.text("proven_site_key")?,
             replacement_token_s: row.number_optional("replacement_token_s")?,
         },
     })

@@ -118,6 +118,8 @@ CREATE TABLE agents (
     swept BIGINT NOT NULL DEFAULT 0,
     -- When its token was created, if all of the group's members were offline then.
     replacement_token_s BIGINT,
+    -- Identifies the site key that the agent has last proven to have. Empty if it never has.
+    proven_site_key TEXT NOT NULL DEFAULT '',
     -- NAMESPACE/NAME if the agent enrolled with a ServiceAccount token, in which case `token` is NULL.
     service_account TEXT,
     UNIQUE (token, key_hash)
