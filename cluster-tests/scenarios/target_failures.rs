@@ -76,6 +76,9 @@ fn agent_egress_policy_is_reloaded_on_sighup() {
         site.agents[0].process.log().contains("egress.deny[0]").then_some(())
     });
     assert!(caller::open_echo(echo).is_err(), "a broken file changes nothing");
+    eventually("the gateway shows the rejected file", TIMEOUT, || {
+        site.status()["members"][0].to_string().contains("config_file_rejected").then_some(())
+    });
     std::fs::write(&file, "egress:\n  allow: []\n").unwrap();
     site.agents[0].process.send_sighup();
     eventually("the empty allow list is rejected", TIMEOUT, || {

@@ -130,7 +130,8 @@ impl SecretStore {
         Self { observer: SecretObserver(Some(Arc::new(observe))), ..self }
     }
 
-    /// Returns the secret called `name`. If its source fails, returns the last value that was read.
+    /// Returns the secret called `name`. If its source fails, returns the last value that was read, unless its
+    /// file was deleted.
     ///
     /// Set `refresh` after a target has rejected the secret. It bypasses the caches of `exec:` and `vault:`
     /// sources, subject to a rate limit.
@@ -192,6 +193,14 @@ impl SecretStore {
                 };
                 self.cache.lock().insert(name.clone(), cached);
                 Ok(value)
+            }
+            // Deleting the file withdraws the secret. Any other failure is an outage of its source.
+            (Err(SourceError::Io(path, error)), _)
+                if matches!(source, SecretSource::File(_))
+                    && error.kind() == std::io::ErrorKind::NotFound =>
+            {
+                self.cache.lock().remove(name);
+                Err(unreadable(SourceError::Io(path, error)))
             }
             (Err(cause), Some(CachedValue { value, .. })) => {
                 tracing::warn!(secret = %name, error = %cause, "failed to read secret, using the cached value");
@@ -312,8 +321,10 @@ mod tests {
             std::fs::write(&path, value).unwrap();
             assert_eq!(secrets.get(&name, false).await.unwrap().as_slice(), value.trim().as_bytes());
         }
-        std::fs::remove_file(&path).unwrap();
+        std::fs::write(&path, "").unwrap();
         assert_eq!(secrets.get(&name, false).await.unwrap().as_slice(), b"second");
+        std::fs::remove_file(&path).unwrap();
+        assert!(matches!(secrets.get(&name, false).await, Err(SecretError::Unreadable { .. })));
         let other = "other".parse().unwrap();
         assert!(matches!(secrets.get(&other, false).await, Err(SecretError::NotFound(_))));
     }

@@ -228,7 +228,12 @@ impl Agent {
             tokio::select! {
                 () = drain.cancelled() => break,
                 () = stop.cancelled() => break,
-                Some(()) = reload.recv() => audit_log.record(reload_config(&config, &reloadable_config)),
+                Some(()) = reload.recv() => {
+                    let result = reload_config(&config, &reloadable_config);
+                    let is_rejected = matches!(result, AuditEntry::ConfigFileRejected { .. });
+                    conditions.set(ConditionKind::ConfigFileRejected, is_rejected.then_some(""));
+                    audit_log.record(result);
+                }
             }
         }
         // A request to leave expires, so it is read before any waiting.

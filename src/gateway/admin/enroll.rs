@@ -86,6 +86,8 @@ pub(crate) struct EnrollmentService {
     token_key: Arc<TokenKey>,
     certificate_lifetime: Duration,
     certificate_grace_period: Duration,
+    /// When this gateway started, in Unix seconds.
+    started_s: u64,
     tracker: IdentityTracker,
     service_accounts: ServiceAccountVerifier,
     audit_dedup: Mutex<AuditDeduplicator>,
@@ -104,6 +106,7 @@ impl EnrollmentService {
             token_key: context.token_key.clone(),
             certificate_lifetime: context.config.certificate_lifetime,
             certificate_grace_period: context.config.certificate_grace_period,
+            started_s: now_s(),
             tracker: IdentityTracker::new(context.registry.clone(), context.store.clone()),
             service_accounts: ServiceAccountVerifier::new(context),
             audit_dedup: Mutex::default(),

@@ -169,6 +169,8 @@ condition_kinds! {
             "free disk space or make the data directory writable";
         AuditLogIncomplete: Warning "audit_log_incomplete", "cannot write the site's audit log",
             "free disk space or use a faster disk; sessions continue, and a marker in the log will say what is missing";
+        ConfigFileRejected: Warning "config_file_rejected", "its config file is invalid, so the previous settings apply",
+            "correct the file, as the agent's log explains, and reload the agent", "warren doctor";
         RaftStopped: Warning "raft_stopped", "Raft has stopped",
             "fix the reported error; the agent restarts Raft and keeps serving sessions meanwhile";
         Resynchronizing: Warning "resynchronizing", "resynchronizing with its group",

@@ -64,12 +64,13 @@ impl ScopedApi {
             return Ok(group);
         }
         let mut groups = self.store.groups().await?;
-        groups.retain(|group| group.label() == text || group.name.as_str() == text);
+        // A full name wins, so that no customer can make it ambiguous by naming a group.
+        let is_full_name = groups.iter().any(|group| group.label() == text);
+        groups.retain(|group| if is_full_name { group.label() == text } else { group.name.as_str() == text });
         let labels: Vec<String> = groups.iter().map(GroupRecord::label).collect();
         match groups.len() {
             0 => Err(Problem::not_found("group", text)),
             1 => Ok(groups.remove(0)),
-            // A group without a customer has no qualified name, so list the IDs too.
             _ => {
                 let names = groups.iter().zip(labels).map(|(group, label)| format!("{label} ({})", group.id));
                 Err(Problem::ambiguous("group", text, &names.collect::<Vec<_>>()))

@@ -59,7 +59,12 @@ impl EnrollmentService {
         self.require_unrevoked(&agent)?;
         let claimed_expiry_s = unix_seconds(claimed.validity.not_after);
         let expiry_s = if is_genuine { claimed_expiry_s } else { claimed_expiry_s.min(agent.not_after_s) };
-        let is_within_grace = now_s() <= expiry_s + self.certificate_grace_period.as_secs();
+        // Only a restored store can be unaware of a certificate. If the agent has connected since then, this one is
+        // self-made, perhaps with the key from an old backup.
+        let is_self_made = !is_genuine
+            && claimed.serial != agent.serial
+            && agent.history.last_seen_s.is_some_and(|seen_s| seen_s >= self.started_s);
+        let is_within_grace = !is_self_made && now_s() <= expiry_s + self.certificate_grace_period.as_secs();
         let is_being_adopted = agent.history.is_adopted && agent.serial.is_empty();
         if agent.awaits_approval() {
             let group = self.store.groups().get(agent.group).await?.ok_or_else(|| revoked_error(agent.id))?;
@@ -92,7 +97,7 @@ impl EnrollmentService {
             audit_writer::write(&self.store, &actor, "agents.renew", &subject, "awaiting approval").await;
         }
         let message = format!(
-            "an admin must approve agent {} because its certificate expired longer ago than the grace period ({})",
+            "an admin must approve agent {} because its certificate is unknown, or expired longer ago than the grace period ({})",
             agent.id,
             display_duration(self.certificate_grace_period)
         );

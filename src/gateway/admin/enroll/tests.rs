@@ -219,6 +219,10 @@ async fn late_renewal_needs_the_key_and_then_approval() {
     let other_ca = warren_identity::CertificateAuthority::generate(SystemTime::now()).unwrap();
     let forged = other_ca.issue_agent(&parse(&other_key), group, agent, SystemTime::now(), day).unwrap();
     assert_eq!(renew(forged, &other_key).await, "unknown_agent");
+    let self_made = || other_ca.issue_agent(&parse(&own), group, agent, SystemTime::now(), day).unwrap();
+    assert_eq!(renew(self_made(), &own).await, "ok", "a restored store may not know the CA");
+    gateway.context.store.agents().mark_seen(&[agent], now_s()).await.unwrap();
+    assert_eq!(renew(self_made(), &own).await, "awaiting_approval");
     assert_eq!(renew(issued_ago(92), &own).await, "awaiting_approval");
     gateway.admin().agents().approve(ApproveAgentRequest { agent: agent.to_string() }).await.unwrap();
     assert_eq!(renew(issued_ago(92), &own).await, "ok");

@@ -16,7 +16,7 @@ use warren_core::{
     sealed_secret_format::SealedSecret,
     signed_config::{Setting, SignedConfig, StoredSecret},
 };
-use warren_identity::SitePublicKey;
+use warren_identity::{SitePublicKey, bearer_secret::hash_secret};
 use warren_store::{GroupRecord, clock::now_ms};
 
 use super::{AdminServices, RpcResult};
@@ -41,6 +41,7 @@ impl Secrets for AdminServices {
                 Problem::invalid_field("sealed_value", message)
             })?;
             check_site_key(sealed.fingerprint, &api.load_overview(group.clone()).await?.site_keys())?;
+            retire_current_value(&api, &group, &name, Some(&params.sealed_value)).await?;
             let secret = Arc::new(StoredSecret {
                 text: params.sealed_value,
                 author: actor.0.label(),
@@ -70,6 +71,7 @@ impl Secrets for AdminServices {
         let apply = |api: ScopedApi, actor: Actor, params: DeleteSecretRequest| async move {
             let group = api.find_group(&params.group).await?;
             let name: Name = validate::parse_field("name", &params.name)?;
+            retire_current_value(&api, &group, &name, None).await?;
             let changes = |config: &SignedConfig| match config.secrets().any(|(known, _)| *known == name) {
                 true => Ok(vec![Setting::Secret(name.clone(), None)]),
                 false => Err(Problem::new(
@@ -84,6 +86,28 @@ impl Secrets for AdminServices {
         let subject = |params: &DeleteSecretRequest| format!("{}/{}", params.group, params.name);
         self.run_audited_change(request, "secrets.delete", apply, subject).await
     }
+}
+
+/// Keeps the current value from being set again later, which would bring back its policy. Fails if `new` is such a value.
+async fn retire_current_value(
+    api: &ScopedApi,
+    group: &GroupRecord,
+    name: &Name,
+    new: Option<&str>,
+) -> Result<(), Problem> {
+    let config = api.read_config(group).await?;
+    let old = config.secrets().find(|(known, _)| *known == name).map(|(_, secret)| hash_secret(&secret.text));
+    if api
+        .store
+        .checked_for_group(group)?
+        .revocations()
+        .retire_sealed_secret(old, new.map(hash_secret))
+        .await?
+    {
+        return Ok(());
+    }
+    let message = "this value was replaced or deleted before; encrypt the secret again";
+    Err(Problem::invalid_field("sealed_value", message))
 }
 
 /// Rejects a secret that no connected agent could decrypt, since it would replace one that works.

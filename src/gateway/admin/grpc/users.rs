@@ -105,6 +105,14 @@ impl Users for AdminServices {
             let previous_ttl_s =
                 user.token.expires_s.map(|expires_s| expires_s.saturating_sub(user.token.created_s));
             let lifetime_s = ttl.or(previous_ttl_s).unwrap_or_default();
+            let is_longer =
+                previous_ttl_s.is_some_and(|previous_s| lifetime_s == 0 || lifetime_s > previous_s);
+            if is_longer && actor.0.id == user.id {
+                return Err(Problem::invalid_field(
+                    "ttl",
+                    "only another admin can make your token last longer",
+                ));
+            }
             let (secret, token) = generate_token(lifetime_s, now_s());
             user.rotate_token(token, overlap.unwrap_or_default());
             // Whoever holds the token could otherwise hide its origin by renewing it.

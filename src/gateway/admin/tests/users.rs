@@ -100,6 +100,20 @@ async fn admin_manages_only_users_in_own_scope() {
 }
 
 #[tokio::test]
+async fn user_cannot_lengthen_own_token() {
+    let gateway = TestGateway::new().await;
+    let request = CreateUserRequest { ttl: Some(time::seconds(60)), ..admin_user_request("ann", "", "") };
+    let ann = gateway.client(&create_user(&gateway.admin(), request).await.unwrap());
+    let renewal =
+        |ttl_s| RenewUserRequest { user: "ann".into(), ttl: Some(time::seconds(ttl_s)), overlap: None };
+    for ttl_s in [0, 61] {
+        assert_eq!(ann.users().renew(renewal(ttl_s)).await.unwrap_err().code(), Code::InvalidArgument);
+    }
+    ann.users().renew(renewal(60)).await.unwrap();
+    gateway.admin().users().renew(renewal(0)).await.unwrap();
+}
+
+#[tokio::test]
 async fn renewed_token_stays_valid_only_during_overlap() {
     let gateway = TestGateway::new().await;
     let admin = gateway.admin();

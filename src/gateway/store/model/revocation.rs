@@ -27,6 +27,8 @@ pub enum Credential {
     LockedAccess(Box<LockRecord>),
     /// A lock, which is revoked by unlocking.
     Lock(LockId),
+    /// A sealed value that was replaced or deleted, by its SHA-256 hash.
+    SealedSecret([u8; 32]),
 }
 
 /// The record that a credential was taken away. Like rows of the store, records are equal if they differ only in
@@ -151,6 +153,7 @@ impl fmt::Display for Credential {
                 )
             }
             Self::Lock(id) => write!(f, "lock {id}"),
+            Self::SealedSecret(hash) => write!(f, "sealed_secret {}", STANDARD.encode(hash)),
         }
     }
 }
@@ -179,6 +182,7 @@ impl FromStr for Credential {
             ["locked_access", lock] => Self::LockedAccess(
                 serde_json::from_slice(&STANDARD.decode(lock).map_err(drop)?).map_err(drop)?,
             ),
+            ["sealed_secret", hash] => Self::SealedSecret(parse_hash(hash)?),
             ["lock", id] => Self::Lock(parse(id)?),
             _ => return Err(()),
         })

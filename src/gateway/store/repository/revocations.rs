@@ -80,6 +80,29 @@ impl<'a> RevocationRepository<'a> {
         sql("delete expired revocations", text).bind(before_s).execute(self.db).await.map(drop)
     }
 
+    /// Records that the sealed value `old` is being replaced with `new` or deleted. Both are SHA-256 hashes. Returns
+    /// `false`, and records nothing, if `new` was itself replaced or deleted before.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn retire_sealed_secret(self, old: Option<[u8; 32]>, new: Option<[u8; 32]>) -> Result<bool> {
+        if old == new {
+            return Ok(true);
+        }
+        let mut tx = self.db.begin("retire a sealed secret").await?;
+        if let Some(new) = new
+            && exists(&mut tx, &Credential::SealedSecret(new)).await?
+        {
+            return Ok(false);
+        }
+        let credential = old.map(Credential::SealedSecret);
+        let revoke = |credential| Revocation { credential, created_ms: 0, effective_s: 0, expires_s: None };
+        record(&mut tx, credential.map(revoke)).await?;
+        tx.commit_and_notify().await?;
+        Ok(true)
+    }
+
     async fn read_new_rows(self) -> Result<()> {
         loop {
             let text = "SELECT * FROM revoked_credentials WHERE number >= $1 ORDER BY number LIMIT $2";
@@ -169,6 +192,7 @@ async fn apply(tx: &mut Transaction, revocation: &Revocation) -> Result<Option<S
             );
         }
         Credential::Lock(id) => locks::delete_row(tx, *id).await?,
+        Credential::SealedSecret(_) => false,
     };
     Ok(has_changed.then(|| format!("- {credential}")))
 }
