@@ -21,6 +21,7 @@ x-agent: &agent
 x-agent-environment: &agent-environment
   WARREN_URL: https://gateway:8443
   WARREN_CA: /run/secrets/ca
+  WARREN_EGRESS_ALLOW: database:5432
   REGISTRATION_JWT: "@/run/secrets/token"
 
 services:

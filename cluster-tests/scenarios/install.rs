@@ -80,7 +80,8 @@ impl<'a> FakeMachine<'a> {
     /// Runs `warren agent VERB ARGS` against the fake machine.
     fn run_agent_command(&self, verb: &str, args: &[&str]) -> CliOutput {
         let root = self.root.to_str().unwrap();
-        let full_args = [&["agent", verb, "--root", root], args].concat();
+        let egress: &[&str] = if args.contains(&"--gateway") { &["--egress-allow", "*"] } else { &[] };
+        let full_args = [&["agent", verb, "--root", root], args, egress].concat();
         self.site.run_with_env(&full_args, &[("PATH", &self.path), ("FAKE_ROOT", root)])
     }
 
@@ -283,6 +284,18 @@ fn failed_install_prints_agent_log_and_can_be_repaired() {
     let rejected = machine.run_agent_command("uninstall", &["--leave"]);
     assert!(rejected.code == 3 && rejected.stderr.contains("could not leave its group"), "{rejected:?}");
     assert_eq!(machine.run_agent_command("install", &[]).assert_success().try_json().unwrap()["agent"], id);
+}
+
+#[test]
+fn install_needs_an_egress_choice() {
+    let root = tempfile::tempdir().unwrap();
+    fs::create_dir_all(root.path().join("run/systemd/system")).unwrap();
+    let mut command = warren();
+    command.args(["agent", "install", "--token", "t", "--gateway", "https://g", "--root"]).arg(root.path());
+    command.env("PATH", root.path());
+    let undecided = CliOutput::from(command.output().unwrap());
+    assert!(undecided.code == 2 && undecided.stderr.contains("--egress-allow"), "{undecided:?}");
+    assert!(!root.path().join("etc").exists());
 }
 
 #[test]

@@ -88,6 +88,7 @@ fn linux_command_installs_an_agent_behind_a_balancer_that_terminates_tls() {
     write_script(&site.path("commands/curl"), &download);
     let mut shell = Command::new("sh");
     shell.env_clear().env("PATH", &machine.path).env("FAKE_ROOT", &machine.root);
+    shell.env("WARREN_EGRESS_ALLOW", "*");
     let output = shell.args(["-c", created["install"]["linux"]["command"].as_str().unwrap()]).output();
     CliOutput::from(output.unwrap()).assert_success();
 
@@ -135,12 +136,15 @@ fn helm_command_renders_the_agent_chart() {
     let command = created["install"]["helm"]["command"].as_str().unwrap();
     let mut shell = Command::new("sh");
     shell.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+    shell.env("WARREN_EGRESS_ALLOW", "db.corp:5432,10.0.0.0/8");
     let output = shell.args(["-c", &command.replacen("upgrade --install", "template", 1)]).output();
     let manifests = CliOutput::from(output.unwrap()).assert_success().stdout;
     let key = fs::read_to_string(site.site_key()).unwrap();
     let token = created["token"].as_str().unwrap();
     for text in [
         "replicas: 2\n",
+        "- db.corp:5432\n",
+        "- 10.0.0.0/8\n",
         "wss://[2001:db8::1]:8443",
         "registry.example:5000/warren:1.20",
         token,

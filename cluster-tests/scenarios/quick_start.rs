@@ -46,4 +46,27 @@ fn environment_variables_alone_publish_one_resource() {
     eventually("the port serves again", TIMEOUT, || caller::open_echo(listen).ok());
     let history = site.run_json(&["config", "history", "--group", GROUP]);
     assert_eq!(history.as_array().map(Vec::len), Some(1), "{history}");
+
+    let other = site.create_resource("other", target::echo());
+    assert!(caller::open_echo(other).is_err(), "the agent connects to more than its own target");
+}
+
+#[test]
+fn container_image_needs_an_egress_choice() {
+    let dump = |variables: &[(&str, &str)]| {
+        let mut agent = warren_testkit::warren();
+        agent
+            .args(["agent", "--gateway", "https://g", "--dump-config"])
+            .env("WARREN_REQUIRE_EGRESS_POLICY", "true");
+        warren_testkit::CliOutput::from(agent.envs(variables.iter().copied()).output().unwrap())
+    };
+    let undecided = dump(&[]);
+    assert!(undecided.code == 2 && undecided.stderr.contains("WARREN_EGRESS_ALLOW"), "{undecided:?}");
+    assert!(
+        dump(&[("WARREN_EGRESS_ALLOW", "db.corp:1,10.0.0.0/8")])
+            .assert_success()
+            .stdout
+            .contains("10.0.0.0/8")
+    );
+    dump(&[("NAME", "db"), ("APP_HOST", "db.corp"), ("APP_PORT", "1")]).assert_success();
 }

@@ -17,7 +17,8 @@ GROUP = {
     "service_accounts": [{"cluster": "local", "namespace": SITE.name, "name": AGENTS}],
 }
 GATEWAY_VALUES = {"publicUrl": URL, "apply": {"document": {"groups": {"site-1": GROUP}}}}
-AGENT_VALUES = {"gateways": [URL], "ca": {"publishedConfigMap": f"{CLOUD.name}/{GATEWAY}-ca"}}
+OPEN_EGRESS = {"egress": {"allow": ["*"]}}
+AGENT_VALUES = {"gateways": [URL], "config": OPEN_EGRESS, "ca": {"publishedConfigMap": f"{CLOUD.name}/{GATEWAY}-ca"}}
 
 
 class Deployment:
@@ -68,7 +69,7 @@ class Deployment:
         self._install_gateway({**values, "publicUrl": URL, "apply": {"document": {"groups": {"site-1": group}}}})
         self.wait_for_gateway()
         fingerprint = re.search("sha256:[0-9a-f]*", CLOUD.kubectl("logs", f"deployment/{GATEWAY}"))[0]
-        SITE.install("site-1", "warren-agent", {"gateways": [URL], "ca": {"fingerprint": fingerprint}})
+        SITE.install("site-1", "warren-agent", {**AGENT_VALUES, "ca": {"fingerprint": fingerprint}})
 
     def _install_with_token(self):
         service = {"name": "db", "port": 5432, "targetPort": 15432}
@@ -76,7 +77,7 @@ class Deployment:
         self.wait_for_gateway()
         self.cli("groups", "create", "site-1")
         token = self.cli_json("tokens", "create", "--group", "site-1")["token"]
-        values = {"gateways": [URL], "token": {"value": token}, "ca": {"pem": self.cli("ca")}}
+        values = {**AGENT_VALUES, "token": {"value": token}, "ca": {"pem": self.cli("ca")}}
         SITE.install("site-1", "warren-agent", values, "--wait")
         self.cli("resources", "create", "db", "--group", "site-1", "--target", "db.internal:5432", "--listen", "0.0.0.0:15432")
 

@@ -68,9 +68,10 @@ persistence:
 # How long a terminating pod waits for open sessions to finish.
 drainTimeoutSeconds: 30
 
-# Additional settings for the agent's config file, such as `egress: {deny: [10.20.99.0/24]}`.
-# See docs/reference/configuration.md.
+# Additional settings for the agent's config file. See docs/reference/configuration.md.
 config:
+  # Required: what the agents may connect to, such as {allow: ["db.corp:5432"]}, or {allow: ["*"]} for everything.
+  egress: {}
   # Labels by which resources select these agents, such as {zone: dmz}.
   labels: {}
   log: {filter: info, format: json}

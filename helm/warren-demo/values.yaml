@@ -25,3 +25,4 @@ warren-agent:
   gateways: [https://warren-gateway]
   ca: {publishedConfigMap: warren-gateway-ca}
   persistence: {enabled: false}
+  config: {egress: {allow: ["warren-sample:8080"]}}

@@ -85,7 +85,7 @@ pub(crate) async fn run(command: AgentServiceCommand, format: OutputFormat) -> a
 async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Result<()> {
     let (machine, paths) = resolve_machine_and_paths(&args.selector)?;
     let existing = read_text(&machine, &paths.config())?;
-    egress::prompt(&mut args, existing.is_some())?;
+    egress::require_choice(&mut args, existing.as_deref())?;
     let settings = settings::merge_settings(&paths, &args, existing.as_deref())?;
     if args.manager == Some(ServiceManagerKind::Launchd) {
         return output::print(&launchd_instructions::instructions(&paths, &settings.text));

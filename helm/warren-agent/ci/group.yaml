@@ -8,3 +8,4 @@ ca:
     -----BEGIN CERTIFICATE-----
     MIIB
     -----END CERTIFICATE-----
+config: {egress: {allow: ["db.corp:5432"]}}

@@ -7,3 +7,4 @@ podDisruptionBudget: {enabled: false}
 serviceAccount: {create: false}
 affinity: {podAntiAffinity: {}}
 fullnameOverride: a-name-that-is-so-long-that-names-made-of-it-would-not-fit
+config: {egress: {allow: ["db.corp:5432"]}}

@@ -8,3 +8,4 @@ replicas: 5
 token: {secret: warren-token}
 ca: {secret: warren-ca, key: root.pem}
 podDisruptionBudget: {maxUnavailable: 2}
+config: {egress: {allow: ["db.corp:5432"]}}

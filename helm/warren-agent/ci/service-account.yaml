@@ -24,3 +24,4 @@ podSecurityContext: {runAsUser: 1000680000, runAsGroup: null, fsGroup: null}
 readinessProbe: {failureThreshold: 9}
 enabled: true
 global: {image: shop-image}
+config: {egress: {allow: ["db.corp:5432"]}}

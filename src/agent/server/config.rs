@@ -265,6 +265,10 @@ pub struct ConfigOverrides {
     pub labels: Vec<String>,
     /// The source addresses, from `--source-address` or `WARREN_SOURCE_ADDRESS`.
     pub source_addresses: Vec<String>,
+    /// The allowed destinations, from `--egress-allow` or `WARREN_EGRESS_ALLOW`. They replace the file's allow list.
+    pub egress_allow: Vec<String>,
+    /// Makes a config without an egress policy an error. The container image sets this.
+    pub require_egress_policy: bool,
     pub peer_listen: Option<String>,
     pub peer_advertise: Option<String>,
     /// Turns the relay off, from `--no-peer-relay` or `WARREN_NO_PEER_RELAY`.

@@ -8,6 +8,10 @@ use warren_store::TokenRecord;
 
 /// Stands for the site key, which the client fills in because the gateway must never see it.
 const SITE_KEY_PLACEHOLDER: &str = "<SITE_KEY>";
+/// Expands to the site's egress allow list. A shell refuses to run the command until the site has set it.
+const EGRESS_CHOICE: &str =
+    "${WARREN_EGRESS_ALLOW:?set it to the destinations that the agent may connect to}";
+const EGRESS_INSTRUCTIONS: &str = " First set WARREN_EGRESS_ALLOW to the destinations that the agent may connect to, such as db.corp:5432,10.20.0.0/16.";
 /// The name of the image in a release's archives, and the charts' default.
 const LOCAL_IMAGE: &str = "warren";
 const LOCAL_CHART: &str = "./helm/warren-agent";
@@ -93,7 +97,7 @@ impl CommandBuilder<'_> {
         let (name, version) = (self.deployment_name(), self.version);
         let mut command = format!(
             "docker run --detach --name {name} --restart unless-stopped --stop-timeout 45 --read-only --cap-drop ALL \
-             --volume {name}:/var/lib/warren --env \"NAME=$(uname -n)\""
+             --volume {name}:/var/lib/warren --env \"NAME=$(uname -n)\" --env \"WARREN_EGRESS_ALLOW={EGRESS_CHOICE}\""
         );
         let site_key = self.site_key().map(|key| ("WARREN_SITE_KEY", key));
         for (variable, value) in
@@ -111,6 +115,7 @@ impl CommandBuilder<'_> {
                 format!("Load or build the image {LOCAL_IMAGE}:{version} on a Docker host, then run this."),
             ),
         };
+        instructions += EGRESS_INSTRUCTIONS;
         if !self.request.record.allow_relay {
             instructions += " The container publishes no port, so a second agent needs approval to join through the gateway's relay.";
         }
@@ -140,6 +145,7 @@ impl CommandBuilder<'_> {
         for (key, value) in values.into_iter().filter_map(|(key, value)| Some((key, value?))) {
             command += &format!(" --set-string {}", quote_posix(&format!("{key}={value}")));
         }
+        command += &format!(r#" --set-string "config.egress.allow={{{EGRESS_CHOICE}}}""#);
         let mut instructions = match self.config.helm_chart {
             Some(_) => "Run this with access to a Kubernetes cluster.".to_owned(),
             None => "Run this in a clone of the Warren repository, with access to a Kubernetes cluster."
@@ -148,7 +154,7 @@ impl CommandBuilder<'_> {
         if self.config.image.is_none() {
             instructions += &format!(" Its nodes must have the image {LOCAL_IMAGE}:{}.", self.version);
         }
-        (command, instructions)
+        (command, instructions + EGRESS_INSTRUCTIONS)
     }
 
     fn windows(&self) -> (String, String) {
@@ -275,8 +281,12 @@ mod tests {
         let config = "{public_url: 'https://[2001:db8::1]', install: {image: 'registry.example:5000/warren', version: '2.0'}}";
         let command = commands(config, 0, None).docker.unwrap().command;
         let script = format!(r#"docker() {{ printf '%s\n' "$@"; }}; {command}"#);
-        let output =
-            String::from_utf8(Command::new("sh").args(["-c", &script]).output().unwrap().stdout).unwrap();
+        let run = |egress| {
+            Command::new("sh").args(["-c", &script]).env("WARREN_EGRESS_ALLOW", egress).output().unwrap()
+        };
+        assert!(run("").stdout.is_empty(), "the command runs without an egress policy");
+        let output = String::from_utf8(run("*").stdout).unwrap();
+        assert!(output.contains("\nWARREN_EGRESS_ALLOW=*\n"), "{output}");
         let end = "WARREN_URL=https://[2001:db8::1]\n--env\nREGISTRATION_JWT=a.b.c\n--env\nWARREN_SITE_KEY=<SITE_KEY>\n\
                    registry.example:5000/warren:2.0\nagent\n";
         assert!(output.ends_with(end), "{output}");

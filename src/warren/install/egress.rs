@@ -1,24 +1,48 @@
-//! Prompts for an egress allow list when an agent is first installed from a terminal.
+//! Makes sure that a new installation has an egress policy that someone has chosen.
 
 use std::io::{self, BufRead, IsTerminal};
 
-use warren_core::destination::DestinationPattern;
+use serde_json::Value;
+use warren_core::destination::{DestinationPattern, EgressRules};
 
-use super::flags::AgentInstallArgs;
-use crate::output::print_stderr;
+use super::{flags::AgentInstallArgs, settings};
+use crate::{exit::CliError, output::print_stderr};
 
-/// Fills in `--egress-allow` from the user's answer. Does nothing if an agent is already installed, if the flag or
-/// a config file was given, or if no user can answer.
-pub(super) fn prompt(args: &mut AgentInstallArgs, is_installed: bool) -> io::Result<()> {
-    let is_decided = is_installed || args.config.is_some() || !args.egress_allow.is_empty();
-    if !is_decided && !args.selector.dry_run && io::stdin().is_terminal() && io::stderr().is_terminal() {
-        print_stderr(
-            "Which destinations may this agent connect to? Example: db.corp:5432, 10.20.0.0/16\n\
-             Press Enter to allow all destinations, including services on this host.",
-        );
-        args.egress_allow = read_patterns(io::stdin().lock())?;
+/// Fills in `--egress-allow` from the user's answer, unless the flags, `--config` or the `existing` config file have
+/// decided. Fails if no user can answer.
+pub(super) fn require_choice(args: &mut AgentInstallArgs, existing: Option<&str>) -> anyhow::Result<()> {
+    let given = args.config.as_deref().map(warren_net::text_file::read);
+    // The next step reports a file that cannot be read.
+    let Ok(given) = given.transpose() else { return Ok(()) };
+    // The Debian package's file has only comments.
+    let is_installed = existing.is_some_and(|text| has_key(text, "gateways"));
+    let is_decided = is_installed
+        || args.site.egress_allow.iter().any(|pattern| !pattern.is_empty())
+        || args.site.app_host.is_some()
+        || given
+            .as_deref()
+            .into_iter()
+            .chain(existing)
+            .any(|text| has_key(text, "egress") || has_key(text, "app"));
+    if is_decided || args.selector.dry_run {
+        return Ok(());
     }
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Err(CliError::usage(EgressRules::CHOICE_ADVICE).into());
+    }
+    print_stderr(
+        "Which destinations may this agent connect to? Example: db.corp:5432, 10.20.0.0/16\n\
+         Enter * to allow all destinations, including services on this host.",
+    );
+    args.site.egress_allow = read_patterns(io::stdin().lock())?.iter().map(ToString::to_string).collect();
     Ok(())
+}
+
+/// Returns whether the YAML `text` sets `key`. Invalid text counts, because its error is the one to report.
+fn has_key(text: &str, key: &str) -> bool {
+    let is_set =
+        |value: &Value| !value.is_null() && value.as_object().is_none_or(|section| !section.is_empty());
+    settings::parse_mapping("config", text).map_or(true, |settings| settings.get(key).is_some_and(is_set))
 }
 
 /// Reads lines until one contains only valid patterns, separated by commas or spaces.
@@ -26,7 +50,8 @@ fn read_patterns(input: impl BufRead) -> io::Result<Vec<DestinationPattern>> {
     for line in input.lines() {
         let line = line?;
         let words = line.split([',', ' ', '\t']).filter(|word| !word.is_empty());
-        match words.map(str::parse::<DestinationPattern>).collect() {
+        match words.map(str::parse::<DestinationPattern>).collect::<Result<Vec<_>, _>>() {
+            Ok(patterns) if patterns.is_empty() => print_stderr("Enter at least one destination, or *."),
             Ok(patterns) => return Ok(patterns),
             Err(error) => print_stderr(format_args!("{error}\nEnter the destinations again.")),
         }
@@ -45,7 +70,7 @@ mod tests {
             patterns,
             ["db.corp:5432".parse::<DestinationPattern>().unwrap(), "10.0.0.0/8".parse().unwrap()]
         );
-        assert!(read_patterns(&b"\n"[..]).unwrap().is_empty());
+        assert!(read_patterns(&b"\n"[..]).is_err());
         assert!(read_patterns(&b"db.corp:port\n"[..]).is_err());
     }
 }

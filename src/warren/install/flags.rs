@@ -4,7 +4,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand, ValueEnum};
-use warren_core::{destination::DestinationPattern, id::Name};
+use warren_core::id::Name;
 
 use crate::{serve::SiteArgs, value_parsers::parse_timeout};
 
@@ -27,8 +27,8 @@ pub(crate) enum AgentServiceCommand {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  warren agent install --gateway https://gateway.example.com --token @site-1.jwt
-  warren agent install --gateway https://gateway.example.com --token @/dev/stdin < site-1.jwt
+  warren agent install --gateway https://gateway.example.com --token @site-1.jwt --egress-allow db.corp:5432
+  warren agent install --gateway https://gateway.example.com --token @/dev/stdin --egress-allow '*' < site-1.jwt
   warren agent install --gateway https://gateway.example.com --token @site-1.jwt --dry-run
   warren agent install
 
@@ -44,9 +44,6 @@ pub(crate) struct AgentInstallArgs {
     /// YAML file with additional settings, such as an egress policy; flags take precedence
     #[arg(long, env = "WARREN_CONFIG", value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
-    /// Allow the agent to connect only to this destination, such as db.corp:5432 or 10.20.0.0/16 (repeatable) [default: prompt on a terminal, otherwise allow all]
-    #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
-    pub(super) egress_allow: Vec<DestinationPattern>,
     /// Install the service without starting it
     #[arg(long)]
     pub(super) no_start: bool,

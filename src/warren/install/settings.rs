@@ -159,10 +159,10 @@ fn apply_flags(incoming: &mut Map<String, Value>, args: &AgentInstallArgs, old: 
             incoming.insert(key.to_owned(), items.clone().into());
         }
     }
-    if !args.egress_allow.is_empty() {
+    if args.site.egress_allow.iter().any(|pattern| !pattern.is_empty()) {
         let current = incoming.get("egress").or_else(|| old.get("egress"));
         let mut egress = current.and_then(Value::as_object).cloned().unwrap_or_default();
-        egress.insert("allow".to_owned(), args.egress_allow.iter().map(ToString::to_string).collect());
+        egress.insert("allow".to_owned(), args.site.egress_allow.clone().into());
         incoming.insert("egress".to_owned(), egress.into());
     }
     let port = args.site.app_port.as_ref();

@@ -66,7 +66,7 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
         return Err(CliError::usage("--service-manager is not supported on Windows").into());
     }
     let existing = read_text(&paths.config())?;
-    egress::prompt(&mut args, existing.is_some())?;
+    egress::require_choice(&mut args, existing.as_deref())?;
     let settings = settings::merge_settings(&paths, &args, existing.as_deref())?;
     if args.re_enroll {
         let message = "--re-enroll is not supported on Windows; run `warren agent uninstall --purge`, then install again";

@@ -215,6 +215,7 @@ fn overrides(args: &AgentArgs) -> ConfigOverrides {
         log_format: args.log.format.clone(),
         otlp: args.otlp.overrides(),
         pod: args.pod.clone(),
+        require_egress_policy: args.require_egress_policy,
         ..site_overrides(&args.site)
     }
 }
@@ -252,6 +253,7 @@ fn site_overrides(site: &SiteArgs) -> ConfigOverrides {
         token: site.token.clone().map(RegistrationToken::from),
         name: site.name.clone(),
         labels: site.labels.iter().filter(|label| !label.is_empty()).cloned().collect(),
+        egress_allow: site.egress_allow.iter().filter(|pattern| !pattern.is_empty()).cloned().collect(),
         source_addresses: site
             .source_addresses
             .iter()

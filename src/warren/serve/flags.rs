@@ -192,6 +192,9 @@ pub(crate) struct AgentArgs {
     /// Path of a JSON status file that exists only while the agent is ready. Fields: {"id","group","peer","metrics"}
     #[arg(long, env = "WARREN_READY_FILE", value_name = "FILE", help_heading = "Runtime")]
     pub(super) ready_file: Option<PathBuf>,
+    /// Refuse to start without an egress policy or a quick-start target (set in the container image)
+    #[arg(long, env = "WARREN_REQUIRE_EGRESS_POLICY", hide = true)]
+    pub(super) require_egress_policy: bool,
     /// Exit immediately when stdin is closed, such as when the parent process exits
     #[arg(long, hide = true)]
     pub(super) stop_with_stdin: bool,

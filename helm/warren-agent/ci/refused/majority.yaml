@@ -2,3 +2,4 @@
 gateways: [https://gateway.example.com]
 replicas: 3
 podDisruptionBudget: {maxUnavailable: 2}
+config: {egress: {allow: ["db.corp:5432"]}}

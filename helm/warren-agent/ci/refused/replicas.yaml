@@ -1,3 +1,4 @@
 # refused: replicas
 gateways: [https://gateway.example.com]
 replicas: three
+config: {egress: {allow: ["db.corp:5432"]}}

@@ -1,3 +1,3 @@
 # refused: data_dir
 gateways: [https://gateway.example.com]
-config: {data_dir: /tmp}
+config: {data_dir: /tmp, egress: {allow: ["*"]}}

@@ -142,6 +142,10 @@ fn read_config(
         ignored_keys: Vec::new(),
         source,
     };
+    allow_only_quick_start_target(&mut config);
+    if config.source.overrides.require_egress_policy && config.reloadable.egress.is_empty() {
+        root.report("egress.allow", EgressRules::CHOICE_ADVICE);
+    }
     if let Some(section) = &config.kubernetes {
         config.kubernetes_api = Some(section.api());
     }
@@ -158,6 +162,20 @@ fn read_config(
     limits.finish();
     root.finish();
     config
+}
+
+/// Limits a quick-start agent to its own target, unless the site has written an egress policy.
+fn allow_only_quick_start_target(config: &mut AgentConfig) {
+    let reloadable = &mut config.reloadable;
+    let Some(app) = config.app.as_ref().filter(|_| reloadable.egress.is_empty()) else { return };
+    match app.target.to_string().parse() {
+        Ok(pattern) => reloadable.egress.allow.push(pattern),
+        Err(_) => reloadable.egress.deny.extend("*".parse().ok()),
+    }
+    // Peers are still dialed at any port, as they are without a policy.
+    if reloadable.allowed_peers.is_empty() {
+        reloadable.allowed_peers.extend("*".parse().ok());
+    }
 }
 
 fn read_reloadable(
@@ -430,6 +448,12 @@ fn apply_overrides(root: &mut Map<String, Value>, overrides: &ConfigOverrides, p
             problems.mark_overridden(key);
             root.insert(key.to_owned(), items.clone().into());
         }
+    }
+    if !overrides.egress_allow.is_empty()
+        && let Value::Object(egress) = root.entry("egress").or_insert_with(|| Value::Object(Map::new()))
+    {
+        problems.mark_overridden("egress.allow");
+        egress.insert("allow".to_owned(), overrides.egress_allow.clone().into());
     }
     if let Some(tunnels) = &overrides.tunnels {
         root.insert("tunnels".to_owned(), number_or_text(tunnels));

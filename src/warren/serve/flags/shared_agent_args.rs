@@ -60,6 +60,9 @@ pub(crate) struct SiteArgs {
     /// Label by which resources can select this agent (repeatable)
     #[arg(long = "label", env = "WARREN_LABELS", value_name = "KEY=VALUE", value_delimiter = ',')]
     pub(crate) labels: Vec<String>,
+    /// Destination that the agent may connect to, such as db.corp:5432, 10.20.0.0/16 or * for all (repeatable); the installer asks if it is missing
+    #[arg(long, env = "WARREN_EGRESS_ALLOW", value_name = "PATTERN", value_delimiter = ',')]
+    pub(crate) egress_allow: Vec<String>,
     /// Local address of connections to targets; give at most one per address family [default: chosen by the system]
     #[arg(long = "source-address", env = "WARREN_SOURCE_ADDRESS", value_name = "IP", value_delimiter = ',')]
     pub(crate) source_addresses: Vec<String>,

@@ -1,0 +1,2 @@
+# refused: config.egress is required
+gateways: [https://gateway.example.com]
