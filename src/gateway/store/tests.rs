@@ -568,7 +568,7 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
     store.callers().update(&less).await.unwrap();
     assert_eq!(store.callers().get_by_token(&[2; 32]).await.unwrap().as_ref(), Some(&less));
     let good_now = store.callers().filter_valid_tokens(&hashes, NOW).await.unwrap();
-    assert_eq!((&good_now[&[2; 32]], good_now[&[9; 32]].len()), (&less.allow, 0));
+    assert_eq!((&good_now[&[2; 32]], good_now[&[9; 32]].0.len()), (&(less.allow, less.expires_s), 0));
     store.callers().update(&lasting).await.unwrap();
 
     // The name of an expired caller is free, and a replaced token is invalid.

@@ -121,7 +121,7 @@ impl RevocationTracker {
         let mut invalid = Vec::new();
         for (hash, token) in hashes.iter().zip(tokens) {
             match valid.get(hash) {
-                Some(grants) => update_grants(&token, grants),
+                Some((grants, expires_s)) => update_caller(&token, grants, *expires_s),
                 None => {
                     self.revoke(&token, Denial::TokenRevoked);
                     invalid.push(token.principal());
@@ -169,11 +169,13 @@ impl RevocationTracker {
     }
 }
 
-fn update_grants(token: &Credential, current: &[ResourceGrant]) {
+/// Applies a caller's current grants and lifetime. Those of a user's token never change.
+fn update_caller(token: &Credential, grants: &[ResourceGrant], expires_s: Option<u64>) {
     let principal = token.principal();
-    if matches!(&principal.permissions, CallerPermissions::Explicit(known) if **known != *current) {
-        let permissions = CallerPermissions::Explicit(current.into());
-        let principal = Arc::new(Principal { permissions, ..Principal::clone(&principal) });
+    if matches!(&principal.permissions, CallerPermissions::Explicit(known) if **known != *grants || principal.expires_s != expires_s)
+    {
+        let permissions = CallerPermissions::Explicit(grants.into());
+        let principal = Arc::new(Principal { permissions, expires_s, ..Principal::clone(&principal) });
         token.update(CallerState { principal, ended: None });
     }
 }
@@ -185,6 +187,15 @@ mod tests {
         sessions::ResourceKey,
         testing::{name, test_group_id},
     };
+
+    #[test]
+    fn open_sessions_follow_a_changed_lifetime() {
+        let key = ResourceKey { group: test_group_id(), resource: name("db") };
+        let token =
+            Credential::new(Principal { expires_s: Some(5), ..Principal::for_resource("etl".into(), &key) });
+        update_caller(&token, &[ResourceGrant { group: key.group, resource: Some(key.resource) }], Some(9));
+        assert_eq!(token.principal().expires_s, Some(9));
+    }
 
     #[test]
     fn renewable_credential_ends_with_the_token_that_it_follows_last() {

@@ -159,8 +159,8 @@ impl CallerRepository<'_> {
             .await
     }
 
-    /// Returns those of `hashes` that belong to an unexpired token. A caller's hash maps to its grants, and a
-    /// user's hash to an empty list.
+    /// Returns those of `hashes` that belong to an unexpired token. Each maps to its grants, of which a user has
+    /// none, and to its expiration time in Unix seconds.
     ///
     /// # Errors
     ///
@@ -169,25 +169,32 @@ impl CallerRepository<'_> {
         self,
         hashes: &[[u8; 32]],
         now_s: u64,
-    ) -> Result<BTreeMap<[u8; 32], Vec<ResourceGrant>>> {
+    ) -> Result<BTreeMap<[u8; 32], (Vec<ResourceGrant>, Option<u64>)>> {
         let mut valid = BTreeMap::new();
         for chunk in hashes.chunks(MAX_HASHES_PER_QUERY) {
             let placeholders: Vec<_> = (2..chunk.len() + 2).map(|index| format!("${index}")).collect();
             let placeholders = placeholders.join(", ");
             let query = format!(
-                "SELECT token_hash, allowed_resources FROM callers WHERE token_hash IN ({placeholders}) AND (expires_s IS NULL OR expires_s > $1) \
-                 UNION ALL SELECT token_hash, '' AS allowed_resources FROM users WHERE token_hash IN ({placeholders}) \
+                "SELECT token_hash, allowed_resources, expires_s FROM callers WHERE token_hash IN ({placeholders}) AND (expires_s IS NULL OR expires_s > $1) \
+                 UNION ALL SELECT token_hash, '' AS allowed_resources, expires_s FROM users WHERE token_hash IN ({placeholders}) \
                  AND (expires_s IS NULL OR expires_s > $1) \
-                 UNION ALL SELECT previous_token_hash AS token_hash, '' AS allowed_resources FROM users WHERE previous_token_hash IN ({placeholders}) \
+                 UNION ALL SELECT previous_token_hash AS token_hash, '' AS allowed_resources, previous_expires_s FROM users WHERE previous_token_hash IN ({placeholders}) \
                  AND previous_expires_s > $1 \
-                 UNION ALL SELECT s.token_hash, '' AS allowed_resources FROM console_sessions s JOIN users u ON u.id = s.user_id \
+                 UNION ALL SELECT s.token_hash, '' AS allowed_resources, s.expires_s FROM console_sessions s JOIN users u ON u.id = s.user_id \
                  WHERE s.token_hash IN ({placeholders}) AND s.expires_s > $1 AND (u.sso_subject IS NOT NULL \
                  OR s.parent_hash = u.token_hash OR (s.parent_hash = u.previous_token_hash AND u.previous_expires_s > $1))"
             );
             let query =
                 chunk.iter().fold(sql("check tokens", query).bind(now_s), |query, hash| query.bind(hash));
             valid.extend(
-                query.fetch_all(self.db, |row| Ok((row.hash("token_hash")?, grants_from_row(row)?))).await?,
+                query
+                    .fetch_all(self.db, |row| {
+                        Ok((
+                            row.hash("token_hash")?,
+                            (grants_from_row(row)?, row.number_optional("expires_s")?),
+                        ))
+                    })
+                    .await?,
             );
         }
         valid.retain(|hash, _| !self.db.journal().is_revoked(&Credential::Token(*hash), now_s));

@@ -61,7 +61,7 @@ async fn list_access(fixture: &TestStore, now_s: u64) -> Vec<String> {
     // Later tokens have higher numbers, and a restore loses them.
     let hashes: Vec<_> = (1..100).map(|byte| [byte; 32]).collect();
     let mut access = Vec::new();
-    for (hash, grants) in store.callers().filter_valid_tokens(&hashes, now_s).await.unwrap() {
+    for (hash, (grants, _)) in store.callers().filter_valid_tokens(&hashes, now_s).await.unwrap() {
         access.push(format!("token {} {grants:?}", hash[0]));
     }
     for (_, port) in store.dedicated_ports().list_held(None).await.unwrap() {
