@@ -3587,7 +3587,7 @@ pub struct ResourceView {
     /// `allowed_networks` (`networks`). With `auto`, a port that needs no token is open only on a loopback address.
     #[prost(enumeration = "CallerAccess", tag = "9")]
     pub callers: i32,
-    /// The CIDR ranges that can connect to the resource's port. Empty if there is no restriction.
+    /// The CIDR ranges from which callers can connect, at every entry point. Empty if there is no restriction.
     #[prost(string, repeated, tag = "10")]
     pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The load balancing policy.
@@ -3833,10 +3833,12 @@ pub struct UpdateResourceRequest {
     /// Send the client address to the target in a PROXY protocol v2 header.
     #[prost(bool, optional, tag = "11")]
     pub proxy_protocol: ::core::option::Option<bool>,
-    /// Who can connect to the resource's port. Setting `auto`, `open` or `token` clears `allowed_networks`.
+    /// Who can connect to the resource's port. Setting `auto`, `open` or `token` clears `allowed_networks`, unless
+    /// the request has `token` and new networks.
     #[prost(enumeration = "CallerAccess", tag = "12")]
     pub callers: i32,
-    /// Replaces the allowed networks and sets `callers` to `networks`. Over REST, an empty list is an error unless
+    /// Replaces the allowed networks, and sets `callers` to `networks` unless the request sets it to `token`.
+    /// Over REST, an empty list is an error unless
     /// `callers` is set. Over gRPC, it changes nothing.
     #[prost(string, repeated, tag = "13")]
     pub allowed_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
