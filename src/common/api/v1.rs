@@ -4129,9 +4129,9 @@ pub struct Customer {
     /// Names of the customer's groups.
     #[prost(string, repeated, tag = "4")]
     pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The limit of each quota, by name, whether it is set for this customer or inherited from the gateway.
-    #[prost(map = "string, uint64", tag = "5")]
-    pub quotas: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
+    /// The limit of each quota, whether it is set for this customer or inherited from the gateway.
+    #[prost(message, repeated, tag = "5")]
+    pub quotas: ::prost::alloc::vec::Vec<QuotaLimit>,
     /// A name to show to users. Empty if there is none.
     #[prost(string, tag = "70")]
     pub display_name: ::prost::alloc::string::String,
@@ -4144,6 +4144,16 @@ pub struct Customer {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+}
+/// The limit of one of a customer's quotas.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QuotaLimit {
+    /// The quota's name, such as `sessions` or `callers`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The most that the customer may use.
+    #[prost(uint64, tag = "2")]
+    pub limit: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateCustomerRequest {
@@ -4204,9 +4214,9 @@ pub struct UpdateCustomerRequest {
     /// Customer name or ID.
     #[prost(string, tag = "1")]
     pub customer: ::prost::alloc::string::String,
-    /// Limits to set for this customer, by the quota's name. 0 restores the gateway's limit, and omitted quotas are kept.
-    #[prost(map = "string, uint64", tag = "2")]
-    pub quotas: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
+    /// Limits to set for this customer. 0 restores the gateway's limit, and omitted quotas are kept.
+    #[prost(message, repeated, tag = "2")]
+    pub quotas: ::prost::alloc::vec::Vec<QuotaLimit>,
     /// A name to show to users, up to 128 characters. An empty string removes it.
     #[prost(string, optional, tag = "70")]
     pub display_name: ::core::option::Option<::prost::alloc::string::String>,

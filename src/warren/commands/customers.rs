@@ -75,7 +75,7 @@ pub(crate) async fn run(command: ApiCommand<CustomersCommand>, format: OutputFor
         CustomersCommand::Update { customer, metadata, quotas } => {
             let request = v1::UpdateCustomerRequest {
                 customer,
-                quotas: quotas.into_iter().collect(),
+                quotas: quotas.into_iter().map(|(name, limit)| v1::QuotaLimit { name, limit }).collect(),
                 labels: metadata.labels(),
                 display_name: metadata.display_name,
                 external_id: metadata.external_id,

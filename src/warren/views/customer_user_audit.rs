@@ -70,7 +70,7 @@ impl From<v1::Customer> for CustomerView {
             name,
             metadata,
             groups,
-            quotas: quotas.into_iter().collect(),
+            quotas: quotas.into_iter().map(|quota| (quota.name, quota.limit)).collect(),
             created: DisplayTime::from(create_time),
         }
     }

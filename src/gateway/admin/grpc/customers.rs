@@ -1,14 +1,13 @@
 //! The `Customers` service: manages the tenants that own groups.
 
-use std::collections::HashMap;
-
 use rand::Rng;
 use tonic::{Request, Response};
 use warren_api::{
     time,
     v1::{
         CreateCustomerRequest, Customer, DeleteCustomerRequest, DeleteCustomerResponse, GetCustomerRequest,
-        ListCustomersRequest, ListCustomersResponse, UpdateCustomerRequest, customers_server::Customers,
+        ListCustomersRequest, ListCustomersResponse, QuotaLimit, UpdateCustomerRequest,
+        customers_server::Customers,
     },
 };
 use warren_core::{
@@ -106,9 +105,9 @@ impl Customers for AdminServices {
     }
 }
 
-fn parse_quotas(limits: &HashMap<String, u64>) -> Result<Quotas, Problem> {
+fn parse_quotas(limits: &[QuotaLimit]) -> Result<Quotas, Problem> {
     let mut quotas = Quotas::default();
-    for (name, limit) in limits {
+    for QuotaLimit { name, limit } in limits {
         if *limit > MAX_LIMIT {
             return Err(Problem::invalid_field("quotas", format!("a limit must be at most {MAX_LIMIT}")));
         }
@@ -127,7 +126,10 @@ fn customer_to_proto(api: &ScopedApi, customer: CustomerRecord, groups: &[GroupR
         groups: owned.map(|group| group.name.to_string()).collect(),
         quotas: Quota::ALL
             .iter()
-            .map(|quota| (quota.to_string(), customer.quotas.limit(*quota, &defaults)))
+            .map(|quota| QuotaLimit {
+                name: quota.to_string(),
+                limit: customer.quotas.limit(*quota, &defaults),
+            })
             .collect(),
         display_name: customer.metadata.display_name,
         external_id: customer.metadata.external_id,
