@@ -24,7 +24,7 @@ use crate::logins_postgres::{PASSWORD, PostgresFixture};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// `warren connect` as a background job, with a proxy and a token file.
-struct ConnectJob {
+pub(super) struct ConnectJob {
     process: Process,
     ready: Value,
     token_file: PathBuf,
@@ -32,7 +32,7 @@ struct ConnectJob {
 
 impl ConnectJob {
     /// Forwards `resources`, which are names within the site's group, through the gateway at `url`.
-    fn start(site: &Site, url: &str, token: &str, resources: &[&str]) -> Self {
+    pub(super) fn start(site: &Site, url: &str, token: &str, resources: &[&str]) -> Self {
         let token_file = site.path("connect.token");
         fs::write(&token_file, token).unwrap();
         let (ca, source) = (site.ca_path(), format!("@{}", token_file.display()));
@@ -47,7 +47,7 @@ impl ConnectJob {
         Self { process, ready, token_file }
     }
 
-    fn port(&self, index: usize) -> SocketAddr {
+    pub(super) fn port(&self, index: usize) -> SocketAddr {
         self.ready["endpoints"][index]["listen"].as_str().unwrap().parse().unwrap()
     }
 

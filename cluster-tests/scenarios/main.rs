@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod access_choice;
+mod access_removal;
+mod account_limits;
 mod address_change;
 mod address_families;
 mod admin_state;
@@ -45,6 +47,7 @@ mod gateway_restart;
 mod generated_clients;
 mod group_isolation;
 mod health_checks;
+mod hostile_customer;
 mod hostile_gateway;
 mod hostname_routing;
 mod http_pooling;
@@ -104,6 +107,8 @@ mod sealing;
 mod secret_policy;
 mod service_accounts;
 mod session_resumption;
+mod site_audit_log;
+mod site_pause;
 mod slow_disks;
 mod slow_reader;
 mod sso;

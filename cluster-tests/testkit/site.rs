@@ -278,7 +278,8 @@ impl Site {
 
     /// Creates a registration token for `group`.
     pub fn create_token_for(&self, group: &str, extra_args: &[&str]) -> String {
-        let mut args = vec!["tokens", "create", "--group", group, "--org-only"];
+        let mut args = vec!["tokens", "create", "--group", group];
+        args.extend((!group.contains('/')).then_some("--org-only"));
         args.extend(extra_args);
         string_field(&self.run_json(&args), "token")
     }
