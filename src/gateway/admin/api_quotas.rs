@@ -23,6 +23,8 @@ use crate::method_table::MethodSpec;
 const REQUEST_BURST_S: f64 = 10.0;
 /// How long a request waits for one of its tenant's earlier requests to finish.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Requests that only remove access may use this multiple of the audit quota. Some of them can be repeated without end.
+const REMOVAL_AUDIT_FACTOR: f64 = 2.0;
 const DAY_S: f64 = 86_400.0;
 
 /// Cheap to clone.
@@ -63,14 +65,14 @@ impl ApiQuotas {
     /// # Errors
     ///
     /// Fails if the tenant has sent too many requests, has too many in progress for too long, or has written too much
-    /// to the audit log. The last does not keep it from taking access away.
+    /// to the audit log. Requests that only remove access have a reserve beyond that quota.
     pub(crate) async fn admit(
         &self,
         tenant: Option<Tenant>,
         spec: &MethodSpec,
     ) -> Result<ApiPermit, QuotaExceeded> {
         let Some(tenant) = tenant else { return Ok(ApiPermit::default()) };
-        let slots = self.count_request(tenant, spec.is_mutating && !spec.removes_access, Instant::now())?;
+        let slots = self.count_request(tenant, spec, Instant::now())?;
         let Ok(Ok(permit)) = timeout(QUEUE_TIMEOUT, slots.acquire_owned()).await else {
             return Err(self.exceeded(tenant, Quota::ApiConcurrentRequests));
         };
@@ -87,7 +89,7 @@ impl ApiQuotas {
     fn count_request(
         &self,
         tenant: Tenant,
-        needs_audit_room: bool,
+        spec: &MethodSpec,
         now: Instant,
     ) -> Result<Arc<Semaphore>, QuotaExceeded> {
         let mut all = self.usage.lock();
@@ -99,7 +101,8 @@ impl ApiQuotas {
         }
         *requests += 1.0;
         let per_day = self.limit(tenant, Quota::AuditBytesPerDay);
-        if needs_audit_room && *usage.audit_bytes.drain(per_day / DAY_S, now) >= per_day {
+        let allowed = if spec.removes_access { per_day * REMOVAL_AUDIT_FACTOR } else { per_day };
+        if spec.is_mutating && *usage.audit_bytes.drain(per_day / DAY_S, now) >= allowed {
             return Err(self.exceeded(tenant, Quota::AuditBytesPerDay));
         }
         let limit = self.registry.quotas().limit(tenant, Quota::ApiConcurrentRequests);
@@ -142,8 +145,9 @@ mod tests {
     fn request_rate_is_limited_for_each_tenant() {
         let quotas = ApiQuotas::new(Registry::default());
         let start = Instant::now();
+        let spec = find_spec("Groups/List").unwrap();
         let admitted =
-            |tenant, now| (0..5_000).filter(|_| quotas.count_request(tenant, false, now).is_ok()).count();
+            |tenant, now| (0..5_000).filter(|_| quotas.count_request(tenant, spec, now).is_ok()).count();
         assert_eq!(admitted(customer(1), start), 1_000);
         assert_eq!(admitted(customer(2), start), 1_000);
         assert_eq!(admitted(customer(1), start + Duration::from_secs(1)), 100);
@@ -170,5 +174,8 @@ mod tests {
         for method in ["Config/Get", "Locks/Create", "Callers/Delete", "Agents/Revoke"] {
             assert!(admit(method).await.is_ok(), "{method}");
         }
+        quotas.charge_audit_entry(customer(1), 100 << 20);
+        assert_eq!(admit("Locks/Create").await.unwrap_err().quota, Quota::AuditBytesPerDay);
+        assert!(admit("Config/Get").await.is_ok());
     }
 }

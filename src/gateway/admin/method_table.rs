@@ -21,7 +21,7 @@ pub(super) struct MethodSpec {
     pub(super) counts_sessions: bool,
     /// Whether the method can change state.
     pub(super) is_mutating: bool,
-    /// Whether the method only takes access away, so that a full audit quota must not refuse it.
+    /// Whether the method only takes access away, which lets it exceed the audit quota by a reserve.
     pub(super) removes_access: bool,
 }
 
