@@ -45,7 +45,7 @@ pub struct Secret {
     observer: SecretObserver,
 }
 
-/// Is told about every release of a secret, and every refusal. Cheap to clone.
+/// A callback for every release of a secret, and every refusal. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct SecretObserver(pub(crate) Option<Arc<ObserverFn>>);
 

@@ -197,7 +197,8 @@ impl PauseTask {
         let dir = self.data_dir.clone();
         let storing = spawn_blocking(move || {
             let stored = state.store(&dir);
-            // A request to pause stands in for the state that was not stored. One to resume must not outlive a later pause.
+            // If storing failed, keep a pause request, so that a restart pauses again. Never keep a resume request,
+            // which would end a later pause.
             let done = request.filter(|request| stored.is_ok() || *request == PauseRequest::Resume);
             done.map_or(Ok(()), |request| remove_if_present(&request.path(&dir))).and(stored)
         });

@@ -116,7 +116,7 @@ id!(
     WebhookId, "whk", "a webhook"
 );
 
-/// Whoever a gateway's shared capacity is charged to: a customer, or a group that has no customer.
+/// The unit that a gateway's shared capacity is charged to: a customer, or a group that has no customer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Tenant {
     Customer(CustomerId),

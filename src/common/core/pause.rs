@@ -77,11 +77,6 @@ impl PauseLedger {
         &self.notice
     }
 
-    /// Returns the pauses that have ended for this agent only.
-    pub fn dismissed(&self) -> impl Iterator<Item = &Pause> {
-        self.dismissed.iter()
-    }
-
     /// Begins a pause that only `key` ends, even if others apply: their keys may be the cloud's or already published, and
     /// another agent may have dismissed them.
     pub fn pause(&mut self, agent: &str, nonce: String, key: String) {
@@ -197,7 +192,7 @@ mod tests {
         second.resume(|_| Some("another site's key".to_owned()));
         learn(&mut second, &first);
         learn(&mut first, &second);
-        assert!(second.current().is_none() && second.dismissed().count() == 1);
+        assert!(second.current().is_none() && second.dismissed.len() == 1);
         assert!(first.current().is_some());
 
         for number in 0..2 * MAX_OWN {

@@ -35,7 +35,7 @@ pub struct AppenderOptions {
     pub rotation: LogRotation,
     /// The capacity of the queue, in lines.
     pub queue_capacity: usize,
-    /// Is told what has happened to some number of lines.
+    /// Records the result of a number of lines in a metric.
     pub count: fn(LineResult, u64),
     /// Appends the marker for lost lines, including its newline. It may append nothing.
     pub format_gap: fn(&Gap, &mut Vec<u8>),

@@ -1,4 +1,4 @@
-//! Runs API requests on threads of their own, so that no request can delay the sessions.
+//! Runs API requests on threads of their own, so that no request can block the threads that move data.
 //!
 //! Only the polling moves. Sockets, timers and spawned tasks still belong to the gateway's runtime, so a listener that
 //! a request opens is served by the threads that move data.
@@ -92,7 +92,7 @@ pub(crate) async fn middleware(State(threads): State<ApiThreads>, request: Reque
     }
 }
 
-/// Whoever awaits a task keeps the threads alive and has not canceled it, so it can only have failed by a panic.
+/// A task that is being awaited has not been canceled, and its threads are alive, so it can only have failed by a panic.
 fn resume_panic<T>(result: Result<T, JoinError>) -> T {
     result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }

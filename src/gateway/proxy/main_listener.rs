@@ -532,7 +532,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_unauthenticated_connections_time_out() {
-        let (pool, connection_permits) = (Pool::new(9), ConnectionPermits::new(9));
+        let pool = Pool::new(9);
+        let connection_permits = ConnectionPermits::new(9);
         let started = tokio::time::Instant::now();
         assert_eq!(
             disconnect_reason(&pool, &connection_permits, client(false)).await,
@@ -549,7 +550,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn authenticated_and_unauthenticated_connections_have_separate_limits() {
-        let (pool, connection_permits) = (Pool::new(1), ConnectionPermits::new(1));
+        let pool = Pool::new(1);
+        let connection_permits = ConnectionPermits::new(1);
         let outcomes = tokio::join!(
             disconnect_reason(&pool, &connection_permits, client(true)),
             disconnect_reason(&pool, &connection_permits, authenticated_client()),

@@ -142,12 +142,12 @@ impl Tenant {
                 .find(|known| known.id.to_string() == self.ids.webhook)
                 .map(|known| (known.url, known.secret, known.paused)),
         );
-        let people = (
+        let principals = (
             store.users().list().await.unwrap(),
             store.callers().list().await.unwrap(),
             store.locks().list().await.unwrap(),
         );
-        format!("{own:?}{all:?}{people:?}{:?}", self.site.authors())
+        format!("{own:?}{all:?}{principals:?}{:?}", self.site.authors())
     }
 }
 
