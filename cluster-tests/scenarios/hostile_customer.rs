@@ -87,7 +87,9 @@ fn generate_requests(site: &Site, token: &str, pool: &[String]) -> String {
 #[ignore = "needs curl"]
 fn hostile_customer_cannot_affect_another() {
     require(&[Requirement::Program("curl")]);
-    let mut site = Site::builder().gateway_config("limits: {sessions: 64}\n").start();
+    // The requests must reach their handlers, which need many times the CPU time in an unoptimized build.
+    let config = "{limits: {sessions: 64}, quotas: {api_cpu_ms_per_second: 10000}}";
+    let mut site = Site::builder().gateway_config(config).start();
     let victim = add_customer(&mut site, "good", &target::greeter("good").to_string());
     let own = add_customer(&mut site, "evil", &target::echo().to_string());
     let [victim_port, own_port] =

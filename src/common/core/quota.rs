@@ -54,6 +54,7 @@ quotas! {
     ConfigBytes "config_bytes" = 24 << 20, "bytes of configs and their history";
     AuditBytesPerDay "audit_bytes_per_day" = 64 << 20, "bytes of audit entries per day and gateway";
     ApiRequestsPerSecond "api_requests_per_second" = 100, "API requests per second and gateway";
+    ApiCpuMsPerSecond "api_cpu_ms_per_second" = 50, "ms of CPU time for API requests per second and gateway";
     ApiConcurrentRequests "api_concurrent_requests" = 8, "concurrent API requests per gateway";
 }
 

@@ -3,7 +3,7 @@
 //! Only the polling moves. Sockets, timers and spawned tasks still belong to the gateway's runtime, so a listener that
 //! a request opens is served by the threads that move data.
 
-use std::{cell::Cell, future::poll_fn, io, pin::pin, sync::Arc};
+use std::{future::poll_fn, io, pin::pin, sync::Arc};
 
 use axum::{
     extract::{Request, State},
@@ -16,11 +16,9 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-const THREADS: usize = 2;
+use crate::request_account::RequestAccount;
 
-thread_local! {
-    static IS_API_THREAD: Cell<bool> = const { Cell::new(false) };
-}
+const THREADS: usize = 2;
 
 /// Cheap to clone. The threads exit when the last clone is dropped.
 #[derive(Debug, Clone)]
@@ -37,19 +35,16 @@ impl ApiThreads {
     ///
     /// Fails if the operating system refuses.
     pub fn start() -> io::Result<Self> {
-        let mut builder = Builder::new_multi_thread();
-        let runtime = builder
-            .worker_threads(THREADS)
-            .thread_name("warren-api")
-            .on_thread_start(|| IS_API_THREAD.set(true))
-            .build()?;
+        let runtime =
+            Builder::new_multi_thread().worker_threads(THREADS).thread_name("warren-api").build()?;
         let handle = runtime.handle().clone();
         Ok(Self(Arc::new(Executor(Some(runtime), handle))))
     }
 
-    /// Runs `work` on these threads. Dropping the returned future cancels it.
-    pub(crate) async fn run<T: Send + 'static>(
+    /// Runs `work` on these threads, at the expense of `account`. Dropping the returned future cancels it.
+    async fn run<T: Send + 'static>(
         &self,
+        account: RequestAccount,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, JoinError> {
         let gateway = Handle::current();
@@ -57,20 +52,22 @@ impl ApiThreads {
             let mut work = pin!(work);
             poll_fn(|context| {
                 let _entered = gateway.enter();
-                work.as_mut().poll(context)
+                account.run(|| work.as_mut().poll(context))
             })
             .await
         }))
         .await
     }
 
-    /// Like [`Self::run`], but only the shutdown of the gateway's runtime cancels `work`.
+    /// Runs `work` on these threads, as part of the current request. Only the shutdown of the gateway's runtime cancels
+    /// it.
     pub(crate) fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
         let threads = self.clone();
-        tokio::spawn(async move { resume_panic(threads.run(work).await) })
+        let account = RequestAccount::current().unwrap_or_default();
+        tokio::spawn(async move { resume_panic(threads.run(account, work).await) })
     }
 }
 
@@ -83,13 +80,9 @@ impl Drop for Executor {
     }
 }
 
-/// Middleware that moves a request to the API's threads, unless it is already there.
+/// Middleware that starts a request on the API's threads, with an account of its own.
 pub(crate) async fn middleware(State(threads): State<ApiThreads>, request: Request, next: Next) -> Response {
-    if IS_API_THREAD.get() {
-        next.run(request).await
-    } else {
-        resume_panic(threads.run(next.run(request)).await)
-    }
+    resume_panic(threads.run(RequestAccount::default(), next.run(request)).await)
 }
 
 /// A task that is being awaited has not been canceled, and its threads are alive, so it can only have failed by a panic.
@@ -112,6 +105,6 @@ mod tests {
             tokio::spawn(async move { sender.send(std::thread::current().id()) });
             receiver.recv().unwrap()
         };
-        assert_eq!(ApiThreads::start().unwrap().run(work).await.unwrap(), gateway_thread);
+        assert_eq!(ApiThreads::start().unwrap().spawn(work).await.unwrap(), gateway_thread);
     }
 }

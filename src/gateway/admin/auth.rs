@@ -22,7 +22,8 @@ use warren_store::{
 };
 
 use crate::{
-    api_quotas::ApiPermit, audit::AuditDetails, error::Problem, method_table, preauth_limits::ApiState,
+    audit::AuditDetails, error::Problem, method_table, preauth_limits::ApiState,
+    request_account::RequestAccount,
 };
 
 /// Deadline for an authenticated request, including its body. It exceeds the timeout of any proposal.
@@ -95,13 +96,9 @@ async fn authorize_and_serve(
     match authorized {
         Ok(user) => {
             client.auth_state.mark_authenticated(user.scope.tenant());
-            if request.extensions().get::<ApiPermit>().is_none() {
-                match admit(&state, &user, &method).await {
-                    Ok(permit) => _ = request.extensions_mut().insert(permit),
-                    Err(problem) => return error_response(problem),
-                }
+            if let Err(problem) = admit(&state, &user, &method).await {
+                return error_response(problem);
             }
-            let _permit = request.extensions().get::<ApiPermit>().cloned();
             request.extensions_mut().insert(Actor(user));
             let response = respond_with_timeout(REQUEST_TIMEOUT, next.run(request));
             match method_table::find_spec(&method).is_some_and(|spec| !spec.is_mutating) {
@@ -113,11 +110,16 @@ async fn authorize_and_serve(
     }
 }
 
-/// Charges a request to the user's tenant. Call this before reading the body, and add the result to the request's
-/// extensions.
-pub(super) async fn admit(state: &ApiState, user: &UserRecord, method: &str) -> Result<ApiPermit, Problem> {
-    let Some(spec) = method_table::find_spec(method) else { return Ok(ApiPermit::default()) };
-    Ok(state.quotas.admit(user.scope.tenant(), spec).await?)
+/// Charges the current request to the user's tenant, unless that has been done. Call this before reading the body.
+pub(super) async fn admit(state: &ApiState, user: &UserRecord, method: &str) -> Result<(), Problem> {
+    let account = RequestAccount::current().filter(|account| !account.has_permit());
+    let (Some(account), Some(tenant), Some(spec)) =
+        (account, user.scope.tenant(), method_table::find_spec(method))
+    else {
+        return Ok(());
+    };
+    account.set_permit(state.quotas.admit(tenant, spec).await?);
+    Ok(())
 }
 
 /// Serves a method that needs no API token. A registration token is in the body, so the body must be read

@@ -9,7 +9,6 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{
     sync::{Mutex as AsyncMutex, Semaphore},
-    task::spawn_blocking,
     time::timeout,
 };
 use tonic::Code;
@@ -17,7 +16,7 @@ use warren_core::id::Tenant;
 use warren_net::sampled;
 use warren_store::Scope;
 
-use crate::error::Problem;
+use crate::{error::Problem, request_account::run_blocking};
 
 /// Maximum number of documents in progress. Each can take seconds of CPU time and 200 MiB.
 const WORKERS: usize = 2;
@@ -49,12 +48,6 @@ impl DocumentWorkers {
         scope: &Scope,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        let (sender, result) = tokio::sync::oneshot::channel();
-        self.spawn(scope, Box::new(move || drop(sender.send(work())))).await?;
-        result.await.map_err(|_| Problem::new(Code::Internal, "internal", "failed to process the document"))
-    }
-
-    async fn spawn(&self, scope: &Scope, work: Box<dyn FnOnce() + Send>) -> Result<(), Problem> {
         let queue = self.queue_of(scope.tenant());
         let acquire = async { (queue.lock_owned().await, self.workers.clone().acquire_owned().await) };
         let Ok(permits) = timeout(QUEUE_TIMEOUT, acquire).await else {
@@ -63,11 +56,11 @@ impl DocumentWorkers {
             return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
         };
         // The thread keeps the permits, because it continues if the client disconnects.
-        spawn_blocking(move || {
-            work();
-            drop(permits);
+        let result = run_blocking(move || {
+            let _permits = permits;
+            work()
         });
-        Ok(())
+        result.await.map_err(|_| Problem::new(Code::Internal, "internal", "failed to process the document"))
     }
 
     fn queue_of(&self, tenant: Option<Tenant>) -> Arc<Queue> {

@@ -10,8 +10,8 @@ use warren_api::v1;
 use warren_store::audit_writer::{MAYBE_APPLIED_LINE, client_address, with_client_address};
 
 use crate::{
-    api::ScopedApi, api_quotas::ApiPermit, audit::AuditRecorder, auth::Actor, error::Problem,
-    framing::MAX_REQUEST_BYTES, peers::forward::FanoutContext, preauth_limits::ApiState,
+    api::ScopedApi, audit::AuditRecorder, auth::Actor, error::Problem, framing::MAX_REQUEST_BYTES,
+    peers::forward::FanoutContext, preauth_limits::ApiState,
 };
 
 mod agents;
@@ -96,14 +96,10 @@ impl AdminServices {
         F: Future<Output = Result<T, Problem>> + Send + 'static,
     {
         let (api, actor) = (self.scoped_api(&request)?, Actor::from_request(&request)?);
-        let permit = request.extensions().get::<ApiPermit>().cloned();
         let params = request.into_inner();
         let (recorder, subject) = (api.audit.clone(), subject(&params));
         let (sender, response) = oneshot::channel();
-        let change = apply(api, actor.clone(), params).map_ok(move |response| {
-            // The change counts as in progress even if its client has left.
-            drop((sender.send(response), permit));
-        });
+        let change = apply(api, actor.clone(), params).map_ok(move |response| drop(sender.send(response)));
         self.spawn_and_audit(Box::pin(change), actor, recorder, action, subject).await?;
         response.await.map(Response::new).map_err(|_| internal_error())
     }

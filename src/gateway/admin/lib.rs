@@ -32,6 +32,7 @@ mod oidc;
 mod peers;
 mod preauth_limits;
 pub mod reconcilers;
+mod request_account;
 mod rest;
 mod service_account_rule;
 mod token_sign_in;
@@ -52,15 +53,13 @@ pub fn routes(context: AdminContext) -> Routes {
     let grpc = routes
         .into_axum_router()
         .layer(from_fn_with_state(state.clone(), peers::forward::forward_middleware))
-        .layer(from_fn_with_state(state.clone(), auth::auth_middleware))
-        // Event streams call this router from their response bodies.
-        .layer(threads.clone());
+        .layer(from_fn_with_state(state.clone(), auth::auth_middleware));
     let rest = rest::router(&grpc, &state);
     let sign_in_url = oidc::sign_in_url(context.config.oidc.as_ref(), context.config.public_url.as_ref());
     let pages = console::router(sign_in_url.as_deref())
         .merge(oidc::router(&state))
         .merge(token_sign_in::router(&state));
-    Routes::from(grpc.merge(rest.merge(pages).layer(threads)))
+    Routes::from(grpc.merge(rest).merge(pages).layer(threads))
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ pub(super) struct MethodSpec {
     pub(super) counts_sessions: bool,
     /// Whether the method can change state.
     pub(super) is_mutating: bool,
-    /// Whether the method only takes access away, which lets it exceed the audit quota by a reserve.
+    /// Whether the method only takes access away, which gives it a reserve beyond the quotas.
     pub(super) removes_access: bool,
 }
 
@@ -80,8 +80,8 @@ pub(super) static METHODS: [MethodSpec; 80] = [
     operator_method("Config/Apply").with_min_scope(ScopeLevel::Customer).counting_sessions(),
     viewer_method("Sessions/List").with_fanout(),
     viewer_method("Sessions/Get").with_fanout(),
-    operator_method("Sessions/Terminate").with_fanout(),
-    operator_method("Sessions/BatchTerminate").with_fanout(),
+    operator_method("Sessions/Terminate").with_fanout().removing_access(),
+    operator_method("Sessions/BatchTerminate").with_fanout().removing_access(),
     viewer_method("Traffic/GetOverview").with_fanout(),
     viewer_method("Traffic/GetGroup").with_fanout(),
     viewer_method("Traffic/GetTopology").with_fanout(),
@@ -96,7 +96,7 @@ pub(super) static METHODS: [MethodSpec; 80] = [
     viewer_method("Users/SignOut"),
     operator_method("Callers/Create"),
     operator_method("Callers/Update"),
-    operator_method("Callers/Rotate"),
+    operator_method("Callers/Rotate").removing_access(),
     viewer_method("Callers/List"),
     viewer_method("Callers/Get"),
     operator_method("Callers/Delete").removing_access(),

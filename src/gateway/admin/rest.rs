@@ -31,18 +31,18 @@ use http_body_util::{BodyExt, Limited};
 use prost::bytes::Bytes;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use serde_json::{Map, Value};
-use tokio::task::spawn_blocking;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 use warren_core::duplicate_keys;
 
 use crate::{
-    console,
+    api_threads, console,
     error::Problem,
     framing::{
         FRAME_HEADER_BYTES, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode_frame, unreadable_body_error,
     },
     preauth_limits::ApiState,
+    request_account::run_blocking,
 };
 pub(super) use operations::DESCRIPTORS;
 use operations::RestOperation;
@@ -90,7 +90,9 @@ pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
         router = router.route(&path, on(filter, handler).route_layer(idempotency_layer));
     }
     // An event stream can watch only the operations that were added so far.
-    let events = events::route(state.clone(), router.clone().method_not_allowed_fallback(method_not_allowed));
+    let watchable = router.clone().method_not_allowed_fallback(method_not_allowed);
+    let threads = from_fn_with_state(state.context.threads.clone(), api_threads::middleware);
+    let events = events::route(state.clone(), watchable.layer(threads));
     router
         .route(events::PATH, events)
         .route("/v1/openapi.json", openapi_json)
@@ -299,8 +301,8 @@ async fn to_json_response(operation: &RestOperation, response: Response) -> Resu
     }
     let (descriptor, body) = (operation.output.clone(), body.to_bytes());
     let json = match body.len() {
-        // Converting a long list would stall the sessions on this thread.
-        LARGE_RESPONSE_BYTES.. => spawn_blocking(move || frame_to_json(descriptor, &body)).await,
+        // Converting a long list would stall the other requests on this thread.
+        LARGE_RESPONSE_BYTES.. => run_blocking(move || frame_to_json(descriptor, &body)).await,
         _ => Ok(frame_to_json(descriptor, &body)),
     };
     let (revision, json) = json.map_err(|error| Status::internal(error.to_string()))??;

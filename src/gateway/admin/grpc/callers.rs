@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use rand::Rng;
-use tokio::task::spawn_blocking;
 use tonic::{Code, Request, Response};
 use warren_api::{
     time,
@@ -33,6 +32,7 @@ use crate::{
     },
     auth::Actor,
     error::Problem,
+    request_account::run_blocking,
     validate,
 };
 
@@ -349,13 +349,13 @@ fn caller_to_proto(
     }
 }
 
-/// Runs PBKDF2 on a blocking thread, so that a burst of new callers does not delay sessions.
+/// Runs PBKDF2 on a blocking thread, so that a burst of new callers does not delay other requests.
 ///
 /// # Errors
 /// Fails if the gateway stops first.
 pub(super) async fn derive_scram_verifier(token: &str) -> Result<String, Problem> {
     let token = token.to_owned();
-    let derived = spawn_blocking(move || ScramVerifier::from_token(&token).to_base64()).await;
+    let derived = run_blocking(move || ScramVerifier::from_token(&token).to_base64()).await;
     derived.map_err(|_| Problem::new(Code::Unavailable, "stopping", "gateway is shutting down"))
 }
 

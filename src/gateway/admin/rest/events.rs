@@ -78,7 +78,7 @@ async fn open_stream(
         poller.start_lifecycle_watch(cursor).await?;
     }
     // Poll in a separate task, so that a stalled client cannot hold up the polls of other streams.
-    tokio::spawn(async move {
+    state.context.threads.spawn(async move {
         let all: FuturesUnordered<_> = watches
             .iter()
             .map(|(name, uri)| {

@@ -66,9 +66,9 @@ async fn run_or_replay(
     request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
-    let (mut head, body) = request.into_parts();
+    let (head, body) = request.into_parts();
     let (user, token) = auth::authorize_request(&state, &head, &operation.name).await?;
-    head.extensions.insert(auth::admit(&state, &user, &operation.name).await?);
+    auth::admit(&state, &user, &operation.name).await?;
     let body = timeout(auth::REQUEST_TIMEOUT, to_bytes(body, MAX_REQUEST_BYTES))
         .await
         .map_err(|_| auth::timeout_error())?;

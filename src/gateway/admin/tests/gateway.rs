@@ -19,7 +19,10 @@ use warren_api::v1::{
     tokens_client::TokensClient, users_client::UsersClient, webhooks_client::WebhooksClient,
 };
 use warren_control::runtime::Control;
-use warren_core::id::{AgentId, GatewayId};
+use warren_core::{
+    id::{AgentId, GatewayId},
+    quota::{Quota, Quotas},
+};
 use warren_gateway_config::{
     config::{GatewayConfig, GatewayOverrides},
     setup::GatewayState,
@@ -76,6 +79,8 @@ impl TestGateway {
         let foundation = GatewayState::open(&config, SystemTime::now()).await.unwrap();
         let (registry, sessions, stop) =
             (Registry::default(), SessionLog::default(), CancellationToken::new());
+        // An unoptimized build needs many times the CPU time.
+        registry.quotas().set_defaults(Quotas([(Quota::ApiCpuMsPerSecond, 10_000)].into()), 100_000);
         let dispatcher = Dispatcher::new(
             registry.clone(),
             Default::default(),

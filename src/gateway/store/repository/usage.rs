@@ -55,6 +55,7 @@ impl UsageRepository<'_> {
             | Quota::Sessions
             | Quota::AuditBytesPerDay
             | Quota::ApiRequestsPerSecond
+            | Quota::ApiCpuMsPerSecond
             | Quota::ApiConcurrentRequests => return Ok(0),
         };
         let query = sql("measure a quota", format!("SELECT CAST(({used}) AS BIGINT) AS used"))
