@@ -51,6 +51,7 @@ quotas! {
     Callers "callers" = 400, "unexpired callers";
     Tokens "tokens" = 200, "active registration tokens";
     Locks "locks" = 1_000, "locks";
+    Revocations "revocations" = 100_000, "unexpired records of revoked credentials and of locks";
     ConfigBytes "config_bytes" = 24 << 20, "bytes of configs and their history";
     AuditBytesPerDay "audit_bytes_per_day" = 64 << 20, "bytes of audit entries per day and gateway";
     ApiRequestsPerSecond "api_requests_per_second" = 100, "API requests per second and gateway";

@@ -13,7 +13,10 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, body::Body};
 use tracing::debug;
-use warren_core::id::UserId;
+use warren_core::{
+    id::{Tenant, UserId},
+    quota::{Quota, QuotaExceeded},
+};
 use warren_identity::bearer_secret;
 use warren_proxy::{client_info::ClientInfo, metrics::count_rejected_request, token_lookup::TokenOwner};
 use warren_store::{
@@ -22,7 +25,11 @@ use warren_store::{
 };
 
 use crate::{
-    audit::AuditDetails, error::Problem, method_table, preauth_limits::ApiState,
+    api_quotas::REMOVAL_FACTOR,
+    audit::AuditDetails,
+    error::Problem,
+    method_table::{self, MethodSpec},
+    preauth_limits::ApiState,
     request_account::RequestAccount,
 };
 
@@ -119,7 +126,24 @@ pub(super) async fn admit(state: &ApiState, user: &UserRecord, method: &str) -> 
         return Ok(());
     };
     account.set_permit(state.quotas.admit(tenant, spec).await?);
+    if spec.is_mutating {
+        check_revocation_quota(state, tenant, spec).await?;
+    }
     Ok(())
+}
+
+/// Every gateway keeps all revocations in memory, and most kinds of change can add one.
+async fn check_revocation_quota(
+    state: &ApiState,
+    tenant: Tenant,
+    spec: &MethodSpec,
+) -> Result<(), QuotaExceeded> {
+    let quota = Quota::Revocations;
+    let limit = state.context.registry.quotas().limit(tenant, quota);
+    let allowed = if spec.removes_access { limit * u64::from(REMOVAL_FACTOR) } else { limit };
+    // Some changes, such as terminating a session, work without the store. Those that revoke will report its error.
+    let used = state.context.store.usage().measure(tenant, quota).await.unwrap_or(0);
+    if used < allowed { Ok(()) } else { Err(QuotaExceeded { quota, limit }) }
 }
 
 /// Serves a method that needs no API token. A registration token is in the body, so the body must be read
@@ -182,8 +206,8 @@ async fn authorize(state: &ApiState, method: &str, bearer: Option<&str>) -> Resu
         return Err(Problem::new(Code::Unauthenticated, "invalid_token", "invalid token"));
     };
     if now_s() >= expires_s {
-        let action = method_table::find_spec(method)
-            .map_or_else(|| "unknown".to_owned(), method_table::MethodSpec::audit_action);
+        let action =
+            method_table::find_spec(method).map_or_else(|| "unknown".to_owned(), MethodSpec::audit_action);
         state.audit_user_action(&user, AuditDetails::default(), &action, "", Err("token expired")).await;
         let message = format!("the token for user `{}` has expired", user.label());
         return Err(Problem::new(Code::Unauthenticated, "token_expired", message));

@@ -7,7 +7,10 @@ use tokio::sync::oneshot;
 use tonic::{Request, Response, Status, service::Routes};
 use tracing::error;
 use warren_api::v1;
-use warren_store::audit_writer::{MAYBE_APPLIED_LINE, client_address, with_client_address};
+use warren_store::{
+    audit_writer::{MAYBE_APPLIED_LINE, client_address, with_client_address},
+    with_revocations_charged_to,
+};
 
 use crate::{
     api::ScopedApi, audit::AuditRecorder, auth::Actor, error::Problem, framing::MAX_REQUEST_BYTES,
@@ -115,7 +118,7 @@ impl AdminServices {
     ) -> Result<(), Status> {
         let state = self.state.clone();
         let task = async move {
-            let result = change.await;
+            let result = with_revocations_charged_to(actor.0.scope.tenant(), change).await;
             if result.as_ref().is_err_and(|problem| problem.maybe_applied) {
                 recorder.record_line(MAYBE_APPLIED_LINE.to_owned());
             }

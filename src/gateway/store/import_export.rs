@@ -188,6 +188,7 @@ static TABLES: [TableSchema; 23] = [
             ("created_ms", Number),
             ("effective_s", Number),
             ("expires_s", Number),
+            ("tenant", Text),
         ],
     ),
     table(
@@ -230,7 +231,7 @@ static TABLES: [TableSchema; 23] = [
             ("labels", Text),
         ],
     ),
-    table("locks", "id", &[("id", Text), ("record", Text)]),
+    table("locks", "id", &[("id", Text), ("tenant", Text), ("record", Text)]),
     table(
         "listeners",
         "address",

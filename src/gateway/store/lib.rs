@@ -34,6 +34,7 @@ pub use import_export::{ExportFormatError, RowCounts, StoreExport};
 pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
 pub use model::*;
 pub use monitor::{StoreHealth, StoreMonitor};
+pub use repository::revocations::with_revocations_charged_to;
 pub use repository::{
     leases::LeasedTask,
     listeners::{PortOwner, RetiredPort},

@@ -121,7 +121,10 @@ impl ScopedStore {
 
     /// Lists the locks of the targets in the scope, and that of a group's customer.
     pub(crate) async fn locks(&self) -> Result<Vec<LockRecord>> {
-        let mut locks = self.store.locks().list().await?;
+        let mut locks = match self.scope.tenant() {
+            Some(tenant) => self.store.locks().list_of(tenant).await?,
+            None => self.store.locks().list().await?,
+        };
         locks.retain(|lock| match (&self.scope, &lock.target) {
             (Scope::All, _) => true,
             (Scope::Customer(own), _) => lock.customer == Some(own.id),

@@ -1,6 +1,6 @@
 //! Locks. Both locking and unlocking are recorded as revocations, so that a restore undoes neither.
 
-use warren_core::id::LockId;
+use warren_core::id::{LockId, Tenant};
 
 use super::revocations;
 use crate::{
@@ -51,14 +51,27 @@ impl LockRepository<'_> {
     pub async fn list(self) -> Result<Vec<LockRecord>> {
         sql("list locks", "SELECT record FROM locks ORDER BY id").fetch_all(self.db, lock_from_row).await
     }
+
+    /// Like [`Self::list`], for the targets that belong to one tenant.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn list_of(self, tenant: Tenant) -> Result<Vec<LockRecord>> {
+        let query = sql("list locks", "SELECT record FROM locks WHERE tenant = $1 ORDER BY id");
+        query.bind(tenant.to_string()).fetch_all(self.db, lock_from_row).await
+    }
 }
 
 /// Returns `false` if the lock exists.
 pub(super) async fn insert(tx: &mut Transaction, lock: &LockRecord) -> Result<bool> {
     let record = serde_json::to_string(lock).map_err(corrupt)?;
-    let insert =
-        sql("create a lock", "INSERT INTO locks (id, record) VALUES ($1, $2) ON CONFLICT (id) DO NOTHING");
-    Ok(insert.bind(lock.id.to_string()).bind(record).execute(tx).await? > 0)
+    let insert = sql(
+        "create a lock",
+        "INSERT INTO locks (id, tenant, record) VALUES ($1, $2, $3) ON CONFLICT (id) DO NOTHING",
+    );
+    let tenant = lock.tenant().map(|tenant| tenant.to_string());
+    Ok(insert.bind(lock.id.to_string()).bind(tenant).bind(record).execute(tx).await? > 0)
 }
 
 pub(super) async fn delete_row(tx: &mut Transaction, id: LockId) -> Result<bool> {

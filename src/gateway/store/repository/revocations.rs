@@ -8,6 +8,7 @@
 //! and wins over its lock whichever comes first.
 
 use tracing::warn;
+use warren_core::id::Tenant;
 
 use super::{agents, callers, groups, locks, registration_tokens, users, webhooks};
 use crate::{
@@ -20,6 +21,18 @@ use crate::{
 const ROWS_PER_READ: usize = 5_000;
 /// Maximum number of revocations that one transaction applies again. Their descriptions fit in one audit entry.
 const MAX_REAPPLIED: usize = 32;
+
+tokio::task_local! {
+    static CHARGED_TENANT: Option<Tenant>;
+}
+
+/// Runs `future`, and counts the revocations that it records against the quota of `tenant`.
+pub fn with_revocations_charged_to<F: Future>(
+    tenant: Option<Tenant>,
+    future: F,
+) -> impl Future<Output = F::Output> {
+    CHARGED_TENANT.scope(tenant, future)
+}
 
 /// Repository returned by [`Store::revocations`](crate::Store::revocations).
 #[derive(Debug, Clone, Copy)]
@@ -152,14 +165,16 @@ pub(super) fn unusable_hash() -> [u8; 32] {
 
 /// Returns `false` if the row exists.
 async fn insert(tx: &mut Transaction, revocation: &Revocation) -> Result<bool> {
-    let text = "INSERT INTO revoked_credentials (credential, created_ms, effective_s, expires_s, nonce) \
-                VALUES ($1, $2, $3, $4, $5) ON CONFLICT (credential, created_ms, effective_s) DO NOTHING";
+    let text = "INSERT INTO revoked_credentials (credential, created_ms, effective_s, expires_s, nonce, tenant) \
+                VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT (credential, created_ms, effective_s) DO NOTHING";
+    let tenant = CHARGED_TENANT.try_with(|tenant| *tenant).ok().flatten();
     let inserted = sql("record a revocation", text)
         .bind(revocation.credential.to_string())
         .bind(revocation.created_ms)
         .bind(revocation.effective_s)
         .bind(revocation.expires_s)
         .bind(rand::random::<u32>())
+        .bind(tenant.map(|tenant| tenant.to_string()))
         .execute(tx)
         .await?;
     Ok(inserted > 0)

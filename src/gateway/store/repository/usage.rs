@@ -25,10 +25,6 @@ impl UsageRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn measure(self, tenant: Tenant, quota: Quota) -> Result<u64> {
-        if quota == Quota::Locks {
-            let locks = super::locks::LockRepository { db: self.db }.list().await?;
-            return Ok(locks.iter().filter(|lock| lock.tenant() == Some(tenant)).count() as u64);
-        }
         let now_s = now_s();
         let owned = format!("coalesce(group_id, customer, '') IN (SELECT $1 UNION ALL {GROUPS})");
         let used = match quota {
@@ -51,8 +47,11 @@ impl UsageRepository<'_> {
                 "SELECT (SELECT coalesce(sum(octet_length(entry)), 0) FROM config_entries WHERE group_id IN ({GROUPS})) \
              + (SELECT coalesce(sum(size), 0) FROM config_history WHERE group_id IN ({GROUPS}))"
             ),
-            Quota::Locks
-            | Quota::Sessions
+            Quota::Locks => "SELECT count(*) FROM locks WHERE tenant = $1".to_owned(),
+            Quota::Revocations => format!(
+                "SELECT count(*) FROM revoked_credentials WHERE tenant = $1 AND (expires_s IS NULL OR expires_s > {now_s})"
+            ),
+            Quota::Sessions
             | Quota::AuditBytesPerDay
             | Quota::ApiRequestsPerSecond
             | Quota::ApiCpuMsPerSecond

@@ -143,8 +143,11 @@ CREATE TABLE revoked_credentials (
     effective_s INTEGER NOT NULL,
     -- When the credential would have expired, after which the row can be deleted.
     expires_s INTEGER,
+    -- Whose quota the row counts against, if anyone's.
+    tenant TEXT,
     UNIQUE (credential, created_ms, effective_s)
 ) STRICT;
+CREATE INDEX revoked_credentials_by_tenant ON revoked_credentials (tenant, expires_s);
 
 -- The metadata of the resources that have any. The resources themselves are in their group's config.
 CREATE TABLE resource_metadata (
@@ -266,9 +269,12 @@ CREATE INDEX callers_by_expiry ON callers (expires_s);
 -- Locks, which suspend access. They have no foreign keys, because a restored store may get one back before its target.
 CREATE TABLE locks (
     id TEXT NOT NULL PRIMARY KEY,
+    -- The target's customer, or else its group, if it has either.
+    tenant TEXT,
     -- The lock as JSON.
     record TEXT NOT NULL
 ) STRICT;
+CREATE INDEX locks_by_tenant ON locks (tenant);
 
 -- The current or last use of each dedicated port. Rows are never deleted, and there is at most one per port.
 CREATE TABLE dedicated_ports (
