@@ -15,7 +15,7 @@ pub(super) fn require_choice(args: &mut AgentInstallArgs, existing: Option<&str>
     // The next step reports a file that cannot be read.
     let Ok(given) = given.transpose() else { return Ok(()) };
     // The Debian package's file has only comments.
-    let is_installed = existing.is_some_and(|text| has_key(text, "gateways"));
+    let is_installed = existing.is_some_and(|text| has_key(text, "/gateways"));
     let is_decided = is_installed
         || args.site.egress_allow.iter().any(|pattern| !pattern.is_empty())
         || args.site.app_host.is_some()
@@ -23,7 +23,7 @@ pub(super) fn require_choice(args: &mut AgentInstallArgs, existing: Option<&str>
             .as_deref()
             .into_iter()
             .chain(existing)
-            .any(|text| has_key(text, "egress") || has_key(text, "app"));
+            .any(|text| ["/egress/allow", "/egress/deny", "/app"].iter().any(|key| has_key(text, key)));
     if is_decided || args.selector.dry_run {
         return Ok(());
     }
@@ -38,11 +38,15 @@ pub(super) fn require_choice(args: &mut AgentInstallArgs, existing: Option<&str>
     Ok(())
 }
 
-/// Returns whether the YAML `text` sets `key`. Invalid text counts, because its error is the one to report.
+/// Returns whether the YAML `text` sets `key`, which is a JSON pointer. Invalid text counts, because its error is the one to report.
 fn has_key(text: &str, key: &str) -> bool {
-    let is_set =
-        |value: &Value| !value.is_null() && value.as_object().is_none_or(|section| !section.is_empty());
-    settings::parse_mapping("config", text).map_or(true, |settings| settings.get(key).is_some_and(is_set))
+    let Ok(settings) = settings::parse_mapping("config", text) else { return true };
+    match Value::Object(settings).pointer(key) {
+        None | Some(Value::Null) => false,
+        Some(Value::Object(section)) => !section.is_empty(),
+        Some(Value::Array(list)) => !list.is_empty(),
+        Some(_) => true,
+    }
 }
 
 /// Reads lines until one contains only valid patterns, separated by commas or spaces.
@@ -62,6 +66,14 @@ fn read_patterns(input: impl BufRead) -> io::Result<Vec<DestinationPattern>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn egress_section_without_destinations_is_no_choice() {
+        for text in ["egress: {peers: [10.0.0.0/8]}", "egress: {allow: []}", "egress:"] {
+            assert!(!has_key(text, "/egress/allow"), "{text}");
+        }
+        assert!(has_key("egress: {allow: [db.corp]}", "/egress/allow"));
+    }
 
     #[test]
     fn prompt_repeats_until_the_patterns_are_valid() {

@@ -158,7 +158,7 @@ pub(crate) struct GatewaySettings {
 #[command(after_help = "\
 Examples:
   warren agent --data-dir /var/lib/warren/agent --gateway https://gateway.example.com --token @site-1.jwt
-  warren agent install --gateway https://gateway.example.com --token @site-1.jwt
+  warren agent install --gateway https://gateway.example.com --token @site-1.jwt --egress-allow db.corp:5432
   WARREN_URL=https://gateway.example.com REGISTRATION_JWT=eyJ... NAME='Acme SQL' APP_HOST=sql.acme APP_PORT=1433 warren agent
 
 SIGTERM or SIGINT starts a graceful shutdown; a second signal exits immediately.
