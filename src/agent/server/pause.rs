@@ -207,8 +207,9 @@ impl PauseTask {
                 self.stored = self.state.clone();
                 self.applied = None;
             }
-            // The disk monitor reports this.
-            Err(error) => tracing::debug!(error = error_chain(&error), "failed to store the pause"),
+            Err(error) => {
+                warren_net::sampled!(warn, error = error_chain(&error), "failed to store the pause, retrying")
+            }
         }
     }
 }

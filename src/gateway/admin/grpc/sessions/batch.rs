@@ -1,6 +1,7 @@
 //! Terminates or counts the open sessions that match a filter, on all gateways.
 
 use axum::http::Uri;
+use tracing::warn;
 use warren_api::v1::{BatchTerminateSessionsRequest, BatchTerminateSessionsResponse, ListSessionsRequest};
 use warren_proxy::{registry::RoutingTable, sessions::SessionFilter};
 use warren_store::GroupRecord;
@@ -54,11 +55,17 @@ pub(in crate::grpc) async fn count_left_behind(
 }
 
 /// Counts the outdated sessions of a group, or of all groups if `group` is empty. The change that they have missed has
-/// succeeded, so errors are ignored.
+/// succeeded, so an error is only logged.
 pub(in crate::grpc) async fn count_outdated(api: &ScopedApi, group: String) -> u32 {
     let request =
         BatchTerminateSessionsRequest { group, outdated: true, dry_run: true, ..Default::default() };
-    Box::pin(terminate(api, "", &request)).await.map_or(0, |response| response.count)
+    match Box::pin(terminate(api, "", &request)).await {
+        Ok(response) => response.count,
+        Err(problem) => {
+            warn!(error = problem.message, "failed to count the sessions on old targets");
+            0
+        }
+    }
 }
 
 pub(super) fn describe_filters(request: &BatchTerminateSessionsRequest) -> String {
