@@ -17,6 +17,7 @@
 
 use std::process::ExitCode;
 
+mod noisy_neighbor;
 mod process;
 
 mod applications;
@@ -40,9 +41,10 @@ mod sftp;
 mod slow_reader;
 mod thundering_herd;
 
-const TESTS: [(&str, fn()); 15] = [
+const TESTS: [(&str, fn()); 16] = [
     ("leases", leases::run_benchmark),
     ("lease_closing", lease_closing::run_benchmark),
+    ("noisy_neighbor", noisy_neighbor::run_benchmark),
     ("applications", applications::run_benchmark),
     ("logins", logins::run_benchmark),
     ("authorization", authorization::run_test),

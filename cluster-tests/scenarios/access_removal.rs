@@ -75,23 +75,30 @@ fn removals() -> Vec<Removal> {
         ),
         removal(
             "deny the destinations in the group's config",
-            always,
+            |cell| !cell.kind.is_local(),
             "denied by the group's config",
             |it| it.apply_config("127.0.0.0/8", json!({ "destinations": { "deny": ["127.0.0.0/8"] } })),
             Fixture::reset_config,
         ),
         removal(
             "tighten the site's egress policy",
-            always,
+            |cell| !cell.kind.is_local(),
             "egress policy",
             |it| it.reload_agent(json!({ "egress": { "allow": ["192.0.2.1:1"] } })),
             |it| it.reload_agent(json!({})),
         ),
         removal(
             "withdraw the site's secret",
-            |cell| matches!(cell.kind, ResourceType::Postgres | ResourceType::Mysql),
+            |cell| cell.kind.is_login(),
             "secret",
             |it| it.reload_agent(json!({ "secrets": {} })),
+            |it| it.reload_agent(json!({})),
+        ),
+        removal(
+            "withdraw the site's folders and commands",
+            |cell| cell.kind.is_local(),
+            "",
+            |it| it.reload_agent(json!({ "folders": {}, "commands": {} })),
             |it| it.reload_agent(json!({})),
         ),
         removal(
@@ -143,7 +150,7 @@ fn removals() -> Vec<Removal> {
 }
 
 #[test]
-#[ignore = "needs curl, PostgreSQL and MariaDB"]
+#[ignore = "needs curl, PostgreSQL, MariaDB, FreeTDS and OpenLDAP"]
 fn removed_access_ends_open_sessions_and_refuses_new_ones() {
     let mut fixture = Fixture::start();
     let other_customers = fixture.site().create_resource("echo", target::echo());

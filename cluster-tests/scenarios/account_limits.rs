@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    io::{Read, Write},
+    io::{ErrorKind, Read, Write},
     time::Duration,
 };
 
@@ -140,4 +140,12 @@ fn mysql_session_cannot_change_its_user() {
     let error = String::from_utf8_lossy(&exchange(0, b"\x11dba\0\0\0")).into_owned();
     assert!(error.contains("does not allow changing the user"), "{error}");
     assert_eq!(exchange(0, b"\x03DO 1")[0], OK, "the session goes on");
+
+    // The agent takes what follows sequence number 255 for part of an upload, and relies on the server to check that.
+    (&socket)
+        .write_all(&[mysql::encode(255, b"\x03DO 1"), mysql::encode(0, b"\x11dba\0\0\0")].concat())
+        .unwrap();
+    let mut rest = Vec::new();
+    let end = (&socket).read_to_end(&mut rest).map_err(|error| error.kind());
+    assert!(matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset)), "{end:?}: {rest:?}");
 }

@@ -18,8 +18,8 @@ use warren_testkit::{
 
 use super::logins_postgres::HEALTH_CHECK;
 
-const SITE_DN: &str = "cn=warren,dc=corp";
-const PASSWORD: &str = "only-the-site-knows-this";
+pub(super) const SITE_DN: &str = "cn=warren,dc=corp";
+pub(super) const PASSWORD: &str = "only-the-site-knows-this";
 const USER_COUNT: usize = 25;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -27,6 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const SLAPD_CONFIG: &str = "include /etc/ldap/schema/core.schema
 modulepath /usr/lib/ldap
 moduleload back_mdb
+moduleload syncprov
 TLSCertificateFile cert.pem
 TLSCertificateKeyFile key.pem
 security simple_bind=1
@@ -35,19 +36,20 @@ suffix dc=corp
 directory .
 access to attrs=userPassword by self write by anonymous auth
 access to * by users read
+overlay syncprov
 ";
 
 /// A directory on loopback, with [`USER_COUNT`] users and a referral. It logs every packet in cleartext.
-struct Slapd {
+pub(super) struct Slapd {
     dir: TempDir,
-    start_tls: SocketAddr,
+    pub(super) start_tls: SocketAddr,
     ldaps: SocketAddr,
     /// A shell that kills the server when its input is closed, even if the test process dies.
     supervisor: Child,
 }
 
 impl Slapd {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         require(&[Requirement::Program("slapd"), Requirement::Program("ldapsearch")]);
         let dir = tempfile::tempdir().unwrap();
         let certified = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
@@ -71,7 +73,7 @@ impl Slapd {
         }
         let [start_tls, ldaps] = [(); 2].map(|()| warren_testkit::ports::reserve());
         let script = format!(
-            "slapadd -f slapd.conf -l entries.ldif || exit
+            "slapadd -w -f slapd.conf -l entries.ldif || exit
              slapd -f slapd.conf -h 'ldap://{start_tls} ldaps://{ldaps}' -d stats,packets &
              cat >/dev/null; kill -KILL $!; wait"
         );
@@ -226,6 +228,37 @@ fn ldapsearch_binds_with_a_token_that_never_reaches_the_directory() {
             output.stderr
         );
     }
+}
+
+#[test]
+#[ignore = "needs OpenLDAP"]
+fn read_only_secret_cannot_change_the_directory() {
+    const NEW_PASSWORD: &str = "chosen-by-the-caller";
+    let fixture = Fixture::start(1, PASSWORD);
+    let Fixture { site, slapd, address, token } = &fixture;
+    let file = site.path("agent.yaml");
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("source:", "read_only: true, source:"))
+        .unwrap();
+    site.agents[0].process.send_sighup();
+    let run = |program: &str, args: &[&str]| {
+        let mut command = Command::new(program);
+        command.env("LDAPTLS_CACERT", site.ca_path());
+        command.args(["-x", "-H", &format!("ldaps://{address}"), "-D", "cn=etl", "-w", token]);
+        command.args(args).output().unwrap()
+    };
+    eventually("the policy is in effect", TIMEOUT, || {
+        let output = run("ldapdelete", &["cn=nobody,dc=corp"]);
+        String::from_utf8_lossy(&output.stderr).contains("only to read").then_some(())
+    });
+
+    let changes = site.path("changes.ldif");
+    let ldif =
+        format!("dn: {SITE_DN}\nchangetype: modify\nreplace: userPassword\nuserPassword: {NEW_PASSWORD}\n");
+    fs::write(&changes, ldif).unwrap();
+    assert_result(&run("ldapmodify", &["-f", changes.to_str().unwrap()]), 50, "only to read");
+    assert_result(&run("ldappasswd", &["-s", NEW_PASSWORD]), 1, "only to read");
+    assert!(!slapd.has_seen(NEW_PASSWORD));
+    assert_all_users(&fixture.search_with(token));
 }
 
 const LDAP3_CLIENT: &str = r#"

@@ -86,6 +86,7 @@ mod pods;
 mod port_limits;
 mod postgres_sessions;
 mod quick_start;
+mod quotas;
 mod raft_repair;
 mod rclone;
 mod rebootstrap;

@@ -1,7 +1,8 @@
 //! One customer's site on two gateways, and a real client for each way into it.
 
 use std::{
-    fs,
+    collections::BTreeMap,
+    fs::{self, File},
     net::SocketAddr,
     process::{Child, Command, Stdio},
     time::Duration,
@@ -9,13 +10,16 @@ use std::{
 
 use serde_json::{Value, json};
 use warren_testkit::{
-    AgentProcess, ExtraGateway, LaunchEnv, MariaDb, Postgres, Process, Site, eventually, http, http_app,
-    mysql_client, poll_until,
+    AgentProcess, ExtraGateway, LaunchEnv, MariaDb, Postgres, Process, Site, SqlServer, eventually, http,
+    http_app, mysql_client, poll_until,
     requirements::{Requirement, require},
 };
 
 use super::TIMEOUT;
-use crate::logins_postgres::stdout_or_stderr;
+use crate::{
+    ldap::{PASSWORD, SITE_DN, Slapd},
+    logins_postgres::stdout_or_stderr,
+};
 
 const PLANT: &str = "acme/plant";
 
@@ -25,6 +29,12 @@ pub(super) enum ResourceType {
     Http,
     Postgres,
     Mysql,
+    SqlServer,
+    Ldap,
+    Folder,
+    /// A folder, used through the S3 API.
+    Bucket,
+    Commands,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,21 +59,45 @@ pub(super) struct Fixture {
     agent: AgentProcess,
     /// One for each gateway.
     connects: Vec<Process>,
-    connect_addresses: Vec<[SocketAddr; 4]>,
+    connect_addresses: Vec<[SocketAddr; ResourceType::ALL.len()]>,
     second: ExtraGateway,
     site: Site,
     postgres: Postgres,
     mariadb: MariaDb,
+    sql_server: SqlServer,
+    slapd: Slapd,
     app: SocketAddr,
     resources: Value,
     token: String,
     dedicated: Value,
+    /// The S3 keys that go with each token, as `ID:SECRET`.
+    s3_keys: BTreeMap<String, String>,
     /// Makes each caller's name new.
     generation: u32,
 }
 
 impl ResourceType {
-    const ALL: [Self; 4] = [Self::Tcp, Self::Http, Self::Postgres, Self::Mysql];
+    const ALL: [Self; 9] = [
+        Self::Tcp,
+        Self::Http,
+        Self::Postgres,
+        Self::Mysql,
+        Self::SqlServer,
+        Self::Ldap,
+        Self::Folder,
+        Self::Bucket,
+        Self::Commands,
+    ];
+
+    /// Whether the agent logs in with the site's secret.
+    pub(super) const fn is_login(self) -> bool {
+        matches!(self, Self::Postgres | Self::Mysql | Self::SqlServer | Self::Ldap)
+    }
+
+    /// Whether the agent serves it itself, without a target.
+    pub(super) const fn is_local(self) -> bool {
+        matches!(self, Self::Folder | Self::Bucket | Self::Commands)
+    }
 
     fn name(self) -> String {
         format!("{self:?}").to_lowercase()
@@ -75,9 +109,14 @@ impl Cell {
         let entries =
             [EntryPoint::ResourcePort, EntryPoint::HostName, EntryPoint::DedicatedPort, EntryPoint::Connect];
         let pairs = ResourceType::ALL.into_iter().flat_map(move |kind| entries.map(|entry| (kind, entry)));
-        // A MySQL server speaks first, so it has no host name.
-        let pairs = pairs.filter(|pair| *pair != (ResourceType::Mysql, EntryPoint::HostName));
-        pairs.flat_map(|(kind, entry)| [0, 1].map(|gateway| Self { kind, entry, gateway }))
+        // A MySQL server speaks first, so it has no host name. `ldapsearch` can only send one that it can resolve.
+        let pairs = pairs
+            .filter(|pair| !matches!(pair, (ResourceType::Mysql | ResourceType::Ldap, EntryPoint::HostName)));
+        let cells = pairs.flat_map(|(kind, entry)| [0, 1].map(|gateway| Self { kind, entry, gateway }));
+        // Each cell is a process. The later types share their paths with the first four, and alternate between the gateways.
+        cells.filter(|cell| {
+            (cell.kind as usize) < 4 || (cell.kind as usize + cell.entry as usize) % 2 == cell.gateway
+        })
     }
 
     pub(super) fn has_caller(&self) -> bool {
@@ -105,16 +144,16 @@ impl Drop for Client {
 
 impl Fixture {
     pub(super) fn start() -> Self {
-        require(&[Requirement::Program("curl")]);
+        require(&[Requirement::Program("curl"), Requirement::Program("tsql")]);
         let postgres = Postgres::start(&[
             "listen_addresses=127.0.0.1",
             "password_encryption=scram-sha-256",
             "client_connection_check_interval=100",
         ]);
-        postgres.sql("CREATE ROLE app LOGIN PASSWORD 'hunter2'");
+        postgres.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
         postgres.enable_tls("host all app 0.0.0.0/0 scram-sha-256\nhost all all 0.0.0.0/0 trust");
         let mariadb = MariaDb::start();
-        mariadb.sql("CREATE USER app@'%' IDENTIFIED BY 'hunter2'");
+        mariadb.sql(&format!("CREATE USER app@'%' IDENTIFIED BY '{PASSWORD}'"));
 
         let store = postgres.create_database("warren");
         let key = postgres.data_dir().with_file_name("operator.key").display().to_string();
@@ -154,10 +193,13 @@ impl Fixture {
             site,
             postgres,
             mariadb,
+            sql_server: SqlServer::start("app", PASSWORD),
+            slapd: Slapd::start(),
             app: http_app::mirror(),
             resources: Value::Null,
             token: String::new(),
             dedicated: Value::Null,
+            s3_keys: BTreeMap::new(),
             generation: 0,
         };
         fixture.reload_agent(json!({}));
@@ -187,40 +229,66 @@ impl Fixture {
     /// Reloads the agent with its usual settings, and `changes` in place of some.
     pub(super) fn reload_agent(&self, changes: Value) {
         let password = self.site.path("password");
-        fs::write(&password, "hunter2").unwrap();
-        let servers = [self.postgres.port(), self.mariadb.port()].map(|port| format!("127.0.0.1:{port}"));
-        let secret =
-            json!({ "source": format!("file:{}", password.display()), "for": servers, "min_tls": "none" });
-        let usual =
-            json!({ "secrets": { "db": secret }, "health_check": { "interval": "1s", "timeout": "1s" } });
+        fs::write(&password, PASSWORD).unwrap();
+        let folder = self.site.path("folder");
+        fs::create_dir_all(&folder).unwrap();
+        let usual = json!({
+            "secrets": {
+                "db": { "source": format!("file:{}", password.display()), "for": "127.0.0.1:1024-65535", "min_tls": "none" }
+            },
+            "folders": { "drop": { "path": folder, "writable": true } },
+            "commands": { "tools": {
+                "never": { "run": ["/bin/sleep", "300"], "timeout": "5m", "max_concurrency": 32 },
+                "quick": { "run": ["/bin/true"] }
+            } },
+            "health_check": { "interval": "1s", "timeout": "1s" }
+        });
         fs::write(self.site.path("agent.yaml"), merge(usual, changes)).unwrap();
         self.agent.process.send_sighup();
     }
 
     /// Sets the group's config. Callers must come from `network`.
     pub(super) fn apply_config(&self, network: &str, changes: Value) {
-        let create = |name: &str, target: String, flags: &[&str]| {
-            let callers = if flags.is_empty() { network.to_owned() } else { format!("token,{network}") };
-            let exists = self.site.run(&["resources", "show", name, "--group", PLANT]).code == 0;
-            let verb = if exists { "update" } else { "create" };
-            self.run(
-                &[
-                    &["resources", verb, name, "--group", PLANT, "--target", &target, "--callers", &callers],
-                    flags,
-                ]
-                .concat(),
-            );
+        let existing = self.site.run_json(&["resources", "list", "--group", PLANT]);
+        let create = |name: &str, flags: &[&str]| {
+            let is_tcp = matches!(flags, ["--target", _]);
+            let callers = if is_tcp { network.to_owned() } else { format!("token,{network}") };
+            let exists = existing.as_array().unwrap().iter().any(|resource| resource["name"] == name);
+            let (verb, flags) = if exists { ("update", &[][..]) } else { ("create", flags) };
+            self.run(&[&["resources", verb, name, "--group", PLANT, "--callers", &callers], flags].concat());
         };
+        let app = self.app.to_string();
+        let local = |port: u16| format!("127.0.0.1:{port}");
         let login = "user=app,password=secret:db";
-        create("tcp", self.app.to_string(), &[]);
-        create("spare", self.app.to_string(), &[]);
-        create("http", self.app.to_string(), &["--http", "on"]);
+        create("tcp", &["--target", &app]);
+        create("spare", &["--target", &app]);
+        create("http", &["--target", &app, "--http", "on"]);
         create(
             "postgres",
-            format!("127.0.0.1:{}", self.postgres.port()),
-            &["--postgres", &format!("{login},database=postgres")],
+            &["--target", &local(self.postgres.port()), "--postgres", &format!("{login},database=postgres")],
         );
-        create("mysql", format!("127.0.0.1:{}", self.mariadb.port()), &["--mysql", login]);
+        create("mysql", &["--target", &local(self.mariadb.port()), "--mysql", login]);
+        create(
+            "sqlserver",
+            &[
+                "--target",
+                &self.sql_server.address().to_string(),
+                "--sqlserver",
+                &format!("{login},database=shop"),
+            ],
+        );
+        create(
+            "ldap",
+            &[
+                "--target",
+                &self.slapd.start_tls.to_string(),
+                "--ldap",
+                &format!("user={SITE_DN},password=secret:db,tls=require"),
+            ],
+        );
+        create("folder", &["--folder", "drop"]);
+        create("bucket", &["--folder", "drop"]);
+        create("commands", &["--commands", "tools"]);
         let mut document = self.site.run_json(&["config", "get", "--group", PLANT])["config"].take();
         document.as_object_mut().unwrap().remove("destinations");
         let file = self.site.path("config.json");
@@ -244,6 +312,11 @@ impl Fixture {
         };
         let token = create("token", &[])["token"].as_str().unwrap().to_owned();
         let dedicated = create("port", &["--dedicated-port"]);
+        for token in [&token, dedicated["token"].as_str().unwrap()] {
+            let keys = self.site.run_json(&["s3-keys", "--token", token]);
+            let pair = ["AccessKeyId", "SecretAccessKey"].map(|key| keys[key].as_str().unwrap());
+            self.s3_keys.insert(token.to_owned(), pair.join(":"));
+        }
         self.token = token;
         self.dedicated = dedicated;
         self.connects.clear();
@@ -313,21 +386,59 @@ impl Fixture {
     fn command(&mut self, cell: Cell, waits: bool) -> Command {
         let name = cell.kind.name();
         let (host, address) = self.locate(cell, &name);
-        // A database needs a token on a dedicated port too.
-        let is_database = matches!(cell.kind, ResourceType::Postgres | ResourceType::Mysql);
         let is_dedicated = cell.entry == EntryPoint::DedicatedPort;
-        let has_token = cell.can_carry_reason() || is_database && is_dedicated;
+        // What the site provides needs a token on a dedicated port too.
+        let has_token =
+            cell.can_carry_reason() || is_dedicated && (cell.kind.is_login() || cell.kind.is_local());
         let token = if is_dedicated { self.dedicated["token"].as_str().unwrap() } else { &self.token };
         let mut command;
         match cell.kind {
-            ResourceType::Tcp | ResourceType::Http => {
+            ResourceType::Tcp
+            | ResourceType::Http
+            | ResourceType::Folder
+            | ResourceType::Bucket
+            | ResourceType::Commands => {
                 let scheme = if has_token || cell.entry == EntryPoint::HostName { "https" } else { "http" };
-                let url =
-                    format!("{scheme}://{host}:{}/{}", address.port(), if waits { "never" } else { "" });
+                let bucket = if cell.kind == ResourceType::Bucket { "bucket/" } else { "" };
+                let url = format!(
+                    "{scheme}://{host}:{}/{bucket}{}",
+                    address.port(),
+                    if waits { "never" } else { "quick" }
+                );
                 command = Command::new("curl");
                 command.args(["-sSk", "--noproxy", "*", "--http1.1", "--fail-with-body", &url]);
                 command.args(["--connect-to", &format!("::{address}")]);
-                command.args(has_token.then_some(["--oauth2-bearer", token]).into_iter().flatten());
+                if cell.kind == ResourceType::Commands {
+                    command.arg("-XPOST");
+                } else if cell.kind.is_local() {
+                    // An upload that lacks its last byte.
+                    command.args(["-XPUT", "-dx"]).args(waits.then_some("-HContent-Length: 2"));
+                }
+                if cell.kind == ResourceType::Bucket {
+                    command.args(["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &self.s3_keys[token]]);
+                    command.arg("-Hx-amz-content-sha256: UNSIGNED-PAYLOAD");
+                } else if has_token {
+                    command.args(["--oauth2-bearer", token]);
+                }
+            }
+            ResourceType::SqlServer => {
+                let script = self.site.path(&format!("{waits}.sql"));
+                if !script.exists() {
+                    fs::write(&script, if waits { "WAITFOR DELAY '00:15'\ngo\n" } else { "SELECT 1\ngo\n" })
+                        .unwrap();
+                }
+                command = Command::new("tsql");
+                command.env("TDSVER", "7.4").args(["-U", "etl", "-P", token, "-o", "fhq"]);
+                command.args(["-H", &address.ip().to_string(), "-p", &address.port().to_string()]);
+                command.stdin(File::open(script).unwrap());
+                return command;
+            }
+            ResourceType::Ldap => {
+                let url = format!("{}://{address}", if has_token { "ldaps" } else { "ldap" });
+                command = Command::new("ldapsearch");
+                command.env("LDAPTLS_REQCERT", "never").args(["-x", "-H", &url, "-D", "cn=etl", "-w", token]);
+                // A persistent search (RFC 4533).
+                command.args(waits.then_some("-Esync=rp")).args(["-b", "dc=corp", "(cn=user1)"]);
             }
             ResourceType::Postgres => {
                 command = Command::new(self.postgres.tool_path("psql"));

@@ -1,0 +1,187 @@
+//! Measures the latency of one customer's new sessions while another customer attacks the gateway.
+//!
+//! Each attack comes from a new customer with the default quotas, and is measured from its first request, so that it
+//! includes the bursts that quotas allow. The attacker holds sessions, opens new ones, and keeps API connections busy
+//! without ever backing off. Needs curl.
+
+use std::{
+    fs,
+    net::SocketAddr,
+    process::{Child, Command, Stdio},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+    time::{Duration, Instant},
+};
+
+use serde_json::json;
+use warren_testkit::{
+    Site, caller,
+    connect_load::{ConnectAttempt, ConnectLoad},
+    eventually, http,
+    rpc::{
+        RpcClient,
+        admin::{CreateCallerRequest, CreateCallerResponse, DeleteCallerRequest, EmptyResponse},
+    },
+    target,
+    wait::sleep_until,
+};
+
+const QUIET_TIME: Duration = Duration::from_secs(10);
+const ATTACK_TIME: Duration = Duration::from_secs(30);
+/// By then, the attacker has used up the bursts that its quotas allow.
+const BURST_TIME: Duration = Duration::from_secs(10);
+const VICTIM_INTERVAL: Duration = Duration::from_millis(5);
+const CHURN_INTERVAL: Duration = Duration::from_millis(4);
+const HELD_SESSIONS: usize = 600;
+const API_CONNECTIONS: usize = 16;
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+const VALIDATE: &str = "groups/plant/config/validate";
+const SESSIONS: &str = "sessions?include_closed=true&page_size=1000";
+const STATUS: &str = "groups/plant/status";
+
+/// The REST paths that each attack repeats. Every attack also creates and deletes callers.
+const ATTACKS: [(&str, &[&str]); 4] = [
+    ("mixed", &[VALIDATE, SESSIONS, "audit", STATUS]),
+    ("documents", &[VALIDATE]),
+    ("lists", &[SESSIONS]),
+    ("small", &[STATUS]),
+];
+
+struct Customer {
+    port: SocketAddr,
+    token: String,
+}
+
+/// A curl process, which is killed when dropped.
+struct RequestLoop(Child);
+
+pub(crate) fn run_benchmark() {
+    let mut site = Site::builder().start();
+    let victim = add_customer(&mut site, "victim");
+    let metrics = site.gateway.address("metrics");
+    println!("p99 in ms, and its ratio to the quiet one. The goal is a ratio of at most 2.");
+    println!("attack     quiet  whole attack  after the burst  refused  gateway MiB");
+    for (name, paths) in ATTACKS {
+        let attacker = add_customer(&mut site, name);
+        let quiet = p99_ms(&open_sessions(victim.port, QUIET_TIME));
+        let refused_before = count_refusals(metrics);
+        let (attempts, bytes) = during_attack(&site, &attacker, paths, || {
+            (open_sessions(victim.port, ATTACK_TIME), site.gateway.anonymous_rss_bytes())
+        });
+        let refused = count_refusals(metrics) - refused_before;
+        let after_burst =
+            attempts.partition_point(|attempt| attempt.started < attempts[0].started + BURST_TIME);
+        let describe = |attempts| format!("{:.2} ({:.1})", p99_ms(attempts), p99_ms(attempts) / quiet);
+        let whole = describe(&attempts);
+        let sustained = describe(&attempts[after_burst..]);
+        println!("{name:<9}  {quiet:>5.2}  {whole:>12}  {sustained:>15}  {refused:>7}  {:>11}", bytes >> 20);
+    }
+}
+
+fn add_customer(site: &mut Site, name: &str) -> Customer {
+    let group = format!("{name}/plant");
+    site.run_json(&["customers", "create", name]);
+    site.run_json(&["groups", "create", "plant", "--customer", name]);
+    let mut agent = site.start_agent(name, &site.create_token_for(&group, &[]), &[]);
+    agent.process.wait_ready();
+    site.agents.push(agent);
+    let target = target::echo().to_string();
+    let resource = site.run_json(&["resources", "create", "db", "--group", &group, "--target", &target]);
+    let port = resource["listen"].as_str().and_then(|text| text.parse().ok()).expect("an address");
+    eventually("the resource works", TIMEOUT, || caller::open_echo(port).ok());
+    let admin = site.run_json(&["users", "create", "admin", "--role", "admin", "--customer", name]);
+    Customer { port, token: admin["token"].as_str().expect("a token").to_owned() }
+}
+
+/// Returns the attempts in the order in which they started. Panics if one fails.
+fn open_sessions(port: SocketAddr, duration: Duration) -> Vec<ConnectAttempt> {
+    let load = ConnectLoad::start(port, 4, 4 * VICTIM_INTERVAL);
+    sleep_until(Instant::now() + duration);
+    let mut attempts = load.finish();
+    assert_eq!(attempts.iter().find_map(|attempt| attempt.outcome.as_ref().err()), None);
+    attempts.sort_by_key(|attempt| attempt.started);
+    attempts
+}
+
+/// Returns the 99th percentile of the time from connecting to the first response.
+fn p99_ms(attempts: &[ConnectAttempt]) -> f64 {
+    let mut times: Vec<_> = attempts.iter().map(|attempt| attempt.elapsed).collect();
+    times.sort();
+    times[times.len() * 99 / 100].as_secs_f64() * 1e3
+}
+
+fn count_refusals(metrics: SocketAddr) -> f64 {
+    http::sum_samples(&http::metrics(metrics), "warren_gateway_rejected_total", "quota_")
+}
+
+fn during_attack<T>(site: &Site, attacker: &Customer, paths: &[&str], measure: impl FnOnce() -> T) -> T {
+    let _held: Vec<_> =
+        (0..HELD_SESSIONS).map(|_| caller::open_echo(attacker.port).expect("a session")).collect();
+    let _loops: Vec<_> = paths
+        .iter()
+        .map(|path| RequestLoop::start(site, attacker, path, API_CONNECTIONS / paths.len()))
+        .collect();
+    let churn = ConnectLoad::start(attacker.port, 1, CHURN_INTERVAL);
+    let api =
+        RpcClient::to_gateway(site.listen_addr(), "localhost", site.ca_path().as_ref(), &attacker.token);
+    let is_done = AtomicBool::new(false);
+    let result = thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for number in (0..u32::MAX).take_while(|_| !is_done.load(Relaxed)) {
+                create_and_delete_caller(&api, format!("caller-{number}"));
+            }
+        });
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(measure));
+        is_done.store(true, Relaxed);
+        writer.join().and(result)
+    });
+    churn.finish();
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Ignores refusals. A deletion counts toward quotas of its own, so the attacker sends it either way.
+fn create_and_delete_caller(api: &RpcClient, name: String) {
+    let create = CreateCallerRequest {
+        name: name.clone(),
+        allow: vec!["plant/*".to_owned()],
+        ttl: None,
+        dedicated_port: false,
+    };
+    drop(api.call::<_, CreateCallerResponse>("Callers/Create", create, TIMEOUT));
+    drop(api.call::<_, EmptyResponse>("Callers/Delete", DeleteCallerRequest { caller: name }, TIMEOUT));
+}
+
+impl RequestLoop {
+    fn start(site: &Site, attacker: &Customer, path: &str, connections: usize) -> Self {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "-s",
+            "--http1.1",
+            "--noproxy",
+            "*",
+            "--cacert",
+            &site.ca_path(),
+            "--oauth2-bearer",
+            &attacker.token,
+        ]);
+        curl.args(["--parallel", "--parallel-immediate", "--parallel-max", &connections.to_string()]);
+        // curl repeats the request for each number, but does not send the fragment.
+        curl.arg(format!("{}/v1/{path}#[1-10000000]", site.url()));
+        if path == VALIDATE {
+            let resources: Vec<_> =
+                (1..=900).map(|port| format!("r{port}: {{target: '127.0.0.1:{port}'}}")).collect();
+            let body = json!({ "document": format!("resources: {{{}}}", resources.join(",")) });
+            let file = site.path("validate.json");
+            fs::write(&file, body.to_string()).expect("a temporary file");
+            curl.args(["--json", &format!("@{}", file.display())]);
+        }
+        Self(curl.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("curl starts"))
+    }
+}
+
+impl Drop for RequestLoop {
+    fn drop(&mut self) {
+        drop(self.0.kill().and_then(|()| self.0.wait()));
+    }
+}
