@@ -2,7 +2,8 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use warren_testkit::{GROUP, Site, caller, eventually, target, tls::AgentCredentials};
+use warren_api::v1::{GroupSnapshot, Member};
+use warren_testkit::{GROUP, Site, caller, eventually, http, target, tls::AgentCredentials};
 
 mod agent;
 mod false_snapshots;
@@ -139,4 +140,20 @@ fn false_reports_from_voter_affect_only_its_own_sessions() {
     let is_rejected =
         |text: &str| ["is not a member of this group", "was revoked"].iter().any(|no| text.contains(no));
     assert!(is_rejected(&refused.to_string()), "{refused}");
+}
+
+#[test]
+fn snapshot_that_would_expand_in_memory_is_rejected_before_decoding() {
+    let mut site = Site::builder().start();
+    let metrics = site.gateway.address("metrics");
+    let rogue = RogueAgent::connect(&site, AgentIdentity::enroll(&site, &site.create_token(&[])));
+    rogue.send_snapshot(GroupSnapshot { members: vec![Member::default(); 600_000], ..Default::default() });
+    eventually("the snapshot is rejected", Duration::from_secs(30), || {
+        let count =
+            http::sum_samples(&http::metrics(metrics), "warren_gateway_rejected_total", "invalid_snapshot");
+        (count > 0.0 && site.gateway.log().contains("too many fields")).then_some(())
+    });
+    eventually("status names the cause", Duration::from_secs(30), || {
+        site.run_json(&["agents", "show", &rogue.id]).to_string().contains("report_rejected").then_some(())
+    });
 }

@@ -34,6 +34,7 @@ fn generate(proto: &Path) -> anyhow::Result<String> {
     let descriptors = protox::compile(FILES.map(|file| proto.join(file)), [proto])?;
     let out = here()?.join("target");
     fs::create_dir_all(&out)?;
-    tonic_prost_build::configure().bytes(".").out_dir(&out).compile_fds(descriptors)?;
+    let builder = tonic_prost_build::configure().bytes(".").codec_path("crate::codec::BoundedCodec");
+    builder.out_dir(&out).compile_fds(descriptors)?;
     Ok(fs::read_to_string(out.join("warren.v1.rs"))?)
 }

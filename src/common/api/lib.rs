@@ -1,5 +1,6 @@
 //! The protobuf messages and gRPC services of `proto/`, and conversions to and from core's types.
 
+pub mod codec;
 pub mod convert;
 pub mod enum_names;
 pub mod time;

@@ -53,6 +53,7 @@ quotas! {
     Locks "locks" = 1_000, "locks";
     Revocations "revocations" = 100_000, "unexpired records of revoked credentials and of locks";
     ConfigBytes "config_bytes" = 24 << 20, "bytes of configs and their history";
+    ReportBytes "report_bytes" = 128 << 20, "bytes of agents' status reports per gateway";
     AuditBytesPerDay "audit_bytes_per_day" = 64 << 20, "bytes of audit entries per day and gateway";
     ApiRequestsPerSecond "api_requests_per_second" = 100, "API requests per second and gateway";
     ApiCpuMsPerSecond "api_cpu_ms_per_second" = 50, "ms of CPU time for API requests per second and gateway";

@@ -14,23 +14,27 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tonic::transport::{Channel, Endpoint};
-use tracing::{debug, warn};
+use tracing::debug;
 use warren_api::{
     convert::ConvertError,
     v1::{self, control_client::ControlClient},
 };
-use warren_core::id::AgentId;
+use warren_core::{id::AgentId, message_formatting::truncate, quota::QuotaExceeded, status::ConditionKind};
 use warren_store::{Store, clock::now_s, with_cached_reads};
 use warren_tunnel::{OpenError, OpenRequest};
 
-use crate::registry::{AgentTunnel, Registry};
+use crate::{
+    metrics::{count_exceeded_quota, count_rejected_request},
+    registry::{AgentTunnel, ConditionSubject, Registry},
+};
 
 mod busy_target_sender;
 mod member_trust_update;
 mod revocation_proofs;
+mod snapshot_reader;
 mod snapshot_stream;
 
-use snapshot_stream::SnapshotReader;
+use snapshot_reader::SnapshotReader;
 
 /// Timeout for starting the watch and receiving the first snapshot.
 const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,8 +42,12 @@ const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a trust update, which the agent writes to disk.
 const TRUST_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a message from an agent, in bytes. Enough for the largest config.
-const MAX_MESSAGE_BYTES: usize = 16 << 20;
+/// An error can quote what the agent has sent.
+const MAX_DETAIL_BYTES: usize = 200;
+/// Maximum size of a response from an agent, in bytes, unless the request raises it.
+const MAX_RESPONSE_BYTES: usize = 512 << 10;
+/// Maximum size of a snapshot, a config or a log from an agent, in bytes.
+pub const MAX_AGENT_MESSAGE_BYTES: usize = 16 << 20;
 
 #[derive(Debug, Error)]
 enum ControlError {
@@ -47,20 +55,18 @@ enum ControlError {
     Open(#[from] OpenError),
     #[error("gRPC handshake failed on control session")]
     Connect(#[from] tonic::transport::Error),
-    #[error("control request to the agent failed")]
-    Call(#[source] Box<tonic::Status>),
     #[error("no response from the agent within {}s", FIRST_SNAPSHOT_TIMEOUT.as_secs())]
     Timeout,
-    #[error("invalid group snapshot")]
+    #[error("failed to read from the control session")]
+    Read(#[from] io::Error),
+    #[error(transparent)]
     Snapshot(#[from] ConvertError),
+    #[error("{}", .0.message())]
+    Decode(Box<tonic::Status>),
+    #[error(transparent)]
+    Quota(#[from] QuotaExceeded),
     #[error("the agent sent a snapshot that belongs to another agent ({0})")]
     WrongAgent(AgentId),
-}
-
-impl From<tonic::Status> for ControlError {
-    fn from(status: tonic::Status) -> Self {
-        Self::Call(Box::new(status))
-    }
 }
 
 /// Runs the agent's control session on `tunnel`, and restarts it when it ends. Waits while another of the
@@ -75,8 +81,20 @@ pub(crate) async fn run_control_sessions(registry: Registry, store: Store, tunne
         group.clear_control_client(&tunnel);
         match result {
             Ok(()) => debug!(agent = %tunnel.agent, "control session closed"),
-            Err(ControlError::Snapshot(error)) => {
-                warn!(agent = %tunnel.agent, error = %error, "agent sent an invalid snapshot of the group's state");
+            Err(error @ (ControlError::Snapshot(_) | ControlError::Decode(_) | ControlError::Quota(_))) => {
+                match &error {
+                    ControlError::Quota(exceeded) => count_exceeded_quota(exceeded.quota),
+                    _ => count_rejected_request("invalid_snapshot"),
+                }
+                let detail = truncate(&error.to_string(), MAX_DETAIL_BYTES).into_owned();
+                warren_net::sampled!(warn, agent = %tunnel.agent, error = detail, "rejected an agent's snapshot of the group's state");
+                let subject = ConditionSubject::Agent(tunnel.agent);
+                registry.health().set_condition(
+                    tunnel.group,
+                    &subject,
+                    ConditionKind::ReportRejected,
+                    Some(&detail),
+                );
             }
             Err(error) => {
                 debug!(agent = %tunnel.agent, error = &error as &dyn Error, "control session failed")
@@ -87,14 +105,19 @@ pub(crate) async fn run_control_sessions(registry: Registry, store: Store, tunne
 }
 
 async fn watch_group(registry: &Registry, store: &Store, tunnel: &AgentTunnel) -> Result<(), ControlError> {
-    let mut client = connect_control_client(tunnel).await?;
-    let first = async { SnapshotReader::start(client.watch(v1::WatchRequest {}).await?.into_inner()).await };
-    let reader = timeout(FIRST_SNAPSHOT_TIMEOUT, first).await.map_err(|_| ControlError::Timeout)??;
+    let channel = connect(tunnel).await?;
+    let start = async {
+        let mut reader = SnapshotReader::start(channel.clone(), registry, tunnel.group).await?;
+        Ok::<_, ControlError>(reader.read_latest().await?.map(|first| (first, reader)))
+    };
+    let started = timeout(FIRST_SNAPSHOT_TIMEOUT, start).await.map_err(|_| ControlError::Timeout)??;
+    let Some((first, reader)) = started else { return Ok(()) };
+    let client = ControlClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     let group = registry.get_or_create_group(tunnel.group);
     group.set_control_client(tunnel, client.clone());
     let (version_tx, version_rx) = watch::channel(None);
     tokio::select! {
-        result = snapshot_stream::apply_snapshots(registry, tunnel, reader, version_tx) => result,
+        result = snapshot_stream::apply_snapshots(registry, tunnel, first, reader, version_tx) => result,
         // Ends only after `apply_snapshots`, which holds the sender.
         () = snapshot_stream::persist_agent_version(store, &group, tunnel, version_rx) => Ok(()),
         () = busy_target_sender::send_busy_targets(registry, store, tunnel, client.clone()) => Ok(()),
@@ -176,7 +199,7 @@ async fn log_update_failure_and_wait(tunnel: &AgentTunnel, error: &(dyn Error + 
     sleep(RETRY_INTERVAL).await;
 }
 
-async fn connect_control_client(tunnel: &AgentTunnel) -> Result<ControlClient<Channel>, ControlError> {
+async fn connect(tunnel: &AgentTunnel) -> Result<Channel, ControlError> {
     let session = tunnel.handle.open(OpenRequest::control()).await?;
     // The channel uses only this session, and cannot reconnect.
     let session = Mutex::new(Some(session));
@@ -186,6 +209,5 @@ async fn connect_control_client(tunnel: &AgentTunnel) -> Result<ControlClient<Ch
         std::future::ready(session.map(TokioIo::new).ok_or_else(closed))
     });
     let endpoint = Endpoint::from_static("http://control.warren.internal");
-    let channel = endpoint.connect_with_connector(connector).await?;
-    Ok(ControlClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
+    Ok(endpoint.connect_with_connector(connector).await?)
 }

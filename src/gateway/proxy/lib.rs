@@ -39,3 +39,5 @@ pub mod token_lookup;
 pub mod traffic;
 mod tunnel_handshake_drain;
 pub mod tunnels;
+
+pub use agent_control_client::MAX_AGENT_MESSAGE_BYTES;

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
-    id::{AgentId, GroupId},
+    id::{AgentId, GroupId, Tenant},
     routing_inputs::RoutingInputs,
     tcp_stats::TunnelTcpStats,
 };
@@ -61,7 +61,7 @@ pub use health_registry::{ConditionSubject, ConditionsBySubject, HealthRegistry,
 pub(crate) use locks::GroupLocks;
 pub use quotas::QuotaTable;
 pub use remote_agents::{RemoteAgent, RemoteAgents, describe_local_agents};
-pub(crate) use report_budget::ReportBudget;
+pub(crate) use report_budget::{ReportBudget, ReservedBytes};
 pub(crate) use routing::{AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult};
 pub use routing_table::{RoutedMember, RoutedResource, RoutingTable};
 pub use state_copies::{AgentObservation, GroupObservation, TunnelObservation};
@@ -84,6 +84,7 @@ struct RegistryInner {
     health: GatewayHealthFacts,
     locks: locks::LockTable,
     quotas: QuotaTable,
+    report_budgets: Mutex<BTreeMap<Tenant, Arc<report_budget::TenantReportBudget>>>,
     /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
     signer: OnceLock<Arc<TokenKey>>,

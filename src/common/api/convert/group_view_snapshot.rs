@@ -5,6 +5,7 @@ use std::{
     sync::Arc,
 };
 
+use prost::Message;
 use warren_core::{
     bandwidth::BandwidthLimit,
     config::{AgentAttributes, MAX_LABELS, MAX_RESOURCES, QuickStartDeclaration},
@@ -30,8 +31,9 @@ use crate::v1;
 /// Maximum number of members in a snapshot. It bounds the memory that a malicious agent can make a gateway
 /// use.
 pub const MAX_MEMBERS: usize = 1_000;
-/// Maximum number of resource health entries read from one snapshot. The sending agent's entries are read
-/// first.
+/// Maximum size of all members, in bytes on the wire. Gateways store them.
+const MAX_MEMBERS_BYTES: usize = 256 << 10;
+/// Maximum number of resource health entries in one snapshot. The sending agent's entries come first.
 const MAX_HEALTH_ENTRIES: usize = 32_768;
 /// Maximum length in bytes of a member's name, address or version.
 const MAX_FIELD_LEN: usize = 300;
@@ -97,7 +99,9 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
         version: member.version.clone(),
         ..member_with_attributes(&member.attributes)
     });
-    let health = state.resource_health.iter().flat_map(|(member, resources)| {
+    let (own_health, other_health): (Vec<_>, Vec<_>) =
+        state.resource_health.iter().partition(|(member, _)| **member == view.me);
+    let health = own_health.into_iter().chain(other_health).flat_map(|(member, resources)| {
         resources.iter().map(|(resource, entry)| v1::ResourceHealth {
             agent_id: member.to_string(),
             resource: resource.to_string(),
@@ -118,7 +122,7 @@ pub fn snapshot_to_proto(view: &GroupView, own: v1::SelfReport) -> v1::GroupSnap
         epoch: view.epoch,
         raft: Some(raft_report_to_proto(&view.raft)),
         members: members.collect(),
-        health: health.collect(),
+        health: health.take(MAX_HEALTH_ENTRIES).collect(),
         self_: Some(own),
         reachability: Some(v1::Reachability {
             reachable_peers: view.reachable_peers.iter().map(ToString::to_string).collect(),
@@ -142,15 +146,23 @@ pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, Con
         let what = "an agent's name, address or version";
         return Err(ConvertError::TooLong { what, max: MAX_FIELD_LEN });
     }
+    // The health has a limit of its own, and is not stored.
+    let stored_len =
+        |member: &v1::Member| member.encoded_len() - member.health.as_ref().map_or(0, Message::encoded_len);
+    if snapshot.members.iter().map(stored_len).sum::<usize>() > MAX_MEMBERS_BYTES {
+        return Err(ConvertError::TooLong { what: "the list of agents", max: MAX_MEMBERS_BYTES });
+    }
+    // JSON escapes would multiply the stored size.
+    let printable = |text: &str| text.replace(|c: char| c.is_control() || matches!(c, '"' | '\\'), "?");
     let mut members = BTreeMap::new();
     let mut member_health = BTreeMap::new();
     for member in &snapshot.members {
         let id: AgentId = member.id.parse()?;
         let info = MemberInfo {
-            name: member.name.clone(),
-            peer_address: member.peer_address.clone(),
+            name: printable(&member.name),
+            peer_address: printable(&member.peer_address),
             role: role_from_proto(member.role)?,
-            version: member.version.clone(),
+            version: printable(&member.version),
             attributes: attributes_from_proto(member),
             declared_at: member.declared_at,
         };
@@ -172,6 +184,7 @@ pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, Con
     recovering.sort_unstable();
     recovering.dedup();
     recovering.retain(|name| name.parse::<Name>().is_ok());
+    recovering.shrink_to_fit();
     bound_self_report(&mut self_report);
     let ids = |ids: &[String]| ids.iter().take(MAX_MEMBERS).map(|id| id.parse()).collect::<Result<_, _>>();
     let reachable = snapshot.reachability.as_ref().map(|reachability| ids(&reachability.reachable_peers));
@@ -216,6 +229,9 @@ fn bound_self_report(report: &mut v1::SelfReport) {
     report.bandwidth = bandwidth.and_then(BandwidthLimit::to_optional_string);
     if report.platform.len() > MAX_FIELD_LEN || !report.platform.bytes().all(|byte| byte.is_ascii_graphic()) {
         report.platform = String::new();
+    }
+    if report.site_key.len() > MAX_FIELD_LEN {
+        report.site_key = String::new();
     }
     report.relayed_peers.truncate(MAX_MEMBERS);
     report.relayed_peers.retain(|peer| peer.parse::<AgentId>().is_ok());
@@ -350,7 +366,12 @@ mod tests {
     fn oversized_snapshot_is_rejected() {
         let members = vec![v1::Member::default(); MAX_MEMBERS + 1];
         let long = vec![v1::Member { name: "a".repeat(MAX_FIELD_LEN + 1), ..Default::default() }];
+        let bulky = vec![v1::Member { name: "a".repeat(MAX_FIELD_LEN), ..Default::default() }; MAX_MEMBERS];
         let table = [
+            (
+                v1::GroupSnapshot { members: bulky, ..Default::default() },
+                "the list of agents exceeds the limit",
+            ),
             (
                 v1::GroupSnapshot { members, ..Default::default() },
                 "too many agents: 1001 exceeds the limit of 1000",

@@ -175,6 +175,8 @@ condition_kinds! {
             "fix the reported error; the agent restarts Raft and keeps serving sessions meanwhile";
         Resynchronizing: Warning "resynchronizing", "resynchronizing with its group",
             "wait for the agent to catch up; if it does not, check that the group has quorum";
+        ReportRejected: Warning "report_rejected", "the gateway has rejected this agent's status report",
+            "raise the customer's quota if one is named; otherwise upgrade the agent, or check whether it was modified";
         ClockSkew: Warning "clock_skew", "clock differs from the gateway's",
             "synchronize the clocks of the agent and the gateway with NTP";
         CertificateExpiring: Warning "certificate_expiring", "certificate renewal is overdue",

@@ -349,8 +349,10 @@ impl GroupHandle {
     }
 
     async fn fetch(&self, agent: AgentId, version: ConfigVersion) -> Result<SignedConfig, String> {
-        let mut client =
+        let _permit = self.services.registry.wait_for_fetch_permit(self.id).await;
+        let client =
             self.services.registry.control_client(self.id, agent).ok_or("the agent is not connected")?;
+        let mut client = client.max_decoding_message_size(warren_proxy::MAX_AGENT_MESSAGE_BYTES);
         let request = v1::ExportConfigRequest { version: Some(convert::config_version_to_proto(version)) };
         let response =
             timeout(FETCH_TIMEOUT, client.export_config(request)).await.map_err(|error| error.to_string())?;

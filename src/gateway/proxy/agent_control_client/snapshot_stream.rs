@@ -1,26 +1,24 @@
-//! Reads an agent's stream of group snapshots, and limits the CPU time that the gateway spends on it.
+//! Applies an agent's stream of group snapshots, and limits the CPU time that the gateway spends on it.
 //!
 //! An agent could send large snapshots nonstop. Each agent may use a tenth of one thread, plus a short burst
-//! after an idle period. `ReportBudget` applies a similar limit to the whole group.
+//! after an idle period. `ReportBudget` applies a similar limit to the whole group, and another to its tenant.
 
-use std::{
-    pin::pin,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use futures_util::FutureExt;
-use prost::Message;
+use bytes::Bytes;
 use tokio::{sync::watch, task::block_in_place, time::sleep};
-use tonic::{Status, Streaming};
 use tracing::warn;
 use warren_api::{
+    codec,
     convert::{Snapshot, snapshot_from_proto},
-    v1::GroupSnapshot,
 };
 use warren_core::{message_formatting::display_duration, status::ConditionKind};
 use warren_store::{Store, clock::now_ms};
 
-use super::ControlError;
+use super::{
+    ControlError,
+    snapshot_reader::{RawSnapshot, SnapshotReader},
+};
 use crate::registry::{AgentTunnel, ConditionSubject, GroupEntry, Registry};
 
 /// Processing one agent's snapshots may take `1 / CPU_SHARE_DIVISOR` of a thread's time.
@@ -30,76 +28,45 @@ const CPU_SHARE_DIVISOR: u32 = 10;
 const CPU_BURST: Duration = Duration::from_millis(200);
 /// Snapshots above this size, in bytes, are processed with `block_in_place`.
 const LARGE_SNAPSHOT_BYTES: usize = 32 * 1024;
-/// Maximum time spent draining queued snapshots at once.
-const MAX_DRAIN_TIME: Duration = Duration::from_millis(20);
 
 /// The clock difference above which an agent is reported. It includes the time that a snapshot is in transit.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
-
-/// Reads an agent's snapshots, skipping those that a newer one has replaced.
-pub(super) struct SnapshotReader {
-    snapshots: Streaming<GroupSnapshot>,
-    /// `None` once the stream has ended.
-    latest: Option<GroupSnapshot>,
-    /// CPU time spent reading `latest`.
-    decode_time: Duration,
-}
-
-impl SnapshotReader {
-    /// Waits for the first snapshot.
-    pub(super) async fn start(snapshots: Streaming<GroupSnapshot>) -> Result<Self, Status> {
-        let mut reader = Self { snapshots, latest: None, decode_time: Duration::ZERO };
-        reader.read().await?;
-        Ok(reader)
-    }
-
-    /// Waits for a snapshot, then drains any that queued up while the agent was throttled.
-    async fn read(&mut self) -> Result<(), Status> {
-        let (next, decoded) = measure_poll_time(self.snapshots.message()).await;
-        self.latest = next?;
-        let (started, cpu_before) = (Instant::now(), thread_cpu_time());
-        while self.latest.is_some() && started.elapsed() < MAX_DRAIN_TIME {
-            // Stop if nothing more is queued, or if the stream has ended, which the next read will see.
-            let Some(newer) = self.snapshots.message().now_or_never().transpose()?.flatten() else { break };
-            self.latest = Some(newer);
-        }
-        self.decode_time = decoded + thread_cpu_time().saturating_sub(cpu_before);
-        Ok(())
-    }
-}
 
 /// Applies the agent's snapshots to the registry, until the stream ends or a snapshot is invalid.
 pub(super) async fn apply_snapshots(
     registry: &Registry,
     tunnel: &AgentTunnel,
+    first: RawSnapshot,
     mut reader: SnapshotReader,
     version_tx: watch::Sender<Option<String>>,
 ) -> Result<(), ControlError> {
     let group = registry.get_or_create_group(tunnel.group);
     let mut budget = CpuBudget { remaining: CPU_BURST, updated_at: Instant::now() };
-    while let Some(wire) = reader.latest.take() {
-        let permit = group.report_budget.acquire().await;
+    let tenant = registry.tenant_report_budget(tunnel.group);
+    let mut next = Some(first);
+    while let Some(RawSnapshot { bytes, reserved }) = next {
+        let group_permit = group.report_budget.cpu.acquire().await;
+        let tenant_permit = tenant.cpu.acquire().await;
         let cpu_before = thread_cpu_time();
-        let is_large = wire.encoded_len() > LARGE_SNAPSHOT_BYTES;
-        let work = move || apply(registry, tunnel, &wire);
+        let is_large = bytes.len() > LARGE_SNAPSHOT_BYTES;
+        let work = move || apply(registry, tunnel, bytes);
         // Let other tasks move off this thread during a large snapshot.
         let applied = if is_large { block_in_place(work) } else { work() };
-        let spent = reader.decode_time + thread_cpu_time().saturating_sub(cpu_before);
-        permit.charge(spent);
+        let spent = thread_cpu_time().saturating_sub(cpu_before);
+        tenant_permit.charge(spent);
+        group_permit.charge(spent);
         let version = applied?;
+        group.keep_reservation(tunnel.agent, reserved);
         version_tx.send_if_modified(|before| std::mem::replace(before, version.clone()) != version);
         sleep(budget.charge(spent, Instant::now())).await;
-        reader.read().await?;
+        next = reader.read_latest().await?;
     }
     Ok(())
 }
 
-fn apply(
-    registry: &Registry,
-    tunnel: &AgentTunnel,
-    wire: &GroupSnapshot,
-) -> Result<Option<String>, ControlError> {
-    let snapshot = snapshot_from_proto(wire)?;
+fn apply(registry: &Registry, tunnel: &AgentTunnel, bytes: Bytes) -> Result<Option<String>, ControlError> {
+    let wire = codec::decode(bytes).map_err(|status| ControlError::Decode(status.into()))?;
+    let snapshot = snapshot_from_proto(&wire)?;
     if snapshot.member != tunnel.agent {
         return Err(ControlError::WrongAgent(snapshot.member));
     }
@@ -107,6 +74,7 @@ fn apply(
     let skew = describe_clock_skew(snapshot.self_report.time_ms, now_ms());
     let subject = ConditionSubject::Agent(tunnel.agent);
     registry.health().set_condition(tunnel.group, &subject, ConditionKind::ClockSkew, skew.as_deref());
+    registry.health().set_condition(tunnel.group, &subject, ConditionKind::ReportRejected, None);
     registry.apply_snapshot(tunnel, snapshot);
     Ok(version)
 }
@@ -136,18 +104,6 @@ impl CpuBudget {
         self.updated_at = now + wait;
         wait
     }
-}
-
-/// Returns the output of `work`, and the time spent polling it.
-async fn measure_poll_time<T>(work: impl Future<Output = T>) -> (T, Duration) {
-    let (mut work, mut spent) = (pin!(work), Duration::ZERO);
-    std::future::poll_fn(move |context| {
-        let cpu_before = thread_cpu_time();
-        let polled = work.as_mut().poll(context);
-        spent += thread_cpu_time().saturating_sub(cpu_before);
-        polled.map(|done| (done, spent))
-    })
-    .await
 }
 
 /// Returns the CPU time that this thread has used. Unlike elapsed time, it does not grow while the thread waits
@@ -230,17 +186,6 @@ mod tests {
             busy += ms(7);
         }
         assert!(busy <= (now - start) / CPU_SHARE_DIVISOR + CPU_BURST, "{busy:?} of {:?}", now - start);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn poll_time_excludes_waiting() {
-        let work = async {
-            sleep(Duration::from_secs(3_600)).await;
-            let cpu_before = thread_cpu_time();
-            while thread_cpu_time() < cpu_before + Duration::from_millis(2) {}
-        };
-        let ((), spent) = measure_poll_time(work).await;
-        assert!((Duration::from_millis(2)..Duration::from_secs(600)).contains(&spent), "{spent:?}");
     }
 
     #[tokio::test]

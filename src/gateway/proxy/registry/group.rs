@@ -24,7 +24,7 @@ use warren_core::{
 use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
-    AgentObservation, AgentTunnel, GroupObservation, RemoteAgent, ReportBudget, RoutingTable,
+    AgentObservation, AgentTunnel, GroupObservation, RemoteAgent, ReportBudget, ReservedBytes, RoutingTable,
     TunnelAdmissionError, drill::Drill, health::HealthTracker, inbound_pacing::InboundPacing,
     routing_table::LocalReports, tunnel::MAX_TUNNELS_PER_AGENT,
 };
@@ -66,6 +66,8 @@ pub(super) struct AgentEntry {
     /// The ID of the first tunnel since the agent had none, or restarted. `latest` is never from before that.
     pub(super) arrival: u64,
     pub(super) latest: Option<Arc<Snapshot>>,
+    /// What the last snapshot counts toward the tenant's quota.
+    latest_bytes: Option<ReservedBytes>,
     /// Number of sessions on the agent, including those being opened.
     pub(super) sessions: Arc<AtomicU32>,
     /// The ID of the tunnel that carries the control session, and the client for it.
@@ -226,6 +228,13 @@ impl GroupEntry {
         state.rebuild_table();
         drop(state);
         self.notify_changed();
+    }
+
+    /// Holds the reservation for the agent's snapshot, until it has sent another or is forgotten.
+    pub(crate) fn keep_reservation(&self, agent: AgentId, bytes: ReservedBytes) {
+        if let Some(member) = self.state.lock().members.get_mut(&agent) {
+            member.latest_bytes = Some(bytes);
+        }
     }
 
     pub(super) fn set_routing_inputs(&self, inputs: RoutingInputs) {
@@ -433,6 +442,7 @@ impl AgentEntry {
             tunnels: Vec::new(),
             arrival: 0,
             latest: None,
+            latest_bytes: None,
             sessions: Arc::default(),
             control: None,
             control_lock: Arc::new(Semaphore::new(1)),

@@ -1,45 +1,132 @@
-//! Limits the CPU time and store writes that one group's snapshots can cause.
+//! Limits the CPU time, memory and store writes that the reports of one group or one tenant can cause.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use tokio::{
-    sync::{Mutex, MutexGuard},
+    sync::{Mutex, MutexGuard, OwnedSemaphorePermit, Semaphore},
     time::{Instant, sleep},
 };
-use warren_core::id::AgentId;
+use warren_core::{
+    id::{AgentId, GroupId},
+    quota::{Quota, QuotaExceeded},
+};
+
+use super::Registry;
 
 /// Snapshot processing pauses only after it has used this much CPU time. This lets small snapshots through
 /// without delay, even when all members report a change at once.
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(50);
-/// Processing one group's snapshots may take `1 / CPU_SHARE_DIVISOR` of a thread's time.
-const CPU_SHARE_DIVISOR: u32 = 10;
+/// Processing one group's snapshots may take `1 / GROUP_CPU_DIVISOR` of a thread's time.
+const GROUP_CPU_DIVISOR: u32 = 10;
+/// The same for all groups of a tenant.
+const TENANT_CPU_DIVISOR: u32 = 4;
+/// How many configs the gateway fetches from a tenant's agents at once.
+const CONCURRENT_FETCHES: usize = 4;
 /// Minimum time between two store writes for one agent.
 const STORE_WRITE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Serializes the processing of one group's snapshots, and limits it to a tenth of a thread's time. The
-/// budget outlives tunnels, so reconnecting does not reset it.
-#[derive(Debug, Default)]
+/// The limits of one group. They outlive tunnels, so reconnecting does not reset them.
+#[derive(Debug)]
 pub(crate) struct ReportBudget {
+    pub(crate) cpu: CpuShare,
+    last_writes: parking_lot::Mutex<BTreeMap<AgentId, Instant>>,
+}
+
+/// The limits that a tenant's groups share.
+#[derive(Debug)]
+pub(crate) struct TenantReportBudget {
+    pub(crate) cpu: CpuShare,
+    reserved_bytes: AtomicU64,
+    fetches: Arc<Semaphore>,
+}
+
+/// Serializes the processing of snapshots, and limits it to a share of a thread's time.
+#[derive(Debug)]
+pub(crate) struct CpuShare {
+    divisor: u32,
     /// CPU time spent since the last pause.
     spent: Mutex<Duration>,
-    last_writes: parking_lot::Mutex<BTreeMap<AgentId, Instant>>,
 }
 
 /// Permission to process one snapshot.
 #[derive(Debug)]
 pub(crate) struct ReportPermit<'a>(MutexGuard<'a, Duration>);
 
-impl ReportBudget {
+/// Counts toward [`Quota::ReportBytes`] until it is dropped.
+#[derive(Debug)]
+pub(crate) struct ReservedBytes {
+    budget: Arc<TenantReportBudget>,
+    bytes: u64,
+}
+
+impl Registry {
+    pub(crate) fn tenant_report_budget(&self, group: GroupId) -> Arc<TenantReportBudget> {
+        let tenant = self.directory().tenant(group);
+        let create = || {
+            Arc::new(TenantReportBudget {
+                cpu: CpuShare::new(TENANT_CPU_DIVISOR),
+                reserved_bytes: AtomicU64::new(0),
+                fetches: Arc::new(Semaphore::new(CONCURRENT_FETCHES)),
+            })
+        };
+        self.inner.report_budgets.lock().entry(tenant).or_insert_with(create).clone()
+    }
+
+    /// Reserves memory for a snapshot from one of the group's agents.
+    pub(crate) fn reserve_report_bytes(
+        &self,
+        group: GroupId,
+        bytes: u64,
+    ) -> Result<ReservedBytes, QuotaExceeded> {
+        let quota = Quota::ReportBytes;
+        let limit = self.quotas().limit(self.directory().tenant(group), quota);
+        let reserved = ReservedBytes { budget: self.tenant_report_budget(group), bytes };
+        let total = reserved.budget.reserved_bytes.fetch_add(bytes, Relaxed) + bytes;
+        if bytes == 0 || total <= limit { Ok(reserved) } else { Err(QuotaExceeded { quota, limit }) }
+    }
+
+    /// Waits until the gateway may fetch a config, which can be large, from one of the group's agents.
+    pub async fn wait_for_fetch_permit(&self, group: GroupId) -> Option<OwnedSemaphorePermit> {
+        self.tenant_report_budget(group).fetches.clone().acquire_owned().await.ok()
+    }
+}
+
+impl Drop for ReservedBytes {
+    fn drop(&mut self) {
+        self.budget.reserved_bytes.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+impl CpuShare {
+    fn new(divisor: u32) -> Self {
+        Self { divisor, spent: Mutex::default() }
+    }
+
     /// Waits for earlier snapshots to be processed, and then for any pause that their cost requires.
     pub(crate) async fn acquire(&self) -> ReportPermit<'_> {
         let mut spent = self.spent.lock().await;
         if *spent >= PAUSE_THRESHOLD {
-            sleep(*spent * (CPU_SHARE_DIVISOR - 1)).await;
+            sleep(*spent * (self.divisor - 1)).await;
             *spent = Duration::ZERO;
         }
         ReportPermit(spent)
     }
+}
 
+impl Default for ReportBudget {
+    fn default() -> Self {
+        Self { cpu: CpuShare::new(GROUP_CPU_DIVISOR), last_writes: parking_lot::Mutex::default() }
+    }
+}
+
+impl ReportBudget {
     /// Rate-limits store writes for one agent. Returns `None` if a write is allowed now, and otherwise how
     /// long to wait.
     pub(crate) fn throttle_store_write(&self, agent: AgentId, now: Instant) -> Option<Duration> {
@@ -66,7 +153,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn expensive_snapshots_cause_proportional_pause() {
-        let (budget, start) = (ReportBudget::default(), Instant::now());
+        let (budget, start) = (ReportBudget::default().cpu, Instant::now());
         for _ in 0..4 {
             budget.acquire().await.charge(Duration::from_millis(1));
         }
@@ -80,7 +167,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn canceled_acquire_leaves_pause_to_next_caller() {
-        let budget = ReportBudget::default();
+        let budget = ReportBudget::default().cpu;
         budget.acquire().await.charge(Duration::from_millis(100));
         let canceled = tokio::time::timeout(Duration::from_millis(50), budget.acquire()).await;
         let start = Instant::now();

@@ -52,6 +52,7 @@ impl UsageRepository<'_> {
                 "SELECT count(*) FROM revoked_credentials WHERE tenant = $1 AND (expires_s IS NULL OR expires_s > {now_s})"
             ),
             Quota::Sessions
+            | Quota::ReportBytes
             | Quota::AuditBytesPerDay
             | Quota::ApiRequestsPerSecond
             | Quota::ApiCpuMsPerSecond
