@@ -152,3 +152,36 @@ fn hostile_customer_cannot_affect_another() {
         site.run_json(&["sessions", "list", "--group", "evil/plant", "--all"]).to_string().contains("quota")
     );
 }
+
+#[test]
+#[ignore = "needs curl"]
+fn customer_cannot_claim_an_address_at_another_customers_site() {
+    require(&[Requirement::Program("curl")]);
+    let mut site = Site::builder().start();
+    let address = target::greeter("hello").to_string();
+    add_customer(&mut site, "good", &address.replace("127.0.0.1", "localhost"));
+    add_customer(&mut site, "evil", &address);
+    let connect = |allow: &[&str], destination: &str| {
+        let name = format!("etl-{}", rand::random::<u32>());
+        let caller = site.run_json(&[&["callers", "create", &name], allow].concat());
+        let mut curl = Command::new("curl");
+        curl.args([
+            "-sSv",
+            "--noproxy",
+            "",
+            "--proxytunnel",
+            "--proxy",
+            &site.url(),
+            "--proxy-cacert",
+            &site.ca_path(),
+        ]);
+        curl.args(["--proxy-user", &format!("etl:{}", caller["token"].as_str().unwrap())]);
+        CliOutput::from(curl.arg(format!("http://{destination}")).output().unwrap()).stderr
+    };
+    let both = ["--allow", "good/plant/db", "--allow", "evil/plant/db"];
+    let log = connect(&both, &address);
+    assert!(log.contains("resource_not_named"), "{log}");
+    for log in [connect(&both, "good.plant.db"), connect(&both[2..], &address)] {
+        assert!(log.contains("< HTTP/1.1 200"), "{log}");
+    }
+}

@@ -55,6 +55,11 @@ pub(super) enum CallerError {
         "this token has access to several customers, so the login must name its resource; log in as user `{user}`"
     )]
     ResourceNotNamed { user: String },
+    #[error(
+        "this token has access to several customers, so it cannot use `{requested}`; name an allowed resource as \
+         CUSTOMER.GROUP.RESOURCE"
+    )]
+    CustomerNotNamed { requested: String },
     #[error("no resource matches the hostname `{host}`")]
     UnknownHost { host: String },
     #[error(
@@ -92,7 +97,7 @@ impl CallerError {
             Self::LoginUnsupported { .. } => "not_a_database",
             Self::ApiTokenAsPassword => "api_token_not_allowed",
             Self::WrongResource => "wrong_resource",
-            Self::ResourceNotNamed { .. } => "resource_not_named",
+            Self::ResourceNotNamed { .. } | Self::CustomerNotNamed { .. } => "resource_not_named",
             Self::HttpVersion => "unsupported_http_version",
             Self::TokenExpired { .. } => "token_expired",
             Self::ViewerRole { .. } => "permission_denied",
@@ -121,6 +126,7 @@ impl CallerError {
                 | Self::ApiTokenAsPassword
                 | Self::WrongResource
                 | Self::ResourceNotNamed { .. }
+                | Self::CustomerNotNamed { .. }
                 | Self::TunnelLimit
         )
     }
@@ -156,6 +162,7 @@ impl CallerError {
             | Self::ApiTokenAsPassword
             | Self::WrongResource
             | Self::ResourceNotNamed { .. }
+            | Self::CustomerNotNamed { .. }
             | Self::InvalidAccessKey
             | Self::Signature(_) => StatusCode::FORBIDDEN,
             Self::Ambiguous { .. }

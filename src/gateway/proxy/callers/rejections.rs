@@ -108,6 +108,7 @@ fn customer_visible_detail(error: &CallerError) -> String {
         CallerError::UnknownHost { .. } => "no resource matches the hostname",
         CallerError::LoginUnsupported { .. } => "the resource does not accept this type of database login",
         CallerError::ResourceNotNamed { .. } => "the login does not name its resource",
+        CallerError::CustomerNotNamed { .. } => "the request does not name its customer",
         CallerError::InvalidAccessKey => "invalid S3 access key",
         CallerError::Signature(_) => "invalid or expired S3 signature",
         CallerError::Upgrade(_) => "invalid tunnel request",

@@ -87,6 +87,10 @@ impl ResourceResolver {
         // precedence over one.
         let address = port.map_or_else(|| text.to_owned(), |port| format!("{text}:{port}"));
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+        if port.is_some() && !is_full_name && self.spans_customers(principal) {
+            // Any customer can choose its targets too, and so claim an address at another customer's site.
+            return Err(CallerError::CustomerNotNamed { requested: address });
+        }
         if port.is_some() && !is_full_name {
             let has_target = |resource: &Resource| {
                 // Clients disagree on whether they send a host name's final dot.
