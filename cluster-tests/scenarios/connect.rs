@@ -33,7 +33,8 @@ pub(super) struct ConnectJob {
 impl ConnectJob {
     /// Forwards `resources`, which are names within the site's group, through the gateway at `url`.
     pub(super) fn start(site: &Site, url: &str, token: &str, resources: &[&str]) -> Self {
-        let token_file = site.path("connect.token");
+        let name = format!("connect-{}", rand::random::<u32>());
+        let token_file = site.path(&format!("{name}.token"));
         fs::write(&token_file, token).unwrap();
         let (ca, source) = (site.ca_path(), format!("@{}", token_file.display()));
         let args = ["connect", "--api", url, "--ca", &ca, "--token", &source, "--proxy", "0"];
@@ -41,8 +42,7 @@ impl ConnectJob {
         for name in resources {
             args.extend([format!("{GROUP}/{name}"), "--listen=0".to_owned()]);
         }
-        let mut process =
-            Process::start("connect", &site.path("connect"), &args, &LaunchEnv::background_job());
+        let mut process = Process::start("connect", &site.path(&name), &args, &LaunchEnv::background_job());
         let ready = process.wait_ready();
         Self { process, ready, token_file }
     }

@@ -1,8 +1,10 @@
 //! A revoked credential stays revoked after a restart, a restore and a failover of the store.
 
-use std::{fs, time::Duration};
+use std::{fs, net::SocketAddr, time::Duration};
 
-use warren_testkit::{ExtraGateway, Postgres, Process, Site, eventually, http, target};
+use warren_testkit::{ExtraGateway, Postgres, Process, Site, caller, eventually, http, target};
+
+use crate::connect::ConnectJob;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -36,6 +38,18 @@ fn is_caller_accepted(site: &Site, url: &str, token: &str) -> bool {
         .env("WARREN_API", url)
         .env("WARREN_TOKEN", token);
     connect.output().unwrap().status.success()
+}
+
+/// Starts `warren connect`, and returns it with its local address.
+fn start_connect(site: &Site, url: &str, token: &str) -> (ConnectJob, SocketAddr) {
+    let job = ConnectJob::start(site, url, token, &["echo"]);
+    let address = job.port(0);
+    (job, address)
+}
+
+fn can_open_session(site: &Site, url: &str, token: &str) -> bool {
+    let (_job, address) = start_connect(site, url, token);
+    caller::open_echo(address).is_ok()
 }
 
 fn start_site(gateway_args: &[&str]) -> Site {
@@ -79,8 +93,10 @@ fn revocations_survive_a_failover_to_a_lagging_replica() {
     let mut peer = ExtraGateway::start(&site, 2, &shared);
     let kept = Tokens::create(&site, "kept");
     let revoked = ["deleted", "rotated"].map(|name| Tokens::create(&site, name));
+    let locked = Tokens::create(&site, "locked").caller;
     postgres.create_lagging_replica();
     revoke(&site);
+    site.run(&["lock", "caller", "locked"]).assert_success();
     let read_journal =
         |gateway: &str| fs::read_to_string(site.path(gateway).join("data/revocations.journal"));
     let count = read_journal("gateway").unwrap().lines().count();
@@ -94,7 +110,9 @@ fn revocations_survive_a_failover_to_a_lagging_replica() {
     wait_for_condition(&mut peer.process, "store_read_only");
     for url in [&site.url(), &peer.url] {
         assert_only_kept_is_accepted(&site, url, &kept, &revoked);
+        assert!(!can_open_session(&site, url, &locked) && can_open_session(&site, url, &kept.caller));
     }
+    assert_eq!(site.run_json(&["lock", "list"])[0]["target"], "locked");
 
     // Only the peer has the revocations now, and only on its disk.
     site.kill_gateway();

@@ -76,8 +76,9 @@ impl StoreSync {
         // Read the counter first, so that changes made during the reload trigger another one.
         let change_counter = self.store.changes().counter_without_group_states().await?;
         // A store that is read-only must not hold up the rest. The journal rejects revoked tokens meanwhile.
-        if let Err(error) = Box::pin(self.sync_revocation_journal()).await {
-            sampled!(warn, error = &error as &dyn Error, "failed to sync the revocation journal, retrying");
+        let journal = Box::pin(self.sync_revocation_journal()).await;
+        if let Err(error) = &journal {
+            sampled!(warn, error = error as &dyn Error, "failed to sync the revocation journal, retrying");
         }
         if self.change_counter == Some(change_counter) {
             return Ok(());
@@ -86,7 +87,8 @@ impl StoreSync {
         self.registry.reload_locks(&self.store).await?;
         self.registry.quotas().reload(&self.store).await?;
         self.sync_groups().await?;
-        self.change_counter = Some(change_counter);
+        // The locks depend on the journal, so they must be reloaded once it has caught up.
+        self.change_counter = journal.is_ok().then_some(change_counter);
         Ok(())
     }
 

@@ -8,7 +8,7 @@
 //! The file has one line per revocation: `CREATED_MS EFFECTIVE_S EXPIRES_S CREDENTIAL`, with `-` for no expiry.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     error::Error,
     fs::{self, OpenOptions},
     io::{self, Write},
@@ -20,10 +20,11 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{task::spawn_blocking, time::timeout};
 use tracing::warn;
+use warren_core::id::{LockId, Tenant};
 use warren_identity::owner_only_file::{KeyFileError, write_private};
 use warren_net::sampled;
 
-use crate::{Credential, Revocation};
+use crate::{Credential, LockRecord, Revocation};
 
 /// How long a change waits for the file. The database already has the revocation.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,6 +40,8 @@ pub struct RevocationJournal {
 #[derive(Debug, Default)]
 struct JournalState {
     records: BTreeSet<Revocation>,
+    /// An index of the locks in `records` that have not been removed.
+    locks: BTreeMap<LockId, LockRecord>,
     /// The records that no read has found in the database.
     unconfirmed: BTreeSet<Revocation>,
     /// The records that are not in the file.
@@ -80,7 +83,9 @@ impl RevocationJournal {
         let line_count = (invalid == 0).then_some(lines.len());
         *self.file.lock().await = Some(JournalFile { path: path.to_owned(), line_count });
         let mut state = self.state.lock();
-        state.records.extend(lines.into_iter().flatten());
+        for revocation in lines.iter().flatten() {
+            state.insert_saved(revocation);
+        }
         state.unconfirmed = state.records.clone();
         Ok(())
     }
@@ -96,6 +101,16 @@ impl RevocationJournal {
     /// Returns whether the credential has a revocation, even one that takes effect later.
     pub fn contains(&self, credential: &Credential) -> bool {
         self.is_revoked(credential, u64::MAX)
+    }
+
+    /// Corrects a list of locks that may be out of date. It has those of `tenant`, or all locks.
+    pub(crate) fn correct_locks(&self, stored: Vec<LockRecord>, tenant: Option<Tenant>) -> Vec<LockRecord> {
+        let state = self.state.lock();
+        let known = state.locks.values().filter(|lock| tenant.is_none() || lock.tenant() == tenant).cloned();
+        let kept = stored
+            .into_iter()
+            .filter(|lock| !state.is_unlocked(lock.id) && !state.locks.contains_key(&lock.id));
+        known.chain(kept).collect()
     }
 
     /// Adds revocations that this process has just committed. They are unconfirmed until they are read back,
@@ -170,11 +185,27 @@ impl RevocationJournal {
 impl JournalState {
     /// Returns whether the revocation is new.
     fn insert(&mut self, revocation: &Revocation) -> bool {
-        let is_new = self.records.insert(revocation.clone());
+        let is_new = self.insert_saved(revocation);
         if is_new {
             self.unsaved.push(revocation.clone());
         }
         is_new
+    }
+
+    fn insert_saved(&mut self, revocation: &Revocation) -> bool {
+        match &revocation.credential {
+            Credential::LockedAccess(lock) if !self.is_unlocked(lock.id) => {
+                self.locks.insert(lock.id, LockRecord::clone(lock));
+            }
+            Credential::Lock(id) => drop(self.locks.remove(id)),
+            _ => {}
+        }
+        self.records.insert(revocation.clone())
+    }
+
+    fn is_unlocked(&self, id: LockId) -> bool {
+        let first = Revocation::new(Credential::Lock(id), None, 0);
+        self.records.range(&first..).next().is_some_and(|record| record.credential == first.credential)
     }
 }
 
@@ -209,12 +240,14 @@ fn format_lines(records: &[Revocation]) -> String {
     records.iter().map(format_line).collect()
 }
 
-fn format_line(Revocation { credential, created_ms, effective_s, expires_s }: &Revocation) -> String {
+pub(crate) fn format_line(
+    Revocation { credential, created_ms, effective_s, expires_s }: &Revocation,
+) -> String {
     let expires_s = expires_s.map_or_else(|| "-".to_owned(), |at_s| at_s.to_string());
     format!("{created_ms} {effective_s} {expires_s} {credential}\n")
 }
 
-fn parse_line(line: &str) -> Option<Revocation> {
+pub(crate) fn parse_line(line: &str) -> Option<Revocation> {
     let mut fields = line.strip_suffix('\n')?.splitn(4, ' ');
     let created_ms = fields.next()?.parse().ok()?;
     let effective_s = fields.next()?.parse().ok()?;

@@ -234,7 +234,7 @@ condition_kinds! {
     }
     Resource {
         ResourceLocked: Warning "resource_locked", "locked by an operator: all sessions are refused",
-            "unlock the resource when access should resume", "warren unlock resource {group}/{subject}";
+            "unlock the resource when access should resume", "warren unlock resource {group}/{resource}";
         PortUnavailable: Critical "port_unavailable", "port is not listening",
             "stop the process that holds the port, or move the resource to another port; the gateway keeps \
              retrying";

@@ -120,11 +120,16 @@ impl ScopedStore {
     }
 
     /// Lists the locks of the targets in the scope, and that of a group's customer.
-    pub(crate) async fn locks(&self) -> Result<Vec<LockRecord>> {
-        let mut locks = match self.scope.tenant() {
-            Some(tenant) => self.store.locks().list_of(tenant).await?,
-            None => self.store.locks().list().await?,
-        };
+    /// Returns the locks that this gateway enforces. One that another gateway has just removed may still be among them.
+    pub(crate) async fn locks_in_effect(&self) -> Result<Vec<LockRecord>> {
+        Ok(self.filter_locks(self.store.locks().list_in_effect(self.scope.tenant()).await?))
+    }
+
+    pub(crate) async fn stored_locks(&self) -> Result<Vec<LockRecord>> {
+        Ok(self.filter_locks(self.store.locks().list_stored(self.scope.tenant()).await?))
+    }
+
+    fn filter_locks(&self, mut locks: Vec<LockRecord>) -> Vec<LockRecord> {
         locks.retain(|lock| match (&self.scope, &lock.target) {
             (Scope::All, _) => true,
             (Scope::Customer(own), _) => lock.customer == Some(own.id),
@@ -133,7 +138,7 @@ impl ScopedStore {
             }
             (Scope::Group(own), _) => lock.group == Some(own.id),
         });
-        Ok(locks)
+        locks
     }
 
     pub(crate) async fn webhooks(&self) -> Result<Vec<WebhookRecord>> {

@@ -34,7 +34,7 @@ impl Locks for AdminServices {
     async fn list(&self, request: Request<ListLocksRequest>) -> RpcResult<ListLocksResponse> {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
-        let mut records = api.store.locks().await.map_err(Problem::from)?;
+        let mut records = api.store.locks_in_effect().await.map_err(Problem::from)?;
         let total_size = pagination::count_u32(&records);
         let sort_key = |lock: &LockRecord| format!("{:020}{}", lock.created_s, lock.id);
         records.sort_by_cached_key(sort_key);
@@ -72,7 +72,7 @@ async fn create_lock(
     let store = api.store.checked_for_scope(&scope)?;
     let level = user.scope.level();
     let existing =
-        api.store.locks().await?.into_iter().find(|lock| lock.target == target && lock.level == level);
+        api.store.stored_locks().await?.into_iter().find(|lock| lock.target == target && lock.level == level);
     let lock = match existing {
         Some(lock) => lock,
         None => {
@@ -99,7 +99,7 @@ async fn create_lock(
 }
 
 async fn delete_locks(api: &ScopedApi, request: &DeleteLockRequest) -> Result<DeleteLockResponse, Problem> {
-    let mut locks = api.store.locks().await?;
+    let mut locks = api.store.stored_locks().await?;
     match find_target(api, request.kind(), &request.target).await {
         Ok((target, _)) => locks.retain(|lock| lock.target == target),
         // The target may have been deleted.

@@ -145,7 +145,7 @@ impl Tenant {
         let principals = (
             store.users().list().await.unwrap(),
             store.callers().list().await.unwrap(),
-            store.locks().list().await.unwrap(),
+            store.locks().list_stored(None).await.unwrap(),
         );
         format!("{own:?}{all:?}{principals:?}{:?}", self.site.authors())
     }

@@ -57,7 +57,7 @@ impl Registry {
         let table = &self.inner.locks;
         let _reading = table.reading.lock().await;
         let mut by_tenant = BTreeMap::<_, LockSet>::new();
-        for lock in store.locks().list().await? {
+        for lock in store.locks().list_in_effect(None).await? {
             Arc::make_mut(by_tenant.entry(lock.tenant()).or_default()).insert(lock.target);
         }
         if *table.by_tenant.lock() != by_tenant {

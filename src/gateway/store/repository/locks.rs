@@ -43,23 +43,29 @@ impl LockRepository<'_> {
         tx.commit_and_notify().await
     }
 
-    /// Lists all locks by ID, including those of deleted targets.
+    /// Lists the locks that the database has, by ID, including those of deleted targets. With `tenant`, lists only those
+    /// whose targets belong to it.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn list(self) -> Result<Vec<LockRecord>> {
-        sql("list locks", "SELECT record FROM locks ORDER BY id").fetch_all(self.db, lock_from_row).await
+    pub async fn list_stored(self, tenant: Option<Tenant>) -> Result<Vec<LockRecord>> {
+        let query = match tenant {
+            Some(tenant) => sql("list locks", "SELECT record FROM locks WHERE tenant = $1 ORDER BY id")
+                .bind(tenant.to_string()),
+            None => sql("list locks", "SELECT record FROM locks ORDER BY id"),
+        };
+        query.fetch_all(self.db, lock_from_row).await
     }
 
-    /// Like [`Self::list`], for the targets that belong to one tenant.
+    /// Like [`Self::list_stored`], but in no order, and the journal has the last word. A standby or the local copy of
+    /// the store may lack the latest locks.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn list_of(self, tenant: Tenant) -> Result<Vec<LockRecord>> {
-        let query = sql("list locks", "SELECT record FROM locks WHERE tenant = $1 ORDER BY id");
-        query.bind(tenant.to_string()).fetch_all(self.db, lock_from_row).await
+    pub async fn list_in_effect(self, tenant: Option<Tenant>) -> Result<Vec<LockRecord>> {
+        Ok(self.db.journal().correct_locks(self.list_stored(tenant).await?, tenant))
     }
 }
 
