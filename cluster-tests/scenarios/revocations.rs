@@ -2,7 +2,9 @@
 
 use std::{fs, net::SocketAddr, time::Duration};
 
-use warren_testkit::{ExtraGateway, Postgres, Process, Site, caller, eventually, http, target};
+use warren_testkit::{
+    ExtraGateway, Postgres, Process, Relay, Site, caller, eventually, http, relay::CloseMode, target,
+};
 
 use crate::connect::ConnectJob;
 
@@ -126,6 +128,54 @@ fn revocations_survive_a_failover_to_a_lagging_replica() {
     }
     wait_for_condition(&mut peer.process, "store_rolled_back");
     assert!(site.run_json(&["audit", "list"]).to_string().contains("revocations.reapply"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn gateway_without_the_store_learns_of_revocations_and_locks_from_its_peer() {
+    let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key").display().to_string();
+    let mut site = start_site(&["--operator-key-file", &key, "--store", &store]);
+    let [kept, deleted, rotated, locked] =
+        ["kept", "deleted", "rotated", "locked"].map(|name| Tokens::create(&site, name));
+    let relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
+    let relayed = format!("postgres://warren@{}/warren?sslmode=disable", relay.address());
+    let mut peer = ExtraGateway::start(&site, 2, &["--operator-key-file", &key, "--store", &relayed]);
+    let mut sessions = [&kept, &deleted, &rotated, &locked].map(|tokens| {
+        let (job, address) = start_connect(&site, &peer.url, &tokens.caller);
+        let ((session, _), _) = eventually("the peer forwards", TIMEOUT, || caller::open_echo(address).ok());
+        (job, session)
+    });
+    let peer_metrics = peer.process.address("metrics");
+    let count_tunnels = || http::sum_samples(&http::metrics(peer_metrics), "warren_gateway_tunnels", "");
+    site.run_json(&["groups", "create", "other"]);
+    let mut agent =
+        site.start_agent("other-1", &site.create_token_for("other", &[]), &["--gateway", &peer.url]);
+    agent.process.wait_ready();
+    site.agents.push(agent);
+    eventually("the agent has a tunnel to the peer", TIMEOUT, || (count_tunnels() > 0.0).then_some(()));
+    eventually("the peer has a copy of the store", TIMEOUT, || {
+        site.path("gateway-2/data/store-cache.jsonl").exists().then_some(())
+    });
+    relay.refuse_connections();
+    relay.cut(CloseMode::Reset);
+    wait_for_condition(&mut peer.process, "store_unreachable");
+
+    revoke(&site);
+    site.run(&["lock", "caller", "locked"]).assert_success();
+    for (_, session) in &mut sessions[1..] {
+        caller::wait_for_close(session, TIMEOUT).unwrap();
+    }
+    caller::round_trip(&mut sessions[0].1, b"unaffected").unwrap();
+    assert_only_kept_is_accepted(&site, &peer.url, &kept, &[deleted, rotated]);
+    assert!(!can_open_session(&site, &peer.url, &locked.caller));
+    site.run(&["unlock", "caller", "locked"]).assert_success();
+    eventually("the peer unlocks", TIMEOUT, || {
+        can_open_session(&site, &peer.url, &locked.caller).then_some(())
+    });
+    site.run(&["agents", "revoke", "other-1", "--force"]).assert_success();
+    eventually("the peer disconnects the agent", TIMEOUT, || (count_tunnels() == 0.0).then_some(()));
 }
 
 #[test]

@@ -39,6 +39,7 @@ use crate::{
     peering::{
         ForwardedName, PeerGateways, forwarded_api,
         port_sync::{LEASE_LIST, PORT_SYNC},
+        revocation_relay::{self, REVOCATION_LIST},
         successor::TAKE_OVER,
     },
     registry::Registry,
@@ -283,6 +284,9 @@ impl PeerListenerInner {
             }
             SessionKind::Control if incoming.request().name == LEASE_LIST => {
                 self.tasks.spawn(self.dispatcher.peers().clone().serve_lease_list(incoming));
+            }
+            SessionKind::Control if incoming.request().name == REVOCATION_LIST => {
+                self.tasks.spawn(revocation_relay::serve(incoming, self.store.clone()));
             }
             SessionKind::Control if incoming.request().name == TAKE_OVER => {
                 self.tasks.spawn(self.dispatcher.peers().clone().serve_take_over(incoming));

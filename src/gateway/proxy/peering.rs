@@ -34,6 +34,7 @@ pub mod forwarded_api;
 mod forwarded_name;
 pub(crate) mod forwarded_tunnel;
 pub(crate) mod port_sync;
+pub(crate) mod revocation_relay;
 pub(crate) mod successor;
 
 pub use dialer::PeerConnector;

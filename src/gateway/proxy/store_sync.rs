@@ -3,7 +3,7 @@
 //! Users, tokens and agents are read from the store on every use. Revocations, locks, quotas and group names
 //! are cached, and are reloaded when the store's change counter moves. PostgreSQL sends a
 //! notification for each change, and the counter is also polled twice a second. Each round also compares the
-//! store with this gateway's revocation journal.
+//! store with this gateway's revocation journal. During an outage, the journal is kept up to date through a peer gateway.
 
 use std::{collections::BTreeSet, error::Error, time::Duration};
 
@@ -12,12 +12,12 @@ use tracing::{info, warn};
 use warren_core::{id::GroupId, status::ConditionKind};
 use warren_net::sampled;
 use warren_store::{
-    AgentRevocation, GroupRecord, Store, StoreError, audit_writer,
-    repository::revocations::ReappliedRevocations,
+    AgentRevocation, Credential, GroupRecord, Store, StoreError, audit_writer,
+    repository::revocations::ReappliedRevocations, with_cached_reads,
 };
 use warren_tunnel::CloseReason;
 
-use crate::{clone_detection::IdentityEvent, registry::Registry};
+use crate::{clone_detection::IdentityEvent, peering::PeerGateways, registry::Registry};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -26,16 +26,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct StoreSync {
     store: Store,
     registry: Registry,
+    peers: PeerGateways,
     /// The last revocation that was read.
     last_revocation: Option<AgentRevocation>,
     change_counter: Option<u64>,
+    /// The last row from a peer gateway that has been applied.
+    last_relayed_row: Option<u64>,
     /// The last read failed. Used to log an outage only once.
     store_unavailable: bool,
 }
 
 impl StoreSync {
-    pub fn new(store: Store, registry: Registry) -> Self {
-        Self { store, registry, last_revocation: None, change_counter: None, store_unavailable: false }
+    pub fn new(store: Store, registry: Registry, peers: PeerGateways) -> Self {
+        Self {
+            store,
+            registry,
+            peers,
+            last_revocation: None,
+            change_counter: None,
+            last_relayed_row: None,
+            store_unavailable: false,
+        }
     }
 
     /// Syncs on every change notification and poll interval. Never returns.
@@ -62,6 +73,7 @@ impl StoreSync {
                             "failed to read changes from the store; sessions are not affected"
                         );
                     }
+                    self.sync_through_peer().await;
                 }
             }
         }
@@ -90,6 +102,29 @@ impl StoreSync {
         // The locks depend on the journal, so they must be reloaded once it has caught up.
         self.change_counter = journal.is_ok().then_some(change_counter);
         Ok(())
+    }
+
+    /// Learns of revoked tokens and agents, and of locks, without the store.
+    async fn sync_through_peer(&mut self) {
+        let revocations = self.store.revocations();
+        let Some(rows) = self.peers.fetch_revocations(revocations.next_row()).await else { return };
+        revocations.import_rows(&rows).await;
+        if self.last_relayed_row == Some(revocations.next_row()) {
+            return;
+        }
+        for tunnel in self.registry.tunnels() {
+            if revocations.journal().contains(&Credential::Agent(tunnel.agent)) {
+                self.registry.disconnect_agent(tunnel.group, tunnel.agent, CloseReason::Revoked);
+            }
+        }
+        match with_cached_reads(self.registry.reload_locks(&self.store)).await {
+            Ok(()) => self.last_relayed_row = Some(revocations.next_row()),
+            Err(error) => sampled!(
+                warn,
+                error = &error as &dyn Error,
+                "failed to apply the locks from a peer gateway, retrying"
+            ),
+        }
     }
 
     /// Copies new revocations to the journal, and applies those that the store has lost.

@@ -503,7 +503,7 @@ impl GatewayComponents {
     }
 
     fn build_store_sync(&self) -> StoreSync {
-        StoreSync::new(self.state.store.clone(), self.registry.clone())
+        StoreSync::new(self.state.store.clone(), self.registry.clone(), self.peers.clone())
     }
 
     /// Fails if another live gateway has the same ID. Agents would treat the two as one gateway and lose

@@ -98,7 +98,7 @@ impl RevocationTracker {
         }
     }
 
-    /// Revalidates all tokens once. During a store outage, only expired tokens are revoked.
+    /// Revalidates all tokens once. During a store outage, only expiry and the revocation journal count.
     async fn revalidate(&self, store: &Store) {
         self.connected.lock().retain(|_, token| token.strong_count() > 0);
         let mut tokens: Vec<_> = self.connected.lock().values().filter_map(Weak::upgrade).collect();
@@ -116,7 +116,16 @@ impl RevocationTracker {
         let hashes: Vec<_> = tokens.iter().map(|token| token.principal().token_hash).collect();
         let valid = match store.callers().filter_valid_tokens(&hashes, now_s).await {
             Ok(valid) => valid,
-            Err(error) => return debug!(error = &error as &dyn Error, "failed to revalidate caller tokens"),
+            Err(error) => {
+                debug!(error = &error as &dyn Error, "failed to revalidate caller tokens");
+                let journal = store.revocations().journal();
+                for (hash, token) in hashes.into_iter().zip(tokens) {
+                    if journal.is_revoked(&warren_store::Credential::Token(hash), now_s) {
+                        self.revoke(&token, Denial::TokenRevoked);
+                    }
+                }
+                return self.update_renewable(Instant::now());
+            }
         };
         let mut invalid = Vec::new();
         for (hash, token) in hashes.iter().zip(tokens) {

@@ -15,7 +15,7 @@ use crate::{
     Credential, Result, Revocation, RevocationJournal, StoreError,
     clock::now_s,
     db::{Database, DbRow, Transaction, sql},
-    revocation_journal::RowPosition,
+    revocation_journal::{RowPosition, format_line, parse_line},
 };
 
 const ROWS_PER_READ: usize = 5_000;
@@ -116,14 +116,48 @@ impl<'a> RevocationRepository<'a> {
         Ok(true)
     }
 
+    /// Returns the number of the row at which the journal's next read must start.
+    pub fn next_row(self) -> u64 {
+        self.journal().last_read().map_or(0, |last| last.number)
+    }
+
+    /// Reads rows for a gateway that cannot reach the database, starting at its [`Self::next_row`]. Each becomes a line
+    /// with its number, its nonce and its form in the journal.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database operation fails.
+    pub async fn export_rows(self, first: u64) -> Result<String> {
+        let format = |(RowPosition { number, nonce }, revocation): (_, Option<Revocation>)| {
+            format!("{number} {nonce} {}", revocation.as_ref().map_or_else(|| "\n".to_owned(), format_line))
+        };
+        Ok(self.read_rows(first).await?.into_iter().map(format).collect())
+    }
+
+    /// Adds the result of another gateway's [`Self::export_rows`] to the journal, unless it is malformed. Must not
+    /// overlap with [`Self::sync`].
+    pub async fn import_rows(self, text: &str) {
+        let parse = |line: &str| {
+            let mut fields = line.splitn(3, ' ');
+            let position =
+                RowPosition { number: fields.next()?.parse().ok()?, nonce: fields.next()?.parse().ok()? };
+            line.ends_with('\n').then_some((position, parse_line(fields.next()?)))
+        };
+        if let Some(rows) = text.split_inclusive('\n').map(parse).collect() {
+            self.journal().add_rows(rows);
+            self.journal().save().await;
+        }
+    }
+
+    async fn read_rows(self, first: u64) -> Result<Vec<(RowPosition, Option<Revocation>)>> {
+        let text = "SELECT * FROM revoked_credentials WHERE number >= $1 ORDER BY number LIMIT $2";
+        let query = sql("read revocations", text).bind(first).bind(ROWS_PER_READ as u64);
+        query.fetch_all(self.db, revocation_from_row).await
+    }
+
     async fn read_new_rows(self) -> Result<()> {
         loop {
-            let text = "SELECT * FROM revoked_credentials WHERE number >= $1 ORDER BY number LIMIT $2";
-            let rows = sql("read revocations", text)
-                .bind(self.journal().last_read().map_or(0, |last| last.number))
-                .bind(ROWS_PER_READ as u64)
-                .fetch_all(self.db, revocation_from_row)
-                .await?;
+            let rows = self.read_rows(self.next_row()).await?;
             let is_last_page = rows.len() < ROWS_PER_READ;
             if !self.journal().add_rows(rows) {
                 warn!("store has gone back in time, comparing its revocations with the journal");
