@@ -66,6 +66,24 @@ fn revocations_are_limited_with_a_reserve_for_removing_access() {
 }
 
 #[test]
+fn agents_are_subject_to_quotas() {
+    let mut site =
+        Site::builder().gateway_config("quotas: {enrollments_per_day: 1, config_bytes: 1}").start();
+    site.create_resource("first", "db.corp:5432");
+    site.add_agent("agent-1", &["--app-host", "db.corp", "--app-port", "5433"]);
+    eventually("the declaration is refused", TIMEOUT, || {
+        site.gateway.log().contains("quota `config_bytes` exceeded").then_some(())
+    });
+    assert_eq!(site.run_json(&["resources", "list"]).as_array().unwrap().len(), 1);
+
+    site.run(&["agents", "revoke", "agent-1", "--force"]).assert_success();
+    let second = site.start_agent("agent-2", &site.create_token(&[]), &[]);
+    eventually("the enrollment is refused", TIMEOUT, || {
+        second.process.log().contains("quota `enrollments_per_day` exceeded").then_some(())
+    });
+}
+
+#[test]
 fn customer_that_has_used_its_cpu_time_can_still_remove_access() {
     let site = Site::builder().gateway_config("quotas: {api_cpu_ms_per_second: 10000}").start();
     let [acme, zulu] = ["acme", "zulu"].map(|name| add_customer(&site, name));

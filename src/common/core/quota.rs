@@ -47,6 +47,7 @@ quotas! {
     Sessions "sessions" = 25_000, "open sessions per gateway";
     Groups "groups" = 100, "groups";
     Agents "agents" = 1_000, "agents that are not revoked";
+    EnrollmentsPerDay "enrollments_per_day" = 5_000, "new agents per day";
     Users "users" = 200, "users";
     Callers "callers" = 400, "unexpired callers";
     Tokens "tokens" = 200, "active registration tokens";

@@ -121,13 +121,15 @@ impl EnrollmentService {
     /// Fails if the group's tenant has no room for another agent. An agent that repeats its enrollment needs none.
     async fn check_agent_quota(&self, agent: &NewAgent) -> Result<(), Problem> {
         let tenant = self.registry.directory().tenant(agent.group);
-        let limit = self.registry.quotas().limit(tenant, Quota::Agents);
-        if self.store.usage().measure(tenant, Quota::Agents).await? < limit
-            || self.store.agents().is_enrolled(agent).await?
-        {
-            return Ok(());
+        for quota in [Quota::Agents, Quota::EnrollmentsPerDay] {
+            let limit = self.registry.quotas().limit(tenant, quota);
+            if self.store.usage().measure(tenant, quota).await? >= limit
+                && !self.store.agents().is_enrolled(agent).await?
+            {
+                return Err(QuotaExceeded { quota, limit }.into());
+            }
         }
-        Err(QuotaExceeded { quota: Quota::Agents, limit }.into())
+        Ok(())
     }
 
     async fn enroll_agent(&self, params: EnrollRequest, from: SocketAddr) -> Result<EnrollResponse, Problem> {
@@ -426,8 +428,7 @@ impl EnrollmentService {
     }
 
     async fn audit_rejection(&self, actor: &str, method: &'static str, subject: &str, problem: &Problem) {
-        let key = format!("{actor} {subject}");
-        if self.audit_dedup.lock().should_audit(&key, method, &problem.reason, Instant::now()) {
+        if self.audit_dedup.lock().should_audit(actor, method, &problem.reason, Instant::now()) {
             let action = format!("agents.{method}");
             audit_writer::write(&self.store, actor, &action, subject, &problem.message).await;
         }

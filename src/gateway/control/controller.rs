@@ -41,7 +41,7 @@ use crate::{
 };
 
 /// The author of the revisions that no user or agent asked for.
-const GATEWAY_AUTHOR: &str = "gateway";
+pub(crate) const GATEWAY_AUTHOR: &str = "gateway";
 /// How often to poll while anything is unsettled. This and all other times are in milliseconds.
 const TICK_MS: u64 = 250;
 /// How long an agent may be ahead before its config is fetched. A peer gateway's commit arrives sooner.

@@ -7,8 +7,8 @@ use std::{
 
 /// After a rejection is audited, identical rejections get no audit entry for this long.
 const DEDUP_INTERVAL: Duration = Duration::from_secs(3_600);
-/// Maximum number of rejections tracked for deduplication. While the table is full, new rejections get no
-/// audit entry.
+/// Maximum number of rejections tracked for deduplication. A full table starts over, so that one customer's rejections
+/// cannot hide another's.
 const MAX_TRACKED: usize = 4_096;
 
 #[derive(Debug, Default)]
@@ -32,15 +32,11 @@ impl AuditDeduplicator {
         now: Instant,
     ) -> bool {
         let key = (actor.to_owned(), method, reason.to_owned());
-        let is_expired = |at: &Instant| now.duration_since(*at) >= DEDUP_INTERVAL;
         if self.is_recent(actor, method, reason, now) {
             return false;
         }
         if self.last_audited.len() >= MAX_TRACKED {
-            self.last_audited.retain(|_, at| !is_expired(at));
-        }
-        if self.last_audited.len() >= MAX_TRACKED {
-            return false;
+            self.last_audited.clear();
         }
         self.last_audited.insert(key, now);
         true
@@ -58,12 +54,9 @@ mod tests {
         assert!(!dedup.should_audit("a", "renew", "revoked", start + DEDUP_INTERVAL / 2));
         assert!(dedup.should_audit("a", "discover", "revoked", start));
         assert!(dedup.should_audit("a", "renew", "revoked", start + DEDUP_INTERVAL));
-        let flood =
-            (0..2 * MAX_TRACKED as u64).filter(|n| dedup.should_audit(&n.to_string(), "leave", "x", start));
-        assert!(flood.count() < MAX_TRACKED);
-        assert!(
-            dedup.should_audit("a", "renew", "identity_cloned", start + 3 * DEDUP_INTERVAL),
-            "old entries expire"
-        );
+        for number in 0..2 * MAX_TRACKED {
+            assert!(dedup.should_audit(&number.to_string(), "leave", "x", start));
+            assert!(dedup.last_audited.len() <= MAX_TRACKED);
+        }
     }
 }

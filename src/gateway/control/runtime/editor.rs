@@ -1,13 +1,24 @@
 //! Carries out an [`Edit`]: reads and writes the store, binds ports, and waits for the group.
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::{
+    error::Error,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use thiserror::Error;
 use tokio::{sync::MutexGuard, time::timeout};
 use tracing::warn;
-use warren_core::signed_config::{Setting, SignedConfig};
+use warren_core::{
+    quota::{Quota, QuotaExceeded},
+    signed_config::{Setting, SignedConfig},
+};
+use warren_net::sampled;
 pub use warren_proxy::ingress::PortPolicy;
-use warren_proxy::{ingress::IngressError, metrics::count_config_failure};
+use warren_proxy::{
+    ingress::IngressError,
+    metrics::{count_config_failure, count_exceeded_quota, count_rejected_request},
+};
 use warren_store::{
     AuditRecord, StoreError,
     audit_writer::{self, ProvisionalEntry},
@@ -15,7 +26,10 @@ use warren_store::{
 };
 
 use super::{GroupHandle, audit, group::commit_result};
-use crate::{CommitResult, Edit, EditError, EditMode, EditOutcome, EditStep, GroupController};
+use crate::{
+    CommitResult, Edit, EditError, EditMode, EditOutcome, EditStep, GroupController,
+    controller::GATEWAY_AUTHOR,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the gateway picks other ports after a peer has taken the ones that it had picked.
@@ -140,6 +154,9 @@ pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
         let mut has_changed = false;
         while let EditorStep::Prepare(base) = editor.next().await? {
             let Some(edit) = handle.read(GroupController::automatic_edit) else { return Ok(true) };
+            if edit.author != GATEWAY_AUTHOR && !admit_declaration(handle).await? {
+                return Ok(false);
+            }
             let entry = audit::entry(handle.id, &edit.author, "config.write", "ok");
             let committed = editor.commit(&base, edit.settings, PortPolicy::AUTOMATIC, entry.clone()).await?;
             has_changed = committed.is_some();
@@ -155,4 +172,23 @@ pub(super) async fn make_automatic_edit(handle: &GroupHandle) -> bool {
         warn!(group = %handle.id, error = &error as &dyn Error, "failed to create a declared resource or assign a port, retrying");
         false
     })
+}
+
+/// Returns whether the group's agents may change its config once more. The controller tries again later.
+async fn admit_declaration(handle: &GroupHandle) -> Result<bool, CommitError> {
+    let registry = &handle.services.registry;
+    let tenant = registry.directory().tenant(handle.id);
+    let quota = Quota::ConfigBytes;
+    let limit = registry.quotas().limit(tenant, quota);
+    let cause = if handle.store().usage().measure(tenant, quota).await.map_err(CommitError::Read)? >= limit {
+        count_exceeded_quota(quota);
+        QuotaExceeded { quota, limit }.to_string()
+    } else if handle.declarations.lock().admit((), Instant::now()) {
+        return Ok(true);
+    } else {
+        count_rejected_request("rate_limited");
+        "the group's agents have changed their declarations too often".to_owned()
+    };
+    sampled!(warn, group = %handle.id, error = cause, "postponed a resource that an agent has declared");
+    Ok(false)
 }

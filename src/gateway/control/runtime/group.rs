@@ -25,6 +25,7 @@ use warren_api::{
 use warren_core::{
     epoch_grant::{EpochGrant, GrantReason},
     id::{AgentId, GroupId},
+    keyed_rate_limit::RateLimit,
     message_formatting::truncate,
     routing_inputs::RoutingInputs,
     signed_config::{ConfigUpdate, ConfigVersion, SignedConfig},
@@ -68,6 +69,8 @@ pub struct GroupHandle {
     changed: watch::Sender<()>,
     /// Held from the read of the store to the write, so that this gateway's requests do not conflict.
     pub(super) turn: tokio::sync::Mutex<()>,
+    /// Limits the config changes that agents cause, since each has a permanent audit entry.
+    pub(super) declarations: Mutex<RateLimit<()>>,
     stop: CancellationToken,
     started: Instant,
     has_existed: AtomicBool,
@@ -99,6 +102,7 @@ impl GroupHandle {
             wake: Notify::new(),
             changed: watch::Sender::new(()),
             turn: tokio::sync::Mutex::new(()),
+            declarations: Mutex::new(RateLimit::new(Duration::from_secs(60), 100)),
             stop: CancellationToken::new(),
             started: Instant::now(),
             has_existed: AtomicBool::new(false),

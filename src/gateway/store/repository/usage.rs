@@ -32,11 +32,17 @@ impl UsageRepository<'_> {
             Quota::Agents => {
                 format!("SELECT count(*) FROM agents WHERE group_id IN ({GROUPS}) AND revoked_s IS NULL")
             }
+            Quota::EnrollmentsPerDay => {
+                format!(
+                    "SELECT count(*) FROM agents WHERE group_id IN ({GROUPS}) AND enrolled_s > {now_s} - 86400"
+                )
+            }
             Quota::Users => format!("SELECT count(*) FROM users WHERE {owned}"),
-            // The callers that global users create for a customer, such as leases, are not the customer's doing.
+            // The callers that global users create for a customer, such as leases, are not the customer's doing. Only the
+            // names of other users start with a scope. Their own rows may be gone, as after signing out of SSO.
             Quota::Callers => format!(
-                "SELECT count(*) FROM callers WHERE {owned} AND (expires_s IS NULL OR expires_s > {now_s}) AND NOT EXISTS \
-             (SELECT 1 FROM users u WHERE u.id = callers.creator_id AND u.customer IS NULL AND u.group_id IS NULL)"
+                "SELECT count(*) FROM callers WHERE {owned} AND (expires_s IS NULL OR expires_s > {now_s}) \
+                 AND creator_name LIKE '%/%'"
             ),
             Quota::Tokens => format!(
                 "SELECT count(*) FROM tokens t JOIN groups g ON g.id = t.group_id WHERE t.group_id IN ({GROUPS}) \
