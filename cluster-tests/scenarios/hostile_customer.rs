@@ -185,3 +185,35 @@ fn customer_cannot_claim_an_address_at_another_customers_site() {
         assert!(log.contains("< HTTP/1.1 200"), "{log}");
     }
 }
+
+#[test]
+fn rollback_does_not_take_a_port_that_another_group_has_just_released() {
+    let site = Site::builder().start();
+    site.run_json(&["groups", "create", "other"]);
+    let create = |group, flags: &[&str]| {
+        site.run_json(
+            &[&["resources", "create", "db", "--group", group, "--target", "db.corp:5432"], flags].concat(),
+        )
+    };
+    let port = warren_testkit::ports::reserve().to_string();
+    for group in ["site", "other"] {
+        create(group, &["--listen", &port]);
+        site.run(&["resources", "delete", "db", "--group", group]).assert_success();
+    }
+    let output = site.run(&["config", "rollback", "1", "--group", "site"]);
+    assert!(output.code != 0 && output.stderr.contains(&port), "{output:?}");
+
+    // A port that the group still has goes back to its earlier resource.
+    site.run_json(&[
+        "resources",
+        "create",
+        "renamed",
+        "--group",
+        "site",
+        "--target",
+        "db.corp:1",
+        "--listen",
+        &port,
+    ]);
+    site.run(&["config", "rollback", "1", "--group", "site"]).assert_success();
+}

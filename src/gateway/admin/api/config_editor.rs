@@ -30,12 +30,21 @@ pub(crate) struct ConfigEditor<'a> {
     mode: EditMode,
     expected_revision: Option<Revision>,
     requires_ports: bool,
+    is_rollback: bool,
 }
 
 impl<'a> ConfigEditor<'a> {
     /// Starts an edit that needs quorum, and succeeds once it is installed.
     pub(crate) const fn new(api: &'a ScopedApi, group: &'a GroupRecord, actor: &'a Actor) -> Self {
-        Self { api, group, actor, mode: EditMode::Direct, expected_revision: None, requires_ports: false }
+        Self {
+            api,
+            group,
+            actor,
+            mode: EditMode::Direct,
+            expected_revision: None,
+            requires_ports: false,
+            is_rollback: false,
+        }
     }
 
     /// Makes the edit succeed once it is committed.
@@ -46,6 +55,11 @@ impl<'a> ConfigEditor<'a> {
     /// Makes the edit fail unless the config is at this revision.
     pub(crate) const fn expecting(self, expected_revision: Option<Revision>) -> Self {
         Self { expected_revision, ..self }
+    }
+
+    /// See [`PortPolicy::is_rollback`].
+    pub(crate) const fn for_rollback(self) -> Self {
+        Self { is_rollback: true, ..self }
     }
 
     /// Makes the edit fail if a resource gets no port.
@@ -73,8 +87,9 @@ impl<'a> ConfigEditor<'a> {
             let settings = changes(&base)?;
             self.check_listen_addresses(&base, &settings)?;
             self.api.check_config_quota(&base, &settings).await?;
+            let has_quota = self.actor.0.scope != Scope::All;
             let ports =
-                PortPolicy { has_quota: self.actor.0.scope != Scope::All, is_required: self.requires_ports };
+                PortPolicy { has_quota, is_rollback: self.is_rollback, is_required: self.requires_ports };
             if let Some((config, entry)) = editor.commit(&base, settings, ports, self.audit_entry()).await? {
                 self.api.audit.set_provisional_entry(entry);
                 self.api.audit.record_commit();

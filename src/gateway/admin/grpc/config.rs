@@ -150,6 +150,7 @@ impl Config for AdminServices {
             };
             let before = api.routing_table(&group);
             let outcome = ConfigEditor::new(&api, &group, &actor)
+                .for_rollback()
                 .expecting(params.expected_revision)
                 .run(&changes)
                 .await?;

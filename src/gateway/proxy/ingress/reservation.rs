@@ -31,6 +31,9 @@ use super::{
 pub struct PortPolicy {
     /// Whether the tenant's quota applies, and the quarantine of other resources' ports.
     pub has_quota: bool,
+    /// Whether the ports come from an old revision. Nobody has chosen them, so the rules of `has_quota` apply to those that
+    /// the group no longer has.
+    pub is_rollback: bool,
     /// Whether the change fails if no free port is left. Otherwise, the resource gets one later, within the quota.
     pub is_required: bool,
 }
@@ -53,7 +56,7 @@ pub struct PortBinder {
 
 impl PortPolicy {
     /// For a change that no user has asked for.
-    pub const AUTOMATIC: Self = Self { has_quota: true, is_required: false };
+    pub const AUTOMATIC: Self = Self { has_quota: true, is_rollback: false, is_required: false };
 }
 
 impl Drop for Reservation {
@@ -120,7 +123,7 @@ impl Ingress {
                 resource: name.clone(),
                 resource_type: new.resource.resource_type(),
             };
-            match binder.reserve(&owner, requested, policy.has_quota || is_optional) {
+            match binder.reserve(&owner, requested, policy.has_quota || policy.is_rollback || is_optional) {
                 Ok(reservation) => {
                     Arc::make_mut(new).listen.port = reservation.address.port();
                     reservations.push(reservation);

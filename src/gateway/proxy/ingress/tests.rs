@@ -20,7 +20,7 @@ const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 /// Lower ports are left to the tests that need a range to themselves.
 const WIDE_RANGE: PortRange = PortRange { low: 22_000, high: 29_999 };
 
-const REQUIRED: PortPolicy = PortPolicy { has_quota: false, is_required: true };
+const REQUIRED: PortPolicy = PortPolicy { has_quota: false, is_rollback: false, is_required: true };
 
 struct IngressFixture {
     ingress: Ingress,
@@ -237,7 +237,7 @@ async fn change_of_type_retires_the_port() {
     assert_ne!(retired, tcp);
     assert_eq!(fixture.listen("db", ":0").await.unwrap(), tcp, "the old type gets its port back");
 
-    let as_tenant = PortPolicy { has_quota: true, is_required: true };
+    let as_tenant = PortPolicy { has_quota: true, is_rollback: false, is_required: true };
     let refused = fixture.commit(vec![setting("other", &retired.to_string())], as_tenant).await.unwrap_err();
     assert!(matches!(refused, IngressError::CarriedTokens { .. }), "{refused}");
     let handover = vec![Setting::Resource(name("db"), None), setting("other", &format!(":{}", tcp.port()))];
