@@ -79,7 +79,10 @@ impl SessionGrant {
             return Err(GrantError::Resource);
         }
         let is_served = match &self.kind {
-            ResourceKind::Folder(name) => rules.site.folders.get(name) == self.folder.as_deref(),
+            ResourceKind::Folder(name) => {
+                let both = rules.site.folders.get(name).zip(self.folder.as_deref());
+                both.is_some_and(|(new, old)| new.path == old.path && (new.writable || !old.writable))
+            }
             ResourceKind::Commands(name) => rules.site.commands.contains_key(name),
             ResourceKind::Tcp(_) | ResourceKind::Login(_) | ResourceKind::Http(..) => true,
         };
