@@ -57,6 +57,8 @@ fn revocations_are_limited_with_a_reserve_for_removing_access() {
         run_as(&site, &acme, command).assert_success();
     }
     assert_exceeded(&run_as(&site, &acme, "groups create lab"), "revocations");
+    let operator = site.run_json(&["users", "create", "otto", "--role", "operator", "--customer", "acme"]);
+    assert_exceeded(&run_as(&site, operator["token"].as_str().unwrap(), "callers rotate etl"), "revocations");
     for _ in 0..2 {
         run_as(&site, &acme, "callers rotate etl").assert_success();
     }

@@ -26,8 +26,8 @@ const CPU_BURST_S: f64 = 60.0;
 /// How long a request waits for one of its tenant's earlier requests to finish.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Slows down a client that retries at once, because TLS and HTTP run on the threads that move data.
-const REFUSAL_DELAY: Duration = Duration::from_millis(250);
-/// Requests that only remove access may use this multiple of a quota, so that a misused token can always be revoked.
+const REFUSAL_DELAY: Duration = Duration::from_secs(1);
+/// An admin's requests that only remove access may use this multiple of a quota, so that a misused token can always be revoked.
 /// They need a bound too, because some can be repeated without end.
 pub(crate) const REMOVAL_FACTOR: u8 = 2;
 const DAY_S: f64 = 86_400.0;
@@ -50,7 +50,7 @@ pub(crate) struct ApiPermit {
 
 #[derive(Debug, Default)]
 struct TenantUsage {
-    /// Requests that only remove access have their own lane, which the others cannot fill.
+    /// An admin's requests that only remove access have their own lane, which the others cannot fill.
     removals: Lane,
     others: Lane,
     audit_bytes: LeakyBucket,

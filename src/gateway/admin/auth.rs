@@ -125,6 +125,10 @@ pub(super) async fn admit(state: &ApiState, user: &UserRecord, method: &str) -> 
     else {
         return Ok(());
     };
+    // Only the tenant's own admins have the reserve for removing access. Otherwise, a misused token could exhaust it.
+    let is_subordinate = matches!(&user.scope, Scope::Group(group) if group.customer.is_some());
+    let has_reserve = user.role == UserRole::Admin && !is_subordinate;
+    let spec = &spec.with_reserve_if(has_reserve);
     account.set_permit(state.quotas.admit(tenant, spec).await?);
     if spec.is_mutating {
         check_revocation_quota(state, tenant, spec).await?;

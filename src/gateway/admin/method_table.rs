@@ -169,6 +169,10 @@ impl MethodSpec {
         Self { removes_access: true, ..self }
     }
 
+    pub(super) const fn with_reserve_if(self, has_reserve: bool) -> Self {
+        Self { removes_access: self.removes_access && has_reserve, ..self }
+    }
+
     const fn with_fanout(self) -> Self {
         Self { fans_out: true, ..self }
     }
