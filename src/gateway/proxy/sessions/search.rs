@@ -6,12 +6,14 @@ use std::{
     time::UNIX_EPOCH,
 };
 
+use parking_lot::MutexGuard;
+
 use super::{
     SessionFilter, SessionListPosition, SessionLog, SessionLogState, SessionRecord, history::HistoryCursor,
 };
 
 /// Number of records examined each time the lock is taken.
-pub(super) const BATCH_SIZE: usize = 1_000;
+pub(super) const BATCH_SIZE: usize = 50;
 
 /// The number of sessions by the start of their interval, in Unix seconds, and their outcome code.
 pub type SessionCounts = BTreeMap<(u64, &'static str), u32>;
@@ -60,15 +62,17 @@ impl<'a> SessionSearch<'a> {
 
     /// Examines the next batch of sessions. Returns false once the search is complete.
     pub fn step(&mut self) -> bool {
-        let log = self.log;
+        let state = self.log.state.lock();
         self.phase = match self.phase {
-            SearchPhase::Open(before) => self.scan_open(&log.state.lock(), before),
-            SearchPhase::Ended(cursor) => self.scan_ended(&log.state.lock(), cursor),
+            SearchPhase::Open(before) => self.scan_open(&state, before),
+            SearchPhase::Ended(cursor) => self.scan_ended(&state, cursor),
             SearchPhase::Seeking { page_end, cursor, by_time } => {
-                SearchPhase::seek_page_end(&log.state.lock(), page_end, cursor, by_time)
+                SearchPhase::seek_page_end(&state, page_end, cursor, by_time)
             }
             SearchPhase::Done => SearchPhase::Done,
         };
+        // Otherwise, the next step would take the lock again before a waiting session has woken up.
+        MutexGuard::unlock_fair(state);
         !matches!(self.phase, SearchPhase::Done)
     }
 
