@@ -231,8 +231,11 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         "Tokens/Rotate" => RotateTokensRequest { group }.encode_to_vec(),
         "Tokens/Revoke" => RevokeTokenRequest { id: token }.encode_to_vec(),
         "Config/Get" => GetConfigRequest { group, revision: None }.encode_to_vec(),
-        "Config/Set" => SetConfigRequest { group, document: "resources: {}".into(), expected_revision: None }
-            .encode_to_vec(),
+        "Config/Set" => {
+            // The resource keeps its port, which the other gateway could otherwise bind before the rollback.
+            let document = format!("resources: {{'{resource}': {{target: 'evil.corp:1'}}}}");
+            SetConfigRequest { group, document, expected_revision: None }.encode_to_vec()
+        }
         "Config/Validate" => {
             ValidateConfigRequest { group, document: "resources: {}".into() }.encode_to_vec()
         }
