@@ -126,11 +126,8 @@ fn run_schedule(options: &Options, mut log: impl FnMut(&str)) -> Report {
     let after = recovered.is_ok().then(|| usage::wait_for_baseline(&mut cluster, &before));
     let mut history = editors.finish(&cluster.site);
     // Taking an agent out of service is a revision, and so is enabling it again.
-    for entry in ledger
-        .entries()
-        .filter(|entry| matches!(entry.fault, fault::Fault::Drain(_) | fault::Fault::Disable(_)))
-    {
-        (0..2).for_each(|_| history.allow_other_change_from(entry.from.saturating_sub(ADMIN_TIMEOUT)));
+    for at in &ledger.admin_state_requests {
+        (0..2).for_each(|_| history.allow_other_change_from(at.saturating_sub(ADMIN_TIMEOUT)));
     }
     let sessions = callers.finish();
     violations.extend(recovered.err().map(|reason| format!("not recovered: {reason}")));

@@ -175,6 +175,9 @@ impl<'a> FaultInjector<'a> {
             let summary =
                 result.as_ref().map_or_else(|failure| format!("not done, {failure}"), |_| "done".to_owned());
             self.log_event(number, &format!("{action:?} {summary}"));
+            if matches!(action, AdminAction::SetAdminState(_, AdminState::Draining | AdminState::Disabled)) {
+                self.ledger.admin_state_requests.push(at);
+            }
             let active = &mut self.active[position];
             match (action, result) {
                 (AdminAction::SetAdminState(id, AdminState::Draining | AdminState::Disabled), Ok(_)) => {

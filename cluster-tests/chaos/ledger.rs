@@ -42,6 +42,8 @@ pub(super) struct LedgerEntry {
 pub(super) struct FaultLedger {
     entries: Vec<LedgerEntry>,
     pub(super) revocations: Vec<Revocation>,
+    /// When each request to drain or disable an agent ended. One that failed may still have taken effect.
+    pub(super) admin_state_requests: Vec<Duration>,
 }
 
 /// An agent's revocation. Times are relative to the start of the run.
