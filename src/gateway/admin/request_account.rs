@@ -2,10 +2,11 @@
 
 use std::{
     sync::{Arc, OnceLock},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use tokio::task::{JoinError, spawn_blocking};
+use warren_proxy::cpu_time::thread_cpu_time;
 
 use crate::api_quotas::ApiPermit;
 
@@ -62,16 +63,4 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
         account.run(work)
     })
     .await
-}
-
-#[cfg(unix)]
-fn thread_cpu_time() -> Duration {
-    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
-}
-
-/// Elapsed time stands in for CPU time, so a busy host overcharges.
-#[cfg(not(unix))]
-fn thread_cpu_time() -> Duration {
-    static START: OnceLock<Instant> = OnceLock::new();
-    START.get_or_init(Instant::now).elapsed()
 }

@@ -20,6 +20,7 @@ pub mod callers;
 pub mod client_address;
 pub mod client_info;
 pub mod clone_detection;
+pub mod cpu_time;
 pub mod dispatch;
 mod error_response;
 pub mod group_metrics;
@@ -39,5 +40,3 @@ pub mod token_lookup;
 pub mod traffic;
 mod tunnel_handshake_drain;
 pub mod tunnels;
-
-pub use agent_control_client::MAX_AGENT_MESSAGE_BYTES;

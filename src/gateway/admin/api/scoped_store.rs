@@ -119,7 +119,6 @@ impl ScopedStore {
         Ok(callers)
     }
 
-    /// Lists the locks of the targets in the scope, and that of a group's customer.
     /// Returns the locks that this gateway enforces. One that another gateway has just removed may still be among them.
     pub(crate) async fn locks_in_effect(&self) -> Result<Vec<LockRecord>> {
         Ok(self.filter_locks(self.store.locks().list_in_effect(self.scope.tenant()).await?))
@@ -129,6 +128,7 @@ impl ScopedStore {
         Ok(self.filter_locks(self.store.locks().list_stored(self.scope.tenant()).await?))
     }
 
+    /// Keeps the locks of the targets in the scope, and that of a group's customer.
     fn filter_locks(&self, mut locks: Vec<LockRecord>) -> Vec<LockRecord> {
         locks.retain(|lock| match (&self.scope, &lock.target) {
             (Scope::All, _) => true,

@@ -69,7 +69,7 @@ pub struct GroupHandle {
     changed: watch::Sender<()>,
     /// Held from the read of the store to the write, so that this gateway's requests do not conflict.
     pub(super) turn: tokio::sync::Mutex<()>,
-    /// Limits the config changes that agents cause, since each has a permanent audit entry.
+    /// Limits the config changes that agents cause, since each is written to the store and notifies every gateway.
     pub(super) declarations: Mutex<RateLimit<()>>,
     stop: CancellationToken,
     started: Instant,
@@ -356,7 +356,8 @@ impl GroupHandle {
         let _permit = self.services.registry.wait_for_fetch_permit(self.id).await;
         let client =
             self.services.registry.control_client(self.id, agent).ok_or("the agent is not connected")?;
-        let mut client = client.max_decoding_message_size(warren_proxy::MAX_AGENT_MESSAGE_BYTES);
+        let mut client =
+            client.max_decoding_message_size(warren_proxy::agent_control_client::MAX_AGENT_MESSAGE_BYTES);
         let request = v1::ExportConfigRequest { version: Some(convert::config_version_to_proto(version)) };
         let response =
             timeout(FETCH_TIMEOUT, client.export_config(request)).await.map_err(|error| error.to_string())?;

@@ -19,7 +19,10 @@ use super::{
     ControlError,
     snapshot_reader::{RawSnapshot, SnapshotReader},
 };
-use crate::registry::{AgentTunnel, ConditionSubject, GroupEntry, Registry};
+use crate::{
+    cpu_time::thread_cpu_time,
+    registry::{AgentTunnel, ConditionSubject, GroupEntry, Registry},
+};
 
 /// Processing one agent's snapshots may take `1 / CPU_SHARE_DIVISOR` of a thread's time.
 const CPU_SHARE_DIVISOR: u32 = 10;
@@ -104,20 +107,6 @@ impl CpuBudget {
         self.updated_at = now + wait;
         wait
     }
-}
-
-/// Returns the CPU time that this thread has used. Unlike elapsed time, it does not grow while the thread waits
-/// for a CPU, so a busy host does not make agents look expensive.
-#[cfg(target_os = "linux")]
-fn thread_cpu_time() -> Duration {
-    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
-}
-
-/// Returns elapsed time, as an upper bound on CPU time.
-#[cfg(not(target_os = "linux"))]
-fn thread_cpu_time() -> Duration {
-    static START: std::sync::LazyLock<Instant> = std::sync::LazyLock::new(Instant::now);
-    START.elapsed()
 }
 
 /// Returns the software version that the snapshot's agent reports for itself.

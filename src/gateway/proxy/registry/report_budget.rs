@@ -153,7 +153,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn expensive_snapshots_cause_proportional_pause() {
-        let (budget, start) = (ReportBudget::default().cpu, Instant::now());
+        let budget = ReportBudget::default().cpu;
+        let start = Instant::now();
         for _ in 0..4 {
             budget.acquire().await.charge(Duration::from_millis(1));
         }
