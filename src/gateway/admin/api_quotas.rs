@@ -241,8 +241,14 @@ mod tests {
         quotas.charge_audit_entry(customer(1), 100 << 20);
         let admit = |method| quotas.admit(customer(1), find_spec(method).unwrap());
         assert_eq!(admit("Config/Set").await.unwrap_err().quota, Quota::AuditBytesPerDay);
-        for method in ["Config/Get", "Locks/Create", "Callers/Delete", "Callers/Rotate", "Sessions/Terminate"]
-        {
+        for method in [
+            "Config/Get",
+            "Tokens/Rotate",
+            "Locks/Create",
+            "Callers/Delete",
+            "Callers/Rotate",
+            "Sessions/Terminate",
+        ] {
             assert!(admit(method).await.is_ok(), "{method}");
         }
         quotas.charge_audit_entry(customer(1), 100 << 20);

@@ -69,7 +69,7 @@ pub(super) static METHODS: [MethodSpec; 80] = [
     operator_method("Resources/Test").routed_by(RoutingTarget::Group).read_only(),
     admin_method("Tokens/Create"),
     viewer_method("Tokens/List"),
-    admin_method("Tokens/Rotate"),
+    admin_method("Tokens/Rotate").removing_access(),
     admin_method("Tokens/Revoke").removing_access(),
     viewer_method("Config/Get").routed_by(RoutingTarget::Group),
     operator_method("Config/Set").routed_by(RoutingTarget::Group).counting_sessions(),
