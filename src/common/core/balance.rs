@@ -42,6 +42,7 @@ mod retry_budget;
 mod sticky;
 #[cfg(test)]
 mod tests;
+mod turns;
 
 pub use candidate::{Candidate, Exclusion, TunnelAvailability};
 use circuit_breaker::CircuitBreaker;
@@ -51,6 +52,7 @@ pub use path_breakers::MAX_CONSECUTIVE_MISSES;
 use path_breakers::PathBreakers;
 pub use retry_budget::RetryBudget;
 pub use sticky::{MAX_LOAD_FACTOR, MIN_SESSION_ALLOWANCE, caller_key};
+use turns::Turns;
 
 /// The assumed time to open a session, until one has been measured.
 pub const INITIAL_LATENCY: Duration = Duration::from_millis(30);
@@ -155,7 +157,7 @@ pub struct Balancer {
     /// The history of recently disconnected members.
     disconnected: BTreeMap<AgentId, DisconnectedMember>,
     paths: PathBreakers,
-    round_robin: BTreeMap<Name, RoundRobinState>,
+    turns: BTreeMap<Name, Turns>,
 }
 
 /// The flap penalty and circuit breaker of a member, kept after its last tunnel has closed.
@@ -163,16 +165,6 @@ pub struct Balancer {
 struct DisconnectedMember {
     flaps: FlapPenalty,
     breaker: CircuitBreaker,
-}
-
-/// The weighted round robin (stride scheduling) state of one resource. Each member has a counter, its pass
-/// value, and the member with the lowest one is chosen next.
-#[derive(Debug, Default)]
-struct RoundRobinState {
-    passes: BTreeMap<AgentId, f64>,
-    /// The stride scheduling counter (pass value) of the most recently chosen member. New members start from
-    /// it.
-    current_pass: f64,
 }
 
 impl Balancer {
@@ -204,14 +196,14 @@ impl Balancer {
         past.flaps.record_disconnect(now);
         past.breaker = stats.breaker().clone();
         self.paths.remove_member(agent);
-        for state in self.round_robin.values_mut() {
-            state.passes.remove(&agent);
+        for turns in self.turns.values_mut() {
+            turns.remove_member(agent);
         }
     }
 
     /// Drops the state of resources that no longer exist.
     pub fn retain_resources(&mut self, exists: impl Fn(&Name) -> bool) {
-        self.round_robin.retain(|resource, _| exists(resource));
+        self.turns.retain(|resource, _| exists(resource));
         self.paths.retain_resources(exists);
     }
 
@@ -228,6 +220,9 @@ impl Balancer {
         if let Some(first) = plan.choices.first() {
             if let Some(stats) = self.members.get_mut(first) {
                 stats.on_selected(now);
+            }
+            if let Some(turns) = self.turns.get_mut(request.resource) {
+                turns.take_turn(*first);
             }
             self.paths.on_selected(request.resource, *first, now);
         }

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     config::Policy,
-    id::AgentId,
+    id::{AgentId, Name},
     state::{HealthState, MemberAdminState},
 };
 
@@ -17,21 +17,25 @@ const LATENCY_FLOOR: f64 = 0.01;
 /// In power of two choices, the second random pick is preferred only if its score is better than the first
 /// pick's by this fraction.
 const SCORE_TOLERANCE: f64 = 0.2;
+/// With unequal weights, a member that is passed over because it is busy keeps up to this many of its turns.
+const MAX_SAVED_TURNS: f64 = 8.0;
 
 /// A candidate and the parts of its score.
 struct ScoredCandidate {
     agent: AgentId,
     /// The effective weight, after slow start.
     share: f64,
-    /// The expected latency, scaled by the member's load. Lower is better.
-    score: f64,
+    /// The expected time to open a session, in seconds.
+    latency: f64,
     in_flight: u32,
+    /// The sessions that count against the member. See [`discount_fair_shares`].
+    load: u32,
 }
 
 impl ScoredCandidate {
-    /// The member's session count divided by its effective weight.
-    fn load(&self) -> f64 {
-        f64::from(self.in_flight) / self.share
+    /// The expected latency in milliseconds, scaled by the member's load. Lower is better.
+    fn score(&self) -> f64 {
+        (f64::from(self.load) + 1.0) * (self.latency + LATENCY_FLOOR) * 1_000.0
     }
 }
 
@@ -48,7 +52,7 @@ pub(super) fn rank_candidates(
         .zip(&scores)
         .map(|(candidate, scored)| CandidateRecord {
             member: candidate.agent,
-            score: scored.score,
+            score: scored.score(),
             sessions: candidate.in_flight,
             excluded: exclusion_reason(balancer, request, candidate, now),
         })
@@ -76,20 +80,53 @@ pub(super) fn rank_candidates(
         }
         _ => rule,
     };
-    let mut random = SplitMix64(random);
+    sort_by_policy(balancer, request, &mut scored, &mut SplitMix64(random));
+    for record in &mut records {
+        if let Some(scored) = scored.iter().find(|scored| scored.agent == record.member) {
+            record.score = scored.score();
+        }
+    }
+    RoutingPlan { choices: scored.iter().map(|scored| scored.agent).collect(), rule, records }
+}
+
+/// Sorts the eligible members, best first.
+///
+/// A few sessions cannot be split in proportion to unequal weights, so comparing loads would favor the lighter
+/// member whenever it is idle. Such members take turns by weight instead, and lose a turn only for exceeding
+/// their share of the sessions, or for being slow.
+fn sort_by_policy(
+    balancer: &mut Balancer,
+    request: RoutingRequest<'_>,
+    scored: &mut [ScoredCandidate],
+    random: &mut SplitMix64,
+) {
     if request.policy != Policy::ActiveStandby {
         // Ties are broken at random.
-        random.shuffle(&mut scored);
+        random.shuffle(scored);
+    }
+    let is_weighted = scored.windows(2).any(|pair| pair[0].share.total_cmp(&pair[1].share).is_ne());
+    if is_weighted && matches!(request.policy, Policy::P2c | Policy::LeastSessions) {
+        discount_fair_shares(scored);
+        balancer.sort_by_turn(request.resource, scored, MAX_SAVED_TURNS);
     }
     match request.policy {
-        Policy::P2c => sort_by_p2c(&mut scored, &mut random),
-        Policy::LeastSessions => scored.sort_by(|a, b| a.load().total_cmp(&b.load())),
-        Policy::RoundRobin => balancer.sort_by_round_robin(request, &mut scored),
-        Policy::Sticky => sort_by_affinity(request.caller, &mut scored),
+        Policy::P2c => sort_by_p2c(scored, random),
+        Policy::LeastSessions => scored.sort_by_key(|scored| scored.load),
+        Policy::RoundRobin => balancer.sort_by_turn(request.resource, scored, 1.0),
+        Policy::Sticky => sort_by_affinity(request.caller, scored),
         // The candidates are already in order of preference.
         Policy::ActiveStandby => {}
     }
-    RoutingPlan { choices: scored.iter().map(|scored| scored.agent).collect(), rule, records }
+}
+
+/// Reduces each member's load to the sessions by which one more would exceed its share, rounded up.
+fn discount_fair_shares(scored: &mut [ScoredCandidate]) {
+    let sessions: f64 = scored.iter().map(|scored| f64::from(scored.in_flight)).sum();
+    let shares: f64 = scored.iter().map(|scored| scored.share).sum();
+    for scored in scored {
+        let quota = ((sessions + 1.0) * scored.share / shares).ceil() as u32;
+        scored.load = scored.in_flight.saturating_add(1).saturating_sub(quota);
+    }
 }
 
 /// Returns the most important reason to exclude a candidate, if any.
@@ -134,28 +171,24 @@ fn exclude_standby_tiers(records: &mut [CandidateRecord], candidates: &[Candidat
     }
 }
 
-/// Computes each candidate's effective weight and score. The score is the latency multiplied by a load
-/// factor, so weight does not affect the score of an idle member.
+/// Looks up each candidate's effective weight and latency.
 fn score_candidates(balancer: &Balancer, candidates: &[Candidate], now: Instant) -> Vec<ScoredCandidate> {
-    let observed = |candidate: &Candidate| {
-        let stats = balancer.members.get(&candidate.agent);
-        let share =
-            f64::from(candidate.weight.max(1)) * stats.map_or(1.0, |stats| stats.slow_start_factor(now));
-        (share, stats.and_then(|stats| stats.latency(now)))
-    };
-    let observed: Vec<_> = candidates.iter().map(observed).collect();
-    let mean_share = mean(observed.iter().map(|(share, _)| *share)).unwrap_or(1.0);
+    let latency_of = |candidate: &Candidate| balancer.members.get(&candidate.agent)?.latency(now);
     // A member without measurements gets the mean latency, so that it is tried soon.
     let default_latency =
-        mean(observed.iter().filter_map(|(_, latency)| *latency)).unwrap_or(INITIAL_LATENCY.as_secs_f64());
-    let score = |(candidate, (share, latency)): (&Candidate, (f64, Option<f64>))| {
-        let sessions = f64::from(candidate.in_flight);
-        let weighted = sessions * mean_share / share + 1.0;
-        // Milliseconds are easier to read in a record than seconds.
-        let score = weighted * (latency.unwrap_or(default_latency) + LATENCY_FLOOR) * 1_000.0;
-        ScoredCandidate { agent: candidate.agent, share, score, in_flight: candidate.in_flight }
+        mean(candidates.iter().filter_map(latency_of)).unwrap_or(INITIAL_LATENCY.as_secs_f64());
+    let score = |candidate: &Candidate| {
+        let stats = balancer.members.get(&candidate.agent);
+        ScoredCandidate {
+            agent: candidate.agent,
+            share: f64::from(candidate.weight.max(1))
+                * stats.map_or(1.0, |stats| stats.slow_start_factor(now)),
+            latency: latency_of(candidate).unwrap_or(default_latency),
+            in_flight: candidate.in_flight,
+            load: candidate.in_flight,
+        }
     };
-    candidates.iter().zip(observed).map(score).collect()
+    candidates.iter().map(score).collect()
 }
 
 fn mean(numbers: impl Iterator<Item = f64>) -> Option<f64> {
@@ -163,21 +196,18 @@ fn mean(numbers: impl Iterator<Item = f64>) -> Option<f64> {
     (count > 0).then(|| sum / f64::from(count))
 }
 
-/// Power of two choices: draws two candidates by weight and puts the better one first. The rest are sorted by
-/// score, for retries.
+/// Power of two choices: compares the first candidate with another, drawn by weight, and puts the better one
+/// first. The rest are sorted by score, for retries.
 fn sort_by_p2c(scored: &mut [ScoredCandidate], random: &mut SplitMix64) {
     if scored.len() < 2 {
         return;
     }
-    let share = |scored: &ScoredCandidate| scored.share;
-    let first = random.weighted_index(scored, share);
-    scored.swap(0, first);
-    let second = 1 + random.weighted_index(&scored[1..], share);
+    let second = 1 + random.weighted_index(&scored[1..], |scored| scored.share);
     scored.swap(1, second);
-    if scored[1].score < scored[0].score * (1.0 - SCORE_TOLERANCE) {
+    if scored[1].score() < scored[0].score() * (1.0 - SCORE_TOLERANCE) {
         scored.swap(0, 1);
     }
-    scored[1..].sort_by(|a, b| a.score.total_cmp(&b.score));
+    scored[1..].sort_by(|a, b| a.score().total_cmp(&b.score()));
 }
 
 /// Sorts by rendezvous hash of the caller, with overloaded members last.
@@ -191,21 +221,11 @@ fn sort_by_affinity(caller: u64, scored: &mut [ScoredCandidate]) {
 }
 
 impl Balancer {
-    /// Sorts the candidates by weighted round robin (stride scheduling), and counts the first as chosen.
-    fn sort_by_round_robin(&mut self, request: RoutingRequest<'_>, scored: &mut [ScoredCandidate]) {
-        let state = self.round_robin.entry(request.resource.clone()).or_default();
-        let current_pass = state.current_pass;
-        for scored in scored.iter() {
-            // A new or returning member starts level with the others instead of catching up on missed turns.
-            let pass = state.passes.entry(scored.agent).or_insert(current_pass);
-            *pass = pass.max(current_pass);
-        }
-        scored.sort_by(|a, b| state.passes[&a.agent].total_cmp(&state.passes[&b.agent]));
-        if let Some(first) = scored.first()
-            && let Some(pass) = state.passes.get_mut(&first.agent)
-        {
-            state.current_pass = *pass;
-            *pass += 1.0 / first.share;
-        }
+    /// Sorts the candidates by whose turn it is. A member that has missed turns catches up on at most
+    /// `saved_turns` of them.
+    fn sort_by_turn(&mut self, resource: &Name, scored: &mut [ScoredCandidate], saved_turns: f64) {
+        let turns = self.turns.entry(resource.clone()).or_default();
+        turns.set_shares(scored.iter().map(|scored| (scored.agent, scored.share)), saved_turns);
+        scored.sort_by(|a, b| turns.pass(a.agent).total_cmp(&turns.pass(b.agent)));
     }
 }

@@ -160,6 +160,71 @@ fn idle_members_get_sessions_by_weight() {
     }
 }
 
+/// Returns each member's share of 10,000 sessions, of which `concurrency` are open at a time. A random one ends
+/// before each new one.
+fn shares_under_load(fixture: &mut Fixture, policy: Policy, weights: &[u16], concurrency: usize) -> Vec<f64> {
+    const SESSIONS: u32 = 10_000;
+    let weighted = |(number, weight): (u64, &u16)| Candidate { weight: *weight, ..candidate(number) };
+    let mut candidates: Vec<_> = (1..).zip(weights).map(weighted).collect();
+    let mut shares = vec![0.0; weights.len()];
+    let mut open: Vec<usize> = Vec::new();
+    for session in 0..SESSIONS {
+        if open.len() == concurrency {
+            let ended = open.swap_remove(random::splitmix64(session.into()) as usize % concurrency);
+            candidates[ended].in_flight -= 1;
+        }
+        fixture.caller = caller_key(&session.to_be_bytes());
+        let first = fixture.rank(policy, &candidates, &[]).choices[0];
+        fixture.balancer.record_open(first, OpenOutcome::Ok(Duration::from_millis(1)), fixture.now);
+        let index = candidates.iter().position(|candidate| candidate.agent == first).unwrap();
+        candidates[index].in_flight += 1;
+        shares[index] += 1.0 / f64::from(SESSIONS);
+        open.push(index);
+    }
+    shares
+}
+
+#[test]
+fn shares_follow_weights_at_any_concurrency() {
+    let groups: [&[u16]; 5] = [&[100, 1], &[100, 6], &[100, 50], &[100, 100, 10], &[300, 100, 20, 5]];
+    for policy in Policy::BALANCING {
+        for weights in groups {
+            let total: f64 = weights.iter().copied().map(f64::from).sum();
+            for concurrency in [1, 2, 10, 100] {
+                let mut fixture = Fixture::with_members(weights.len() as u64);
+                let shares = shares_under_load(&mut fixture, policy, weights, concurrency);
+                for (share, weight) in shares.iter().zip(weights) {
+                    let ratio = share * total / f64::from(*weight);
+                    assert!(
+                        (0.8..1.2).contains(&ratio),
+                        "{policy} {weights:?} at {concurrency}: {shares:.4?}"
+                    );
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn slow_start_applies_under_light_load() {
+    for policy in [Policy::P2c, Policy::LeastSessions] {
+        let mut fixture = Fixture::with_members(2);
+        fixture.now += Timing::DEFAULT.slow_start_window;
+        fixture.reconnect(2);
+        let shares = shares_under_load(&mut fixture, policy, &[100, 100], 2);
+        assert!((0.08..0.10).contains(&shares[1]), "{policy}: {shares:?}");
+    }
+}
+
+#[test]
+fn slow_member_loses_its_turns_whatever_its_weight() {
+    let mut fixture = Fixture::with_members(2);
+    fixture.balancer.record_open(agent(1), OpenOutcome::Ok(Duration::from_millis(900)), fixture.now);
+    fixture.balancer.record_open(agent(2), OpenOutcome::Ok(Duration::from_millis(1)), fixture.now);
+    let members = [candidate(1), Candidate { weight: 10, ..candidate(2) }];
+    assert_eq!(fixture.count_first_choices(Policy::P2c, &members, 100), [0, 100]);
+}
+
 #[test]
 fn busy_and_slow_members_are_avoided() {
     let busy = [Candidate { in_flight: 20, ..candidate(1) }, Candidate { in_flight: 5, ..candidate(2) }];
@@ -167,6 +232,7 @@ fn busy_and_slow_members_are_avoided() {
     assert_eq!(Fixture::with_members(2).count_first_choices(Policy::LeastSessions, &busy, 100), [0, 100]);
     let mut fixture = Fixture::with_members(2);
     fixture.balancer.record_open(agent(1), OpenOutcome::Ok(Duration::from_millis(900)), fixture.now);
+    fixture.balancer.record_open(agent(2), OpenOutcome::Ok(Duration::from_millis(1)), fixture.now);
     assert_eq!(fixture.count_first_choices(Policy::P2c, &[candidate(1), candidate(2)], 100), [0, 100]);
     fixture.now += Timing::DEFAULT.latency_decay * 8;
     let counts = fixture.count_first_choices(Policy::P2c, &[candidate(1), candidate(2)], 100);
@@ -197,6 +263,7 @@ fn traffic_shifts_after_two_slow_opens_but_not_one() {
 fn fast_failures_do_not_attract_sessions() {
     let mut fixture = Fixture::with_members(2);
     fixture.record_failures(1, 1);
+    fixture.balancer.record_open(agent(2), OpenOutcome::Ok(Duration::from_millis(1)), fixture.now);
     assert_eq!(fixture.count_first_choices(Policy::P2c, &[candidate(1), candidate(2)], 200), [0, 200]);
 }
 
