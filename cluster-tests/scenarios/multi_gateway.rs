@@ -30,11 +30,13 @@ pub(super) struct GatewayCluster {
 }
 
 impl GatewayCluster {
-    /// Starts the gateways, and agents that are configured with all of their URLs.
+    /// Starts the gateways, and agents that are configured with all of their URLs. Each agent has two tunnels, so a
+    /// third gateway has to forward sessions.
     pub(super) fn new(postgres: Postgres, gateways: u8, agents: usize) -> Self {
         let mut cluster = Self::without_agents(postgres, gateways);
         let urls: Vec<_> = cluster.others.iter().map(|other| other.url.clone()).collect();
-        let extra: Vec<&str> = urls.iter().flat_map(|url| ["--gateway", url]).collect();
+        let mut extra = vec!["--tunnels", "2"];
+        extra.extend(urls.iter().flat_map(|url| ["--gateway", url]));
         for number in 1..=agents {
             cluster.site.add_agent(&format!("agent-{number}"), &extra);
         }

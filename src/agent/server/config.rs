@@ -112,7 +112,7 @@ pub struct AgentConfig {
     /// target.
     #[serde(skip)]
     pub metrics_bound: Option<SocketAddr>,
-    /// Number of parallel tunnels, from 1 to [`MAX_TUNNELS`]. Default: 2.
+    /// Number of parallel tunnels, from 1 to [`MAX_TUNNELS`]. Default: one for each gateway URL, and at least 2.
     pub tunnels: usize,
     /// Number of worker threads. Default: based on the number of CPUs.
     pub threads: Option<ThreadCount>,

@@ -137,7 +137,8 @@ impl Uplink {
     ) -> (Self, ConnectedTunnels, watch::Receiver<UplinkStatus>) {
         let (status, status_rx) = watch::channel(UplinkStatus::default());
         let tunnels = ConnectedTunnels { connected: Arc::default(), bundles: context.bundles.clone() };
-        let machine = uplink::Uplink::new(slots, context.gateways.len(), Instant::now());
+        let machine =
+            uplink::Uplink::new(slots, context.gateways.len(), Instant::now()).spread_by(rand::random());
         let uplink = Self {
             context,
             machine,

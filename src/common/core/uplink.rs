@@ -111,6 +111,8 @@ impl DisconnectReason {
 pub struct Uplink {
     slots: Vec<TunnelSlot>,
     gateways: Vec<GatewayHistory>,
+    /// The index of the gateway that the first tunnel prefers.
+    first_gateway: usize,
     epoch: u64,
     commands: VecDeque<UplinkCommand>,
     /// The epoch and gateway index of each draining connection, at most [`MAX_DRAINING_CONNECTIONS`].
@@ -139,6 +141,7 @@ impl Uplink {
         Self {
             slots: (0..slots.max(1)).map(|slot| TunnelSlot::waiting_until(start(slot))).collect(),
             gateways: (0..gateways.max(1)).map(|_| GatewayHistory::default()).collect(),
+            first_gateway: 0,
             epoch: 0,
             commands: VecDeque::new(),
             draining: VecDeque::new(),
@@ -148,6 +151,14 @@ impl Uplink {
             revoked: false,
             stopped: false,
         }
+    }
+
+    /// If there are more gateways than tunnels, prefers those from a position that `seed` selects. With a seed of
+    /// their own, agents that have the same list do not all leave out the same gateways.
+    #[must_use]
+    pub fn spread_by(self, seed: u64) -> Self {
+        let choices = if self.slots.len() < self.gateways.len() { self.gateways.len() } else { 1 };
+        Self { first_gateway: (seed % choices as u64) as usize, ..self }
     }
 
     /// Records that a connection has completed TLS, the upgrade and the hello exchange.

@@ -106,6 +106,7 @@ fn read_config(
     // A new proxy takes effect only after a restart. Giving it to Vault now would drop the cache and leases.
     let vault_proxy = running.map_or(&proxy, |running| &running.proxy).via_proxy();
     let peer_relay = root.boolean("peer_relay").unwrap_or(true) && !source.overrides.no_peer_relay;
+    let default_tunnels = gateways.len().clamp(2, MAX_TUNNELS as usize);
     let mut config = AgentConfig {
         data_dir: root.string("data_dir").map_or_else(|| PathBuf::from(DEFAULT_DATA_DIR), PathBuf::from),
         gateways,
@@ -122,7 +123,7 @@ fn read_config(
         peer_advertise: root.parse::<Target>("peer_advertise"),
         metrics: root.parse("metrics"),
         metrics_bound: None,
-        tunnels: read_bounded_usize(&mut root, "tunnels", 1..=MAX_TUNNELS, 2),
+        tunnels: read_bounded_usize(&mut root, "tunnels", 1..=MAX_TUNNELS, default_tunnels),
         threads: root.parse("threads"),
         resume_timeout: root.duration("resume_timeout").unwrap_or(Duration::from_secs(30)),
         rustls_only: root.boolean("rustls_only").unwrap_or(false),

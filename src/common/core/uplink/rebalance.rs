@@ -19,7 +19,7 @@ impl Uplink {
             let known = &self.gateways[gateway];
             let avoided = has_alternative && drained(known);
             let tunnels = self.slots.iter().filter(|slot| slot.uses_gateway(gateway)).count();
-            let turn = (gateway + count - index % count) % count;
+            let turn = (gateway + count - (self.first_gateway + index) % count) % count;
             (avoided, tunnels, known.failures, turn)
         };
         (0..count).min_by_key(cost).unwrap_or(0)

@@ -298,3 +298,16 @@ fn stopped_uplink_does_not_dial() {
     assert_eq!(fixture.uplink.poll_timeout(), None);
     assert_eq!(fixture.advance(Duration::from_secs(60)), []);
 }
+
+#[test]
+fn agents_with_the_same_list_start_at_different_gateways() {
+    let first_dial = |slots, seed| {
+        let now = Instant::now();
+        let mut uplink = Uplink::new(slots, 3, now).spread_by(seed);
+        uplink.handle_timeout(now);
+        let Some(UplinkCommand::Dial { gateway, .. }) = uplink.poll_command() else { panic!("no dial") };
+        gateway
+    };
+    assert_eq!([0, 1, 2].map(|seed| first_dial(2, seed)), [0, 1, 2]);
+    assert_eq!([0, 1, 2].map(|seed| first_dial(3, seed)), [0; 3]);
+}
