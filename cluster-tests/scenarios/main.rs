@@ -80,6 +80,7 @@ mod onboarding;
 mod online_recovery;
 mod outbound_proxies;
 mod outbound_proxies_http_client;
+mod outliers;
 mod password_rotation;
 mod peer_relay;
 mod pods;

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::Write,
     net::SocketAddr,
     process::Command,
     time::{Duration, Instant},
@@ -132,6 +133,60 @@ fn gateways_agree_on_the_active_agent_and_the_session_limit() {
 
     preferred.process.kill();
     expect_source("127.0.0.11");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn policies_tiers_retries_and_counts_include_agents_at_peer_gateways() {
+    let mut cluster = GatewayCluster::without_agents(Postgres::start(&[]), 2);
+    cluster.site.add_agent("a", &["--source-address", "127.0.0.11"]);
+    let _remote = cluster.add_agent_at_second_gateway("b", "127.0.0.1:0");
+    let site = &cluster.site;
+    let expect_sources = |first: SocketAddr, sources: &[&str]| {
+        for address in [first, address_at_second_gateway(first)] {
+            eventually(&format!("{address} uses {sources:?}"), TIMEOUT, || {
+                (crate::agent_selection::responses(address) == sources).then_some(())
+            });
+        }
+    };
+    let plain = site.create_resource_with("plain", target::source_reporter(), &["--policy", "round_robin"]);
+    expect_sources(plain, &["127.0.0.11", "127.0.0.12"]);
+
+    let sticky = site.create_resource_with("sticky", target::source_reporter(), &["--policy", "sticky"]);
+    eventually("both gateways pick the same agent", TIMEOUT, || {
+        let first = crate::agent_selection::responses(sticky);
+        (first.len() == 1 && first == crate::agent_selection::responses(address_at_second_gateway(sticky)))
+            .then_some(())
+    });
+
+    let echo = site.create_resource_with("echo", target::echo(), &["--policy", "round_robin"]);
+    let open = |address| eventually("a session opens", TIMEOUT, || caller::open_echo(address).ok());
+    let _sessions = [echo, echo, address_at_second_gateway(echo)].map(open);
+    let count_sessions = |status: Value| {
+        status["members"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|member| member["sessions"].as_u64().unwrap())
+            .sum::<u64>()
+    };
+    eventually("both gateways count all sessions", TIMEOUT, || {
+        let second = cluster.run_at_second_gateway(&["groups", "status", GROUP]).try_json()?;
+        (count_sessions(site.status()) == 3 && count_sessions(second) == 3).then_some(())
+    });
+
+    site.run_json(&["agents", "tier", "b", "1", "--group", GROUP]);
+    expect_sources(plain, &["127.0.0.11"]);
+    site.run_json(&["agents", "tier", "b", "0", "--group", GROUP]);
+    expect_sources(plain, &["127.0.0.11", "127.0.0.12"]);
+
+    // The server turns away the second gateway's only agent.
+    let picky = target::serve(|mut socket| {
+        let is_refused = socket.peer_addr()?.ip().to_string() == "127.0.0.12";
+        socket.write_all(if is_refused { b"421 no" } else { b"220 ok" })
+    });
+    let picky = site.create_resource("picky", picky);
+    expect_sources(picky, &["220 ok"]);
 }
 
 #[test]

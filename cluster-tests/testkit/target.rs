@@ -163,7 +163,7 @@ pub(crate) fn socket() -> rustix::io::Result<OwnedFd> {
 }
 
 /// Serves every connection on a new thread until the process ends.
-pub(crate) fn serve(handle: impl Fn(TcpStream) -> io::Result<()> + Clone + Send + 'static) -> SocketAddr {
+pub fn serve(handle: impl Fn(TcpStream) -> io::Result<()> + Clone + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind((netns::local_ip(), 0)).expect("a free port");
     let address = listener.local_addr().expect("a bound listener has an address");
     serve_at(listener, handle);

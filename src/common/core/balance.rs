@@ -13,13 +13,16 @@
 //!                  growing ◀── new member in a group that runs already
 //! ```
 //!
+//! For each resource, it also compares how the target responds through each member
+//! ([`Balancer::record_response`]), and ejects outliers for that resource.
+//!
 //! A member in a standby tier gets sessions only if every member of the higher-priority tiers is excluded.
 //!
 //! If every member is excluded, the balancer enters panic mode, as in Envoy: it tries all connected members
 //! except those that are drained or disabled.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -33,11 +36,14 @@ use crate::{
 
 mod candidate;
 mod circuit_breaker;
+mod comparison;
 mod flap_damping;
 mod member_stats;
 mod path_breakers;
 pub(crate) mod random;
 mod ranking;
+mod response;
+mod response_times;
 mod retry_budget;
 mod sticky;
 #[cfg(test)]
@@ -46,10 +52,14 @@ mod turns;
 
 pub use candidate::{Candidate, Exclusion, TunnelAvailability};
 use circuit_breaker::CircuitBreaker;
+pub use comparison::Assignment;
 use flap_damping::FlapPenalty;
 use member_stats::MemberStats;
-pub use path_breakers::MAX_CONSECUTIVE_MISSES;
 use path_breakers::PathBreakers;
+pub use path_breakers::{MAX_CONSECUTIVE_MISSES, OutlierEvidence, ResponseExpectation};
+use random::SplitMix64;
+pub use response::{PathFault, Response, is_ssh_identification};
+pub use response_times::SlowEvidence;
 pub use retry_budget::RetryBudget;
 pub use sticky::{MAX_LOAD_FACTOR, MIN_SESSION_ALLOWANCE, caller_key};
 use turns::Turns;
@@ -116,6 +126,24 @@ pub struct RoutingPlan {
     pub rule: SelectionRule,
     /// One record for each candidate, in the order in which the candidates were passed in.
     pub records: Vec<CandidateRecord>,
+    /// Set if the first choice is part of a comparison between members.
+    pub assignment: Option<Assignment>,
+}
+
+impl RoutingPlan {
+    /// Whether the first choice appears unhealthy, and is used only because every member does.
+    pub fn is_last_resort(&self) -> bool {
+        self.rule == SelectionRule::Panic && self.assignment.is_none()
+    }
+
+    /// Whether the first choice is fit to be compared with a suspect. A member that was itself ejected for the
+    /// resource is, because it may have recovered while the last one fails.
+    fn is_usable_as_control(&self) -> bool {
+        let first = self.records.iter().find(|record| self.choices.first() == Some(&record.member));
+        first.is_some_and(|record| {
+            matches!(record.excluded, None | Some(Exclusion::Outlier | Exclusion::Unreachable))
+        })
+    }
 }
 
 /// The properties of a session that affect routing.
@@ -147,16 +175,43 @@ pub enum PathOutcome {
     Reached,
     /// This member failed to reach the target, but another member succeeded.
     Missed,
+    /// The server's greeting turned this member away, but not the member `served_by`.
+    Refused {
+        served_by: AgentId,
+    },
+}
+
+/// Identifies the session that a [`Response`] belongs to.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RoutedSession {
+    pub agent: AgentId,
+    pub resource: Name,
+    /// See [`RoutingRequest::revision`].
+    pub revision: Revision,
+    /// See [`RoutingPlan::assignment`].
+    pub assignment: Option<Assignment>,
+}
+
+/// What the balancer holds against one member.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MemberFindings {
+    /// The member is ejected for all resources, because it has failed to open sessions.
+    pub fails_to_open: bool,
+    /// The resources for which it is ejected.
+    pub ejected: BTreeMap<Name, OutlierEvidence>,
+    pub slow: BTreeMap<Name, SlowEvidence>,
 }
 
 /// The load balancer of one group.
 #[derive(Debug, Default)]
 pub struct Balancer {
-    /// Members with a tunnel.
+    /// Members with a tunnel to this gateway or to a peer.
     members: BTreeMap<AgentId, MemberStats>,
+    /// Those of them that have a tunnel only to a peer.
+    remote: BTreeSet<AgentId>,
     /// The history of recently disconnected members.
     disconnected: BTreeMap<AgentId, DisconnectedMember>,
-    paths: PathBreakers,
+    paths: BTreeMap<Name, PathBreakers>,
     turns: BTreeMap<Name, Turns>,
 }
 
@@ -174,8 +229,15 @@ impl Balancer {
     /// Slow start applies only if other members are already warm, so a group that starts together shares the
     /// load immediately.
     pub fn on_connect(&mut self, agent: AgentId, now: Instant) {
-        // Its last disconnect may have gone unnoticed.
-        self.on_disconnect(agent, now);
+        let is_flapping =
+            self.disconnected.get(&agent).and_then(|past| past.flaps.suppressed_until(now)).is_some();
+        match self.remote.remove(&agent) {
+            // It has been serving through a peer all along.
+            true if !is_flapping => return,
+            true => _ = self.remove_member(agent),
+            // Its last disconnect may have gone unnoticed.
+            false => self.on_disconnect(agent, now),
+        }
         let others_warm = self.members.values().any(|stats| stats.is_past_slow_start(now));
         let can_suppress = self.can_eject(agent, 1, now);
         let past = self.disconnected.get(&agent);
@@ -187,7 +249,7 @@ impl Balancer {
 
     /// Records that a member's last tunnel has closed.
     pub fn on_disconnect(&mut self, agent: AgentId, now: Instant) {
-        let Some(stats) = self.members.remove(&agent) else { return };
+        let Some(stats) = self.remove_member(agent) else { return };
         self.disconnected
             .retain(|_, past| !(past.flaps.has_decayed(now) && past.breaker.is_trip_count_expired(now)));
         let fresh =
@@ -195,16 +257,38 @@ impl Balancer {
         let past = self.disconnected.entry(agent).or_insert_with(fresh);
         past.flaps.record_disconnect(now);
         past.breaker = stats.breaker().clone();
-        self.paths.remove_member(agent);
+    }
+
+    /// Sets the members that have a tunnel to a peer gateway. That gateway watches whether they flap.
+    pub fn set_remote_members(&mut self, at_peers: BTreeSet<AgentId>, now: Instant) {
+        for gone in &self.remote - &at_peers {
+            self.remove_member(gone);
+        }
+        for agent in at_peers {
+            if !self.members.contains_key(&agent) {
+                let others_warm = self.members.values().any(|stats| stats.is_past_slow_start(now));
+                self.members
+                    .insert(agent, MemberStats::new(now, !others_warm, CircuitBreaker::default(), None));
+                self.remote.insert(agent);
+            }
+        }
+    }
+
+    fn remove_member(&mut self, agent: AgentId) -> Option<MemberStats> {
+        self.remote.remove(&agent);
+        for paths in self.paths.values_mut() {
+            paths.remove_member(agent);
+        }
         for turns in self.turns.values_mut() {
             turns.remove_member(agent);
         }
+        self.members.remove(&agent)
     }
 
     /// Drops the state of resources that no longer exist.
     pub fn retain_resources(&mut self, exists: impl Fn(&Name) -> bool) {
         self.turns.retain(|resource, _| exists(resource));
-        self.paths.retain_resources(exists);
+        self.paths.retain(|resource, _| exists(resource));
     }
 
     /// Ranks the candidates for one session and counts the first as selected. Each call needs a fresh
@@ -216,17 +300,68 @@ impl Balancer {
         random: u64,
         now: Instant,
     ) -> RoutingPlan {
-        let plan = ranking::rank_candidates(self, request, candidates, random, now);
+        let mut random = SplitMix64(random);
+        if self.paths_at(request.resource, request.revision).is_none() {
+            self.paths.insert(request.resource.clone(), PathBreakers::new(request.revision));
+        }
+        let usual = ranking::rank_candidates(self, request, candidates, &[], &mut random, now);
+        let plan = self.compare_suspect(usual, request, candidates, &mut random, now);
         if let Some(first) = plan.choices.first() {
             if let Some(stats) = self.members.get_mut(first) {
                 stats.on_selected(now);
             }
-            if let Some(turns) = self.turns.get_mut(request.resource) {
+            // A session that a peer gateway has sent to one member has already taken its turn there.
+            if let Some(turns) = self.turns.get_mut(request.resource).filter(|_| candidates.len() > 1) {
                 turns.take_turn(*first);
             }
-            self.paths.on_selected(request.resource, *first, now);
+            if let Some(paths) = self.paths.get_mut(request.resource) {
+                paths.on_selected(*first, now);
+                paths.is_sticky = request.policy == Policy::Sticky;
+            }
         }
         plan
+    }
+
+    /// If the `usual` plan could choose a member whose sessions keep failing, draws whether the session goes to
+    /// that member or to another one.
+    fn compare_suspect(
+        &mut self,
+        mut usual: RoutingPlan,
+        request: RoutingRequest<'_>,
+        candidates: &[Candidate],
+        random: &mut SplitMix64,
+        now: Instant,
+    ) -> RoutingPlan {
+        let Some(paths) = self.paths.get_mut(request.resource) else { return usual };
+        if !request.tried.is_empty() || candidates.len() < 2 || usual.rule == SelectionRule::Panic {
+            return usual;
+        }
+        paths.end_stalled_comparison(|suspect| usual.choices.contains(&suspect), now);
+        let is_pinned = request.policy == Policy::Sticky || usual.choices.len() == 1;
+        let possible = if is_pinned { usual.choices.get(..1).unwrap_or_default() } else { &usual.choices };
+        let Some(suspect) = paths.find_suspect(possible, is_pinned) else { return usual };
+        // Another member that keeps failing would hide the difference.
+        let failing: Vec<AgentId> = paths.failing_members().chain([suspect]).collect();
+        let mut control = ranking::rank_candidates(self, request, candidates, &failing, random, now);
+        if !control.is_usable_as_control() {
+            control = ranking::rank_candidates(self, request, candidates, &[suspect], random, now);
+        }
+        let paths = self.paths.get_mut(request.resource).filter(|_| control.is_usable_as_control());
+        match paths.and_then(|paths| paths.assign(suspect, is_pinned, random.next_unit_f64(), now)) {
+            None => usual,
+            Some(assignment) if assignment.is_probe => {
+                usual.choices.sort_by_key(|choice| *choice != suspect);
+                RoutingPlan { assignment: Some(assignment), ..usual }
+            }
+            assignment => RoutingPlan { assignment, ..control },
+        }
+    }
+
+    /// Returns what to expect of the resource's target, after [`Self::rank_candidates`].
+    pub fn expectation(&self, resource: &Name) -> ResponseExpectation {
+        self.paths
+            .get(resource)
+            .map_or_else(|| PathBreakers::default().expectation(), PathBreakers::expectation)
     }
 
     /// Records the outcome of opening a session on `agent`.
@@ -239,7 +374,8 @@ impl Balancer {
         }
     }
 
-    /// Records whether `agent` reached `resource`, which last changed at `revision`.
+    /// Records whether `agent` reached `resource`, which last changed at `revision`. Returns the evidence if
+    /// that ejects the member for the resource.
     pub fn record_path(
         &mut self,
         agent: AgentId,
@@ -247,14 +383,55 @@ impl Balancer {
         revision: Revision,
         outcome: PathOutcome,
         now: Instant,
-    ) {
+    ) -> Option<OutlierEvidence> {
+        self.members.get(&agent)?;
+        let paths = self.paths_at(resource, revision)?;
         match outcome {
-            PathOutcome::Reached => self.paths.record_success(resource, agent, now),
-            PathOutcome::Missed if self.members.contains_key(&agent) => {
-                self.paths.record_miss(resource, revision, agent, now);
+            PathOutcome::Reached => {
+                paths.record_reached(agent, now);
+                None
             }
-            PathOutcome::Missed => {}
+            PathOutcome::Missed => paths.record_miss(agent, PathFault::Unreachable, now),
+            // An overloaded server turns away all members at random.
+            PathOutcome::Refused { served_by } if paths.has_failed_recently(served_by) => None,
+            PathOutcome::Refused { .. } => paths.record_miss(agent, PathFault::Refused, now),
         }
+    }
+
+    /// Records how the target responded to a session. Returns the member that this ejects for the resource,
+    /// which may be another one than the session's.
+    pub fn record_response(
+        &mut self,
+        session: &RoutedSession,
+        response: Response,
+        now: Instant,
+    ) -> Option<(AgentId, OutlierEvidence)> {
+        self.members.get(&session.agent)?;
+        let paths = self.paths_at(&session.resource, session.revision)?;
+        paths.record_response(session.agent, session.assignment, response, now)
+    }
+
+    /// Returns the members that are ejected or slow, with the evidence.
+    pub fn findings(&self, now: Instant) -> BTreeMap<AgentId, MemberFindings> {
+        let mut findings = BTreeMap::<AgentId, MemberFindings>::new();
+        for (id, _) in self.members.iter().filter(|(_, stats)| stats.breaker().is_ejecting(now)) {
+            findings.entry(*id).or_default().fails_to_open = true;
+        }
+        for (resource, paths) in &self.paths {
+            for (id, evidence) in paths.ejected_members(now) {
+                findings.entry(id).or_default().ejected.insert(resource.clone(), evidence);
+            }
+            for (id, evidence) in paths.slow_members(now) {
+                findings.entry(id).or_default().slow.insert(resource.clone(), evidence);
+            }
+        }
+        findings
+    }
+
+    /// Returns the resource's paths, unless they are for another revision. What was seen of an old target does
+    /// not hold for a new one.
+    fn paths_at(&mut self, resource: &Name, revision: Revision) -> Option<&mut PathBreakers> {
+        self.paths.get_mut(resource).filter(|paths| paths.revision == revision)
     }
 
     /// When the ejection of `agent` ends; `None` if it is not ejected.

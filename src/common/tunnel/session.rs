@@ -188,6 +188,11 @@ impl SessionBuffers {
         Some(bytes)
     }
 
+    /// Returns the first chunk of unread bytes without consuming it.
+    pub(crate) fn peek(&mut self) -> Option<Bytes> {
+        self.recv.peek()
+    }
+
     /// Discards the unread bytes and counts them as consumed, because the reader is gone.
     pub(crate) fn discard_received(&mut self) {
         let count = self.recv.discard();

@@ -20,7 +20,7 @@ use warren_core::id::{GatewayId, GroupId, Name};
 use warren_proxy::registry::RoutingTable;
 use warren_proxy::{
     peering::PeerGateways,
-    registry::{PortErrors, Registry, RemoteAgents, describe_local_agents},
+    registry::{PortErrors, Registry, RemoteAgent, RemoteAgents, UsageByGroup, describe_local_agents},
 };
 use warren_store::{LeasedTask, Store, StoreError, clock::now_ms};
 
@@ -86,6 +86,8 @@ struct PublishedReport {
     lifecycle: GatewayReport,
     #[serde(default)]
     agents: RemoteAgents,
+    #[serde(default)]
+    usage: UsageByGroup,
 }
 
 /// The result of one evaluation on this gateway. Only `observed` is shared with peer gateways.
@@ -225,6 +227,8 @@ impl Notifier {
             if self.store.is_shared() {
                 let agents = describe_local_agents(&group, &status.evaluation);
                 evaluation.observed.agents.extend((!agents.is_empty()).then_some((group.group, agents)));
+                let usage = self.registry.own_usage(group.group);
+                evaluation.observed.usage.extend((!usage.is_empty()).then_some((group.group, usage)));
             }
             evaluation.snapshots.extend(group.view.clone().map(|snapshot| (group.group, snapshot)));
             if !needs_alerts {
@@ -330,6 +334,7 @@ impl Notifier {
                     is_complete = false;
                     if let Some((_, outdated)) = self.peer_reports.get_mut(&report.gateway) {
                         outdated.agents.clear();
+                        outdated.usage.clear();
                     }
                 }
             }
@@ -344,16 +349,34 @@ impl Notifier {
             }
         }
         self.registry.health().set_peer_port_errors(port_errors);
-        let mut remote_agents = RemoteAgents::new();
-        for (_, report) in
-            self.peers.available().iter().filter_map(|peer| self.peer_reports.get(&peer.gateway))
-        {
+        self.registry.set_remote_agents(self.agents_at_available_peers());
+        let with_agents = self.peer_reports.iter().filter(|(_, (_, report))| !report.agents.is_empty());
+        self.peers.set_peers_with_agents(with_agents.map(|(id, _)| *id).collect());
+        self.registry.set_peer_usage(self.usage_at_peers());
+        Ok(is_complete)
+    }
+
+    fn agents_at_available_peers(&self) -> RemoteAgents {
+        let mut all = RemoteAgents::new();
+        for peer in self.peers.available() {
+            let Some((_, report)) = self.peer_reports.get(&peer.gateway) else { continue };
             for (group, agents) in &report.agents {
-                remote_agents.entry(*group).or_default().extend(agents.clone());
+                let at_peer =
+                    |agent: &RemoteAgent| RemoteAgent { gateway: Some(peer.gateway), ..agent.clone() };
+                all.entry(*group).or_default().extend(agents.iter().map(|(id, agent)| (*id, at_peer(agent))));
             }
         }
-        self.registry.set_remote_agents(remote_agents);
-        Ok(is_complete)
+        all
+    }
+
+    fn usage_at_peers(&self) -> UsageByGroup {
+        let mut all = UsageByGroup::new();
+        for (group, agents) in self.peer_reports.values().flat_map(|(_, report)| &report.usage) {
+            for (id, usage) in agents {
+                all.entry(*group).or_default().entry(*id).or_default().merge(usage);
+            }
+        }
+        all
     }
 
     /// Updates the state of every alert and adds the changes to the outboxes of the matching receivers.

@@ -14,6 +14,9 @@
 //! The caller's first bytes (early data) are sent right behind the open request. The gateway keeps a copy
 //! until the target is reached, so that it can replay them to the next agent. An agent that rejects the
 //! request guarantees that it has not passed them to a target.
+//!
+//! The load balancer ranks all agents of the group. One that has no tunnel to this gateway is tried through a
+//! peer gateway.
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +34,7 @@ use tokio_util::{
 };
 use tracing::debug;
 use warren_core::{
-    balance::{OpenOutcome, caller_key},
+    balance::caller_key,
     config::{Protocol, Resource},
     id::{AgentId, GroupId, Tenant},
     quota::Quota,
@@ -43,19 +46,15 @@ use warren_net::{
     slot_limiter::{SlotLimiter, SlotPermit},
 };
 use warren_tunnel::{
-    IncomingSession, OpenRequest, OpenResult, ResetReason, SessionStream,
+    IncomingSession, OpenResult, ResetReason, SessionStream,
     splice::{SpliceOutcome, splice},
 };
 
 use crate::{
     access::{Access, AccessRequest, Credential, Denial, Port},
-    metrics,
     peering::PeerGateways,
-    registry::{AgentLease, ChosenAgent, Registry, RouteRequest},
-    sessions::{
-        ResourceKey, SessionAttempt, SessionFailure, SessionLog, SessionMeters, SessionOutcome,
-        SessionRecorder,
-    },
+    registry::{AgentLease, ChosenAgent, Registry},
+    sessions::{ResourceKey, SessionFailure, SessionLog, SessionMeters, SessionOutcome, SessionRecorder},
     tcp_check::is_tcp_check,
 };
 
@@ -65,6 +64,9 @@ mod cancel_keys;
 mod early_data;
 mod early_write_stream;
 mod forward_to_peer;
+mod greeting;
+mod open;
+mod response_observer;
 mod reuse;
 mod select;
 mod serve_forwarded;
@@ -72,20 +74,17 @@ mod session_limits;
 #[cfg(test)]
 mod tests;
 
-use attempt::{AttemptError, AttemptTunnel, try_open_on_agent};
+use attempt::AttemptError;
 pub(crate) use caller_session::{CallerSession, OpenFailure, RequestSession, SessionPurpose};
 use cancel_keys::CancelKeys;
 pub(crate) use cancel_keys::{CANCEL_LOOKUP, CancelTarget};
-use early_data::{EarlyData, EarlyDataSource};
+use early_data::EarlyDataSource;
 pub(crate) use early_write_stream::PendingStream;
-use forward_to_peer::{ForwardOutcome, ForwardedSession};
+pub(crate) use response_observer::ResponseObserver;
 pub(crate) use reuse::ReusableSession;
-use select::SelectedRoute;
 use session_limits::{SessionLimiter, SessionPermit};
 
 static NO_PREFACE: Bytes = Bytes::new();
-/// Maximum number of retries after the first attempt.
-const MAX_RETRIES: usize = 2;
 /// No retry starts later than this after the caller connected.
 const RETRY_WINDOW: Duration = Duration::from_secs(8);
 
@@ -164,16 +163,14 @@ struct OpenedSession {
 
 /// The capacity that a session occupies until it ends.
 struct SessionSlot {
-    route: RouteSlot,
+    /// `None` if a peer gateway has chosen the agent.
+    lease: Option<AgentLease>,
+    /// A slot on the tunnel to a peer gateway.
+    _forwarded: Option<Permit<Tenant>>,
     /// Counts toward the resource's `max_sessions`.
     _resource: Option<SlotPermit<ResourceKey>>,
-}
-
-enum RouteSlot {
-    /// A slot on a local agent.
-    Lease { lease: AgentLease },
-    /// A slot on the tunnel to a peer gateway.
-    Forwarded { _permit: Permit<Tenant> },
+    /// For the response to an HTTP request.
+    observer: Option<Box<ResponseObserver>>,
 }
 
 /// Options for opening one session.
@@ -194,6 +191,8 @@ struct SessionOpenOptions<'a> {
     is_idempotent: bool,
     /// Whether the session counts toward the resource's `max_sessions`.
     takes_resource_slot: bool,
+    /// Whether the response shows how the target serves callers.
+    is_observed: bool,
     /// The only agent that may serve the session, if a peer gateway has asked for one.
     only_agent: Option<AgentId>,
     /// Data for the agent that precedes the caller's bytes, such as login parameters. May be empty. It never
@@ -391,6 +390,7 @@ impl DispatcherInner {
             is_best_effort: false,
             is_idempotent: false,
             takes_resource_slot: true,
+            is_observed: true,
             only_agent: None,
             preface,
         }
@@ -419,7 +419,7 @@ impl DispatcherInner {
             // `watch_caller` must see the caller's data before the open consumes it.
             biased;
             reset = Box::pin(watch_caller) => Err(DispatchError::new(reset.failure(), reset.describe(""))),
-            opened = Box::pin(self.open(EarlyDataSource::Socket(&caller), &recorder, access, options)) => opened,
+            opened = Box::pin(self.open(EarlyDataSource::Socket(&caller), &recorder, access, options, None)) => opened,
         };
         drop(opening);
         match opened {
@@ -466,160 +466,21 @@ impl DispatcherInner {
         drop(opened.slot);
     }
 
-    /// Opens the session, unless the caller is denied or the gateway stops first.
+    /// Opens the session, unless the caller is denied or the gateway stops first. `routed` is the agent for the
+    /// first attempt, if the load balancer has already chosen it.
     async fn open(
         &self,
         caller: EarlyDataSource<'_>,
         recorder: &SessionRecorder,
         access: &Access,
         options: SessionOpenOptions<'_>,
+        routed: Option<Box<ChosenAgent>>,
     ) -> Result<OpenedSession, DispatchError> {
         tokio::select! {
             biased;
             denial = access.denied() => Err(denial.into()),
-            opened = self.open_with_retries(caller, recorder, access, options) => opened,
+            opened = self.open_with_retries(caller, recorder, access, options, routed) => opened,
             () = self.shutdown.stop.cancelled() => Err(DispatchError::stopping()),
-        }
-    }
-
-    /// Opens the session on the best available agent, with retries. Falls back to peer gateways.
-    async fn open_with_retries(
-        &self,
-        caller: EarlyDataSource<'_>,
-        recorder: &SessionRecorder,
-        access: &Access,
-        options: SessionOpenOptions<'_>,
-    ) -> Result<OpenedSession, DispatchError> {
-        let AccessRequest { ref key, from, .. } = access.request;
-        // Tokio may run the most recently woken task first. Yielding lets a tunnel notice a close that has
-        // already arrived, which saves a failed attempt. A tunnel that still has not noticed checks its
-        // socket on open.
-        tokio::task::yield_now().await;
-        let group = self.registry.get_or_create_group(key.group);
-        let resource_slot = if options.takes_resource_slot {
-            let limit =
-                group.view().and_then(|view| view.resources.get(&key.resource)?.resource.max_sessions);
-            let failure = SessionFailure::AgentRejected(OpenResult::MaxSessions);
-            let slot = self.resource_slots.acquire(key, limit).await;
-            Some(slot.map_err(|error| DispatchError::new(failure, error.to_string()))?)
-        } else {
-            None
-        };
-        let arrived = Instant::now();
-        let until = arrived + options.retry_window;
-        group.deposit_retry_budget();
-        let sticky = sticky_routing_key(from);
-        let mut early = EarlyData::default();
-        let mut tried: Vec<AgentId> = Vec::new();
-        let mut target_failed: Vec<AgentId> = Vec::new();
-        let mut last: Option<DispatchError> = None;
-        loop {
-            let routing = RouteRequest {
-                resource: &key.resource,
-                tried: &tried,
-                caller: sticky,
-                only: options.only_agent,
-            };
-            let forwarder = self.forwarder(recorder, access, until, options);
-            let route = match tried.is_empty() {
-                true => self.select_route(&group, routing, options, &forwarder).await?,
-                false => match Self::select_agent(&group, routing) {
-                    Ok(chosen) => SelectedRoute::Agent(chosen),
-                    Err(no_agent) => {
-                        // If the target failed through the local agents, it would fail through the same
-                        // agents at a peer.
-                        let may_forward = options.may_forward && target_failed.is_empty();
-                        // The last failure is more useful than "no agent is available".
-                        let error = last.take().unwrap_or(no_agent);
-                        if !may_forward {
-                            return Err(error);
-                        }
-                        match forwarder.try_peers(&early).await? {
-                            ForwardOutcome::Accepted(forwarded) => SelectedRoute::Forwarded(forwarded),
-                            ForwardOutcome::Declined(declined) => {
-                                return Err(error.with_peer_rejection(declined));
-                            }
-                        }
-                    }
-                },
-            };
-            let ChosenAgent { plan, lease, name, targets, revision, min_revision, resume_timeout, shapers } =
-                match route {
-                    SelectedRoute::Agent(chosen) => chosen,
-                    SelectedRoute::Forwarded(ForwardedSession { session, gateway, permit }) => {
-                        recorder.record_forwarded(gateway, session.meter());
-                        let route = RouteSlot::Forwarded { _permit: permit };
-                        return Ok(OpenedSession {
-                            session,
-                            slot: SessionSlot { route, _resource: resource_slot },
-                        });
-                    }
-                };
-            // Another thread may have changed the config since `open` last checked.
-            access.check()?;
-            let agent = lease.tunnel.agent;
-            // Agent names go to authenticated callers only. A raw TCP caller is never sent the detail.
-            let may_name = matches!(caller, EarlyDataSource::Socket(_)) || !recorder.caller_name().is_empty();
-            let agent_label =
-                if may_name && !name.is_empty() { format!("agent {name}") } else { "the agent".to_owned() };
-            recorder.record_attempt_started(agent, name, targets);
-            let request = OpenRequest {
-                deadline: options.open_timeout,
-                min_revision,
-                trace: recorder.trace(),
-                caller: from.to_string(),
-                caller_name: recorder.caller_name(),
-                preface: preface_len(options.preface),
-                public_id: recorder.public_id(),
-                ..OpenRequest::resource(key.resource.as_str())
-            };
-            let timeout = options.open_timeout + self.limits.response_grace;
-            let started = Instant::now();
-            let mut number = None;
-            let tunnel = AttemptTunnel { handle: &lease.tunnel.handle, resume_timeout };
-            let outcome =
-                try_open_on_agent(tunnel, request, options.preface, &mut early, caller, timeout, &mut number)
-                    .await;
-            let (now, after, took) = (Instant::now(), started - arrived, started.elapsed());
-            let result = outcome.as_ref().map_or_else(AttemptError::as_str, |_| OpenResult::Ok.as_str());
-            let (candidates, rule) = (plan.records, plan.rule);
-            let attempt = SessionAttempt { candidates, chosen: agent, rule, result, after, took, number };
-            let failed = match outcome {
-                Ok(session) => {
-                    // The target is reachable, so the agents that failed have a bad path to it.
-                    group.record_target_reached(agent, &target_failed, &key.resource, revision, took, now);
-                    recorder.record_opened(attempt, session.meter());
-                    let slot = SessionSlot { route: RouteSlot::Lease { lease }, _resource: resource_slot };
-                    let session = match shapers {
-                        Some((resource, group)) => session.with_shapers(resource, group),
-                        None => session,
-                    };
-                    return Ok(OpenedSession { session, slot });
-                }
-                Err(failed) => failed,
-            };
-            drop(lease);
-            recorder.record_failed_attempt(attempt);
-            let trace = TraceId(recorder.trace());
-            let detail = failed.describe(&agent_label);
-            debug!(session = recorder.id(), trace_id = %trace, %agent, result, detail, "session attempt failed");
-            let error = DispatchError::new(failed.failure(), detail);
-            if options.is_best_effort {
-                return Err(error);
-            }
-            if failed.is_agent_fault() {
-                group.record_open_outcome(agent, OpenOutcome::Failed, now);
-            } else if failed.is_target_fault() {
-                target_failed.push(agent);
-            }
-            tried.push(agent);
-            let may_retry =
-                failed.may_retry(options.is_idempotent) && tried.len() <= MAX_RETRIES && now < until;
-            if !(may_retry && group.try_withdraw_retry_budget(now)) {
-                return Err(error);
-            }
-            last = Some(error);
-            metrics::count_retry(result);
         }
     }
 

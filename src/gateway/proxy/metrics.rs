@@ -41,6 +41,8 @@ pub const SESSION_OPEN_DURATION: &str = "warren_gateway_session_open_duration_se
 pub const SESSION_BYTES_TOTAL: &str = "warren_gateway_session_bytes_total";
 /// Attempts that were retried on another agent.
 pub const RETRIES_TOTAL: &str = "warren_gateway_retries_total";
+/// Ejections of agents from load balancing, by reason.
+pub const EJECTIONS_TOTAL: &str = "warren_gateway_ejections_total";
 /// Sessions forwarded to a peer gateway, by result.
 pub const FORWARDED_TOTAL: &str = "warren_gateway_forwarded_total";
 /// Tunnel requests that asked for a peer gateway, by result.
@@ -197,6 +199,12 @@ pub const CATALOG: &[MetricInfo] = &[
         Counter,
         &["reason"],
         "Number of connection attempts that failed and were retried on another agent, by failure reason.",
+    ),
+    metric(
+        EJECTIONS_TOTAL,
+        Counter,
+        &["reason"],
+        "Number of times that an agent was ejected from load balancing, by how its sessions failed.",
     ),
     metric(
         FORWARDED_TOTAL,
@@ -386,6 +394,10 @@ pub fn set_cloned_agents(group: &str, count: usize) {
 
 pub(crate) fn count_retry(reason: &'static str) {
     counter!(RETRIES_TOTAL, "reason" => reason).increment(1);
+}
+
+pub(crate) fn count_ejection(reason: &'static str) {
+    counter!(EJECTIONS_TOTAL, "reason" => reason).increment(1);
 }
 
 pub(crate) fn count_forwarded_session(result: &'static str) {

@@ -7,9 +7,9 @@
 //! Only the gateway that dials a tunnel opens sessions on it, so each pair of gateways has one tunnel in each
 //! direction. As with agents, sessions resume on the next tunnel if one breaks.
 //!
-//! Nothing records which gateway has which group. A gateway without an agent for a group tries its peers,
-//! starting with the one that accepted the group's last session. A peer without an agent declines
-//! immediately.
+//! A gateway usually chooses the agent itself, from what its peers have reported, and asks for that agent. If it
+//! knows of none, it tries its peers, starting with the one that accepted the group's last session. A peer without
+//! a suitable agent declines immediately.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -66,6 +66,8 @@ struct PeerGatewaysInner {
     bundles: OnceLock<Bundles>,
     /// The URL of each peer that the store lists as alive.
     addresses: RwLock<BTreeMap<GatewayId, String>>,
+    /// The peers that last reported having agents, whether or not this gateway can reach them.
+    with_agents: RwLock<BTreeSet<GatewayId>>,
     /// Presents this gateway's certificate to peers.
     tls: OnceLock<Arc<ClientConfig>>,
     /// Whether to select BBR toward the client of a forwarded tunnel.
@@ -170,6 +172,20 @@ impl PeerGateways {
             preferred.clear();
         }
         preferred.insert(group, gateway);
+    }
+
+    /// Returns whether the store listed any peer when it could last tell.
+    pub fn has_known_peers(&self) -> bool {
+        !self.inner.addresses.read().is_empty()
+    }
+
+    /// Returns the peers that last reported having agents, whether or not this gateway can reach them.
+    pub fn peers_with_agents(&self) -> BTreeSet<GatewayId> {
+        self.inner.with_agents.read().clone()
+    }
+
+    pub fn set_peers_with_agents(&self, peers: BTreeSet<GatewayId>) {
+        *self.inner.with_agents.write() = peers;
     }
 
     /// Returns whether this gateway runs without peering.

@@ -27,10 +27,11 @@ use warren_core::{
     tcp_stats::TunnelTcpStats,
 };
 use warren_identity::{PeerIdentity, TokenKey};
-use warren_tunnel::{CloseReason, Hello, ResetReason, TunnelHandle};
+use warren_tunnel::{CloseReason, Hello, Liveness, ResetReason, TunnelHandle};
 
 use crate::sessions::{SessionAttempt, SessionRecord};
 
+mod agent_usage;
 mod directory;
 mod drill;
 mod exit_detection;
@@ -49,6 +50,7 @@ mod state_copies;
 mod tests;
 mod tunnel;
 
+pub use agent_usage::{AgentUsage, UsageByGroup};
 pub use directory::GroupDirectory;
 pub use drill::{DrillMode, Drills};
 pub(crate) use exit_detection::AgentLiveness;
@@ -270,6 +272,12 @@ impl Registry {
     /// Returns whether any agent of the group has a tunnel to this gateway.
     pub fn has_tunnels(&self, group: GroupId) -> bool {
         self.get_group(group).is_some_and(|group| group.has_tunnels())
+    }
+
+    /// Returns whether any agent of any group has a tunnel to this gateway that is responding.
+    pub fn has_live_tunnel(&self) -> bool {
+        let is_alive = |tunnel: &Arc<AgentTunnel>| tunnel.liveness_and_draining().0 == Liveness::Alive;
+        self.all_groups().iter().any(|group| group.tunnels().iter().any(is_alive))
     }
 
     /// Returns whether the agent is a member. After a restore, it may be known as a voter before it is in the table.

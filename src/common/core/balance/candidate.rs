@@ -22,7 +22,7 @@ pub struct Candidate {
     pub tier: u8,
     /// The member reports that it has almost no file descriptors or memory left.
     pub exhausted: bool,
-    /// This gateway's sessions on the member, including those that are being opened.
+    /// The sessions on the member, including those that are being opened.
     pub in_flight: u32,
     /// Whether the group lists the agent as a member.
     pub is_member: bool,
@@ -60,6 +60,10 @@ pub enum Exclusion {
     /// This gateway's sessions failed to reach the resource through this member, but succeeded through
     /// others.
     Unreachable,
+    /// The target fails after the member has connected to it, but works through other members.
+    Outlier,
+    /// The member's latest sessions failed, so this one goes to another member for comparison.
+    Compared,
     /// The member has disconnected repeatedly.
     Flapping,
     /// The member has almost no file descriptors or memory left.
@@ -82,6 +86,8 @@ impl Exclusion {
             Self::Down => "down",
             Self::Ejected => "ejected",
             Self::Unreachable => "unreachable",
+            Self::Outlier => "outlier",
+            Self::Compared => "compared",
             Self::Flapping => "flapping",
             Self::Overloaded => "overloaded",
             Self::Standby => "standby",
@@ -98,6 +104,7 @@ impl Exclusion {
             | Self::Down
             | Self::Ejected
             | Self::Unreachable
+            | Self::Outlier
             | Self::Flapping
             | Self::Overloaded => true,
             Self::NoTunnel
@@ -105,6 +112,7 @@ impl Exclusion {
             | Self::Disabled
             | Self::NotJoined
             | Self::Standby
+            | Self::Compared
             | Self::AlreadyTried => false,
         }
     }

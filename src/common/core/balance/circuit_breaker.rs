@@ -63,13 +63,35 @@ impl CircuitBreaker {
         if self.failures < limit || !can_open || self.open_until(now).is_some() {
             return false;
         }
+        self.open(1, now);
+        true
+    }
+
+    /// Opens the breaker for one base period more than the last time, and for at least `min_trips` of them.
+    pub(super) fn open(&mut self, min_trips: u32, now: Instant) {
         if self.is_trip_count_expired(now) {
             self.trips = 0;
         }
-        (self.failures, self.tripped) = (0, true);
-        self.trips = self.trips.saturating_add(1);
+        self.failures = 0;
+        self.tripped = true;
+        self.trips = self.trips.saturating_add(1).max(min_trips);
         self.until = Some(now + BASE_EJECTION_TIME.saturating_mul(self.trips).min(MAX_EJECTION_TIME));
-        true
+    }
+
+    /// Closes the breaker, even if its open period has not ended.
+    pub(super) fn close(&mut self) {
+        *self = self.after_restart();
+    }
+
+    /// Whether the breaker is open or half-open.
+    pub(super) const fn is_tripped(&self) -> bool {
+        self.tripped
+    }
+
+    /// Whether the breaker is open, or has only just become half-open. Without a session for the trial, nothing
+    /// is known about the member after that.
+    pub(super) fn is_ejecting(&self, now: Instant) -> bool {
+        self.tripped && self.until.is_some_and(|until| now < until + BASE_EJECTION_TIME)
     }
 
     /// Returns a closed breaker that keeps only the trip count, for a member that has restarted.

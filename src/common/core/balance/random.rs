@@ -17,7 +17,7 @@ impl SplitMix64 {
     }
 
     /// Returns a uniform number in `[0, 1)`.
-    fn next_unit_f64(&mut self) -> f64 {
+    pub(super) fn next_unit_f64(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
 

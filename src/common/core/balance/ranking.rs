@@ -39,11 +39,13 @@ impl ScoredCandidate {
     }
 }
 
+/// Ranks the candidates, except for those in `compared`.
 pub(super) fn rank_candidates(
     balancer: &mut Balancer,
     request: RoutingRequest<'_>,
     candidates: &[Candidate],
-    random: u64,
+    compared: &[AgentId],
+    random: &mut SplitMix64,
     now: Instant,
 ) -> RoutingPlan {
     let scores = score_candidates(balancer, candidates, now);
@@ -54,7 +56,8 @@ pub(super) fn rank_candidates(
             member: candidate.agent,
             score: scored.score(),
             sessions: candidate.in_flight,
-            excluded: exclusion_reason(balancer, request, candidate, now),
+            excluded: exclusion_reason(balancer, request, candidate, now)
+                .or(compared.contains(&candidate.agent).then_some(Exclusion::Compared)),
         })
         .collect();
     if request.policy == Policy::ActiveStandby {
@@ -80,13 +83,18 @@ pub(super) fn rank_candidates(
         }
         _ => rule,
     };
-    sort_by_policy(balancer, request, &mut scored, &mut SplitMix64(random));
+    sort_by_policy(balancer, request, &mut scored, random);
     for record in &mut records {
         if let Some(scored) = scored.iter().find(|scored| scored.agent == record.member) {
             record.score = scored.score();
         }
     }
-    RoutingPlan { choices: scored.iter().map(|scored| scored.agent).collect(), rule, records }
+    RoutingPlan {
+        choices: scored.iter().map(|scored| scored.agent).collect(),
+        rule,
+        records,
+        assignment: None,
+    }
 }
 
 /// Sorts the eligible members, best first.
@@ -137,6 +145,7 @@ fn exclusion_reason(
     now: Instant,
 ) -> Option<Exclusion> {
     let stats = balancer.members.get(&candidate.agent);
+    let path = balancer.paths.get(request.resource).and_then(|paths| paths.exclusion(candidate.agent, now));
     // Brief conditions must not move an active/standby resource to another source address.
     let is_balanced = request.policy != Policy::ActiveStandby;
     let reasons = [
@@ -151,10 +160,7 @@ fn exclusion_reason(
         (candidate.health == HealthState::Down, Exclusion::Down),
         (stats.is_some_and(|stats| stats.breaker().is_blocking(now)), Exclusion::Ejected),
         (stats.is_some_and(|stats| stats.is_suppressed(now)), Exclusion::Flapping),
-        (
-            balancer.paths.is_blocking(request.resource, request.revision, candidate.agent, now),
-            Exclusion::Unreachable,
-        ),
+        (path.is_some(), path.unwrap_or(Exclusion::Unreachable)),
         (is_balanced && candidate.exhausted, Exclusion::Overloaded),
     ];
     reasons.into_iter().find(|(applies, _)| *applies).map(|(_, exclusion)| exclusion)

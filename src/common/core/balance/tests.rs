@@ -6,6 +6,8 @@ use crate::{
     timing::Timing,
 };
 
+mod outliers;
+
 fn agent(number: u64) -> AgentId {
     AgentId::from_random(number)
 }
@@ -206,6 +208,20 @@ fn shares_follow_weights_at_any_concurrency() {
 }
 
 #[test]
+fn sessions_from_a_peer_gateway_do_not_change_the_shares() {
+    let weighted = [Candidate { weight: 100, ..candidate(1) }, Candidate { weight: 10, ..candidate(2) }];
+    for policy in [Policy::RoundRobin, Policy::P2c, Policy::LeastSessions] {
+        let mut fixture = Fixture::with_members(2);
+        let mut light = 0;
+        for _ in 0..1_100 {
+            fixture.rank(policy, &weighted[..1], &[]);
+            light += u32::from(fixture.rank(policy, &weighted, &[]).choices[0] == agent(2));
+        }
+        assert!((90..110).contains(&light), "{policy}: {light}");
+    }
+}
+
+#[test]
 fn slow_start_applies_under_light_load() {
     for policy in [Policy::P2c, Policy::LeastSessions] {
         let mut fixture = Fixture::with_members(2);
@@ -339,6 +355,7 @@ fn sticky_caller_runs_the_trial_of_its_ejected_member() {
 fn failing_path_excludes_member_for_that_resource_only() {
     let members = [candidate(1), candidate(2)];
     let mut fixture = Fixture::with_members(2);
+    fixture.rank(Policy::P2c, &members, &[]);
     fixture.record_misses(1, MAX_CONSECUTIVE_MISSES - 1);
     fixture.balancer.record_path(agent(1), &fixture.db.clone(), 1, PathOutcome::Reached, fixture.now);
     fixture.record_misses(1, MAX_CONSECUTIVE_MISSES - 1);
@@ -350,10 +367,6 @@ fn failing_path_excludes_member_for_that_resource_only() {
     let request =
         RoutingRequest { resource: &other, policy: Policy::P2c, revision: 1, tried: &[], caller: 0 };
     assert_eq!(fixture.balancer.rank_candidates(request, &members, 1, fixture.now).choices.len(), 2);
-    let newer = RoutingRequest { resource: &fixture.db, revision: 2, ..request };
-    let newer_members = members.clone().map(|member| Candidate { revision: 2, ..member });
-    let plan = fixture.balancer.rank_candidates(newer, &newer_members, 1, fixture.now);
-    assert_eq!(plan.choices.len(), 2, "what was seen of the old target does not hold for the new one");
     let plan = fixture.rank(Policy::P2c, &members, &[agent(2)]);
     assert_eq!(
         (plan.choices.as_slice(), plan.rule),
@@ -365,6 +378,11 @@ fn failing_path_excludes_member_for_that_resource_only() {
     assert_eq!(tried.count(), 1, "one session tries it out");
     fixture.balancer.record_path(agent(1), &fixture.db.clone(), 1, PathOutcome::Reached, fixture.now);
     assert_eq!(exclusion_of(&fixture.rank(Policy::P2c, &members, &[]), 1), None);
+    fixture.record_misses(1, MAX_CONSECUTIVE_MISSES);
+    let newer = RoutingRequest { resource: &fixture.db, revision: 2, ..request };
+    let newer_members = members.clone().map(|member| Candidate { revision: 2, ..member });
+    let plan = fixture.balancer.rank_candidates(newer, &newer_members, 1, fixture.now);
+    assert_eq!(plan.choices.len(), 2, "what was seen of the old target does not hold for the new one");
 }
 
 #[test]

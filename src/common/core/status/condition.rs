@@ -186,6 +186,14 @@ condition_kinds! {
         TargetsUnreachable: Warning "targets_unreachable", "cannot serve resources that other agents can",
             "compare this agent's network, egress policy and secrets with those of the others",
             "warren doctor";
+        Ejected: Warning "ejected", "ejected from load balancing",
+            "check how the target, and any firewall before it, treats this agent's address; the agent returns by \
+             itself once a trial session succeeds",
+            "warren sessions list --group {group} --failed";
+        Slow: Warning "slow", "much slower than other agents",
+            "check this agent's host and its networks; if it is farther from the target by design, put it in a \
+             standby tier",
+            "warren doctor";
         QuickStartConflict: Warning "quick_start_conflict", "its quick-start resource is not published",
             "give the agent another name or the same target; if the other agent is gone for good, revoke it",
             "warren resources list --group {group}";
@@ -261,6 +269,9 @@ condition_kinds! {
     Gateway {
         NotAccepting: Critical "not_accepting", "not accepting connections",
             "wait for the gateway to finish starting or restarting";
+        Isolated: Critical "isolated", "has no route to any agent",
+            "repair the network between this gateway and the other gateways, and check their `internal_url`; the \
+             load balancer should send callers to them meanwhile";
         ResourcePortsUnavailable: Warning "resource_ports_unavailable", "some resource ports are not listening",
             "stop the processes that hold the ports, or move the resources to other ports; the gateway keeps \
              retrying";

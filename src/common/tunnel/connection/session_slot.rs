@@ -8,7 +8,9 @@ use std::{
     task::Waker,
 };
 
-use super::SessionError;
+use tokio::sync::oneshot;
+
+use super::{FirstRead, SessionError};
 use crate::frame::OpenResult;
 
 /// Live byte counts of a session.
@@ -47,6 +49,7 @@ pub(super) struct SessionSlot {
     pub(super) open_state: OpenState,
     pub(super) error: Option<SessionError>,
     pub(super) meter: Arc<SessionMeter>,
+    pub(super) first_read: Option<oneshot::Sender<FirstRead>>,
 }
 
 /// The progress of the session's open.

@@ -13,11 +13,12 @@ use std::{
 use bytes::{Buf, Bytes};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
+    sync::oneshot,
     time::timeout,
 };
 
 use super::{
-    SessionMeter,
+    FirstRead, SessionMeter,
     bundle_state::{BundleState, SharedBundle, now, register_waker},
 };
 use crate::{
@@ -113,6 +114,16 @@ impl SessionStream {
         }
     }
 
+    /// Passes the result of a read to [`Self::watch_first_read`], if it is the first.
+    fn report_first_read(&self, state: &mut BundleState, read: impl FnOnce() -> FirstRead) {
+        if self.meter.received() == 0
+            && let Some(watcher) = state.slots.get_mut(&self.session).and_then(|slot| slot.first_read.take())
+        {
+            // The watcher may have stopped waiting.
+            let _ = watcher.send(read());
+        }
+    }
+
     /// Returns the sending direction if a bandwidth limit applies to it.
     fn limited_send_flow(&self) -> Option<&ShapedFlow> {
         self.flows.as_ref().map(|flows| &flows.send).filter(|flow| flow.is_limited())
@@ -163,6 +174,34 @@ impl SessionStream {
         self.meter.clone()
     }
 
+    /// Returns a receiver for the result of the first read, whichever task performs it. A reset is reported
+    /// when the stream is dropped. The receiver fails if the stream is dropped before any of that has happened.
+    pub fn watch_first_read(&self) -> oneshot::Receiver<FirstRead> {
+        let (sender, receiver) = oneshot::channel();
+        self.shared.state.lock().slots.entry(self.session).or_default().first_read = Some(sender);
+        receiver
+    }
+
+    /// Waits for what the first read would return, without consuming it. Counts as the reader. Cancel safe.
+    pub async fn peek_first_read(&self) -> FirstRead {
+        let peek = poll_fn(|cx| {
+            self.shared.with_session(self.session, |state| {
+                if let Some(bytes) = state.bundle.buffers_mut(self.session).and_then(|buffers| buffers.peek())
+                {
+                    return Poll::Ready(Ok(FirstRead::Data(bytes)));
+                }
+                match state.bundle.recv(self.session, 0, now()) {
+                    RecvOutcome::Finished => Poll::Ready(Ok(FirstRead::Eof)),
+                    RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
+                    RecvOutcome::WouldBlock | RecvOutcome::Bytes(_) => {
+                        state.register_reader(self.session, cx)
+                    }
+                }
+            })
+        });
+        peek.await.unwrap_or_else(|error| FirstRead::Reset(error.reason))
+    }
+
     /// Receives up to 64 KiB without copying. Returns `None` at EOF.
     ///
     /// # Errors
@@ -194,6 +233,7 @@ impl SessionStream {
             let last = loop {
                 match state.bundle.recv(self.session, max - count, now) {
                     RecvOutcome::Bytes(bytes) => {
+                        self.report_first_read(state, || FirstRead::Data(bytes.clone()));
                         count += bytes.len();
                         out.push_back(bytes);
                         if count == max {
@@ -208,7 +248,10 @@ impl SessionStream {
                 return Poll::Ready(Ok(true));
             }
             match last {
-                Some(RecvOutcome::Finished) => Poll::Ready(Ok(false)),
+                Some(RecvOutcome::Finished) => {
+                    self.report_first_read(state, || FirstRead::Eof);
+                    Poll::Ready(Ok(false))
+                }
                 Some(RecvOutcome::Gone) => Poll::Ready(Err(state.session_error(self.session))),
                 Some(RecvOutcome::WouldBlock | RecvOutcome::Bytes(_)) | None => {
                     state.register_reader(self.session, cx)
@@ -246,10 +289,14 @@ impl SessionStream {
             let max = ready!(self.poll_recv_turn(state, cx, max));
             match state.bundle.recv(self.session, max, now()) {
                 RecvOutcome::Bytes(bytes) => {
+                    self.report_first_read(state, || FirstRead::Data(bytes.clone()));
                     self.record_received(bytes.len());
                     Poll::Ready(Ok(Some(bytes)))
                 }
-                RecvOutcome::Finished => Poll::Ready(Ok(None)),
+                RecvOutcome::Finished => {
+                    self.report_first_read(state, || FirstRead::Eof);
+                    Poll::Ready(Ok(None))
+                }
                 RecvOutcome::Gone => Poll::Ready(Err(state.session_error(self.session))),
                 RecvOutcome::WouldBlock => state.register_reader(self.session, cx),
             }
@@ -473,6 +520,10 @@ impl AsyncWrite for SessionStream {
 impl Drop for SessionStream {
     fn drop(&mut self) {
         self.shared.with_session(self.session, |state| {
+            if let Some(error) = state.slots.get(&self.session).and_then(|slot| slot.error.as_ref()) {
+                let reason = error.reason;
+                self.report_first_read(state, || FirstRead::Reset(reason));
+            }
             state.bundle.release(self.session, now());
             state.remove_session(self.session);
         });

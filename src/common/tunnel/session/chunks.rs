@@ -53,6 +53,14 @@ impl ChunkQueue {
         Some(chunk)
     }
 
+    /// Returns the first chunk without removing it.
+    pub(super) fn peek(&mut self) -> Option<Bytes> {
+        if self.sealed.is_empty() {
+            self.seal_tail();
+        }
+        self.sealed.front().cloned()
+    }
+
     /// Discards the first `count` bytes.
     pub(super) fn drop_front(&mut self, mut count: usize) {
         debug_assert!(count <= self.len);

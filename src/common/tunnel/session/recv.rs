@@ -193,6 +193,10 @@ impl RecvSide {
         Some(bytes)
     }
 
+    pub(super) fn peek(&mut self) -> Option<Bytes> {
+        self.queue.peek()
+    }
+
     /// Discards the unread bytes and counts them as consumed. Returns their number.
     pub(super) fn discard(&mut self) -> usize {
         let count = self.queue.len();

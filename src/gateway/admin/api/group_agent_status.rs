@@ -168,9 +168,15 @@ impl GroupOverview {
         member.map_or(0, |member| u32::try_from(member.tunnels.len()).unwrap_or(u32::MAX))
     }
 
+    /// Returns the agent's sessions through all gateways. Those of peer gateways are a second or two old.
     pub(crate) fn session_count(&self, agent: AgentId) -> u32 {
-        let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
-        member.map_or(0, |member| member.sessions)
+        self.health.evaluation.usage.get(&agent).map_or(0, |usage| usage.sessions)
+    }
+
+    /// Returns whether a gateway has ejected the agent from load balancing for `resource`.
+    pub(crate) fn is_ejected(&self, agent: AgentId, resource: &Name) -> bool {
+        let usage = self.health.evaluation.usage.get(&agent);
+        usage.is_some_and(|usage| usage.fails_to_open || usage.ejected.contains_key(resource))
     }
 
     pub(crate) fn accepts_sessions(&self, agent: AgentId) -> bool {
@@ -210,7 +216,10 @@ impl GroupOverview {
         let errors = self
             .resource_errors
             .get_or_init(|| self.snapshot().map(collect_resource_errors).unwrap_or_default());
-        errors.get(resource).cloned().unwrap_or_default()
+        let ejections = self.health.evaluation.usage.iter().filter_map(|(id, usage)| {
+            Some(format!("{}: ejected: {}", self.table.members.get(id)?.name, usage.ejected.get(resource)?))
+        });
+        errors.get(resource).into_iter().flatten().cloned().chain(ejections).collect()
     }
 
     /// Returns what a peer gateway reports about an agent that is connected only to that gateway.

@@ -357,7 +357,7 @@ pub(crate) fn resource_to_proto(
     let healthy = probed.iter().filter(|&&id| {
         overview.snapshot().map_or(HealthState::Up, |view| view.resource_status(id, name)) == HealthState::Up
     });
-    let healthy = healthy.count();
+    let healthy = healthy.filter(|id| !overview.is_ejected(**id, name)).count();
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let listen = Some(api.context.ingress.local_address(resource.listen)).filter(|listen| listen.port() != 0);
     let needs_choice = listen.is_some_and(|listen| resource.resource.needs_access_choice(listen.ip()));

@@ -17,6 +17,11 @@ pub(super) enum AttemptError {
         result: OpenResult,
         detail: String,
     },
+    /// Like [`Self::Rejected`], as a peer gateway has reported it. `detail` is the whole description.
+    RejectedAtPeer {
+        result: OpenResult,
+        detail: String,
+    },
     /// The tunnel broke. If `data_sent` is true, early data was in flight and may have reached the target.
     TunnelLost {
         data_sent: bool,
@@ -125,7 +130,9 @@ impl AttemptError {
 
     pub(super) fn failure(&self) -> SessionFailure {
         match self {
-            Self::Rejected { result, .. } => SessionFailure::AgentRejected(*result),
+            Self::Rejected { result, .. } | Self::RejectedAtPeer { result, .. } => {
+                SessionFailure::AgentRejected(*result)
+            }
             Self::TunnelLost { .. } => SessionFailure::TunnelLost,
             Self::Timeout { .. } => SessionFailure::AgentTimeout,
             Self::CallerDisconnected(_) => SessionFailure::CallerDisconnected,
@@ -137,7 +144,9 @@ impl AttemptError {
     /// reached a target.
     pub(super) fn may_retry(&self, is_idempotent: bool) -> bool {
         match self {
-            Self::Rejected { result, .. } => !matches!(result, OpenResult::Denied | OpenResult::MaxSessions),
+            Self::Rejected { result, .. } | Self::RejectedAtPeer { result, .. } => {
+                !matches!(result, OpenResult::Denied | OpenResult::MaxSessions)
+            }
             Self::TunnelLost { data_sent, .. } | Self::Timeout { data_sent, .. } => {
                 !data_sent || is_idempotent
             }
@@ -149,20 +158,17 @@ impl AttemptError {
         match self {
             Self::Rejected { result, .. } => matches!(result, OpenResult::Busy | OpenResult::Internal),
             Self::TunnelLost { .. } | Self::Timeout { .. } => true,
-            Self::CallerDisconnected(_) => false,
+            Self::RejectedAtPeer { .. } | Self::CallerDisconnected(_) => false,
         }
     }
 
     /// Returns whether the agent reported that it could not connect or log in to the target.
     pub(super) fn is_target_fault(&self) -> bool {
         use OpenResult as R;
-        matches!(
-            self,
-            Self::Rejected {
-                result: R::Refused | R::Timeout | R::DnsFailed | R::Unreachable | R::LoginFailed,
-                ..
-            }
-        )
+        let (Self::Rejected { result, .. } | Self::RejectedAtPeer { result, .. }) = self else {
+            return false;
+        };
+        matches!(result, R::Refused | R::Timeout | R::DnsFailed | R::Unreachable | R::LoginFailed)
     }
 
     /// Describes the failure for users. `peer` names the agent or gateway that the session was sent to.
@@ -170,6 +176,7 @@ impl AttemptError {
         match self {
             Self::Rejected { result, detail } if detail.is_empty() => describe_open_result(*result, peer),
             Self::Rejected { result, detail } => format!("{}: {detail}", describe_open_result(*result, peer)),
+            Self::RejectedAtPeer { detail, .. } => detail.clone(),
             Self::TunnelLost { data_sent: true, detail } => {
                 format!("lost the tunnel to {peer} with caller data in flight: {detail}")
             }

@@ -23,11 +23,12 @@ use warren_tunnel::{
 
 use super::{
     DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, NO_PREFACE, OpenedSession, PendingStream,
-    ReusableSession, RouteSlot, SessionOpenOptions, SessionSlot, attempt::AttemptError,
+    ResponseObserver, ReusableSession, SessionOpenOptions, SessionSlot, attempt::AttemptError,
     cancel_keys::CancelKeyGuard, session_limits::SessionPermit, session_outcome_of_splice,
 };
 use crate::{
     access::{Access, Denial},
+    registry::ChosenAgent,
     sessions::{ResourceKey, SessionFailure, SessionOutcome, SessionRecorder},
 };
 
@@ -42,8 +43,8 @@ pub(crate) enum SessionPurpose {
     Login(Bytes),
     /// A query cancellation. It is tried once and quickly, because a late one could hit a later statement.
     Cancel(Bytes),
-    /// One HTTP request.
-    Request { preface: Bytes, is_idempotent: bool },
+    /// One HTTP request. `routed` is its agent, if that has already been chosen.
+    Request { preface: Bytes, is_idempotent: bool, routed: Option<Box<ChosenAgent>> },
     /// A request for the server greeting that an agent has cached. The session reaches no target and does not
     /// appear in the session list.
     CachedGreeting,
@@ -115,7 +116,7 @@ impl Dispatcher {
     ) -> Result<CallerSession, OpenFailure> {
         let inner = &self.inner;
         let (task, opening) = (inner.tasks.token(), inner.opening.token());
-        let (recorder, opened) = inner.open_and_record(source, &access, &purpose).await;
+        let (recorder, opened) = inner.open_and_record(source, &access, purpose).await;
         drop(opening);
         match opened {
             Ok((opened, permit)) => {
@@ -197,10 +198,12 @@ impl SessionPurpose {
         match self {
             Self::Plain => inner.default_options(&NO_PREFACE),
             Self::Login(preface) => inner.default_options(preface),
-            Self::CachedGreeting => {
-                SessionOpenOptions { takes_resource_slot: false, ..inner.default_options(&CACHED_GREETING) }
-            }
-            Self::Request { preface, is_idempotent } => {
+            Self::CachedGreeting => SessionOpenOptions {
+                takes_resource_slot: false,
+                is_observed: false,
+                ..inner.default_options(&CACHED_GREETING)
+            },
+            Self::Request { preface, is_idempotent, .. } => {
                 SessionOpenOptions { is_idempotent: *is_idempotent, ..inner.default_options(preface) }
             }
             Self::Cancel(preface) => SessionOpenOptions {
@@ -209,6 +212,7 @@ impl SessionPurpose {
                 retry_window: CANCEL_TIMEOUT,
                 takes_resource_slot: false,
                 is_best_effort: true,
+                is_observed: false,
                 ..inner.default_options(preface)
             },
         }
@@ -220,7 +224,7 @@ impl DispatcherInner {
         &self,
         source: EarlyDataSource<'_>,
         access: &Access,
-        purpose: &SessionPurpose,
+        mut purpose: SessionPurpose,
     ) -> (SessionRecorder, Result<(OpenedSession, SessionPermit), DispatchError>) {
         let started = Instant::now();
         let key = &access.request.key;
@@ -236,7 +240,11 @@ impl DispatcherInner {
             Ok(permit) => permit,
             Err(error) => return (recorder, Err(error)),
         };
-        let opened = Box::pin(self.open(source, &recorder, access, purpose.open_options(self))).await;
+        let routed = match &mut purpose {
+            SessionPurpose::Request { routed, .. } => routed.take(),
+            _ => None,
+        };
+        let opened = Box::pin(self.open(source, &recorder, access, purpose.open_options(self), routed)).await;
         if opened.is_ok() && !is_internal {
             meters.record_open_duration(started.elapsed());
         }
@@ -295,10 +303,7 @@ impl CallerSession {
 
     /// Returns the agent that carries the session, or `None` if it was forwarded to a peer gateway.
     pub(crate) fn agent_id(&self) -> Option<AgentId> {
-        match &self.opened.slot.route {
-            RouteSlot::Lease { lease } => Some(lease.tunnel.agent),
-            RouteSlot::Forwarded { .. } => None,
-        }
+        Some(self.opened.slot.lease.as_ref()?.tunnel.as_ref()?.agent)
     }
 
     pub(crate) const fn access(&self) -> &Access {
@@ -325,6 +330,11 @@ impl RequestSession {
 
     pub(crate) fn recorder(&self) -> &SessionRecorder {
         &self.recorder
+    }
+
+    /// Returns the observer of the response, unless a peer gateway has chosen the agent.
+    pub(crate) fn observer(&self) -> Option<&ResponseObserver> {
+        self.slot.observer.as_deref()
     }
 
     /// Returns what a later request needs to reuse this session.

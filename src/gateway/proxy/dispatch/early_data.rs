@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use socket2::SockRef;
 use tokio::{io::Interest, net::TcpStream};
+use warren_core::balance::is_ssh_identification;
 use warren_tunnel::IncomingSession;
 
 use super::early_write_stream::PendingStream;
@@ -42,6 +43,11 @@ impl EarlyData {
     /// Returns all bytes received so far.
     pub(super) fn chunks(&self) -> &[Bytes] {
         &self.chunks
+    }
+
+    /// Whether the caller has sent exactly the line with which an SSH client identifies itself.
+    pub(super) fn is_ssh_identification(&self) -> bool {
+        matches!(&self.chunks[..], [line] if is_ssh_identification(line))
     }
 
     /// Reads and buffers more early data. Stays pending once the caller has finished sending or the buffer is

@@ -23,7 +23,7 @@ use crate::{
     access::Access,
     metrics,
     peering::{ForwardedName, PeerGateway},
-    sessions::{ForwardAttempt, ResourceKey, SessionFailure, SessionRecorder},
+    sessions::{ForwardAttempt, ResourceKey, SessionRecorder},
 };
 
 /// How long a peer gateway may take to try its agents.
@@ -39,6 +39,8 @@ pub(super) struct SessionForwarder<'a> {
     preface: &'a Bytes,
     /// The only agent that the peer may use.
     only_agent: Option<AgentId>,
+    /// The peer to try first.
+    first_peer: Option<GatewayId>,
 }
 
 /// The result of trying the peer gateways.
@@ -76,6 +78,7 @@ impl DispatcherInner {
             until,
             preface: options.preface,
             only_agent: None,
+            first_peer: None,
         }
     }
 }
@@ -87,7 +90,9 @@ impl SessionForwarder<'_> {
         let mut last = None;
         let peers = &self.dispatcher.peers;
         let group = self.access.request.key.group;
-        for peer in peers.candidates_for(group) {
+        let mut candidates = peers.candidates_for(group);
+        candidates.sort_by_key(|peer| Some(peer.gateway) != self.first_peer);
+        for peer in candidates {
             let gateway = peer.gateway;
             let left = self.until.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -118,7 +123,7 @@ impl SessionForwarder<'_> {
                 Err(failed) => failed,
             };
             debug!(session = self.recorder.id(), trace_id = %TraceId(self.recorder.trace()), %gateway, result = failed.as_str(), detail = failed.describe("the peer gateway"), "failed to forward session");
-            if is_final_rejection(&failed) {
+            if self.is_final_rejection(&failed) {
                 metrics::count_forwarded_session(failed.as_str());
                 return Err(DispatchError::new(failed.failure(), describe_peer_failure(gateway, &failed)));
             }
@@ -127,23 +132,21 @@ impl SessionForwarder<'_> {
         Ok(ForwardOutcome::Declined(last))
     }
 
-    /// Tries to open the session on one agent through the peers. Returns `None` if another agent may be tried.
+    /// Tries to open the session on one agent through the peers, starting with the one that has reported it.
+    /// Returns `None` if none of them can use the agent.
     pub(super) async fn try_agent_at_peers(
         &self,
         agent: AgentId,
-    ) -> Result<Option<ForwardedSession>, DispatchError> {
-        let pinned = Self { only_agent: Some(agent), ..*self };
-        match pinned.try_peers(&EarlyData::default()).await {
+        reported_by: Option<GatewayId>,
+        early: &EarlyData,
+    ) -> Result<Option<ForwardedSession>, AttemptError> {
+        let pinned = Self { only_agent: Some(agent), first_peer: reported_by, ..*self };
+        match pinned.try_peers(early).await {
             Ok(ForwardOutcome::Accepted(forwarded)) => Ok(Some(forwarded)),
-            Err(error)
-                if matches!(
-                    error.failure,
-                    SessionFailure::AgentRejected(OpenResult::MaxSessions | OpenResult::Denied)
-                ) =>
-            {
-                Err(error)
+            Ok(ForwardOutcome::Declined(_)) => Ok(None),
+            Err(DispatchError { failure, detail }) => {
+                Err(AttemptError::RejectedAtPeer { result: failure.open_result(), detail })
             }
-            Ok(ForwardOutcome::Declined(_)) | Err(_) => Ok(None),
         }
     }
 
@@ -157,6 +160,19 @@ impl SessionForwarder<'_> {
     pub(super) fn record_all_declined(&self) -> tokio::time::Instant {
         let ResourceKey { group, resource } = &self.access.request.key;
         self.dispatcher.peers.throttle().record_declined(*group, resource, tokio::time::Instant::now())
+    }
+
+    /// Returns whether a peer gateway's rejection makes trying other peers pointless, because it came from the
+    /// target, the site's policy or the only agent that they may use, and not from a lack of agents.
+    fn is_final_rejection(&self, failed: &AttemptError) -> bool {
+        use OpenResult as R;
+        match failed {
+            AttemptError::Rejected { result: R::Internal, .. } => self.only_agent.is_some(),
+            AttemptError::Rejected { result, .. } => {
+                !matches!(result, R::Busy | R::Draining | R::Unknown | R::Other(_))
+            }
+            _ => false,
+        }
     }
 
     async fn open_on_peer(
@@ -235,12 +251,4 @@ fn describe_peer_failure(gateway: GatewayId, failed: &AttemptError) -> String {
         }
         _ => failed.describe(&format!("gateway {gateway}")),
     }
-}
-
-/// Returns whether a peer gateway's rejection makes trying other peers pointless, because it came from the
-/// target or the site's policy and not from a lack of agents.
-fn is_final_rejection(failed: &AttemptError) -> bool {
-    use OpenResult as R;
-    let AttemptError::Rejected { result, .. } = failed else { return false };
-    !matches!(result, R::Busy | R::Draining | R::Unknown | R::Internal | R::Other(_))
 }

@@ -8,10 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use warren_core::{balance::SelectionRule, id::AgentId, state::Revision};
+use warren_core::{id::AgentId, state::Revision};
 use warren_tunnel::{OpenResult, SessionMeter};
 
-use super::{Dispatcher, RequestSession, RouteSlot, SessionSlot, sticky_routing_key};
+use super::{Dispatcher, RequestSession, ResponseObserver, SessionSlot, sticky_routing_key};
 use crate::{
     access::{Access, AccessRequest},
     registry::{ChosenAgent, RouteRequest, RouteResult},
@@ -30,40 +30,47 @@ pub(crate) struct ReusableSession {
 }
 
 impl Dispatcher {
-    /// Starts a request on an idle session. `take` must return an idle session for the given agent and
-    /// resource revision, if there is one. Returns `None` if the request needs a new session.
-    pub(crate) fn reuse_session<T>(
-        &self,
-        access: &Access,
-        take: impl FnOnce(AgentId, Revision) -> Option<(T, ReusableSession)>,
-    ) -> Option<(T, RequestSession)> {
-        let (inner, started) = (&self.inner, Instant::now());
-        if inner.sessions.is_tracing() {
+    /// Chooses the agent for a request that may reuse a session. Returns `None` if opening a new session should
+    /// choose instead. The choice must be used either way, or the agent would lose its turn.
+    pub(crate) fn route_request(&self, access: &Access) -> Option<Box<ChosenAgent>> {
+        if self.inner.sessions.is_tracing() {
             // Agents emit one span per session, so tracing needs a session for each request.
             return None;
         }
         // Opening a new session reports the denial.
         access.check().ok()?;
         let AccessRequest { ref key, from, .. } = access.request;
-        let group = inner.registry.get_or_create_group(key.group);
         let request = RouteRequest {
-            resource: &key.resource,
-            tried: &[],
-            caller: sticky_routing_key(from),
-            only: None,
+            may_forward: !self.is_standalone(),
+            ..RouteRequest::new(&key.resource, sticky_routing_key(from))
         };
-        let RouteResult::Agent(chosen) = group.route(request, rand::random(), started) else {
-            return None;
-        };
-        let ChosenAgent { plan, lease, name, targets, revision, .. } = chosen;
-        let member = lease.tunnel.agent;
-        let prefers_peer = !self.is_standalone()
-            && group.preferred_remote_agents(&key.resource).is_some_and(|agents| !agents.is_empty());
-        if plan.rule == SelectionRule::Panic || prefers_peer {
-            return None;
+        let group = self.inner.registry.get_or_create_group(key.group);
+        match group.route(request, rand::random(), Instant::now()) {
+            RouteResult::Agent(chosen) if !chosen.plan.is_last_resort() => Some(chosen),
+            _ => None,
         }
-        let (idle, reusable) = take(member, revision)?;
-        let permit = inner.acquire_permit(access).ok()?;
+    }
+
+    /// Starts a request on an idle session of the chosen agent. `take` must return an idle session for the given
+    /// agent and resource revision, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Returns the choice if the request needs a new session.
+    pub(crate) fn reuse_session<T>(
+        &self,
+        access: &Access,
+        chosen: Box<ChosenAgent>,
+        take: impl FnOnce(AgentId, Revision) -> Option<(T, ReusableSession)>,
+    ) -> Result<(T, RequestSession), Box<ChosenAgent>> {
+        let inner = &self.inner;
+        let started = Instant::now();
+        let AccessRequest { ref key, from, .. } = access.request;
+        let member = chosen.session.agent;
+        let idle = chosen.lease.tunnel.as_ref().and_then(|_| take(member, chosen.session.revision));
+        let Some((idle, reusable)) = idle else { return Err(chosen) };
+        let Ok(permit) = inner.acquire_permit(access) else { return Err(chosen) };
+        let ChosenAgent { plan, session, expectation, lease, name, targets, .. } = *chosen;
         let meters = inner.group_meters(key.group);
         let recorder = inner.sessions.begin(key, &meters, from, rand::random());
         recorder.set_caller_name(access.caller_name());
@@ -80,8 +87,16 @@ impl Dispatcher {
         };
         recorder.record_reused(attempt, reusable.meter.clone());
         meters.record_open_duration(started.elapsed());
+        let group = inner.registry.get_or_create_group(key.group);
+        let observer =
+            ResponseObserver { group, session, expectation, started, meter: reusable.meter.clone() };
         // The sessions of a resource with a limit are never pooled.
-        let slot = SessionSlot { route: RouteSlot::Lease { lease }, _resource: None };
-        Some((idle, RequestSession { slot, recorder, reusable, _permit: permit, _task: inner.tasks.token() }))
+        let slot = SessionSlot {
+            lease: Some(lease),
+            _forwarded: None,
+            _resource: None,
+            observer: Some(Box::new(observer)),
+        };
+        Ok((idle, RequestSession { slot, recorder, reusable, _permit: permit, _task: inner.tasks.token() }))
     }
 }

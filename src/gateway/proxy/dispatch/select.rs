@@ -1,4 +1,4 @@
-//! Selects where a session goes: to a local agent or to a peer gateway.
+//! Selects where a session goes: to an agent, or to a peer gateway that chooses the agent.
 
 use std::{
     ops::ControlFlow::{self, Break, Continue},
@@ -6,7 +6,6 @@ use std::{
 };
 
 use tokio::{sync::watch, time::timeout_at};
-use warren_core::balance::SelectionRule;
 
 use super::{
     DispatchError, DispatcherInner, SessionOpenOptions,
@@ -24,7 +23,7 @@ const UNKNOWN_RESOURCE_WAIT: Duration = Duration::from_millis(500);
 
 /// Where a session goes.
 pub(super) enum SelectedRoute {
-    Agent(ChosenAgent),
+    Agent(Box<ChosenAgent>),
     /// A peer gateway has accepted the session.
     Forwarded(ForwardedSession),
 }
@@ -32,9 +31,8 @@ pub(super) enum SelectedRoute {
 impl DispatcherInner {
     /// Selects the route for the first attempt.
     ///
-    /// If no local agent is available, waits for one while asking the peer gateways. If only unhealthy agents
-    /// are available (panic routing), asks the peers once before using one of them. An active/standby
-    /// resource uses a local standby only if no peer can use a more preferred agent.
+    /// If no agent is known to be available, waits for one while asking the peer gateways to choose one. If only
+    /// unhealthy agents are available (panic routing), asks the peers once before using one of them.
     pub(super) async fn select_route(
         &self,
         group: &GroupEntry,
@@ -44,24 +42,15 @@ impl DispatcherInner {
     ) -> Result<SelectedRoute, DispatchError> {
         let until = tokio::time::Instant::now() + options.agent_wait_timeout;
         let (mut changes, mut peer_connected) = (group.watch(), self.peers.watch_connections());
-        let may_forward = options.may_forward && !self.peers.is_standalone();
-        let (mut may_try_peers, mut may_have_preferred) = (may_forward, may_forward);
+        let may_forward = request.may_forward;
+        let mut may_try_peers = may_forward;
         let mut declined = None;
         let mut unknown_since: Option<tokio::time::Instant> = None;
         loop {
             changes.mark_unchanged();
             peer_connected.mark_unchanged();
-            // A new resource may become known only while the session waits.
-            if may_have_preferred && let Some(preferred) = group.preferred_remote_agents(request.resource) {
-                may_have_preferred = false;
-                for agent in preferred {
-                    if let Some(forwarded) = forwarder.try_agent_at_peers(agent).await? {
-                        return Ok(SelectedRoute::Forwarded(forwarded));
-                    }
-                }
-            }
             let no_agent = match Self::select_agent(group, request) {
-                Ok(chosen) if chosen.plan.rule == SelectionRule::Panic && may_try_peers => {
+                Ok(chosen) if chosen.plan.is_last_resort() && may_try_peers => {
                     // Release the agent's slot while waiting for the peers.
                     drop(chosen);
                     may_try_peers = false;
@@ -118,7 +107,7 @@ impl DispatcherInner {
         }
     }
 
-    /// Asks the peer gateways, but gives up as soon as a local agent becomes available, since a peer may be
+    /// Asks the peer gateways, but gives up as soon as an agent becomes available, since a peer may be
     /// slow to decline. Returns `Continue` with the last rejection if no peer accepts.
     async fn forward_unless_agent_appears(
         &self,
@@ -130,7 +119,7 @@ impl DispatcherInner {
         let agent_appears = async {
             while changes.changed().await.is_ok() {
                 match Self::select_agent(group, request) {
-                    Ok(chosen) if chosen.plan.rule != SelectionRule::Panic => return chosen,
+                    Ok(chosen) if !chosen.plan.is_last_resort() => return chosen,
                     _ => {}
                 }
             }
@@ -148,11 +137,11 @@ impl DispatcherInner {
         }
     }
 
-    /// Returns the best local agent that has not been tried yet.
+    /// Returns the best agent that has not been tried yet.
     pub(super) fn select_agent(
         group: &GroupEntry,
         request: RouteRequest<'_>,
-    ) -> Result<ChosenAgent, DispatchError> {
+    ) -> Result<Box<ChosenAgent>, DispatchError> {
         let (failure, detail) = match group.route(request, rand::random(), Instant::now()) {
             RouteResult::Agent(chosen) => return Ok(chosen),
             RouteResult::UnknownGroup => {

@@ -85,13 +85,14 @@ impl DispatcherInner {
         let options = SessionOpenOptions {
             only_agent,
             takes_resource_slot: entry != EntryPoint::Internal,
+            is_observed: entry != EntryPoint::Internal,
             agent_wait_timeout: Duration::ZERO,
             may_forward: false,
             open_timeout: self.limits.open_timeout.min(request.deadline),
             ..self.default_options(&preface)
         };
         let source = EarlyDataSource::Forwarded(&incoming);
-        let open = Box::pin(self.open(source, &recorder, access, options));
+        let open = Box::pin(self.open(source, &recorder, access, options, None));
         let opened = timeout(request.deadline, open).await.unwrap_or_else(|_| Err(timed_out()));
         drop(opening);
         match opened {

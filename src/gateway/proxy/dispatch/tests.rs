@@ -87,8 +87,7 @@ async fn session_is_proxied_and_recorded() {
     assert_eq!((record.outcome, record.bytes_up, record.bytes_down), (SessionOutcome::Closed, 5, 5));
     assert_eq!((record.member, record.member_name.as_str()), (Some(test_agent_id(1)), "a1"));
     assert_eq!((record.attempts[0].rule.as_str(), attempt_results(&record)), ("only_candidate", vec!["ok"]));
-    let in_flight = fixture.registry.group(test_group_id()).unwrap().members[&test_agent_id(1)].sessions;
-    assert_eq!(in_flight, 0);
+    assert_eq!(fixture.registry.own_usage(test_group_id()), BTreeMap::new());
 }
 
 /// Rejects the session after the early data has had time to arrive.

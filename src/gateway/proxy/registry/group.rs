@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc,
-        atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -13,22 +13,21 @@ use std::{
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, watch};
 use tonic::transport::Channel;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
-    balance::{Balancer, OpenOutcome, PathOutcome, RetryBudget},
+    balance::{Balancer, OpenOutcome, OutlierEvidence, PathOutcome, Response, RetryBudget, RoutedSession},
     id::{AgentId, CustomerId, GroupId, Name},
     routing_inputs::RoutingInputs,
-    state::Revision,
 };
 use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
     AgentObservation, AgentTunnel, GroupObservation, RemoteAgent, ReportBudget, ReservedBytes, RoutingTable,
-    TunnelAdmissionError, drill::Drill, health::HealthTracker, inbound_pacing::InboundPacing,
-    routing_table::LocalReports, tunnel::MAX_TUNNELS_PER_AGENT,
+    TunnelAdmissionError, agent_usage::GroupUsage, drill::Drill, health::HealthTracker,
+    inbound_pacing::InboundPacing, routing_table::LocalReports, tunnel::MAX_TUNNELS_PER_AGENT,
 };
-use crate::access::GroupPolicy;
+use crate::{access::GroupPolicy, metrics};
 
 #[derive(Debug)]
 pub(crate) struct GroupEntry {
@@ -53,6 +52,7 @@ pub(super) struct GroupEntryState {
     pub(super) table: Arc<RoutingTable>,
     pub(super) pacing: InboundPacing,
     pub(super) balancer: Balancer,
+    pub(super) usage: GroupUsage,
     retry_budget: RetryBudget,
     pub(super) drill: Option<Drill>,
     /// The agents that are connected to peer gateways, and when they were last read.
@@ -68,8 +68,6 @@ pub(super) struct AgentEntry {
     pub(super) latest: Option<Arc<Snapshot>>,
     /// What the last snapshot counts toward the tenant's quota.
     latest_bytes: Option<ReservedBytes>,
-    /// Number of sessions on the agent, including those being opened.
-    pub(super) sessions: Arc<AtomicU32>,
     /// The ID of the tunnel that carries the control session, and the client for it.
     control: Option<(u64, ControlClient<Channel>)>,
     /// The tunnel that holds this permit runs the control session.
@@ -86,6 +84,7 @@ impl GroupEntry {
             table: Arc::default(),
             pacing: InboundPacing::default(),
             balancer: Balancer::default(),
+            usage: GroupUsage::new(now),
             retry_budget: RetryBudget::new(now),
             drill: None,
             remote_agents: None,
@@ -246,6 +245,7 @@ impl GroupEntry {
             self.update_policy(|policy| policy.resources = table.resources.clone());
         }
         state.members.retain(|id, member| !member.tunnels.is_empty() || table.members.contains_key(id));
+        state.usage.shrink();
         drop(state);
         self.notify_changed();
     }
@@ -263,27 +263,43 @@ impl GroupEntry {
             && let Some(until) = after
         {
             let seconds = until.saturating_duration_since(now).as_secs();
-            info!(group = %self.id, %agent, duration_seconds = seconds, "agent ejected from load balancing after repeated session failures");
+            warn!(group = %self.id, %agent, duration_seconds = seconds, "agent ejected after repeated failures to open a session");
+            metrics::count_ejection("open_failed");
         }
     }
 
-    /// Tells the load balancer that `agent` reached the target in `elapsed`, after the agents in `others`
-    /// failed to reach it.
+    /// Tells the load balancer that a session reached the target in `elapsed`, after the agents in `failed` had
+    /// not.
     pub(crate) fn record_target_reached(
         &self,
-        agent: AgentId,
-        others: &[AgentId],
-        resource: &Name,
-        revision: Revision,
+        session: &RoutedSession,
+        failed: impl Iterator<Item = (AgentId, PathOutcome)>,
         elapsed: Duration,
         now: Instant,
     ) {
         let mut state = self.state.lock();
-        state.balancer.record_open(agent, OpenOutcome::Ok(elapsed), now);
-        state.balancer.record_path(agent, resource, revision, PathOutcome::Reached, now);
-        for other in others {
-            state.balancer.record_path(*other, resource, revision, PathOutcome::Missed, now);
+        state.balancer.record_open(session.agent, OpenOutcome::Ok(elapsed), now);
+        for (agent, outcome) in failed.chain([(session.agent, PathOutcome::Reached)]) {
+            if let Some(evidence) =
+                state.balancer.record_path(agent, &session.resource, session.revision, outcome, now)
+            {
+                self.report_ejection(agent, &session.resource, evidence);
+            }
         }
+    }
+
+    /// Tells the load balancer how the target responded to a session.
+    pub(crate) fn record_response(&self, session: &RoutedSession, response: Response, now: Instant) {
+        let ejection = self.state.lock().balancer.record_response(session, response, now);
+        if let Some((agent, evidence)) = ejection {
+            self.report_ejection(agent, &session.resource, evidence);
+        }
+    }
+
+    fn report_ejection(&self, agent: AgentId, resource: &Name, evidence: OutlierEvidence) {
+        let reason = evidence.fault.as_str();
+        warn!(group = %self.id, %agent, %resource, reason, %evidence, "agent ejected for a resource");
+        metrics::count_ejection(reason);
     }
 
     /// Returns the agents that are ejected from load balancing after failed attempts.
@@ -356,7 +372,7 @@ impl GroupEntry {
         let members = state.members.iter().map(|(id, member)| {
             let observed = AgentObservation {
                 tunnels: member.tunnels.iter().map(|tunnel| tunnel.observe()).collect(),
-                sessions: member.sessions.load(Relaxed),
+                sessions: state.usage.own_sessions(*id),
                 snapshot: member.snapshot().cloned(),
                 arrival: member.arrival,
                 stopped: member.stopped,
@@ -443,7 +459,6 @@ impl AgentEntry {
             arrival: 0,
             latest: None,
             latest_bytes: None,
-            sessions: Arc::default(),
             control: None,
             control_lock: Arc::new(Semaphore::new(1)),
             stopped: false,

@@ -20,8 +20,8 @@ use warren_core::{
 use warren_store::AgentRecord;
 
 use super::{
-    AgentObservation, ConditionSubject, ConditionsBySubject, GroupObservation, RemoteAgent, RoutingTable,
-    state_copies::count_u32,
+    AgentObservation, AgentUsage, ConditionSubject, ConditionsBySubject, GroupObservation, RemoteAgent,
+    RoutingTable, state_copies::count_u32,
 };
 use crate::traffic::GroupStateSample;
 
@@ -74,6 +74,8 @@ pub struct GroupFacts {
     pub locked_resources: BTreeSet<Name>,
     /// The agents that have a working tunnel to a peer gateway.
     pub remote_agents: BTreeMap<AgentId, RemoteAgent>,
+    /// What all gateways have seen of each agent by routing sessions to it.
+    pub usage: BTreeMap<AgentId, AgentUsage>,
     /// An agent certificate with fewer seconds left than this is overdue for renewal.
     pub renewal_overdue_s: u64,
     /// The current time, in Unix seconds.
@@ -172,6 +174,8 @@ pub struct HealthEvaluation {
     pub reachability: BTreeMap<AgentId, PeerReachability>,
     /// The agents that sessions reach only through a peer gateway.
     pub remote_agents: BTreeMap<AgentId, RemoteAgent>,
+    /// See [`GroupFacts::usage`].
+    pub usage: BTreeMap<AgentId, AgentUsage>,
     /// The conditions of the resources that have any.
     pub resources: BTreeMap<Name, ConditionSet>,
     /// The names of the agents that are awaiting approval.
@@ -257,6 +261,7 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -
         reachability: health.iter().map(|(id, (member, _))| (*id, member.reachability)).collect(),
         members: health.into_iter().map(|(id, (_, health))| (id, health)).collect(),
         remote_agents,
+        usage: facts.usage.clone(),
         resources: resources.conditions,
         awaiting_approval: facts.awaiting_approval.clone(),
     }
@@ -302,6 +307,9 @@ fn member_observations(
         reported = remote.known_conditions();
     }
     reported.set(ConditionKind::ViaPeerGateway, remote.map(|_| ""));
+    let usage = facts.usage.get(&id);
+    reported.set(ConditionKind::Ejected, usage.and_then(AgentUsage::describe_ejection).as_deref());
+    reported.set(ConditionKind::Slow, usage.and_then(AgentUsage::describe_slowness).as_deref());
     // Either source may not have heard of the latest renewal yet.
     let not_after_s = snapshot
         .map_or(0, |own| own.self_report.certificate_expires_s)

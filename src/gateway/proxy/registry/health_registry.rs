@@ -102,12 +102,14 @@ impl<'a> HealthRegistry<'a> {
         let group = self.registry.get_or_create_group(group);
         let observed = group.observe();
         let remote_agents = group.state.lock().agents_at_peers(Instant::now());
+        let usage = group.state.lock().total_usage(Instant::now());
         let policy = group.policy();
         let mut covering =
             policy.customer.map(LockTarget::Customer).into_iter().chain([LockTarget::Group(group.id)]);
         let locked_by = covering.find(|target| policy.locks.contains(target)).map(|target| target.kind());
         group.with_health_tracker(|tracker| {
             let facts = &mut tracker.facts;
+            facts.usage = usage;
             facts.locked_by = locked_by;
             facts.locked_resources = policy.locks.resources_of(group.id).cloned().collect();
             // Agents renew when half of the lifetime is left.

@@ -10,7 +10,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use warren_core::{
-    id::{AgentId, GroupId, Name},
+    id::{AgentId, GatewayId, GroupId, Name},
     message_formatting::truncate,
     state::{HealthRecord, HealthState, Revision},
     status::{Condition, ConditionKind, ConditionSet},
@@ -19,7 +19,7 @@ use warren_core::{
 use super::{GroupEntry, GroupObservation, HealthEvaluation, Registry, RoutingTable, group::GroupEntryState};
 
 /// How long the peers' reports count. They are read every second while the store is available.
-const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
+pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
 /// Limits on what one agent can add to a gateway's report, which all tenants share.
 const MAX_FAILING_CHECKS: usize = 16;
 const MAX_DETAIL_BYTES: usize = 200;
@@ -37,6 +37,9 @@ pub struct RemoteAgent {
     /// Every gateway takes part in a drill, so this is not published.
     #[serde(skip)]
     pub in_drill: bool,
+    /// The gateway that has published this. Its peers fill it in.
+    #[serde(skip)]
+    pub gateway: Option<GatewayId>,
     /// The details of the agent's conditions, by code.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub conditions: BTreeMap<String, String>,
@@ -64,10 +67,14 @@ pub fn describe_local_agents(
     let described = connected.filter_map(|(id, agent)| {
         let report = agent.snapshot.as_ref()?;
         let conditions = health.members.get(id)?.conditions.iter();
+        // Each gateway derives these from the usage that all of them publish.
+        let conditions =
+            conditions.filter(|one| !matches!(one.kind, ConditionKind::Ejected | ConditionKind::Slow));
         let described = RemoteAgent {
             revision: report.config.revision,
             probed_revision: report.self_report.probed_revision,
             in_drill: false,
+            gateway: None,
             conditions: conditions.map(|one| (one.kind.code().to_owned(), shorten(&one.detail))).collect(),
             failing: group.view.as_deref().and_then(|view| failing_checks(view, *id)),
         };
@@ -96,6 +103,7 @@ impl Registry {
             let mut state = entry.state.lock();
             let was_empty = state.remote_agents.as_ref().is_none_or(|(_, old)| old.is_empty());
             let has_changed = !state.recent_remote_agents(now).eq(&new) || was_empty != new.is_empty();
+            state.balancer.set_remote_members(new.keys().copied().collect(), now);
             state.remote_agents = Some((now, new));
             if has_changed {
                 state.rebuild_table();
@@ -121,6 +129,14 @@ impl GroupEntry {
 impl GroupEntryState {
     fn has_member_at_peer(&self) -> bool {
         self.recent_remote_agents(Instant::now()).any(|(id, _)| self.is_member(*id))
+    }
+
+    pub(super) fn has_recent_peer_reports(&self, now: Instant) -> bool {
+        self.remote_agents.as_ref().is_some_and(|(read_at, _)| now < *read_at + MAX_REPORT_AGE)
+    }
+
+    pub(super) fn remote_agent(&self, agent: AgentId, now: Instant) -> Option<&RemoteAgent> {
+        self.remote_agents.as_ref().filter(|_| self.has_recent_peer_reports(now))?.1.get(&agent)
     }
 
     pub(super) fn recent_remote_agents(

@@ -1,23 +1,24 @@
 //! Chooses the agent and tunnel for a session, by passing the registry's state to the load balancer.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
 use warren_core::{
-    balance::{Candidate, RoutingPlan, RoutingRequest, SelectionRule, TunnelAvailability},
+    balance::{
+        Candidate, ResponseExpectation, RoutedSession, RoutingPlan, RoutingRequest, SelectionRule,
+        TunnelAvailability,
+    },
     config::Policy,
-    id::{AgentId, Name},
+    id::{AgentId, GatewayId, Name},
     state::{DEFAULT_WEIGHT, HealthState, MemberAdminState, Revision},
 };
 use warren_tunnel::{Liveness, shaper::ShaperPair};
 
 use super::{
     AgentTunnel, GroupEntry,
+    agent_usage::CountedSession,
     group::{AgentEntry, GroupEntryState},
 };
 
@@ -31,6 +32,16 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) caller: u64,
     /// The only agent that may be chosen, if a peer gateway has asked for one.
     pub(crate) only: Option<AgentId>,
+    /// Whether agents at peer gateways may be chosen, except for those that the peers have `declined` to use.
+    pub(crate) may_forward: bool,
+    pub(crate) declined: &'a [AgentId],
+}
+
+impl<'a> RouteRequest<'a> {
+    /// Returns the request for a first attempt on a local agent.
+    pub(crate) const fn new(resource: &'a Name, caller: u64) -> Self {
+        Self { resource, tried: &[], caller, only: None, may_forward: false, declined: &[] }
+    }
 }
 
 /// The result of routing a session.
@@ -45,7 +56,7 @@ pub(crate) enum RouteResult {
     NoneSelected,
     /// No agent is available for the session.
     NoAgent(RoutingPlan),
-    Agent(ChosenAgent),
+    Agent(Box<ChosenAgent>),
 }
 
 /// Whether a resource can currently be served through this gateway.
@@ -64,13 +75,15 @@ pub(crate) enum ResourceAvailability {
 #[derive(Debug)]
 pub(crate) struct ChosenAgent {
     pub(crate) plan: RoutingPlan,
+    pub(crate) session: RoutedSession,
+    pub(crate) expectation: ResponseExpectation,
     pub(crate) lease: AgentLease,
+    /// The peer gateway that has reported the agent, if it has no tunnel to this one.
+    pub(crate) peer: Option<GatewayId>,
     /// The agent's name.
     pub(crate) name: String,
     /// See [`SessionRecord::targets`](crate::sessions::SessionRecord::targets).
     pub(crate) targets: Arc<[String]>,
-    /// The revision of the resource that is in effect.
-    pub(crate) revision: Revision,
     /// The config revision that the agent must have applied.
     pub(crate) min_revision: Revision,
     /// The resource's own resume timeout, if it has one.
@@ -83,22 +96,25 @@ pub(crate) struct ChosenAgent {
 /// that callers that arrive together are spread across agents.
 #[derive(Debug)]
 pub(crate) struct AgentLease {
-    pub(crate) tunnel: Arc<AgentTunnel>,
-    agent_sessions: Arc<AtomicU32>,
+    /// `None` if the agent is reached through a peer gateway.
+    pub(crate) tunnel: Option<Arc<AgentTunnel>>,
+    _counted: CountedSession,
 }
 
 impl AgentLease {
-    fn new(tunnel: Arc<AgentTunnel>, agent_sessions: Arc<AtomicU32>) -> Self {
-        tunnel.sessions.fetch_add(1, Relaxed);
-        agent_sessions.fetch_add(1, Relaxed);
-        Self { tunnel, agent_sessions }
+    fn new(tunnel: Option<Arc<AgentTunnel>>, counted: CountedSession) -> Self {
+        if let Some(tunnel) = &tunnel {
+            tunnel.sessions.fetch_add(1, Relaxed);
+        }
+        Self { tunnel, _counted: counted }
     }
 }
 
 impl Drop for AgentLease {
     fn drop(&mut self) {
-        self.tunnel.sessions.fetch_sub(1, Relaxed);
-        self.agent_sessions.fetch_sub(1, Relaxed);
+        if let Some(tunnel) = &self.tunnel {
+            tunnel.sessions.fetch_sub(1, Relaxed);
+        }
     }
 }
 
@@ -111,37 +127,6 @@ impl GroupEntry {
     pub(crate) fn resource_availability(&self, resource: &Name) -> ResourceAvailability {
         self.state.lock().resource_availability(resource)
     }
-
-    /// Returns the agents that an active/standby resource prefers to every agent that this gateway can use
-    /// itself, most preferred first. Peer gateways may have tunnels to them. Empty for other resources, and
-    /// `None` if the resource is not known yet.
-    pub(crate) fn preferred_remote_agents(&self, resource: &Name) -> Option<Vec<AgentId>> {
-        let state = self.state.lock();
-        let view = state.view()?;
-        let known = view.resources.get(resource)?;
-        if known.resource.effective_policy() != Policy::ActiveStandby
-            || state.inputs.suspended.contains(resource)
-        {
-            return Some(Vec::new());
-        }
-        let (drilled, mut remote) = (state.agent_in_drill(Instant::now()), Vec::new());
-        for id in view.selected_agents(resource, &known.resource) {
-            let is_enabled =
-                view.members.get(&id).is_some_and(|member| member.admin_state == MemberAdminState::Enabled);
-            if !is_enabled || drilled == Some(id) {
-                continue;
-            }
-            match state.members.get(&id).map_or(TunnelAvailability::None, AgentEntry::tunnel_availability) {
-                // Only the gateway that has a tunnel knows the agent's current health.
-                TunnelAvailability::None | TunnelAvailability::Suspect => remote.push(id),
-                TunnelAvailability::Serving if view.resource_status(id, resource) != HealthState::Down => {
-                    break;
-                }
-                TunnelAvailability::Serving | TunnelAvailability::Draining => {}
-            }
-        }
-        Some(remote)
-    }
 }
 
 impl GroupEntryState {
@@ -150,10 +135,9 @@ impl GroupEntryState {
         if !view.resources.contains_key(resource) {
             return ResourceAvailability::Available;
         }
-        let drilled = self.agent_in_drill(Instant::now());
+        let now = Instant::now();
         let local = self.members.iter().filter(|(id, _)| view.selects(**id, resource));
-        let local =
-            local.map(|(id, member)| (member, balancer_candidate(self, resource, *id, member, drilled)));
+        let local = local.map(|(id, member)| (member, self.local_candidate(resource, *id, member, now)));
         let is_available = |candidate: &Candidate| {
             let may = candidate.is_member && candidate.admin_state == MemberAdminState::Enabled;
             may && matches!(candidate.tunnels, TunnelAvailability::Serving | TunnelAvailability::Suspect)
@@ -187,58 +171,140 @@ impl GroupEntryState {
     }
 
     fn route(&mut self, request: RouteRequest<'_>, random: u64, now: Instant) -> RouteResult {
-        let RouteRequest { resource, tried, caller, only } = request;
+        let RouteRequest { resource, tried, caller, only, .. } = request;
         if self.inputs.suspended.contains(resource) {
             return RouteResult::Suspended;
         }
         let Some(view) = self.view().cloned() else { return RouteResult::UnknownGroup };
         let Some(known) = view.resources.get(resource) else { return RouteResult::UnknownResource };
-        let drilled = self.agent_in_drill(now);
         let serving = known.serving(view.installed_revision);
         let policy = known.resource.effective_policy();
-        let candidate = |(id, member): (&AgentId, &AgentEntry)| {
-            only.is_none_or(|only| only == *id)
-                .then(|| balancer_candidate(self, resource, *id, member, drilled))
-        };
-        let candidates: Vec<_> = if serving.agents.is_all() && policy != Policy::ActiveStandby {
-            self.members.iter().filter_map(candidate).collect()
+        let mut selected = if serving.agents.is_all() && policy != Policy::ActiveStandby {
+            let joining = self.members.keys().filter(|id| !view.members.contains_key(*id));
+            view.members.keys().chain(joining).copied().collect()
         } else {
-            let selected = view.selected_agents(resource, serving);
-            if selected.is_empty() {
-                return RouteResult::NoneSelected;
-            }
-            selected.iter().filter_map(|id| self.members.get_key_value(id)).filter_map(candidate).collect()
+            view.selected_agents(resource, serving)
         };
+        if selected.is_empty() {
+            return RouteResult::NoneSelected;
+        }
+        selected.retain(|id| only.is_none_or(|only| only == *id));
+        let candidate = |id: &AgentId| {
+            if self.is_tried_at_peers(*id, request, policy, now) {
+                return Some(self.remote_candidate(resource, *id, now));
+            }
+            Some(self.local_candidate(resource, *id, self.members.get(id)?, now))
+        };
+        let candidates: Vec<_> = selected.iter().filter_map(candidate).collect();
         let min_revision = known.required_revision(view.installed_revision);
         // No agent is behind for lacking a change that is still pending.
         let revision = known.revision.min(view.installed_revision).max(min_revision);
         let balance_request = RoutingRequest { resource, policy, revision, tried, caller };
         let plan = self.balancer.rank_candidates(balance_request, &candidates, random, now);
         if only.is_some() && plan.rule == SelectionRule::Panic {
-            // The peer may have a healthy standby.
+            // The peer may have a healthy agent.
             return RouteResult::NoAgent(plan);
         }
-        let first = plan.choices.first().and_then(|id| Some((*id, self.members.get(id)?)));
-        let Some((id, tunnel, sessions)) =
-            first.and_then(|(id, member)| Some((id, member.best_tunnel()?, member.sessions.clone())))
-        else {
+        let Some(&agent) = plan.choices.first() else { return RouteResult::NoAgent(plan) };
+        let is_remote = self.is_tried_at_peers(agent, request, policy, now);
+        let tunnel = self.members.get(&agent).filter(|_| !is_remote).and_then(AgentEntry::best_tunnel);
+        if tunnel.is_none() && !is_remote {
             return RouteResult::NoAgent(plan);
-        };
-        let name = view.members.get(&id).map(|member| member.name.clone()).unwrap_or_default();
-        let lease = AgentLease::new(tunnel, sessions);
-        let resume_timeout = known.resource.resume_timeout;
-        let shapers = self.pacing.shapers_for(resource);
-        let targets = known.serving_targets(view.installed_revision);
-        RouteResult::Agent(ChosenAgent {
+        }
+        let counted = self.usage.count_session(agent, only.is_some(), now);
+        RouteResult::Agent(Box::new(ChosenAgent {
+            session: RoutedSession {
+                agent,
+                resource: resource.clone(),
+                revision,
+                assignment: plan.assignment,
+            },
             plan,
-            lease,
-            name,
-            targets,
-            revision,
+            expectation: self.balancer.expectation(resource),
+            lease: AgentLease::new(tunnel, counted),
+            peer: self.remote_agent(agent, now).and_then(|remote| remote.gateway),
+            name: view.members.get(&agent).map(|member| member.name.clone()).unwrap_or_default(),
+            targets: known.serving_targets(view.installed_revision),
             min_revision,
-            resume_timeout,
-            shapers,
-        })
+            resume_timeout: known.resource.resume_timeout,
+            // The gateway that has the tunnel paces the session.
+            shapers: self.pacing.shapers_for(resource).filter(|_| !is_remote),
+        }))
+    }
+
+    /// Returns whether a session would reach `agent` through a peer gateway.
+    fn is_tried_at_peers(
+        &self,
+        agent: AgentId,
+        request: RouteRequest<'_>,
+        policy: Policy,
+        now: Instant,
+    ) -> bool {
+        if !request.may_forward || request.declined.contains(&agent) {
+            return false;
+        }
+        let Some(member) = self.table.members.get(&agent) else { return false };
+        let local =
+            self.members.get(&agent).map_or(TunnelAvailability::None, AgentEntry::tunnel_availability);
+        if matches!(local, TunnelAvailability::Serving | TunnelAvailability::Draining) {
+            return false;
+        }
+        // The peers' reports take a second or two, and stop during a store outage. Asking the peers is the only way
+        // to know sooner, which is worth a round trip before a standby is used.
+        let may_be_unreported = policy == Policy::ActiveStandby || !self.has_recent_peer_reports(now);
+        self.remote_agent(agent, now).is_some()
+            || may_be_unreported && member.health.status != HealthState::Down
+    }
+
+    /// Describes an agent to the load balancer by what it reports to this gateway.
+    fn local_candidate(
+        &self,
+        resource: &Name,
+        agent: AgentId,
+        member: &AgentEntry,
+        now: Instant,
+    ) -> Candidate {
+        let own = member.snapshot();
+        let known = self.table.members.get(&agent);
+        Candidate {
+            agent,
+            tunnels: member.tunnel_availability(),
+            admin_state: self.admin_state(agent, now),
+            revision: own.map_or(0, |own| own.config.revision),
+            health: own.map_or(HealthState::Up, |own| own.resource_status(agent, resource)),
+            weight: known.map_or(DEFAULT_WEIGHT, |known| known.weight),
+            tier: known.map_or(0, |known| known.tier),
+            exhausted: own.is_some_and(|own| own.usage.is_exhausted()),
+            in_flight: self.usage.sessions_for_balancing(agent, now),
+            is_member: known.is_some() && self.inputs.routable.get(&agent) >= Some(&member.arrival),
+        }
+    }
+
+    /// Describes a member that is at a peer gateway. That gateway has later news of its revision, host and
+    /// admission, and declines a session that it would not give to the agent itself.
+    fn remote_candidate(&self, resource: &Name, agent: AgentId, now: Instant) -> Candidate {
+        let known = self.table.members.get(&agent);
+        let is_reported = self.remote_agent(agent, now).is_some();
+        Candidate {
+            agent,
+            tunnels: TunnelAvailability::Serving,
+            admin_state: self.admin_state(agent, now),
+            revision: Revision::MAX,
+            health: if is_reported { self.table.resource_status(agent, resource) } else { HealthState::Up },
+            weight: known.map_or(DEFAULT_WEIGHT, |known| known.weight),
+            tier: known.map_or(0, |known| known.tier),
+            exhausted: false,
+            in_flight: self.usage.sessions_for_balancing(agent, now),
+            is_member: true,
+        }
+    }
+
+    fn admin_state(&self, agent: AgentId, now: Instant) -> MemberAdminState {
+        match self.table.members.get(&agent) {
+            Some(_) if self.agent_in_drill(now) == Some(agent) => MemberAdminState::Draining,
+            Some(known) => known.admin_state,
+            None => MemberAdminState::Enabled,
+        }
     }
 }
 
@@ -263,34 +329,5 @@ impl AgentEntry {
             [TunnelAvailability::Suspect, TunnelAvailability::Serving, TunnelAvailability::Draining];
         let rank = |state: &TunnelAvailability| precedence.iter().position(|other| other == state);
         each.max_by_key(rank).unwrap_or(TunnelAvailability::None)
-    }
-}
-
-/// Describes an agent to the load balancer. `drilled` is the agent that is in a drill, if any.
-fn balancer_candidate(
-    state: &GroupEntryState,
-    resource: &Name,
-    agent: AgentId,
-    member: &AgentEntry,
-    drilled: Option<AgentId>,
-) -> Candidate {
-    let known = state.table.members.get(&agent);
-    let own = member.snapshot();
-    Candidate {
-        agent,
-        tunnels: member.tunnel_availability(),
-        admin_state: match known {
-            Some(known) if drilled != Some(agent) => known.admin_state,
-            Some(_) => MemberAdminState::Draining,
-            None => MemberAdminState::Enabled,
-        },
-        revision: own.map_or(0, |own| own.config.revision),
-        // Resource health comes from the agent's own snapshot.
-        health: own.map_or(HealthState::Up, |own| own.resource_status(agent, resource)),
-        weight: known.map_or(DEFAULT_WEIGHT, |known| known.weight),
-        tier: known.map_or(0, |known| known.tier),
-        exhausted: own.is_some_and(|own| own.usage.is_exhausted()),
-        in_flight: member.sessions.load(Relaxed),
-        is_member: known.is_some() && state.inputs.routable.get(&agent) >= Some(&member.arrival),
     }
 }

@@ -29,7 +29,7 @@ pub struct GroupObservation {
 pub struct AgentObservation {
     /// The agent's tunnels that have passed verification.
     pub tunnels: Vec<TunnelObservation>,
-    /// Number of this gateway's sessions on the agent, including those being opened.
+    /// Number of sessions that this gateway has routed to the agent, including those being opened.
     pub sessions: u32,
     /// Increases each time that the agent connects after it had no tunnel, or after a restart.
     pub arrival: u64,

@@ -12,11 +12,17 @@ use warren_tunnel::Liveness;
 use super::*;
 use crate::testing::*;
 
+mod placement;
+
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn route_db(registry: &Registry) -> RouteResult {
-    let asked = RouteRequest { resource: &name("db"), tried: &[], caller: 0, only: None };
-    registry.get_or_create_group(test_group_id()).route(asked, rand::random(), Instant::now())
+    let db = name("db");
+    registry.get_or_create_group(test_group_id()).route(
+        RouteRequest::new(&db, 0),
+        rand::random(),
+        Instant::now(),
+    )
 }
 
 #[tokio::test]
@@ -206,8 +212,10 @@ async fn routing_picks_healthy_agent_and_counts_session() {
     view.clone().report(&registry, &one.tunnel);
     registry.apply_snapshot(&two.tunnel, Snapshot { member: test_agent_id(2), ..view.snapshot });
     let RouteResult::Agent(chosen) = route_db(&registry) else { panic!("expected an available agent") };
-    assert_eq!((chosen.lease.tunnel.agent, chosen.name.as_str()), (test_agent_id(2), "a2"));
-    let sessions = |number| registry.group(test_group_id()).unwrap().members[&test_agent_id(number)].sessions;
+    assert_eq!((chosen.session.agent, chosen.name.as_str()), (test_agent_id(2), "a2"));
+    let sessions = |number| {
+        registry.own_usage(test_group_id()).get(&test_agent_id(number)).map_or(0, |usage| usage.sessions)
+    };
     assert_eq!(sessions(2), 1);
     drop(chosen);
     assert_eq!(sessions(2), 0);
@@ -228,7 +236,7 @@ async fn draining_agent_gets_no_sessions() {
     .await;
     for _ in 0..20 {
         let RouteResult::Agent(chosen) = route_db(&registry) else { panic!("the other one is there") };
-        assert_eq!(chosen.lease.tunnel.agent, test_agent_id(2));
+        assert_eq!(chosen.session.agent, test_agent_id(2));
     }
     let evaluation = evaluate_group(registry.group(test_group_id()).as_deref(), &Default::default());
     assert_eq!(evaluation.members[&test_agent_id(1)].status.as_str(), "Draining");
@@ -272,7 +280,7 @@ async fn drain_drill_stops_new_sessions() {
     group_at(2, &[1, 2], &["db"]).report(&registry, &two.tunnel);
     let chosen_agents = || {
         let taker = |_| match route_db(&registry) {
-            RouteResult::Agent(chosen) => chosen.lease.tunnel.agent,
+            RouteResult::Agent(chosen) => chosen.session.agent,
             _ => panic!("the other one is there"),
         };
         (0..50).map(taker).collect::<BTreeSet<_>>()
@@ -295,7 +303,7 @@ async fn drill_aborts_when_last_other_agent_disconnects() {
     registry.drills().begin_drill(test_group_id(), test_agent_id(1), DrillMode::Drain, TEST_TIMEOUT).unwrap();
     registry.remove_tunnel(&two.tunnel);
     let RouteResult::Agent(chosen) = route_db(&registry) else { panic!("the member is back") };
-    assert_eq!(chosen.lease.tunnel.agent, test_agent_id(1));
+    assert_eq!(chosen.session.agent, test_agent_id(1));
 
     let two = connect_agent_with_hello(&registry, 2, Hello::new(2, 2, 0), echo_handler).await.unwrap();
     registry

@@ -17,7 +17,10 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::{io::copy_bidirectional, time::timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::debug;
-use warren_core::message_formatting::truncate;
+use warren_core::{
+    balance::{self, PathFault},
+    message_formatting::truncate,
+};
 use warren_net::{log_sampling::failed_session_sampler, sampled};
 use warren_protocols::{
     http::{
@@ -40,6 +43,7 @@ use crate::{
     access::{Access, Denial},
     dispatch::{OpenFailure, PendingStream, RequestSession, SessionPurpose},
     error_response::failure_response,
+    registry::ChosenAgent,
     sessions::SessionOutcome,
 };
 
@@ -200,12 +204,12 @@ impl HttpConnection {
         access: &Access,
         preface: HttpPreface,
     ) -> Result<UpstreamResponse, UpstreamError> {
-        if preface.may_retry && !preface.is_http2 && self.frontend.session_pool.has_sessions(access) {
-            let request = Request::from_parts(head.clone(), Body::empty());
-            // If the pooled session has closed, the request falls back to a new one.
-            if let Some(result) = self.send_on_pooled(request, access).await {
-                return result;
-            }
+        let may_reuse =
+            preface.may_retry && !preface.is_http2 && self.frontend.session_pool.has_sessions(access);
+        let mut routed = may_reuse.then(|| self.services().dispatcher.route_request(access)).flatten();
+        // If the pooled session has closed, the request falls back to a new one.
+        if let Some(result) = self.send_on_pooled(&head, access, &mut routed).await {
+            return result;
         }
         let is_idempotent = is_retryable(&head) && body.is_end_stream();
         let mut body = Some(body);
@@ -213,7 +217,12 @@ impl HttpConnection {
         loop {
             let request = Request::from_parts(head.clone(), body.take().unwrap_or_default());
             let mut has_response = false;
-            match self.send_on_new_session(request, access, preface, is_idempotent, &mut has_response).await {
+            let purpose = SessionPurpose::Request {
+                preface: Bytes::copy_from_slice(&preface.to_bytes()),
+                is_idempotent,
+                routed: routed.take(),
+            };
+            match self.send_on_new_session(request, access, preface, purpose, &mut has_response).await {
                 // The application has executed the request, and only the response body was lost.
                 outcome if has_response && !head.method.is_safe() => return outcome,
                 Err(UpstreamError::Lost { context, detail }) if retries_left > 0 => {
@@ -225,24 +234,31 @@ impl HttpConnection {
         }
     }
 
-    /// Sends the request on an idle session from the pool. Returns `None` if the pool has no session to the
-    /// chosen agent, or if the session fails.
+    /// Sends the request on an idle session from the pool. Returns `None` if the session fails, or if the pool
+    /// has none to the agent in `routed`, which is then left there.
     async fn send_on_pooled(
         &self,
-        mut request: Request<Body>,
+        head: &request::Parts,
         access: &Access,
+        routed: &mut Option<Box<ChosenAgent>>,
     ) -> Option<Result<UpstreamResponse, UpstreamError>> {
         let take = |agent, revision| {
             let session = self.frontend.session_pool.take(access, agent, revision)?;
             let reuse_info = session.reuse_info.clone();
             Some((session, reuse_info))
         };
-        let (mut session, guard) = self.services().dispatcher.reuse_session(access, take)?;
+        let reused = self.services().dispatcher.reuse_session(access, routed.take()?, take);
+        let (mut session, guard) = reused.map_err(|chosen| *routed = Some(chosen)).ok()?;
+        let mut request = Request::from_parts(head.clone(), Body::empty());
         guard.set_request(request_summary(request.method(), request.uri()));
         request.headers_mut().insert(SESSION_HEADER, error_header_value(&guard.recorder().public_id()));
         let exchange = async {
             session.sender.ready().await?;
-            let result = session.sender.send_request(request).await;
+            // An idle session may just have been closed, so only a response says something about the target.
+            let classify = |result: &hyper::Result<_>, after| {
+                result.as_ref().ok().map(|head| classify_head(head, after))
+            };
+            let result = observe_response(&guard, session.sender.send_request(request), classify).await;
             self.buffer_or_stream_response(result, session, access).await
         };
         let read = tokio::select! {
@@ -267,7 +283,7 @@ impl HttpConnection {
         request: Request<Body>,
         access: &Access,
         preface: HttpPreface,
-        is_idempotent: bool,
+        purpose: SessionPurpose,
         has_response: &mut bool,
     ) -> Result<UpstreamResponse, UpstreamError> {
         let (stream, summary) = (PendingStream::default(), request_summary(request.method(), request.uri()));
@@ -277,14 +293,12 @@ impl HttpConnection {
                 context: Box::new(FailureContext::gateway("no_response")),
                 detail: describe_error(&error),
             })?;
-        let purpose =
-            SessionPurpose::Request { preface: Bytes::copy_from_slice(&preface.to_bytes()), is_idempotent };
         let opened = self.services().dispatcher.open_request_session(&stream, access.clone(), purpose).await;
         let guard = opened.map_err(UpstreamError::Refused)?;
         guard.set_request(summary);
         drop(stream);
         let exchange = async {
-            let result = response_future.await;
+            let result = observe_response(&guard, response_future, classify_result).await;
             // The agent's reset can overtake the head of a truncated response.
             *has_response = match &result {
                 Ok(_) => true,
@@ -392,6 +406,34 @@ async fn explain_agent_error(
         "request failed"
     );
     UpstreamBody::Buffered(body)
+}
+
+/// Waits for a response's head, and tells the load balancer what `classify` makes of it.
+async fn observe_response<T>(
+    guard: &RequestSession,
+    response: impl Future<Output = T>,
+    classify: impl FnOnce(&T, Duration) -> Option<balance::Response>,
+) -> T {
+    match guard.observer() {
+        Some(observer) => observer.observe(response, classify).await,
+        None => response.await,
+    }
+}
+
+fn classify_result(result: &hyper::Result<Response<Incoming>>, after: Duration) -> Option<balance::Response> {
+    match result {
+        Ok(head) => Some(classify_head(head, after)),
+        Err(error) => (session_error(error)?.reason == ResetReason::TargetReset)
+            .then_some(balance::Response::Failed(PathFault::Reset)),
+    }
+}
+
+fn classify_head(head: &Response<Incoming>, after: Duration) -> balance::Response {
+    if head.status().is_server_error() {
+        balance::Response::Failed(PathFault::ServerError)
+    } else {
+        balance::Response::Answered { after, is_greeting: false }
+    }
 }
 
 fn session_error(error: &hyper::Error) -> Option<&SessionError> {

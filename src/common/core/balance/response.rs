@@ -1,0 +1,141 @@
+//! What a caller experiences once its session is open, and how to tell that from a target's first bytes.
+
+use std::time::Duration;
+
+/// How the target responded to a session, or to one HTTP request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Response {
+    /// The first bytes arrived this long after the attempt began. `is_greeting` is set if they show a protocol
+    /// in which the server speaks first.
+    Answered {
+        after: Duration,
+        is_greeting: bool,
+    },
+    Failed(PathFault),
+    /// Nothing arrived before the deadline. That is a fault only if the target usually answers.
+    Silent,
+    /// The target closed without a byte, after the caller had finished sending. That is a fault only if the
+    /// target usually answers.
+    Unanswered,
+    /// A session that was reported as [`Self::Silent`] got its answer this long after the attempt began.
+    Late(Duration),
+}
+
+/// How a session failed at the target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PathFault {
+    /// The agent could not connect or log in.
+    Unreachable,
+    /// The server's greeting turned the connection away.
+    Refused,
+    /// The connection was reset before any response.
+    Reset,
+    /// The connection was closed before any response.
+    EmptyReply,
+    /// An HTTP response with a 5xx status.
+    ServerError,
+    /// No first byte arrived in several times the usual time.
+    Timeout,
+}
+
+impl PathFault {
+    /// The label for metrics and logs.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Unreachable => "unreachable",
+            Self::Refused => "refused",
+            Self::Reset => "reset",
+            Self::EmptyReply => "empty_reply",
+            Self::ServerError => "server_error",
+            Self::Timeout => "timeout",
+        }
+    }
+
+    /// What happened to the sessions, as a phrase in the past tense.
+    pub(super) const fn describe(self) -> &'static str {
+        match self {
+            Self::Unreachable => "could not reach the target",
+            Self::Refused => "were refused in the server's greeting",
+            Self::Reset => "were reset before a response",
+            Self::EmptyReply => "were closed without a response",
+            Self::ServerError => "got an HTTP 5xx response",
+            Self::Timeout => "got no response in time",
+        }
+    }
+}
+
+impl Response {
+    /// Classifies a target's first bytes, which arrived `after` the attempt began. An unknown protocol counts
+    /// as an answer.
+    pub fn from_first_bytes(bytes: &[u8], after: Duration) -> Self {
+        if is_refusal(bytes) {
+            Self::Failed(PathFault::Refused)
+        } else if bytes.starts_with(b"HTTP/1.") && bytes.get(8..10) == Some(b" 5") {
+            Self::Failed(PathFault::ServerError)
+        } else {
+            Self::Answered { after, is_greeting: is_greeting(bytes) }
+        }
+    }
+}
+
+/// Whether the bytes start the greeting of SSH (RFC 4253, section 4.2), SMTP (RFC 5321, section 3.1), FTP
+/// (RFC 959, section 5.4) or IMAP (RFC 9051, section 7.1).
+fn is_greeting(bytes: &[u8]) -> bool {
+    let prefixes: [&[u8]; 5] = [b"SSH-", b"220 ", b"220-", b"* OK", b"* PREAUTH"];
+    prefixes.iter().any(|prefix| bytes.starts_with(prefix))
+}
+
+/// Whether the bytes are what such a server sends instead of its greeting to turn a connection away. The two
+/// sentences are OpenSSH's.
+fn is_refusal(bytes: &[u8]) -> bool {
+    let prefixes: [&[u8]; 3] = [b"Not allowed at this time", b"Exceeded MaxStartups", b"* BYE"];
+    let is_error_reply = matches!(bytes, [b'4' | b'5', b'0'..=b'5', b'0'..=b'9', b' ' | b'-', ..]);
+    is_error_reply || prefixes.iter().any(|prefix| bytes.starts_with(prefix))
+}
+
+/// Whether the bytes are exactly an SSH identification line (RFC 4253, section 4.2). A client may send it before
+/// the server's greeting, and it has no effect on the server.
+pub fn is_ssh_identification(bytes: &[u8]) -> bool {
+    const MAX_LEN: usize = 255;
+    let has_version = bytes.starts_with(b"SSH-2.0-") || bytes.starts_with(b"SSH-1.99-");
+    has_version
+        && bytes.len() <= MAX_LEN
+        && bytes.iter().position(|byte| *byte == b'\n') == Some(bytes.len() - 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_bytes_are_classified() {
+        let after = Duration::from_millis(1);
+        let refused = Response::Failed(PathFault::Refused);
+        let greeting = Response::Answered { after, is_greeting: true };
+        let answer = Response::Answered { after, is_greeting: false };
+        let table = [
+            ("SSH-2.0-OpenSSH_10.5\r\n", greeting),
+            ("220-mail.corp ESMTP\r\n", greeting),
+            ("* OK ready\r\n", greeting),
+            ("Not allowed at this time\r\n", refused),
+            ("421 4.7.0 too many connections\r\n", refused),
+            ("554-no service\r\n", refused),
+            ("* BYE busy\r\n", refused),
+            ("HTTP/1.1 503 Service Unavailable\r\n", Response::Failed(PathFault::ServerError)),
+            ("HTTP/1.0 404 Not Found\r\n", answer),
+            ("4217", answer),
+            ("H", answer),
+        ];
+        for (bytes, expected) in table {
+            assert_eq!(Response::from_first_bytes(bytes.as_bytes(), after), expected, "{bytes}");
+        }
+    }
+
+    #[test]
+    fn only_a_whole_identification_line_has_no_effect() {
+        assert!(is_ssh_identification(b"SSH-2.0-x\r\n"));
+        for other in ["", "SSH-2.0-x", "SSH-2.0-x\r\nmore\n", "EHLO x\r\n", "SSH-KEY-ROTATE host\n"] {
+            assert!(!is_ssh_identification(other.as_bytes()), "{other}");
+        }
+    }
+}

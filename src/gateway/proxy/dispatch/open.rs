@@ -1,0 +1,390 @@
+//! The attempts to open one session, from the first choice of an agent to the last retry.
+
+use std::{sync::Arc, time::Instant};
+
+use tracing::debug;
+use warren_core::{
+    balance::{OpenOutcome, PathFault, PathOutcome, Response},
+    id::{AgentId, GatewayId, Tenant},
+    trace::TraceId,
+};
+use warren_net::keyed_limiter::Permit;
+use warren_tunnel::{OpenRequest, OpenResult, SessionStream};
+
+use super::{
+    DispatchError, DispatcherInner, OpenedSession, ResponseObserver, SessionOpenOptions, SessionSlot,
+    attempt::{AttemptError, AttemptTunnel, try_open_on_agent},
+    early_data::{EarlyData, EarlyDataSource},
+    forward_to_peer::{ForwardOutcome, ForwardedSession, SessionForwarder},
+    greeting::wait_for_refusal,
+    preface_len,
+    select::SelectedRoute,
+    sticky_routing_key,
+};
+use crate::{
+    access::Access,
+    metrics,
+    registry::{ChosenAgent, GroupEntry, RouteRequest},
+    sessions::{SessionAttempt, SessionFailure, SessionRecorder},
+};
+
+/// Maximum number of retries after the first attempt.
+const MAX_RETRIES: usize = 2;
+
+/// A session that is being opened, and what its attempts have shown so far.
+struct SessionOpener<'a> {
+    dispatcher: &'a DispatcherInner,
+    group: Arc<GroupEntry>,
+    caller: EarlyDataSource<'a>,
+    recorder: &'a SessionRecorder,
+    access: &'a Access,
+    options: SessionOpenOptions<'a>,
+    forwarder: SessionForwarder<'a>,
+    arrived: Instant,
+    early: EarlyData,
+    /// The agent for the next attempt, if it has already been chosen.
+    next: Option<Box<ChosenAgent>>,
+    tried: Vec<AgentId>,
+    /// The agents for which no peer gateway would take the session. That does not count as a retry.
+    declined: Vec<AgentId>,
+    /// The agents that could not reach the target, and those that its greeting turned away.
+    missed: Vec<AgentId>,
+    refused: Vec<AgentId>,
+    last_error: Option<DispatchError>,
+}
+
+/// A session that an agent has accepted.
+struct AcceptedSession {
+    stream: SessionStream,
+    /// The peer gateway through which it runs, and its slot on the tunnel to that peer.
+    peer: Option<(GatewayId, Permit<Tenant>)>,
+}
+
+impl DispatcherInner {
+    /// Opens the session on the best available agent, with retries.
+    pub(super) async fn open_with_retries(
+        &self,
+        caller: EarlyDataSource<'_>,
+        recorder: &SessionRecorder,
+        access: &Access,
+        options: SessionOpenOptions<'_>,
+        routed: Option<Box<ChosenAgent>>,
+    ) -> Result<OpenedSession, DispatchError> {
+        let key = &access.request.key;
+        // Tokio may run the most recently woken task first. Yielding lets a tunnel notice a close that has
+        // already arrived, which saves a failed attempt. A tunnel that still has not noticed checks its
+        // socket on open.
+        tokio::task::yield_now().await;
+        let group = self.registry.get_or_create_group(key.group);
+        let resource_slot = if options.takes_resource_slot {
+            let limit =
+                group.view().and_then(|view| view.resources.get(&key.resource)?.resource.max_sessions);
+            let failure = SessionFailure::AgentRejected(OpenResult::MaxSessions);
+            let slot = self.resource_slots.acquire(key, limit).await;
+            Some(slot.map_err(|error| DispatchError::new(failure, error.to_string()))?)
+        } else {
+            None
+        };
+        group.deposit_retry_budget();
+        let arrived = Instant::now();
+        let mut opener = SessionOpener {
+            dispatcher: self,
+            group,
+            caller,
+            recorder,
+            access,
+            options,
+            forwarder: self.forwarder(recorder, access, arrived + options.retry_window, options),
+            arrived,
+            early: EarlyData::default(),
+            next: routed,
+            tried: Vec::new(),
+            declined: Vec::new(),
+            missed: Vec::new(),
+            refused: Vec::new(),
+            last_error: None,
+        };
+        let mut opened = opener.run().await?;
+        opened.slot._resource = resource_slot;
+        Ok(opened)
+    }
+}
+
+impl SessionOpener<'_> {
+    async fn run(&mut self) -> Result<OpenedSession, DispatchError> {
+        loop {
+            match self.select_route().await? {
+                SelectedRoute::Agent(chosen) => {
+                    if let Some(opened) = self.attempt(*chosen).await? {
+                        return Ok(opened);
+                    }
+                }
+                SelectedRoute::Forwarded(ForwardedSession { session, gateway, permit }) => {
+                    self.recorder.record_forwarded(gateway, session.meter());
+                    let slot = SessionSlot {
+                        lease: None,
+                        _forwarded: Some(permit),
+                        _resource: None,
+                        observer: None,
+                    };
+                    return Ok(OpenedSession { session, slot });
+                }
+            }
+        }
+    }
+
+    fn route_request(&self) -> RouteRequest<'_> {
+        RouteRequest {
+            resource: &self.access.request.key.resource,
+            tried: &self.tried,
+            caller: sticky_routing_key(self.access.request.from),
+            only: self.options.only_agent,
+            may_forward: self.options.may_forward && !self.dispatcher.peers.is_standalone(),
+            declined: &self.declined,
+        }
+    }
+
+    async fn select_route(&mut self) -> Result<SelectedRoute, DispatchError> {
+        if let Some(chosen) = self.next.take() {
+            return Ok(SelectedRoute::Agent(chosen));
+        }
+        if self.tried.is_empty() {
+            return self
+                .dispatcher
+                .select_route(&self.group, self.route_request(), self.options, &self.forwarder)
+                .await;
+        }
+        let no_agent = match DispatcherInner::select_agent(&self.group, self.route_request()) {
+            Ok(chosen) => return Ok(SelectedRoute::Agent(chosen)),
+            Err(no_agent) => no_agent,
+        };
+        // The last failure is more useful than "no agent is available".
+        let error = self.last_error.take().unwrap_or(no_agent);
+        // An agent may have moved to a peer that has not reported it yet. That does not help if the target failed,
+        // unless a peer has declined an agent that it would use only as a last resort.
+        let has_target_failed = !self.missed.is_empty() || !self.refused.is_empty();
+        if !self.options.may_forward || has_target_failed && self.declined.is_empty() {
+            return Err(error);
+        }
+        match self.forwarder.try_peers(&self.early).await? {
+            ForwardOutcome::Accepted(forwarded) => Ok(SelectedRoute::Forwarded(forwarded)),
+            ForwardOutcome::Declined(declined) => Err(error.with_peer_rejection(declined)),
+        }
+    }
+
+    /// Tries one agent. Returns `None` if another attempt should follow.
+    async fn attempt(&mut self, mut chosen: ChosenAgent) -> Result<Option<OpenedSession>, DispatchError> {
+        // Another thread may have changed the config since `open` last checked.
+        self.access.check()?;
+        let agent = chosen.session.agent;
+        let started = Instant::now();
+        let mut number = None;
+        let Some(outcome) = self.request_session(&chosen, &mut number).await.transpose() else {
+            self.declined.push(agent);
+            return Ok(None);
+        };
+        let attempt = SessionAttempt {
+            candidates: std::mem::take(&mut chosen.plan.records),
+            chosen: agent,
+            rule: chosen.plan.rule,
+            result: OpenResult::Ok.as_str(),
+            after: started - self.arrived,
+            took: started.elapsed(),
+            number,
+        };
+        let accepted = match outcome {
+            Ok(accepted) => accepted,
+            Err(failed) => {
+                let error = self.record_failure(&chosen, attempt, &failed);
+                return self.prepare_retry(agent, &failed, error).map(|()| None);
+            }
+        };
+        let observer = ResponseObserver {
+            group: self.group.clone(),
+            session: chosen.session.clone(),
+            expectation: chosen.expectation,
+            started,
+            meter: accepted.stream.meter(),
+        };
+        match self.wait_for_refusal(&accepted.stream, &observer).await {
+            Ok(None) => {}
+            Ok(Some(fault)) if self.choose_agent_after_refusal(agent) => {
+                observer.record(Response::Failed(fault));
+                let detail = "the server turned the connection away".to_owned();
+                let failed = AttemptError::Rejected { result: OpenResult::Refused, detail };
+                self.last_error = Some(self.record_failure(&chosen, attempt, &failed));
+                metrics::count_retry(failed.as_str());
+                return Ok(None);
+            }
+            // The caller gets the server's own words. No agent has done better than another.
+            Ok(Some(_)) => {
+                self.missed.clear();
+                self.refused.clear();
+            }
+            Err(error) => {
+                return Err(self.record_failure(&chosen, attempt, &AttemptError::CallerDisconnected(error)));
+            }
+        }
+        Ok(Some(self.complete(chosen, attempt, accepted, observer)))
+    }
+
+    /// Asks the agent to open the session. Returns `None` if it is at no peer gateway that would take the session.
+    async fn request_session(
+        &mut self,
+        chosen: &ChosenAgent,
+        number: &mut Option<u64>,
+    ) -> Result<Option<AcceptedSession>, AttemptError> {
+        let Self { recorder, options, .. } = *self;
+        let agent = chosen.session.agent;
+        let Some(tunnel) = &chosen.lease.tunnel else {
+            let forwarded =
+                self.forwarder.try_agent_at_peers(agent, chosen.peer, &self.early).await.transpose();
+            let Some(forwarded) = forwarded else { return Ok(None) };
+            recorder.record_attempt_started(agent, chosen.name.clone(), chosen.targets.clone());
+            let ForwardedSession { session, gateway, permit } = forwarded?;
+            return Ok(Some(AcceptedSession { stream: session, peer: Some((gateway, permit)) }));
+        };
+        recorder.record_attempt_started(agent, chosen.name.clone(), chosen.targets.clone());
+        let request = OpenRequest {
+            deadline: options.open_timeout,
+            min_revision: chosen.min_revision,
+            trace: recorder.trace(),
+            caller: self.access.request.from.to_string(),
+            caller_name: recorder.caller_name(),
+            preface: preface_len(options.preface),
+            public_id: recorder.public_id(),
+            ..OpenRequest::resource(chosen.session.resource.as_str())
+        };
+        let timeout = options.open_timeout + self.dispatcher.limits.response_grace;
+        let tunnel = AttemptTunnel { handle: &tunnel.handle, resume_timeout: chosen.resume_timeout };
+        let stream = try_open_on_agent(
+            tunnel,
+            request,
+            options.preface,
+            &mut self.early,
+            self.caller,
+            timeout,
+            number,
+        )
+        .await?;
+        Ok(Some(AcceptedSession { stream, peer: None }))
+    }
+
+    async fn wait_for_refusal(
+        &mut self,
+        stream: &SessionStream,
+        observer: &ResponseObserver,
+    ) -> std::io::Result<Option<PathFault>> {
+        // The gateway that has forwarded a session retries it itself.
+        if !self.options.preface.is_empty() || matches!(self.caller, EarlyDataSource::Forwarded(_)) {
+            return Ok(None);
+        }
+        wait_for_refusal(stream, observer, &mut self.early, self.caller).await
+    }
+
+    /// Returns whether a healthy agent can be tried after the server has refused `agent`, and makes it the next.
+    fn choose_agent_after_refusal(&mut self, agent: AgentId) -> bool {
+        self.tried.push(agent);
+        self.refused.push(agent);
+        if self.may_retry() {
+            let next = DispatcherInner::select_agent(&self.group, self.route_request()).ok();
+            self.next = next.filter(|next| !next.plan.is_last_resort() && self.withdraw_retry());
+        }
+        self.next.is_some()
+    }
+
+    fn may_retry(&self) -> bool {
+        self.tried.len() <= MAX_RETRIES && self.arrived.elapsed() < self.options.retry_window
+    }
+
+    fn withdraw_retry(&self) -> bool {
+        self.group.try_withdraw_retry_budget(Instant::now())
+    }
+
+    /// Records a failed attempt, and returns the caller's error if it was the last.
+    fn record_failure(
+        &self,
+        chosen: &ChosenAgent,
+        attempt: SessionAttempt,
+        failed: &AttemptError,
+    ) -> DispatchError {
+        let Self { recorder, .. } = *self;
+        let agent = chosen.session.agent;
+        let result = failed.as_str();
+        recorder.record_failed_attempt(SessionAttempt { result, ..attempt });
+        // Agent names go to authenticated callers only. A raw TCP caller is never sent the detail.
+        let may_name =
+            matches!(self.caller, EarlyDataSource::Socket(_)) || !recorder.caller_name().is_empty();
+        let detail = if may_name && !chosen.name.is_empty() {
+            failed.describe(&format!("agent {}", chosen.name))
+        } else {
+            failed.describe("the agent")
+        };
+        debug!(session = recorder.id(), trace_id = %TraceId(recorder.trace()), %agent, result, detail, "session attempt failed");
+        DispatchError::new(failed.failure(), detail)
+    }
+
+    /// Tells the load balancer of a failed attempt. Returns `error` if no other attempt may follow.
+    fn prepare_retry(
+        &mut self,
+        agent: AgentId,
+        failed: &AttemptError,
+        error: DispatchError,
+    ) -> Result<(), DispatchError> {
+        if self.options.is_best_effort {
+            return Err(error);
+        }
+        if failed.is_agent_fault() {
+            self.group.record_open_outcome(agent, OpenOutcome::Failed, Instant::now());
+        } else if failed.is_target_fault() {
+            self.missed.push(agent);
+        }
+        self.tried.push(agent);
+        if !(failed.may_retry(self.options.is_idempotent) && self.may_retry() && self.withdraw_retry()) {
+            return Err(error);
+        }
+        self.last_error = Some(error);
+        metrics::count_retry(failed.as_str());
+        Ok(())
+    }
+
+    /// Records the successful attempt, and starts observing the target's response.
+    fn complete(
+        &self,
+        chosen: ChosenAgent,
+        attempt: SessionAttempt,
+        accepted: AcceptedSession,
+        observer: ResponseObserver,
+    ) -> OpenedSession {
+        let AcceptedSession { mut stream, peer } = accepted;
+        // The target works, so the agents that failed have a bad path to it.
+        let served_by = chosen.session.agent;
+        let missed = self.missed.iter().map(|agent| (*agent, PathOutcome::Missed));
+        let refused = self.refused.iter().map(|agent| (*agent, PathOutcome::Refused { served_by }));
+        self.group.record_target_reached(
+            &chosen.session,
+            missed.chain(refused),
+            attempt.took,
+            Instant::now(),
+        );
+        match &peer {
+            Some((gateway, _)) => self.recorder.record_forwarded(*gateway, stream.meter()),
+            None => self.recorder.record_opened(attempt, stream.meter()),
+        }
+        if let Some((resource, group)) = chosen.shapers {
+            stream = stream.with_shapers(resource, group);
+        }
+        let mut slot = SessionSlot {
+            lease: Some(chosen.lease),
+            _forwarded: peer.map(|(_, permit)| permit),
+            _resource: None,
+            observer: None,
+        };
+        match self.caller {
+            EarlyDataSource::Request(_) => slot.observer = Some(Box::new(observer)),
+            _ if self.options.is_observed => observer.spawn_for_stream(&stream),
+            _ => {}
+        }
+        OpenedSession { session: stream, slot }
+    }
+}
