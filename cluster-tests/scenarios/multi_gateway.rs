@@ -191,6 +191,32 @@ fn policies_tiers_retries_and_counts_include_agents_at_peer_gateways() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn gateway_without_a_route_to_any_agent_is_not_ready() {
+    let postgres = Postgres::start(&[]);
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
+    let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap()];
+    let unreachable = format!("https://{}", target::refusing());
+    let mut site =
+        Site::builder().gateway_args(&[&shared[..], &["--internal-url", &unreachable]].concat()).start();
+    let mut second = ExtraGateway::start(&site, 2, &shared);
+    let metrics = second.process.address("metrics");
+    let expect_readiness = |status| {
+        eventually("readiness follows the routes", TIMEOUT * 2, || {
+            http::get(metrics, "/readyz").ok().filter(|response| response.0 == status)
+        })
+    };
+    expect_readiness(200);
+    site.add_agent("a", &[]);
+    let ((_, text), _) = expect_readiness(503);
+    assert!(text.contains("[isolated]"), "{text}");
+    // With no agent anywhere, the next one must be able to connect.
+    site.agents[0].process.kill();
+    expect_readiness(200);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn agent_at_a_peer_gateway_is_serving_as_long_as_sessions_reach_it() {
     let mut cluster = GatewayCluster::without_agents(Postgres::start(&[]), 2);
     cluster.site.add_agent("a", &[]);

@@ -65,6 +65,7 @@ use warren_tunnel::Budget;
 mod alerts;
 mod background;
 mod degraded;
+mod isolation;
 #[cfg(test)]
 mod tests;
 

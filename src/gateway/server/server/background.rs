@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     error::Error,
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use tokio::{
@@ -12,16 +12,19 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval, sleep},
 };
 use tracing::{debug, info, warn};
-use warren_core::{id::GroupId, timing::Timing};
+use warren_core::{id::GroupId, status::ConditionKind, timing::Timing};
 use warren_gateway_config::setup::{self, CallerCertificate, SetupError};
 use warren_proxy::{
     group_metrics::{self, GaugeSeries},
     metrics,
     traffic::SAMPLE_INTERVAL_S,
 };
-use warren_store::{AgentRecord, StoreError, clock::now_ms, with_cached_reads};
+use warren_store::{AgentRecord, StoreError, StoreHealth, clock::now_ms, with_cached_reads};
 
-use super::GatewayComponents;
+use super::{
+    GatewayComponents,
+    isolation::{IsolationDetector, Routes},
+};
 
 /// Interval between heartbeats, which show peer gateways that this one is alive.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,11 +46,16 @@ const CERTIFICATE_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// and never waits for the store.
 pub(super) async fn run_maintenance(components: GatewayComponents) {
     let mut exported = BTreeMap::new();
+    let mut isolation = IsolationDetector::default();
     let [mut status_ticker, mut metrics_ticker, mut renewal_ticker] =
         [GROUP_STATUS_INTERVAL, METRICS_INTERVAL, CERTIFICATE_RENEWAL_INTERVAL].map(new_ticker);
     loop {
         tokio::select! {
-            _ = status_ticker.tick() => update_group_statuses(&components).await,
+            _ = status_ticker.tick() => {
+                let detail = isolation.update(find_routes(&components), Instant::now());
+                components.registry.health().gateway_conditions().set(ConditionKind::Isolated, detail);
+                update_group_statuses(&components).await;
+            }
             _ = metrics_ticker.tick() => update_gauges(&components, &mut exported).await,
             _ = renewal_ticker.tick() => match components.certificate.renew_if_due(SystemTime::now()) {
                 Ok(true) => info!("gateway certificate renewed"),
@@ -57,6 +65,30 @@ pub(super) async fn run_maintenance(components: GatewayComponents) {
                 }
             }
         }
+    }
+}
+
+fn find_routes(components: &GatewayComponents) -> Routes {
+    let GatewayComponents { registry, peers, state, .. } = components;
+    if registry.has_live_tunnel() {
+        return Routes::Available;
+    }
+    let reachable = peers.reachable();
+    if state.store.health() != StoreHealth::Available {
+        // No gateway can report its agents.
+        return match reachable.is_empty() {
+            false => Routes::Available,
+            true if peers.has_known_peers() => Routes::Unknown,
+            true => Routes::NoneAnywhere,
+        };
+    }
+    let with_agents = peers.peers_with_agents();
+    if reachable.iter().any(|peer| with_agents.contains(&peer.gateway)) {
+        Routes::Available
+    } else if with_agents.is_empty() {
+        Routes::NoneAnywhere
+    } else {
+        Routes::OnlyAtPeers
     }
 }
 
