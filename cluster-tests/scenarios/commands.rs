@@ -317,7 +317,8 @@ fn webdav_reads_and_writes_only_inside_folder() {
     fs::write(&new, vec![b'x'; 4_000_000]).unwrap();
     curl(&["--max-time", "1", "--limit-rate", "1M", "-T", &new, &format!("{drop}/old.txt")]);
     eventually("the partial upload is removed", TIMEOUT, || {
-        (fs::read_dir(&folder).unwrap().count() == 3).then_some(())
+        // One of them is the folder's marker.
+        (fs::read_dir(&folder).unwrap().count() == 4).then_some(())
     });
     assert_eq!(curl(&[&format!("{drop}/old.txt")]), "old 200");
 }

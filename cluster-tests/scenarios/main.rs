@@ -41,6 +41,7 @@ mod error_messages;
 mod failover;
 mod faults;
 mod flood;
+mod folder_mounts;
 mod folders;
 mod frozen_agent;
 mod gateway_restart;

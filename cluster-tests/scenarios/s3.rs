@@ -76,5 +76,5 @@ fn boto3_uses_folder_and_multipart_upload_survives_agent_crash() {
     run_boto3_client(&site, &drop, token, &finish);
     let names = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let hidden: Vec<String> = names.filter(|name| name.starts_with('.')).collect();
-    assert!(hidden.is_empty(), "{hidden:?}");
+    assert_eq!(hidden, [".warren-part-id"]);
 }

@@ -1,4 +1,4 @@
-//! Simulates disks that are full, slow or broken.
+//! Simulates disks that are full, slow, broken or not mounted.
 
 use std::{
     fs::{self, File},
@@ -99,6 +99,39 @@ impl SmallDisk {
             .join("root")
             .join(mount_point)
             .join("filler")
+    }
+}
+
+/// A mount namespace in which a test mounts and unmounts directories under running processes.
+#[derive(Debug)]
+pub struct MountNamespace(Namespaces);
+
+impl MountNamespace {
+    /// Requires root and mount namespaces.
+    pub fn create() -> Self {
+        Self(Namespaces::new(&["--mount"], "true"))
+    }
+
+    /// Returns a launch environment whose processes see the mounts.
+    pub fn launch_env(&self) -> LaunchEnv {
+        LaunchEnv { prefix: self.0.nsenter_prefix(&[("mount", "mnt")]), ..LaunchEnv::default() }
+    }
+
+    /// Mounts the directory `source` at `mount_point`, with options such as `ro` or `rw`.
+    pub fn bind(&self, source: &Path, mount_point: &Path, options: &str) {
+        self.run(&["mount", "--bind", "-o", options], &[source, mount_point]);
+    }
+
+    /// Detaches a mount, even if it is in use.
+    pub fn unmount(&self, mount_point: &Path) {
+        self.run(&["umount", "--lazy"], &[mount_point]);
+    }
+
+    fn run(&self, args: &[&str], paths: &[&Path]) {
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--mount={}", self.0.path("mnt"))).args(args).args(paths);
+        let output = command.output().expect("util-linux is installed");
+        assert!(output.status.success(), "{output:?}");
     }
 }
 

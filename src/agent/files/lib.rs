@@ -30,7 +30,12 @@ use http_body_util::combinators::UnsyncBoxBody;
 use hyper::{Request, Response, body::Incoming};
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
+use tokio::{
+    sync::{OwnedMutexGuard, Semaphore},
+    task::spawn_blocking,
+    time::timeout,
+};
+use warren_core::{id::Name, state::FolderIdentity};
 use warren_protocols::{
     http::{ERROR_HEADER, error_header_value},
     rejection::MAX_MESSAGE_LEN,
@@ -40,6 +45,7 @@ use warren_protocols::{
 mod copy_move;
 mod dav_fs;
 mod dead_properties;
+mod identity;
 mod locks;
 mod modified_time;
 mod overwrite;
@@ -53,6 +59,8 @@ mod upload_checksum;
 mod webdav;
 mod write_limits;
 
+use identity::RecordFile;
+pub use identity::{FolderRecord, MARKER_FILE, forget_folder};
 use locks::{LOCK_DIR, RequestLocks, WriteKind};
 use overwrite::OverwriteError;
 pub use protected_path_check::{OverlapError, ProtectedPath};
@@ -90,8 +98,22 @@ pub struct FolderConfig {
 }
 
 /// Opens folders, and holds the state that all connections to the same folder share. Cheap to clone.
-#[derive(Debug, Clone, Default)]
-pub struct FolderRegistry(Arc<Mutex<BTreeMap<String, Arc<FolderShared>>>>);
+///
+/// In each method, `name` is the folder's key in the agent's config file, and `limit` is the timeout.
+#[derive(Debug, Clone)]
+pub struct FolderRegistry {
+    shared: Arc<Mutex<BTreeMap<Name, Arc<FolderShared>>>>,
+    data_dir: Arc<Path>,
+    may_repair: bool,
+}
+
+/// A folder that is open for one connection.
+#[derive(Debug)]
+pub struct OpenFolder {
+    pub handler: FolderHandler,
+    /// The verified identity. `None` if the agent has no record of the folder, and so must not serve it yet.
+    pub identity: Option<FolderIdentity>,
+}
 
 /// A folder could not be opened.
 #[derive(Debug, Error)]
@@ -100,60 +122,186 @@ pub enum OpenFolderError {
     Timeout(PathBuf),
     #[error("failed to open {}: {error}", path.display())]
     Io { path: PathBuf, error: io::Error },
+    #[error(
+        "{} is not the directory that this agent served before; mount the share or, if it was replaced on purpose, \
+         run `warren agent accept-folder {folder}` on the agent's host",
+        path.display()
+    )]
+    Replaced { path: PathBuf, folder: Name },
+    #[error(
+        "{} is not on its share, because {} is in /etc/fstab but is not mounted; mount it, or remove the entry",
+        path.display(),
+        mount_point.display()
+    )]
+    NotMounted { path: PathBuf, mount_point: PathBuf },
+    #[error("failed to access the folder's record {}: {error}", path.display())]
+    Record { path: PathBuf, error: io::Error },
 }
 
 impl FolderRegistry {
-    /// Opens `folder` for one connection. `name` is its key in the agent's config file.
+    /// Creates a registry that keeps each folder's [`FolderRecord`] in `data_dir`.
+    pub fn new(data_dir: &Path) -> Self {
+        Self { shared: Arc::default(), data_dir: data_dir.into(), may_repair: true }
+    }
+
+    /// Like [`Self::new`], for a process other than the agent. Opening or probing a folder then writes nothing.
+    pub fn for_diagnosis(data_dir: &Path) -> Self {
+        Self { may_repair: false, ..Self::new(data_dir) }
+    }
+
+    /// Opens `folder` for one connection.
     ///
     /// # Errors
     ///
-    /// Fails if the directory overlaps a protected path, or cannot be opened within `limit`.
+    /// Fails if the directory overlaps a protected path, is not the recorded one, or cannot be opened in time.
     pub async fn open(
         &self,
-        name: &str,
-        folder: FolderConfig,
+        name: &Name,
+        folder: &FolderConfig,
         limit: Duration,
-    ) -> Result<FolderHandler, OpenFolderError> {
-        self.run_blocking(name, folder, limit, FolderConfig::create_handler).await
+    ) -> Result<OpenFolder, OpenFolderError> {
+        let records = self.record_file(name);
+        let shared = self.shared(name);
+        let open = move |folder: &FolderConfig| {
+            let handler = folder.create_handler(shared).map_err(|error| folder.open_error(error))?;
+            let identity = records.verify(&handler.fs.dir, folder)?;
+            Ok(OpenFolder { handler, identity })
+        };
+        self.run_blocking(name, folder, limit, open).await
     }
 
     /// Checks that `folder` can be opened and listed.
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::open`], or if the first directory entry cannot be read.
+    /// Fails like [`Self::open`], or if the directory cannot be read.
     pub async fn probe(
         &self,
-        name: &str,
-        folder: FolderConfig,
+        name: &Name,
+        folder: &FolderConfig,
         limit: Duration,
     ) -> Result<(), OpenFolderError> {
-        let read_entry =
-            |folder: &FolderConfig, _| folder.open_dir()?.entries()?.next().transpose().map(drop);
-        self.run_blocking(name, folder, limit, read_entry).await
+        self.is_blank(name, folder, limit).await.map(drop)
+    }
+
+    /// Returns whether the directory has neither a marker nor any file, like a bare mount point.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::probe`].
+    pub async fn is_blank(
+        &self,
+        name: &Name,
+        folder: &FolderConfig,
+        limit: Duration,
+    ) -> Result<bool, OpenFolderError> {
+        let dir = self.open(name, folder, limit).await?.handler.fs.dir;
+        let list =
+            move |folder: &FolderConfig| identity::is_blank(&dir).map_err(|error| folder.open_error(error));
+        self.run_blocking(name, folder, limit, list).await
+    }
+
+    /// Describes the directory that is at the folder's path. If `should_mark` is set, first tries to give it a marker.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::open`].
+    pub async fn identify(
+        &self,
+        name: &Name,
+        folder: &FolderConfig,
+        should_mark: bool,
+        limit: Duration,
+    ) -> Result<FolderRecord, OpenFolderError> {
+        let dir = self.open(name, folder, limit).await?.handler.fs.dir;
+        let identify = move |folder: &FolderConfig| {
+            if should_mark {
+                identity::create_new_marker(&dir, folder);
+            }
+            FolderRecord::observe(&dir, &folder.path).map_err(|error| folder.open_error(error))
+        };
+        self.run_blocking(name, folder, limit, identify).await
+    }
+
+    /// Waits until no other task is deciding on the folder's record.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a timeout.
+    pub async fn lock_record(
+        &self,
+        name: &Name,
+        folder: &FolderConfig,
+        limit: Duration,
+    ) -> Result<OwnedMutexGuard<()>, OpenFolderError> {
+        let guard = self.shared(name).record_guard.clone();
+        timeout(limit, guard.lock_owned()).await.map_err(|_| OpenFolderError::Timeout(folder.path.clone()))
+    }
+
+    /// Reads the folder's record, if it has one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the record cannot be read or parsed.
+    pub async fn load_record(
+        &self,
+        name: &Name,
+        folder: &FolderConfig,
+        limit: Duration,
+    ) -> Result<Option<FolderRecord>, OpenFolderError> {
+        let records = self.record_file(name);
+        self.run_blocking(name, folder, limit, move |folder| records.load(folder)).await
+    }
+
+    /// Makes `record` the one that the directory must match from now on.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the data directory cannot be written.
+    pub async fn store_record(
+        &self,
+        name: &Name,
+        folder: &FolderConfig,
+        record: FolderRecord,
+        limit: Duration,
+    ) -> Result<(), OpenFolderError> {
+        let records = self.record_file(name);
+        self.run_blocking(name, folder, limit, move |_| records.store(&record)).await
+    }
+
+    fn shared(&self, name: &Name) -> Arc<FolderShared> {
+        self.shared.lock().entry(name.clone()).or_default().clone()
+    }
+
+    fn record_file(&self, name: &Name) -> RecordFile {
+        RecordFile {
+            data_dir: self.data_dir.to_path_buf(),
+            folder: name.clone(),
+            may_repair: self.may_repair,
+        }
     }
 
     async fn run_blocking<T: Send + 'static>(
         &self,
-        name: &str,
-        folder: FolderConfig,
+        name: &Name,
+        folder: &FolderConfig,
         limit: Duration,
-        operation: impl FnOnce(&FolderConfig, Arc<FolderShared>) -> io::Result<T> + Send + 'static,
+        operation: impl FnOnce(&FolderConfig) -> Result<T, OpenFolderError> + Send + 'static,
     ) -> Result<T, OpenFolderError> {
-        let path = folder.path.clone();
-        let shared = self.0.lock().entry(name.to_owned()).or_default().clone();
+        let permits = self.shared(name).open_permits.clone();
+        let config = folder.clone();
         let task = async {
-            let permit = shared.open_permits.clone().acquire_owned().await.map_err(io::Error::other)?;
+            let permit = permits.acquire_owned().await.map_err(io::Error::other)?;
             let blocking = spawn_blocking(move || {
-                let result = operation(&folder, shared);
+                let result = operation(&config);
                 drop(permit);
                 result
             });
-            blocking.await.map_err(io::Error::other)?
+            blocking.await.map_err(io::Error::other)
         };
         match timeout(limit, task).await {
-            Ok(result) => result.map_err(|error| OpenFolderError::Io { path, error }),
-            Err(_) => Err(OpenFolderError::Timeout(path)),
+            Ok(result) => result.map_err(|error| folder.open_error(error))?,
+            Err(_) => Err(OpenFolderError::Timeout(folder.path.clone())),
         }
     }
 }
@@ -169,6 +317,8 @@ struct FolderShared {
     rename_lock: Mutex<()>,
     /// Serializes this agent's updates to the lock table.
     lock_table_guard: tokio::sync::Mutex<()>,
+    /// See [`FolderRegistry::lock_record`].
+    record_guard: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Default for FolderShared {
@@ -178,6 +328,7 @@ impl Default for FolderShared {
             copy_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_COPIES)),
             rename_lock: Mutex::default(),
             lock_table_guard: tokio::sync::Mutex::default(),
+            record_guard: Arc::default(),
         }
     }
 }
@@ -234,6 +385,10 @@ impl FolderConfig {
         let handler = DavHandler::builder().filesystem(Box::new(fs.clone())).methods(methods);
         let dav = handler.autoindex(true).read_buf_size(READ_BUFFER_SIZE).build_handler();
         Ok(FolderHandler { dav, fs })
+    }
+
+    fn open_error(&self, error: io::Error) -> OpenFolderError {
+        OpenFolderError::Io { path: self.path.clone(), error }
     }
 
     fn open_dir(&self) -> io::Result<Dir> {
@@ -334,8 +489,8 @@ fn file_or_dir_metadata(dir: &Dir, path: &Path) -> io::Result<Metadata> {
 
 /// Removes a temporary file or directory that a killed agent or a client abandoned more than a day ago.
 fn remove_temp_if_abandoned(dir: &Dir, entry: &DirEntry) {
-    // Never remove the lock table, which may be in use.
-    if entry.file_name() == LOCK_DIR {
+    // Never remove the lock table, which may be in use, or the marker.
+    if entry.file_name() == LOCK_DIR || entry.file_name() == MARKER_FILE {
         return;
     }
     let Ok(metadata) = entry.metadata() else { return };

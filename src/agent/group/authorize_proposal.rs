@@ -51,6 +51,7 @@ pub(crate) fn authorize_request(
                 *member == from && attributes.labels.len() <= MAX_LABELS
             }
             GroupCommand::Pause { member, notice } => *member == from && notice.is_within_limits(),
+            GroupCommand::ClaimFolder { member, .. } => *member == from,
             // Only the leader itself issues these commands.
             GroupCommand::Join { .. } | GroupCommand::Leave { .. } | GroupCommand::Level { .. } => false,
         },

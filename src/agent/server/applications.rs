@@ -64,7 +64,7 @@ pub(crate) struct Application {
 #[derive(Debug, Clone)]
 pub(crate) enum Upstream {
     Application(Box<Application>),
-    Folder(Name),
+    Folder { name: Name, resource: Name },
     Commands(Name),
 }
 
@@ -73,7 +73,7 @@ impl Upstream {
     fn application(&self) -> Option<&Application> {
         match self {
             Self::Application(application) => Some(application),
-            Self::Folder(_) | Self::Commands(_) => None,
+            Self::Folder { .. } | Self::Commands(_) => None,
         }
     }
 }
@@ -82,7 +82,7 @@ impl fmt::Display for Upstream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Application(application) => application.key.target.fmt(f),
-            Self::Folder(name) => write!(f, "folder {name}"),
+            Self::Folder { name, .. } => write!(f, "folder {name}"),
             Self::Commands(name) => write!(f, "command set {name}"),
         }
     }
@@ -200,15 +200,17 @@ impl ApplicationClient {
     /// Returns what serves the resource's requests, or `None` if it does not use HTTP.
     pub(crate) fn upstream_for_resource(
         &self,
-        resource: &str,
+        resource: &Name,
         kind: &ResourceKind,
         is_http2: bool,
     ) -> Option<Upstream> {
         match kind {
             ResourceKind::Http(target, http) => Some(Upstream::Application(Box::new(
-                self.build_application(resource, target, http, is_http2),
+                self.build_application(resource.as_str(), target, http, is_http2),
             ))),
-            ResourceKind::Folder(name) => Some(Upstream::Folder(name.clone())),
+            ResourceKind::Folder(name) => {
+                Some(Upstream::Folder { name: name.clone(), resource: resource.clone() })
+            }
             ResourceKind::Commands(name) => Some(Upstream::Commands(name.clone())),
             ResourceKind::Tcp(_) | ResourceKind::Login(_) => None,
         }
@@ -254,7 +256,7 @@ impl ApplicationClient {
                     connection.map_err(|error| login_failure(&application.key.target, &error.to_string()))?;
                 return Ok(connection.with_peer(peer, tls));
             }
-            Upstream::Folder(name) => LocalService::Folder(name.as_str()),
+            Upstream::Folder { name, resource } => LocalService::Folder { name, resource },
             Upstream::Commands(name) => LocalService::Commands(name.as_str()),
         };
         let stream = self.services.connect(service, time_limit).await?;
@@ -323,7 +325,12 @@ impl ApplicationClient {
 
 impl From<LocalServiceError> for LoginFailure {
     fn from(error: LocalServiceError) -> Self {
-        Self::NotAvailable(error.to_string())
+        match error {
+            LocalServiceError::Folder(error) if error.is_wrong_directory() => {
+                Self::WrongFolder(error.to_string())
+            }
+            error => Self::NotAvailable(error.to_string()),
+        }
     }
 }
 

@@ -34,6 +34,7 @@ mod disk_monitor;
 pub mod doctor;
 mod enroll;
 mod enrollment_client;
+mod folders;
 mod gateway_tls;
 mod identity;
 mod local_services;
@@ -79,6 +80,7 @@ pub use recover::{RecoverError, StoppedAgent};
 pub use status::{AgentInfo, LocalConfigStatus, LocalGroupStatus, StatusReader};
 pub use uninstall_guard::contains_only_agent_files;
 pub use uplink::{REVOKED_MESSAGE, UplinkStatus};
+pub use warren_files::forget_folder;
 
 /// The version that the agent reports to peers and gateways.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

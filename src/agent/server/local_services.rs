@@ -15,9 +15,12 @@ use tokio::{
 };
 use warren_core::{config::LocalService, id::Name};
 use warren_exec::{CommandSet, Executor, NotRunnableError};
-use warren_files::{FolderConfig, FolderRegistry, OpenFolderError};
+use warren_files::FolderConfig;
 
-use crate::config::ReloadableConfig;
+use crate::{
+    config::ReloadableConfig,
+    folders::{FolderError, FolderRequest, Folders},
+};
 
 /// Capacity of the in-memory stream in each direction, in bytes.
 const BUFFER_SIZE: usize = 256 << 10;
@@ -27,7 +30,7 @@ const BUFFER_SIZE: usize = 256 << 10;
 pub(crate) struct LocalServices {
     config: watch::Receiver<Arc<ReloadableConfig>>,
     executor: Executor,
-    folders: FolderRegistry,
+    folders: Folders,
 }
 
 /// This agent cannot serve a folder or command set.
@@ -40,12 +43,12 @@ pub(crate) enum LocalServiceError {
     #[error(transparent)]
     Command(#[from] NotRunnableError),
     #[error(transparent)]
-    Folder(#[from] OpenFolderError),
+    Folder(#[from] FolderError),
 }
 
 impl LocalServices {
-    pub(crate) fn new(config: watch::Receiver<Arc<ReloadableConfig>>) -> Self {
-        Self { config, executor: Executor::default(), folders: FolderRegistry::default() }
+    pub(crate) fn new(config: watch::Receiver<Arc<ReloadableConfig>>, folders: Folders) -> Self {
+        Self { config, executor: Executor::default(), folders }
     }
 
     /// Checks that this agent can serve `service`, without running a command.
@@ -56,8 +59,9 @@ impl LocalServices {
     ) -> Result<(), LocalServiceError> {
         match service {
             LocalService::Commands(name) => self.find_runnable_command_set(name).map(drop),
-            LocalService::Folder(name) => {
-                Ok(self.folders.probe(name, self.find_folder_config(name)?, timeout).await?)
+            LocalService::Folder { name, resource } => {
+                let config = &self.find_folder_config(name).await?;
+                Ok(self.folders.probe(FolderRequest { resource, name, config, limit: timeout }).await?)
             }
         }
     }
@@ -77,9 +81,11 @@ impl LocalServices {
                     async move { executor.handle(&set.0, &set.1, request).await }
                 }))
             }
-            LocalService::Folder(name) => {
-                let handler = self.folders.open(name, self.find_folder_config(name)?, timeout).await?;
-                let name: Arc<str> = name.into();
+            LocalService::Folder { name, resource } => {
+                let config = &self.find_folder_config(name).await?;
+                let handler =
+                    self.folders.open(FolderRequest { resource, name, config, limit: timeout }).await?;
+                let name: Arc<str> = name.as_str().into();
                 Ok(serve_in_memory(move |request| {
                     let (handler, name) = (handler.clone(), name.clone());
                     async move { handler.handle(&name, request).await }
@@ -96,11 +102,12 @@ impl LocalServices {
         Ok((key.clone(), commands.clone()))
     }
 
-    fn find_folder_config(&self, name: &str) -> Result<FolderConfig, LocalServiceError> {
-        let config = self.config.borrow();
-        let folder =
-            config.folders.iter().find(|(key, _)| key.as_str() == name).map(|(_, folder)| folder.clone());
-        folder.ok_or_else(|| LocalServiceError::UnknownFolder(name.to_owned()))
+    async fn find_folder_config(&self, name: &Name) -> Result<FolderConfig, LocalServiceError> {
+        let folder = self.config.borrow().folders.get(name).cloned();
+        if folder.is_none() {
+            self.folders.withdraw(name).await;
+        }
+        folder.ok_or_else(|| LocalServiceError::UnknownFolder(name.to_string()))
     }
 }
 

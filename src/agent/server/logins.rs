@@ -72,6 +72,8 @@ pub(crate) enum LoginFailure {
     Certificate { secret: Name, source: ClientCertificateError },
     #[error("{0}")]
     NotAvailable(String),
+    #[error("{0}")]
+    WrongFolder(String),
     #[error("invalid login request from the gateway: {0}")]
     InvalidPreface(String),
     #[error("login to {target} timed out after {}", message_formatting::display_duration(*after))]
@@ -91,7 +93,7 @@ impl LoginFailure {
                 OpenResult::LoginFailed
             }
             Self::NotAllowed(_) => OpenResult::SecretNotAllowed,
-            Self::NotAvailable(_) => OpenResult::Refused,
+            Self::NotAvailable(_) | Self::WrongFolder(_) => OpenResult::Refused,
             Self::InvalidPreface(_) => OpenResult::Internal,
             Self::Timeout { .. } => OpenResult::Timeout,
         }
@@ -109,6 +111,7 @@ impl LoginFailure {
             Self::Secret(_) | Self::Certificate { .. } => ConditionKind::SecretUnavailable,
             Self::NotAllowed(_) => ConditionKind::SecretNotAllowed,
             Self::NotAvailable(_) => ConditionKind::ServiceMissing,
+            Self::WrongFolder(_) => ConditionKind::WrongFolder,
             Self::Rejected { .. } | Self::Login { .. } | Self::InvalidPreface(_) => {
                 ConditionKind::LoginFailed
             }
@@ -125,7 +128,8 @@ impl LoginFailure {
             | Self::Rejected { .. }
             | Self::NotAllowed(_)
             | Self::Certificate { .. }
-            | Self::NotAvailable(_) => CheckResult::PermanentFail,
+            | Self::NotAvailable(_)
+            | Self::WrongFolder(_) => CheckResult::PermanentFail,
             _ => CheckResult::Fail,
         }
     }

@@ -478,7 +478,7 @@ impl SessionHandler {
     ) -> Result<HttpSessionProxy, LoginFailure> {
         let (applications, name) = (&self.0.applications, request.name.as_str());
         let upstream = applications
-            .upstream_for_resource(name, &one.kind, preface.is_http2)
+            .upstream_for_resource(request.name, &one.kind, preface.is_http2)
             .ok_or_else(|| DialFailure::UnknownResource(name.to_owned()))?;
         let (targets, key) = (self.0.targets.clone(), request.name.clone());
         let (original, target) = (request.resource.clone(), one.target().cloned());

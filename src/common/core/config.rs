@@ -422,7 +422,7 @@ mod tests {
         assert_eq!(
             GroupConfig::default().diff(&GroupConfig::parse("t", folder).unwrap()),
             [
-                r#"+ resource f {type: folder, folder: {name: invoices}, policy: p2c, description: "a, \"b\"\nc"}"#
+                r#"+ resource f {type: folder, folder: {name: invoices}, policy: active_standby, description: "a, \"b\"\nc"}"#
             ]
         );
     }

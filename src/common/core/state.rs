@@ -20,10 +20,12 @@ use crate::{
 mod apply;
 mod declaration;
 mod feature_level;
+mod folder_claims;
 mod proposal;
 
 pub use declaration::{Declarations, QuickStartStatus};
 pub use feature_level::{FeatureLevel, FeatureLevelError};
+pub use folder_claims::{FolderClaim, FolderIdentity};
 pub use proposal::{
     AppliedProposal, GroupCommand, HealthChange, Proposal, ProposalRejection, ProposalResult, RequestId,
     RequestIdError,
@@ -71,6 +73,9 @@ pub struct GroupState {
     /// What each member has published about the site's pauses.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pause_notices: BTreeMap<AgentId, PauseNotice>,
+    /// The directories that the members serve as folders, oldest claim first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub folder_claims: Vec<FolderClaim>,
     /// The latest installed revisions, oldest first, for the site's status page.
     pub recent_changes: VecDeque<Arc<ConfigChange>>,
     /// The results of the latest [`MAX_CACHED_RESULTS`] requests, oldest first.

@@ -182,7 +182,7 @@ struct ResourceFlags {
     /// Serve the resource from all agents (the default)
     #[arg(long, conflicts_with_all = ["agents", "selector"])]
     all_agents: bool,
-    /// Load balancing policy: p2c (the default), round_robin, least_sessions, sticky or active_standby
+    /// Load balancing policy: p2c (the default), round_robin, least_sessions, sticky or active_standby (the default for folders)
     ///
     /// With active_standby, all sessions use the most preferred agent that is available, so the target sees one source address.
     #[arg(long)]

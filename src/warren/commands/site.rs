@@ -4,9 +4,11 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use warren_agent::{PauseRequest, config::DEFAULT_DATA_DIR};
+use warren_core::id::Name;
 
 use crate::output::OutputFormat;
 
+mod accept_folder;
 mod audit;
 mod pause;
 
@@ -31,6 +33,16 @@ pub(crate) enum SiteCommand {
         after_help = "Examples:\n  warren agent audit --since 1h\n  warren agent audit --resource orders --event session_closed --output json\n  warren agent audit --caller etl --search invoices"
     )]
     Audit(audit::SearchArgs),
+    /// Accept a folder's directory after it was replaced on purpose
+    ///
+    /// An agent refuses a folder if another directory is at its path, because that usually means that a share is not mounted. Check that the path has the right files, then run this on the host of each agent that serves the folder.
+    #[command(after_help = "Examples:\n  sudo warren agent accept-folder invoices")]
+    AcceptFolder {
+        /// The folder's name in the agent's config file
+        folder: Name,
+        #[command(flatten)]
+        dir: DataDirArg,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -49,5 +61,6 @@ pub(crate) fn run(command: &SiteCommand, format: OutputFormat) -> anyhow::Result
             crate::runtime::run_command(pause::request(PauseRequest::Resume, &dir.data_dir, format))
         }
         SiteCommand::Audit(args) => audit::search(args, format),
+        SiteCommand::AcceptFolder { folder, dir } => accept_folder::accept(folder, &dir.data_dir, format),
     }
 }

@@ -33,6 +33,7 @@ use crate::{
     disk_monitor::DiskMonitor,
     enroll::{self, EnrollError},
     enrollment_client::{self, FailoverClient},
+    folders::Folders,
     gateway_tls::GatewayTls,
     identity::{AgentIdentity, DataDir, StoredIdentityError, warn_if_not_saved},
     local_services::LocalServices,
@@ -163,7 +164,8 @@ pub(super) async fn build(
     let secrets = secrets.with_observer(move |event| secret_log.record(event.into()));
     let vault_client = secrets.vault_client.clone();
     let logins = LoginClient::new(targets.clone(), secrets.clone());
-    let applications = ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live.subscribe()));
+    let services = LocalServices::new(live.subscribe(), Folders::new(&config.data_dir, group.clone()));
+    let applications = ApplicationClient::new(targets.clone(), secrets, services);
     let (health_checker, probe_channels) = HealthChecker::new(
         group.clone(),
         targets.clone(),

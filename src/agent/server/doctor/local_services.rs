@@ -1,39 +1,43 @@
 //! Checks the folders and command sets in the config file, as a health check would. No command is run.
 
-use std::{path::Path, sync::Arc};
+use std::path::Path;
 
-use tokio::sync::watch;
-use warren_core::config::LocalService;
 use warren_exec::CommandSet;
+use warren_files::{FolderRegistry, OpenFolderError};
 
 use super::{
     CheckRunner, DISK_TIMEOUT,
     check_result::{CheckKind, CheckResult},
     evaluate,
 };
-use crate::{config::AgentConfig, local_services::LocalServices};
+use crate::config::AgentConfig;
 
 const PATH_HINT: &str =
     "check that the path in the agent's config file is correct and that the agent can access it";
+const MOUNT_HINT: &str = "the agent serves the folder again as soon as its share is mounted";
 
 pub(super) async fn check_folders_and_commands(config: &AgentConfig, runner: &mut CheckRunner<'_>) {
-    let (_live, live) = watch::channel(Arc::new(config.reloadable.clone()));
-    let services = LocalServices::new(live);
-    let folders = config.reloadable.folders.keys().map(|name| LocalService::Folder(name.as_str()));
-    for service in
-        folders.chain(config.reloadable.commands.keys().map(|name| LocalService::Commands(name.as_str())))
-    {
-        let (kind, name, ok_message) = match service {
-            LocalService::Folder(name) => (CheckKind::Folder, name, "readable"),
-            LocalService::Commands(name) => (CheckKind::Commands, name, "all executables found"),
-        };
+    let registry = FolderRegistry::for_diagnosis(&config.data_dir);
+    for (name, folder) in &config.reloadable.folders {
+        let kind = CheckKind::Folder;
         // The inner timeout fires first, and its error names the path that hangs.
-        let check = match runner.run_step(2 * DISK_TIMEOUT, services.probe(service, DISK_TIMEOUT)).await {
+        let check = match runner.run_step(2 * DISK_TIMEOUT, registry.probe(name, folder, DISK_TIMEOUT)).await
+        {
             Ok(timed) => match timed.result {
-                Ok(()) => kind.passed(ok_message).with_duration(timed.elapsed),
+                Ok(()) => kind.passed("readable").with_duration(timed.elapsed),
+                Err(error @ (OpenFolderError::Replaced { .. } | OpenFolderError::NotMounted { .. })) => {
+                    kind.failed(error.to_string(), MOUNT_HINT)
+                }
                 Err(error) => kind.failed(error.to_string(), PATH_HINT),
             },
             Err(timed_out) => evaluate::timed_out_result(kind, timed_out),
+        };
+        runner.record(check.with_subject(name));
+    }
+    for (name, set) in &config.reloadable.commands {
+        let check = match warren_exec::check_runnable(set) {
+            Ok(()) => CheckKind::Commands.passed("all executables found"),
+            Err(error) => CheckKind::Commands.failed(error.to_string(), PATH_HINT),
         };
         runner.record(check.with_subject(name));
     }

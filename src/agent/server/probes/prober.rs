@@ -70,7 +70,7 @@ impl Prober {
                 let check = self.applications.probe(target, http, time_limit);
                 return self.probe_protocol(name, target, Box::pin(check)).await;
             }
-            ResourceKind::Folder(name) => LocalService::Folder(name.as_str()),
+            ResourceKind::Folder(folder) => LocalService::Folder { name: folder, resource: name },
             ResourceKind::Commands(name) => LocalService::Commands(name.as_str()),
         };
         Ok(self.applications.services.probe(service, time_limit).await?)

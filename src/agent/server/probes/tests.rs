@@ -7,6 +7,7 @@ use warren_secrets::SecretStore;
 use super::*;
 use crate::{
     config::ReloadableConfig,
+    folders::Folders,
     local_services::LocalServices,
     targets::EgressPolicy,
     testing::{TEST_TIMEOUT, TestSite, gateway::closed_port, permissive_config},
@@ -35,7 +36,9 @@ async fn health_changes_are_replicated_to_group() {
     let stop = CancellationToken::new();
     let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.clone()), member.sealed_secrets());
     let logins = LoginClient::new(targets.clone(), secrets.clone());
-    let applications = ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live.clone()));
+    let folders = Folders::new(site.temp_dir.path(), member.group.clone());
+    let applications =
+        ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live.clone(), folders));
     let (checker, mut channels) =
         HealthChecker::new(member.group.clone(), targets, logins, applications, live);
     let running = tokio::spawn(checker.run(stop.clone()));

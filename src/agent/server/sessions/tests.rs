@@ -12,6 +12,7 @@ use warren_tunnel::{
 
 use super::*;
 use crate::{
+    folders::Folders,
     local_services::LocalServices,
     targets::EgressPolicy,
     testing::{TEST_TIMEOUT, TestMember, TestSite, permissive_config, start_echo_server},
@@ -26,6 +27,7 @@ struct TestAgent {
     sessions: SessionHandler,
     verification: TunnelVerification,
     member: TestMember,
+    _data_dir: tempfile::TempDir,
     #[cfg_attr(not(unix), expect(dead_code, reason = "only the Unix-only tests change it"))]
     live: watch::Sender<Arc<ReloadableConfig>>,
 }
@@ -61,7 +63,10 @@ fn serve_sessions(
     let targets = TargetDialer::new(member.group.watch_view(), EgressPolicy::new(live.clone()));
     let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.clone()), member.sealed_secrets());
     let logins = LoginClient::new(targets.clone(), secrets.clone());
-    let applications = ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live.clone()));
+    let data_dir = tempfile::tempdir().unwrap();
+    let folders = Folders::new(data_dir.path(), member.group.clone());
+    let applications =
+        ApplicationClient::new(targets.clone(), secrets, LocalServices::new(live.clone(), folders));
     // The scenarios check the log. Here, its directory is gone once the files are open.
     let audit_log = AuditLog::open(tempfile::tempdir().unwrap().path()).unwrap();
     let recorders = SessionRecorders { tracer, audit_log };
@@ -88,7 +93,7 @@ fn serve_sessions(
             serving.serve(incoming, GATEWAY, &control, &agent_verification);
         }
     });
-    TestAgent { gateway, sessions, verification, member, live: live_tx }
+    TestAgent { gateway, sessions, verification, member, live: live_tx, _data_dir: data_dir }
 }
 
 const HIGH_LIMITS: SessionLimits = SessionLimits { sessions: 100, pending_dials: 100 };

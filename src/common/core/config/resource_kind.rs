@@ -2,7 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
-use super::{DatabaseUse, HttpConfig, KeywordError, LoginConfig, LoginProtocol, Protocol};
+use super::{DatabaseUse, HttpConfig, KeywordError, LoginConfig, LoginProtocol, Policy, Protocol};
 use crate::{destination::Target, id::Name};
 
 /// The type of a resource, without its settings.
@@ -56,7 +56,7 @@ impl LoginTarget {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LocalService<'a> {
     Commands(&'a str),
-    Folder(&'a str),
+    Folder { name: &'a Name, resource: &'a Name },
 }
 
 impl ResourceKind {
@@ -135,6 +135,12 @@ impl ResourceType {
             Self::Login(protocol) => Some(Protocol::Login(protocol)),
             Self::Http | Self::Folder | Self::Commands => Some(Protocol::Http),
         }
+    }
+
+    /// The load balancing policy of a resource that names none. Each agent's mount has its own cache, so requests to
+    /// a folder stay with one agent.
+    pub fn default_policy(self) -> Policy {
+        if self == Self::Folder { Policy::ActiveStandby } else { Policy::default() }
     }
 
     pub const fn has_target(self) -> bool {

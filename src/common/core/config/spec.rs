@@ -210,8 +210,8 @@ impl ResourceSpec {
     /// Treats `self` as a partial update, and fills in the fields that it omits from `current`.
     ///
     /// A settings block replaces the current one as a whole. A new type drops the settings of the old type, and
-    /// the target too if the new type has none. `callers` and `allowed_networks` are replaced together,
-    /// and a new `target` replaces the fallback targets too.
+    /// the target too if the new type has none. A default policy becomes the new type's default. `callers`
+    /// and `allowed_networks` are replaced together, and a new `target` replaces the fallback targets too.
     #[must_use]
     pub fn merged_with(self, current: &Resource) -> Self {
         let old_type = current.resource_type();
@@ -232,7 +232,7 @@ impl ResourceSpec {
             callers: access.callers,
             allowed_networks: access.allowed_networks.clone(),
             target: self.target.clone().or_else(|| old.target.clone().filter(|_| new_type.has_target())),
-            policy: self.policy.or(old.policy),
+            policy: self.policy.or(old.policy.filter(|policy| *policy != old_type.default_policy())),
             health_check: self.health_check.clone().or_else(|| old.health_check.clone()),
             when_down: self.when_down.or(old.when_down),
             proxy_protocol: self.proxy_protocol.or(old.proxy_protocol),

@@ -65,10 +65,15 @@ impl GroupState {
                 record.declared_at = self.revision;
                 self.clear_unselected_health(*member);
             }
-            GroupCommand::Pause { member, .. } if !self.members.contains_key(member) => {
+            GroupCommand::Pause { member, .. } | GroupCommand::ClaimFolder { member, .. }
+                if !self.members.contains_key(member) =>
+            {
                 return Err(ProposalRejection::UnknownMember(*member));
             }
             GroupCommand::Pause { member, notice } => _ = self.pause_notices.insert(*member, notice.clone()),
+            GroupCommand::ClaimFolder { member, folder, identity } => {
+                self.set_folder_claim(*member, folder, *identity)
+            }
             GroupCommand::Leave { member } => self.remove_permanently(*member),
             GroupCommand::Health { changes } => {
                 changes.iter().for_each(|change| self.set_health(change, proposal.at_ms));
@@ -102,6 +107,7 @@ impl GroupState {
         let change = ConfigChange { revision: new.revision(), author, at_ms: update.head.at_ms, diff };
         self.recent_changes.push_back(Arc::new(change));
         self.set_config(Arc::new(new));
+        self.remove_unused_folder_claims();
         Ok(())
     }
 
@@ -118,6 +124,7 @@ impl GroupState {
         self.members.remove(&id);
         self.resource_health.remove(&id);
         self.pause_notices.remove(&id);
+        self.folder_claims.retain(|claim| claim.member != id);
         if self.departed.contains(&id) {
             return;
         }

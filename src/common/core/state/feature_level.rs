@@ -114,6 +114,7 @@ impl GroupCommand {
             Self::Join { .. }
             | Self::Declare { .. }
             | Self::Pause { .. }
+            | Self::ClaimFolder { .. }
             | Self::Leave { .. }
             | Self::Health { .. } => FeatureLevel::OLDEST,
         }

@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{FeatureLevel, HealthState, Revision};
+use super::{FeatureLevel, FolderIdentity, HealthState, Revision};
 use crate::{
     config::AgentAttributes,
     id::{AgentId, Name},
@@ -39,6 +39,8 @@ pub enum GroupCommand {
     Declare { member: AgentId, attributes: AgentAttributes },
     /// Replaces what a member has published about the site's pauses.
     Pause { member: AgentId, notice: PauseNotice },
+    /// Publishes which directory a member serves as `folder`. `None` withdraws the claim.
+    ClaimFolder { member: AgentId, folder: Name, identity: Option<FolderIdentity> },
     /// Permanently removes an agent, whether or not it is a member. This is idempotent.
     Leave { member: AgentId },
     /// A batch of health changes.

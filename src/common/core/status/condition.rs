@@ -262,6 +262,12 @@ condition_kinds! {
             "warren resources test {resource} --group {group}";
         ServiceMissing: Critical "service_missing", "folder or command is unavailable",
             "declare it in each agent's config file, and check that its path exists";
+        WrongFolder: Critical "wrong_folder", "folder is not mounted, or was replaced",
+            "mount the share; if it was replaced on purpose, accept the new directory on each agent's host",
+            "warren agent accept-folder FOLDER";
+        FoldersDiffer: Warning "folders_differ", "some agents do not serve the folder, because they have another directory",
+            "mount the same share on the agents that are named, or select only the agents that have it",
+            "warren resources test {resource} --group {group}";
         TargetDown: Critical "target_down", "target is unreachable",
             "start the target, or check its address and the firewall between it and the agents",
             "warren resources test {resource} --group {group}";

@@ -49,7 +49,7 @@ export function initialValues(resource) {
     callers: resource.callers,
     allowed_networks: resource.allowed_networks?.join(', '),
     listen: resource.listen,
-    policy: resource.policy ?? 'p2c',
+    policy: resource.policy ?? (resource.type === 'folder' ? 'active_standby' : 'p2c'),
     agent_names: resource.agents?.names.join(', '),
     agent_labels: resource.agents?.labels.join(', '),
     health_check_off: Boolean(resource.health_check?.disabled),

@@ -431,6 +431,10 @@ fn evaluate_resources(
             HealthCheckMode::Off => view.resource_status(**id, name) != HealthState::Up,
             _ => down_by_resource.get(name).is_some_and(|down| down.contains(*id)),
         };
+        conditions.set(
+            ConditionKind::FoldersDiffer,
+            describe_wrong_folders(view, seen, name, &selected).as_deref(),
+        );
         match selected.len() - selected.iter().filter(is_down).count() {
             // The group's own condition covers every resource.
             _ if serving.is_empty() => {}
@@ -459,6 +463,24 @@ fn evaluate_resources(
         }
     }
     result
+}
+
+/// Names the agents among `selected` that report the wrong directory for a folder, unless none or all of them do.
+fn describe_wrong_folders(
+    view: &RoutingTable,
+    seen: Option<&ObservedAgents>,
+    resource: &Name,
+    selected: &[AgentId],
+) -> Option<String> {
+    let mut names = Vec::new();
+    for id in selected {
+        let own = seen.and_then(|seen| seen.get(id)?.snapshot.as_deref());
+        let code = own.and_then(|own| own.self_report.resource_conditions.get(resource.as_str()));
+        if code.is_some_and(|code| code == ConditionKind::WrongFolder.code()) {
+            names.extend(view.members.get(id).map(|member| member.name.as_str()));
+        }
+    }
+    (!names.is_empty() && names.len() < selected.len()).then(|| names.join(", "))
 }
 
 /// Names the agents that a resource selects, none of which is serving, and says why.

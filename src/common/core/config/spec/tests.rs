@@ -134,6 +134,8 @@ fn update_changes_only_the_given_fields() {
         (&database, "{type: tcp}", "{target: 'a:1', policy: sticky}"),
         (&database, "{type: http}", "{type: http, target: 'a:1', policy: sticky}"),
         (&database, "{folder: {name: f}}", "{folder: f, policy: sticky}"),
+        ("{target: 'a:1'}", "{folder: {name: f}}", "{folder: f, policy: active_standby}"),
+        ("{folder: f, policy: p2c}", "{}", "{folder: f, policy: p2c}"),
         ("{folder: f}", "{type: tcp, target: 'a:1'}", "{target: 'a:1'}"),
         ("{target: 'a:1', http: {host: b}}", "{http: {}}", "{type: http, target: 'a:1'}"),
         (restricted, "{policy: p2c}", restricted),

@@ -146,9 +146,10 @@ impl SpecValidator {
         let resume_timeout = spec.resume_timeout.and_then(|text| self.validate_resume_timeout(&text));
         let bandwidth =
             spec.bandwidth.and_then(|text| self.check("bandwidth", text.parse::<BandwidthLimit>()));
+        let kind = kind?;
         Some(Resource {
-            kind: kind?,
-            policy: spec.policy.unwrap_or_default(),
+            policy: spec.policy.unwrap_or_else(|| kind.resource_type().default_policy()),
+            kind,
             description: spec.description.unwrap_or_default(),
             probe: probe?,
             when_down: spec.when_down.unwrap_or_default(),

@@ -1,6 +1,6 @@
 //! Warnings about agent selections that are valid but probably not intended.
 
-use warren_core::config::{AgentRef, Resource};
+use warren_core::config::{AgentRef, Resource, ResourceKind};
 use warren_proxy::registry::RoutingTable;
 
 /// Returns the warnings for a resource that selects `selected` agents, of which `healthy` can serve it.
@@ -30,8 +30,9 @@ pub(super) fn agent_selection_warnings(
              target's host"
         ));
     }
-    // An agent that does not define the folder or command set is unhealthy and gets no sessions.
-    if resource.target().is_none() && healthy > 1 {
+    // An agent that does not define the command set is unhealthy and gets no sessions. Agents compare folders
+    // themselves.
+    if matches!(resource.kind, ResourceKind::Commands(_)) && healthy > 1 {
         warnings.push(format!(
             "{healthy} agents each serve their own {}; unless they share the same data, select one of them",
             resource.kind
