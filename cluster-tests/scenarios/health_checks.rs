@@ -1,6 +1,7 @@
-//! Health checks do no harm to small devices, and need no quorum.
+//! Health checks test the application, do no harm to small devices, and need no quorum.
 
 use std::{
+    fs,
     io::{self, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     sync::mpsc,
@@ -9,7 +10,9 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use warren_testkit::{GROUP, Site, assert_holds, caller, eventually, target, uninterrupted};
+use warren_testkit::{GROUP, Site, assert_holds, caller, eventually, http_app, target, uninterrupted};
+
+use crate::logins_mysql::{self, MysqlFixture};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -120,7 +123,68 @@ fn device_port_gets_a_warning_unless_checks_are_off() {
     assert!(warns(&["resources", "create", "plc", "--target", "127.0.37.3:502"]));
     assert!(warns(&["resources", "update", "plc", "--target", "127.0.37.3:44818"]));
     let file = site.path("config.json");
-    std::fs::write(&file, site.run_json(&["config", "get", "--group", GROUP])["config"].to_string()).unwrap();
+    fs::write(&file, site.run_json(&["config", "get", "--group", GROUP])["config"].to_string()).unwrap();
     assert!(warns(&["config", "set", "--file", file.to_str().unwrap()]));
     assert!(!warns(&["resources", "update", "plc", "--health-check", "off"]));
+}
+
+/// Returns the result and the message of the first agent's check.
+fn test_resource(site: &Site, name: &str) -> String {
+    let output = site.run(&["resources", "test", name]);
+    let results: Value = serde_json::from_str(&output.stdout).unwrap();
+    format!("{}: {}", results[0]["result"].as_str().unwrap(), results[0]["message"].as_str().unwrap())
+}
+
+#[test]
+fn application_checks_judge_the_response_within_the_sites_policies() {
+    let mut site = Site::builder().start();
+    let web = http_app::mirror();
+    let echo = target::echo();
+    let private = target::greeter("private");
+    let denied = target::echo();
+    let token = site.path("token");
+    fs::write(&token, "site-token").unwrap();
+    let secret = format!("source: 'file:{}', for: '{web}', min_tls: none, paths: [/api]", token.display());
+    let config = site.path("agent.yaml");
+    fs::write(&config, format!("egress: {{deny: ['{denied}']}}\nsecrets: {{api: {{{secret}}}}}\n")).unwrap();
+    site.add_agent("agent-1", &["--config", config.to_str().unwrap()]);
+    site.wait_for_members(1);
+
+    let http = ["--http", "on"];
+    let bearer = ["--http", "bearer=secret:api"];
+    let cases: [(_, &[&str], _, _); 10] = [
+        (web, &http, "path=/locked", "responded with status 401, expected 200-399"),
+        (web, &http, "path=/large", "ok: "),
+        (web, &[], "path=/locked,status=401", "ok: "),
+        (web, &bearer, "path=/api", "ok: "),
+        (web, &bearer, "path=/admin", "secret_not_allowed: "),
+        (private, &[], "path=/", "did not send a valid HTTP/1.1 response"),
+        (private, &[], "expect=public", "did not send the expected response"),
+        (echo, &[], r"send=PING\r\n,expect=G\r", "ok: "),
+        (denied, &[], "send=a,expect=a", "denied by the agent's egress policy"),
+        (denied, &http, "path=/", "denied by the agent's egress policy"),
+    ];
+    for (index, (target, flags, check, expected)) in cases.into_iter().enumerate() {
+        let name = format!("r{index}");
+        site.create_resource_with(&name, target, &[flags, &["--health-check", check]].concat());
+        let result = test_resource(&site, &name);
+        assert!(result.contains(expected) && !result.contains("private"), "{check}: {result}");
+    }
+    eventually("the failing check is a condition", TIMEOUT, || {
+        (resource(&site)["conditions"][0]["code"] == "health_check_failed").then_some(())
+    });
+}
+
+#[test]
+#[ignore = "needs MariaDB"]
+fn writable_check_follows_mysql_read_only_mode() {
+    let MysqlFixture { site, database, .. } = &MysqlFixture::new(&[logins_mysql::PASSWORD]);
+    site.run_json(&["resources", "update", "shop", "--health-check", "1s,writable"]);
+    assert_eq!(test_resource(site, "shop"), "ok: ");
+    database.sql("SET GLOBAL read_only = ON");
+    eventually("the server is read-only", TIMEOUT, || {
+        (resource(site)["conditions"][0]["code"] == "target_not_writable").then_some(())
+    });
+    database.sql("SET GLOBAL read_only = OFF");
+    eventually("the server is writable", TIMEOUT, || (resource(site)["healthy_agents"] == 1).then_some(()));
 }

@@ -88,7 +88,8 @@ pub trait Backend: Debug + Send + Sync {
     /// # Errors
     ///
     /// Fails like [`Self::log_in`]. A server error that concerns neither the password nor the account counts
-    /// as healthy.
+    /// as healthy. If the agent [requires a writable server](BackendContext::requires_writable), every error
+    /// counts, and a read-only server is [`LoginError::NotWritable`].
     async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError>;
 }
 
@@ -99,6 +100,9 @@ pub trait BackendContext: Send + Sync {
     fn is_read_only(&self) -> bool {
         false
     }
+
+    /// Returns whether the resource's health check requires a server that accepts writes.
+    fn requires_writable(&self) -> bool;
 
     /// Returns the resource's settings, with the most recently connected server as the target.
     fn resource(&self) -> &LoginTarget;

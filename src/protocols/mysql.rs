@@ -26,6 +26,7 @@ mod kill_scanner;
 mod packet;
 #[cfg(test)]
 mod tests;
+mod writable;
 
 pub(crate) use backend::MysqlBackend;
 pub use backend::{log_in, read_greeting};

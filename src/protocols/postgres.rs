@@ -23,6 +23,7 @@ mod startup;
 mod startup_response;
 #[cfg(test)]
 mod tests;
+mod writable;
 
 pub(crate) use backend::PostgresBackend;
 pub use backend::log_in;

@@ -119,6 +119,9 @@ pub enum LoginError {
     InvalidServerSignature(io::Error),
     #[error("unexpected response from the server; check the resource's type and target port")]
     Protocol,
+    /// The server has accepted the account, but is a standby or in read-only mode.
+    #[error("the server does not accept writes")]
+    NotWritable,
     /// Any other reason, such as an error from an OAuth token endpoint.
     #[error("{0}")]
     Other(String),

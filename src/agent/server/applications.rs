@@ -25,6 +25,7 @@ use crate::{
 
 mod connection;
 mod credentials;
+mod health_check;
 mod ntlm;
 mod oauth;
 mod pool;
@@ -35,6 +36,7 @@ mod session_proxy;
 
 use connection::{TcpPeer, TlsInfo, UpstreamConnection};
 use credentials::ResourceSecrets;
+pub(crate) use health_check::check_plain_http;
 use oauth::AccessTokenCache;
 use pool::{ConnectionKey, ConnectionPool};
 use response_counters::ResponseCounters;

@@ -23,6 +23,7 @@
 
 mod advertise_address;
 mod agent;
+mod application_check;
 mod applications;
 mod audit_log;
 mod bandwidth;

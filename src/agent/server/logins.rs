@@ -8,7 +8,8 @@ use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::{net::TcpStream, time::timeout};
 use warren_core::{
-    config::LoginTarget, id::Name, message_formatting, status::ConditionKind, target_health::CheckResult,
+    config::LoginTarget, destination::Target, id::Name, message_formatting, status::ConditionKind,
+    target_health::CheckResult,
 };
 use warren_net::tls::ClientCertificateError;
 use warren_protocols::{
@@ -20,7 +21,7 @@ use warren_protocols::{
 use warren_secrets::{SecretError, SecretStore};
 use warren_tunnel::{OpenResult, SessionStream};
 
-use crate::targets::{DialFailure, ProxySource, TargetDialer};
+use crate::targets::{CheckFailure, DialFailure, ProxySource, TargetDialer};
 
 mod greeting_cache;
 mod password_history;
@@ -45,6 +46,8 @@ pub(crate) struct LoginCaller {
     pub(crate) name: String,
     /// Set if the target expects a PROXY protocol header.
     pub(crate) proxy_source: Option<ProxySource>,
+    /// Whether the server must accept writes.
+    pub(crate) requires_writable: bool,
 }
 
 /// A login that has progressed far enough for the agent to accept its session.
@@ -78,6 +81,8 @@ pub(crate) enum LoginFailure {
     InvalidPreface(String),
     #[error("login to {target} timed out after {}", message_formatting::display_duration(*after))]
     Timeout { target: String, after: Duration },
+    #[error("{target} {source}")]
+    Check { target: Target, source: CheckFailure },
     /// `cause` is the failure that stands for all of them.
     #[error("all targets failed: {summary}")]
     AllTargets { cause: Box<Self>, summary: String },
@@ -93,7 +98,7 @@ impl LoginFailure {
                 OpenResult::LoginFailed
             }
             Self::NotAllowed(_) => OpenResult::SecretNotAllowed,
-            Self::NotAvailable(_) | Self::WrongFolder(_) => OpenResult::Refused,
+            Self::NotAvailable(_) | Self::WrongFolder(_) | Self::Check { .. } => OpenResult::Refused,
             Self::InvalidPreface(_) => OpenResult::Internal,
             Self::Timeout { .. } => OpenResult::Timeout,
         }
@@ -112,6 +117,8 @@ impl LoginFailure {
             Self::NotAllowed(_) => ConditionKind::SecretNotAllowed,
             Self::NotAvailable(_) => ConditionKind::ServiceMissing,
             Self::WrongFolder(_) => ConditionKind::WrongFolder,
+            Self::Check { source: CheckFailure::NotWritable, .. } => ConditionKind::TargetNotWritable,
+            Self::Check { .. } => ConditionKind::HealthCheckFailed,
             Self::Rejected { .. } | Self::Login { .. } | Self::InvalidPreface(_) => {
                 ConditionKind::LoginFailed
             }
@@ -166,14 +173,14 @@ impl LoginClient {
         log_in_with_password_retry(socket, Operation::LogIn { preface }, context, time_limit).await
     }
 
-    /// Checks that the site's account can log in.
+    /// Checks that the site's account can log in, and that the server accepts writes if `caller` requires it.
     pub(crate) async fn probe(
         &self,
         resource: &LoginTarget,
-        proxy_source: Option<ProxySource>,
+        caller: LoginCaller,
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
-        let caller = LoginCaller { name: String::new(), proxy_source };
+        let requires_writable = caller.requires_writable;
         let context = LoginContext::new(self, resource, caller, time_limit);
         context.precheck_password().await?;
         let socket = context.dial(&resource.target).await?;
@@ -182,6 +189,10 @@ impl LoginClient {
             Err(error) if error.cause != ErrorCause::Other => {
                 Err(login.context.login_rejected_failure(error))
             }
+            Err(error) if requires_writable => Err(LoginFailure::Login {
+                target: resource.target.to_string(),
+                source: LoginError::Server(error),
+            }),
             // A server that is full or lacks the database is still up.
             _ => Ok(()),
         }

@@ -425,7 +425,8 @@ impl SessionHandler {
         };
         let remaining = time_limit.saturating_sub(elapsed);
         let proxy_source = one.proxy_protocol.then(|| ProxySource::Caller(request.open.caller.clone()));
-        let caller = LoginCaller { name: request.open.caller_name.clone(), proxy_source };
+        let caller =
+            LoginCaller { name: request.open.caller_name.clone(), proxy_source, requires_writable: false };
         let login = self.0.logins.log_in(socket, target, bytes, caller, remaining).await?;
         Ok(OpenedBackend { backend: SessionBackend::Login(Box::new(login)), grant })
     }

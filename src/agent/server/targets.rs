@@ -42,7 +42,7 @@ mod source_address;
 
 pub(crate) use egress_policy::EgressPolicy;
 pub(crate) use failed_targets::FailedTargets;
-pub(crate) use failure::{DialFailure, RuleSet};
+pub(crate) use failure::{CheckFailure, DialFailure, RuleSet};
 pub(crate) use open_connections::{BusyTargets, OpenConnections, RemoteReports};
 pub(crate) use proxy_protocol::ProxySource;
 pub(crate) use resolve::CanonicalResolver;

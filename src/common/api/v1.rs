@@ -3531,8 +3531,9 @@ pub struct CommandsSettings {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
 }
-/// How often agents check that the target is reachable.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+/// How and how often agents check the target. By default, it only has to accept a connection, or a login if the resource has
+/// one. To require more, set one of `path`, `expect` and `writable`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HealthCheck {
     /// Turn off health checks. Health is then based on the outcome of sessions.
     #[prost(bool, optional, tag = "1")]
@@ -3540,6 +3541,21 @@ pub struct HealthCheck {
     /// The time between checks, in whole seconds from 1 second to 1 day. Defaults to the interval in each agent's config file.
     #[prost(message, optional, tag = "2")]
     pub interval: ::core::option::Option<::prost_types::Duration>,
+    /// The path to request with `GET`, such as `/healthz`. For types `http` and `tcp`. The request carries no credentials.
+    #[prost(string, optional, tag = "3")]
+    pub path: ::core::option::Option<::prost::alloc::string::String>,
+    /// The status that the response to `path` must have, such as `200` or `200-299`. Defaults to `200-399`.
+    #[prost(string, optional, tag = "4")]
+    pub status: ::core::option::Option<::prost::alloc::string::String>,
+    /// What to send before waiting for `expect`, up to 512 bytes. It can contain the escapes `\r`, `\n`, `\t`, `\\` and `\xNN`.
+    #[prost(string, optional, tag = "5")]
+    pub send: ::core::option::Option<::prost::alloc::string::String>,
+    /// What the first 16 KiB of the response must contain, written like `send`. For type `tcp`.
+    #[prost(string, optional, tag = "6")]
+    pub expect: ::core::option::Option<::prost::alloc::string::String>,
+    /// Require that the server accepts writes. For types `postgres` and `mysql`.
+    #[prost(bool, optional, tag = "7")]
+    pub writable: ::core::option::Option<bool>,
 }
 /// The agents that serve a resource. An agent must match every field that is set.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

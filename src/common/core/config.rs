@@ -19,6 +19,7 @@ use crate::{
 };
 
 mod agent_selector;
+mod application_check;
 mod document;
 mod flag_syntax;
 mod health_options;
@@ -34,6 +35,9 @@ pub mod spec;
 pub use agent_selector::{
     AgentAttributes, AgentLabel, AgentLabelError, AgentRef, AgentSelector, MAX_LABELS, MAX_SELECTED_AGENTS,
     QuickStartDeclaration,
+};
+pub use application_check::{
+    ApplicationCheck, ApplicationCheckError, CheckBytes, CheckPath, HttpCheck, SendExpectCheck, StatusRange,
 };
 pub use document::{GroupDocument, ListenAddress, ListenError};
 pub use flag_syntax::SettingsError;
@@ -80,6 +84,8 @@ pub struct Resource {
     pub policy: Policy,
     pub description: String,
     pub probe: HealthCheckMode,
+    /// What health checks require of a target. With `None`, it only has to accept a connection or a login.
+    pub application_check: Option<ApplicationCheck>,
     pub when_down: WhenDown,
     /// Whether agents send the caller's address in a PROXY protocol v2 header, which the target must expect.
     pub proxy_protocol: bool,
@@ -170,6 +176,7 @@ impl Resource {
             policy: Policy::default(),
             description: String::new(),
             probe: HealthCheckMode::default(),
+            application_check: None,
             when_down: WhenDown::default(),
             proxy_protocol: false,
             callers: SourceAcl::default(),

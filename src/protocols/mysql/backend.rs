@@ -16,6 +16,7 @@ use warren_tunnel::SessionStream;
 use super::{
     CACHING_SHA2_PLUGIN, CLEAR_PASSWORD_PLUGIN, CONNECT_PREFACE, ED25519_PLUGIN, Greeting, HandshakeResponse,
     MAX_PAYLOAD_LEN, NATIVE_PASSWORD_PLUGIN, auth, capability, change_user_filter::ChangeUserFilter, packet,
+    writable::check_writable,
 };
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome, PendingLogin, TlsSettings},
@@ -68,7 +69,10 @@ impl Backend for MysqlBackend {
 
     async fn probe(&self, socket: TcpStream, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
         let connection = GreetedConnection::new(socket, agent).await?;
-        connection.log_in_and_quit(agent).await
+        let (mut stream, _) = connection.authenticate(HandshakeResponse::for_probe(), "", agent).await?;
+        let result = if agent.requires_writable() { check_writable(&mut stream).await } else { Ok(()) };
+        quit(stream).await;
+        result
     }
 }
 
@@ -151,14 +155,18 @@ impl GreetedConnection {
     }
 
     async fn log_in_and_quit(self, agent: &mut dyn BackendContext) -> Result<(), LoginError> {
-        const COM_QUIT: u8 = 1;
-        let (mut stream, _) = self.authenticate(HandshakeResponse::for_probe(), "", agent).await?;
-        let _ = send_packet(&mut stream, 0, &[COM_QUIT]).await;
-        let _ = stream.shutdown().await;
-        // The server's connection slot is free only after it has closed the connection.
-        let _ = timeout(CLOSE_TIMEOUT, stream.read(&mut [0])).await;
+        let (stream, _) = self.authenticate(HandshakeResponse::for_probe(), "", agent).await?;
+        quit(stream).await;
         Ok(())
     }
+}
+
+async fn quit(mut stream: TargetStream) {
+    const COM_QUIT: u8 = 1;
+    let _ = send_packet(&mut stream, 0, &[COM_QUIT]).await;
+    let _ = stream.shutdown().await;
+    // The server's connection slot is free only after it has closed the connection.
+    let _ = timeout(CLOSE_TIMEOUT, stream.read(&mut [0])).await;
 }
 
 /// Reads the server's greeting.

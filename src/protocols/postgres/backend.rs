@@ -15,7 +15,7 @@ use tokio::{
 use warren_core::{config::TargetTls, secret_policy::AuthMethod};
 use warren_net::tls;
 
-use super::{ALPN, FirstPacket, Startup, StartupError, TERMINATE, message};
+use super::{ALPN, FirstPacket, Startup, StartupError, TERMINATE, message, writable};
 use crate::{
     backend::{Backend, BackendContext, LoginOutcome},
     site_account::{Account, ErrorCause, LoginError, Password, ServerError, ServerRequirements},
@@ -87,11 +87,29 @@ impl Backend for PostgresBackend {
         let mut startup = Startup::new("warren");
         startup.set("application_name", "warren-probe");
         let (mut stream, _) = start_session(socket, startup, agent).await?;
-        // The server logs connections that close without `Terminate`.
-        let _ = stream.write_all(&TERMINATE).await;
-        let _ = stream.shutdown().await;
-        Ok(())
+        let result = if agent.requires_writable() { check_writable(&mut stream).await } else { Ok(()) };
+        terminate(stream).await;
+        result
     }
+}
+
+/// Completes the start-up phase, and fails unless the server accepts writes.
+async fn check_writable(stream: &mut TargetStream) -> Result<(), LoginError> {
+    if let Some(error) = writable::read_response(stream).await?.error {
+        // The password has been accepted, and the server's text could quote it.
+        let code = message::error_field(&error, b'C');
+        return Err(LoginError::Other(format!("the server refused the session ({code:.5})")));
+    }
+    if writable::query_boolean(stream, writable::IS_READ_ONLY).await? {
+        return Err(LoginError::NotWritable);
+    }
+    Ok(())
+}
+
+/// Ends a session. The server logs connections that close without `Terminate`.
+async fn terminate(mut stream: TargetStream) {
+    let _ = stream.write_all(&TERMINATE).await;
+    let _ = stream.shutdown().await;
 }
 
 async fn start_session(

@@ -5,8 +5,8 @@ use warren_api::{convert::ResourceMessage, v1};
 use warren_core::{
     bandwidth::BandwidthLimit,
     config::{
-        AgentLabel, AgentRef, HealthCheckMode, HttpConfig, Policy, ResourceType, SourceAcl, WhenDown,
-        spec::{AgentsSpec, ResourceSpec},
+        AgentLabel, AgentRef, HttpConfig, Policy, ResourceType, SourceAcl, WhenDown,
+        spec::{AgentsSpec, HealthCheckSpec, ResourceSpec},
     },
     destination::Target,
     id::Name,
@@ -200,9 +200,11 @@ struct ResourceFlags {
     /// With 0s, the session is reset on both sides, and data that was in flight is not delivered late.
     #[arg(long, value_name = "DURATION")]
     resume_timeout: Option<String>,
-    /// Health check interval, such as 30s; `off` disables health checks, and `default` uses each agent's own setting
-    #[arg(long, value_name = "INTERVAL")]
-    health_check: Option<HealthCheckMode>,
+    /// Health check: `off`, `default`, or an interval and what to check, such as 30s or 5s,path=/healthz
+    ///
+    /// For HTTP, set path=PATH and optionally status=200-299. For other TCP services, set expect=TEXT and optionally send=TEXT, with the escapes \r, \n, \t, \\ and \xNN. For PostgreSQL and MySQL, `writable` requires a server that accepts writes. The value replaces all earlier health check settings.
+    #[arg(long, value_name = "SETTINGS")]
+    health_check: Option<HealthCheckSpec>,
     /// What to do with new TCP connections while no agent can reach the target: refuse (the default) or accept
     #[arg(long, value_name = "ACTION")]
     when_down: Option<WhenDown>,
@@ -239,7 +241,7 @@ impl ResourceFlags {
             folder: self.folder.as_ref().map(Into::into),
             commands: self.commands.as_ref().map(Into::into),
             policy: self.policy,
-            health_check: self.health_check.map(Into::into),
+            health_check: self.health_check.clone(),
             when_down: self.when_down,
             proxy_protocol: self.proxy_protocol,
             description: self.description.clone(),
@@ -286,7 +288,7 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
             };
             let request = request.with_spec(spec);
             let note = port_hint::hint_for_target(request.target.as_str());
-            show_resource(with_deadline(resources.create(request)).await?, format)?;
+            show_resource(Box::pin(with_deadline(resources.create(request))).await?, format)?;
             note.into_iter().for_each(print_stderr);
             Ok(())
         }
@@ -351,7 +353,7 @@ pub(crate) async fn run(command: ApiCommand<ResourcesCommand>, format: OutputFor
                 expected_revision: args.expect_revision,
                 ..Default::default()
             };
-            show_resource(with_deadline(resources.update(request.with_spec(spec))).await?, format)
+            show_resource(Box::pin(with_deadline(resources.update(request.with_spec(spec)))).await?, format)
         }
         ResourcesCommand::Delete { name, group, expect_revision, force } => {
             let group = resolve_group(&api, group, &name).await?;

@@ -148,6 +148,20 @@ fn describe_agents(spec: &AgentsSpec) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
+fn describe_health_check(spec: &HealthCheckSpec) -> String {
+    let parts = [
+        spec.disabled.then(|| "off".to_owned()),
+        spec.interval.map(|interval| format!("every {}", String::from(interval))),
+        spec.path.as_ref().map(|path| format!("GET {path}")),
+        spec.status.as_ref().map(|status| format!("expect status {status}")),
+        spec.send.as_ref().map(|send| format!("send `{send}`")),
+        spec.expect.as_ref().map(|expect| format!("expect `{expect}`")),
+        spec.writable.then(|| "must be writable".to_owned()),
+    ];
+    let parts: Vec<_> = parts.into_iter().flatten().collect();
+    if parts.is_empty() { "default".to_owned() } else { parts.join(", ") }
+}
+
 fn describe_secret(spec: &Option<SecretSpec>) -> String {
     or_empty(&spec.as_ref().map(|spec| format!("from secret {}", spec.secret)))
 }
@@ -242,16 +256,7 @@ impl View for ResourceDetails {
             pending => page.field("healthy agents", format!("{healthy} ({pending} pending)")),
         }
         self.problems.iter().for_each(|problem| page.field("unreachable from", problem));
-        page.field(
-            "health check",
-            match spec.health_check {
-                Some(HealthCheckSpec { disabled: true, .. }) => "off".to_owned(),
-                Some(HealthCheckSpec { interval: Some(interval), .. }) => {
-                    format!("every {}", String::from(interval))
-                }
-                _ => "default".to_owned(),
-            },
-        );
+        page.field("health check", describe_health_check(&spec.health_check.clone().unwrap_or_default()));
         // The other types answer with an error in their own protocol.
         if is_tcp {
             page.field("when down", format!("{} connections", spec.when_down.unwrap_or(WhenDown::Refuse)));

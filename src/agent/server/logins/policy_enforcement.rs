@@ -25,7 +25,7 @@ use super::{
     LoginCaller, LoginClient, LoginFailure,
     password_history::{AccountKey, LoginScope, PasswordChoice, PasswordStatus, RETRY_DELAY},
 };
-use crate::metrics;
+use crate::{metrics, targets::CheckFailure};
 
 /// Maximum number of rejected passwords after which a login continues: a new one, and then the previous one.
 const MAX_RETRIES: u32 = 2;
@@ -119,6 +119,10 @@ impl LoginContext {
             LoginError::Server(error) if error.cause == ErrorCause::Password => self.record_rejected(error),
             LoginError::Server(error) => return Ok(Err(error)),
             LoginError::NotAllowed(refusal) => refusal.into(),
+            LoginError::NotWritable => {
+                self.record_accepted();
+                LoginFailure::Check { target: self.current.target.clone(), source: CheckFailure::NotWritable }
+            }
             LoginError::InvalidPreface(reason) => LoginFailure::InvalidPreface(reason),
             LoginError::Timeout(after) => LoginFailure::Timeout { target, after },
             LoginError::Context(error) => match error.downcast::<LoginFailure>() {
@@ -299,6 +303,10 @@ impl BackendContext for LoginContext {
 
     fn is_read_only(&self) -> bool {
         self.password.as_ref().is_none_or(|choice| choice.password.limits().read_only)
+    }
+
+    fn requires_writable(&self) -> bool {
+        self.caller.requires_writable
     }
 
     fn record_greeting(&self, greeting: Bytes) {

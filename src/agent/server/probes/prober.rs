@@ -17,9 +17,10 @@ use warren_core::{
 
 use super::scheduler::HealthResults;
 use crate::{
+    application_check::ApplicationChecker,
     applications::ApplicationClient,
     config::ReloadableConfig,
-    logins::{LoginClient, LoginFailure},
+    logins::{LoginCaller, LoginClient, LoginFailure},
     target_failover::{FailoverPurpose, TargetFailover},
     targets::{DialFailure, ProxySource, TargetDialer},
 };
@@ -58,22 +59,43 @@ impl Prober {
         resource: Cow<'_, Resource>,
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
-        let service = match &resource.kind {
-            ResourceKind::Tcp(target) => return Ok(self.probe_tcp(name, target, time_limit).await?),
+        let check = || Box::pin(self.run_check(name, &resource, time_limit));
+        match &resource.kind {
+            ResourceKind::Tcp(target) => self.probe_tcp(name, target, time_limit, check).await,
             ResourceKind::Login(database) => {
-                let source = resource.proxy_protocol.then_some(ProxySource::HealthCheck);
-                let check = self.logins.probe(database, source, time_limit);
-                let result = self.probe_protocol(name, &database.target, Box::pin(check)).await;
-                return result.inspect_err(|_| self.logins.greetings.record_failed_check(&database.target));
+                let result = self.probe_protocol(name, &database.target, check()).await;
+                result.inspect_err(|_| self.logins.greetings.record_failed_check(&database.target))
             }
-            ResourceKind::Http(target, http) => {
-                let check = self.applications.probe(target, http, time_limit);
-                return self.probe_protocol(name, target, Box::pin(check)).await;
+            ResourceKind::Http(target, _) => self.probe_protocol(name, target, check()).await,
+            ResourceKind::Folder(_) | ResourceKind::Commands(_) => check().await,
+        }
+    }
+
+    /// Runs the resource's application check, or else the default check of its type.
+    async fn run_check(
+        &self,
+        name: &Name,
+        resource: &Resource,
+        time_limit: Duration,
+    ) -> Result<(), LoginFailure> {
+        let Self { targets, logins, applications, .. } = self;
+        if let Some(check) = &resource.application_check {
+            return ApplicationChecker { targets, logins, applications }
+                .run(resource, check, time_limit)
+                .await;
+        }
+        let service = match &resource.kind {
+            ResourceKind::Tcp(target) => return Ok(targets.probe(target, time_limit).await?),
+            ResourceKind::Login(database) => {
+                let proxy_source = resource.proxy_protocol.then_some(ProxySource::HealthCheck);
+                let caller = LoginCaller { proxy_source, ..LoginCaller::default() };
+                return logins.probe(database, caller, time_limit).await;
             }
+            ResourceKind::Http(target, http) => return applications.probe(target, http, time_limit).await,
             ResourceKind::Folder(folder) => LocalService::Folder { name: folder, resource: name },
             ResourceKind::Commands(name) => LocalService::Commands(name.as_str()),
         };
-        Ok(self.applications.services.probe(service, time_limit).await?)
+        Ok(applications.services.probe(service, time_limit).await?)
     }
 
     /// Runs `check`, and counts it as passed if it found no free slot because of the group's own sessions.
@@ -101,7 +123,13 @@ impl Prober {
     }
 
     /// Checks a TCP target, unless a session counts as the check (see [`warren_core::target_usage`]).
-    async fn probe_tcp(&self, name: &Name, target: &Target, time_limit: Duration) -> Result<(), DialFailure> {
+    async fn probe_tcp<F: Future<Output = Result<(), LoginFailure>>>(
+        &self,
+        name: &Name,
+        target: &Target,
+        time_limit: Duration,
+        check: impl Fn() -> F,
+    ) -> Result<(), LoginFailure> {
         let connections = &self.targets.connections;
         let was_healthy =
             self.results.borrow().health.get(name).is_none_or(|(status, _)| *status == HealthState::Up);
@@ -109,14 +137,14 @@ impl Prober {
         loop {
             let Some(start) = connections.with_usage(name, target, |usage, others| usage.begin_check(others))
             else {
-                return self.targets.check_allowed(target, time_limit).await;
+                return Ok(self.targets.check_allowed(target, time_limit).await?);
             };
-            let failure = match self.targets.probe(target, time_limit).await {
+            let failure = match check().await {
                 Ok(()) => {
                     connections.with_usage(name, target, |usage, _| usage.record_pass(start));
                     return Ok(());
                 }
-                Err(failure) if may_mean_full(&failure) => failure,
+                Err(LoginFailure::Dial(failure)) if may_mean_full(&failure) => failure,
                 Err(failure) => return Err(failure),
             };
             let now = Instant::now();
@@ -125,7 +153,9 @@ impl Prober {
             {
                 FailedCheckMeaning::Occupied => return Ok(()),
                 FailedCheckMeaning::Inconclusive if was_healthy => return Ok(()),
-                _ if retries == 0 || !matches!(failure, DialFailure::Refused { .. }) => return Err(failure),
+                _ if retries == 0 || !matches!(failure, DialFailure::Refused { .. }) => {
+                    return Err(failure.into());
+                }
                 _ => retries -= 1,
             }
             sleep(Duration::from_millis(rand::random_range(RETRY_DELAY_MS))).await;

@@ -7,7 +7,7 @@ use std::{
 
 use tokio::sync::watch;
 use warren_core::{
-    config::{HealthCheckMode, Resource, ResourceKind},
+    config::{ApplicationCheck, HealthCheckMode, Resource, ResourceKind},
     destination::{EgressRules, Target},
     group_view::GroupView,
     id::Name,
@@ -56,6 +56,7 @@ pub(super) struct ProbeScheduler {
 struct ResourceProbeState {
     kind: ResourceKind,
     fallback_targets: Vec<Target>,
+    application_check: Option<ApplicationCheck>,
     /// When one of the resource's sealed secrets last changed, in milliseconds since the Unix epoch.
     secret_updated_ms: Option<u64>,
     probe: HealthCheckMode,
@@ -91,6 +92,7 @@ impl ProbeScheduler {
             Some(resource) => {
                 resource.kind == state.kind
                     && resource.fallback_targets == state.fallback_targets
+                    && resource.application_check == state.application_check
                     && secret_updated_ms(resource, view) == state.secret_updated_ms
             }
             None => {
@@ -103,6 +105,7 @@ impl ProbeScheduler {
             let state = self.resources.entry(name.clone()).or_insert_with(|| ResourceProbeState {
                 kind: resource.kind.clone(),
                 fallback_targets: resource.fallback_targets.clone(),
+                application_check: resource.application_check.clone(),
                 secret_updated_ms: secret_updated_ms(resource, view),
                 probe: HealthCheckMode::AgentDefault,
                 // A restarted agent resumes from the health that it last reported.

@@ -1,9 +1,10 @@
-//! Errors from connecting to a target, and their mapping to session results and health evidence.
+//! Errors from connecting to a target or checking it, and their mapping to session results and health evidence.
 
 use std::{io, net::IpAddr, time::Duration};
 
 use thiserror::Error;
 use warren_core::{
+    config::StatusRange,
     destination::{EgressDenial, Target},
     message_formatting,
     target_health::CheckResult,
@@ -63,6 +64,24 @@ pub(crate) enum DialFailure {
     Unreachable { target: Target, source: io::Error },
     #[error("failed to connect to {target}: {source}")]
     Internal { target: Target, source: io::Error },
+}
+
+/// Why a target that accepts connections has failed its application health check. Gateways show these messages,
+/// so none of them quotes the response.
+#[derive(Debug, Error)]
+pub(crate) enum CheckFailure {
+    #[error("responded with status {status}, expected {expected}")]
+    Status { status: u16, expected: StatusRange },
+    #[error("did not send a valid HTTP/1.1 response")]
+    InvalidHttp,
+    #[error("did not send the expected response")]
+    UnexpectedResponse,
+    #[error("did not send the expected response within {}", message_formatting::display_duration(*.0))]
+    Timeout(Duration),
+    #[error("closed the connection: {0}")]
+    Io(#[from] io::Error),
+    #[error("is a standby or in read-only mode")]
+    NotWritable,
 }
 
 impl DialFailure {

@@ -218,13 +218,26 @@ fn agents(AgentsSpec { names, labels, quick_start }: AgentsSpec) -> v1::AgentSel
 fn read_health_check(check: &v1::HealthCheck) -> HealthCheckSpec {
     // A negative duration becomes zero, which validation rejects.
     let interval = check.interval.map(|interval| Interval(interval.try_into().unwrap_or_default()));
-    HealthCheckSpec { disabled: check.disabled(), interval }
+    HealthCheckSpec {
+        disabled: check.disabled(),
+        interval,
+        path: check.path.clone(),
+        status: check.status.clone(),
+        send: check.send.clone(),
+        expect: check.expect.clone(),
+        writable: check.writable(),
+    }
 }
 
 fn health_check(spec: HealthCheckSpec) -> v1::HealthCheck {
     v1::HealthCheck {
         disabled: spec.disabled.then_some(true),
         interval: spec.interval.map(|Interval(interval)| interval.try_into().unwrap_or_default()),
+        path: spec.path,
+        status: spec.status,
+        send: spec.send,
+        expect: spec.expect,
+        writable: spec.writable.then_some(true),
     }
 }
 
@@ -351,6 +364,9 @@ resources:
     resume_timeout: 0s
     max_sessions: 1
     bandwidth: outbound=5Mbit
+  path: {target: 'a:1', health_check: {path: /healthz, status: 200-204}}
+  expect: {target: 'a:1', health_check: {send: PING, expect: PONG}}
+  writable: {target: 'a:1', postgres: {user: u, password: {secret: p}}, health_check: {writable: true}}
   folder: {folder: invoices}
   commands: {commands: tools}
 ";

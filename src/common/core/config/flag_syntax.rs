@@ -1,4 +1,4 @@
-//! The `key=value,...` syntax of `--http` and the login protocols' flags, such as `--postgres`.
+//! The `key=value,...` syntax of `--http`, `--health-check` and the login protocols' flags, such as `--postgres`.
 //!
 //! Only the command line uses this syntax. It is parsed into the same specs as YAML and the API.
 
@@ -7,12 +7,15 @@ use std::str::FromStr;
 use thiserror::Error;
 
 use super::{
-    DatabaseUse, HttpConfig, LoginConfig, LoginProtocol,
-    spec::{AuthSpec, HttpSpec, LoginSpec, OAuthSpec, SecretSpec, SpecError, TlsMode, TlsSpec},
+    DatabaseUse, HealthCheckMode, HealthCheckModeError, HttpConfig, LoginConfig, LoginProtocol,
+    spec::{
+        AuthSpec, HealthCheckSpec, HttpSpec, LoginSpec, OAuthSpec, SecretSpec, SpecError, TlsMode, TlsSpec,
+    },
 };
 
 const HTTP_KEYS: &str = "tls, host, preserve_host, client_certificate, user, password, ntlm, bearer, header, value, \
                          token_url, client_id, client_secret, scope";
+const HEALTH_CHECK_KEYS: &str = "path, status, send, expect, writable";
 
 /// Why the value of a settings flag is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -29,6 +32,10 @@ pub enum SettingsError {
     Secret(String),
     #[error(transparent)]
     Spec(#[from] SpecError),
+    #[error("{0}, or a check such as path=/healthz, expect=OK or writable")]
+    HealthCheckMode(#[from] HealthCheckModeError),
+    #[error("expected an optional interval and then KEY=VALUE pairs, such as 5s,path=/healthz,status=200")]
+    HealthCheckSyntax,
 }
 
 impl LoginConfig {
@@ -128,6 +135,38 @@ impl FromStr for HttpConfig {
     }
 }
 
+impl FromStr for HealthCheckSpec {
+    type Err = SettingsError;
+
+    /// Parses `off`, `default`, or an interval and settings such as `5s,path=/healthz`. Whether the settings
+    /// are valid depends on the resource's type, so they are validated with the resource.
+    fn from_str(text: &str) -> Result<Self, SettingsError> {
+        let mut segments = text.split(',').peekable();
+        let mut spec = match segments.next_if(|first| !first.contains('=') && *first != "writable") {
+            Some(mode) => Self::from(mode.parse::<HealthCheckMode>()?),
+            None => Self::default(),
+        };
+        let mut seen = Vec::new();
+        for segment in segments {
+            let pair = match segment.split_once('=') {
+                Some(_) => KeyValue::parse(segment)?,
+                None if segment == "writable" => KeyValue { key: segment, value: "on" },
+                None => return Err(SettingsError::HealthCheckSyntax),
+            };
+            pair.reject_duplicate(&mut seen)?;
+            match pair.key {
+                "path" => spec.path = pair.to_text(),
+                "status" => spec.status = pair.to_text(),
+                "send" => spec.send = pair.to_text(),
+                "expect" => spec.expect = pair.to_text(),
+                "writable" => spec.writable = pair.parse_bool()?,
+                _ => return Err(pair.unknown_key_error(HEALTH_CHECK_KEYS)),
+            }
+        }
+        Ok(spec)
+    }
+}
+
 fn oauth_spec_mut(auth: &mut AuthSpec) -> &mut OAuthSpec {
     auth.oauth.get_or_insert_default()
 }
@@ -198,6 +237,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn health_check_flag_takes_an_interval_and_settings() {
+        for (text, expected) in [
+            ("default", json!({})),
+            ("off", json!({ "disabled": true })),
+            ("writable", json!({ "writable": true })),
+            ("5s,path=/?a=b,status=204", json!({ "interval": "5s", "path": "/?a=b", "status": "204" })),
+            (r"send=PING\n,expect=+PONG", json!({ "send": r"PING\n", "expect": "+PONG" })),
+        ] {
+            assert_eq!(json!(text.parse::<HealthCheckSpec>().unwrap()), expected);
+        }
+        for invalid in ["", "0s", "writeable", "path=/,5s", "path=/a,path=/b", "url=/"] {
+            assert!(invalid.parse::<HealthCheckSpec>().is_err(), "{invalid}");
+        }
+    }
 
     #[test]
     fn database_flags_are_parsed_into_typed_settings() {

@@ -55,7 +55,7 @@ impl HealthCheckMode {
 impl FromStr for HealthCheckMode {
     type Err = HealthCheckModeError;
 
-    /// Parses the value of `--health-check`.
+    /// Parses the first part of `--health-check`.
     fn from_str(text: &str) -> Result<Self, HealthCheckModeError> {
         match text {
             "default" => Ok(Self::AgentDefault),

@@ -56,6 +56,7 @@ impl LoginProtocol {
                 flag_help: "PostgreSQL account that agents log in with on behalf of callers, such as \
                             user=app,password=secret:orders-db",
                 feature_level: 5,
+                has_writable_check: true,
                 routes_by_host_name: true,
                 database: DatabaseUse::DefaultsToUser,
                 user_attributes: &[],
@@ -66,6 +67,7 @@ impl LoginProtocol {
                 flag_help: "MySQL or MariaDB account that agents log in with; takes the same settings as \
                             --postgres",
                 feature_level: 5,
+                has_writable_check: true,
                 // The server sends the first packet, before the client could name a host.
                 routes_by_host_name: false,
                 database: DatabaseUse::Optional,
@@ -77,6 +79,7 @@ impl LoginProtocol {
             Self::Sqlserver => ProtocolInfo {
                 flag_help: "SQL Server account that agents log in with; takes the same settings as --postgres",
                 feature_level: 8,
+                has_writable_check: false,
                 routes_by_host_name: true,
                 database: DatabaseUse::Optional,
                 user_attributes: &[],
@@ -87,6 +90,7 @@ impl LoginProtocol {
                 flag_help: "Directory account that agents bind with, such as \
                             user=cn=warren,dc=corp,password=secret:directory",
                 feature_level: 11,
+                has_writable_check: false,
                 routes_by_host_name: true,
                 database: DatabaseUse::Unsupported,
                 // RFC 4514, section 3.
@@ -107,6 +111,8 @@ pub struct ProtocolInfo {
     pub flag_help: &'static str,
     /// The feature level that a group needs to have a resource of this type. Each new protocol adds a level.
     pub feature_level: u32,
+    /// Whether a health check can require that the server accepts writes.
+    pub has_writable_check: bool,
     /// Whether clients can reach a resource at the gateway's main port, by its TLS server name.
     pub routes_by_host_name: bool,
     pub database: DatabaseUse,

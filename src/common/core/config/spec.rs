@@ -7,9 +7,9 @@ use std::{collections::BTreeMap, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AgentSelector, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials, HttpTls, LoginConfig,
-    LoginProtocol, Policy, Resource, ResourceKind, ResourceType, SecretRef, SourceAcl, TargetTls, WhenDown,
-    keyword_enum::keywords,
+    AgentSelector, ApplicationCheck, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials, HttpTls,
+    LoginConfig, LoginProtocol, Policy, Resource, ResourceKind, ResourceType, SecretRef, SourceAcl,
+    TargetTls, WhenDown, keyword_enum::keywords,
 };
 use crate::id::Name;
 
@@ -165,10 +165,15 @@ specs! {
         labels: Vec<String>,
         quick_start: Option<String>,
     }
-    /// How often agents check the target.
+    /// How and how often agents check the target.
     HealthCheckSpec {
         disabled: bool,
         interval: Option<Interval>,
+        path: Option<String>,
+        status: Option<String>,
+        send: Option<String>,
+        expect: Option<String>,
+        writable: bool,
     }
 }
 
@@ -267,7 +272,7 @@ impl From<&Resource> for ResourceSpec {
             resume_timeout: resource.resume_timeout.map(|timeout| Interval(timeout).into()),
             max_sessions: resource.max_sessions.map(u32::from),
             bandwidth: resource.bandwidth.to_optional_string(),
-            health_check: (!resource.probe.is_default()).then(|| resource.probe.into()),
+            health_check: Some(HealthCheckSpec::from(resource)).filter(|check| !is_default(check)),
             when_down: (!resource.when_down.is_refuse()).then_some(resource.when_down),
             proxy_protocol: resource.proxy_protocol.then_some(true),
             description: Some(resource.description.clone()).filter(|text| !text.is_empty()),
@@ -302,9 +307,28 @@ impl From<HealthCheckMode> for HealthCheckSpec {
     fn from(mode: HealthCheckMode) -> Self {
         match mode {
             HealthCheckMode::AgentDefault => Self::default(),
-            HealthCheckMode::Off => Self { disabled: true, interval: None },
-            HealthCheckMode::Interval(period) => Self { disabled: false, interval: Some(Interval(period)) },
+            HealthCheckMode::Off => Self { disabled: true, ..Self::default() },
+            HealthCheckMode::Interval(period) => Self { interval: Some(Interval(period)), ..Self::default() },
         }
+    }
+}
+
+impl From<&Resource> for HealthCheckSpec {
+    fn from(resource: &Resource) -> Self {
+        let mut spec = Self::from(resource.probe);
+        match &resource.application_check {
+            None => {}
+            Some(ApplicationCheck::Http(check)) => {
+                spec.path = Some(check.path.as_str().to_owned());
+                spec.status = (!is_default(&check.status)).then(|| check.status.to_string());
+            }
+            Some(ApplicationCheck::SendExpect(check)) => {
+                spec.send = check.send.as_ref().map(ToString::to_string);
+                spec.expect = Some(check.expect.to_string());
+            }
+            Some(ApplicationCheck::Writable) => spec.writable = true,
+        }
+        spec
     }
 }
 

@@ -20,6 +20,7 @@
 //! | 8 | resources with `sqlserver` |
 //! | 9 | applications with `ntlm` |
 //! | 10 | applications with `client_certificate` |
+//! | 12 | application health checks |
 //!
 //! A new login protocol declares its level in [`LoginProtocol::info`] instead.
 //!
@@ -53,9 +54,10 @@ impl FeatureLevel {
     pub(super) const OAUTH: Self = Self(7);
     pub(super) const NTLM: Self = Self(9);
     pub(super) const CLIENT_CERTIFICATE: Self = Self(10);
+    pub(super) const APPLICATION_CHECKS: Self = Self(12);
     /// The highest feature level that this binary supports, including the levels of the login protocols.
     pub const NEWEST: Self = {
-        let (mut newest, mut index) = (Self::CLIENT_CERTIFICATE.0, 0);
+        let (mut newest, mut index) = (Self::APPLICATION_CHECKS.0, 0);
         while index < LoginProtocol::ALL.len() {
             let level = LoginProtocol::ALL[index].info().feature_level;
             if level > newest {
@@ -125,6 +127,7 @@ impl Setting {
     /// The level that every member must support before this setting may be installed.
     pub fn required_level(&self) -> FeatureLevel {
         let of = |resource: &Resource| match &resource.kind {
+            _ if resource.application_check.is_some() => FeatureLevel::APPLICATION_CHECKS,
             ResourceKind::Http(_, http) if http.client_certificate.is_some() => {
                 FeatureLevel::CLIENT_CERTIFICATE
             }
@@ -198,6 +201,7 @@ mod tests {
         assert_eq!(put("http", json!({ "auth": { "ntlm": ntlm } })), 9);
         let mtls = json!({ "tls": { "mode": "verify" }, "client_certificate": { "secret": "b" } });
         assert_eq!(put("http", mtls), 10);
+        assert_eq!(put("health_check", json!({ "path": "/" })), 12);
     }
 
     #[test]

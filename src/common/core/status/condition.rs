@@ -268,6 +268,12 @@ condition_kinds! {
         FoldersDiffer: Warning "folders_differ", "some agents do not serve the folder, because they have another directory",
             "mount the same share on the agents that are named, or select only the agents that have it",
             "warren resources test {resource} --group {group}";
+        TargetNotWritable: Critical "target_not_writable", "database does not accept writes",
+            "promote a standby, turn off the server's read-only mode, or add the primary to the resource's targets",
+            "warren resources test {resource} --group {group}";
+        HealthCheckFailed: Critical "health_check_failed", "target accepts connections, but fails its health check",
+            "check the application's log, and the resource's health check settings",
+            "warren resources test {resource} --group {group}";
         TargetDown: Critical "target_down", "target is unreachable",
             "start the target, or check its address and the firewall between it and the agents",
             "warren resources test {resource} --group {group}";

@@ -138,8 +138,23 @@ function advancedFields({ type, input, secret }, hasTarget) {
     input('bandwidth', t`Bandwidth limit`, t`For example, 90Mbit`),
     input('health_check_off', t`Turn off health checks`),
     conditional((values) => !values.health_check_off,
-      input('health_check_interval', t`Health check interval in seconds`, '', { type: 'number', min: 1, max: 86_400 })),
+      input('health_check_interval', t`Health check interval in seconds`, '', { type: 'number', min: 1, max: 86_400 }),
+      applicationCheckFields(type, input)),
     hasTarget && input('proxy_protocol', t`Send the client’s address with the PROXY protocol`),
+  ];
+}
+
+function applicationCheckFields(type, input) {
+  return [
+    ['http', 'tcp'].includes(type) && [
+      input('health_check_path', t`HTTP health check path`, t`For example, /healthz`),
+      input('health_check_status', t`Expected status`, t`Defaults to 200-399.`),
+    ],
+    type === 'tcp' && [
+      input('health_check_send', t`Text that health checks send`, t`For services that do not speak HTTP.`),
+      input('health_check_expect', t`Expected response`, t`Text that the response must contain.`),
+    ],
+    ['postgres', 'mysql'].includes(type) && input('health_check_writable', t`Require a server that accepts writes`),
   ];
 }
 

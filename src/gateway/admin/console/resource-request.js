@@ -54,6 +54,11 @@ export function initialValues(resource) {
     agent_labels: resource.agents?.labels.join(', '),
     health_check_off: Boolean(resource.health_check?.disabled),
     health_check_interval: resource.health_check?.interval?.replace('s', ''),
+    health_check_path: resource.health_check?.path,
+    health_check_status: resource.health_check?.status,
+    health_check_send: resource.health_check?.send,
+    health_check_expect: resource.health_check?.expect,
+    health_check_writable: Boolean(resource.health_check?.writable),
     max_sessions: resource.max_sessions?.toString(),
     bandwidth: resource.bandwidth,
     proxy_protocol: Boolean(resource.proxy_protocol),
@@ -86,7 +91,6 @@ function changedFields(values, resource) {
 
 // The API replaces nested objects as a whole, so each starts as a copy that keeps what the form does not show.
 function apiFields(values, resource) {
-  const interval = values.health_check_interval ? { interval: `${values.health_check_interval}s` } : {};
   return {
     display_name: values.display_name,
     description: values.description,
@@ -97,12 +101,24 @@ function apiFields(values, resource) {
     listen: values.listen,
     policy: values.policy,
     agents: { ...resource.agents, names: splitList(values.agent_names), labels: splitList(values.agent_labels) },
-    health_check: values.health_check_off ? { disabled: true } : interval,
+    health_check: values.health_check_off ? { disabled: true } : healthCheck(values),
     max_sessions: Number(values.max_sessions),
     bandwidth: values.bandwidth || 'none',
     proxy_protocol: values.proxy_protocol,
     ...(values.type === 'tcp' ? {} : { [values.type]: { ...resource[values.type], ...typeSettings(values) } }),
   };
+}
+
+function healthCheck(values) {
+  const settings = {
+    interval: values.health_check_interval && `${values.health_check_interval}s`,
+    path: values.health_check_path,
+    status: values.health_check_status,
+    send: values.health_check_send,
+    expect: values.health_check_expect,
+    writable: values.health_check_writable,
+  };
+  return Object.fromEntries(Object.entries(settings).filter(([, value]) => value));
 }
 
 function typeSettings(values) {

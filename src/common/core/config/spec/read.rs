@@ -35,6 +35,11 @@ pub(in crate::config) fn read_spec(fields: &mut SectionReader<'_>) -> ResourceSp
         health_check: read_block(fields, "health_check", |fields| HealthCheckSpec {
             disabled: fields.boolean("disabled").unwrap_or_default(),
             interval: fields.duration("interval").map(Interval),
+            path: fields.string("path"),
+            status: fields.string("status"),
+            send: fields.string("send"),
+            expect: fields.string("expect"),
+            writable: fields.boolean("writable").unwrap_or_default(),
         }),
         when_down: fields.parse("when_down"),
         proxy_protocol: fields.boolean("proxy_protocol"),

@@ -176,3 +176,41 @@ fn a_token_is_required_wherever_site_credentials_or_files_are_exposed() {
         assert_eq!(parse(text).unwrap().requires_token(), expected, "{text}");
     }
 }
+
+#[test]
+fn application_checks_round_trip() {
+    for text in [
+        "{target: 'a:1', health_check: {path: /healthz}}",
+        "{type: http, target: 'a:1', health_check: {interval: 5s, path: '/?a=b', status: 204}}",
+        r#"{target: 'a:1', health_check: {send: "PING\r\n", expect: '\xff+PONG '}}"#,
+        r#"{target: 'a:1', health_check: {send: "\n", expect: 220}}"#,
+        &format!("{{target: 'a:1', mysql: {ACCOUNT}, health_check: {{writable: true}}}}"),
+    ] {
+        let resource = parse(text).unwrap();
+        assert!(resource.application_check.is_some(), "{text}");
+        assert_eq!(parse(&serde_json::to_string(&resource).unwrap()), Ok(resource));
+    }
+}
+
+#[test]
+fn invalid_application_check_is_reported_with_its_field_and_line() {
+    let ldap = format!("ldap: {ACCOUNT}");
+    for (settings, first, second, expected) in [
+        ("type: tcp", "interval: 5s", "path: healthz", "path: expected a percent-encoded path"),
+        ("type: tcp", "path: /", "status: 2xx", "status: expected a status"),
+        ("type: tcp", "interval: 5s", "status: 200", "status: requires `path`"),
+        ("type: tcp", "interval: 5s", "send: PING", "send: requires `expect`"),
+        ("type: tcp", "path: /", "expect: OK", "expect: cannot be combined with `path`"),
+        ("type: tcp", "expect: OK", r"send: a\q", "send: invalid escape"),
+        ("type: tcp", "disabled: true", "path: /", "path: not allowed when health checks are disabled"),
+        ("type: tcp", "interval: 5s", "writable: true", "writable: not supported for type tcp"),
+        ("type: http", "interval: 5s", "expect: OK", "expect: not supported for type http"),
+        (&ldap, "interval: 5s", "writable: true", "writable: not supported for type ldap"),
+    ] {
+        let text =
+            format!("\n    target: a:1\n    {settings}\n    health_check:\n      {first}\n      {second}");
+        let error = parse(&text).unwrap_err();
+        assert!(error.contains(&format!("resources.r.health_check.{expected}")), "{error}");
+        assert!(error.contains("line 7: "), "{error}");
+    }
+}

@@ -11,10 +11,10 @@ use super::{
 use crate::{
     bandwidth::BandwidthLimit,
     config::{
-        AgentSelector, DatabaseUse, HealthCheckMode, HostHeader, HttpConfig, HttpCredentials, HttpTls,
-        LoginConfig, LoginProtocol, LoginTarget, MAX_LABELS, MAX_RESUME_TIMEOUT, MAX_SELECTED_AGENTS,
-        MAX_TARGETS, OAuthConfig, Protocol, Resource, ResourceKind, ResourceType, SecretRef, SourceAcl,
-        TargetTls,
+        AgentSelector, ApplicationCheck, DatabaseUse, HealthCheckMode, HostHeader, HttpCheck, HttpConfig,
+        HttpCredentials, HttpTls, LoginConfig, LoginProtocol, LoginTarget, MAX_LABELS, MAX_RESUME_TIMEOUT,
+        MAX_SELECTED_AGENTS, MAX_TARGETS, OAuthConfig, Protocol, Resource, ResourceKind, ResourceType,
+        SecretRef, SendExpectCheck, SourceAcl, TargetTls,
         http::{parse_header_name, parse_host_name},
         login::{AccountName, parse_sha256_hex},
         source_acl::parse_network,
@@ -137,8 +137,10 @@ impl SpecValidator {
                 ),
             );
         }
-        let probe = self.in_field("health_check", |this| {
-            this.validate_health_check(spec.health_check.unwrap_or_default())
+        let health_check = spec.health_check.unwrap_or_default();
+        let probe = self.in_field("health_check", |this| this.validate_health_check(&health_check));
+        let application_check = self.in_field("health_check", |this| {
+            this.validate_application_check(kind.as_ref()?.resource_type(), health_check)
         });
         let callers = self.validate_callers(spec.callers, &spec.allowed_networks);
         let fallback_targets = self.validate_fallback_targets(kind.as_ref(), &spec.fallback_targets);
@@ -152,6 +154,7 @@ impl SpecValidator {
             kind,
             description: spec.description.unwrap_or_default(),
             probe: probe?,
+            application_check,
             when_down: spec.when_down.unwrap_or_default(),
             proxy_protocol,
             callers: callers?,
@@ -262,7 +265,7 @@ impl SpecValidator {
         })
     }
 
-    fn validate_health_check(&mut self, spec: HealthCheckSpec) -> Option<HealthCheckMode> {
+    fn validate_health_check(&mut self, spec: &HealthCheckSpec) -> Option<HealthCheckMode> {
         match (spec.disabled, spec.interval) {
             (false, None) => Some(HealthCheckMode::AgentDefault),
             (true, None) => Some(HealthCheckMode::Off),
@@ -270,6 +273,49 @@ impl SpecValidator {
             (false, Some(Interval(interval))) => {
                 let expected = "must be a whole number of seconds between 1 second and 1 day";
                 self.check("interval", HealthCheckMode::with_interval(interval).ok_or(expected))
+            }
+        }
+    }
+
+    /// Returns `None` if `spec` has no application check, or after an error.
+    fn validate_application_check(
+        &mut self,
+        kind: ResourceType,
+        spec: HealthCheckSpec,
+    ) -> Option<ApplicationCheck> {
+        // Raw bytes would bypass the limits that the other types put on their callers.
+        let is_tcp = kind == ResourceType::Tcp;
+        let may_speak_http = is_tcp || kind == ResourceType::Http;
+        let has_writable_check =
+            matches!(kind, ResourceType::Login(protocol) if protocol.info().has_writable_check);
+        for (key, is_set, is_supported) in [
+            ("path", spec.path.is_some(), may_speak_http),
+            ("status", spec.status.is_some(), may_speak_http),
+            ("send", spec.send.is_some(), is_tcp),
+            ("expect", spec.expect.is_some(), is_tcp),
+            ("writable", spec.writable, has_writable_check),
+        ] {
+            if is_set && spec.disabled {
+                return self.reject(key, "not allowed when health checks are disabled");
+            }
+            if is_set && !is_supported {
+                return self.reject(key, format_args!("not supported for type {kind}"));
+            }
+        }
+        match (spec.path, spec.status, spec.send, spec.expect) {
+            (None, None, None, None) => spec.writable.then_some(ApplicationCheck::Writable),
+            (None, Some(_), ..) => self.reject("status", "requires `path`"),
+            (.., Some(_), None) => self.reject("send", "requires `expect`"),
+            (Some(_), .., Some(_)) => self.reject("expect", "cannot be combined with `path`"),
+            (Some(path), status, None, None) => {
+                let path = self.check("path", path.parse());
+                let status = status.and_then(|status| self.check("status", status.parse()));
+                Some(ApplicationCheck::Http(HttpCheck { path: path?, status: status.unwrap_or_default() }))
+            }
+            (None, None, send, Some(expect)) => {
+                let send = send.and_then(|send| self.check("send", send.parse()));
+                let expect = self.check("expect", expect.parse())?;
+                Some(ApplicationCheck::SendExpect(SendExpectCheck { send, expect }))
             }
         }
     }
