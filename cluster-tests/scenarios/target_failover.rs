@@ -9,7 +9,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 use warren_testkit::{
-    LaunchEnv, Process, Site, caller, eventually, http, http_app, mysql_client, poll_until, target,
+    LaunchEnv, Postgres, Process, Site, caller, eventually, http, http_app, mysql_client, poll_until, target,
 };
 
 use crate::{
@@ -106,6 +106,55 @@ fn login_fails_over_only_to_targets_that_the_secret_allows() {
     });
     let canceled = sleeper.wait_with_output().unwrap();
     assert!(String::from_utf8_lossy(&canceled.stderr).contains("canceling statement"), "{canceled:?}");
+}
+
+/// The interval is so long that each step happens between two periodic checks.
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn sessions_follow_the_writable_server() {
+    let fixture = PostgresFixture::new(&[PASSWORD]);
+    let PostgresFixture { site, database: first, .. } = &fixture;
+    let second = Postgres::start(&["listen_addresses=127.0.0.1"]);
+    second.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
+    second.sql("CREATE DATABASE shop OWNER app");
+    second.restart_as_standby();
+    let [one, other] = [first, &second].map(|server| format!("127.0.0.1:{}", server.port()));
+    let file = site.path("agent-0.yaml");
+    let config = fs::read_to_string(&file).unwrap();
+    fs::write(&file, config.replace(&format!("'{one}'"), &format!("['{one}', '{other}']"))).unwrap();
+    site.agents[0].process.send_sighup();
+    eventually("the config is reloaded", TIMEOUT, || {
+        site.agents[0].process.log().contains("config file reloaded").then_some(())
+    });
+    let flags = ["--target", &one, "--target", &other, "--health-check", "1h,writable"];
+    site.run_json(&[&["resources", "update", "shop"][..], &flags].concat());
+    let assert_writes_to = |server: &Postgres| {
+        let output = fixture.query("CREATE TEMP TABLE t (); SHOW port");
+        assert!(output.ends_with(&server.port().to_string()), "{output}");
+    };
+    let wait_for_failing = |target: &str, code: &str| {
+        eventually("status shows the failing target", TIMEOUT, || {
+            let resource = site.run_json(&["resources", "show", "shop"]);
+            let failing = resource["failing_targets"].as_array()?;
+            let is_shown = failing.len() == 1 && failing[0]["target"] == target && failing[0]["code"] == code;
+            is_shown.then_some(resource)
+        })
+        .0
+    };
+    assert_eq!(wait_for_failing(&other, "target_not_writable")["conditions"], serde_json::json!([]));
+    assert_writes_to(first);
+
+    first.restart_as_standby();
+    second.promote();
+    assert_writes_to(&second);
+    wait_for_failing(&one, "target_not_writable");
+
+    first.stop();
+    let tested = site.run(&["resources", "test", "shop"]);
+    assert!(tested.code == 0 && tested.stdout.contains(&format!("{one} refused")), "{tested:?}");
+    assert_eq!(wait_for_failing(&one, "target_down")["conditions"][0]["code"], "some_targets_down");
+    first.launch();
+    assert_writes_to(&second);
 }
 
 /// Two names of one server play the two targets, so a `KILL` that is translated for the wrong one succeeds.

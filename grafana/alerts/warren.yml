@@ -79,10 +79,10 @@ groups:
       - alert: WarrenResourceUnreachable
         expr: |
           (
-            max by (group, resource, condition) (warren_gateway_resource_condition{condition!="port_unavailable"})
+            max by (group, resource, condition) (warren_gateway_resource_condition{condition!~"port_unavailable|some_targets_down|folders_differ"})
             and on (group, resource)
             count by (group, resource) (
-              max by (group, resource, job, instance) (warren_gateway_resource_condition{condition!="port_unavailable"})
+              max by (group, resource, job, instance) (warren_gateway_resource_condition{condition!~"port_unavailable|some_targets_down|folders_differ"})
             )
             >= on (group) group_left ()
             count by (group) (sum by (group, job, instance) (warren_gateway_agents{status=~"active|degraded"}) > 0)

@@ -15,6 +15,15 @@ tests:
       - expr: count by (alertname, id, resource, condition) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples: []
+  # A resource that is served from a fallback target is not unreachable.
+  - interval: 30s
+    input_series:
+      - {series: 'warren_gateway_resource_condition{job="warren-gateway", instance="gw", group="site", resource="db", condition="some_targets_down", severity="warning"}', values: '1x29'}
+      - {series: 'warren_gateway_agents{job="warren-gateway", instance="gw", group="site", status="active"}', values: '3x29'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="WarrenResourceUnreachable"}
+        eval_time: 5m
+        exp_samples: []
   # One gateway that cannot bind a port is enough.
   - interval: 30s
     input_series:

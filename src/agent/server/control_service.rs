@@ -347,7 +347,11 @@ impl Control for ControlService {
         self.context.record_request("check_resource", Some(name.clone()));
         let start = Instant::now();
         let (result, detail) = match prober.probe_by_name(&name).await {
-            Ok(()) => (OpenResult::Ok, String::new()),
+            Ok(failures) if failures.is_empty() => (OpenResult::Ok, String::new()),
+            Ok(failures) => {
+                let messages: Vec<_> = failures.iter().map(ToString::to_string).collect();
+                (OpenResult::Ok, format!("targets not in use: {}", messages.join("; ")))
+            }
             Err(failure) => (failure.open_result(), failure.to_string()),
         };
         let duration_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);

@@ -152,6 +152,7 @@ impl HealthChecker {
                         view.state.config.resources.values().flat_map(|resource| resource.targets());
                     self.prober.targets.connections.retain(&targets.collect());
                     self.prober.targets.resolved.mark_changed();
+                    self.prober.targets.states.mark_changed();
                     self.publish_busy_targets();
                 }
                 drop(view);
@@ -179,6 +180,7 @@ impl HealthChecker {
                     // A login that was in progress during a deletion may have recorded the value again.
                     self.forget_deleted_secrets();
                     self.publish_addresses();
+                    self.publish_failing_targets();
                     is_idle = !self.sample_sessions();
                 }
                 Ok(()) = self.view.changed() => self.forget_deleted_secrets(),
@@ -230,6 +232,21 @@ impl HealthChecker {
         }
     }
 
+    /// Reports the failing targets if they have changed.
+    fn publish_failing_targets(&self) {
+        let view = self.view.borrow().clone();
+        let resources = &view.state.config.resources;
+        let find_resource = |name: &Name| resources.get(name).filter(|_| view.state.selects(view.me, name));
+        let Some(mut failing) = self.prober.targets.states.take_update(find_resource) else { return };
+        // Without health checks, nothing would notice that an unused target has recovered.
+        failing.retain(|(name, _), _| {
+            resources.get(name).is_some_and(|known| known.probe != HealthCheckMode::Off)
+        });
+        self.report.send_if_modified(|report| {
+            std::mem::replace(&mut report.failing_targets, failing) != report.failing_targets
+        });
+    }
+
     /// Reports each busy target for every resource that has it, since they all lead to the same device.
     fn publish_busy_targets(&self) {
         let (view, mut busy) = (self.view.borrow().clone(), BusyTargets::new());
@@ -271,7 +288,7 @@ impl HealthChecker {
                 let result = prober.probe_by_name(&name).await;
                 let cause = result.as_ref().err().map(LoginFailure::condition);
                 let (evidence, detail) = match result {
-                    Ok(()) => (CheckResult::Pass, String::new()),
+                    Ok(_) => (CheckResult::Pass, String::new()),
                     Err(failure) => (failure.health_check_result(), truncate_message(failure.to_string())),
                 };
                 CompletedProbe { name, kind, evidence, detail, cause }

@@ -20,7 +20,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use warren_core::{
-    config::{HealthCheckMode, Resource, ResourceKind},
+    config::{ApplicationCheck, HealthCheckMode, Resource, ResourceKind},
     group_view::GroupView,
     id::Name,
     state::Revision,
@@ -44,6 +44,7 @@ use warren_tunnel::{
 };
 
 use crate::{
+    application_check::ApplicationChecker,
     applications::{ApplicationClient, HttpSessionProxy},
     audit_log::AuditLog,
     bandwidth::SessionShapers,
@@ -52,7 +53,7 @@ use crate::{
     logins::{LoginCaller, LoginClient, LoginFailure, TargetLogin},
     metrics,
     session_spans::{DialAttempt, SessionSummary, SessionTrace},
-    target_failover::{FailoverPurpose, TargetFailover},
+    target_failover::TargetFailover,
     targets::{DialFailure, ProxySource, TargetDialer},
     tunnel_verified_flag::TunnelVerification,
 };
@@ -380,13 +381,35 @@ impl SessionHandler {
         let opened = if is_cancel {
             self.cancel_on_all_targets(request, time_limit).await
         } else {
-            let failed = &self.0.targets.failed;
-            let failover = TargetFailover { failed, name, resource, purpose: FailoverPurpose::Session };
-            failover
-                .run(time_limit, |one, time_limit| Box::pin(self.open_backend(request, one, time_limit)))
-                .await
+            let failover = TargetFailover { states: &self.0.targets.states, name, resource };
+            let attempt = |one, time_limit| Box::pin(self.check_and_open(request, failover, one, time_limit));
+            failover.open(time_limit, attempt).await
         };
         Ok((permit, opened?))
+    }
+
+    /// Like [`Self::open_backend`], but first runs the application check unless the target is known to pass it.
+    /// A standby thus gets no session before an agent's first periodic check, and a promoted one need not wait for
+    /// the next.
+    async fn check_and_open(
+        &self,
+        request: &TargetRequest<'_>,
+        failover: TargetFailover<'_>,
+        one: Cow<'_, Resource>,
+        mut time_limit: Duration,
+    ) -> Result<OpenedBackend, LoginFailure> {
+        if let Some(check) = &one.application_check
+            && let Some(target) = one.target()
+            && failover.needs_check(target)
+        {
+            let SessionHandlerInner { targets, logins, applications, .. } = &*self.0;
+            let checker = ApplicationChecker { targets, logins, applications };
+            let started = Instant::now();
+            Box::pin(checker.run(&one, check, time_limit)).await?;
+            failover.record_pass(target);
+            time_limit = time_limit.saturating_sub(started.elapsed());
+        }
+        self.open_backend(request, one, time_limit).await
     }
 
     /// Connects to the only target of `one`, which is the requested resource with one of its targets.
@@ -425,8 +448,8 @@ impl SessionHandler {
         };
         let remaining = time_limit.saturating_sub(elapsed);
         let proxy_source = one.proxy_protocol.then(|| ProxySource::Caller(request.open.caller.clone()));
-        let caller =
-            LoginCaller { name: request.open.caller_name.clone(), proxy_source, requires_writable: false };
+        let requires_writable = one.application_check == Some(ApplicationCheck::Writable);
+        let caller = LoginCaller { name: request.open.caller_name.clone(), proxy_source, requires_writable };
         let login = self.0.logins.log_in(socket, target, bytes, caller, remaining).await?;
         Ok(OpenedBackend { backend: SessionBackend::Login(Box::new(login)), grant })
     }
@@ -462,7 +485,7 @@ impl SessionHandler {
             let detail = "database sessions require an authenticated caller".to_owned();
             return Err(OpenRejection { result: OpenResult::Denied, detail });
         }
-        let greeting = match self.0.targets.failed.current(name, resource) {
+        let greeting = match self.0.targets.states.current(name, resource) {
             Some(target) => self.0.logins.greetings.get(target, resource.probe != HealthCheckMode::Off).await,
             None => None,
         };
@@ -485,7 +508,7 @@ impl SessionHandler {
         let (original, target) = (request.resource.clone(), one.target().cloned());
         let is_current = Box::new(move || {
             targets.selected_resource(&key).is_ok_and(|resource| resource == original)
-                && targets.failed.current(&key, &original) == target.as_ref()
+                && targets.states.current(&key, &original) == target.as_ref()
         });
         let mut exchange =
             applications.open_http_session(name, upstream, preface, time_limit, is_current).await?;

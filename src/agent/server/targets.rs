@@ -31,7 +31,6 @@ use crate::metrics;
 
 mod agent_port_guard;
 mod egress_policy;
-mod failed_targets;
 mod failure;
 mod half_open_healthcheck;
 mod open_connections;
@@ -39,14 +38,15 @@ mod proxy_protocol;
 mod resolve;
 mod resolved_targets;
 mod source_address;
+mod target_states;
 
 pub(crate) use egress_policy::EgressPolicy;
-pub(crate) use failed_targets::FailedTargets;
 pub(crate) use failure::{CheckFailure, DialFailure, RuleSet};
 pub(crate) use open_connections::{BusyTargets, OpenConnections, RemoteReports};
 pub(crate) use proxy_protocol::ProxySource;
 pub(crate) use resolve::CanonicalResolver;
 pub(crate) use resolved_targets::{ResolvedTargets, TargetAddresses};
+pub(crate) use target_states::{FailingTargets, TargetFailure, TargetStates};
 
 /// Maximum number of concurrent DNS lookups for targets.
 const MAX_CONCURRENT_LOOKUPS: usize = 64;
@@ -82,7 +82,7 @@ pub(crate) struct TargetDialer {
     own: Option<Arc<OwnDeclaration>>,
     /// While the site is paused, nothing is dialed or served.
     pub(crate) is_paused: watch::Receiver<bool>,
-    pub(crate) failed: FailedTargets,
+    pub(crate) states: TargetStates,
     pub(crate) connections: OpenConnections,
     pub(crate) resolved: ResolvedTargets,
     /// Receives dial outcomes for resources whose probes are disabled.
@@ -98,7 +98,7 @@ impl TargetDialer {
             listeners: Arc::default(),
             own: None,
             is_paused: watch::channel(false).1,
-            failed: FailedTargets::default(),
+            states: TargetStates::default(),
             connections: OpenConnections::default(),
             resolved: ResolvedTargets::default(),
             outcomes: None,

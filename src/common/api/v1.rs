@@ -486,12 +486,31 @@ pub struct SelfReport {
     /// The targets to which the agent has open sessions, unless they are known to accept further connections.
     #[prost(message, repeated, tag = "33")]
     pub busy_targets: ::prost::alloc::vec::Vec<BusyTarget>,
+    /// The failing targets of the resources that have several.
+    #[prost(message, repeated, tag = "34")]
+    pub failing_targets: ::prost::alloc::vec::Vec<ReportedTargetFailure>,
     /// The targets whose host names the agent has resolved.
     #[prost(message, repeated, tag = "40")]
     pub resolved_targets: ::prost::alloc::vec::Vec<ResolvedTarget>,
     /// The bandwidth limit in the agent's config file. Absent if it has none.
     #[prost(string, optional, tag = "60")]
     pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// Why a target failed its latest health check or session on an agent.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportedTargetFailure {
+    /// Resource name.
+    #[prost(string, tag = "1")]
+    pub resource: ::prost::alloc::string::String,
+    /// The target's `HOST:PORT`.
+    #[prost(string, tag = "2")]
+    pub target: ::prost::alloc::string::String,
+    /// The code of the condition that says why.
+    #[prost(string, tag = "3")]
+    pub code: ::prost::alloc::string::String,
+    /// Human-readable description of the error.
+    #[prost(string, tag = "4")]
+    pub message: ::prost::alloc::string::String,
 }
 /// The result of an agent's latest DNS lookup of a target.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -663,7 +682,7 @@ pub struct ProbeResponse {
     /// `ok`, or the error code that a session would fail with, such as `refused`, `timeout` or `login_failed`.
     #[prost(string, tag = "1")]
     pub result: ::prost::alloc::string::String,
-    /// Human-readable description of the error.
+    /// Human-readable description of the error, or of the failing targets if another one has passed.
     #[prost(string, tag = "2")]
     pub detail: ::prost::alloc::string::String,
     /// How long the check took, in microseconds.
@@ -3570,6 +3589,25 @@ pub struct AgentSelector {
     #[prost(string, optional, tag = "3")]
     pub quick_start: ::core::option::Option<::prost::alloc::string::String>,
 }
+/// One of a resource's targets that an agent does not use, because it failed its latest health check or session.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FailingTarget {
+    /// The target's HOST:PORT.
+    #[prost(string, tag = "1")]
+    pub target: ::prost::alloc::string::String,
+    /// The agent's ID.
+    #[prost(string, tag = "2")]
+    pub agent_id: ::prost::alloc::string::String,
+    /// The agent's name.
+    #[prost(string, tag = "3")]
+    pub agent_name: ::prost::alloc::string::String,
+    /// The code of the condition that says why, such as `target_down`. A standby has `target_not_writable`.
+    #[prost(string, tag = "4")]
+    pub code: ::prost::alloc::string::String,
+    /// A description of the error.
+    #[prost(string, tag = "5")]
+    pub message: ::prost::alloc::string::String,
+}
 /// A resource's settings and current health.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ResourceView {
@@ -3642,6 +3680,9 @@ pub struct ResourceView {
     /// The targets that agents use while `target` fails, in order of preference.
     #[prost(string, repeated, tag = "40")]
     pub fallback_targets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Which targets fail from which serving agent. Empty unless the resource has fallback targets and health checks.
+    #[prost(message, repeated, tag = "46")]
+    pub failing_targets: ::prost::alloc::vec::Vec<FailingTarget>,
     /// The agents that serve the resource. Omitted if all agents do.
     #[prost(message, optional, tag = "41")]
     pub agents: ::core::option::Option<AgentSelector>,
@@ -4976,7 +5017,7 @@ pub struct ProbeResult {
     /// `ok`, or an error code such as `refused` or `timeout`. `no_tunnel` means that the agent is not connected to this gateway.
     #[prost(string, tag = "3")]
     pub result: ::prost::alloc::string::String,
-    /// A description of the error. Empty on success.
+    /// A description of the error. On success, it describes the targets that failed, if there are any.
     #[prost(string, tag = "4")]
     pub message: ::prost::alloc::string::String,
     /// How long the attempt took. Omitted if the agent is not connected.

@@ -69,7 +69,12 @@ impl Backend for PostgresBackend {
             FirstPacket::parse(preface).map_err(|error| LoginError::InvalidPreface(error.to_string()))?;
         match packet {
             FirstPacket::Startup(startup) => {
+                // A physical replication connection cannot run queries.
+                let needs_primary = agent.requires_writable() && !startup.is_replication();
                 let (stream, response) = start_session(socket, startup, agent).await?;
+                if needs_primary {
+                    return refuse_standby(stream, &response).await;
+                }
                 Ok(LoginOutcome::LoggedIn { stream: stream.into(), response })
             }
             FirstPacket::CancelRequest(packet) => {
@@ -104,6 +109,25 @@ async fn check_writable(stream: &mut TargetStream) -> Result<(), LoginError> {
         return Err(LoginError::NotWritable);
     }
     Ok(())
+}
+
+/// Completes a caller's start-up phase, and fails if the server is a standby. A server can restart as one between
+/// two health checks.
+async fn refuse_standby(mut stream: TargetStream, login_response: &[u8]) -> Result<LoginOutcome, LoginError> {
+    let startup = writable::read_response(&mut stream).await?;
+    if startup.error.is_none() {
+        match writable::query_boolean(&mut stream, writable::IS_STANDBY).await {
+            Ok(true) => {
+                terminate(stream).await;
+                return Err(LoginError::NotWritable);
+            }
+            // The caller's own settings can make the query fail, which must not count against the server.
+            Ok(false) | Err(LoginError::Other(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let response = [login_response, &startup.encoded].concat().into();
+    Ok(LoginOutcome::LoggedIn { stream: stream.into(), response })
 }
 
 /// Ends a session. The server logs connections that close without `Terminate`.

@@ -6,6 +6,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use super::message;
 use crate::site_account::LoginError;
 
+pub(super) const IS_STANDBY: &str = "SELECT pg_catalog.pg_is_in_recovery()";
 /// Returns true on a standby, and if the account's transactions are read-only by default.
 pub(super) const IS_READ_ONLY: &str =
     "SELECT pg_catalog.pg_is_in_recovery() OR pg_catalog.current_setting('transaction_read_only') = 'on'";

@@ -29,6 +29,8 @@ pub(crate) struct ResourceDetails {
     total_agents: u32,
     pending_agents: u32,
     problems: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    failing_targets: Vec<FailingTargetView>,
     conditions: Vec<ConditionView>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) warnings: Vec<String>,
@@ -44,6 +46,23 @@ enum GatewayAuth {
     SourceNetwork,
     Token,
     Unknown,
+}
+
+/// A target that one agent does not use.
+#[derive(Debug, Serialize)]
+struct FailingTargetView {
+    target: String,
+    agent_id: String,
+    agent_name: String,
+    code: String,
+    message: String,
+}
+
+impl From<v1::FailingTarget> for FailingTargetView {
+    fn from(failing: v1::FailingTarget) -> Self {
+        let v1::FailingTarget { target, agent_id, agent_name, code, message } = failing;
+        Self { target, agent_id, agent_name, code, message }
+    }
 }
 
 const fn is_zero(count: &u32) -> bool {
@@ -72,6 +91,7 @@ impl From<v1::ResourceView> for ResourceDetails {
             total_agents: view.total_agents,
             pending_agents: view.pending_agents,
             problems: view.problems,
+            failing_targets: view.failing_targets.into_iter().map(Into::into).collect(),
             warnings: view.warnings,
             outdated_sessions: view.outdated_sessions,
         }
@@ -256,6 +276,9 @@ impl View for ResourceDetails {
             pending => page.field("healthy agents", format!("{healthy} ({pending} pending)")),
         }
         self.problems.iter().for_each(|problem| page.field("unreachable from", problem));
+        for FailingTargetView { target, agent_name, message, .. } in &self.failing_targets {
+            page.field("target not in use", format!("{target} from {agent_name}: {message}"));
+        }
         page.field("health check", describe_health_check(&spec.health_check.clone().unwrap_or_default()));
         // The other types answer with an error in their own protocol.
         if is_tcp {

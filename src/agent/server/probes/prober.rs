@@ -21,7 +21,7 @@ use crate::{
     applications::ApplicationClient,
     config::ReloadableConfig,
     logins::{LoginCaller, LoginClient, LoginFailure},
-    target_failover::{FailoverPurpose, TargetFailover},
+    target_failover::TargetFailover,
     targets::{DialFailure, ProxySource, TargetDialer},
 };
 
@@ -42,26 +42,25 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// Checks that one of the resource's targets is reachable and, if it has a login, that the login succeeds.
-    pub(crate) async fn probe_by_name(&self, name: &Name) -> Result<(), LoginFailure> {
+    /// Checks each of the resource's targets. If any passes, returns the failures of the others.
+    pub(crate) async fn probe_by_name(&self, name: &Name) -> Result<Vec<LoginFailure>, LoginFailure> {
         let resource = &self.targets.selected_resource(name)?;
         let time_limit = self.config.borrow().probe_timeout;
-        let failed = &self.targets.failed;
-        let failover = TargetFailover { failed, name, resource, purpose: FailoverPurpose::HealthCheck };
-        failover
-            .run(time_limit, |resource, time_limit| Box::pin(self.probe_target(name, resource, time_limit)))
-            .await
+        let failover = TargetFailover { states: &self.targets.states, name, resource };
+        let check = |one, time_limit| Box::pin(self.probe_target(failover, one, time_limit));
+        failover.check_all(time_limit, check).await
     }
 
     async fn probe_target(
         &self,
-        name: &Name,
+        failover: TargetFailover<'_>,
         resource: Cow<'_, Resource>,
         time_limit: Duration,
     ) -> Result<(), LoginFailure> {
+        let name = failover.name;
         let check = || Box::pin(self.run_check(name, &resource, time_limit));
         match &resource.kind {
-            ResourceKind::Tcp(target) => self.probe_tcp(name, target, time_limit, check).await,
+            ResourceKind::Tcp(target) => self.probe_tcp(failover, target, time_limit, check).await,
             ResourceKind::Login(database) => {
                 let result = self.probe_protocol(name, &database.target, check()).await;
                 result.inspect_err(|_| self.logins.greetings.record_failed_check(&database.target))
@@ -125,14 +124,16 @@ impl Prober {
     /// Checks a TCP target, unless a session counts as the check (see [`warren_core::target_usage`]).
     async fn probe_tcp<F: Future<Output = Result<(), LoginFailure>>>(
         &self,
-        name: &Name,
+        failover: TargetFailover<'_>,
         target: &Target,
         time_limit: Duration,
         check: impl Fn() -> F,
     ) -> Result<(), LoginFailure> {
+        let TargetFailover { states, name, resource } = failover;
         let connections = &self.targets.connections;
-        let was_healthy =
+        let is_resource_up =
             self.results.borrow().health.get(name).is_none_or(|(status, _)| *status == HealthState::Up);
+        let was_healthy = is_resource_up && !states.is_failing(name, resource, target);
         let mut retries = if was_healthy { REFUSAL_RETRIES } else { 0 };
         loop {
             let Some(start) = connections.with_usage(name, target, |usage, others| usage.begin_check(others))

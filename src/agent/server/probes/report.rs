@@ -4,15 +4,20 @@ use std::collections::BTreeMap;
 
 use warren_api::{convert, v1};
 use warren_core::{
+    config::MAX_RESOURCES,
     group_view::GroupView,
     id::Name,
+    message_formatting::truncate,
     state::{HealthRecord, HealthState},
     status::ConditionKind,
     target_usage::Occupancy,
 };
 
-use super::scheduler::{HealthResults, ProbeProgress};
-use crate::targets::{BusyTargets, TargetAddresses};
+use super::{
+    MAX_MESSAGE_LEN,
+    scheduler::{HealthResults, ProbeProgress},
+};
+use crate::targets::{BusyTargets, FailingTargets, TargetAddresses};
 
 /// What the health checker knows, in the form in which gateways receive it.
 #[derive(Debug, Clone, Default)]
@@ -22,6 +27,7 @@ pub(crate) struct HealthReport {
     pub(super) health: BTreeMap<Name, HealthRecord>,
     /// The cause of each resource's latest failed check.
     pub(super) causes: BTreeMap<Name, ConditionKind>,
+    pub(super) failing_targets: FailingTargets,
     pub(super) busy: BusyTargets,
     pub(super) addresses: TargetAddresses,
 }
@@ -61,6 +67,14 @@ impl HealthReport {
         own.recovering_resources = self.progress.recovering.iter().map(ToString::to_string).collect();
         own.resource_conditions =
             self.causes.iter().map(|(name, kind)| (name.to_string(), kind.code().to_owned())).collect();
+        let failing =
+            self.failing_targets.iter().map(|((resource, target), failure)| v1::ReportedTargetFailure {
+                resource: resource.to_string(),
+                target: target.to_string(),
+                code: failure.cause.code().to_owned(),
+                message: truncate(&failure.message, MAX_MESSAGE_LEN).into(),
+            });
+        own.failing_targets = failing.take(MAX_RESOURCES).collect();
         let busy = self.busy.iter().map(|((resource, target), occupancy)| v1::BusyTarget {
             resource: resource.to_string(),
             target: target.to_string(),
@@ -81,5 +95,5 @@ pub(crate) fn busy_targets_from_proto(targets: &[v1::BusyTarget]) -> BusyTargets
         let occupancy = if busy.full { Occupancy::Full } else { Occupancy::InUse };
         Some(((busy.resource.parse().ok()?, busy.target.parse().ok()?), occupancy))
     };
-    targets.iter().take(warren_core::config::MAX_RESOURCES).filter_map(decode).collect()
+    targets.iter().take(MAX_RESOURCES).filter_map(decode).collect()
 }

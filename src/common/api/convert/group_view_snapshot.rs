@@ -239,6 +239,14 @@ fn bound_self_report(report: &mut v1::SelfReport) {
     report.busy_targets.truncate(MAX_RESOURCES);
     report.busy_targets.retain(|busy| busy.target.len() <= MAX_FIELD_LEN && is_name(&busy.resource));
     report.busy_targets.shrink_to_fit();
+    report.failing_targets.truncate(MAX_RESOURCES);
+    report.failing_targets.retain(|failing| {
+        ConditionKind::from_code(&failing.code).is_some_and(|kind| kind.scope() == ConditionScope::Resource)
+            && failing.target.len() <= MAX_FIELD_LEN
+            && is_name(&failing.resource)
+    });
+    report.failing_targets.iter_mut().for_each(|failing| truncate_message(&mut failing.message));
+    report.failing_targets.shrink_to_fit();
     report.resolved_targets.truncate(MAX_RESOURCES);
     report.resolved_targets.retain(|resolved| {
         resolved.target.len() <= MAX_FIELD_LEN

@@ -277,6 +277,9 @@ condition_kinds! {
         TargetDown: Critical "target_down", "target is unreachable",
             "start the target, or check its address and the firewall between it and the agents",
             "warren resources test {resource} --group {group}";
+        SomeTargetsDown: Warning "some_targets_down", "a target is down, and sessions use the others",
+            "repair the target, or remove it from the resource",
+            "warren resources test {resource} --group {group}";
     }
     Gateway {
         NotAccepting: Critical "not_accepting", "not accepting connections",

@@ -67,6 +67,10 @@ function content(resource, { status, topology, traffic }) {
   ];
 }
 
+function failingTarget({ target, agent_name: agent, message }) {
+  return el('div', {}, t`${target} from ${agent}: ${message}`);
+}
+
 function details(resource, group) {
   const code = (text) => text && el('div', {}, el('code', {}, text));
   const login = resource[resource.type];
@@ -75,6 +79,7 @@ function details(resource, group) {
   return facts([
     [t`Target`, code(targetOf(resource))],
     [t`Fallback targets`, resource.fallback_targets.map(code)],
+    [t`Targets not in use`, resource.failing_targets.map(failingTarget)],
     [t`Gateway address`, [code(resource.host), code(resource.listen)]],
     [t`Access`, accessLabel(resource)],
     [t`Account`, code(login?.user)],

@@ -391,6 +391,7 @@ pub(crate) fn resource_to_proto(
             .chain(warren_core::target_usage::device_warning(&resource.resource))
             .collect(),
         problems: overview.errors_for_resource(name),
+        failing_targets: overview.health.evaluation.failing_targets.get(name).cloned().unwrap_or_default(),
         conditions: overview.resource_conditions(name),
         config_revision: overview.table.revision,
         ..Default::default()

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use warren_api::convert;
+use warren_api::{convert, v1::FailingTarget};
 use warren_core::{
     config::{HealthCheckMode, Resource},
     group_view::MembershipRole,
@@ -24,6 +24,10 @@ use super::{
     RoutingTable, state_copies::count_u32,
 };
 use crate::traffic::GroupStateSample;
+
+mod failing_targets;
+
+use failing_targets::{collect_failing_targets, describe_down_targets};
 
 /// How long an evaluation may be reused, in milliseconds. The gateway evaluates each group once a second.
 const MAX_EVALUATION_AGE_MS: u64 = 2_000;
@@ -178,6 +182,8 @@ pub struct HealthEvaluation {
     pub usage: BTreeMap<AgentId, AgentUsage>,
     /// The conditions of the resources that have any.
     pub resources: BTreeMap<Name, ConditionSet>,
+    /// Which targets fail from which agent, for the resources that have several.
+    pub failing_targets: BTreeMap<Name, Vec<FailingTarget>>,
     /// The names of the agents that are awaiting approval.
     pub awaiting_approval: BTreeMap<AgentId, Name>,
     /// The number of agents that have a working tunnel.
@@ -263,6 +269,7 @@ pub fn evaluate_group(observed: Option<&GroupObservation>, facts: &GroupFacts) -
         remote_agents,
         usage: facts.usage.clone(),
         resources: resources.conditions,
+        failing_targets: resources.failing_targets,
         awaiting_approval: facts.awaiting_approval.clone(),
     }
 }
@@ -401,6 +408,7 @@ fn count_unreachable_resources_by_agent(
 #[derive(Debug, Default)]
 struct ResourceEvaluation {
     conditions: BTreeMap<Name, ConditionSet>,
+    failing_targets: BTreeMap<Name, Vec<FailingTarget>>,
     /// Resources that no serving agent can serve.
     unreachable: u32,
     /// Resources that only one of several selected agents can reach.
@@ -415,6 +423,7 @@ fn evaluate_resources(
     serving: &BTreeSet<AgentId>,
 ) -> ResourceEvaluation {
     let (mut result, down_by_resource) = (ResourceEvaluation::default(), agents_down_by_resource(view));
+    result.failing_targets = collect_failing_targets(view, seen, serving);
     for (name, known) in view.resources.iter() {
         let mut conditions = facts.raised_for(&ConditionSubject::Resource(name.clone()));
         conditions.set(ConditionKind::ResourceLocked, facts.locked_resources.contains(name).then_some(""));
@@ -457,6 +466,9 @@ fn evaluate_resources(
             }
             1 if serving.len() > 1 && has_failover() => result.single_agent += 1,
             _ => {}
+        }
+        if let Some(failing) = result.failing_targets.get(name).filter(|_| conditions.is_ready()) {
+            conditions.set(ConditionKind::SomeTargetsDown, describe_down_targets(failing).as_deref());
         }
         if !conditions.is_empty() {
             result.conditions.insert(name.clone(), conditions);
@@ -680,6 +692,27 @@ mod tests {
             [ConditionKind::EgressDenied, ConditionKind::PortUnavailable]
         );
         assert_eq!(evaluation.group.status, GroupHealth::Degraded);
+    }
+
+    #[test]
+    fn down_target_of_a_served_resource_is_a_warning_but_a_standby_is_not() {
+        let evaluate = |code: &str, is_configured: bool| {
+            let mut view = group_at(1, &[1, 2, 3], &["db"]);
+            let configured = view.table().resources.get(&name("db")).unwrap().resource.kind.to_string();
+            view.snapshot.self_report.failing_targets.push(warren_api::v1::ReportedTargetFailure {
+                resource: "db".into(),
+                target: if is_configured { configured } else { "other:1".into() },
+                code: code.into(),
+                message: String::new(),
+            });
+            let observed = observed_group(&view, [(true, None), (true, None), (false, None)]);
+            let evaluation = evaluate_group(Some(&observed), &Default::default());
+            let worst = evaluation.resources.get(&name("db")).map(|set| set.worst().unwrap().kind);
+            (evaluation.failing_targets.values().flatten().count(), worst)
+        };
+        assert_eq!(evaluate("target_down", true), (2, Some(ConditionKind::SomeTargetsDown)));
+        assert_eq!(evaluate("target_not_writable", true), (2, None));
+        assert_eq!(evaluate("target_down", false), (0, None));
     }
 
     #[test]
