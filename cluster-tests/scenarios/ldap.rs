@@ -354,6 +354,45 @@ fn rejected_site_password_is_sent_once_until_it_changes() {
 
 #[test]
 #[ignore = "needs OpenLDAP"]
+fn mistyped_password_is_tried_once_for_all_agents_and_targets() {
+    let slapd = Slapd::start();
+    let mut site = Site::builder().start();
+    let key = site.site_key();
+    for number in 0..3 {
+        site.add_agent(&format!("agent-{number}"), &["--site-key", &key]);
+    }
+    site.wait_for_members(3);
+    let ca = slapd.dir.path().join("cert.pem").display().to_string();
+    let set_password = |value| {
+        site.set_secret("dir", value, &["--for", "127.0.0.1:1024-65535", "--server-ca", &ca]).assert_success()
+    };
+    let wait_until_checked = |healthy_agents: u32| {
+        for name in ["dir", "ldaps"] {
+            eventually("all agents have checked the password", TIMEOUT, || {
+                let resource = site.run_json(&["resources", "show", name]);
+                (resource["pending_agents"] == 0 && resource["healthy_agents"] == healthy_agents)
+                    .then_some(())
+            });
+            // Each agent checks once more, with the latest value.
+            site.run(&["resources", "test", name]);
+        }
+    };
+    set_password("typo");
+    create_resource(&site, "dir", slapd.start_tls, "");
+    create_resource(&site, "ldaps", slapd.ldaps, ",implicit_tls=on");
+    wait_until_checked(0);
+    assert_eq!(slapd.failed_binds(), 1);
+
+    set_password(PASSWORD);
+    wait_until_checked(3);
+    // The agents keep using the previous value.
+    set_password("another-typo");
+    wait_until_checked(3);
+    assert_eq!(slapd.failed_binds(), 2);
+}
+
+#[test]
+#[ignore = "needs OpenLDAP"]
 fn malformed_messages_get_a_notice_of_disconnection() {
     let fixture = Fixture::start(1, PASSWORD);
     let nested = [0x30, 0x80].repeat(10_000);

@@ -49,7 +49,8 @@ pub trait Backend: Debug + Send + Sync {
 
     /// Returns whether servers commonly lock an account after a few wrong passwords, however far apart. If so,
     /// the agent tries a password on one connection at a time, and never resends a rejected one. Other logins
-    /// wait from [`BackendContext::account`] until this one ends, so the backend should call that last.
+    /// wait from [`BackendContext::account`] until this one ends, so the backend should call that last. One agent
+    /// tries a new password on one target, and the group shares the result.
     fn servers_lock_accounts(&self) -> bool {
         false
     }

@@ -84,8 +84,13 @@ mod tests {
         let [me, other] = [1, 2].map(AgentId::from_random);
         let health = |member, resource: Option<&str>, detail: usize| {
             let resource = resource.map(|name| name.parse().unwrap());
-            let change =
-                HealthChange { member, resource, status: HealthState::Down, detail: "x".repeat(detail) };
+            let change = HealthChange {
+                member,
+                resource,
+                status: HealthState::Down,
+                detail: "x".repeat(detail),
+                password: None,
+            };
             GroupCommand::Health { changes: vec![change] }
         };
         let declare = |member| GroupCommand::Declare { member, attributes: AgentAttributes::default() };

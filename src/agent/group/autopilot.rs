@@ -154,7 +154,13 @@ fn health_changes(
     let changes = state.members.iter().filter_map(|(agent, record)| {
         let (status, detail) =
             if *agent == me { (HealthState::Up, "group leader") } else { *observed.get(agent)? };
-        let change = || HealthChange { member: *agent, resource: None, status, detail: detail.to_owned() };
+        let change = || HealthChange {
+            member: *agent,
+            resource: None,
+            status,
+            detail: detail.to_owned(),
+            password: None,
+        };
         (record.health.status != status).then(change)
     });
     changes.collect()

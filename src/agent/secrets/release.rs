@@ -235,6 +235,12 @@ impl Secret {
         &self.name
     }
 
+    /// Returns when this value was stored in the group, in Unix milliseconds, which identifies it on every agent.
+    /// Returns `None` if the agent's config file defines the secret.
+    pub fn stored_at_ms(&self) -> Option<u64> {
+        self.sealed.as_ref().map(|(stored, _)| stored.at_ms)
+    }
+
     /// Returns the username that came with this password, if any. It overrides the resource's user.
     pub fn user(&self) -> Option<&str> {
         self.value.user()

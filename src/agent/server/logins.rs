@@ -2,14 +2,21 @@
 //!
 //! [`Backend`]: warren_protocols::backend::Backend
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{
+    net::TcpStream,
+    time::{timeout, timeout_at},
+};
 use warren_core::{
-    config::LoginTarget, destination::Target, id::Name, message_formatting, status::ConditionKind,
-    target_health::CheckResult,
+    config::LoginTarget, destination::Target, id::Name, message_formatting, state::PasswordResult,
+    status::ConditionKind, target_health::CheckResult,
 };
 use warren_net::tls::ClientCertificateError;
 use warren_protocols::{
@@ -18,17 +25,19 @@ use warren_protocols::{
     site_account::{ErrorCause, LoginError, SecretNotAllowed, ServerError},
     stream::ProxyStream,
 };
-use warren_secrets::{SecretError, SecretStore};
+use warren_secrets::{Secret, SecretError, SecretStore};
 use warren_tunnel::{OpenResult, SessionStream};
 
 use crate::targets::{CheckFailure, DialFailure, ProxySource, TargetDialer};
 
 mod greeting_cache;
 mod password_history;
+mod password_trial;
 mod policy_enforcement;
 
 use greeting_cache::GreetingCache;
-use password_history::PasswordHistory;
+use password_history::{AccountResult, PasswordHistory};
+use password_trial::{SharedAccount, TrialAdvice};
 use policy_enforcement::LoginContext;
 
 /// Performs logins and login health checks. Cheap to clone.
@@ -67,6 +76,10 @@ pub(crate) enum LoginFailure {
     Secret(#[from] SecretError),
     #[error("{target} rejected the login for user `{user}`: {error}")]
     Rejected { target: String, user: String, error: Box<ServerError> },
+    #[error(
+        "the password for user `{user}` was rejected {place}, so it was not sent to {target}; set the secret again"
+    )]
+    Withheld { target: String, user: String, place: String },
     #[error("failed to log in to {target}: {source}")]
     Login { target: String, source: LoginError },
     #[error(transparent)]
@@ -94,9 +107,11 @@ impl LoginFailure {
         match self {
             Self::Dial(failure) => failure.open_result(),
             Self::AllTargets { cause, .. } => cause.open_result(),
-            Self::Secret(_) | Self::Rejected { .. } | Self::Login { .. } | Self::Certificate { .. } => {
-                OpenResult::LoginFailed
-            }
+            Self::Secret(_)
+            | Self::Rejected { .. }
+            | Self::Withheld { .. }
+            | Self::Login { .. }
+            | Self::Certificate { .. } => OpenResult::LoginFailed,
             Self::NotAllowed(_) => OpenResult::SecretNotAllowed,
             Self::NotAvailable(_) | Self::WrongFolder(_) | Self::Check { .. } => OpenResult::Refused,
             Self::InvalidPreface(_) => OpenResult::Internal,
@@ -119,7 +134,7 @@ impl LoginFailure {
             Self::WrongFolder(_) => ConditionKind::WrongFolder,
             Self::Check { source: CheckFailure::NotWritable, .. } => ConditionKind::TargetNotWritable,
             Self::Check { .. } => ConditionKind::HealthCheckFailed,
-            Self::Rejected { .. } | Self::Login { .. } | Self::InvalidPreface(_) => {
+            Self::Rejected { .. } | Self::Withheld { .. } | Self::Login { .. } | Self::InvalidPreface(_) => {
                 ConditionKind::LoginFailed
             }
         }
@@ -133,6 +148,7 @@ impl LoginFailure {
             // A retry would fail in the same way.
             Self::Secret(_)
             | Self::Rejected { .. }
+            | Self::Withheld { .. }
             | Self::NotAllowed(_)
             | Self::Certificate { .. }
             | Self::NotAvailable(_)
@@ -158,6 +174,55 @@ impl LoginClient {
             return Ok(());
         }
         LoginContext::new(self, resource, LoginCaller::default(), Duration::ZERO).precheck_password().await
+    }
+
+    /// Waits while it is another agent's turn to try a new password (see [`password_trial`]).
+    pub(crate) async fn wait_for_password_trial(&self, server: &LoginTarget) {
+        let Some(password) = self.load_lockable_password(server).await else { return };
+        let mut views = self.targets.watch_view();
+        while let TrialAdvice::Wait { until } = self.advise_on_password(server, &password) {
+            if !matches!(timeout_at(until.into(), views.changed()).await, Ok(Ok(()))) {
+                return;
+            }
+        }
+    }
+
+    /// Returns what the other agents should know about the current password, if this agent has sent it.
+    pub(crate) async fn password_result(&self, server: &LoginTarget) -> Option<PasswordResult> {
+        let password = self.load_lockable_password(server).await?;
+        let stored_at_ms = password.stored_at_ms()?;
+        let view = self.targets.watch_view().borrow().clone();
+        let targets = SharedAccount::find(&view, server).targets();
+        let result = self.passwords.lock().account_result(server.login.user.as_str(), &targets, &password)?;
+        Some(PasswordResult { stored_at_ms, is_accepted: result == AccountResult::Accepted })
+    }
+
+    /// Returns the password if the server locks accounts. The login itself reports an unavailable secret.
+    async fn load_lockable_password(&self, server: &LoginTarget) -> Option<Secret> {
+        if !backend_for(server.protocol).servers_lock_accounts() {
+            return None;
+        }
+        self.secrets.get(&server.login.password.secret, false).await.ok()
+    }
+
+    /// Decides whether to send `password`, by what the account's other targets and the other agents have seen.
+    fn advise_on_password(&self, server: &LoginTarget, password: &Secret) -> TrialAdvice {
+        let view = self.targets.watch_view().borrow().clone();
+        let account = SharedAccount::find(&view, server);
+        let user = server.login.user.as_str();
+        let now = Instant::now();
+        let mut history = self.passwords.lock();
+        let own_result = history.account_result(user, &account.targets(), password);
+        let trial = history.trial(user, password, now);
+        match (own_result, password.stored_at_ms()) {
+            _ if trial.is_previous_rejected => TrialAdvice::Try,
+            (_, Some(stored_at_ms)) if account.is_accepted_on_any_agent(stored_at_ms) => TrialAdvice::Try,
+            (Some(AccountResult::Rejected { target }), _) => {
+                TrialAdvice::Withhold { place: format!("by {target}") }
+            }
+            (Some(AccountResult::Accepted), _) | (None, None) => TrialAdvice::Try,
+            (None, Some(stored_at_ms)) => account.advise(stored_at_ms, trial.first_seen, now),
+        }
     }
 
     /// Logs in on `socket` as requested by the gateway's `preface`.

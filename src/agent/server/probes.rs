@@ -23,7 +23,7 @@ use warren_core::{
     destination::Target,
     group_view::GroupView,
     id::Name,
-    state::{GroupCommand, HealthState, RequestId},
+    state::{GroupCommand, HealthState, PasswordResult, RequestId},
     status::ConditionKind,
     target_health::CheckResult,
     target_usage::Occupancy,
@@ -92,6 +92,7 @@ struct CompletedProbe {
     evidence: CheckResult,
     detail: String,
     cause: Option<ConditionKind>,
+    password: Option<PasswordResult>,
 }
 
 impl HealthChecker {
@@ -291,7 +292,11 @@ impl HealthChecker {
                     Ok(_) => (CheckResult::Pass, String::new()),
                     Err(failure) => (failure.health_check_result(), truncate_message(failure.to_string())),
                 };
-                CompletedProbe { name, kind, evidence, detail, cause }
+                let password = match &kind {
+                    ResourceKind::Login(server) => prober.logins.password_result(server).await,
+                    _ => None,
+                };
+                CompletedProbe { name, kind, evidence, detail, cause, password }
             });
         }
     }
@@ -302,7 +307,8 @@ impl HealthChecker {
     }
 
     fn record_result(&mut self, probe: CompletedProbe) {
-        let CompletedProbe { name, kind, evidence, detail, cause } = probe;
+        let CompletedProbe { name, kind, evidence, detail, cause, password } = probe;
+        self.scheduler.record_password(&name, &kind, password);
         let interval = self.config.borrow().probe_interval;
         let now = Instant::now();
         let changed =
@@ -362,10 +368,8 @@ async fn report_health_to_group(group: Group, mut results: watch::Receiver<Healt
     let mut views = group.watch_view();
     let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10), Duration::ZERO);
     loop {
-        let pending = scheduler::unreported_health_changes(
-            &results.borrow_and_update().health,
-            &views.borrow_and_update(),
-        );
+        let pending =
+            scheduler::unreported_health_changes(&results.borrow_and_update(), &views.borrow_and_update());
         if pending.is_empty() {
             tokio::select! {
                 Ok(()) = results.changed() => {}
@@ -376,7 +380,7 @@ async fn report_health_to_group(group: Group, mut results: watch::Receiver<Healt
         }
         // Wait after the first change, so that others can be batched with it.
         sleep(REPORT_BATCH_DELAY).await;
-        let changes = scheduler::unreported_health_changes(&results.borrow().health, &views.borrow());
+        let changes = scheduler::unreported_health_changes(&results.borrow(), &views.borrow());
         if changes.is_empty() {
             continue;
         }

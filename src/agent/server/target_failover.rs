@@ -9,7 +9,13 @@ use std::{
 };
 
 use tokio::time::timeout;
-use warren_core::{config::Resource, destination::Target, id::Name, target_health::CheckResult};
+use warren_core::{
+    config::{Resource, ResourceKind},
+    destination::Target,
+    id::Name,
+    target_health::CheckResult,
+};
+use warren_protocols::backend_for;
 use warren_tunnel::OpenResult;
 
 use crate::{
@@ -90,7 +96,12 @@ impl<'a> TargetFailover<'a> {
         for (index, &target) in targets.iter().enumerate() {
             let targets_left = targets.len() - index;
             let share = share_of(time_limit.saturating_sub(started.elapsed()), targets_left);
-            match check(Cow::Owned(resource.with_only_target(target)), share).await {
+            let mut only_target = resource.with_only_target(target);
+            // A fallback that has another password would count one failed login for each agent.
+            if has_passed && locks_accounts(resource) {
+                only_target.kind = ResourceKind::Tcp(target.clone());
+            }
+            match check(Cow::Owned(only_target), share).await {
                 Ok(()) => {
                     self.record_pass(target);
                     has_passed = true;
@@ -139,9 +150,16 @@ fn share_of(remaining: Duration, targets_left: usize) -> Duration {
     (remaining / u32::try_from(targets_left).unwrap_or(u32::MAX)).max(MIN_ATTEMPT_TIMEOUT)
 }
 
+fn locks_accounts(resource: &Resource) -> bool {
+    resource.login_target().is_some_and(|server| backend_for(server.protocol).servers_lock_accounts())
+}
+
 /// The targets share the account, and trying a wrong password on each could lock it.
 const fn rules_out_other_targets(failure: &LoginFailure) -> bool {
-    matches!(failure, LoginFailure::Rejected { .. } | LoginFailure::InvalidPreface(_))
+    matches!(
+        failure,
+        LoginFailure::Rejected { .. } | LoginFailure::Withheld { .. } | LoginFailure::InvalidPreface(_)
+    )
 }
 
 /// Summarizes the failures of all targets. A failure that may be temporary decides the result, because the
@@ -193,5 +211,20 @@ mod tests {
         assert!(check_with_only("none").is_err());
         assert_eq!(open().await.unwrap(), "a:1");
         assert_eq!(needing_check(), ["a", "b", "c"]);
+    }
+
+    #[tokio::test]
+    async fn check_does_not_log_in_to_an_unused_directory() {
+        let yaml = "resources: {r: {target: 'a:1', fallback_targets: ['b:1'], ldap: {user: 'cn=a', password: {secret: s}}}}";
+        let config = warren_core::config::GroupConfig::parse("test", yaml).unwrap();
+        let (name, resource) = config.resources.first_key_value().unwrap();
+        let failover = TargetFailover { states: &TargetStates::default(), name, resource };
+        let logins = std::cell::RefCell::new(Vec::new());
+        let checking = failover.check_all(TIME_LIMIT, |one, _| {
+            logins.borrow_mut().push(one.login_target().is_some());
+            std::future::ready(Ok(()))
+        });
+        assert!(checking.await.unwrap().is_empty());
+        assert_eq!(logins.into_inner(), [true, false]);
     }
 }

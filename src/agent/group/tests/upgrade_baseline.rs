@@ -124,8 +124,13 @@ fn proposals() -> Vec<Proposal> {
     let secret = StoredSecret { text: "ciphertext".into(), author: "ann".into(), at_ms: 1 };
     let name = || "db".parse().unwrap();
     let resource = |target| serde_json::from_value(json!({ "target": target })).unwrap();
-    let health =
-        HealthChange { member, resource: Some(name()), status: HealthState::Down, detail: "refused".into() };
+    let health = HealthChange {
+        member,
+        resource: Some(name()),
+        status: HealthState::Down,
+        detail: "refused".into(),
+        password: None,
+    };
     let mut pauses = warren_core::pause::PauseLedger::default();
     pauses.pause("agent-1", "nonce".into(), "key".into());
     let commands = [

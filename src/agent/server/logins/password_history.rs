@@ -1,7 +1,8 @@
 //! Decides which password a login uses, so that a rotation neither interrupts logins nor locks the account.
 //!
 //! Servers lock an account after a few failed logins, which health checks and callers would cause within
-//! seconds. A rejected password is therefore not retried for a while. A new password is tried at once.
+//! seconds. A rejected password is therefore not retried for a while. A new password is tried at once,
+//! unless [`super::password_trial`] leaves that to another agent.
 //!
 //! If the secret changes before the server does, logins continue with the password that the server last
 //! accepted. As soon as the server rejects that one, the new password gets another attempt.
@@ -34,6 +35,8 @@ pub(super) struct PasswordHistory {
     /// At most one record per account and secret name.
     accepted: VecDeque<AcceptedPassword>,
     rejected: VecDeque<RejectedPassword>,
+    /// At most one record per user and secret name.
+    trials: VecDeque<PasswordTrial>,
     attempt_locks: BTreeMap<AccountKey, Weak<AsyncMutex<()>>>,
 }
 
@@ -68,6 +71,27 @@ pub(super) enum PasswordStatus {
     Unconfirmed,
     /// The last value that the server accepted. It has rejected the current one.
     Previous,
+}
+
+/// What an account's targets have answered to one password.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum AccountResult {
+    /// At least one has accepted it.
+    Accepted,
+    Rejected {
+        target: String,
+    },
+}
+
+/// The latest value of a secret, while some target has not accepted it.
+#[derive(Debug)]
+pub(super) struct PasswordTrial {
+    user: String,
+    password: Secret,
+    pub(super) first_seen: Instant,
+    /// Whether a server has since rejected the previous value. Its password has then changed, so earlier rejections
+    /// of this value no longer count.
+    pub(super) is_previous_rejected: bool,
 }
 
 #[derive(Debug)]
@@ -118,6 +142,46 @@ impl PasswordHistory {
         Ok(PasswordChoice { password: password.clone(), status })
     }
 
+    /// Returns the earlier value of `current` that the server last accepted, if it may stand in. Only for servers
+    /// whose rejections have no database scope.
+    pub(super) fn previous(&self, account: &AccountKey, current: &Secret) -> Option<&Secret> {
+        let accepted = self.accepted.iter().find(|record| record.is_for(account, current))?;
+        Some(&accepted.password).filter(|previous| *previous != current && current.may_fall_back_to(previous))
+    }
+
+    /// Returns what `targets` have answered to `password` for `user`, or `None` if none of them has received it.
+    pub(super) fn account_result(
+        &self,
+        user: &str,
+        targets: &[String],
+        password: &Secret,
+    ) -> Option<AccountResult> {
+        let is_shared = |account: &AccountKey| account.user == user && targets.contains(&account.target);
+        if self.accepted.iter().any(|record| record.password == *password && is_shared(&record.account)) {
+            return Some(AccountResult::Accepted);
+        }
+        let rejected =
+            self.rejected.iter().find(|record| record.password == *password && is_shared(&record.account))?;
+        Some(AccountResult::Rejected { target: rejected.account.target.clone() })
+    }
+
+    /// Returns the trial of `password` for `user`, which starts at `now` if the value is new.
+    pub(super) fn trial(&mut self, user: &str, password: &Secret, now: Instant) -> &PasswordTrial {
+        if let Some(index) = self.trials.iter().position(|old| old.user == user && old.password == *password)
+        {
+            return &self.trials[index];
+        }
+        self.trials.retain(|old| old.user != user || old.password.name() != password.name());
+        let trial = PasswordTrial {
+            user: user.to_owned(),
+            password: password.clone(),
+            first_seen: now,
+            is_previous_rejected: false,
+        };
+        push_bounded(&mut self.trials, trial);
+        &self.trials[self.trials.len() - 1]
+    }
+
     pub(super) fn record_accepted(&mut self, account: AccountKey, password: Secret) {
         // If the password was known to work, another success says nothing about a database that rejected it.
         let was_accepted = self.accepted.iter().any(|old| old.account == account && old.password == password);
@@ -142,6 +206,10 @@ impl PasswordHistory {
         let is_same = |old: &AcceptedPassword| old.account == account && old.password == password;
         // If the server's password has changed, its rejections of other values no longer count.
         let has_changed = self.accepted.iter().any(is_same);
+        for trial in &mut self.trials {
+            let is_successor = trial.password.name() == password.name() && trial.password != password;
+            trial.is_previous_rejected |= has_changed && is_successor && trial.user == account.user;
+        }
         if scope.database.is_none() {
             self.accepted.retain(|old| !is_same(old));
         }
@@ -167,6 +235,7 @@ impl PasswordHistory {
     pub(super) fn retain_secrets(&mut self, exists: impl Fn(&Name) -> bool) {
         self.accepted.retain(|record| exists(record.password.name()));
         self.rejected.retain(|record| exists(record.password.name()));
+        self.trials.retain(|record| exists(record.password.name()));
     }
 
     /// Returns the lock that serializes the logins to `account`, so that a burst of callers sends a wrong
@@ -176,6 +245,13 @@ impl PasswordHistory {
         let lock = self.attempt_locks.get(account).and_then(Weak::upgrade).unwrap_or_default();
         self.attempt_locks.insert(account.clone(), Arc::downgrade(&lock));
         lock
+    }
+}
+
+impl AccountKey {
+    /// Returns the key of the lock that `user` has across all targets.
+    pub(super) fn for_all_targets(user: &str) -> Self {
+        Self { target: String::new(), user: user.to_owned() }
     }
 }
 
@@ -322,6 +398,34 @@ mod tests {
         history.record_rejected(account.clone(), DEFAULT, secret("typo"), error(), None);
         let later = Instant::now() + RETRY_DELAY * 10_000;
         assert_eq!(history.choose(&account, &DEFAULT, &secret("old"), later), Err(error()));
+    }
+
+    #[test]
+    fn account_result_covers_only_the_given_targets_and_prefers_success() {
+        let mut history = PasswordHistory::default();
+        let password = Secret::for_test("a");
+        let targets = ["dc:636", "dc:3269"].map(String::from);
+        history.record_rejected(account("dc:636"), DEFAULT, password.clone(), error(), None);
+        let rejected = AccountResult::Rejected { target: "dc:636".into() };
+        assert_eq!(history.account_result("orders", &targets, &password), Some(rejected));
+        assert_eq!(history.account_result("orders", &targets[1..], &password), None);
+        assert_eq!(history.account_result("orders", &targets, &Secret::for_test("b")), None);
+        history.record_accepted(account("dc:3269"), password.clone());
+        assert_eq!(history.account_result("orders", &targets, &password), Some(AccountResult::Accepted));
+    }
+
+    #[test]
+    fn trial_notices_when_the_previous_value_stops_working() {
+        let mut history = PasswordHistory::default();
+        let [old, new, typo] = ["old", "new", "typo"].map(Secret::for_test);
+        let now = Instant::now();
+        history.record_accepted(account("dc:636"), old.clone());
+        assert!(!history.trial("orders", &new, now).is_previous_rejected);
+        assert_eq!(history.previous(&account("dc:636"), &new), Some(&old));
+        history.record_rejected(account("dc:636"), DEFAULT, old, error(), None);
+        assert_eq!(history.previous(&account("dc:636"), &new), None);
+        assert!(history.trial("orders", &new, now).is_previous_rejected);
+        assert!(!history.trial("orders", &typo, now).is_previous_rejected);
     }
 
     #[test]

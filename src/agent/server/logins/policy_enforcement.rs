@@ -24,6 +24,7 @@ use warren_secrets::{Secret, SecretChannel, SecretPurpose};
 use super::{
     LoginCaller, LoginClient, LoginFailure,
     password_history::{AccountKey, LoginScope, PasswordChoice, PasswordStatus, RETRY_DELAY},
+    password_trial::TrialAdvice,
 };
 use crate::{metrics, targets::CheckFailure};
 
@@ -45,7 +46,7 @@ pub(super) struct LoginContext {
     password: Option<PasswordChoice>,
     retries: u32,
     /// Held from [`BackendContext::account`] until the result is recorded, if a rejection is likely or costly.
-    attempt_permit: Option<OwnedMutexGuard<()>>,
+    attempt_permits: Vec<OwnedMutexGuard<()>>,
 }
 
 /// A password together with the server that will receive it, for checking the secret's policy.
@@ -75,7 +76,7 @@ impl LoginContext {
             dial_timeout,
             password: None,
             retries: 0,
-            attempt_permit: None,
+            attempt_permits: Vec::new(),
         }
     }
 
@@ -105,7 +106,7 @@ impl LoginContext {
         &mut self,
         result: Result<LoginOutcome, LoginError>,
     ) -> Result<Result<LoginOutcome, ServerError>, LoginFailure> {
-        let _permit = self.attempt_permit.take();
+        let _permits = std::mem::take(&mut self.attempt_permits);
         let error = match result {
             Ok(outcome @ LoginOutcome::Pending(_)) => return Ok(Ok(outcome)),
             Ok(outcome) => {
@@ -171,7 +172,8 @@ impl LoginContext {
         error: ServerError,
     ) -> Result<TcpStream, LoginFailure> {
         let failure = self.record_rejected(error);
-        (self.password, self.attempt_permit) = (None, None);
+        self.password = None;
+        self.attempt_permits.clear();
         self.retries += 1;
         if self.retries > MAX_RETRIES {
             return Err(failure);
@@ -194,16 +196,27 @@ impl LoginContext {
     async fn choose_password(&self, mut bypass_cache: bool) -> Result<PasswordChoice, LoginFailure> {
         loop {
             let current = self.load_password(bypass_cache).await?;
-            let choice = self.logins.passwords.lock().choose(
-                &self.account_key(),
-                &self.scope,
-                &current,
-                Instant::now(),
-            );
-            match choice {
-                Ok(choice) => return Ok(choice),
-                Err(error) if bypass_cache => return Err(self.rejection_of(Some(&current), error)),
-                Err(_) => bypass_cache = true,
+            match self.choose_current_or_previous(&current) {
+                Err(_) if !bypass_cache => bypass_cache = true,
+                result => return result,
+            }
+        }
+    }
+
+    fn choose_current_or_previous(&self, current: &Secret) -> Result<PasswordChoice, LoginFailure> {
+        let account = self.account_key();
+        let choice = self.logins.passwords.lock().choose(&account, &self.scope, current, Instant::now());
+        let choice = choice.map_err(|error| self.rejection_of(Some(current), error))?;
+        if choice.status != PasswordStatus::Unconfirmed || !self.server_locks_accounts() {
+            return Ok(choice);
+        }
+        let previous = self.logins.passwords.lock().previous(&account, current).cloned();
+        match (self.logins.advise_on_password(&self.configured, current), previous) {
+            // A caller does not wait for another agent's turn. Health checks have done so before they connect.
+            (TrialAdvice::Try, _) | (TrialAdvice::Wait { .. }, None) => Ok(choice),
+            (_, Some(password)) => Ok(PasswordChoice { password, status: PasswordStatus::Previous }),
+            (TrialAdvice::Withhold { place }, None) => {
+                Err(LoginFailure::Withheld { target: account.target, user: self.user(Some(current)), place })
             }
         }
     }
@@ -218,16 +231,24 @@ impl LoginContext {
         if !is_exclusive(&choice) {
             return Ok(choice);
         }
-        let lock = self.logins.passwords.lock().attempt_lock(&self.account_key());
-        let Ok(permit) = timeout(self.dial_timeout, lock.lock_owned()).await else {
-            return Err(LoginFailure::Timeout {
-                target: self.current.target.to_string(),
-                after: self.dial_timeout,
-            });
-        };
-        let choice = self.choose_password(false).await?;
-        self.attempt_permit = is_exclusive(&choice).then_some(permit);
+        let account = self.account_key();
+        let mut permits = vec![self.lock_attempts(&account).await?];
+        let mut choice = self.choose_password(false).await?;
+        if locks_accounts && choice.status == PasswordStatus::Unconfirmed {
+            permits.push(self.lock_attempts(&AccountKey::for_all_targets(&account.user)).await?);
+            choice = self.choose_password(false).await?;
+        }
+        if is_exclusive(&choice) {
+            self.attempt_permits = permits;
+        }
         Ok(choice)
+    }
+
+    async fn lock_attempts(&self, account: &AccountKey) -> Result<OwnedMutexGuard<()>, LoginFailure> {
+        let lock = self.logins.passwords.lock().attempt_lock(account);
+        let timed_out =
+            |_| LoginFailure::Timeout { target: self.current.target.to_string(), after: self.dial_timeout };
+        timeout(self.dial_timeout, lock.lock_owned()).await.map_err(timed_out)
     }
 
     async fn load_password(&self, bypass_cache: bool) -> Result<Secret, LoginFailure> {

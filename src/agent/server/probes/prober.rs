@@ -45,6 +45,9 @@ impl Prober {
     /// Checks each of the resource's targets. If any passes, returns the failures of the others.
     pub(crate) async fn probe_by_name(&self, name: &Name) -> Result<Vec<LoginFailure>, LoginFailure> {
         let resource = &self.targets.selected_resource(name)?;
+        if let Some(server) = resource.login_target() {
+            self.logins.wait_for_password_trial(server).await;
+        }
         let time_limit = self.config.borrow().probe_timeout;
         let failover = TargetFailover { states: &self.targets.states, name, resource };
         let check = |one, time_limit| Box::pin(self.probe_target(failover, one, time_limit));

@@ -38,7 +38,7 @@ impl HealthReport {
         let record = |(name, (status, detail)): (&Name, &(HealthState, String))| {
             let unchanged = self.health.get(name).filter(|known| known.status == *status);
             let since_ms = unchanged.map_or(now_ms, |known| known.since_ms);
-            (name.clone(), HealthRecord { status: *status, since_ms, detail: detail.clone() })
+            (name.clone(), HealthRecord { status: *status, since_ms, detail: detail.clone(), password: None })
         };
         self.health = results.health.iter().map(record).collect();
         self.causes

@@ -11,7 +11,7 @@ use warren_core::{
     destination::{EgressRules, Target},
     group_view::GroupView,
     id::Name,
-    state::{HealthChange, HealthState, Revision},
+    state::{FeatureLevel, HealthChange, HealthState, PasswordResult, Revision},
     target_health::{CheckResult, HealthTracker},
 };
 
@@ -29,6 +29,8 @@ pub(crate) type HealthByResource = BTreeMap<Name, (HealthState, String)>;
 #[derive(Debug, Default)]
 pub(crate) struct HealthResults {
     pub(crate) health: HealthByResource,
+    /// What this agent has learned about the passwords of the resources whose servers lock accounts.
+    passwords: BTreeMap<Name, PasswordResult>,
     pub(crate) progress: ProbeProgress,
 }
 
@@ -128,7 +130,10 @@ impl ProbeScheduler {
         }
         if dropped {
             let is_evaluated = |name: &Name| self.resources.get(name).is_some_and(|state| state.is_evaluated);
-            self.results.send_modify(|results| results.health.retain(|name, _| is_evaluated(name)));
+            self.results.send_modify(|results| {
+                results.health.retain(|name, _| is_evaluated(name));
+                results.passwords.retain(|name, _| is_evaluated(name));
+            });
         }
         self.revision = view.state.revision;
         self.publish_probed_revision_and_recovering();
@@ -250,6 +255,17 @@ impl ProbeScheduler {
         changed
     }
 
+    /// Records what a probe has shown about the password. A result for the resource's previous config is ignored.
+    pub(super) fn record_password(&self, name: &Name, kind: &ResourceKind, password: Option<PasswordResult>) {
+        if self.resources.get(name).is_none_or(|state| state.kind != *kind) {
+            return;
+        }
+        self.results.send_if_modified(|results| match password {
+            Some(password) => results.passwords.insert(name.clone(), password) != Some(password),
+            None => results.passwords.remove(name).is_some(),
+        });
+    }
+
     pub(super) fn health_of(&self, name: &Name) -> Option<HealthState> {
         self.resources.get(name).map(|state| state.tracker.status())
     }
@@ -270,16 +286,20 @@ fn secret_updated_ms(resource: &Resource, view: &GroupView) -> Option<u64> {
 
 /// Returns the results that differ from the group's replicated state. Returns nothing until this agent is a
 /// member.
-pub(super) fn unreported_health_changes(health: &HealthByResource, view: &GroupView) -> Vec<HealthChange> {
+pub(super) fn unreported_health_changes(results: &HealthResults, view: &GroupView) -> Vec<HealthChange> {
     let state = &view.state;
     if !state.members.contains_key(&view.me) {
         return Vec::new();
     }
     let mut changes = Vec::new();
-    for (name, (status, detail)) in health {
-        if state.selects(view.me, name) && state.resource_status(view.me, name) != *status {
+    for (name, (status, detail)) in &results.health {
+        let password =
+            results.passwords.get(name).copied().filter(|_| state.level >= FeatureLevel::APPLICATION_CHECKS);
+        let is_replicated = state.resource_status(view.me, name) == *status
+            && state.password_result(view.me, name) == password;
+        if state.selects(view.me, name) && !is_replicated {
             let (resource, detail) = (Some(name.clone()), detail.clone());
-            changes.push(HealthChange { member: view.me, resource, status: *status, detail });
+            changes.push(HealthChange { member: view.me, resource, status: *status, detail, password });
         }
     }
     changes
@@ -357,7 +377,7 @@ mod tests {
     }
 
     fn unreported_health(scheduler: &ProbeScheduler, group: &GroupFixture) -> Vec<HealthState> {
-        let changes = unreported_health_changes(&scheduler.subscribe().borrow().health, &group.view());
+        let changes = unreported_health_changes(&scheduler.subscribe().borrow(), &group.view());
         changes.into_iter().map(|change| change.status).collect()
     }
 
@@ -384,9 +404,27 @@ mod tests {
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
         assert_eq!(run_due_probe(&mut scheduler, CheckResult::PermanentFail, now), Some(HealthState::Down));
-        let changes = unreported_health_changes(&scheduler.subscribe().borrow().health, &group.view());
+        let changes = unreported_health_changes(&scheduler.subscribe().borrow(), &group.view());
         assert_eq!((changes.len(), changes[0].detail.as_str()), (1, "refused"));
         group.apply(GroupCommand::Health { changes });
+        assert_eq!(unreported_health(&scheduler, &group), []);
+    }
+
+    #[test]
+    fn password_result_is_reported_once_every_member_can_read_it() {
+        let mut scheduler = ProbeScheduler::default();
+        let mut group = GroupFixture::new();
+        let now = Instant::now();
+        group.put("db:1");
+        scheduler.apply_config(&group.view(), now);
+        run_due_probe(&mut scheduler, CheckResult::Pass, now);
+        let password = Some(PasswordResult { stored_at_ms: 1, is_accepted: true });
+        scheduler.record_password(&db(), &ResourceKind::Tcp("db:1".parse().unwrap()), password);
+        assert_eq!(unreported_health(&scheduler, &group), []);
+        group.apply(GroupCommand::Level { level: FeatureLevel::APPLICATION_CHECKS });
+        let changes = unreported_health_changes(&scheduler.subscribe().borrow(), &group.view());
+        group.apply(GroupCommand::Health { changes });
+        assert_eq!(group.state.password_result(me(), &db()), password);
         assert_eq!(unreported_health(&scheduler, &group), []);
     }
 
@@ -421,6 +459,7 @@ mod tests {
             resource: Some(db()),
             status: HealthState::Down,
             detail: String::new(),
+            password: None,
         };
         group.apply(GroupCommand::Health { changes: vec![down] });
         scheduler.apply_config(&group.view(), now);

@@ -320,6 +320,7 @@ mod tests {
                     resource: Some(name),
                     status: HealthState::Down,
                     detail: "refused".into(),
+                    password: None,
                 }],
             },
         ];

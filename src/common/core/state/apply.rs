@@ -136,15 +136,21 @@ impl GroupState {
 
     /// Applies a health change. Changes for members or resources that have since been removed are ignored.
     fn set_health(&mut self, change: &HealthChange, at_ms: u64) {
-        let HealthChange { member: id, resource, status, detail } = change;
-        let health = HealthRecord { status: *status, since_ms: at_ms, detail: detail.clone() };
+        let HealthChange { member: id, resource, status, detail, password } = change;
+        let health =
+            HealthRecord { status: *status, since_ms: at_ms, detail: detail.clone(), password: *password };
         let is_selected = resource.as_ref().is_some_and(|name| self.selects(*id, name));
         let Some(member) = self.members.get_mut(id) else { return };
         match resource {
             None if member.health.status != *status => member.health = health,
             None => member.health.detail.clone_from(detail),
             Some(name) if is_selected => {
-                self.resource_health.entry(*id).or_default().insert(name.clone(), health);
+                let records = self.resource_health.entry(*id).or_default();
+                // A new password result is no change of status.
+                let unchanged =
+                    records.get(name).filter(|old| old.status == *status && old.password != *password);
+                let since_ms = unchanged.map_or(at_ms, |old| old.since_ms);
+                records.insert(name.clone(), HealthRecord { since_ms, ..health });
             }
             Some(_) => {}
         }
@@ -233,8 +239,13 @@ mod tests {
     #[test]
     fn health_of_a_resource_is_forgotten_when_it_changes() {
         let member = AgentId::from_random(1);
-        let down =
-            HealthChange { member, resource: Some(name()), status: HealthState::Down, detail: String::new() };
+        let down = HealthChange {
+            member,
+            resource: Some(name()),
+            status: HealthState::Down,
+            detail: String::new(),
+            password: None,
+        };
         let mut state = GroupState::default();
         apply(&mut state, 1, join(member)).unwrap();
         testing::install(&mut state, put("db:1"));

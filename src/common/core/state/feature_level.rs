@@ -20,7 +20,7 @@
 //! | 8 | resources with `sqlserver` |
 //! | 9 | applications with `ntlm` |
 //! | 10 | applications with `client_certificate` |
-//! | 12 | application health checks |
+//! | 12 | application health checks, and password results in health records |
 //!
 //! A new login protocol declares its level in [`LoginProtocol::info`] instead.
 //!
@@ -54,7 +54,7 @@ impl FeatureLevel {
     pub(super) const OAUTH: Self = Self(7);
     pub(super) const NTLM: Self = Self(9);
     pub(super) const CLIENT_CERTIFICATE: Self = Self(10);
-    pub(super) const APPLICATION_CHECKS: Self = Self(12);
+    pub const APPLICATION_CHECKS: Self = Self(12);
     /// The highest feature level that this binary supports, including the levels of the login protocols.
     pub const NEWEST: Self = {
         let (mut newest, mut index) = (Self::APPLICATION_CHECKS.0, 0);
@@ -112,6 +112,9 @@ impl GroupCommand {
             Self::Level { level } => *level,
             Self::Install { update } => {
                 update.entries.iter().map(|entry| entry.setting.required_level()).max().unwrap_or_default()
+            }
+            Self::Health { changes } if changes.iter().any(|change| change.password.is_some()) => {
+                FeatureLevel::APPLICATION_CHECKS
             }
             Self::Join { .. }
             | Self::Declare { .. }

@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{FeatureLevel, FolderIdentity, HealthState, Revision};
+use super::{FeatureLevel, FolderIdentity, HealthState, PasswordResult, Revision};
 use crate::{
     config::AgentAttributes,
     id::{AgentId, Name},
@@ -59,6 +59,8 @@ pub struct HealthChange {
     #[serde(rename = "verdict")]
     pub status: HealthState,
     pub detail: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password: Option<PasswordResult>,
 }
 
 /// The result of a proposal.

@@ -184,7 +184,13 @@ impl Simulation {
             let member = self.ids[agent];
             let known = self.agents[leader].state.members.get(&member);
             if known.is_some_and(|known| known.health.status != status) {
-                changes.push(HealthChange { member, resource: None, status, detail: String::new() });
+                changes.push(HealthChange {
+                    member,
+                    resource: None,
+                    status,
+                    detail: String::new(),
+                    password: None,
+                });
             }
         }
         if !changes.is_empty() && self.now >= self.peers.last_health_report + HEALTH_REPORT_INTERVAL {

@@ -106,6 +106,7 @@ mod tests {
                     resource: None,
                     status: HealthState::Suspect,
                     detail: String::new(),
+                    password: None,
                 };
                 world.propose(1, GroupCommand::Health { changes: vec![change] }).unwrap().unwrap();
             });
