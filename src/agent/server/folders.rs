@@ -10,7 +10,7 @@ use std::{path::Path, time::Duration};
 use tokio::time::timeout;
 use warren_core::{
     id::Name,
-    state::{FolderIdentity, GroupCommand, GroupState, RequestId},
+    state::{FeatureLevel, FolderIdentity, GroupCommand, GroupState, RequestId},
 };
 use warren_files::{FolderConfig, FolderHandler, FolderRecord, FolderRegistry, MARKER_FILE, OpenFolderError};
 use warren_group::Group;
@@ -162,10 +162,11 @@ impl Folders {
 
     /// Makes `identity` this agent's claim, and waits until its own copy of the state has that.
     async fn publish(&self, name: &Name, identity: Option<FolderIdentity>) -> Result<(), FolderError> {
-        if self.own_claim(name) == identity {
+        let view = current_view(&self.group);
+        // Until every member can read claims, each agent relies on its own record.
+        if self.own_claim(name) == identity || view.state.level < FeatureLevel::FOLDER_CLAIMS {
             return Ok(());
         }
-        let view = current_view(&self.group);
         let command = GroupCommand::ClaimFolder { member: view.me, folder: name.clone(), identity };
         let mut views = self.group.watch_view();
         let publishing = async {

@@ -21,6 +21,7 @@
 //! | 9 | applications with `ntlm` |
 //! | 10 | applications with `client_certificate` |
 //! | 12 | application health checks, and password results in health records |
+//! | 13 | folder claims |
 //!
 //! A new login protocol declares its level in [`LoginProtocol::info`] instead.
 //!
@@ -55,9 +56,10 @@ impl FeatureLevel {
     pub(super) const NTLM: Self = Self(9);
     pub(super) const CLIENT_CERTIFICATE: Self = Self(10);
     pub const APPLICATION_CHECKS: Self = Self(12);
+    pub const FOLDER_CLAIMS: Self = Self(13);
     /// The highest feature level that this binary supports, including the levels of the login protocols.
     pub const NEWEST: Self = {
-        let (mut newest, mut index) = (Self::APPLICATION_CHECKS.0, 0);
+        let (mut newest, mut index) = (Self::FOLDER_CLAIMS.0, 0);
         while index < LoginProtocol::ALL.len() {
             let level = LoginProtocol::ALL[index].info().feature_level;
             if level > newest {
@@ -116,10 +118,10 @@ impl GroupCommand {
             Self::Health { changes } if changes.iter().any(|change| change.password.is_some()) => {
                 FeatureLevel::APPLICATION_CHECKS
             }
+            Self::ClaimFolder { .. } => FeatureLevel::FOLDER_CLAIMS,
             Self::Join { .. }
             | Self::Declare { .. }
             | Self::Pause { .. }
-            | Self::ClaimFolder { .. }
             | Self::Leave { .. }
             | Self::Health { .. } => FeatureLevel::OLDEST,
         }
