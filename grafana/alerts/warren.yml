@@ -103,6 +103,16 @@ groups:
           runbook: Run `warren resources show {{ $labels.resource }} --group {{ $labels.group }}` to see the cause and the fix.
           docs: docs/reference/alerts.md#warrenresourceunreachable
 
+      - alert: WarrenResourceDegraded
+        expr: max by (group, resource, condition) (warren_gateway_resource_condition{condition=~"some_targets_down|folders_differ"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Resource {{ $labels.resource }} in group {{ $labels.group }} is degraded ({{ $labels.condition }})
+          description: The resource is still served, but by fewer targets or agents than it has.
+          runbook: Run `warren resources show {{ $labels.resource }} --group {{ $labels.group }}` to see the cause and the fix.
+          docs: docs/reference/alerts.md#warrenresourcedegraded
+
       - alert: WarrenResourcePortUnavailable
         expr: max by (group, resource) (warren_gateway_resource_condition{condition="port_unavailable"})
         for: 1m
@@ -337,7 +347,7 @@ groups:
 
       # The other critical conditions have their own alerts.
       - alert: WarrenProcessNotReady
-        expr: max by (job, instance, condition) (warren_condition{condition=~"not_enrolled|revoked|not_accepting"})
+        expr: max by (job, instance, condition) (warren_condition{condition=~"not_enrolled|revoked|not_accepting|isolated"})
         for: 10m
         labels: {severity: warning}
         annotations:

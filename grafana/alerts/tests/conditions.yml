@@ -24,6 +24,10 @@ tests:
       - expr: ALERTS{alertname="WarrenResourceUnreachable"}
         eval_time: 5m
         exp_samples: []
+      - expr: count by (alertname, resource, condition) (ALERTS{alertname="WarrenResourceDegraded", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="WarrenResourceDegraded", resource="db", condition="some_targets_down"}', value: 1}
   # One gateway that cannot bind a port is enough.
   - interval: 30s
     input_series:
