@@ -61,7 +61,7 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let invalid = || format!("invalid duration `{text}`: expected a value such as 90s, 10m or 1h");
     let unit = text.chars().last().ok_or_else(invalid)?;
     let seconds = match unit {

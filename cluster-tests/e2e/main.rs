@@ -12,6 +12,8 @@
 //! `e2e fleet` measures the API and the console's pages with a thousand groups.
 //!
 //! `e2e faults` runs rows of the fault catalog repeatedly.
+//!
+//! `e2e gray_failures` and `e2e ejection_soak` measure load balancing. See `cluster-tests/bench/README.md`.
 
 #![expect(clippy::print_stdout, reason = "figures are what it is for")]
 
@@ -29,6 +31,7 @@ mod connect_vs_port;
 mod faults;
 mod fleet;
 mod grafana;
+mod gray_failures;
 mod herd;
 mod idle;
 mod lease_closing;
@@ -69,6 +72,12 @@ fn main() -> ExitCode {
     if args.next_if_eq("faults").is_some() {
         return faults::run_command(args);
     }
+    if args.next_if_eq("gray_failures").is_some() {
+        return gray_failures::run_command(args);
+    }
+    if args.next_if_eq("ejection_soak").is_some() {
+        return gray_failures::soak::run_command(args);
+    }
     if args.next_if_eq("fleet").is_some() {
         return fleet::run_command(args);
     }
@@ -83,7 +92,8 @@ fn main() -> ExitCode {
     if selected.is_empty() || !selected.iter().all(known) {
         let names: Vec<_> = TESTS.iter().map(|(name, _)| *name).collect();
         println!(
-            "usage: e2e {} | chaos --help | faults --help | fleet --help | thundering_herd --help",
+            "usage: e2e {} | chaos --help | ejection_soak --help | faults --help | fleet --help | \
+             gray_failures --help | thundering_herd --help",
             names.join(" | ")
         );
         return ExitCode::from(2);

@@ -87,6 +87,16 @@ impl LoadBalancer {
         self.wait_until_listening();
     }
 
+    /// Sends SIGSTOP to all of the balancer's processes.
+    pub fn freeze(&self) {
+        kill_process_group(Pid::from_child(&self.child), Signal::STOP).expect("the balancer is running");
+    }
+
+    /// Undoes [`Self::freeze`].
+    pub fn thaw(&self) {
+        kill_process_group(Pid::from_child(&self.child), Signal::CONT).expect("the balancer is running");
+    }
+
     /// The balancer's standard output and standard error.
     pub fn log(&self) -> String {
         fs::read_to_string(self.dir.join("log")).unwrap_or_default()

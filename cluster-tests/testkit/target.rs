@@ -170,7 +170,8 @@ pub fn serve(handle: impl Fn(TcpStream) -> io::Result<()> + Clone + Send + 'stat
     address
 }
 
-pub(crate) fn serve_at(
+/// Serves every connection to `listener` on a new thread until the process ends.
+pub fn serve_at(
     listener: TcpListener,
     handle: impl Fn(TcpStream) -> io::Result<()> + Clone + Send + 'static,
 ) {

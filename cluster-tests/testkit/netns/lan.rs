@@ -111,6 +111,11 @@ impl Host {
         self.add_rule(&format!("in iif eth0 numgen random mod 100 < {percent} drop"));
     }
 
+    /// Drops this percentage of the packets from `other` at random.
+    pub fn lose_packets_from(&self, other: &Self, percent: u8) {
+        self.add_rule(&format!("in ip saddr {} numgen random mod 100 < {percent} drop", other.address));
+    }
+
     /// Limits the host's link to `megabits` Mbit/s in each direction.
     pub fn limit_bandwidth(&self, megabits: u32) {
         let limit = |device: &str| {
@@ -122,9 +127,19 @@ impl Host {
 
     /// Adds `round_trip` to the RTT between this host and all others. Requires iptables.
     pub fn set_rtt(&mut self, round_trip: Duration) {
-        self.run_script(&format!("iptables -A INPUT -i eth0 -j NFQUEUE --queue-num {QUEUE_NUM}"));
+        self.delay_packets("-i eth0", round_trip);
+    }
+
+    /// Like [`Self::set_rtt`], for the path to `other` only. A host can have only one delay.
+    pub fn delay_packets_from(&mut self, other: &Self, delay: Duration) {
+        self.delay_packets(&format!("-s {}", other.address), delay);
+    }
+
+    fn delay_packets(&mut self, filter: &str, delay: Duration) {
         let network = self.namespaces.path("net");
-        self.delay = Some(PacketDelay::start(round_trip, move || enter_namespace(&network)));
+        // A queue without a listener would drop packets.
+        self.delay = Some(PacketDelay::start(delay, move || enter_namespace(&network)));
+        self.run_script(&format!("iptables -A INPUT {filter} -j NFQUEUE --queue-num {QUEUE_NUM}"));
     }
 
     /// Runs `work` on a new thread on this host. Servers that it starts stay there.
