@@ -3771,7 +3771,7 @@ pub struct CreateResourceRequest {
     /// Reject the request unless the group's config is at this revision.
     #[prost(uint64, optional, tag = "7")]
     pub expected_revision: ::core::option::Option<u64>,
-    /// The load balancing policy. Defaults to `p2c`.
+    /// The load balancing policy. Defaults to `active_standby` for a folder, and otherwise to `p2c`.
     #[prost(enumeration = "BalancingPolicy", tag = "8")]
     pub policy: i32,
     /// Health check settings. By default, each agent uses the interval in its config file.
