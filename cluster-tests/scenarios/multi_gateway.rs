@@ -237,6 +237,14 @@ fn agent_at_a_peer_gateway_is_serving_as_long_as_sessions_reach_it() {
     let create = ["resources", "create", "dead", "--group", GROUP, "--target", &closed, "--agents", "b"];
     assert_eq!(site.run_json(&create)["healthy_agents"], 0);
     site.run(&["resources", "delete", "dead", "--group", GROUP]).assert_success();
+    let working = target::echo().to_string();
+    let create = ["resources", "create", "half", "--group", GROUP, "--agents", "b"];
+    site.run_json(&[&create[..], &["--target", &working, "--target", &closed]].concat());
+    eventually("the failing target is shown", TIMEOUT, || {
+        let resource = site.run_json(&["resources", "show", "half", "--group", GROUP]);
+        (resource["failing_targets"][0]["agent_name"] == "b").then_some(())
+    });
+    site.run(&["resources", "delete", "half", "--group", GROUP]).assert_success();
 
     site.run(&["drill", GROUP, "--duration", "2s"]).assert_success();
     for log in [site.gateway.log(), cluster.others[0].process.log()] {

@@ -62,7 +62,7 @@ use health_registry::GatewayHealthFacts;
 pub use health_registry::{ConditionSubject, ConditionsBySubject, HealthRegistry, PortErrors};
 pub(crate) use locks::GroupLocks;
 pub use quotas::QuotaTable;
-pub use remote_agents::{RemoteAgent, RemoteAgents, describe_local_agents};
+pub use remote_agents::{RemoteAgent, RemoteAgents, TargetReport, describe_local_agents};
 pub(crate) use report_budget::{ReportBudget, ReservedBytes};
 pub(crate) use routing::{AgentLease, ChosenAgent, ResourceAvailability, RouteRequest, RouteResult};
 pub use routing_table::{RoutedMember, RoutedResource, RoutingTable};

@@ -423,7 +423,7 @@ fn evaluate_resources(
     serving: &BTreeSet<AgentId>,
 ) -> ResourceEvaluation {
     let (mut result, down_by_resource) = (ResourceEvaluation::default(), agents_down_by_resource(view));
-    result.failing_targets = collect_failing_targets(view, seen, serving);
+    result.failing_targets = collect_failing_targets(view, seen, &facts.remote_agents, serving);
     for (name, known) in view.resources.iter() {
         let mut conditions = facts.raised_for(&ConditionSubject::Resource(name.clone()));
         conditions.set(ConditionKind::ResourceLocked, facts.locked_resources.contains(name).then_some(""));

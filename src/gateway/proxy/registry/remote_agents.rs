@@ -9,6 +9,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use warren_api::v1::ReportedTargetFailure;
 use warren_core::{
     id::{AgentId, GatewayId, GroupId, Name},
     message_formatting::truncate,
@@ -46,6 +47,31 @@ pub struct RemoteAgent {
     /// The agent's failing health checks, or `None` if there are too many. The Raft log has them later, and only
     /// with quorum.
     pub failing: Option<BTreeMap<Name, HealthRecord>>,
+    /// The first of the failing targets that the agent reports.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failing_targets: Vec<TargetReport>,
+}
+
+/// An agent's report that one of a resource's targets is failing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TargetReport {
+    pub resource: String,
+    pub target: String,
+    /// The code of the condition.
+    pub code: String,
+    pub message: String,
+}
+
+impl TargetReport {
+    /// Copies `reported`, passing each text through `copy`.
+    pub(super) fn new(reported: &ReportedTargetFailure, copy: fn(&str) -> String) -> Self {
+        Self {
+            resource: copy(&reported.resource),
+            target: copy(&reported.target),
+            code: copy(&reported.code),
+            message: copy(&reported.message),
+        }
+    }
 }
 
 impl RemoteAgent {
@@ -70,6 +96,7 @@ pub fn describe_local_agents(
         // Each gateway derives these from the usage that all of them publish.
         let conditions =
             conditions.filter(|one| !matches!(one.kind, ConditionKind::Ejected | ConditionKind::Slow));
+        let failing_targets = report.self_report.failing_targets.iter().take(MAX_FAILING_CHECKS);
         let described = RemoteAgent {
             revision: report.config.revision,
             probed_revision: report.self_report.probed_revision,
@@ -77,6 +104,7 @@ pub fn describe_local_agents(
             gateway: None,
             conditions: conditions.map(|one| (one.kind.code().to_owned(), shorten(&one.detail))).collect(),
             failing: group.view.as_deref().and_then(|view| failing_checks(view, *id)),
+            failing_targets: failing_targets.map(|reported| TargetReport::new(reported, shorten)).collect(),
         };
         Some((*id, described))
     });

@@ -8,32 +8,42 @@ use warren_core::{
     status::ConditionKind,
 };
 
-use super::{ObservedAgents, RoutingTable};
+use super::{ObservedAgents, RemoteAgent, RoutingTable};
+use crate::registry::TargetReport;
 
 /// Returns the failing targets of each resource, as the `serving` agents that it selects report them.
 pub(super) fn collect_failing_targets(
     view: &RoutingTable,
     seen: Option<&ObservedAgents>,
+    at_peers: &BTreeMap<AgentId, RemoteAgent>,
     serving: &BTreeSet<AgentId>,
 ) -> BTreeMap<Name, Vec<FailingTarget>> {
     let mut by_resource: BTreeMap<Name, Vec<FailingTarget>> = BTreeMap::new();
-    for (id, agent) in seen.into_iter().flatten() {
-        // What an agent reported over an earlier tunnel is out of date.
-        let is_current = serving.contains(id) && !agent.tunnels.is_empty();
-        let Some(snapshot) = agent.snapshot.as_deref().filter(|_| is_current) else { continue };
+    for id in serving {
         let Some(member) = view.members.get(id) else { continue };
-        for reported in &snapshot.self_report.failing_targets {
+        // What an agent reported over an earlier tunnel is out of date.
+        let local = seen.and_then(|seen| seen.get(id)).filter(|agent| !agent.tunnels.is_empty());
+        let reports = match local.and_then(|agent| agent.snapshot.as_deref()) {
+            Some(own) => own
+                .self_report
+                .failing_targets
+                .iter()
+                .map(|one| TargetReport::new(one, str::to_owned))
+                .collect(),
+            None => at_peers.get(id).map(|remote| remote.failing_targets.clone()).unwrap_or_default(),
+        };
+        for reported in reports {
             let Ok(name) = reported.resource.parse::<Name>() else { continue };
             let Some(known) = view.resources.get(&name).filter(|_| view.selects(*id, &name)) else {
                 continue;
             };
             if known.resource.targets().any(|target| target.to_string() == reported.target) {
                 by_resource.entry(name).or_default().push(FailingTarget {
-                    target: reported.target.clone(),
+                    target: reported.target,
                     agent_id: id.to_string(),
                     agent_name: member.name.clone(),
-                    code: reported.code.clone(),
-                    message: reported.message.clone(),
+                    code: reported.code,
+                    message: reported.message,
                 });
             }
         }
