@@ -147,6 +147,8 @@ fn snapshot_that_would_expand_in_memory_is_rejected_before_decoding() {
     let mut site = Site::builder().start();
     let metrics = site.gateway.address("metrics");
     let rogue = RogueAgent::connect(&site, AgentIdentity::enroll(&site, &site.create_token(&[])));
+    // Only the first snapshot has a deadline, which encoding the large one can exceed on a busy machine.
+    rogue.send_snapshot(GroupSnapshot::default());
     rogue.send_snapshot(GroupSnapshot { members: vec![Member::default(); 600_000], ..Default::default() });
     eventually("the snapshot is rejected", Duration::from_secs(30), || {
         let count =

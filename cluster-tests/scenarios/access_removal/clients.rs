@@ -57,6 +57,8 @@ pub(super) struct Client(Child);
 
 pub(super) struct Fixture {
     agent: AgentProcess,
+    /// Read once, because a revoked agent removes its ready file.
+    agent_metrics: SocketAddr,
     /// One for each gateway.
     connects: Vec<Process>,
     connect_addresses: Vec<[SocketAddr; ResourceType::ALL.len()]>,
@@ -184,9 +186,10 @@ impl Fixture {
         fs::write(&file, "{}").unwrap();
         let flags = ["--gateway", &second.url, "--config", &file];
         let mut agent = site.start_agent("plant-1", &site.create_token_for(PLANT, &[]), &flags);
-        agent.process.wait_ready();
+        let agent_metrics = agent.process.address("metrics");
         let mut fixture = Self {
             agent,
+            agent_metrics,
             connects: Vec::new(),
             connect_addresses: Vec::new(),
             second,
@@ -368,8 +371,8 @@ impl Fixture {
     }
 
     /// Returns whether the agent carries exactly `count` sessions, and keeps doing so for a moment.
-    pub(super) fn has_sessions(&mut self, count: usize) -> bool {
-        let metrics = self.agent.process.address("metrics");
+    pub(super) fn has_sessions(&self, count: usize) -> bool {
+        let metrics = self.agent_metrics;
         let differs = || {
             (http::sum_samples(&http::metrics(metrics), "warren_agent_sessions", "") as usize != count)
                 .then_some(())
