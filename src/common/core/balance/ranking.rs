@@ -19,10 +19,13 @@ const LATENCY_FLOOR: f64 = 0.01;
 const SCORE_TOLERANCE: f64 = 0.2;
 /// With unequal weights, a member that is passed over because it is busy keeps up to this many of its turns.
 const MAX_SAVED_TURNS: f64 = 8.0;
+/// With unequal weights, a member counts as slower than the fastest only beyond this factor.
+const WEIGHTED_LATENCY_FACTOR: f64 = 3.0;
 
 /// A candidate and the parts of its score.
 struct ScoredCandidate {
     agent: AgentId,
+    weight: u16,
     /// The effective weight, after slow start.
     share: f64,
     /// The expected time to open a session, in seconds.
@@ -112,6 +115,9 @@ fn sort_by_policy(
         // Ties are broken at random.
         random.shuffle(scored);
     }
+    if scored.windows(2).any(|pair| pair[0].weight != pair[1].weight) {
+        equalize_similar_latencies(scored);
+    }
     let is_weighted = scored.windows(2).any(|pair| pair[0].share.total_cmp(&pair[1].share).is_ne());
     if is_weighted && matches!(request.policy, Policy::P2c | Policy::LeastSessions) {
         discount_fair_shares(scored);
@@ -124,6 +130,16 @@ fn sort_by_policy(
         Policy::Sticky => sort_by_affinity(request.caller, scored),
         // The candidates are already in order of preference.
         Policy::ActiveStandby => {}
+    }
+}
+
+/// Keeps a small delay, such as the hop to a peer gateway, from overriding the weights.
+fn equalize_similar_latencies(scored: &mut [ScoredCandidate]) {
+    let fastest = scored.iter().map(|scored| scored.latency).fold(f64::INFINITY, f64::min);
+    for scored in scored {
+        if scored.latency + LATENCY_FLOOR < (fastest + LATENCY_FLOOR) * WEIGHTED_LATENCY_FACTOR {
+            scored.latency = fastest;
+        }
     }
 }
 
@@ -187,6 +203,7 @@ fn score_candidates(balancer: &Balancer, candidates: &[Candidate], now: Instant)
         let stats = balancer.members.get(&candidate.agent);
         ScoredCandidate {
             agent: candidate.agent,
+            weight: candidate.weight,
             share: f64::from(candidate.weight.max(1))
                 * stats.map_or(1.0, |stats| stats.slow_start_factor(now)),
             latency: latency_of(candidate).unwrap_or(default_latency),

@@ -222,6 +222,16 @@ fn sessions_from_a_peer_gateway_do_not_change_the_shares() {
 }
 
 #[test]
+fn hop_to_a_peer_gateway_does_not_override_the_weights() {
+    let weighted = [Candidate { weight: 100, ..candidate(1) }, Candidate { weight: 10, ..candidate(2) }];
+    let mut fixture = Fixture::with_members(2);
+    fixture.balancer.record_open(agent(1), OpenOutcome::Ok(Duration::from_millis(12)), fixture.now);
+    fixture.balancer.record_open(agent(2), OpenOutcome::Ok(Duration::from_millis(2)), fixture.now);
+    let counts = fixture.count_first_choices(Policy::P2c, &weighted, 1_100);
+    assert!((90..110).contains(&counts[1]), "{counts:?}");
+}
+
+#[test]
 fn slow_start_applies_under_light_load() {
     for policy in [Policy::P2c, Policy::LeastSessions] {
         let mut fixture = Fixture::with_members(2);
