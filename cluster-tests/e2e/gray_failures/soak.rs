@@ -141,7 +141,7 @@ fn start_greeter(greeting: &'static str) -> SocketAddr {
     address
 }
 
-/// Callers without a token are told apart by their addresses.
+/// Callers without a token are identified by their addresses.
 fn caller_address(caller: u8) -> Option<IpAddr> {
     Some(Ipv4Addr::new(127, 0, 1, caller).into())
 }

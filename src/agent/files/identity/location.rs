@@ -2,7 +2,7 @@
 //!
 //! A location is a file system and a path within it. Unlike device numbers and mount IDs, it survives a reboot, and
 //! it is the same inside a container. On other systems, an unmounted share's path normally does not exist, so the
-//! resolved path stands in.
+//! resolved path is used instead.
 
 use std::{
     fs, io,

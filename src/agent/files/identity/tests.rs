@@ -1,4 +1,4 @@
-//! Tests with real directories. A symbolic link stands in for a mount, which needs root.
+//! Tests with real directories. A symbolic link simulates a mount, which needs root.
 
 use std::{os::unix::fs::symlink, time::Duration};
 

@@ -142,7 +142,7 @@ impl PasswordHistory {
         Ok(PasswordChoice { password: password.clone(), status })
     }
 
-    /// Returns the earlier value of `current` that the server last accepted, if it may stand in. Only for servers
+    /// Returns the earlier value of `current` that the server last accepted, if it may be used. Only for servers
     /// whose rejections have no database scope.
     pub(super) fn previous(&self, account: &AccountKey, current: &Secret) -> Option<&Secret> {
         let accepted = self.accepted.iter().find(|record| record.is_for(account, current))?;

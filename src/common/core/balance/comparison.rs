@@ -41,7 +41,7 @@ pub struct Assignment {
 }
 
 /// The result of a comparison.
-pub(super) enum Verdict {
+pub(super) enum ComparisonResult {
     Undecided,
     Cleared,
     Outlier(OutlierEvidence),
@@ -114,9 +114,9 @@ impl Comparison {
         assignment: Assignment,
         fault: Option<PathFault>,
         now: Instant,
-    ) -> Verdict {
+    ) -> ComparisonResult {
         if assignment.started != self.started {
-            return Verdict::Undecided;
+            return ComparisonResult::Undecided;
         }
         self.last_outcome = now;
         self.bits += self.likelihood_ratio(assignment, fault.is_some()).log2();
@@ -126,7 +126,7 @@ impl Comparison {
                 self.evidence.fault = fault;
                 self.evidence.failed += 1;
             }
-            (true, None) if self.failed_probes == 0 => return Verdict::Cleared,
+            (true, None) if self.failed_probes == 0 => return ComparisonResult::Cleared,
             (false, None) => self.evidence.peers_served += 1,
             (true, None) | (false, Some(_)) => {}
         }
@@ -136,11 +136,11 @@ impl Comparison {
         let has_both_sides =
             self.failed_probes >= MIN_FAILED_PROBES && self.evidence.peers_served >= MIN_SERVED_CONTROLS;
         if self.bits < CLEARED_BITS {
-            Verdict::Cleared
+            ComparisonResult::Cleared
         } else if self.bits >= needed_bits && has_both_sides {
-            Verdict::Outlier(self.evidence)
+            ComparisonResult::Outlier(self.evidence)
         } else {
-            Verdict::Undecided
+            ComparisonResult::Undecided
         }
     }
 

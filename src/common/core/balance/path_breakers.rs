@@ -15,7 +15,7 @@ use std::{
 use super::{
     Exclusion, PathFault, Response, SlowEvidence,
     circuit_breaker::CircuitBreaker,
-    comparison::{Assignment, Comparison, Verdict},
+    comparison::{Assignment, Comparison, ComparisonResult},
     response_times::ResponseTimes,
 };
 use crate::{id::AgentId, state::Revision};
@@ -295,12 +295,12 @@ impl PathBreakers {
         now: Instant,
     ) -> Option<(AgentId, OutlierEvidence)> {
         match self.comparison.as_mut()?.record(assignment, fault, now) {
-            Verdict::Undecided => None,
-            Verdict::Cleared => {
+            ComparisonResult::Undecided => None,
+            ComparisonResult::Cleared => {
                 self.end_comparison();
                 None
             }
-            Verdict::Outlier(evidence) => {
+            ComparisonResult::Outlier(evidence) => {
                 let suspect = self.end_comparison()?;
                 let path = self.paths.get_mut(&suspect)?;
                 path.breaker

@@ -59,7 +59,8 @@ impl FeatureLevel {
     pub const FOLDER_CLAIMS: Self = Self(13);
     /// The highest feature level that this binary supports, including the levels of the login protocols.
     pub const NEWEST: Self = {
-        let (mut newest, mut index) = (Self::FOLDER_CLAIMS.0, 0);
+        let mut newest = Self::FOLDER_CLAIMS.0;
+        let mut index = 0;
         while index < LoginProtocol::ALL.len() {
             let level = LoginProtocol::ALL[index].info().feature_level;
             if level > newest {
