@@ -184,13 +184,29 @@ fn draining_gateway_finishes_sessions_and_rejects_new_ones() {
     let (session, _) = caller::open_echo(echo).unwrap();
     let metrics = site.gateway.address("metrics");
     site.gateway.terminate();
-    eventually("it is not ready", Duration::from_secs(5), || {
-        http::get(metrics, "/readyz").is_ok_and(|(status, _)| status == 503).then_some(())
-    });
     eventually("new sessions are rejected", Duration::from_secs(5), || {
         caller::open_echo(echo).is_err().then_some(())
     });
+    assert_eq!(http::get(metrics, "/readyz").unwrap().0, 503);
+    assert!(!site.gateway.log().contains("waiting for load balancers"), "nothing has probed it");
     assert_gateway_exits_after_session(&mut site, session);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn probed_gateway_fails_readiness_before_it_closes_its_ports() {
+    let postgres = Postgres::start(&[]);
+    let (mut site, _peer) = site_with_peer_gateway(&postgres, "10m");
+    site.add_agent("agent-1", &[]);
+    let echo = site.create_resource("echo", target::echo());
+    let metrics = site.gateway.address("metrics");
+    assert_eq!(http::get(metrics, "/readyz").unwrap().0, 200);
+    site.gateway.terminate();
+    eventually("it is not ready", TIMEOUT, || (http::get(metrics, "/readyz").ok()?.0 == 503).then_some(()));
+    caller::open_echo(echo).unwrap();
+
+    site.gateway.terminate();
+    assert!(site.gateway.wait(TIMEOUT).success());
 }
 
 /// Checks that a gateway that got SIGTERM waits for `session`, exits, and serves again after a restart.

@@ -50,6 +50,8 @@ pub(crate) fn terminating_config(
         .replace("10.0.2.5:443", &front.to_string())
         .replace("https://gateway.example.com {", &caddy_site)
         .replace("\nhttp {", "\nhttp { access_log off;")
+        // The gateways' metrics ports differ.
+        .replace("check port 9100", "")
         .replace("/etc/lb/", &site.path("").display().to_string());
     for (number, gateway) in (1..=3).zip(gateways.iter().cycle()) {
         config = config.replace(&format!("10.0.1.1{number}:8443"), &gateway.to_string());

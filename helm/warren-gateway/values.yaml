@@ -83,11 +83,9 @@ persistence:
   # Keep the claim after `helm uninstall`. If the store is lost, every agent must enroll again.
   keep: true
 
-# How long a terminating pod waits for open sessions to finish. The default is 30 with PostgreSQL. With SQLite it is 1,
-# because no gateway accepts new sessions meanwhile.
+# How long a terminating pod waits for open sessions to finish. The default is 30 with PostgreSQL. With SQLite it is 5,
+# because the new pod cannot take over meanwhile.
 drainTimeoutSeconds: null
-# How long a terminating pod keeps accepting connections while it is removed from Service endpoints.
-shutdownDelaySeconds: 5
 
 # Additional settings for the gateway's config file, such as `limits: {sessions: 20000}`.
 # See docs/reference/configuration.md.

@@ -22,7 +22,7 @@ use tokio::{
 };
 use warren_core::{status::ConditionSet, trusted_proxies::TrustedProxies};
 use warren_gateway::skip_proxy_header;
-use warren_net::{preauth_pool::Pool, sampled};
+use warren_net::{drain::ReadinessProbes, preauth_pool::Pool, sampled};
 
 use crate::{
     exit::{CliError, Exit},
@@ -67,7 +67,8 @@ impl MetricsServer {
         site: Option<StatusSource>,
     ) -> MetricsServerGuard {
         let pages = site.map(status_page::router).unwrap_or_default();
-        let router = router(telemetry.clone(), conditions).merge(pages);
+        let readiness_probes = ReadinessProbes::default();
+        let router = router(telemetry.clone(), conditions, readiness_probes.clone()).merge(pages);
         let accept_task =
             tokio::spawn(accept_loop(self.listener, router, self.trusted_proxies.map(Arc::new)));
         let upkeep_task = tokio::spawn(async move {
@@ -76,31 +77,44 @@ impl MetricsServer {
                 telemetry.aggregate_histograms();
             }
         });
-        MetricsServerGuard([accept_task, upkeep_task])
+        MetricsServerGuard { tasks: [accept_task, upkeep_task], readiness_probes }
     }
 }
 
 /// Stops the metrics server when dropped.
 #[derive(Debug)]
-pub(crate) struct MetricsServerGuard([JoinHandle<()>; 2]);
+pub(crate) struct MetricsServerGuard {
+    tasks: [JoinHandle<()>; 2],
+    /// The successful requests for `/readyz`.
+    pub(crate) readiness_probes: ReadinessProbes,
+}
 
 impl Drop for MetricsServerGuard {
     fn drop(&mut self) {
-        self.0.iter().for_each(JoinHandle::abort);
+        self.tasks.iter().for_each(JoinHandle::abort);
     }
 }
 
-fn router(telemetry: Telemetry, conditions: watch::Receiver<ConditionSet>) -> Router {
+fn router(
+    telemetry: Telemetry,
+    conditions: watch::Receiver<ConditionSet>,
+    probes: ReadinessProbes,
+) -> Router {
     Router::new()
         .route("/livez", get(async || "alive\n"))
-        .route("/readyz", get(readyz).with_state(conditions.clone()))
+        .route("/readyz", get(readyz).with_state((conditions.clone(), probes)))
         .route("/metrics", get(metrics).with_state((telemetry, conditions)))
 }
 
-async fn readyz(State(conditions): State<watch::Receiver<ConditionSet>>) -> impl IntoResponse {
+async fn readyz(
+    State((conditions, probes)): State<(watch::Receiver<ConditionSet>, ReadinessProbes)>,
+) -> impl IntoResponse {
     let conditions = conditions.borrow().without_symptoms();
-    let status = if conditions.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    (status, conditions.to_readiness_text())
+    if !conditions.is_ready() {
+        return (StatusCode::SERVICE_UNAVAILABLE, conditions.to_readiness_text());
+    }
+    probes.record_success();
+    (StatusCode::OK, conditions.to_readiness_text())
 }
 
 async fn metrics(

@@ -19,7 +19,7 @@
 # with: dnsNames: ["gateway.example.com","*.apps.example.com"]
 # with: secretName: release-warren-gateway-tls
 # without: type: LoadBalancer
-# with: {name: WARREN_DRAIN_TIMEOUT, value: "1s"}
+# with: {name: WARREN_DRAIN_TIMEOUT, value: "5s"}
 # with: {key: setup-prune.yaml, path: setup.yaml}
 # with: key: checksum/user
 # with: topologyKey: rack

@@ -21,8 +21,8 @@ operatorKey: {secret: warren-operator-key, key: key}
 autoscaling: {enabled: true, minReplicas: 3, maxReplicas: 9, cpu: 1500m, memory: 1.5Gi, scaleDownDelaySeconds: 0}
 podDisruptionBudget: {maxUnavailable: 2}
 drainTimeoutSeconds: 600
-shutdownDelaySeconds: 0
 config:
+  shutdown_delay: 30s
   domain: apps.example.com
   operator_key_file: /var/lib/warren/gateway/operator.key.new
   access_log: log

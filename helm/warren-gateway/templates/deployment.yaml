@@ -1,6 +1,6 @@
 {{- include "warren-gateway.check" . }}
 {{- $sqlite := eq .Values.store.type "sqlite" }}
-{{- $drainSeconds := kindIs "invalid" .Values.drainTimeoutSeconds | ternary (ternary 1 30 $sqlite) .Values.drainTimeoutSeconds }}
+{{- $drainSeconds := kindIs "invalid" .Values.drainTimeoutSeconds | ternary (ternary 5 30 $sqlite) .Values.drainTimeoutSeconds }}
 {{- $callerSecret := include "warren-gateway.callerSecret" . }}
 {{- $usesApi := or .Values.publishCa (contains `"cluster":"local"` (toJson .Values.apply.document)) }}
 apiVersion: apps/v1
@@ -43,7 +43,7 @@ spec:
     spec:
       serviceAccountName: {{ include "warren-gateway.serviceAccount" . }}
       {{- include "warren-gateway.podSpec" . | nindent 6 }}
-      terminationGracePeriodSeconds: {{ add .Values.shutdownDelaySeconds $drainSeconds 15 }}
+      terminationGracePeriodSeconds: {{ add $drainSeconds 15 }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
@@ -120,13 +120,6 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             {{- toYaml .Values.readinessProbe | nindent 12 }}
-          {{- if .Values.shutdownDelaySeconds }}
-          lifecycle:
-            preStop:
-              # Keep serving until the pod is removed from Service endpoints. SIGTERM follows.
-              sleep:
-                seconds: {{ .Values.shutdownDelaySeconds }}
-          {{- end }}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           securityContext:

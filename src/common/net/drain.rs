@@ -1,13 +1,35 @@
 //! Decides when a process that is shutting down stops accepting sessions.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 /// How long a process without a successor refuses new sessions before it exits, at most. Requests that have
 /// just started can finish in this time.
 const FINAL_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A load balancer that has not seen the process ready for this long is assumed to send it no connections.
+const READINESS_PROBE_MAX_AGE: Duration = Duration::from_secs(60);
+
+/// Records when a readiness probe last succeeded, which shows that a load balancer may be sending connections
+/// to this process. Clones share the record.
+#[derive(Debug, Clone, Default)]
+pub struct ReadinessProbes(Arc<Mutex<Option<Instant>>>);
+
+impl ReadinessProbes {
+    /// Records that a probe has found the process ready.
+    pub fn record_success(&self) {
+        *self.0.lock() = Some(Instant::now());
+    }
+
+    /// Returns how long to keep accepting connections after readiness has started to fail: nothing without a
+    /// recent probe, and otherwise `configured`, but at most half of `drain_timeout`, of which it is a part.
+    pub fn shutdown_delay(&self, configured: Duration, drain_timeout: Duration) -> Duration {
+        let is_probed = self.0.lock().is_some_and(|at| at.elapsed() < READINESS_PROBE_MAX_AGE);
+        if is_probed { configured.min(drain_timeout / 2) } else { Duration::ZERO }
+    }
+}
 
 /// Waits until the drain should start, and returns how much of `timeout` it may take. The caller keeps serving
 /// new sessions meanwhile.
@@ -47,6 +69,18 @@ mod tests {
     use std::future::ready;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn shutdown_is_delayed_only_after_a_recent_probe() {
+        let probes = ReadinessProbes::default();
+        let delay_s =
+            |drain_s| probes.shutdown_delay(Duration::from_secs(10), Duration::from_secs(drain_s)).as_secs();
+        assert_eq!(delay_s(30), 0);
+        probes.record_success();
+        assert_eq!([30, 8, 0].map(delay_s), [10, 4, 0]);
+        sleep(READINESS_PROBE_MAX_AGE).await;
+        assert_eq!(delay_s(30), 0);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn drain_starts_with_a_successor_or_as_late_as_possible() {

@@ -89,6 +89,9 @@ pub struct GatewayConfig {
     pub store_cache_max_age: Duration,
     #[serde(serialize_with = "config_dump::duration")]
     pub drain_timeout: Duration,
+    /// How long ports stay open after `/readyz` has started to fail, as part of `drain_timeout`.
+    #[serde(serialize_with = "config_dump::duration")]
+    pub shutdown_delay: Duration,
     /// Number of worker threads. Defaults to half of the CPUs.
     pub threads: Option<ThreadCount>,
     #[serde(serialize_with = "config_dump::duration")]
@@ -401,6 +404,7 @@ impl Default for GatewayConfig {
             audit_retention: Duration::from_secs(400 * 86_400),
             store_cache_max_age: Duration::from_secs(86_400),
             drain_timeout: Duration::from_secs(30),
+            shutdown_delay: Duration::from_secs(10),
             threads: None,
             agent_wait_timeout: Duration::from_secs(5),
             rustls_only: false,

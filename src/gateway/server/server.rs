@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! build: open store and keys ─▶ bind main port ─▶ bind resource ports ─▶ ready
-//! drain: stop accepting ─▶ finish pending opens ─▶ notify agents ─▶ wait for sessions ─▶ terminate the rest
+//! drain: fail readiness ─▶ wait for load balancers ─▶ stop accepting ─▶ finish pending opens ─▶ notify agents
+//!        ─▶ wait for sessions ─▶ terminate the rest
 //! ```
 
 use std::{
@@ -44,7 +45,10 @@ use warren_identity::{
     TlsError,
     tls::{self, GatewayCertResolver},
 };
-use warren_net::{drain::serve_until_replaceable, preauth_pool::Pool};
+use warren_net::{
+    drain::{ReadinessProbes, serve_until_replaceable},
+    preauth_pool::Pool,
+};
 use warren_proxy::{
     agent_monitor::AgentMonitor,
     callers::{Callers, CallersConfig},
@@ -157,6 +161,7 @@ struct GatewayComponents {
     receivers: Receivers,
     webhooks: WebhookSender,
     api_threads: ApiThreads,
+    readiness_probes: ReadinessProbes,
     shutdown: ShutdownTokens,
 }
 
@@ -235,6 +240,13 @@ impl Gateway {
         Ok(Self { config, info, listener, server, components, store_sync, monitor, connector, readiness })
     }
 
+    /// Makes a shutdown wait for the load balancers whose requests for `/readyz` are recorded in `probes`.
+    #[must_use]
+    pub fn with_readiness_probes(mut self, probes: ReadinessProbes) -> Self {
+        self.components.readiness_probes = probes;
+        self
+    }
+
     pub fn info(&self) -> &GatewayInfo {
         &self.info
     }
@@ -309,6 +321,8 @@ impl Gateway {
             .health()
             .gateway_conditions()
             .raise(ConditionKind::NotAccepting, "the gateway is shutting down");
+        let waiting = components.wait_for_load_balancers(config.shutdown_delay, drain_timeout);
+        let drain_timeout = stop.run_until_cancelled(waiting).await.unwrap_or_default();
         readiness.send_replace(false);
         shutdown.drain.cancel();
         components.sessions.stop_persisting_failures();
@@ -486,6 +500,7 @@ impl GatewayComponents {
             receivers: Receivers::new(config.notify.clone(), &info.url.to_string()),
             webhooks,
             api_threads,
+            readiness_probes: ReadinessProbes::default(),
             shutdown,
         }
     }
@@ -566,6 +581,18 @@ impl GatewayComponents {
             limits,
             self.shutdown.stop.clone(),
         ))
+    }
+
+    /// Gives load balancers time to notice that `/readyz` fails, if they can turn to another gateway. Returns
+    /// what is left of `drain_timeout`.
+    async fn wait_for_load_balancers(&self, shutdown_delay: Duration, drain_timeout: Duration) -> Duration {
+        let delay = self.readiness_probes.shutdown_delay(shutdown_delay, drain_timeout);
+        if delay.is_zero() || self.peers.available().is_empty() {
+            return drain_timeout;
+        }
+        info!(delay = %warren_core::message_formatting::display_duration(delay), "waiting for load balancers before closing ports");
+        sleep(delay).await;
+        drain_timeout - delay
     }
 
     /// Waits for sessions to finish until `deadline` or `stop`, then terminates the rest and returns their

@@ -80,7 +80,7 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
     let not_accepting =
         |detail: &str| ConditionSet::from_iter([Condition::new(ConditionKind::NotAccepting, detail)]);
     let (conditions, conditions_rx) = watch::channel(not_accepting(STARTING));
-    let (metrics, _metrics_guard) = start_metrics_server(
+    let (metrics, metrics_guard) = start_metrics_server(
         config.metrics,
         &telemetry,
         conditions_rx,
@@ -100,6 +100,8 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
         built = Gateway::build(config, tracer) => built?,
         () = signals.drain.cancelled() => return Ok(()),
     };
+    let probes = metrics_guard.as_ref().map(|guard| guard.readiness_probes.clone());
+    let gateway = gateway.with_readiness_probes(probes.unwrap_or_default());
     let info = GatewayReadyFile::new(&gateway, metrics);
     let exporter = exporter.map(|exporter| exporter.start(OtlpResource::new("warren-gateway", &info.id)));
     let mut is_serving = gateway.readiness();

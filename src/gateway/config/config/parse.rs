@@ -66,6 +66,7 @@ pub(super) fn parse_config(
         parsed
     });
     set_if_some(&mut config.drain_timeout, drain_override.or(drain));
+    set_duration(&mut root, "shutdown_delay", &mut config.shutdown_delay, Duration::ZERO..=5 * MINUTE);
     config.threads = root.parse_with_override("threads", overrides.threads.as_deref());
     set_duration(&mut root, "agent_wait_timeout", &mut config.agent_wait_timeout, Duration::ZERO..=MINUTE);
     let lifetimes = Timing::current().min_certificate_lifetime..=90 * DAY;
