@@ -45,6 +45,7 @@ mod folder_mounts;
 mod folders;
 mod frozen_agent;
 mod gateway_restart;
+mod gateway_urls;
 mod generated_clients;
 mod group_isolation;
 mod health_checks;

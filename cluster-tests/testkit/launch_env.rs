@@ -7,6 +7,8 @@ use std::{
 
 use crate::timers::SHORT_TIMERS_VARIABLE;
 
+pub(crate) const PIN_GATEWAYS_VARIABLE: &str = "WARREN_PIN_GATEWAYS";
+
 /// How to launch a process: a wrapper command such as `nsenter`, environment variables, the listen address,
 /// and the binary.
 #[derive(Debug, Clone)]
@@ -26,6 +28,11 @@ impl Default for LaunchEnv {
 }
 
 impl LaunchEnv {
+    /// Lets an agent use the URLs that gateways advertise, as it does in production.
+    pub fn with_learned_gateways(self) -> Self {
+        self.with_env(PIN_GATEWAYS_VARIABLE, "false")
+    }
+
     /// Returns the environment variables, for a command that a test runs itself.
     pub fn variables(self) -> Vec<(String, String)> {
         self.env

@@ -12,7 +12,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::{LaunchEnv, binary::warren_in, eventually};
+use crate::{LaunchEnv, binary::warren_in, eventually, launch_env::PIN_GATEWAYS_VARIABLE};
 
 /// Debug binaries start slowly on a busy machine. Usually a process is ready in well under a second.
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
@@ -36,6 +36,10 @@ impl Process {
         let log = dir.join("log");
         let output = File::options().create(true).append(true).open(&log).expect("a log can be written");
         let mut command = warren_in(launch_env);
+        // Tests put an agent on one of several gateways, or behind a relay, and rely on it staying there.
+        if launch_env.env.iter().all(|(name, _)| name != PIN_GATEWAYS_VARIABLE) {
+            command.env(PIN_GATEWAYS_VARIABLE, "true");
+        }
         command.args(args).arg("--ready-file").arg(&ready_file);
         command.stdin(Stdio::null()).stdout(output.try_clone().expect("a file handle")).stderr(output);
         let child = command.spawn().expect("the binary starts");

@@ -189,7 +189,8 @@ impl Site {
         self.add_agent_at(&relay.url(), &local_env(), name, extra_args)
     }
 
-    fn add_agent_at(
+    /// Like [`Site::add_agent_in`], for an agent that is configured with the gateway URL `url`.
+    pub fn add_agent_at(
         &mut self,
         url: &str,
         launch_env: &LaunchEnv,

@@ -1,6 +1,7 @@
 # Default values for warren-agent. They are validated against values.schema.json.
 
 # Required. Gateway URLs, such as [https://gateway.example.com]. Tunnels are spread across all of them.
+# Agents also use the URLs that gateways advertise, unless config.pin_gateways is true.
 gateways: []
 
 # `global.warren.image` overrides these values, for a parent chart that installs both charts.

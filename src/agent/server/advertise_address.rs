@@ -15,6 +15,7 @@ use warren_net::dial::resolve_host;
 
 use crate::{
     config::{AgentConfig, GatewayUrl, ProxySettings, RELAY_ONLY_ADDRESS},
+    gateway_list::GatewayList,
     identity::{DataDir, warn_if_not_saved},
 };
 
@@ -47,7 +48,8 @@ pub(crate) async fn initial_peer_address(
     if !bound.ip().is_unspecified() {
         return (bound.to_string(), None);
     }
-    let detector = AddressDetector { gateways: config.gateways.clone(), proxy: config.proxy.clone(), bound };
+    let gateways = GatewayList::load(config).proven_urls();
+    let detector = AddressDetector { gateways, proxy: config.proxy.clone(), bound };
     let detected = detect_ip_with_fallback(&detector, data_dir).await;
     let address = detected.map(|ip| SocketAddr::new(ip, bound.port()).to_string());
     (address.unwrap_or_else(|| RELAY_ONLY_ADDRESS.to_owned()), Some(detector))

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
 use thiserror::Error;
 use tokio::sync::watch;
@@ -75,6 +75,8 @@ pub struct AgentConfig {
     pub data_dir: PathBuf,
     /// The gateways to connect to (at least one). Tunnels are spread across them.
     pub gateways: Vec<GatewayUrl>,
+    /// Whether to ignore the URLs that gateways advertise. Default: `false`.
+    pub pin_gateways: bool,
     /// PEM file with the CA certificates that verify gateways. Default: `ca_config_map`, `ca_fingerprint`, the
     /// fingerprint in the registration token, or else the system's CA store.
     pub ca: Option<PathBuf>,
@@ -114,6 +116,9 @@ pub struct AgentConfig {
     pub metrics_bound: Option<SocketAddr>,
     /// Number of parallel tunnels, from 1 to [`MAX_TUNNELS`]. Default: one for each gateway URL, and at least 2.
     pub tunnels: usize,
+    /// The number of tunnels up to which the agent adds one for each URL that it learns.
+    #[serde(skip)]
+    pub(crate) max_tunnels: usize,
     /// Number of worker threads. Default: based on the number of CPUs.
     pub threads: Option<ThreadCount>,
     /// How long sessions wait to resume on another tunnel after theirs breaks. Zero resets them immediately.
@@ -252,6 +257,8 @@ pub struct ConfigOverrides {
     pub data_dir: Option<PathBuf>,
     /// The gateway URLs, from `--gateway` or `WARREN_URL`.
     pub gateways: Vec<String>,
+    /// Pins the gateway URLs, from `--pin-gateways` or `WARREN_PIN_GATEWAYS`.
+    pub pin_gateways: bool,
     pub ca: Option<PathBuf>,
     pub ca_fingerprint: Option<String>,
     pub ca_config_map: Option<String>,
@@ -393,6 +400,7 @@ impl AgentConfig {
         let differs = [
             ("data_dir", self.data_dir != reloaded.data_dir),
             ("gateways", self.gateways != reloaded.gateways),
+            ("pin_gateways", self.pin_gateways != reloaded.pin_gateways),
             ("ca", self.ca != reloaded.ca),
             ("extra_ca", self.extra_ca != reloaded.extra_ca),
             ("proxy", self.proxy != reloaded.proxy),
@@ -428,7 +436,8 @@ struct ConfigSource {
 }
 
 /// The address of a gateway: `https://host` or `https://host:port`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
 pub struct GatewayUrl {
     target: Target,
     is_websocket: bool,
@@ -452,6 +461,22 @@ impl GatewayUrl {
     /// Whether the scheme is `wss`, which carries mTLS inside a WebSocket.
     pub fn is_websocket(&self) -> bool {
         self.is_websocket
+    }
+
+    pub(crate) fn target(&self) -> &Target {
+        &self.target
+    }
+
+    pub(crate) fn into_websocket(self) -> Self {
+        Self { is_websocket: true, ..self }
+    }
+}
+
+impl TryFrom<String> for GatewayUrl {
+    type Error = GatewayUrlError;
+
+    fn try_from(text: String) -> Result<Self, GatewayUrlError> {
+        text.parse()
     }
 }
 

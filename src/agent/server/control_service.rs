@@ -38,6 +38,7 @@ use crate::{
     audit_log::{AuditEntry, AuditLog},
     config::ReloadableConfig,
     enrollment_client::error_chain,
+    gateway_list::GatewayList,
     identity::AgentIdentity,
     log_buffer::LogBuffer,
     membership_task::current_view,
@@ -81,6 +82,7 @@ pub(crate) struct ControlContext {
     audit_log: Option<AuditLog>,
     conditions: watch::Receiver<ConditionSet>,
     peer_paths: PeerPaths,
+    gateways: Option<GatewayList>,
 }
 
 impl ControlContext {
@@ -107,6 +109,7 @@ impl ControlContext {
             audit_log: None,
             conditions: watch::channel(ConditionSet::default()).1,
             peer_paths: PeerPaths::default(),
+            gateways: None,
         }
     }
 
@@ -118,6 +121,11 @@ impl ControlContext {
     /// Reports which peers the agent reaches through the relay.
     pub(crate) fn with_peer_paths(self, peer_paths: PeerPaths) -> Self {
         Self { peer_paths, ..self }
+    }
+
+    /// Passes on the URLs that gateways advertise, and reports those in use.
+    pub(crate) fn with_gateways(self, gateways: GatewayList) -> Self {
+        Self { gateways: Some(gateways), ..self }
     }
 
     /// Publishes the number of agents that gateways expect the group to have.
@@ -181,6 +189,12 @@ impl ControlContext {
             ),
             platform: format!("{}/{}", std::env::consts::OS, std::env::consts::ARCH),
             relayed_peers: self.peer_paths.relayed_peers().iter().map(ToString::to_string).collect(),
+            gateway_urls: self
+                .gateways
+                .iter()
+                .flat_map(GatewayList::urls_in_use)
+                .map(|url| url.to_string())
+                .collect(),
             time_ms: now_ms(),
             bandwidth: self.config.borrow().bandwidth.to_optional_string(),
             conditions: convert::reported_conditions_to_proto(&self.conditions.borrow()),
@@ -193,6 +207,10 @@ impl ControlContext {
     /// Streams snapshots until the gateway disconnects or the group shuts down.
     async fn stream_snapshots(mut self, snapshots: mpsc::Sender<Result<v1::GroupSnapshot, Status>>) {
         let mut views = self.group.watch_view();
+        let mut urls = self
+            .gateways
+            .as_ref()
+            .map_or_else(|| watch::channel(Vec::new()).1, GatewayList::watch_urls_in_use);
         let mut heartbeat = interval_at(tokio::time::Instant::now() + HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL);
         loop {
             // Reserve capacity first, so that a slow gateway gets the latest view rather than a backlog.
@@ -216,6 +234,7 @@ impl ControlContext {
                 Ok(()) = self.health.changed() => sleep_until(next).await,
                 Ok(()) = self.config.changed() => sleep_until(next).await,
                 Ok(()) = self.conditions.changed() => sleep_until(next).await,
+                Ok(()) = urls.changed() => sleep_until(next).await,
                 _ = heartbeat.tick() => {}
                 () = snapshots.closed() => return,
             }
@@ -300,6 +319,9 @@ impl Control for ControlService {
         request: Request<v1::UpdateTrustRequest>,
     ) -> Result<Response<v1::UpdateTrustResponse>, Status> {
         self.context.expected_agents.send_replace(request.get_ref().expected_agents);
+        if let Some(gateways) = &self.context.gateways {
+            gateways.receive_advertisement(&request.get_ref().gateway_urls);
+        }
         let updated = self.context.group.update_trust(&parse_trust_update(request.get_ref())).await;
         updated.map_err(|error| Status::unavailable(error.to_string()))?;
         let (path, received) =

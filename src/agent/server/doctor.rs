@@ -19,7 +19,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, timeout};
 use warren_core::config_reader::ConfigError;
 
-use crate::config::AgentConfig;
+use crate::{config::AgentConfig, gateway_list::GatewayList};
 
 mod bbr;
 mod check_result;
@@ -79,7 +79,7 @@ async fn run_checks(
     data_dir::check_data_dir(config, &mut runner).await;
     runner.record(bbr::bbr_check(BbrSupport::detect(), config.bbr));
     let credentials = identity_and_ca::check_identity(config, &mut runner).await;
-    for gateway in &config.gateways {
+    for gateway in &GatewayList::load(config).preferred_urls() {
         gateway::check_gateway(config, &credentials, gateway, options, &mut runner).await;
     }
     secret::check_secrets(config, &mut runner).await;

@@ -196,7 +196,8 @@ pub(crate) async fn send_enroll_request(
         let request = request.clone();
         async move { client.enroll(request).await }
     };
-    client.call_any_gateway(call).await
+    // The site alone decides where its token is sent.
+    client.without_learned_urls().call_any_gateway(call).await
 }
 
 /// Returns the token's text, reading its file if necessary. An empty token is an error.

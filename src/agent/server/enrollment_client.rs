@@ -20,7 +20,7 @@ use warren_core::{
 use warren_net::{dial::Connector, tls::TlsStream};
 use warren_tunnel::dial::{GatewayChannel, dial_grpc};
 
-use crate::{config::GatewayUrl, gateway_tls::GatewayTls};
+use crate::{config::GatewayUrl, gateway_list::GatewayList, gateway_tls::GatewayTls};
 
 /// Timeout for the HTTP/2 handshake. Dialing has its own timeout.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,10 +52,12 @@ pub enum GatewayRequestError {
     ProxyRejected { gateway: String, cause: String },
 }
 
-/// Calls the Enrollment service, failing over between the configured gateways.
+/// Calls the Enrollment service, failing over between gateways.
 #[derive(Debug, Clone)]
 pub(crate) struct FailoverClient {
     gateways: Vec<GatewayUrl>,
+    /// If set, its URLs are used instead of `gateways`.
+    learned: Option<GatewayList>,
     connector: Arc<dyn Connector>,
     tls: GatewayTls,
     instance: InstanceMetadata,
@@ -77,7 +79,17 @@ impl Interceptor for InstanceMetadata {
 impl FailoverClient {
     /// Creates the client. `tls` must offer [`ALPN`].
     pub(crate) fn new(gateways: Vec<GatewayUrl>, connector: Arc<dyn Connector>, tls: GatewayTls) -> Self {
-        Self { gateways, connector, tls, instance: InstanceMetadata::default() }
+        Self { gateways, learned: None, connector, tls, instance: InstanceMetadata::default() }
+    }
+
+    /// Also uses the learned URLs that have carried a tunnel.
+    pub(crate) fn with_learned_urls(self, list: &GatewayList) -> Self {
+        Self { learned: Some(list.clone()), ..self }
+    }
+
+    /// Returns a client that uses only the configured URLs.
+    pub(crate) fn without_learned_urls(&self) -> Self {
+        Self { learned: None, ..self.clone() }
     }
 
     /// Identifies this process to gateways, so that they can tell a restart from a restore or a clone.
@@ -98,7 +110,8 @@ impl FailoverClient {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let (mut first_rejection, mut last_error) = (None, None);
-        for gateway in &self.gateways {
+        let learned = self.learned.as_ref().map(GatewayList::proven_urls);
+        for gateway in learned.as_ref().unwrap_or(&self.gateways) {
             let error = match self.call_gateway(gateway, &call).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,

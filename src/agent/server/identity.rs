@@ -13,6 +13,7 @@
 //! | `audit.sessions.jsonl`, `audit.secrets.jsonl`, `audit.changes.jsonl` | The site's audit log | Appended to, with mode 0640 |
 //! | `agent.pause` | The pauses that the agent knows | When one begins or ends |
 //! | `agent.pause-requested`, `agent.resume-requested` | Nothing | By `warren agent pause` and `resume` |
+//! | `gateways.json` | The known gateway URLs | When the agent learns or first uses one |
 //! | `peer.port`, `peer.address` | The address advertised to peers | On each start that detects it |
 //! | `leave-requested` | A request to leave the group on shutdown | By the uninstaller |
 //! | `left-group` | The ID of an agent that has left its group | On leaving; the next start enrolls again |

@@ -36,6 +36,7 @@ pub mod doctor;
 mod enroll;
 mod enrollment_client;
 mod folders;
+mod gateway_list;
 mod gateway_tls;
 mod identity;
 mod local_services;

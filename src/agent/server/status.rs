@@ -12,7 +12,8 @@ use warren_core::{
 };
 
 use crate::{
-    config::{GatewayUrl, ReloadableConfig, StatusPageAccess},
+    config::{ReloadableConfig, StatusPageAccess},
+    gateway_list::GatewayList,
     probes::HealthResults,
     sessions::{SessionHandler, SessionLists},
     uplink::GatewayOutage,
@@ -37,7 +38,7 @@ pub struct AgentInfo {
 #[derive(Debug, Clone)]
 pub struct StatusReader {
     pub(crate) info: AgentInfo,
-    pub(crate) gateways: Vec<GatewayUrl>,
+    pub(crate) gateways: GatewayList,
     pub(crate) view: watch::Receiver<Arc<GroupView>>,
     pub(crate) config: watch::Receiver<Arc<ReloadableConfig>>,
     pub(crate) outage: watch::Receiver<Option<GatewayOutage>>,
@@ -51,7 +52,10 @@ pub struct StatusReader {
 pub struct LocalGroupStatus {
     group: String,
     agent_id: String,
+    /// The configured and the learned gateway URLs.
     gateways: Vec<String>,
+    /// The URLs that have a tunnel.
+    gateway_urls: Vec<String>,
     /// The current gateway outage, or `None` while at least one tunnel is verified.
     gateway_outage: Option<GatewayOutage>,
     /// Whether the group has quorum, which config changes require.
@@ -165,7 +169,8 @@ impl StatusReader {
         LocalGroupStatus {
             group: self.info.group_name.clone(),
             agent_id: self.info.id.to_string(),
-            gateways: self.gateways.iter().map(ToString::to_string).collect(),
+            gateways: self.gateways.addresses().iter().map(|address| address.url.to_string()).collect(),
+            gateway_urls: self.gateways.urls_in_use().iter().map(ToString::to_string).collect(),
             gateway_outage: self.outage.borrow().clone(),
             quorum: view.quorum,
             leader: view.leader.as_ref().and_then(name),

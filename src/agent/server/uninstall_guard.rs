@@ -5,8 +5,15 @@ use std::{fs, io, path::Path};
 /// Name prefixes of the files that an agent or its Raft store creates.
 const OWNED_PREFIXES: [&str; 4] = ["agent.", "audit.", "peer.", "group."];
 /// Full names of an agent's other files.
-const OWNED_NAMES: [&str; 6] =
-    ["ca-bundle.pem", "boot-id", "pending-approval", "left-group", "leave-requested", "lock"];
+const OWNED_NAMES: [&str; 7] = [
+    "ca-bundle.pem",
+    "boot-id",
+    "pending-approval",
+    "left-group",
+    "leave-requested",
+    "lock",
+    "gateways.json",
+];
 
 /// Returns whether every entry in `dir` belongs to an agent. Also true if `dir` does not exist.
 ///

@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeMap,
+    ops::RangeInclusive,
     sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
@@ -10,7 +11,10 @@ use std::{
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::{
+    sync::CancellationToken,
+    task::{AbortOnDropHandle, TaskTracker},
+};
 use warren_core::{
     instance::AgentInstance,
     message_formatting,
@@ -23,6 +27,7 @@ use warren_tunnel::{Bundles, CloseReason, TunnelHandle, replica::GatewaySelector
 use crate::{
     config::GatewayUrl,
     control_service::ControlContext,
+    gateway_list::GatewayList,
     gateway_tls::GatewayTls,
     metrics,
     peers::RelayEndpoint,
@@ -66,7 +71,7 @@ pub(crate) struct GatewayOutage {
 /// Everything that is needed to open and serve a tunnel.
 #[derive(Debug, Clone)]
 pub(crate) struct TunnelContext {
-    pub(crate) gateways: Vec<GatewayUrl>,
+    pub(crate) gateways: GatewayList,
     pub(crate) connector: Arc<dyn Connector>,
     /// The TLS settings for tunnels. They must offer [`ALPN`] and present the agent's certificate.
     pub(crate) tls: GatewayTls,
@@ -120,7 +125,7 @@ impl ConnectedTunnels {
 #[derive(Debug)]
 pub(crate) struct Uplink {
     context: TunnelContext,
-    machine: uplink::Uplink,
+    machine: uplink::Uplink<GatewayUrl>,
     tunnels: ConnectedTunnels,
     tasks: TaskTracker,
     refusal: Option<ConditionKind>,
@@ -133,12 +138,12 @@ pub(crate) struct Uplink {
 impl Uplink {
     pub(crate) fn new(
         context: TunnelContext,
-        slots: usize,
+        slots: RangeInclusive<usize>,
     ) -> (Self, ConnectedTunnels, watch::Receiver<UplinkStatus>) {
         let (status, status_rx) = watch::channel(UplinkStatus::default());
         let tunnels = ConnectedTunnels { connected: Arc::default(), bundles: context.bundles.clone() };
-        let machine =
-            uplink::Uplink::new(slots, context.gateways.len(), Instant::now()).spread_by(rand::random());
+        let machine = uplink::Uplink::with_addresses(slots, context.gateways.addresses(), Instant::now())
+            .spread_by(rand::random());
         let uplink = Self {
             context,
             machine,
@@ -161,6 +166,8 @@ impl Uplink {
     /// Runs until `stop` is canceled. This does not close the tunnels: see [`ConnectedTunnels::close`]. A
     /// message on `renewed` signals a new certificate.
     pub(crate) async fn run(mut self, mut renewed: mpsc::Receiver<()>, stop: CancellationToken) {
+        let mut advertised = self.context.gateways.watch_advertisements();
+        let _saving = AbortOnDropHandle::new(tokio::spawn(self.context.gateways.save_changes()));
         self.machine.handle_timeout(Instant::now());
         loop {
             while let Some(command) = self.machine.poll_command() {
@@ -172,6 +179,7 @@ impl Uplink {
                 () = stop.cancelled() => break,
                 Some(update) = self.events.1.recv() => self.handle_event(update),
                 Some(()) = renewed.recv() => self.machine.on_credential_changed(Instant::now()),
+                Ok(()) = advertised.changed() => self.handle_advertisement(&advertised.borrow_and_update()),
                 () = sleep_until_deadline(due) => {}
             }
             self.machine.handle_timeout(Instant::now());
@@ -185,7 +193,8 @@ impl Uplink {
                 let tunnel = TunnelTask {
                     slot,
                     connection_seq,
-                    gateway: self.context.gateways[gateway].clone(),
+                    hello_slot: u16::try_from(self.machine.hello_slot(slot)).unwrap_or(u16::MAX),
+                    gateway: self.machine.url(gateway).clone(),
                     selectors: self
                         .machine
                         .replicas_to_avoid(slot)
@@ -199,11 +208,7 @@ impl Uplink {
                 self.tasks.spawn(tunnel.run());
             }
             UplinkCommand::Release { slot, epoch } => {
-                tracing::info!(
-                    slot,
-                    connection_seq = epoch,
-                    "tunnel moved to another gateway to balance load"
-                );
+                tracing::info!(slot, connection_seq = epoch, "tunnel moved to another gateway or URL");
                 if let Some(handle) = self.tunnels.connected.lock().get(&epoch) {
                     handle.close(CloseReason::Recycled, "tunnel moved to another gateway");
                 }
@@ -218,6 +223,15 @@ impl Uplink {
                     handle.close(CloseReason::ConnectionLost, "tunnel was never used");
                 }
             }
+        }
+    }
+
+    fn handle_advertisement(&mut self, urls: &[GatewayUrl]) {
+        let before = self.machine.addresses();
+        self.machine.on_advertised(urls, Instant::now(), now_ms() / 1_000, rand::random());
+        if self.machine.addresses() != before {
+            let urls: Vec<_> = urls.iter().map(ToString::to_string).collect();
+            tracing::info!(urls = urls.join(", "), "advertised gateway URLs changed");
         }
     }
 
@@ -240,6 +254,14 @@ impl Uplink {
             }
             TunnelEvent::Displaced => self.is_displaced = self.machine.verified_tunnel_count() == 0,
             TunnelEvent::Draining => self.machine.on_gateway_draining(slot, connection_seq, now, random),
+            TunnelEvent::Ended {
+                reason: reason @ (DisconnectReason::Unreachable | DisconnectReason::ProxyRefused),
+                detail,
+            } if self.machine.is_trial(slot, connection_seq) => {
+                ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => "trial_failed").increment(1);
+                log_failed_trial(&detail, self.machine.is_retry(slot, connection_seq));
+                self.machine.on_disconnected(slot, connection_seq, reason, now, random);
+            }
             TunnelEvent::Ended { reason, detail } => {
                 ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => reason.as_str()).increment(1);
                 self.refusal = match reason {
@@ -258,6 +280,7 @@ impl Uplink {
     }
 
     fn publish_status(&self) {
+        self.context.gateways.publish(self.machine.addresses(), self.machine.urls_in_use());
         let status = UplinkStatus {
             verified: self.machine.verified_tunnel_count(),
             revoked: self.machine.is_revoked(),
@@ -284,6 +307,15 @@ impl GatewayOutage {
 
 /// The start of the log message for a revoked agent.
 pub const REVOKED_MESSAGE: &str = "this agent has been revoked";
+
+/// A URL that the site blocks fails forever, so only its first failure is a warning.
+fn log_failed_trial(detail: &str, is_retry: bool) {
+    if is_retry {
+        tracing::debug!(error = detail, "gateway URL is still unreachable");
+    } else {
+        tracing::warn!(error = detail, "gateway URL is unreachable, using the others");
+    }
+}
 
 fn log_tunnel_end(slot: usize, reason: DisconnectReason, detail: &str, wait: Option<Duration>) {
     let retry_in = wait.map(|wait| tracing::field::display(message_formatting::display_duration(wait)));

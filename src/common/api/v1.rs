@@ -495,6 +495,9 @@ pub struct SelfReport {
     /// The bandwidth limit in the agent's config file. Absent if it has none.
     #[prost(string, optional, tag = "60")]
     pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
+    /// The URLs that the agent has dialed for its verified tunnels, to all gateways (at most 8).
+    #[prost(string, repeated, tag = "80")]
+    pub gateway_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Why a target failed its latest health check or session on an agent.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -643,6 +646,9 @@ pub struct UpdateTrustRequest {
     /// The number of agents that the group should have, or 0 if that is not set. Used only for status.
     #[prost(uint32, tag = "70")]
     pub expected_agents: u32,
+    /// The URLs at which agents reach the running gateways (at most 16). An empty list changes nothing.
+    #[prost(string, repeated, tag = "80")]
+    pub gateway_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpdateTrustResponse {
@@ -4630,6 +4636,9 @@ pub struct GroupMember {
     /// TCP statistics of each tunnel from this gateway to the site.
     #[prost(message, repeated, tag = "51")]
     pub inbound_tcp: ::prost::alloc::vec::Vec<TcpStats>,
+    /// The gateway URLs that the agent has dialed for its tunnels. Empty if the agent is not connected.
+    #[prost(string, repeated, tag = "80")]
+    pub gateway_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The agent's health as observed by its peers. Absent until the agent has joined the group.
     #[prost(message, optional, tag = "15")]
     pub health: ::core::option::Option<Health>,
@@ -4736,6 +4745,9 @@ pub struct Agent {
     /// The operating system and CPU architecture that the agent reports, such as `linux/x86_64`. Empty if unknown.
     #[prost(string, tag = "16")]
     pub platform: ::prost::alloc::string::String,
+    /// The gateway URLs that the agent has dialed for its tunnels. Empty if the agent is not connected.
+    #[prost(string, repeated, tag = "80")]
+    pub gateway_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Why the agent cannot serve or is degraded, causes first.
     #[prost(message, repeated, tag = "30")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,

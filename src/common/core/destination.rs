@@ -362,6 +362,32 @@ impl EgressRules {
         rules
     }
 
+    /// Whether the site's egress policy allows a connection to a gateway URL that the site has not configured.
+    ///
+    /// It does if `target` would be allowed as a target. A public address also needs no entry in the allow list if
+    /// its port is 443 or one of `configured_ports`. `address` is `None` for a host name that a proxy resolves, which
+    /// counts as public.
+    pub fn allows_learned_gateway(
+        &self,
+        target: &Target,
+        address: Option<IpAddr>,
+        configured_ports: &[u16],
+        names: &ResolvedNames,
+    ) -> bool {
+        const HTTPS: u16 = 443;
+        let has_gateway_port = target.port() == HTTPS || configured_ports.contains(&target.port());
+        let Some(address) = address else {
+            let matches = |pattern: &DestinationPattern| pattern.matches(target.host(), None, target.port());
+            let is_listed = self.allow.is_empty() || self.allow.iter().any(matches);
+            return !self.deny.iter().any(matches) && (has_gateway_port || is_listed);
+        };
+        match self.check_site_policy(target, address, names) {
+            Ok(()) => true,
+            Err(EgressDenial::NotListed) => has_gateway_port && public_egress::is_public(address),
+            Err(EgressDenial::Denied(_) | EgressDenial::MetadataEndpoint(_)) => false,
+        }
+    }
+
     /// The host names on the deny list.
     pub fn denied_names(&self) -> impl Iterator<Item = &str> {
         self.deny.iter().filter_map(|pattern| match &pattern.host {
@@ -463,6 +489,30 @@ mod tests {
         rules
             .check_site_policy(&target.parse().unwrap(), address.parse().unwrap(), &ResolvedNames::default())
             .is_ok()
+    }
+
+    #[test]
+    fn learned_gateway_reaches_no_private_address_that_a_target_could_not() {
+        let rules = rules(&["db:5432", "10.9.0.0/16"], &["*.blocked.example", "8.8.4.0/24"]);
+        for (target, address, is_allowed) in [
+            ("gw.example:443", "8.8.8.8", true),
+            ("gw.example:8443", "8.8.8.8", true),
+            ("gw.example:22", "8.8.8.8", false),
+            ("gw.example:443", "8.8.4.4", false),
+            ("gw.example:443", "10.1.0.1", false),
+            ("gw.example:443", "::ffff:10.1.0.1", false),
+            ("gw.example:443", "127.0.0.1", false),
+            ("gw.example:443", "169.254.169.254", false),
+            ("gw.example:9443", "10.9.0.1", true),
+            ("gw.example:443", "proxied", true),
+            ("gw.example:22", "proxied", false),
+            ("gw.blocked.example:443", "proxied", false),
+        ] {
+            let names = ResolvedNames::default();
+            let found =
+                rules.allows_learned_gateway(&target.parse().unwrap(), address.parse().ok(), &[8443], &names);
+            assert_eq!(found, is_allowed, "{target} at {address}");
+        }
     }
 
     #[test]

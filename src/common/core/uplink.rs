@@ -10,17 +10,24 @@
 //! If one gateway has two tunnels and another has none, a slot periodically dials the unused gateway. It
 //! keeps its old connection until the new one is verified. Behind a load balancer, one URL leads to several
 //! gateways, so tunnels are also compared by the ID of the gateway that answered.
+//!
+//! Gateways advertise their URLs, and tunnels move to those in the same way. A learned URL may be blocked at the
+//! site, so until it has worked, only a slot that still has its tunnel dials it. If no other URL works, the last
+//! slot also tries it on every other attempt.
 
 use std::{
     collections::{BTreeSet, VecDeque},
+    ops::RangeInclusive,
     time::{Duration, Instant},
 };
 
 use crate::backoff::Backoff;
 
+mod addresses;
 mod rebalance;
 mod slot;
 
+pub use addresses::{GatewayAddress, MAX_ADVERTISED_URLS};
 use rebalance::rebalance_backoff;
 use slot::{SlotPhase, TunnelSlot};
 
@@ -106,11 +113,15 @@ impl DisconnectReason {
     }
 }
 
-/// Decides when and where each of an agent's tunnels connects.
+/// Decides when and where each of an agent's tunnels connects. `U` is the type of a gateway's URL.
 #[derive(Debug)]
-pub struct Uplink {
+pub struct Uplink<U = usize> {
     slots: Vec<TunnelSlot>,
-    gateways: Vec<GatewayHistory>,
+    /// Up to this number, there is a slot for each advertised URL.
+    max_slots: usize,
+    gateways: Vec<GatewayHistory<U>>,
+    /// The index of the gateway at which a tunnel was last verified.
+    last_verified: usize,
     /// The index of the gateway that the first tunnel prefers.
     first_gateway: usize,
     epoch: u64,
@@ -120,6 +131,8 @@ pub struct Uplink {
     /// When to next try moving a tunnel to a gateway that has none.
     rebalance_at: Option<Instant>,
     rebalance_backoff: Backoff,
+    /// The number of moves that were tried since one last succeeded. It selects the next one.
+    move_attempts: usize,
     /// The latest random number from the caller, used to jitter the next rebalance.
     random: u64,
     revoked: bool,
@@ -127,30 +140,69 @@ pub struct Uplink {
     stopped: bool,
 }
 
-#[derive(Debug, Default)]
-struct GatewayHistory {
+#[derive(Debug)]
+struct GatewayHistory<U> {
+    address: GatewayAddress<U>,
     failures: u32,
+    /// Whether a dial has failed since a tunnel was last verified.
+    is_failing: bool,
+    /// The epoch of the latest dial, or 0.
+    last_dial: u64,
     avoid_until: Option<Instant>,
 }
 
+impl<U> GatewayHistory<U> {
+    const fn new(address: GatewayAddress<U>) -> Self {
+        Self { address, failures: 0, is_failing: false, last_dial: 0, avoid_until: None }
+    }
+
+    const fn on_verified(&mut self) {
+        self.address.is_proven = true;
+        self.failures = 0;
+        self.is_failing = false;
+        self.avoid_until = None;
+    }
+}
+
 impl Uplink {
-    /// Creates the state for `slots` tunnels to `gateways` gateways, at least one of each. The first dial is
-    /// due now.
+    /// Creates the state for `slots` tunnels to `gateways` gateways, at least one of each, whose URLs are their
+    /// indexes. The first dial is due now.
     pub fn new(slots: usize, gateways: usize, now: Instant) -> Self {
-        let start = |slot: usize| now + DIAL_STAGGER * u32::try_from(slot).unwrap_or(u32::MAX);
-        Self {
-            slots: (0..slots.max(1)).map(|slot| TunnelSlot::waiting_until(start(slot))).collect(),
-            gateways: (0..gateways.max(1)).map(|_| GatewayHistory::default()).collect(),
+        Self::with_addresses(
+            slots..=slots,
+            (0..gateways.max(1)).map(GatewayAddress::configured).collect(),
+            now,
+        )
+    }
+}
+
+impl<U: Clone + PartialEq> Uplink<U> {
+    /// Creates the state for one tunnel per current URL, within the bounds of `slots`, and at least one.
+    /// `addresses` must include a configured URL. The first dial is due now.
+    pub fn with_addresses(
+        slots: RangeInclusive<usize>,
+        addresses: Vec<GatewayAddress<U>>,
+        now: Instant,
+    ) -> Self {
+        let preferred = addresses.iter().position(|address| address.is_proven && address.is_current());
+        let mut uplink = Self {
+            slots: Vec::new(),
+            max_slots: *slots.end(),
+            gateways: addresses.into_iter().map(GatewayHistory::new).collect(),
+            last_verified: preferred.unwrap_or(0),
             first_gateway: 0,
             epoch: 0,
             commands: VecDeque::new(),
             draining: VecDeque::new(),
             rebalance_at: None,
             rebalance_backoff: rebalance_backoff(),
+            move_attempts: 0,
             random: 0,
             revoked: false,
             stopped: false,
-        }
+        };
+        uplink.add_slots((*slots.start()).max(1), now);
+        uplink
     }
 
     /// If there are more gateways than tunnels, prefers those from a position that `seed` selects. With a seed of
@@ -177,12 +229,37 @@ impl Uplink {
     }
 
     /// The IDs of the gateways that this slot's current dial must not reach. If it moves a working tunnel, these
-    /// are the gateways that already have one.
+    /// are the gateways that already have one, except its own if the purpose is to change the URL.
     pub fn replicas_to_avoid(&self, slot: usize) -> BTreeSet<u64> {
         let Some(left) = self.slots.get(slot).and_then(TunnelSlot::spare_replica) else {
             return BTreeSet::new();
         };
-        self.slots.iter().filter_map(TunnelSlot::replica).chain([left]).collect()
+        let mut replicas: BTreeSet<_> =
+            self.slots.iter().filter_map(TunnelSlot::replica).chain([left]).collect();
+        if self.slots[slot].is_changing_url() {
+            replicas.remove(&left);
+        }
+        replicas
+    }
+
+    /// The slot number for the hello of this slot's current dial. A gateway fences an earlier tunnel that has the
+    /// same number, so a slot alternates between two numbers when it changes its URL.
+    pub fn hello_slot(&self, slot: usize) -> usize {
+        if self.slots[slot].has_alternate_number() { slot + self.max_slots } else { slot }
+    }
+
+    /// Whether the dial with this `epoch` only tries out a URL that the agent does not depend on. Its failure is
+    /// then no reason to alarm anyone.
+    pub fn is_trial(&self, slot: usize, epoch: u64) -> bool {
+        self.connecting_slot(slot, epoch).is_some_and(|slot| {
+            !self.gateways[slot.gateway()].address.is_required()
+                && (slot.has_spare() || slot.gateway() != self.last_verified)
+        })
+    }
+
+    /// Whether the dial with this `epoch` is to a URL that has failed before, and has not worked since.
+    pub fn is_retry(&self, slot: usize, epoch: u64) -> bool {
+        self.connecting_slot(slot, epoch).is_some_and(|slot| self.gateways[slot.gateway()].is_failing)
     }
 
     /// Records that the gateway has used a connection, which proves that it carries data.
@@ -191,8 +268,12 @@ impl Uplink {
         let Some(state) = self.current_slot(slot, epoch) else { return };
         let released = state.on_verified(now);
         let gateway = state.gateway();
-        self.gateways[gateway] = GatewayHistory::default();
-        self.commands.extend(released.map(|epoch| UplinkCommand::Release { slot, epoch }));
+        self.gateways[gateway].on_verified();
+        self.last_verified = gateway;
+        if let Some(epoch) = released {
+            self.commands.push_back(UplinkCommand::Release { slot, epoch });
+            return self.restart_rebalance(now);
+        }
         self.schedule_rebalance(now);
     }
 
@@ -223,10 +304,15 @@ impl Uplink {
             // The draining process has ended, and a new one may start soon.
             let gateway = self.draining.remove(index).map_or(0, |(_, gateway)| gateway);
             self.gateways[gateway].avoid_until = None;
-            (self.rebalance_at, self.rebalance_backoff) = (None, rebalance_backoff());
-            return self.schedule_rebalance(now);
+            return self.restart_rebalance(now);
         }
+        let has_dial_failed =
+            self.connecting_slot(slot, epoch).is_some() && reason != DisconnectReason::Duplicate;
+        // A proxy that allows only some URLs must not slow down the dials to those.
+        let is_blocked_trial = reason == DisconnectReason::ProxyRefused && self.is_trial(slot, epoch);
+        let reason = if is_blocked_trial { DisconnectReason::Unreachable } else { reason };
         let Some(gateway) = self.disconnect(slot, epoch, reason, now) else { return };
+        self.gateways[gateway].is_failing |= has_dial_failed;
         self.revoked |= reason == DisconnectReason::Revoked;
         self.gateways[gateway].failures = self.gateways[gateway].failures.saturating_add(1);
         self.schedule_rebalance(now);
@@ -257,7 +343,11 @@ impl Uplink {
                 continue;
             }
             match self.slots[index].phase() {
-                SlotPhase::Waiting { .. } if !self.stopped => self.dial(index, now),
+                SlotPhase::Waiting { .. } if !self.stopped => {
+                    let gateway =
+                        self.choose_fallback(index).unwrap_or_else(|| self.choose_gateway(index, now));
+                    self.dial(index, gateway);
+                }
                 SlotPhase::Unverified { .. } => {
                     let epoch = self.slots[index].epoch();
                     self.slots[index].start_recycling();
@@ -268,11 +358,7 @@ impl Uplink {
         }
         if !self.stopped && self.rebalance_at.is_some_and(|due| due <= now) {
             self.rebalance_at = None;
-            match self.redundant_slot() {
-                Some(index) if !self.has_tunnel_to(self.choose_gateway(index, now)) => self.dial(index, now),
-                Some(index) if self.uses_every_url() => self.dial(index, now),
-                _ => self.schedule_rebalance(now),
-            }
+            self.rebalance(now);
         }
     }
 
@@ -296,9 +382,19 @@ impl Uplink {
         self.slots.get(slot).filter(|slot| slot.is_waiting()).and_then(TunnelSlot::deadline)
     }
 
-    fn dial(&mut self, index: usize, now: Instant) {
-        let gateway = self.choose_gateway(index, now);
+    /// Adds slots until there are `min_slots`, and one for each current URL as far as that is allowed.
+    fn add_slots(&mut self, min_slots: usize, now: Instant) {
+        let urls = self.gateways.iter().filter(|gateway| gateway.address.is_current()).count();
+        let mut start = now;
+        while self.slots.len() < urls.min(self.max_slots).max(min_slots) {
+            self.slots.push(TunnelSlot::waiting_until(start));
+            start += DIAL_STAGGER;
+        }
+    }
+
+    fn dial(&mut self, index: usize, gateway: usize) {
         self.epoch += 1;
+        self.gateways[gateway].last_dial = self.epoch;
         self.slots[index].start_dialing(gateway, self.epoch);
         self.commands.push_back(UplinkCommand::Dial { slot: index, gateway, epoch: self.epoch });
     }
@@ -319,6 +415,12 @@ impl Uplink {
             slot.on_disconnected(reason, now, random);
             Some(gateway)
         })
+    }
+
+    /// Returns the slot if its connection has this `epoch` and is not verified yet.
+    fn connecting_slot(&self, slot: usize, epoch: u64) -> Option<&TunnelSlot> {
+        let slot = self.slots.get(slot).filter(|slot| slot.epoch() == epoch)?;
+        matches!(slot.phase(), SlotPhase::Dialing | SlotPhase::Unverified { .. }).then_some(slot)
     }
 
     fn current_slot(&mut self, slot: usize, epoch: u64) -> Option<&mut TunnelSlot> {

@@ -161,6 +161,7 @@ async fn send_trust_updates(
         );
         update.revocation_proofs.clone_from(&proofs);
         update.expected_agents = registry.health().expected_agents(tunnel.group);
+        update.gateway_urls = registry.advertised_urls();
         update.signed_voters = inputs.signed_voters.as_ref().map(ToString::to_string).unwrap_or_default();
         let grant = inputs.grant.as_ref().filter(|grant| grant.seed == tunnel.agent);
         update.grant = grant.map(ToString::to_string).unwrap_or_default();

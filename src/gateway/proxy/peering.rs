@@ -66,6 +66,8 @@ struct PeerGatewaysInner {
     bundles: OnceLock<Bundles>,
     /// The URL of each peer that the store lists as alive.
     addresses: RwLock<BTreeMap<GatewayId, String>>,
+    /// The public URLs of the same peers, or `None` until the store has listed them.
+    public_urls: RwLock<Option<BTreeSet<String>>>,
     /// The peers that last reported having agents, whether or not this gateway can reach them.
     with_agents: RwLock<BTreeSet<GatewayId>>,
     /// Presents this gateway's certificate to peers.
@@ -177,6 +179,11 @@ impl PeerGateways {
     /// Returns whether the store listed any peer when it could last tell.
     pub fn has_known_peers(&self) -> bool {
         !self.inner.addresses.read().is_empty()
+    }
+
+    /// Returns the public URLs of the peers that the store lists as alive, or `None` if they are not known yet.
+    pub fn public_urls(&self) -> Option<BTreeSet<String>> {
+        if self.is_standalone() { Some(BTreeSet::new()) } else { self.inner.public_urls.read().clone() }
     }
 
     /// Returns the peers that last reported having agents, whether or not this gateway can reach them.

@@ -90,6 +90,8 @@ struct RegistryInner {
     /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
     signer: OnceLock<Arc<TokenKey>>,
+    /// The gateway URLs that agents are told about.
+    advertised_urls: RwLock<Vec<String>>,
 }
 
 impl Registry {
@@ -113,6 +115,20 @@ impl Registry {
     pub fn set_signing_key(&self, key: Arc<TokenKey>) {
         // All gateways that share a store use the same key.
         let _ = self.inner.signer.set(key);
+    }
+
+    /// Sets the gateway URLs that agents are told about, and has a change sent to them.
+    pub fn advertise_urls(&self, urls: Vec<String>) {
+        if *self.inner.advertised_urls.read() == urls {
+            return;
+        }
+        *self.inner.advertised_urls.write() = urls;
+        let groups: Vec<_> = self.inner.groups.read().values().cloned().collect();
+        groups.iter().for_each(|group| group.notify_changed());
+    }
+
+    pub(crate) fn advertised_urls(&self) -> Vec<String> {
+        self.inner.advertised_urls.read().clone()
     }
 
     /// Returns the Ed25519 public key that verifies what gateways sign.

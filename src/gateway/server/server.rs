@@ -66,12 +66,15 @@ use warren_proxy::{
 use warren_store::{GatewayRecord, StoreError, StoreMonitor, audit_writer, with_cached_reads};
 use warren_tunnel::Budget;
 
+mod advertised_urls;
 mod alerts;
 mod background;
 mod degraded;
 mod isolation;
 #[cfg(test)]
 mod tests;
+
+use advertised_urls::UrlAdvertisement;
 
 /// Buffer budget, in bytes, for sessions on agent and peer gateway tunnels.
 const TUNNEL_BUDGET_BYTES: usize = 1 << 30;
@@ -144,6 +147,7 @@ pub struct Gateway {
 struct GatewayComponents {
     /// This gateway's entry in the store, which peer gateways use to discover it.
     record: GatewayRecord,
+    advertisement: UrlAdvertisement,
     state: GatewayState,
     certificate: ServerCertificate,
     caller_certificate: Option<CallerCertificate>,
@@ -206,6 +210,7 @@ impl Gateway {
             ca_path: state.ca_path.clone(),
             token_path: state.token_path.clone(),
         };
+        let advertisement = UrlAdvertisement::new(&config);
         // Set the public URL, which may depend on the port that was just bound.
         let config = Arc::new(GatewayConfig { public_url: Some(info.url.clone()), ..config });
         let access_log = AccessLog::open(&config.access_log, info.id)
@@ -217,7 +222,8 @@ impl Gateway {
         let sessions = SessionLog::new(SessionTracer::new(tracer, info.id)).with_access_log(access_log);
         let sessions = sessions.with_failed_log(&config.data_dir.join(FAILED_SESSIONS_FILE));
         let api_threads = ApiThreads::start().map_err(GatewayStartError::ApiThreads)?;
-        let components = GatewayComponents::new(&config, state, certificates, &info, sessions, api_threads);
+        let components =
+            GatewayComponents::new(&config, state, certificates, &info, advertisement, sessions, api_threads);
         let store = components.state.store.clone();
         let monitor = StoreMonitor::start(store.clone(), config.store.clone(), config.store_cache()).await;
         degraded::update_conditions(&components.registry, &store, &config.data_dir).await;
@@ -402,6 +408,7 @@ impl GatewayComponents {
         state: GatewayState,
         certificates: GatewayCertificates,
         info: &GatewayInfo,
+        advertisement: UrlAdvertisement,
         sessions: SessionLog,
         api_threads: ApiThreads,
     ) -> Self {
@@ -484,6 +491,7 @@ impl GatewayComponents {
         let webhooks = WebhookSender::new(config.webhooks.clone(), &state.token_key, &info.url.to_string());
         Self {
             record,
+            advertisement,
             state,
             certificate,
             caller_certificate,

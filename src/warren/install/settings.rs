@@ -148,6 +148,9 @@ fn apply_flags(incoming: &mut Map<String, Value>, args: &AgentInstallArgs, old: 
         ("metrics", args.site.metrics.clone()),
     ];
     incoming.extend(texts.into_iter().filter_map(|(key, text)| Some((key.to_owned(), text?.into()))));
+    if args.site.pin_gateways {
+        incoming.insert("pin_gateways".to_owned(), true.into());
+    }
     if args.site.no_peer_relay {
         incoming.insert("peer_relay".to_owned(), false.into());
     }

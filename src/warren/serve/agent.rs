@@ -246,6 +246,7 @@ fn site_overrides(site: &SiteArgs) -> ConfigOverrides {
     ConfigOverrides {
         data_dir: site.data_dir.clone(),
         gateways: site.gateways.iter().filter(|url| !url.trim().is_empty()).cloned().collect(),
+        pin_gateways: site.pin_gateways,
         ca: site.ca.clone(),
         ca_fingerprint: site.ca_fingerprint.clone().filter(|text| !text.is_empty()),
         ca_config_map: site.ca_config_map.clone().filter(|text| !text.is_empty()),

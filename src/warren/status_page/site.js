@@ -17,8 +17,8 @@ const colored = (kind, text) => el('span', { class: `badge ${kind}` }, text);
 const section = (title, ...content) => el('section', {}, el('h2', {}, title), ...content);
 const title = el('h1', {}, t`Agent status`);
 
-function gatewaySection({ gateway_outage: outage, gateways }) {
-  const names = el('p', { class: 'soft' }, gateways.join(', '));
+function gatewaySection({ gateway_outage: outage, gateways, gateway_urls: inUse }) {
+  const names = el('p', { class: 'soft' }, (outage ? gateways : inUse).join(', '));
   if (!outage) return section(t`Gateway`, el('p', {}, colored('good', t`Connected`)), names);
   const start = Date.parse(outage.start_time);
   return section(t`Gateway`,

@@ -19,6 +19,7 @@ pub(crate) struct AgentView {
     tunnels: u32,
     sessions: u32,
     version: String,
+    gateway_urls: Vec<String>,
     peer_address: String,
     enrolled: DisplayTime,
     certificate_expires: DisplayTime,
@@ -44,6 +45,7 @@ impl From<v1::Agent> for AgentView {
             tunnels: agent.tunnels,
             sessions: agent.sessions,
             version: agent.version,
+            gateway_urls: agent.gateway_urls,
             peer_address: agent.peer_address,
             enrolled: DisplayTime::from(agent.enroll_time),
             certificate_expires: DisplayTime::from(agent.certificate_expire_time),
@@ -66,6 +68,7 @@ impl TableRow for AgentView {
         "SESSIONS",
         "ENROLLED",
         "CERT EXPIRES",
+        "GATEWAY URLS",
         "ROUTING LABELS",
         "DISPLAY NAME",
         "EXTERNAL ID",
@@ -86,6 +89,7 @@ impl TableRow for AgentView {
             self.sessions.to_string(),
             self.enrolled.relative(),
             self.certificate_expires.relative(),
+            self.gateway_urls.join(","),
             self.routing_labels.join(","),
         ])
     }
@@ -109,6 +113,7 @@ impl View for AgentView {
         page.field("tunnels", self.tunnels);
         page.field("sessions", self.sessions);
         page.field("version", &self.version);
+        page.field("gateway URLs", self.gateway_urls.join(", "));
         page.field("peer address", &self.peer_address);
         page.field("enrolled", self.enrolled.absolute_and_relative());
         page.field("certificate expires", self.certificate_expires.absolute_and_relative());

@@ -20,6 +20,7 @@ pub(crate) struct MemberView {
     role: String,
     revision: u64,
     tunnels: u32,
+    gateway_urls: Vec<String>,
     sessions: u32,
     weight: u32,
     tier: u32,
@@ -87,6 +88,7 @@ impl MemberView {
 
             revision: member.revision,
             tunnels: member.tunnels,
+            gateway_urls: member.gateway_urls,
             sessions: member.sessions,
             weight: member.weight,
             tier: member.tier,

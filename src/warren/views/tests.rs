@@ -61,7 +61,8 @@ fn agent_renders_as_table_and_json() {
         json!({"id": "agt-1", "name": "site-a", "group": "site", "status": "active", "tunnels": 2, "sessions": 0,
                "version": "0.1.0", "peer_address": "10.0.0.1:7400", "enrolled": null, "certificate_expires": null,
                "clone_detected": null, "restore_detected": null, "last_seen": null, "ephemeral": false,
-               "display_name": null, "external_id": null, "labels": {}, "routing_labels": [], "conditions": []})
+               "display_name": null, "external_id": null, "labels": {}, "routing_labels": [], "conditions": [],
+               "gateway_urls": []})
     );
 }
 

@@ -34,6 +34,7 @@ use crate::{
     enroll::{self, EnrollError},
     enrollment_client::{self, FailoverClient},
     folders::Folders,
+    gateway_list::{GatewayConnector, GatewayList},
     gateway_tls::GatewayTls,
     identity::{AgentIdentity, DataDir, StoredIdentityError, warn_if_not_saved},
     local_services::LocalServices,
@@ -153,7 +154,7 @@ pub(super) async fn build(
     // Before anything is dialed or served.
     pause.update(PauseRequest::pending(&config.data_dir));
     let listeners = config.metrics_bound.into_iter().chain(peer_bound);
-    let targets = TargetDialer::new(group.watch_view(), egress)
+    let targets = TargetDialer::new(group.watch_view(), egress.clone())
         .with_listeners(listeners)
         .with_pause(pause.is_paused.subscribe())
         .with_declaration(config.name.clone(), config.attributes());
@@ -202,8 +203,13 @@ pub(super) async fn build(
         conditions: conditions.clone(),
     };
     let connector = config.proxy.connector(extra_ca.iter().chain([&identity.gateway_cas]));
-    let failover =
-        |tls| FailoverClient::new(config.gateways.clone(), connector.clone(), tls).with_instance(&instance);
+    let connector = GatewayConnector::wrap(connector, &config, egress);
+    let gateways = GatewayList::load(&config);
+    let failover = |tls| {
+        FailoverClient::new(config.gateways.clone(), connector.clone(), tls)
+            .with_instance(&instance)
+            .with_learned_urls(&gateways)
+    };
     let client = failover(tls(client_cert(), enrollment_client::ALPN)?);
     let (renewed_tx, renewed) = mpsc::channel(1);
     let (certificate_rejected, rejections) = watch::channel(());
@@ -225,7 +231,7 @@ pub(super) async fn build(
     let bundles = Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default());
     let (expected_agents_tx, expected_agents) = watch::channel(0);
     let tunnel_context = TunnelContext {
-        gateways: config.gateways.clone(),
+        gateways: gateways.clone(),
         connector,
         tls: tls(client_cert(), uplink::ALPN)?,
         sessions: sessions.clone(),
@@ -238,6 +244,7 @@ pub(super) async fn build(
         )
         .with_conditions(conditions.subscribe())
         .with_peer_paths(peer_paths.clone())
+        .with_gateways(gateways.clone())
         .with_expected_agents(expected_agents_tx)
         .with_audit_log(audit_log.clone())
         .with_tcp_stats(bundles.clone())
@@ -248,7 +255,7 @@ pub(super) async fn build(
         dial_count: Arc::default(),
         certificate_rejected,
     };
-    let (uplink, tunnels, uplink_status) = Uplink::new(tunnel_context, config.tunnels);
+    let (uplink, tunnels, uplink_status) = Uplink::new(tunnel_context, config.tunnels..=config.max_tunnels);
     let membership = MembershipTask {
         group: group.clone(),
         enrollment_client: client.clone(),
@@ -270,7 +277,7 @@ pub(super) async fn build(
         Decommission { group: group.clone(), enrollment_client: client.clone(), data_dir, agent_id: info.id };
     let status_reader = StatusReader {
         info: info.clone(),
-        gateways: config.gateways.clone(),
+        gateways,
         view: group.watch_view(),
         config: live.subscribe(),
         outage: uplink.watch_gateway_outage(),

@@ -116,8 +116,17 @@ impl ProxySettings {
         Some(dump)
     }
 
+    /// Returns whether connections to this host and port go through the proxy.
+    pub(crate) fn is_proxied(&self, host: &str, port: u16) -> bool {
+        self.proxy.is_some() && !self.is_in_bypass_list(host, port)
+    }
+
     fn bypasses_proxy(&self, gateway: &GatewayUrl) -> bool {
-        self.no_proxy.iter().any(|pattern| pattern.matches(gateway.host(), None, gateway.port()))
+        self.is_in_bypass_list(gateway.host(), gateway.port())
+    }
+
+    fn is_in_bypass_list(&self, host: &str, port: u16) -> bool {
+        self.no_proxy.iter().any(|pattern| pattern.matches(host, None, port))
     }
 }
 

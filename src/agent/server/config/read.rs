@@ -107,9 +107,12 @@ fn read_config(
     let vault_proxy = running.map_or(&proxy, |running| &running.proxy).via_proxy();
     let peer_relay = root.boolean("peer_relay").unwrap_or(true) && !source.overrides.no_peer_relay;
     let default_tunnels = gateways.len().clamp(2, MAX_TUNNELS as usize);
+    let has_fixed_tunnels = root.has("tunnels");
+    let tunnels = read_bounded_usize(&mut root, "tunnels", 1..=MAX_TUNNELS, default_tunnels);
     let mut config = AgentConfig {
         data_dir: root.string("data_dir").map_or_else(|| PathBuf::from(DEFAULT_DATA_DIR), PathBuf::from),
         gateways,
+        pin_gateways: root.boolean("pin_gateways").unwrap_or(false) || source.overrides.pin_gateways,
         ca: read_ca(&mut root),
         ca_fingerprint: root.parse("ca_fingerprint"),
         ca_config_map: root.parse("ca_config_map"),
@@ -123,7 +126,8 @@ fn read_config(
         peer_advertise: root.parse::<Target>("peer_advertise"),
         metrics: root.parse("metrics"),
         metrics_bound: None,
-        tunnels: read_bounded_usize(&mut root, "tunnels", 1..=MAX_TUNNELS, default_tunnels),
+        tunnels,
+        max_tunnels: if has_fixed_tunnels { tunnels } else { MAX_TUNNELS as usize },
         threads: root.parse("threads"),
         resume_timeout: root.duration("resume_timeout").unwrap_or(Duration::from_secs(30)),
         rustls_only: root.boolean("rustls_only").unwrap_or(false),

@@ -17,7 +17,7 @@ fn write_config(text: &str) -> (tempfile::TempDir, PathBuf) {
 fn defaults_need_only_a_gateway() {
     let config = AgentConfig::load(None, minimal_overrides()).unwrap();
     assert_eq!(config.gateways[0].to_string(), "https://gw.example.com:443");
-    assert_eq!(config.tunnels, 2);
+    assert_eq!(config.tunnels..=config.max_tunnels, 2..=8);
     assert_eq!((config.peer_listen, config.peer_relay), ("[::]:7400".parse().ok(), true));
     assert_eq!(config.reloadable.drain_timeout, Duration::from_secs(30));
     assert!(config.reloadable.egress.is_empty() && config.reloadable.allowed_peers.is_empty());
@@ -99,6 +99,7 @@ fn overrides_take_precedence_over_file() {
     };
     let config = AgentConfig::load(Some(&path), flags).unwrap();
     assert_eq!((config.name.as_str(), config.tunnels), ("flag", 4));
+    assert_eq!(config.max_tunnels, 4);
     assert_eq!(config.reloadable.drain_timeout, Duration::from_secs(60));
 }
 

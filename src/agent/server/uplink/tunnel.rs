@@ -72,6 +72,8 @@ struct TunnelUsage {
 pub(super) struct TunnelTask {
     pub(super) slot: usize,
     pub(super) connection_seq: u64,
+    /// The slot number that the gateway sees.
+    pub(super) hello_slot: u16,
     pub(super) gateway: GatewayUrl,
     pub(super) selectors: Vec<GatewaySelector>,
     pub(super) context: TunnelContext,
@@ -107,7 +109,7 @@ impl TunnelTask {
         if let Some(gateway) = usage.replica {
             let was_busy = reason == DisconnectReason::Lost
                 && usage.last_session.is_some_and(|at| at.elapsed() < RECENT_SESSION_WINDOW);
-            let urls = &self.context.gateways;
+            let urls = self.context.gateways.proven_urls();
             let mut turns = urls.iter().position(|url| *url == self.gateway).unwrap_or(0)..;
             let run_tunnel =
                 || self.resume_task(gateway, &urls[turns.next().unwrap_or(0) % urls.len()]).run_to_resume();
@@ -119,6 +121,7 @@ impl TunnelTask {
     fn resume_task(&self, gateway: u64, url: &GatewayUrl) -> Self {
         Self {
             slot: RESUME_SLOT.into(),
+            hello_slot: RESUME_SLOT,
             // Differs from the slots' numbers, which count up from 1.
             connection_seq: !gateway,
             gateway: url.clone(),
@@ -159,7 +162,7 @@ impl TunnelTask {
         let TunnelContext { bundles, instance, dial_count, .. } = &self.context;
         let sequence = dial_count.fetch_add(1, Relaxed) + 1;
         let dialed = self.dial(tls, &self.selectors).await?;
-        let mut hello = Hello::new(instance.boot_id, sequence, u16::try_from(self.slot).unwrap_or(u16::MAX));
+        let mut hello = Hello::new(instance.boot_id, sequence, self.hello_slot);
         if self.context.relay.is_some() {
             hello.features |= peer_relay::FEATURE;
         }

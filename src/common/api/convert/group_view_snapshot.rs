@@ -37,6 +37,8 @@ const MAX_MEMBERS_BYTES: usize = 256 << 10;
 const MAX_HEALTH_ENTRIES: usize = 32_768;
 /// Maximum length in bytes of a member's name, address or version.
 const MAX_FIELD_LEN: usize = 300;
+/// An agent has at most this many tunnels, and so uses at most this many gateway URLs.
+const MAX_GATEWAY_URLS: usize = 8;
 /// Maximum length in bytes of a health detail or error message. Longer ones are truncated.
 const MAX_MESSAGE_LEN: usize = 1_000;
 
@@ -233,6 +235,11 @@ fn bound_self_report(report: &mut v1::SelfReport) {
     if report.site_key.len() > MAX_FIELD_LEN {
         report.site_key = String::new();
     }
+    report.gateway_urls.truncate(MAX_GATEWAY_URLS);
+    report
+        .gateway_urls
+        .retain(|url| url.len() <= MAX_FIELD_LEN && url.bytes().all(|byte| byte.is_ascii_graphic()));
+    report.gateway_urls.shrink_to_fit();
     report.relayed_peers.truncate(MAX_MEMBERS);
     report.relayed_peers.retain(|peer| peer.parse::<AgentId>().is_ok());
     report.relayed_peers.shrink_to_fit();

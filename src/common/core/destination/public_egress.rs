@@ -73,7 +73,7 @@ impl FromStr for EgressNetwork {
 }
 
 /// With DNS64, every IPv4 host resolves to a NAT64 address, so the embedded address decides.
-fn is_public(address: IpAddr) -> bool {
+pub(super) fn is_public(address: IpAddr) -> bool {
     match embedded_ipv4::unwrap_ipv4(address) {
         IpAddr::V4(ip) => !SPECIAL_IPV4.iter().any(|net| net.contains(&ip)),
         IpAddr::V6(ip) => {

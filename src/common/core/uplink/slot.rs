@@ -41,6 +41,8 @@ pub(super) struct TunnelSlot {
     /// The ID of the gateway that answered, if that gateway may have replicas.
     replica: Option<u64>,
     epoch: u64,
+    /// Whether the hello carries the second of this slot's two numbers.
+    has_alternate_number: bool,
     /// The previous connection, which is kept open until its replacement works.
     spare: Option<SpareConnection>,
     /// When this slot last lost a working connection.
@@ -54,6 +56,7 @@ struct SpareConnection {
     gateway: usize,
     replica: Option<u64>,
     epoch: u64,
+    has_alternate_number: bool,
     since: Instant,
 }
 
@@ -65,6 +68,7 @@ impl TunnelSlot {
             gateway: 0,
             replica: None,
             epoch: 0,
+            has_alternate_number: false,
             spare: None,
             lost_at: None,
             transient_backoff: Backoff::default(),
@@ -74,11 +78,24 @@ impl TunnelSlot {
 
     pub(super) fn start_dialing(&mut self, gateway: usize, epoch: u64) {
         if let SlotPhase::Verified { since } = self.phase {
-            let Self { gateway, replica, epoch, .. } = *self;
-            self.spare = Some(SpareConnection { gateway, replica, epoch, since });
+            let Self { gateway, replica, epoch, has_alternate_number, .. } = *self;
+            self.spare = Some(SpareConnection { gateway, replica, epoch, has_alternate_number, since });
         }
         (self.phase, self.gateway, self.epoch) = (SlotPhase::Dialing, gateway, epoch);
         self.replica = None;
+    }
+
+    /// Records that the dial that has just started may reach the same gateway as the connection that it replaces.
+    pub(super) fn start_changing_url(&mut self) {
+        self.has_alternate_number = !self.has_alternate_number;
+    }
+
+    pub(super) fn is_changing_url(&self) -> bool {
+        self.spare.is_some_and(|spare| spare.has_alternate_number != self.has_alternate_number)
+    }
+
+    pub(super) fn has_alternate_number(&self) -> bool {
+        self.has_alternate_number
     }
 
     pub(super) fn set_replica(&mut self, replica: u64) {
@@ -125,9 +142,12 @@ impl TunnelSlot {
             self.permanent_backoff.record_uptime(uptime);
             self.lost_at = Some(now);
         }
-        if let Some(SpareConnection { gateway, replica, epoch, since }) = self.spare.take() {
+        if let Some(SpareConnection { gateway, replica, epoch, has_alternate_number, since }) =
+            self.spare.take()
+        {
             (self.phase, self.gateway, self.epoch) = (SlotPhase::Verified { since }, gateway, epoch);
             self.replica = replica;
+            self.has_alternate_number = has_alternate_number;
             return;
         }
         let refused = reason.needs_operator();
@@ -169,7 +189,20 @@ impl TunnelSlot {
 
     /// Whether the slot has a connection that the gateway has used.
     pub(super) fn is_verified(&self) -> bool {
-        matches!(self.phase, SlotPhase::Verified { .. }) || self.spare.is_some()
+        self.verified_gateway().is_some()
+    }
+
+    /// The index of the gateway of the connection that has been used, if there is one.
+    pub(super) fn verified_gateway(&self) -> Option<usize> {
+        match self.phase {
+            SlotPhase::Verified { .. } => Some(self.gateway),
+            _ => self.spare.map(|spare| spare.gateway),
+        }
+    }
+
+    /// The gateway indexes that this slot holds, for renumbering.
+    pub(super) fn gateway_indexes_mut(&mut self) -> impl Iterator<Item = &mut usize> {
+        self.spare.iter_mut().map(|spare| &mut spare.gateway).chain([&mut self.gateway])
     }
 
     pub(super) fn has_spare(&self) -> bool {

@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use super::*;
 
 struct Fixture {
@@ -310,4 +312,176 @@ fn agents_with_the_same_list_start_at_different_gateways() {
     };
     assert_eq!([0, 1, 2].map(|seed| first_dial(2, seed)), [0, 1, 2]);
     assert_eq!([0, 1, 2].map(|seed| first_dial(3, seed)), [0; 3]);
+}
+
+/// An agent whose dials complete at once. A URL leads to the gateway with the ID that `routes` gives, or is refused
+/// by the site's proxy.
+struct Network {
+    fixture: Fixture,
+    routes: BTreeMap<usize, u64>,
+    /// The slot number, epoch and gateway ID of each slot's tunnel.
+    tunnels: BTreeMap<usize, (usize, u64, u64)>,
+    /// The slot and URL of each dial.
+    dials: Vec<(usize, usize)>,
+}
+
+impl Network {
+    /// Connects an agent that is configured with the URLs from 0 to `configured - 1`.
+    fn new(configured: usize, routes: &[(usize, u64)]) -> Self {
+        Self::restore((0..configured).map(GatewayAddress::configured).collect(), routes)
+    }
+
+    fn restore(addresses: Vec<GatewayAddress<usize>>, routes: &[(usize, u64)]) -> Self {
+        let now = Instant::now();
+        let fixture = Fixture { uplink: Uplink::with_addresses(2..=8, addresses, now), now };
+        let routes = routes.iter().copied().collect();
+        let mut network = Self { fixture, routes, tunnels: BTreeMap::new(), dials: Vec::new() };
+        network.run(1);
+        network
+    }
+
+    fn advertise(&mut self, urls: &[usize], day: u64) {
+        self.fixture.uplink.on_advertised(urls, self.fixture.now, day * 86_400, u64::MAX);
+    }
+
+    /// Runs for `seconds`, and checks that no dial costs a tunnel.
+    fn run(&mut self, seconds: u64) {
+        let end = self.fixture.now + Duration::from_secs(seconds);
+        while self.fixture.uplink.poll_timeout().is_some_and(|due| due <= end) {
+            let before = self.fixture.uplink.verified_tunnel_count();
+            for command in self.fixture.advance_to_timeout() {
+                if let UplinkCommand::Dial { slot, gateway, epoch } = command {
+                    self.complete_dial(slot, gateway, epoch);
+                }
+            }
+            assert!(self.fixture.uplink.verified_tunnel_count() >= before);
+        }
+        self.fixture.now = end;
+    }
+
+    fn complete_dial(&mut self, slot: usize, gateway: usize, epoch: u64) {
+        let uplink = &mut self.fixture.uplink;
+        let url = *uplink.url(gateway);
+        self.dials.push((slot, url));
+        let reason = match self.routes.get(&url) {
+            None if uplink.is_trial(slot, epoch) => DisconnectReason::ProxyRefused,
+            None => DisconnectReason::Unreachable,
+            Some(id) if uplink.replicas_to_avoid(slot).contains(id) => DisconnectReason::Duplicate,
+            Some(&id) => {
+                let number = uplink.hello_slot(slot);
+                let fences = |tunnel: &(usize, u64, u64)| tunnel.0 == number && tunnel.2 == id;
+                assert!(!self.tunnels.values().any(fences), "the gateway would fence a working tunnel");
+                self.tunnels.insert(slot, (number, epoch, id));
+                uplink.on_replica_identified(slot, epoch, id);
+                return self.fixture.establish(slot, epoch);
+            }
+        };
+        self.fixture.disconnect(slot, epoch, reason, u64::MAX);
+    }
+
+    fn break_tunnels(&mut self) {
+        for (slot, (_, epoch, _)) in std::mem::take(&mut self.tunnels) {
+            self.fixture.disconnect(slot, epoch, DisconnectReason::Lost, u64::MAX);
+        }
+        self.dials.clear();
+    }
+
+    fn urls_in_use(&self) -> Vec<usize> {
+        self.fixture.uplink.urls_in_use()
+    }
+
+    fn known_urls(&self) -> Vec<usize> {
+        self.fixture.uplink.addresses().iter().map(|address| address.url).collect()
+    }
+}
+
+#[test]
+fn each_advertised_gateway_gets_a_tunnel() {
+    let mut network = Network::new(1, &[(0, 10), (1, 11), (2, 12)]);
+    network.advertise(&[0, 1, 2], 0);
+    network.run(15);
+    assert_eq!(network.urls_in_use(), [0, 1, 2]);
+    assert_eq!(network.fixture.uplink.poll_timeout(), None);
+}
+
+#[test]
+fn tunnels_move_to_a_new_url_and_use_it_first_after_a_restart() {
+    let mut network = Network::new(1, &[(0, 10), (1, 10)]);
+    network.advertise(&[1], 0);
+    network.run(15);
+    assert_eq!(network.urls_in_use(), [1]);
+    network.run(3_600);
+    assert_eq!(network.urls_in_use(), [1], "the old URL leads to no other gateway");
+    let restarted = Network::restore(network.fixture.uplink.addresses(), &[(1, 10)]);
+    assert_eq!(restarted.dials, [(0, 1), (1, 1)]);
+}
+
+#[test]
+fn blocked_url_is_tried_rarely_and_does_not_delay_reconnection() {
+    let mut network = Network::new(1, &[(0, 10)]);
+    network.advertise(&[1], 0);
+    network.run(3_600);
+    assert!(network.dials.len() < 25, "{:?}", network.dials);
+    network.break_tunnels();
+    network.run(1);
+    assert_eq!(network.dials, [(0, 0), (1, 0)]);
+
+    network.routes.clear();
+    network.break_tunnels();
+    network.run(20);
+    assert!(network.dials.contains(&(1, 1)) && !network.dials.contains(&(0, 1)), "{:?}", network.dials);
+    network.routes.insert(0, 10);
+    network.run(8);
+    assert_eq!(network.fixture.uplink.verified_tunnel_count(), 2);
+}
+
+#[test]
+fn agent_falls_back_to_whichever_url_works() {
+    let mut network = Network::new(1, &[(0, 10)]);
+    network.advertise(&[1], 0);
+    for url in [1, 0, 1] {
+        network.run(3_600);
+        network.routes = BTreeMap::from([(url, 10)]);
+        network.break_tunnels();
+        network.run(15);
+        assert_eq!(network.urls_in_use(), [url]);
+        assert_eq!(network.fixture.uplink.verified_tunnel_count(), 2);
+    }
+}
+
+#[test]
+fn tunnel_keeps_a_withdrawn_url_that_is_the_only_route_to_its_gateway() {
+    // The gateways advertise 2 and 3, of which the site blocks 3.
+    let mut network = Network::new(2, &[(0, 10), (1, 11), (2, 10)]);
+    network.advertise(&[2, 3], 0);
+    for _ in 0..2 {
+        network.run(3_600);
+        assert_eq!(network.urls_in_use(), [1, 2]);
+        network.break_tunnels();
+    }
+}
+
+#[test]
+fn withdrawn_url_is_forgotten_after_a_week_unless_it_is_configured_or_in_use() {
+    let mut network = Network::new(1, &[(0, 10), (2, 10)]);
+    network.advertise(&[1, 2], 0);
+    network.run(3_600);
+    network.advertise(&[3], 1);
+    network.advertise(&[], 30);
+    network.advertise(&[3], 7);
+    assert_eq!(network.known_urls(), [0, 1, 2, 3]);
+    network.advertise(&[3], 8);
+    assert_eq!(network.known_urls(), [0, 2, 3]);
+    assert_eq!(network.urls_in_use(), [2]);
+}
+
+#[test]
+fn learned_urls_and_tunnels_are_bounded() {
+    let mut network = Network::new(1, &[(0, 10)]);
+    for round in 1..10 {
+        network.advertise(&Vec::from_iter(round * 100..round * 100 + 100), 0);
+        network.run(60);
+    }
+    assert_eq!(network.known_urls().len(), 1 + 2 * MAX_ADVERTISED_URLS);
+    assert_eq!(network.fixture.uplink.verified_tunnel_count(), 8);
 }

@@ -168,6 +168,17 @@ impl GroupOverview {
         member.map_or(0, |member| u32::try_from(member.tunnels.len()).unwrap_or(u32::MAX))
     }
 
+    /// Returns the gateway URLs that a connected agent has dialed for its tunnels.
+    pub(crate) fn gateway_urls(&self, agent: AgentId) -> Vec<String> {
+        if let Some(remote) = self.remote_agent(agent) {
+            return remote.gateway_urls.clone();
+        }
+        let member = self.observed.as_ref().and_then(|observed| observed.members.get(&agent));
+        let report =
+            member.filter(|member| !member.tunnels.is_empty()).and_then(|member| member.snapshot.as_deref());
+        report.map(|report| report.self_report.gateway_urls.clone()).unwrap_or_default()
+    }
+
     /// Returns the agent's sessions through all gateways. Those of peer gateways are a second or two old.
     pub(crate) fn session_count(&self, agent: AgentId) -> u32 {
         self.health.evaluation.usage.get(&agent).map_or(0, |usage| usage.sessions)
@@ -323,6 +334,7 @@ impl GroupOverview {
                 .map(|report| report.self_report.tcp_stats.clone())
                 .unwrap_or_default(),
             inbound_tcp: Vec::new(),
+            gateway_urls: self.gateway_urls(id),
             problems: view.map(|view| unhealthy_resources(view, id)).unwrap_or_default(),
             tier: replicated.map_or(0, |replicated| replicated.tier.into()),
             message: health.map(|health| health.reason.clone()).unwrap_or_default(),

@@ -103,6 +103,7 @@ function details(agent, member) {
     [t`Version`, [agent.version, differs && el('div', { class: 'soft' }, t`The gateway runs ${gatewayVersion}`)]],
     [t`Platform`, agent.platform],
     [t`Connects from`, code(agent.remote_address)],
+    [t`Connects to`, agent.gateway_urls.map((url) => el('div', {}, code(url)))],
     [t`Peer address`, code(agent.peer_address)],
     [t`Last seen`, isOnline ? t`Now` : relativeTime(agent.last_seen_time)],
     [t`Enrolled`, [relativeTime(agent.enroll_time), agent.ephemeral && ` (${t`ephemeral`})`]],

@@ -345,6 +345,7 @@ fn agent_to_proto(api: &ScopedApi, overview: &GroupOverview, agent: &AgentRecord
     Agent {
         remote_address: address.map(|address| address.to_string()).unwrap_or_default(),
         platform: report.map(|report| report.self_report.platform.clone()).unwrap_or_default(),
+        gateway_urls: overview.gateway_urls(agent.id),
         routing_labels: labels.map(ToString::to_string).collect(),
         display_name: agent.metadata.display_name.clone(),
         external_id: agent.metadata.external_id.clone(),

@@ -124,13 +124,15 @@ impl PeerConnector {
 
     async fn refresh_peers(&mut self) -> Result<(), StoreError> {
         let own = self.dialer.hello.gateway_id;
-        let all = with_cached_reads(self.store.gateways().list()).await?;
+        let mut all = with_cached_reads(self.store.gateways().list()).await?;
         // No gateway can record a heartbeat while the store is degraded.
         let has_heartbeats = self.store.health() == StoreHealth::Available;
         self.dialer.peers.prune_peer_limits(&all.iter().map(|gateway| gateway.id).collect());
+        all.retain(|gateway| (gateway.is_alive() || !has_heartbeats) && gateway.id.number() != own);
+        *self.dialer.peers.inner.public_urls.write() =
+            Some(all.iter().map(|gateway| gateway.url.clone()).collect());
         let alive: BTreeSet<PeerEndpoint> = all
             .into_iter()
-            .filter(|gateway| (gateway.is_alive() || !has_heartbeats) && gateway.id.number() != own)
             .map(|gateway| PeerEndpoint { gateway: gateway.id, address: gateway.address })
             .collect();
         *self.dialer.peers.inner.addresses.write() =

@@ -50,6 +50,9 @@ pub struct RemoteAgent {
     /// The first of the failing targets that the agent reports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing_targets: Vec<TargetReport>,
+    /// The gateway URLs that the agent has dialed for its tunnels.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gateway_urls: Vec<String>,
 }
 
 /// An agent's report that one of a resource's targets is failing.
@@ -105,6 +108,7 @@ pub fn describe_local_agents(
             conditions: conditions.map(|one| (one.kind.code().to_owned(), shorten(&one.detail))).collect(),
             failing: group.view.as_deref().and_then(|view| failing_checks(view, *id)),
             failing_targets: failing_targets.map(|reported| TargetReport::new(reported, shorten)).collect(),
+            gateway_urls: report.self_report.gateway_urls.iter().map(|url| shorten(url)).collect(),
         };
         Some((*id, described))
     });

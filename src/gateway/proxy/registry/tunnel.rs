@@ -17,8 +17,8 @@ use warren_tunnel::{CloseReason, Hello, Liveness, TunnelClosed, TunnelHandle, Tu
 
 use super::TunnelObservation;
 
-/// Maximum number of tunnels from one agent to one gateway.
-pub(crate) const MAX_TUNNELS_PER_AGENT: usize = 8;
+/// Maximum number of tunnels from one agent to one gateway. An agent has up to 8, and one more while it replaces one.
+pub(crate) const MAX_TUNNELS_PER_AGENT: usize = 9;
 
 /// An agent's tunnel that has passed the echo check.
 #[derive(Debug)]

@@ -42,8 +42,8 @@ const GROUPS_PER_YIELD: usize = 16;
 /// suspended host resumes.
 const CERTIFICATE_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Periodically updates group status and metrics, and renews the gateway's certificate. Runs until aborted
-/// and never waits for the store.
+/// Periodically updates group status, metrics and the advertised URLs, and renews the gateway's certificate.
+/// Runs until aborted and never waits for the store.
 pub(super) async fn run_maintenance(components: GatewayComponents) {
     let mut exported = BTreeMap::new();
     let mut isolation = IsolationDetector::default();
@@ -54,6 +54,7 @@ pub(super) async fn run_maintenance(components: GatewayComponents) {
             _ = status_ticker.tick() => {
                 let detail = isolation.update(find_routes(&components), Instant::now());
                 components.registry.health().gateway_conditions().set(ConditionKind::Isolated, detail);
+                components.registry.advertise_urls(components.advertisement.urls(components.peers.public_urls()));
                 update_group_statuses(&components).await;
             }
             _ = metrics_ticker.tick() => update_gauges(&components, &mut exported).await,

@@ -42,6 +42,7 @@ const MINOR: &[&str] = &[
     "CREATED",
     "DESCRIPTION",
     "ENROLLED",
+    "GATEWAY URLS",
     "GENERATION",
     "POLICY",
     "RECEIVED",
@@ -54,7 +55,7 @@ const FREE_TEXT: &[&str] =
     &["ALLOWED RESOURCES", "CHANGE", "DETAIL", "GROUPS", "LAST ERROR", "OUTCOME", "PROBLEM", "REASON"];
 
 /// Columns that are omitted if no row has a value for them.
-const OPTIONAL: &[&str] = &["DISPLAY NAME", "EXTERNAL ID", "LABELS", "ROUTING LABELS"];
+const OPTIONAL: &[&str] = &["DISPLAY NAME", "EXTERNAL ID", "GATEWAY URLS", "LABELS", "ROUTING LABELS"];
 
 /// Removes the optional columns that are empty in every row.
 pub(super) fn without_unused<'a>(

@@ -17,6 +17,9 @@ pub(crate) struct SiteArgs {
         help_heading = "Gateway connection"
     )]
     pub(crate) gateways: Vec<String>,
+    /// Connect only to the given gateway URLs, and ignore those that gateways advertise
+    #[arg(long, env = "WARREN_PIN_GATEWAYS", help_heading = "Gateway connection", value_parser = clap::builder::BoolishValueParser::new())]
+    pub(crate) pin_gateways: bool,
     /// CA certificate (PEM) for verifying the gateway [default: the CA whose fingerprint the registration token carries, or else the system trust store]
     #[arg(long, env = "WARREN_CA", value_name = "FILE", help_heading = "Gateway connection")]
     pub(crate) ca: Option<PathBuf>,
