@@ -3,6 +3,7 @@
 use crate::Target;
 
 mod account;
+mod activity;
 mod certificates;
 mod host_names;
 mod http;
@@ -21,6 +22,8 @@ mod tunnel;
 
 /// Every fuzz target.
 pub const TARGETS: &[Target] = &[
+    activity::MYSQL,
+    activity::POSTGRES,
     certificates::TARGET,
     host_names::TARGET,
     http::REQUEST,

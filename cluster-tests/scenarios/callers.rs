@@ -13,7 +13,7 @@ use warren_testkit::{LaunchEnv, Process, Site, assert_holds, caller, eventually,
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs `warren connect` as a separate process.
-fn start_connect(site: &Site, token: &str, extra: &[&str]) -> Process {
+pub(super) fn start_connect(site: &Site, token: &str, extra: &[&str]) -> Process {
     let (url, ca) = (site.url(), site.ca_path());
     let own = ["connect", "--api", &url, "--ca", &ca, "--token", token];
     let args: Vec<_> = own.iter().chain(extra).map(ToString::to_string).collect();
@@ -21,7 +21,7 @@ fn start_connect(site: &Site, token: &str, extra: &[&str]) -> Process {
     Process::start("connect", &dir, &args, &LaunchEnv::default())
 }
 
-fn listen_address(ready: &Value, number: usize) -> SocketAddr {
+pub(super) fn listen_address(ready: &Value, number: usize) -> SocketAddr {
     ready["endpoints"][number]["listen"].as_str().unwrap().parse().unwrap()
 }
 

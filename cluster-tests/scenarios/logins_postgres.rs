@@ -48,10 +48,21 @@ impl PostgresFixture {
         passwords: &[&str],
         conninfo: &LaunchEnv,
     ) -> Self {
+        Self::with_gateway_args(&[], host, database, passwords, conninfo)
+    }
+
+    pub(super) fn with_gateway_args(
+        gateway_args: &[&str],
+        host: &str,
+        database: Postgres,
+        passwords: &[&str],
+        conninfo: &LaunchEnv,
+    ) -> Self {
         database.sql(&format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
         database.sql("CREATE DATABASE shop OWNER app");
         database.enable_tls("host all all 0.0.0.0/0 scram-sha-256");
-        let mut site = Site::builder().gateway_args(&["--domain", "db.example.com"]).start();
+        let gateway_args = [&["--domain", "db.example.com"], gateway_args].concat();
+        let mut site = Site::builder().gateway_args(&gateway_args).start();
         for (number, password) in passwords.iter().enumerate() {
             let secret = site.path(&format!("secret-{number}"));
             fs::write(&secret, format!("{password}\n")).unwrap();

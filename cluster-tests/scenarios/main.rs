@@ -99,6 +99,7 @@ mod remote_logs;
 mod resource_limits;
 mod resource_ports;
 mod rest_api;
+mod retirement;
 mod revocations;
 mod rogue_agent;
 mod rotation;

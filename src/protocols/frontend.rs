@@ -19,6 +19,7 @@ use warren_net::tls::TlsStream;
 use warren_tunnel::SessionStream;
 
 use crate::{
+    activity::ActivityTracker,
     rejection::{Rejection, RejectionKind},
     stream::{ByteStream, DynStream, ProxyStream},
 };
@@ -170,6 +171,10 @@ pub trait AgentSession: Debug + Send {
     /// aliases of this caller's sessions to this resource and `server` on any gateway, and no others. `server`
     /// tells the resource's targets apart, each of which numbers its connections independently.
     fn register_connection_id_alias(&mut self, alias: u32, connection_id: u32, server: u64) -> AliasResolver;
+
+    /// Lets the gateway close the session between two transactions. `tracker` sees all bytes that are copied
+    /// after the handshake.
+    fn track_activity(&mut self, tracker: Box<dyn ActivityTracker>);
 
     /// Records that the session has ended before the result of the login arrived, and returns the client's
     /// rejection. `error` is what reading from [`Self::stream`] has returned.

@@ -18,11 +18,13 @@ use warren_core::config::LoginProtocol;
 
 use crate::{backend::Backend, frontend::Frontend};
 
+pub mod activity;
 pub mod backend;
 pub mod caller_tunnel;
 pub mod command_result_header;
 pub mod frontend;
 pub mod http;
+pub mod idle_gate;
 pub mod ldap;
 pub mod local_proxy;
 pub mod mysql;

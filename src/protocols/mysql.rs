@@ -13,6 +13,7 @@
 //! therefore sends a copy of an earlier greeting, with an alias in place of the connection ID.
 //! [`KillScanner`] finds the alias when the client cancels a query.
 
+mod activity;
 mod auth;
 mod backend;
 mod change_user_filter;
@@ -28,6 +29,7 @@ mod packet;
 mod tests;
 mod writable;
 
+pub use activity::MysqlTracker;
 pub(crate) use backend::MysqlBackend;
 pub use backend::{log_in, read_greeting};
 pub use client_exchange::ClientExchange;
@@ -60,6 +62,8 @@ mod capability {
     pub(super) const SECURE_CONNECTION: u32 = 1 << 15;
     pub(super) const PLUGIN_AUTH: u32 = 1 << 19;
     pub(super) const CONNECT_ATTRS: u32 = 1 << 20;
+    pub(super) const DEPRECATE_EOF: u32 = 1 << 24;
+    pub(super) const OPTIONAL_RESULTSET_METADATA: u32 = 1 << 25;
     pub(super) const ZSTD_COMPRESSION_ALGORITHM: u32 = 1 << 26;
     pub(super) const ANY_COMPRESSION: u32 = COMPRESS | ZSTD_COMPRESSION_ALGORITHM;
     /// Flags that have no effect after the login. The top two bits are client-side options.

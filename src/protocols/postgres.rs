@@ -13,6 +13,7 @@
 //! A `CancelRequest` arrives on a new connection. It carries a key that the server issued, so any agent can
 //! forward it unchanged.
 
+mod activity;
 mod backend;
 mod client_exchange;
 mod error;
@@ -25,6 +26,7 @@ mod startup_response;
 mod tests;
 mod writable;
 
+pub use activity::PostgresTracker;
 pub(crate) use backend::PostgresBackend;
 pub use backend::log_in;
 pub use client_exchange::{ClientLoginError, read_first_packet, request_password};

@@ -20,6 +20,8 @@ use warren_tunnel::{
     splice::{SpliceReport, splice, splice_stream},
 };
 
+use crate::idle_gate::{GatedStream, IdleGate};
+
 /// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
@@ -33,12 +35,15 @@ pub type DynStream = dyn ByteStream;
 /// It erases the type of the copy loop instead of the stream's, so reads and writes are statically dispatched.
 pub struct ProxyStream(Box<SpliceFn>);
 
-type SpliceFn = dyn FnOnce(SessionStream, ResetReason) -> BoxFuture<'static, SpliceReport> + Send;
+type SpliceFn =
+    dyn FnOnce(SessionStream, ResetReason, Option<IdleGate>) -> BoxFuture<'static, SpliceReport> + Send;
 
 impl ProxyStream {
     /// Wraps a logged-in connection. `stream` may itself be a wrapper that reframes or filters the bytes.
     pub fn new(stream: impl SocketStream + Send + 'static) -> Self {
-        Self(Box::new(move |session, reason| Box::pin(splice_stream(session, stream, reason))))
+        Self(Box::new(move |session, reason, gate| {
+            Box::pin(splice_stream(session, GatedStream::new(stream, gate), reason))
+        }))
     }
 
     /// Copies both ways until each direction has ended. If the connection breaks, the session is reset with
@@ -48,7 +53,16 @@ impl ProxyStream {
         session: SessionStream,
         on_socket_loss: ResetReason,
     ) -> BoxFuture<'static, SpliceReport> {
-        (self.0)(session, on_socket_loss)
+        (self.0)(session, on_socket_loss, None)
+    }
+
+    /// Like [`Self::splice`], for a client's connection, which `gate` may close between transactions.
+    pub fn splice_client(
+        self,
+        session: SessionStream,
+        gate: Option<IdleGate>,
+    ) -> BoxFuture<'static, SpliceReport> {
+        (self.0)(session, ResetReason::CallerDisconnected, gate)
     }
 }
 
@@ -56,7 +70,7 @@ impl From<TargetStream> for ProxyStream {
     fn from(stream: TargetStream) -> Self {
         match stream {
             TargetStream::Plain(socket) => {
-                Self(Box::new(move |session, reason| splice(session, socket, reason)))
+                Self(Box::new(move |session, reason, _| splice(session, socket, reason)))
             }
             TargetStream::Tls(stream) => Self::new(FramedTls::new(*stream)),
         }

@@ -5397,7 +5397,7 @@ pub struct Session {
     /// Bytes sent from the target to the caller.
     #[prost(uint64, tag = "11")]
     pub bytes_to_caller: u64,
-    /// `open`, `closed`, or a stable code for the failure, such as `timeout`.
+    /// `open`, `closed`, `retired`, or a stable code for the failure, such as `timeout`.
     #[prost(string, tag = "12")]
     pub outcome: ::prost::alloc::string::String,
     /// Human-readable details of the outcome. May be empty.
@@ -5538,7 +5538,7 @@ pub struct SessionCount {
     /// Start of the interval.
     #[prost(message, optional, tag = "1")]
     pub start_time: ::core::option::Option<::prost_types::Timestamp>,
-    /// `open`, `closed`, or a stable code for the failure.
+    /// `open`, `closed`, `retired`, or a stable code for the failure.
     #[prost(string, tag = "2")]
     pub outcome: ::prost::alloc::string::String,
     /// Number of sessions.
@@ -9039,8 +9039,8 @@ pub mod agents_client {
         }
         /// Enable, drain or disable an agent
         ///
-        /// Sets whether an agent receives new sessions. Open sessions are not interrupted. Draining or disabling the last
-        /// available agent in a group requires `force`.
+        /// Sets whether an agent receives new sessions. A drain also closes its PostgreSQL and MySQL sessions between
+        /// transactions. Other sessions continue. Draining or disabling the last available agent in a group requires `force`.
         pub async fn set_admin_state(
             &mut self,
             request: impl tonic::IntoRequest<super::SetAgentAdminStateRequest>,
@@ -9274,8 +9274,8 @@ pub mod agents_server {
         ) -> std::result::Result<tonic::Response<super::Agent>, tonic::Status>;
         /// Enable, drain or disable an agent
         ///
-        /// Sets whether an agent receives new sessions. Open sessions are not interrupted. Draining or disabling the last
-        /// available agent in a group requires `force`.
+        /// Sets whether an agent receives new sessions. A drain also closes its PostgreSQL and MySQL sessions between
+        /// transactions. Other sessions continue. Draining or disabling the last available agent in a group requires `force`.
         async fn set_admin_state(
             &self,
             request: tonic::Request<super::SetAgentAdminStateRequest>,

@@ -322,6 +322,19 @@ impl Balancer {
         plan
     }
 
+    /// Returns the candidates that a new session could go to without panic mode. Selects none of them.
+    pub fn eligible_candidates(
+        &self,
+        request: RoutingRequest<'_>,
+        candidates: &[Candidate],
+        now: Instant,
+    ) -> Vec<Candidate> {
+        let scores = ranking::score_candidates(self, candidates, now);
+        let records = ranking::record_exclusions(self, request, candidates, &scores, &[], now);
+        let eligible = candidates.iter().zip(records).filter(|(_, record)| record.excluded.is_none());
+        eligible.map(|(candidate, _)| candidate.clone()).collect()
+    }
+
     /// If the `usual` plan could choose a member whose sessions keep failing, draws whether the session goes to
     /// that member or to another one.
     fn compare_suspect(

@@ -26,6 +26,7 @@ pub mod pause;
 pub mod preauth_admission;
 pub mod quota;
 pub mod resource_hostname;
+pub mod retirement;
 pub mod routing_inputs;
 pub mod sealed_secret_format;
 pub mod secret_policy;

@@ -145,6 +145,11 @@ pub enum Frame {
     BulkAck {
         received: u64,
     },
+    /// Asks the peer to close a session between two transactions. A peer that cannot do that ignores it.
+    Retire {
+        session: u64,
+        detail: String,
+    },
 }
 
 impl Frame {
@@ -163,7 +168,8 @@ impl Frame {
             | Self::Fin { session, .. }
             | Self::Reset { session, .. }
             | Self::Resume { session, .. }
-            | Self::ResumeAck { session, .. } => *session,
+            | Self::ResumeAck { session, .. }
+            | Self::Retire { session, .. } => *session,
             Self::Hello(_)
             | Self::Ping { .. }
             | Self::Pong { .. }
@@ -197,6 +203,7 @@ impl Frame {
             Self::ResumeDone { .. } => T::ResumeDone,
             Self::BulkDemand { .. } => T::BulkDemand,
             Self::BulkAck { .. } => T::BulkAck,
+            Self::Retire { .. } => T::Retire,
         }
     }
 }

@@ -35,8 +35,8 @@ pub mod websocket_transport;
 
 pub use connection::{
     Bundles, DelayedOpenError, Driver, FirstRead, IncomingSession, NegotiatedTunnel, OpenError, PeerDrain,
-    PendingOpen, SessionError, SessionInfo, SessionMeter, SessionResetter, SessionStream, TunnelClosed,
-    TunnelHandle, TunnelStats, TunnelStatus, run,
+    PendingOpen, RetirementHandle, SessionError, SessionInfo, SessionMeter, SessionResetter, SessionStream,
+    TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus, run,
 };
 pub use frame::{CloseReason, Hello, OpenRequest, OpenResult, ResetReason, SessionKind};
 pub use machine::{Config, Liveness, TunnelRole};

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use bytes::Bytes;
+
 use crate::{
     connection::{SessionError, SessionStream},
     frame::ResetReason,
@@ -22,9 +24,35 @@ pub enum RelayOutcome {
     SecondReset(SessionError),
 }
 
+/// One side of a relay: a session, or a wrapper that inspects its chunks.
+pub trait RelayEndpoint: Sync {
+    fn session(&self) -> &SessionStream;
+
+    /// See [`SessionStream::recv_bytes`].
+    fn recv(&self) -> impl Future<Output = Result<Option<Bytes>, SessionError>> + Send {
+        self.session().recv_bytes()
+    }
+
+    /// See [`SessionStream::send_bytes`].
+    fn send(&self, bytes: Bytes) -> impl Future<Output = io::Result<()>> + Send {
+        self.session().send_bytes(bytes)
+    }
+
+    /// Closes the sending direction.
+    fn close(&self) -> impl Future<Output = ()> + Send {
+        async { self.session().finish() }
+    }
+}
+
+impl RelayEndpoint for SessionStream {
+    fn session(&self) -> &SessionStream {
+        self
+    }
+}
+
 /// Forwards chunks in both directions, without copying them, until both directions close or a session is
 /// reset. Backpressure propagates, so nothing is buffered beyond the sessions' own queues.
-pub async fn relay(first: SessionStream, second: SessionStream) -> RelayOutcome {
+pub async fn relay(first: impl RelayEndpoint, second: SessionStream) -> RelayOutcome {
     let both = async {
         tokio::try_join!(
             copy(&first, &second, RelayOutcome::FirstReset, RelayOutcome::SecondReset),
@@ -34,33 +62,33 @@ pub async fn relay(first: SessionStream, second: SessionStream) -> RelayOutcome 
     };
     let end = tokio::select! {
         end = both => end,
-        error = first.wait_for_reset() => RelayOutcome::FirstReset(error),
+        error = first.session().wait_for_reset() => RelayOutcome::FirstReset(error),
         error = second.wait_for_reset() => RelayOutcome::SecondReset(error),
     };
     match &end {
         RelayOutcome::Finished => {}
         RelayOutcome::FirstReset(error) => propagate_reset(error, &second).await,
-        RelayOutcome::SecondReset(error) => propagate_reset(error, &first).await,
+        RelayOutcome::SecondReset(error) => propagate_reset(error, first.session()).await,
     }
     end
 }
 
 async fn copy(
-    from: &SessionStream,
-    to: &SessionStream,
+    from: &impl RelayEndpoint,
+    to: &impl RelayEndpoint,
     on_source_error: fn(SessionError) -> RelayOutcome,
     on_sink_error: fn(SessionError) -> RelayOutcome,
 ) -> Result<(), RelayOutcome> {
     let mut since_yield = 0;
-    while let Some(bytes) = from.recv_bytes().await.map_err(on_source_error)? {
+    while let Some(bytes) = from.recv().await.map_err(on_source_error)? {
         since_yield += bytes.len();
-        to.send_bytes(bytes).await.map_err(|error| on_sink_error(to_session_error(&error)))?;
+        to.send(bytes).await.map_err(|error| on_sink_error(to_session_error(&error)))?;
         if since_yield >= YIELD_AFTER_BYTES {
             since_yield = 0;
             tokio::task::yield_now().await;
         }
     }
-    to.finish();
+    to.close().await;
     Ok(())
 }
 

@@ -45,6 +45,8 @@ const YIELD_AFTER_BYTES: usize = 64 * 1024;
 /// Timeout for each step of delivering a failed socket's last bytes: reading them, sending them to the peer,
 /// and writing them to the peer's socket.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for writing the last bytes of a retired session to its socket.
+const RETIRED_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Whether a spliced socket is reset on any abnormal close, even if this process is killed. That does not
@@ -65,7 +67,7 @@ pub struct SpliceReport {
 /// How a splice ended.
 #[derive(Debug)]
 pub enum SpliceOutcome {
-    /// Both directions closed normally.
+    /// Both directions closed normally, or the peer has retired the session.
     Finished,
     /// The session was reset by either side or by a tunnel failure, and the socket was reset in turn.
     Session(SessionError),
@@ -96,7 +98,10 @@ async fn run_splice(
     if RESETS_WHEN_KILLED {
         reset_on_close(&socket, session.id());
     }
-    let end = copy_bidirectional(&session, &mut socket).await;
+    let end = match copy_bidirectional(&session, &mut socket).await {
+        SpliceOutcome::Session(reset) if reset.reason == ResetReason::Retired => SpliceOutcome::Finished,
+        end => end,
+    };
     match &end {
         SpliceOutcome::Finished if RESETS_WHEN_KILLED => {
             // Restore a normal close, so that buffered bytes are still delivered. This fails only if the
@@ -170,7 +175,12 @@ async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> 
             error = &mut error_after_eof => return SpliceOutcome::Socket(error),
             reset = &mut reset => reset,
         };
-        if !written_all && reset.by_peer && is_remote_socket_failure(reset.reason) {
+        if !written_all && reset.reason == ResetReason::Retired {
+            // All data has been read from the session, but a slow client may not have taken the last of it.
+            if Box::pin(timeout(RETIRED_FLUSH_TIMEOUT, to)).await.is_err() {
+                return SpliceOutcome::Socket(io::ErrorKind::TimedOut.into());
+            }
+        } else if !written_all && reset.by_peer && is_remote_socket_failure(reset.reason) {
             // All data that preceded the reset has arrived, but some may not have been written to the socket
             // yet.
             let _ = Box::pin(timeout(FLUSH_TIMEOUT, to)).await;

@@ -67,6 +67,7 @@ mod forward_to_peer;
 mod greeting;
 mod open;
 mod response_observer;
+mod retirement;
 mod reuse;
 mod select;
 mod serve_forwarded;

@@ -43,6 +43,7 @@ mod locks;
 mod quotas;
 mod remote_agents;
 mod report_budget;
+mod retirement;
 mod routing;
 mod routing_table;
 mod state_copies;

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::{
-    CONNECT_PREFACE, Greeting, HandshakeResponse, MAX_PAYLOAD_LEN,
+    CONNECT_PREFACE, Greeting, HandshakeResponse, MAX_PAYLOAD_LEN, MysqlTracker,
     client_exchange::{ClientExchange, malformed_response},
     error::{encode_greeting_error, encode_rejection, parse_greeting_error},
     kill_rewriter::KillRewriter,
@@ -157,6 +157,7 @@ async fn forward_login(
     response: HandshakeResponse,
     greeting: &mut Greeting,
 ) -> io::Result<bool> {
+    let client_flags = response.flags;
     let backend = session.stream();
     let request = [
         packet::encode(0, caller.as_bytes()),
@@ -171,6 +172,7 @@ async fn forward_login(
         };
         let Some(newer) = Greeting::parse(&payload) else {
             exchange.send_packet(client, &payload).await?;
+            session.track_activity(Box::new(MysqlTracker::new(client_flags & greeting.flags, &payload)));
             return Ok(payload.first() == Some(&0));
         };
         *greeting = newer;

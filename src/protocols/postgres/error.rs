@@ -13,6 +13,15 @@ pub(super) fn encode_rejection(rejection: &Rejection) -> Bytes {
         RejectionKind::Overloaded => "53300",
         RejectionKind::Unavailable => "57P03",
     };
+    encode_fatal(sqlstate, rejection)
+}
+
+/// Encodes `admin_shutdown`, after which connection pools discard the connection.
+pub(super) fn encode_shutdown_error(message: &str) -> Bytes {
+    encode_fatal("57P01", &Rejection::new(RejectionKind::Unavailable, message))
+}
+
+fn encode_fatal(sqlstate: &str, rejection: &Rejection) -> Bytes {
     let text = rejection.full_message(MAX_MESSAGE_LEN);
     // `V` is the severity that is never localized.
     let fields = [(b'S', "FATAL"), (b'V', "FATAL"), (b'C', sqlstate), (b'M', text.as_str())];

@@ -13,7 +13,7 @@ use tokio_rustls::TlsAcceptor;
 use warren_net::tls::{TlsStream, channel_binding};
 
 use super::{
-    ALPN,
+    ALPN, PostgresTracker,
     client_exchange::{ClientLoginError, read_first_packet, request_password},
     error::encode_rejection,
     scram_server::{SCRAM_USER_PREFIX, ScramProof, ScramVerifier, request_scram_proof},
@@ -21,6 +21,7 @@ use super::{
     startup_response::{StartupStatus, find_cancel_key},
 };
 use crate::{
+    activity::ActivityTracker,
     frontend::{
         AUTHENTICATION_TIMEOUT, AgentSession, AuthorizedCaller, ClientConnection, ClientCredential,
         Established, Frontend, FrontendContext, HandshakeError, HandshakeFailure, LOGIN_TIMEOUT,
@@ -252,6 +253,9 @@ async fn start_session(
             if let Some(key) = find_cancel_key(&response) {
                 session.register_cancel_key(key);
             }
+            let mut tracker = PostgresTracker::default();
+            tracker.observe_server(&response);
+            session.track_activity(Box::new(tracker));
             // If this fails, so does the copy that follows.
             let _ = client.write_all(&response).await;
             Some(session)

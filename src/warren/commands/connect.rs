@@ -14,7 +14,7 @@ use std::{
 
 use clap::Args;
 use serde::Serialize;
-use tokio::time::timeout;
+use tokio::time::sleep;
 use warren_core::config::Protocol;
 
 use crate::{
@@ -38,6 +38,8 @@ use tunnel::{AllowedResource, AllowedResources, ClientTunnel};
 /// How long to wait for sessions to deliver their remaining data before exiting.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long open sessions can continue after a signal, as at an agent or a gateway by default.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 #[command(
@@ -95,7 +97,7 @@ pub(crate) async fn run(args: ConnectArgs, format: OutputFormat) -> anyhow::Resu
     }
     let tunnel = ClientTunnel::connect_with_bbr(&args.api.connection_config()?, !args.no_bbr).await?;
     let result = serve(&args, format, &tunnel).await;
-    // After `--exec` or `--stdio`, data may still be in flight. After a signal, exit without waiting for it.
+    // After `--exec` or `--stdio`, data may still be in flight. After a signal, the drain has waited for it.
     let close_timeout = if args.exec.is_empty() && !args.stdio { STOP_TIMEOUT } else { FLUSH_TIMEOUT };
     tunnel.close(close_timeout).await;
     result
@@ -142,8 +144,11 @@ async fn serve(args: &ConnectArgs, format: OutputFormat, tunnel: &ClientTunnel) 
     }
     let Some(signals) = signals else { return exec::run(&args.exec, &endpoints, proxy).await };
     signals.drain.cancelled().await;
-    // A second signal cuts the linger period short.
-    let _ = timeout(args.linger.unwrap_or_default(), signals.stop.cancelled()).await;
+    let shut_down = async {
+        sleep(args.linger.unwrap_or_default()).await;
+        tunnel.drain(DRAIN_TIMEOUT).await;
+    };
+    signals.stop.run_until_cancelled(shut_down).await;
     Ok(())
 }
 

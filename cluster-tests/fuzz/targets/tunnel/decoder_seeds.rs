@@ -109,6 +109,7 @@ fn one_of_each() -> Vec<Frame> {
         Frame::ResumeDone { connection_seq: 3 },
         Frame::BulkDemand { connections: 3 },
         Frame::BulkAck { received: 10 },
+        Frame::Retire { session: 1, detail: detail() },
     ]
 }
 

@@ -216,6 +216,7 @@ impl Simulation {
             FrameType::Abandon => Frame::Abandon { connection_seq: script.pick(&[1, 2, 3, 4, u64::MAX]) },
             FrameType::BulkDemand => Frame::BulkDemand { connections: script.pick(&[1, 0, u16::MAX]) },
             FrameType::BulkAck => Frame::BulkAck { received: script.byte().into() },
+            FrameType::Retire => Frame::Retire { session, detail },
             FrameType::ResumeDone => {
                 Frame::ResumeDone { connection_seq: script.pick(&[1, 2, 3, 4, u64::MAX]) }
             }

@@ -23,7 +23,7 @@ const MAX_SAVED_TURNS: f64 = 8.0;
 const WEIGHTED_LATENCY_FACTOR: f64 = 3.0;
 
 /// A candidate and the parts of its score.
-struct ScoredCandidate {
+pub(super) struct ScoredCandidate {
     agent: AgentId,
     weight: u16,
     /// The effective weight, after slow start.
@@ -52,23 +52,7 @@ pub(super) fn rank_candidates(
     now: Instant,
 ) -> RoutingPlan {
     let scores = score_candidates(balancer, candidates, now);
-    let mut records: Vec<_> = candidates
-        .iter()
-        .zip(&scores)
-        .map(|(candidate, scored)| CandidateRecord {
-            member: candidate.agent,
-            score: scored.score(),
-            sessions: candidate.in_flight,
-            excluded: exclusion_reason(balancer, request, candidate, now)
-                .or(compared.contains(&candidate.agent).then_some(Exclusion::Compared)),
-        })
-        .collect();
-    if request.policy == Policy::ActiveStandby {
-        let standbys = records.iter_mut().filter(|record| record.excluded.is_none()).skip(1);
-        standbys.for_each(|record| record.excluded = Some(Exclusion::Standby));
-    } else {
-        exclude_standby_tiers(&mut records, candidates);
-    }
+    let mut records = record_exclusions(balancer, request, candidates, &scores, compared, now);
     let mut rule = SelectionRule::Policy(request.policy);
     if records.iter().all(|record| record.excluded.is_some()) {
         rule = SelectionRule::Panic;
@@ -98,6 +82,35 @@ pub(super) fn rank_candidates(
         records,
         assignment: None,
     }
+}
+
+/// Returns each candidate's record, with the reason why it is excluded.
+pub(super) fn record_exclusions(
+    balancer: &Balancer,
+    request: RoutingRequest<'_>,
+    candidates: &[Candidate],
+    scores: &[ScoredCandidate],
+    compared: &[AgentId],
+    now: Instant,
+) -> Vec<CandidateRecord> {
+    let mut records: Vec<_> = candidates
+        .iter()
+        .zip(scores)
+        .map(|(candidate, scored)| CandidateRecord {
+            member: candidate.agent,
+            score: scored.score(),
+            sessions: candidate.in_flight,
+            excluded: exclusion_reason(balancer, request, candidate, now)
+                .or(compared.contains(&candidate.agent).then_some(Exclusion::Compared)),
+        })
+        .collect();
+    if request.policy == Policy::ActiveStandby {
+        let standbys = records.iter_mut().filter(|record| record.excluded.is_none()).skip(1);
+        standbys.for_each(|record| record.excluded = Some(Exclusion::Standby));
+    } else {
+        exclude_standby_tiers(&mut records, candidates);
+    }
+    records
 }
 
 /// Sorts the eligible members, best first.
@@ -194,7 +207,11 @@ fn exclude_standby_tiers(records: &mut [CandidateRecord], candidates: &[Candidat
 }
 
 /// Looks up each candidate's effective weight and latency.
-fn score_candidates(balancer: &Balancer, candidates: &[Candidate], now: Instant) -> Vec<ScoredCandidate> {
+pub(super) fn score_candidates(
+    balancer: &Balancer,
+    candidates: &[Candidate],
+    now: Instant,
+) -> Vec<ScoredCandidate> {
     let latency_of = |candidate: &Candidate| balancer.members.get(&candidate.agent)?.latency(now);
     // A member without measurements gets the mean latency, so that it is tried soon.
     let default_latency =

@@ -57,6 +57,7 @@ impl LoginProtocol {
                             user=app,password=secret:orders-db",
                 feature_level: 5,
                 has_writable_check: true,
+                tracks_transactions: true,
                 routes_by_host_name: true,
                 database: DatabaseUse::DefaultsToUser,
                 user_attributes: &[],
@@ -68,6 +69,7 @@ impl LoginProtocol {
                             --postgres",
                 feature_level: 5,
                 has_writable_check: true,
+                tracks_transactions: true,
                 // The server sends the first packet, before the client could name a host.
                 routes_by_host_name: false,
                 database: DatabaseUse::Optional,
@@ -80,6 +82,7 @@ impl LoginProtocol {
                 flag_help: "SQL Server account that agents log in with; takes the same settings as --postgres",
                 feature_level: 8,
                 has_writable_check: false,
+                tracks_transactions: false,
                 routes_by_host_name: true,
                 database: DatabaseUse::Optional,
                 user_attributes: &[],
@@ -91,6 +94,7 @@ impl LoginProtocol {
                             user=cn=warren,dc=corp,password=secret:directory",
                 feature_level: 11,
                 has_writable_check: false,
+                tracks_transactions: false,
                 routes_by_host_name: true,
                 database: DatabaseUse::Unsupported,
                 // RFC 4514, section 3.
@@ -113,6 +117,8 @@ pub struct ProtocolInfo {
     pub feature_level: u32,
     /// Whether a health check can require that the server accepts writes.
     pub has_writable_check: bool,
+    /// Whether the frontend tracks transactions, so that a session can be closed between two of them.
+    pub tracks_transactions: bool,
     /// Whether clients can reach a resource at the gateway's main port, by its TLS server name.
     pub routes_by_host_name: bool,
     pub database: DatabaseUse,
@@ -144,6 +150,11 @@ pub enum Protocol {
 }
 
 impl Protocol {
+    /// See [`ProtocolInfo::tracks_transactions`].
+    pub const fn tracks_transactions(self) -> bool {
+        matches!(self, Self::Login(protocol) if protocol.info().tracks_transactions)
+    }
+
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Login(protocol) => protocol.as_str(),

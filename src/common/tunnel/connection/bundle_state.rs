@@ -61,6 +61,8 @@ pub(super) struct BundleState {
     pub(super) has_expiry_task: bool,
     /// Set while a task dials the bundle's bulk connections.
     pub(super) bulk_counts: Option<watch::Sender<BulkCounts>>,
+    /// The drain with the earliest deadline that either side has announced. A process drains as a whole.
+    pub(super) drain: watch::Sender<Option<PeerDrain>>,
 }
 
 /// Per-tunnel state outside the state machine.
@@ -109,6 +111,7 @@ impl SharedBundle {
             tunnels: HashMap::default(),
             has_expiry_task: false,
             bulk_counts: None,
+            drain: watch::Sender::new(None),
         };
         Arc::new(Self {
             state: Mutex::new(state),
@@ -196,6 +199,17 @@ impl BundleState {
         next
     }
 
+    /// Records that either side drains until `deadline`, unless an earlier deadline is known.
+    pub(super) fn record_drain(&self, deadline: Instant, detail: &str) {
+        self.drain.send_if_modified(|known| {
+            let is_earlier = known.as_ref().is_none_or(|known| deadline < known.deadline);
+            if is_earlier {
+                *known = Some(PeerDrain { deadline, detail: detail.to_owned() });
+            }
+            is_earlier
+        });
+    }
+
     pub(super) fn closed(&self, key: TunnelKey) -> Option<&TunnelClosed> {
         self.tunnels.get(&key)?.closed.as_ref()
     }
@@ -264,6 +278,7 @@ impl BundleState {
             TunnelEvent::Recovered => deferred.changes.push(StatusChange::Liveness(Liveness::Alive)),
             TunnelEvent::PeerDraining { deadline, detail } => {
                 let at = tokio::time::Instant::now() + deadline;
+                self.record_drain(at.into_std(), &detail);
                 deferred.changes.push(StatusChange::PeerDrain(PeerDrain { deadline: at.into_std(), detail }));
             }
             TunnelEvent::Drained { reset_count } => deferred.changes.push(StatusChange::Drained(reset_count)),
@@ -303,6 +318,9 @@ impl BundleState {
                     slot.fail(SessionError { reason, detail, by_peer }, wakers);
                     slot.complete_open(OpenState::Reset, wakers);
                 }
+            }
+            TunnelEvent::RetirementRequested { session, detail } => {
+                wakers.extend(self.slots.get_mut(&session).and_then(|slot| slot.retire_at(now(), detail)));
             }
             TunnelEvent::Resumed { .. } => metrics::record_resume(),
             // Handled by `handle_tunnel_event`.

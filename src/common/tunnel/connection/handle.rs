@@ -196,6 +196,7 @@ impl TunnelHandle {
     pub async fn drain(&self, deadline: Duration, detail: &str) -> usize {
         let key = self.signals.key;
         self.shared.with_tunnel(key, |state| {
+            state.record_drain(now() + deadline, detail);
             state.bundle.with_tunnel(key, now(), |tunnel| tunnel.drain(deadline, detail, now()));
         });
         let mut status = self.status();

@@ -6,6 +6,7 @@ use std::{
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     task::Waker,
+    time::Instant,
 };
 
 use tokio::sync::oneshot;
@@ -50,6 +51,16 @@ pub(super) struct SessionSlot {
     pub(super) error: Option<SessionError>,
     pub(super) meter: Arc<SessionMeter>,
     pub(super) first_read: Option<oneshot::Sender<FirstRead>>,
+    pub(super) retirement: Option<Box<RetirementRequest>>,
+    /// A task that waits for `retirement` to be set.
+    pub(super) retirement_watcher: Option<Waker>,
+}
+
+/// When and why a session should be closed between transactions.
+#[derive(Debug, Clone)]
+pub(super) struct RetirementRequest {
+    pub(super) at: Instant,
+    pub(super) detail: String,
 }
 
 /// The progress of the session's open.
@@ -71,6 +82,12 @@ impl SessionSlot {
         wakers.extend(self.reader.take());
         wakers.extend(self.writer.take());
         wakers.extend(self.reset_watcher.take());
+    }
+
+    /// Stores a request to retire the session, unless it has one. Returns the task to wake.
+    pub(super) fn retire_at(&mut self, at: Instant, detail: String) -> Option<Waker> {
+        self.retirement.get_or_insert_with(|| Box::new(RetirementRequest { at, detail }));
+        self.retirement_watcher.take()
     }
 
     pub(super) fn complete_open(&mut self, open_state: OpenState, wakers: &mut Vec<Waker>) {

@@ -14,11 +14,11 @@ use bytes::{Buf, Bytes};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::oneshot,
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 use super::{
-    FirstRead, SessionMeter,
+    FirstRead, RetirementHandle, SessionMeter,
     bundle_state::{BundleState, SharedBundle, now, register_waker},
 };
 use crate::{
@@ -31,6 +31,8 @@ use crate::{
 const MAX_RECV_SIZE: usize = 64 * 1024;
 /// A graceful close gives up if the peer reads nothing for this long.
 const CLOSE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often a retired session checks whether the peer has read all of its data.
+const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a session was reset. [`SessionStream`] wraps it in `io::Error`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -361,6 +363,21 @@ impl SessionStream {
     /// Returns a handle with which another task can reset the session.
     pub fn resetter(&self) -> SessionResetter {
         SessionResetter { shared: self.shared.clone(), session: self.session }
+    }
+
+    /// Returns a handle with which another task can learn that the session should be retired.
+    pub fn retirement_handle(&self) -> RetirementHandle {
+        RetirementHandle { shared: self.shared.clone(), session: self.session }
+    }
+
+    /// Closes the sending direction, waits until the peer has read everything, and ends the session without
+    /// waiting for the peer to close. A connection pool does that only when it next uses the connection.
+    pub async fn close_retired(&self) {
+        self.finish();
+        while self.unacknowledged() > 0 {
+            sleep(DELIVERY_POLL_INTERVAL).await;
+        }
+        self.reset(ResetReason::Retired, "closed between transactions");
     }
 
     /// Closes the sending direction, then discards input until the peer closes too. Gives up if the peer

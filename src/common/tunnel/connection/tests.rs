@@ -225,6 +225,43 @@ async fn drain_rejects_new_sessions_and_waits_for_open_ones() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn distant_drain_retires_nothing_until_its_deadline_is_moved_up() {
+    let pair = tunnel_pair(64 * 1024);
+    let (gateway_stream, agent_stream) = pair.open().await;
+    let handles = [gateway_stream.retirement_handle(), agent_stream.retirement_handle()];
+    let waiting = handles.map(|handle| tokio::spawn(async move { handle.requested(1.0).await }));
+    assert!(timeout(600 * SECOND, pair.agent.drain(3_600 * SECOND, "upgrade")).await.is_err());
+    assert!(!waiting.iter().any(JoinHandle::is_finished));
+    assert!(timeout(4 * SECOND, pair.agent.drain(30 * SECOND, "shutdown")).await.is_err());
+    for task in waiting {
+        assert!(task.is_finished());
+        assert_eq!(task.await.unwrap(), "shutdown");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retire_frame_applies_to_one_session() {
+    let pair = tunnel_pair(64 * 1024);
+    let (first, first_at_agent) = pair.open().await;
+    let (second, _second_at_agent) = pair.open().await;
+    first_at_agent.retirement_handle().request_from_peer("why");
+    assert_eq!(timeout(SECOND, first.retirement_handle().requested(0.0)).await.unwrap(), "why");
+    assert!(timeout(SECOND, second.retirement_handle().requested(0.0)).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn retired_session_ends_only_after_a_slow_reader_has_read_everything() {
+    let pair = tunnel_pair(64 * 1024);
+    let (mut gateway_stream, agent_stream) = pair.open().await;
+    agent_stream.send_bytes(test_bytes(1_000).into()).await.unwrap();
+    let closing = tokio::spawn(async move { agent_stream.close_retired().await });
+    sleep(60 * SECOND).await;
+    gateway_stream.read_exact(&mut [0; 1_000]).await.unwrap();
+    assert_eq!(gateway_stream.wait_for_reset().await.reason, ResetReason::Retired);
+    closing.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn drain_returns_count_of_reset_sessions() {
     let pair = tunnel_pair(64 * 1024);
     let (mut gateway_stream, _far) = pair.open().await;

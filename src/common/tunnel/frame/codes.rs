@@ -86,6 +86,7 @@ codes! {
         ResumeDone = 15 "resume_done",
         BulkDemand = 16 "bulk_demand",
         BulkAck = 17 "bulk_ack",
+        Retire = 18 "retire",
     }
 }
 
@@ -157,6 +158,9 @@ codes! {
         PeerRestarted = 9 "peer_restarted",
         /// An operator terminated the session.
         Terminated = 10 "terminated",
+        /// The session was closed between transactions, and all of its data has been delivered. Only the client
+        /// has not closed its side.
+        Retired = 11 "retired",
     }
 }
 

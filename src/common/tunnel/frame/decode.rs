@@ -290,5 +290,6 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
             Frame::BulkDemand { connections: u16::from_be_bytes(f.read_array("connections")?) }
         }
         FrameType::BulkAck => Frame::BulkAck { received: f.u64("received")? },
+        FrameType::Retire => Frame::Retire { session, detail: f.read_detail()? },
     })
 }

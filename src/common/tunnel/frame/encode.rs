@@ -69,6 +69,7 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
         }
         Frame::BulkDemand { connections } => out.put_u16(*connections),
         Frame::BulkAck { received } => out.put_u64(*received),
+        Frame::Retire { detail, .. } => put_detail(out, detail),
     }
     let length = (out.len() - start - HEADER_LEN) as u32;
     out[start + 4..start + 8].copy_from_slice(&length.to_be_bytes());

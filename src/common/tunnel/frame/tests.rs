@@ -121,6 +121,7 @@ fn frame() -> impl Strategy<Value = Frame> {
         any::<u64>().prop_map(|connection_seq| Frame::ResumeDone { connection_seq }),
         any::<u16>().prop_map(|connections| Frame::BulkDemand { connections }),
         any::<u64>().prop_map(|received| Frame::BulkAck { received }),
+        (session(), detail()).prop_map(|(session, detail)| Frame::Retire { session, detail }),
     ]
 }
 
@@ -331,6 +332,7 @@ fn readme_frame_table_matches_encoder() {
         Frame::ResumeDone { connection_seq: 0 },
         Frame::BulkDemand { connections: 0 },
         Frame::BulkAck { received: 0 },
+        Frame::Retire { session, detail: String::new() },
     ];
     assert_eq!(frames.each_ref().map(Frame::frame_type), FrameType::ALL, "one of each kind");
     let table = text.lines().skip_while(|line| *line != "| Frame | Offset | Size | Field |").skip(2);

@@ -25,6 +25,8 @@ pub enum TunnelEvent {
     Resumed { session: u64 },
     /// The session was reset.
     Reset { session: u64, reason: ResetReason, detail: String, by_peer: bool },
+    /// The peer has asked to close the session between two transactions.
+    RetirementRequested { session: u64, detail: String },
     /// The peer has been silent for [`Config::suspect_timeout`](super::Config::suspect_timeout).
     Suspect,
     /// A suspect peer has sent a frame.

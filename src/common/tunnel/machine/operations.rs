@@ -157,6 +157,13 @@ impl Tunnel {
         }
     }
 
+    /// Asks the peer to close an open session between two transactions.
+    pub fn request_retirement(&mut self, id: u64, detail: &str) {
+        if self.sessions.get(&id).is_some_and(|entry| entry.phase == SessionPhase::Open) {
+            self.lanes.push_control(Frame::Retire { session: id, detail: detail.to_owned() });
+        }
+    }
+
     /// Records that the application has dropped a session. If both directions are closed, queued bytes are
     /// still delivered. Otherwise, the session is reset.
     pub fn release(&mut self, id: u64, now: Instant) {

@@ -87,6 +87,11 @@ impl Tunnel {
                 self.remove_if_complete(session);
             }
             Frame::Reset { session, reason, detail } => self.receive_reset(session, reason, detail, now)?,
+            Frame::Retire { session, detail } => {
+                if self.sessions.contains_key(&session) {
+                    self.events.push_back(TunnelEvent::RetirementRequested { session, detail });
+                }
+            }
             Frame::Ping { nonce } => self.lanes.push_pong(nonce),
             Frame::Pong { nonce, clock_us } => {
                 if let Some(rtt) = self.keepalive.handle_pong(nonce, now).filter(|_| !self.is_bulk()) {

@@ -68,7 +68,7 @@ export function revokeAgent(agent, refresh) {
 async function drainAgent(agent, refresh) {
   const drain = async (force) => {
     await put(pathOf(agent, 'admin-state'), { admin_state: 'draining', force });
-    toast(t`${agent.name} accepts no new sessions. Its open sessions continue.`);
+    toast(t`${agent.name} accepts no new sessions. Its open sessions can finish.`);
     await refresh();
   };
   await drain(false).catch((error) => {

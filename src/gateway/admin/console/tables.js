@@ -10,6 +10,7 @@ const HEALTH_BADGES = { up: ['good', t`Reachable`], suspect: ['warn', t`Unstable
 const OUTCOMES = {
   ok: 'Connected',
   caller_disconnected: 'Client disconnected',
+  retired: 'Closed between transactions',
   target_reset: 'Reset by target',
   peer_restarted: 'Agent restarted',
   revoked: 'Access revoked',
@@ -40,7 +41,7 @@ export const codeLabel = (labels, code) => (Object.hasOwn(labels, code) ? labels
 export const outcomeLabel = (code) => codeLabel(OUTCOMES, code).replace(/^./, (first) => first.toUpperCase());
 
 // Returns whether an outcome or a connection result is an error. A caller that disconnects is not one.
-export const isFailure = (code) => !['ok', 'open', 'closed', 'caller_disconnected'].includes(code);
+export const isFailure = (code) => !['ok', 'open', 'closed', 'retired', 'caller_disconnected'].includes(code);
 
 // Returns the color of an outcome or a connection result.
 export const outcomeKind = (code) => (isFailure(code) && 'bad') || (['ok', 'open'].includes(code) ? 'good' : 'neutral');

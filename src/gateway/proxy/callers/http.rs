@@ -52,6 +52,7 @@ use warren_protocols::{
     },
     s3::{headers_from_query, is_signed},
 };
+use warren_tunnel::RetirementHandle;
 
 use super::{CallerError, CallerServices};
 use crate::{
@@ -132,6 +133,8 @@ struct HttpConnection {
     shares_host_with_customers: bool,
     /// Whether the caller authenticated before this connection began, with a caller tunnel or `CONNECT`.
     is_preauthenticated: bool,
+    /// Set for a connection on a caller tunnel.
+    downstream: Option<RetirementHandle>,
     /// The caller that last authenticated on this connection.
     last_caller: Arc<Mutex<Option<Arc<Credential>>>>,
     /// Canceled when the first request is authorized.
@@ -305,6 +308,7 @@ impl HttpConnection {
             lease: None,
             shares_host_with_customers: false,
             is_preauthenticated: authenticated.is_some(),
+            downstream: None,
             last_caller: Arc::new(Mutex::new(authenticated)),
             authorized: CancellationToken::new(),
             tenant_permit: Arc::default(),
@@ -393,7 +397,7 @@ impl HttpConnection {
     }
 
     /// Resolves when the connection should shut down gracefully, because it is idle, its dedicated port has
-    /// closed or the gateway is draining.
+    /// closed, or the gateway or the caller's tunnel is draining.
     async fn wait_until_idle_or_draining(&self) {
         let idle = async {
             let (mut idle_checks, mut last) = (0, 0);
@@ -407,6 +411,7 @@ impl HttpConnection {
         };
         tokio::select! {
             () = self.services().draining.cancelled() => {}
+            Some(_) = OptionFuture::from(self.downstream.as_ref().map(|handle| handle.requested(0.0))) => {}
             Some(()) = OptionFuture::from(self.lease.as_ref().map(|lease| lease.credential.ended())) => {}
             () = idle => {}
         }

@@ -21,7 +21,7 @@ use warren_protocols::{
     frontend_for,
     stream::{DynStream, ProxyStream},
 };
-use warren_tunnel::{IncomingSession, accept_websocket::PendingUpgrade};
+use warren_tunnel::{IncomingSession, RetirementHandle, accept_websocket::PendingUpgrade};
 
 use super::CallerServices;
 use crate::{
@@ -148,13 +148,18 @@ impl LoginServer {
         access: Access,
     ) {
         let mut client = incoming.accept();
-        let session = self.handshake_tunneled(protocol, &mut client, access).await;
+        let downstream = client.retirement_handle();
+        let session = self.handshake_tunneled(protocol, &mut client, access, Some(downstream.clone())).await;
         if let Some(session) = session {
             return session.relay(client).await;
         }
         drop(client.shutdown().await);
         // Dropping the session before the other side has finished would reset it.
-        drop(timeout(LOGIN_TIMEOUT, tokio::io::copy(&mut client, &mut tokio::io::sink())).await);
+        let mut sink = tokio::io::sink();
+        tokio::select! {
+            _ = timeout(LOGIN_TIMEOUT, tokio::io::copy(&mut client, &mut sink)) => {}
+            _ = downstream.requested(0.0) => drop(timeout(LOGIN_TIMEOUT, client.close_retired()).await),
+        }
     }
 
     /// Serves a connection after an HTTP `CONNECT` request.
@@ -170,7 +175,7 @@ impl LoginServer {
             return;
         }
         let mut client = upgraded.stream;
-        let session = self.handshake_tunneled(protocol, &mut client, access).await;
+        let session = self.handshake_tunneled(protocol, &mut client, access, None).await;
         if let Some(session) = session {
             session.splice(ProxyStream::new(client)).await;
         }
@@ -181,6 +186,7 @@ impl LoginServer {
         protocol: LoginProtocol,
         client: &mut DynStream,
         access: Access,
+        downstream: Option<RetirementHandle>,
     ) -> Option<Box<dyn AgentSession>> {
         let remote_addr = access.request.from;
         let route = LoginRoute { resource: Some(access.request.key.clone()), ..LoginRoute::default() };
@@ -191,6 +197,7 @@ impl LoginServer {
             name: access.caller_name(),
             access,
             is_routed_by_database: false,
+            downstream,
         };
         let result = self.protocols[&protocol].frontend.handshake_tunneled(client, &caller, &context).await;
         report_handshake_error(result, remote_addr)

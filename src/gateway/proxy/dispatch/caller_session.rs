@@ -12,19 +12,25 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::debug;
 use warren_core::{id::AgentId, trace::TraceId};
 use warren_protocols::{
+    activity::ActivityTracker,
     backend,
+    idle_gate::{GatedSession, GatedStream, IdleGate},
     rejection::{FailureContext, FailureHop, MAX_MESSAGE_LEN},
     stream::{ByteStream, ProxyStream},
 };
 use warren_tunnel::{
-    IncomingSession, OpenResult, ResetReason, SessionError, SessionStream,
+    IncomingSession, OpenResult, ResetReason, RetirementHandle, SessionError, SessionStream,
     relay::{RelayOutcome, relay},
 };
 
 use super::{
     DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, NO_PREFACE, OpenedSession, PendingStream,
-    ResponseObserver, ReusableSession, SessionOpenOptions, SessionSlot, attempt::AttemptError,
-    cancel_keys::CancelKeyGuard, session_limits::SessionPermit, session_outcome_of_splice,
+    ResponseObserver, ReusableSession, SessionOpenOptions, SessionSlot,
+    attempt::AttemptError,
+    cancel_keys::CancelKeyGuard,
+    retirement::{Retirement, RetirementTriggers},
+    session_limits::SessionPermit,
+    session_outcome_of_splice,
 };
 use crate::{
     access::{Access, Denial},
@@ -64,6 +70,8 @@ pub(crate) struct CallerSession {
     access: Access,
     recorder: SessionRecorder,
     pub(super) cancel_key: Option<CancelKeyGuard>,
+    /// Set if the session can be closed between transactions.
+    retirement: Option<Retirement>,
     _permit: SessionPermit,
     /// Makes gateway shutdown wait for this session.
     _task: TaskTrackerToken,
@@ -119,11 +127,28 @@ impl Dispatcher {
         let (recorder, opened) = inner.open_and_record(source, &access, purpose).await;
         drop(opening);
         match opened {
-            Ok((opened, permit)) => {
-                Ok(CallerSession { opened, access, recorder, cancel_key: None, _permit: permit, _task: task })
-            }
+            Ok((opened, permit)) => Ok(CallerSession {
+                opened,
+                access,
+                recorder,
+                cancel_key: None,
+                retirement: None,
+                _permit: permit,
+                _task: task,
+            }),
             Err(error) => Err(self.record_open_failure(&recorder, &access.request.key, error)),
         }
+    }
+
+    /// Makes it possible to close `session` between transactions. `downstream` is set for a caller on a tunnel.
+    pub(crate) fn track_activity(
+        &self,
+        session: &mut CallerSession,
+        tracker: Box<dyn ActivityTracker>,
+        downstream: Option<RetirementHandle>,
+    ) {
+        let triggers = RetirementTriggers::new(&self.inner, &session.opened, &session.access, downstream);
+        session.retirement = Some(Retirement::spawn(tracker, triggers));
     }
 
     /// Records that `session` has ended with `error` before the result of its login arrived.
@@ -256,16 +281,18 @@ impl CallerSession {
     /// Proxies between the caller's stream and the session until both directions finish or the caller
     /// loses access. `early` holds bytes that were already read from the stream.
     pub(crate) async fn splice(self, stream: ProxyStream, early: Bytes) {
-        let Self { opened: OpenedSession { session, slot }, access, recorder, .. } = self;
+        let gate = self.gate();
+        let Self { opened: OpenedSession { session, slot }, access, recorder, retirement, .. } = self;
         if !early.is_empty() {
             // If this fails, the splice below fails too.
             let _ = session.send_bytes(early).await;
         }
-        let (outcome, detail) = tokio::select! {
-            report = stream.splice(session, ResetReason::CallerDisconnected) => session_outcome_of_splice(report.end),
+        let ended = tokio::select! {
+            report = stream.splice_client(session, gate) => session_outcome_of_splice(report.end),
             // Dropping the splice resets both sides.
             denial = access.revoked() => revoked_outcome(denial),
         };
+        let (outcome, detail) = retirement.as_ref().and_then(Retirement::outcome).unwrap_or(ended);
         debug!(session = recorder.id(), trace_id = %TraceId(recorder.trace()), outcome = outcome.as_str(), detail, "caller session closed");
         recorder.end(outcome, detail);
         drop(slot);
@@ -273,32 +300,40 @@ impl CallerSession {
 
     /// Like [`Self::splice`], for a caller that has its own tunnel.
     pub(crate) async fn relay(self, caller: SessionStream) {
-        let Self { opened: OpenedSession { session, slot }, access, recorder, .. } = self;
-        let (outcome, detail) = tokio::select! {
-            end = relay(caller, session) => session_outcome_of_relay(end),
+        let gate = self.gate();
+        let Self { opened: OpenedSession { session, slot }, access, recorder, retirement, .. } = self;
+        let ended = tokio::select! {
+            end = relay(GatedSession::new(caller, gate), session) => session_outcome_of_relay(end),
             // Dropping the relay resets both sides.
             denial = access.revoked() => revoked_outcome(denial),
         };
+        let (outcome, detail) = retirement.as_ref().and_then(Retirement::outcome).unwrap_or(ended);
         recorder.end(outcome, detail);
         drop(slot);
     }
 
     /// Like [`Self::splice`], for any kind of stream.
     pub(crate) async fn copy(self, caller: &mut (dyn ByteStream + '_)) {
-        let Self { opened: OpenedSession { mut session, slot }, access, recorder, .. } = self;
+        let mut caller = GatedStream::new(caller, self.gate());
+        let Self { opened: OpenedSession { mut session, slot }, access, recorder, retirement, .. } = self;
         let copied = tokio::select! {
-            copied = copy_bidirectional(caller, &mut session) => copied,
+            copied = copy_bidirectional(&mut caller, &mut session) => copied,
             denial = access.revoked() => {
                 return recorder.end(SessionOutcome::Reset(ResetReason::Revoked), denial.to_string());
             }
         };
-        let (outcome, detail) = match (copied, session.wait_for_reset().now_or_never()) {
+        let ended = match (copied, session.wait_for_reset().now_or_never()) {
             (Ok(_), _) => (SessionOutcome::Closed, String::new()),
             (Err(_), Some(reset)) => (SessionOutcome::Reset(reset.reason), reset.detail),
             (Err(error), None) => (SessionOutcome::Reset(ResetReason::CallerDisconnected), error.to_string()),
         };
+        let (outcome, detail) = retirement.as_ref().and_then(Retirement::outcome).unwrap_or(ended);
         recorder.end(outcome, detail);
         drop(slot);
+    }
+
+    fn gate(&self) -> Option<IdleGate> {
+        self.retirement.as_ref().map(|retirement| retirement.gate.clone())
     }
 
     /// Returns the agent that carries the session, or `None` if it was forwarded to a peer gateway.

@@ -3,21 +3,29 @@
 //! They are dispatched like local sessions, but are never forwarded again and never wait for an agent. The
 //! peer does the waiting, and asks again.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use tokio::time::timeout;
-use tokio_util::task::task_tracker::TaskTrackerToken;
+use tokio_util::task::{AbortOnDropHandle, task_tracker::TaskTrackerToken};
 use tracing::debug;
 use warren_core::{
+    config::Protocol,
     id::AgentId,
     trace::{SpanId, TraceId},
 };
 use warren_tunnel::{
-    IncomingSession, OpenResult, ResetReason,
+    IncomingSession, OpenResult, ResetReason, RetirementHandle,
     relay::{RelayOutcome, relay},
 };
 
-use super::{DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, OpenedSession, SessionOpenOptions};
+use super::{
+    DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, OpenedSession, SessionOpenOptions,
+    retirement::RetirementTriggers,
+};
 use crate::{
     access::{Access, AccessRequest, Credential, EntryPoint, Principal},
     peering::ForwardedName,
@@ -96,10 +104,26 @@ impl DispatcherInner {
         let opened = timeout(request.deadline, open).await.unwrap_or_else(|_| Err(timed_out()));
         drop(opening);
         match opened {
-            Ok(OpenedSession { session, slot }) => {
+            Ok(opened) => {
+                let origin = incoming.accept();
+                let retirement_reason = Arc::new(OnceLock::new());
+                let _retiring =
+                    access.request.protocol.is_some_and(Protocol::tracks_transactions).then(|| {
+                        let triggers = RetirementTriggers::new(&self, &opened, access, None);
+                        let task = request_retirement(
+                            triggers,
+                            origin.retirement_handle(),
+                            retirement_reason.clone(),
+                        );
+                        AbortOnDropHandle::new(tokio::spawn(task))
+                    });
+                let OpenedSession { session, slot } = opened;
                 let (outcome, detail) = tokio::select! {
-                    end = relay(incoming.accept(), session) => match end {
-                        RelayOutcome::Finished => (SessionOutcome::Closed, String::new()),
+                    end = relay(origin, session) => match end {
+                        RelayOutcome::Finished => match retirement_reason.get() {
+                            Some(reason) => (SessionOutcome::Retired, reason.clone()),
+                            None => (SessionOutcome::Closed, String::new()),
+                        },
                         RelayOutcome::FirstReset(reset) | RelayOutcome::SecondReset(reset) => {
                             (SessionOutcome::Reset(reset.reason), reset.detail)
                         }
@@ -129,4 +153,14 @@ impl DispatcherInner {
         incoming.reject(failure.open_result(), &detail);
         recorder.end(SessionOutcome::NotOpened(failure), detail);
     }
+}
+
+/// Asks the gateway that has forwarded a session to retire it when that is due, and stores the reason in `sent`.
+async fn request_retirement(
+    triggers: RetirementTriggers,
+    origin: RetirementHandle,
+    sent: Arc<OnceLock<String>>,
+) {
+    let reason = triggers.wait().await;
+    origin.request_from_peer(sent.get_or_init(|| reason));
 }

@@ -1,7 +1,7 @@
 //! The registry's entry for one group: its agents, their tunnels and the load balancer.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{
         Arc,
@@ -36,6 +36,8 @@ pub(crate) struct GroupEntry {
     label: RwLock<Option<Arc<str>>>,
     /// Every open session of the group watches this.
     policy: watch::Sender<Arc<GroupPolicy>>,
+    /// The agents that an operator is draining. Their database sessions watch this.
+    pub(super) draining_agents: watch::Sender<BTreeSet<AgentId>>,
     pub(crate) report_budget: ReportBudget,
     /// Number of revocations that this gateway has seen in the group.
     revocations: AtomicU64,
@@ -93,6 +95,7 @@ impl GroupEntry {
             id,
             label: RwLock::default(),
             policy: watch::Sender::default(),
+            draining_agents: watch::Sender::default(),
             report_budget: ReportBudget::default(),
             revocations: AtomicU64::new(0),
             state: Mutex::new(state),
@@ -244,6 +247,7 @@ impl GroupEntry {
         if !Arc::ptr_eq(&self.policy().resources, &table.resources) {
             self.update_policy(|policy| policy.resources = table.resources.clone());
         }
+        self.publish_draining_agents(&table);
         state.members.retain(|id, member| !member.tunnels.is_empty() || table.members.contains_key(id));
         state.usage.shrink();
         drop(state);

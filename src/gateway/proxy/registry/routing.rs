@@ -257,7 +257,7 @@ impl GroupEntryState {
     }
 
     /// Describes an agent to the load balancer by what it reports to this gateway.
-    fn local_candidate(
+    pub(super) fn local_candidate(
         &self,
         resource: &Name,
         agent: AgentId,
@@ -282,7 +282,7 @@ impl GroupEntryState {
 
     /// Describes a member that is at a peer gateway. That gateway has later news of its revision, host and
     /// admission, and declines a session that it would not give to the agent itself.
-    fn remote_candidate(&self, resource: &Name, agent: AgentId, now: Instant) -> Candidate {
+    pub(super) fn remote_candidate(&self, resource: &Name, agent: AgentId, now: Instant) -> Candidate {
         let known = self.table.members.get(&agent);
         let is_reported = self.remote_agent(agent, now).is_some();
         Candidate {

@@ -13,6 +13,7 @@ use super::*;
 use crate::testing::*;
 
 mod placement;
+mod retirement;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 

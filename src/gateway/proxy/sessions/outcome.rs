@@ -14,6 +14,8 @@ pub enum SessionOutcome {
     Open,
     /// Both directions ended normally.
     Closed,
+    /// The gateway closed the session between two transactions.
+    Retired,
     /// The session was open, and was then reset.
     Reset(ResetReason),
     /// The session never reached its target.
@@ -91,6 +93,7 @@ impl SessionOutcome {
         match self {
             Self::Open => "open",
             Self::Closed => "closed",
+            Self::Retired => "retired",
             Self::Reset(reason) => reason.as_str(),
             Self::NotOpened(failure) => failure.as_str(),
         }
@@ -102,6 +105,7 @@ impl SessionOutcome {
             self,
             Self::Open
                 | Self::Closed
+                | Self::Retired
                 | Self::Reset(ResetReason::CallerDisconnected)
                 | Self::NotOpened(SessionFailure::CallerDisconnected)
         )
@@ -131,7 +135,7 @@ impl SessionOutcome {
             SessionFailure::Stopping,
         ]);
         let reset = ResetReason::ALL.iter().map(|reason| Self::Reset(*reason));
-        failed.map(Self::NotOpened).chain(reset).chain([Self::Closed])
+        failed.map(Self::NotOpened).chain([Self::Closed, Self::Retired]).chain(reset)
     }
 }
 

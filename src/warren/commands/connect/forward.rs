@@ -76,7 +76,7 @@ pub(super) async fn listen_and_forward(
     });
     for listener in listeners {
         let port = port.clone();
-        tokio::spawn(async move {
+        tunnel.spawn_listener(async move {
             loop {
                 match listener.accept().await {
                     Ok((socket, _)) => port.tunnel.spawn_session(port.clone().forward_connection(socket)),

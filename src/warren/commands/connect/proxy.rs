@@ -29,11 +29,11 @@ pub(super) fn serve(tunnel: &ClientTunnel, address: SocketAddr) -> Result<Socket
     };
     let listener = warren_net::listen::bind(address).map_err(bind_error)?;
     let local_addr = listener.local_addr().map_err(bind_error)?;
-    let tunnel = tunnel.clone();
-    tokio::spawn(async move {
+    let client = tunnel.clone();
+    tunnel.spawn_listener(async move {
         loop {
             match listener.accept().await {
-                Ok((socket, _)) => tunnel.spawn_session(proxy_connection(tunnel.clone(), socket)),
+                Ok((socket, _)) => client.spawn_session(proxy_connection(client.clone(), socket)),
                 Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             }
         }

@@ -18,10 +18,11 @@ use tokio::{
     task::{AbortHandle, JoinSet},
     time::{sleep, timeout},
 };
-use tokio_util::task::TaskTracker;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
     backoff::Backoff,
     config::{LoginProtocol, Protocol},
+    message_formatting::display_duration,
 };
 use warren_net::dial::DialError;
 use warren_protocols::{
@@ -77,6 +78,7 @@ pub(crate) struct ClientTunnel {
     /// The tasks that drive each tunnel's I/O.
     drivers: TaskTracker,
     reconnect_task: AbortHandle,
+    draining: CancellationToken,
 }
 
 #[derive(Debug, Clone)]
@@ -159,7 +161,44 @@ impl ClientTunnel {
         let first = dialer.dial(GatewaySelector::Any).await?;
         let (sender, tunnel) = watch::channel(ClientTunnelState::Up(first.clone()));
         let reconnect_task = tokio::spawn(dialer.reconnect_loop(first, sender)).abort_handle();
-        Ok(Self { tunnel, config, generation, sessions: TaskTracker::new(), drivers, reconnect_task })
+        let draining = CancellationToken::new();
+        Ok(Self {
+            tunnel,
+            config,
+            generation,
+            sessions: TaskTracker::new(),
+            drivers,
+            reconnect_task,
+            draining,
+        })
+    }
+
+    /// Spawns a task that accepts local connections until [`Self::drain`] is called.
+    pub(super) fn spawn_listener(&self, accept_loop: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.draining.clone().run_until_cancelled_owned(accept_loop));
+    }
+
+    /// Closes the local ports, and waits up to `drain_timeout` for open sessions to finish. The gateway closes
+    /// database and HTTP connections when they are idle.
+    pub(super) async fn drain(&self, drain_timeout: Duration) {
+        self.draining.cancel();
+        self.sessions.close();
+        if !self.sessions.is_empty() {
+            print_stderr(format_args!(
+                "Waiting up to {} for open connections to finish. Press Ctrl-C to exit now.",
+                display_duration(drain_timeout)
+            ));
+        }
+        let notify_gateway = async {
+            if let Ok(tunnel) = self.wait_until_up().await {
+                tunnel.drain(drain_timeout, "warren connect is shutting down").await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            _ = timeout(drain_timeout, self.sessions.wait()) => {}
+            () = notify_gateway => {}
+        }
     }
 
     /// Spawns a task for one forwarded connection. [`Self::close`] waits for it.

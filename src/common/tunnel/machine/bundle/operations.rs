@@ -159,6 +159,13 @@ impl Bundle {
         }
     }
 
+    /// See [`Tunnel::request_retirement`]. Does nothing if the session is parked.
+    pub fn request_retirement(&mut self, id: u64, detail: &str) {
+        if let SessionLocation::Attached(tunnel) = self.locate_session(id) {
+            tunnel.request_retirement(id, detail);
+        }
+    }
+
     /// See [`Tunnel::release`].
     pub fn release(&mut self, id: u64, now: Instant) {
         match self.locate_session(id) {

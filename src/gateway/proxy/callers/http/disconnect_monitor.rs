@@ -63,8 +63,11 @@ impl GracefulClose for SessionStream {
         false
     }
 
-    fn close_gracefully(self) -> impl Future<Output = ()> + Send {
-        self.close_gracefully()
+    async fn close_gracefully(self) {
+        if self.retirement_handle().is_draining() {
+            return self.close_retired().await;
+        }
+        self.close_gracefully().await;
     }
 }
 

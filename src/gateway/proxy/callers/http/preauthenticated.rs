@@ -13,7 +13,7 @@ use tokio::{
 use tracing::debug;
 use warren_net::tls::TlsStream;
 use warren_protocols::{frontend::TLS_HANDSHAKE, stream::ProxyStream};
-use warren_tunnel::{IncomingSession, accept_websocket::PendingUpgrade};
+use warren_tunnel::{IncomingSession, RetirementHandle, accept_websocket::PendingUpgrade};
 
 use super::{
     HttpConnection, HttpFrontend,
@@ -39,7 +39,7 @@ impl HttpFrontend {
         let mut stream = upgraded.stream;
         let Some(first_bytes) = read_first_bytes(&mut stream, upgraded.read_buf).await else { return };
         if !first_bytes.starts_with(&[TLS_HANDSHAKE]) {
-            return self.serve_preauthenticated(stream, first_bytes, access).await;
+            return self.serve_preauthenticated(stream, first_bytes, access, None).await;
         }
         if let Some(upstream) = self.open_passthrough(&access).await {
             upstream.splice(ProxyStream::new(stream), first_bytes).await;
@@ -53,9 +53,16 @@ impl HttpFrontend {
         access: Access,
     ) {
         let mut session = incoming.accept();
-        let Some(first_bytes) = read_first_bytes(&mut session, Bytes::new()).await else { return };
+        let handle = session.retirement_handle();
+        let first_bytes = tokio::select! {
+            biased;
+            first_bytes = read_first_bytes(&mut session, Bytes::new()) => first_bytes,
+            // The latest time leaves room for a request that is on its way.
+            _ = handle.requested(1.0) => None,
+        };
+        let Some(first_bytes) = first_bytes else { return };
         if !first_bytes.starts_with(&[TLS_HANDSHAKE]) {
-            return self.serve_preauthenticated(session, first_bytes, access).await;
+            return self.serve_preauthenticated(session, first_bytes, access, Some(handle)).await;
         }
         if let Some(mut upstream) = self.open_passthrough(&access).await {
             // If this fails, so does the relay that follows.
@@ -69,10 +76,12 @@ impl HttpFrontend {
         stream: impl GracefulClose,
         first_bytes: Bytes,
         access: Access,
+        handle: Option<RetirementHandle>,
     ) {
         let AccessRequest { key, from, .. } = access.request;
         let downstream = DownstreamStream::new(stream, first_bytes);
-        let connection = HttpConnection::new(self, key, from, false, access.credential);
+        let mut connection = HttpConnection::new(self, key, from, false, access.credential);
+        connection.downstream = handle;
         Arc::new(connection).serve(downstream, None).await;
     }
 

@@ -7,11 +7,12 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use warren_core::config::LoginProtocol;
 use warren_protocols::{
+    activity::ActivityTracker,
     frontend::{AgentSession, AliasResolver, AuthorizedCaller},
     rejection::{Rejection, RejectionKind},
     stream::{ByteStream, ProxyStream},
 };
-use warren_tunnel::{OpenResult, SessionStream};
+use warren_tunnel::{OpenResult, RetirementHandle, SessionStream};
 
 use super::{LoginServer, scoped_cancel_key};
 use crate::{
@@ -26,12 +27,15 @@ pub(super) struct LoginCaller {
     pub(super) access: Access,
     pub(super) name: Arc<str>,
     pub(super) is_routed_by_database: bool,
+    /// Set for a client on a caller tunnel.
+    pub(super) downstream: Option<RetirementHandle>,
 }
 
 struct LoginSession {
     session: CallerSession,
     dispatcher: Dispatcher,
     protocol: LoginProtocol,
+    downstream: Option<RetirementHandle>,
 }
 
 #[async_trait]
@@ -54,7 +58,12 @@ impl AuthorizedCaller for LoginCaller {
         let dispatcher = self.server.services.dispatcher.clone();
         let opened = dispatcher.open_session(self.access.clone(), SessionPurpose::Login(preface)).await;
         let session = opened.map_err(rejection_for_open_failure)?;
-        Ok(Box::new(LoginSession { session, dispatcher, protocol: self.protocol }))
+        Ok(Box::new(LoginSession {
+            session,
+            dispatcher,
+            protocol: self.protocol,
+            downstream: self.downstream.clone(),
+        }))
     }
 
     fn update_cached_greeting(&self, greeting: Bytes) {
@@ -97,6 +106,10 @@ impl AgentSession for LoginSession {
             async move { dispatcher.find_cancel_target(&key).await.map(|target| target.connection_id) }
                 .boxed()
         })
+    }
+
+    fn track_activity(&mut self, tracker: Box<dyn ActivityTracker>) {
+        self.dispatcher.track_activity(&mut self.session, tracker, self.downstream.take());
     }
 
     fn fail_login(&mut self, error: &io::Error) -> Rejection {

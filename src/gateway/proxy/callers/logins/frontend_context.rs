@@ -132,6 +132,7 @@ impl ConnectionContext {
             access,
             name,
             is_routed_by_database,
+            downstream: None,
         })
     }
 }

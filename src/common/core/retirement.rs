@@ -1,0 +1,48 @@
+//! Decides when to retire a database session, that is, to close it between two transactions.
+//!
+//! Each session has its own `jitter`, a random number from 0 to 1, so that clients do not all reconnect at once.
+
+use std::time::{Duration, Instant};
+
+/// A drain retires no session while its deadline is further away than this. An idle session can hold state, so
+/// a process that can linger leaves it alone.
+const DRAIN_HORIZON: Duration = Duration::from_secs(300);
+/// The part of a drain's remaining time over which sessions are retired. The rest is left for transactions.
+const DRAIN_SPREAD: f64 = 0.1;
+/// The time over which sessions are retired at an operator's request, which has no deadline.
+const REQUEST_SPREAD: Duration = Duration::from_secs(3);
+
+/// Returns when to retire a session that a drain will reset at `deadline`.
+pub fn time_for_drain(now: Instant, deadline: Instant, jitter: f64) -> Instant {
+    let remaining = deadline.saturating_duration_since(now);
+    let within_horizon = remaining.min(DRAIN_HORIZON);
+    now + (remaining - within_horizon) + within_horizon.mul_f64(DRAIN_SPREAD * jitter)
+}
+
+/// Returns how long after an operator's request to retire a session.
+pub fn delay_for_request(jitter: f64) -> Duration {
+    REQUEST_SPREAD.mul_f64(jitter)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drain_retires_sessions_early_in_its_last_five_minutes() {
+        let now = Instant::now();
+        // In milliseconds: the deadline, and the first and last retirement.
+        for (deadline, first, last) in [
+            (0, 0, 0),
+            (500, 0, 50),
+            (30_000, 0, 3_000),
+            (300_000, 0, 30_000),
+            (3_600_000, 3_300_000, 3_330_000),
+        ] {
+            let deadline = now + Duration::from_millis(deadline);
+            let delay = |jitter| (time_for_drain(now, deadline, jitter) - now).as_millis();
+            assert_eq!([delay(0.0), delay(1.0)], [first, last]);
+        }
+        assert_eq!(time_for_drain(now + DRAIN_HORIZON, now, 1.0), now + DRAIN_HORIZON);
+    }
+}

@@ -1,0 +1,126 @@
+//! Follows a database session after its login, to tell when it is between transactions.
+
+use std::fmt::Debug;
+
+use bytes::Bytes;
+
+/// How many bytes of each message a tracker sees, including the header.
+const HEAD_LEN: usize = 32;
+
+/// Whether closing a session now would interrupt its client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Activity {
+    /// A request or transaction is in progress, or the stream could not be parsed.
+    Busy,
+    /// Nothing is in progress, but the client has logged in, validated the connection or prepared a statement,
+    /// so a request will probably follow.
+    RequestExpected,
+    /// The last statement or transaction has completed.
+    Idle,
+}
+
+/// A sans-I/O state machine that observes both directions of a session. It changes no bytes.
+///
+/// Pass it each byte once, in order, and only if that byte is forwarded. Chunks may end anywhere. When in doubt,
+/// a tracker reports [`Activity::Busy`].
+pub trait ActivityTracker: Debug + Send {
+    fn observe_client(&mut self, bytes: &[u8]);
+
+    fn observe_server(&mut self, bytes: &[u8]);
+
+    fn activity(&self) -> Activity;
+
+    /// Returns the message with which a client ends its session.
+    fn encode_quit(&self) -> Bytes;
+
+    /// Returns the error with which a server that shuts down ends a session.
+    fn encode_shutdown_error(&self, message: &str) -> Bytes;
+}
+
+/// Finds the length-prefixed messages in one direction of a stream, and skips their bodies without copying.
+#[derive(Debug, Default)]
+pub(crate) struct MessageScanner {
+    /// The start of a message that has arrived in several chunks.
+    head: [u8; HEAD_LEN],
+    head_len: usize,
+    /// The bytes of the current message that have not arrived yet.
+    remaining: usize,
+}
+
+impl MessageScanner {
+    /// Passes the first 32 bytes of each message, or all of a shorter one, to `on_message`. `message_len` returns
+    /// a message's length including its header, which is `N` bytes long.
+    ///
+    /// Returns `None` as soon as either function does. The scanner is then of no further use.
+    #[inline]
+    pub(crate) fn scan<const N: usize>(
+        &mut self,
+        mut bytes: &[u8],
+        message_len: impl Fn(&[u8; N]) -> Option<usize>,
+        mut on_message: impl FnMut(&[u8]) -> Option<()>,
+    ) -> Option<()> {
+        loop {
+            let skipped = self.remaining.min(bytes.len());
+            self.remaining -= skipped;
+            bytes = &bytes[skipped..];
+            while self.head_len == 0 && bytes.len() >= HEAD_LEN {
+                let len = message_len(bytes.first_chunk()?)?;
+                on_message(&bytes[..len.min(HEAD_LEN)])?;
+                let Some(rest) = bytes.get(len..) else {
+                    self.remaining = len - bytes.len();
+                    return Some(());
+                };
+                bytes = rest;
+            }
+            let Some((byte, rest)) = bytes.split_first() else { return Some(()) };
+            bytes = rest;
+            self.head[self.head_len] = *byte;
+            self.head_len += 1;
+            let head = &self.head[..self.head_len];
+            let Some(header) = head.first_chunk() else { continue };
+            let len = message_len(header)?;
+            if head.len() == len.min(HEAD_LEN) {
+                on_message(head)?;
+                self.remaining = len - head.len();
+                self.head_len = 0;
+            }
+        }
+    }
+
+    pub(crate) const fn is_between_messages(&self) -> bool {
+        self.head_len == 0 && self.remaining == 0
+    }
+}
+
+/// Test support for trackers.
+#[cfg(test)]
+pub(crate) mod testing {
+    use super::*;
+
+    /// Bytes from one side, and the activity after them.
+    pub(crate) enum Step {
+        Client(Bytes, Activity),
+        Server(Bytes, Activity),
+    }
+
+    /// Checks the steps with several chunk sizes, and that the session is busy in the middle of each.
+    #[track_caller]
+    pub(crate) fn assert_steps<T: ActivityTracker>(new_tracker: impl Fn() -> T, steps: &[Step]) {
+        for chunk_len in [1, 3, 33, usize::MAX] {
+            let mut tracker = new_tracker();
+            for (number, step) in steps.iter().enumerate() {
+                let (Step::Client(bytes, expected) | Step::Server(bytes, expected)) = step;
+                // Large packets would take too long in small chunks.
+                let chunk_len = chunk_len.max(bytes.len() / 1_000);
+                for (index, chunk) in bytes.chunks(chunk_len).enumerate() {
+                    assert!(index == 0 || tracker.activity() == Activity::Busy, "within step {number}");
+                    match step {
+                        Step::Client(..) => tracker.observe_client(chunk),
+                        Step::Server(..) => tracker.observe_server(chunk),
+                    }
+                }
+                assert_eq!(tracker.activity(), *expected, "step {number}, chunks of {chunk_len}");
+            }
+        }
+    }
+}

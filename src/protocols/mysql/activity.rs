@@ -1,0 +1,341 @@
+//! Tells when a MySQL session is between transactions (MySQL protocol documentation, "Command Phase").
+//!
+//! A response has no marker at its end, so each command's response is followed packet by packet. `OK_Packet` and
+//! `EOF_Packet` carry the transaction status.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+
+use super::{capability, error::encode_rejection, packet};
+use crate::{
+    activity::{Activity, ActivityTracker, MessageScanner},
+    reader::ByteReader,
+    rejection::{Rejection, RejectionKind},
+};
+
+/// A packet with a payload of this length is continued by the next one.
+const MAX_PACKET_PAYLOAD_LEN: usize = 0xff_ffff;
+/// Maximum number of pipelined commands, and of open cursors. A session with more is no longer followed.
+const MAX_TRACKED: usize = 1_024;
+
+const COM_QUIT: u8 = 0x01;
+const COM_INIT_DB: u8 = 0x02;
+const COM_QUERY: u8 = 0x03;
+const COM_FIELD_LIST: u8 = 0x04;
+const COM_REFRESH: u8 = 0x07;
+const COM_STATISTICS: u8 = 0x09;
+const COM_PROCESS_KILL: u8 = 0x0c;
+const COM_PING: u8 = 0x0e;
+const COM_CHANGE_USER: u8 = 0x11;
+const COM_STMT_PREPARE: u8 = 0x16;
+const COM_STMT_EXECUTE: u8 = 0x17;
+const COM_STMT_SEND_LONG_DATA: u8 = 0x18;
+const COM_STMT_CLOSE: u8 = 0x19;
+const COM_STMT_RESET: u8 = 0x1a;
+const COM_SET_OPTION: u8 = 0x1b;
+const COM_STMT_FETCH: u8 = 0x1c;
+const COM_RESET_CONNECTION: u8 = 0x1f;
+/// MariaDB only.
+const COM_STMT_BULK_EXECUTE: u8 = 0xfa;
+
+const STATUS_IN_TRANS: u16 = 1;
+const STATUS_AUTOCOMMIT: u16 = 1 << 1;
+const STATUS_MORE_RESULTS_EXISTS: u16 = 1 << 3;
+const STATUS_CURSOR_EXISTS: u16 = 1 << 6;
+const STATUS_LAST_ROW_SENT: u16 = 1 << 7;
+
+/// Tracks a session from the end of its login on.
+#[derive(Debug)]
+pub struct MysqlTracker {
+    client: MessageScanner,
+    server: MessageScanner,
+    /// `None` once the stream could not be followed.
+    state: Option<ExchangeState>,
+}
+
+#[derive(Debug, Default)]
+struct ExchangeState {
+    /// Whether `EOF_Packet` is in use, that is, `CLIENT_DEPRECATE_EOF` is not.
+    has_eof_packets: bool,
+    /// The commands that have no complete response yet, oldest first.
+    unanswered: VecDeque<Command>,
+    phase: ResponsePhase,
+    /// The next packet of that side continues a payload of 16 MiB or more.
+    is_client_continued: bool,
+    is_server_continued: bool,
+    /// The client is sending a file for `LOAD DATA LOCAL`.
+    is_uploading: bool,
+    /// The client has sent a parameter for a statement that it has not executed yet.
+    has_long_data: bool,
+    /// The prepared statements that have rows left to fetch.
+    cursors: BTreeSet<u32>,
+    is_in_transaction: bool,
+    /// The last command has completed a transaction, implicit or not.
+    has_result: bool,
+}
+
+/// A command, by the form of its response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Command {
+    /// Any number of results. `cursor` is the ID of a prepared statement that has asked for one.
+    Statement {
+        cursor: Option<u32>,
+    },
+    /// Rows or column definitions, without a header.
+    Fetch {
+        cursor: Option<u32>,
+    },
+    Prepare,
+    /// One `OK_Packet` or `EOF_Packet`.
+    Simple,
+    /// One packet of text.
+    Statistics,
+}
+
+/// The position in the response to the oldest unanswered command.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum ResponsePhase {
+    #[default]
+    Start,
+    /// Column definitions, up to an `EOF_Packet`.
+    Columns,
+    Rows,
+    /// This many packets that describe a prepared statement.
+    Definitions(usize),
+}
+
+impl MysqlTracker {
+    /// `flags` are the capabilities that both sides have, and `ok_payload` is the server's response to the login.
+    pub fn new(flags: u32, ok_payload: &[u8]) -> Self {
+        let is_supported =
+            flags & (capability::ANY_COMPRESSION | capability::OPTIONAL_RESULTSET_METADATA) == 0;
+        let state = parse_ok_status(ok_payload).filter(|_| is_supported).map(|status| ExchangeState {
+            has_eof_packets: flags & capability::DEPRECATE_EOF == 0,
+            is_in_transaction: status & STATUS_IN_TRANS != 0,
+            ..ExchangeState::default()
+        });
+        Self { client: MessageScanner::default(), server: MessageScanner::default(), state }
+    }
+}
+
+impl ActivityTracker for MysqlTracker {
+    fn observe_client(&mut self, bytes: &[u8]) {
+        let Some(state) = &mut self.state else { return };
+        if self.client.scan(bytes, packet_len, |head| state.on_client_packet(head)).is_none() {
+            self.state = None;
+        }
+    }
+
+    fn observe_server(&mut self, bytes: &[u8]) {
+        let Some(state) = &mut self.state else { return };
+        if self.server.scan(bytes, packet_len, |head| state.on_server_packet(head)).is_none() {
+            self.state = None;
+        }
+    }
+
+    fn activity(&self) -> Activity {
+        let Some(state) = &self.state else { return Activity::Busy };
+        if !self.client.is_between_messages() || !self.server.is_between_messages() || state.is_busy() {
+            return Activity::Busy;
+        }
+        if state.has_result { Activity::Idle } else { Activity::RequestExpected }
+    }
+
+    fn encode_quit(&self) -> Bytes {
+        packet::encode(0, &[COM_QUIT])
+    }
+
+    /// Clients read the error as the response to their next command, so it has that sequence ID.
+    fn encode_shutdown_error(&self, message: &str) -> Bytes {
+        packet::encode(1, &encode_rejection(&Rejection::new(RejectionKind::Unavailable, message)))
+    }
+}
+
+impl ExchangeState {
+    fn is_busy(&self) -> bool {
+        let is_sending = self.is_client_continued || self.is_uploading || self.has_long_data;
+        let is_receiving =
+            self.is_server_continued || !self.unanswered.is_empty() || !self.cursors.is_empty();
+        is_sending || is_receiving || self.is_in_transaction
+    }
+
+    /// Returns `None` if the session cannot be followed after this packet.
+    fn on_client_packet(&mut self, head: &[u8]) -> Option<()> {
+        let (header, payload) = head.split_first_chunk()?;
+        if std::mem::replace(&mut self.is_client_continued, is_continued(header)) {
+            return Some(());
+        }
+        if self.is_uploading {
+            self.is_uploading = !payload.is_empty();
+            return Some(());
+        }
+        let [_, _, _, 0] = header else { return None };
+        let mut reader = ByteReader(payload);
+        let code = reader.read_u8()?;
+        let statement = reader.read_array().map(u32::from_le_bytes);
+        if matches!(code, COM_STMT_EXECUTE | COM_STMT_CLOSE | COM_STMT_RESET) {
+            self.cursors.remove(&statement?);
+        }
+        let command = match code {
+            // The agent replaces `COM_CHANGE_USER` with a statement.
+            COM_QUERY | COM_STMT_BULK_EXECUTE | COM_CHANGE_USER => Command::Statement { cursor: None },
+            COM_STMT_EXECUTE => {
+                self.has_long_data = false;
+                let cursor_type = reader.read_u8()? & 0b111;
+                Command::Statement { cursor: statement.filter(|_| cursor_type != 0) }
+            }
+            COM_STMT_FETCH => Command::Fetch { cursor: statement },
+            COM_FIELD_LIST => Command::Fetch { cursor: None },
+            COM_STMT_PREPARE => Command::Prepare,
+            COM_INIT_DB | COM_REFRESH | COM_PROCESS_KILL | COM_PING | COM_STMT_RESET | COM_SET_OPTION => {
+                Command::Simple
+            }
+            COM_RESET_CONNECTION => {
+                self.cursors.clear();
+                self.has_long_data = false;
+                Command::Simple
+            }
+            COM_STATISTICS => Command::Statistics,
+            // These two have no response.
+            COM_STMT_CLOSE => return Some(()),
+            COM_STMT_SEND_LONG_DATA => {
+                self.has_long_data = true;
+                return Some(());
+            }
+            _ => return None,
+        };
+        self.unanswered.push_back(command);
+        (self.unanswered.len() <= MAX_TRACKED && self.cursors.len() <= MAX_TRACKED).then_some(())
+    }
+
+    /// Returns `None` if the session cannot be followed after this packet.
+    fn on_server_packet(&mut self, head: &[u8]) -> Option<()> {
+        let (header, payload) = head.split_first_chunk()?;
+        if std::mem::replace(&mut self.is_server_continued, is_continued(header)) {
+            return Some(());
+        }
+        let command = *self.unanswered.front()?;
+        // A row starts with this byte only if its first value fills the packet.
+        let is_terminator = *payload.first()? == 0xfe && !self.is_server_continued;
+        match (self.phase, command, payload) {
+            // MariaDB's progress report.
+            (_, _, [0xff, 0xff, 0xff, ..]) => {}
+            (_, _, [0xff, ..]) => self.fail_command(command),
+            (ResponsePhase::Definitions(1), ..) | (_, Command::Statistics, _) => self.complete_command(),
+            (ResponsePhase::Definitions(count), ..) => self.phase = ResponsePhase::Definitions(count - 1),
+            (ResponsePhase::Columns, ..) if is_terminator => {
+                let status = self.parse_terminator_status(payload)?;
+                self.phase = ResponsePhase::Rows;
+                if command.cursor().is_some() && status & STATUS_CURSOR_EXISTS != 0 {
+                    self.end_result(command, status);
+                }
+            }
+            (ResponsePhase::Rows, ..) | (_, Command::Fetch { .. } | Command::Simple, _) if is_terminator => {
+                self.end_result(command, self.parse_terminator_status(payload)?);
+            }
+            (ResponsePhase::Columns | ResponsePhase::Rows, ..) | (_, Command::Fetch { .. }, _) => {}
+            (_, Command::Prepare, [0, ..]) => match self.count_definitions(payload)? {
+                0 => self.complete_command(),
+                count => self.phase = ResponsePhase::Definitions(count),
+            },
+            (_, _, [0, ..]) => self.end_result(command, parse_ok_status(payload)?),
+            // A request for a file. Commands that are already on their way would be taken for its content.
+            (_, Command::Statement { .. }, [0xfb, ..]) if self.unanswered.len() == 1 => {
+                self.is_uploading = true
+            }
+            // The number of columns.
+            (_, Command::Statement { .. }, [1..=0xfa | 0xfc, ..]) => {
+                self.phase = if self.has_eof_packets { ResponsePhase::Columns } else { ResponsePhase::Rows };
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    fn end_result(&mut self, command: Command, status: u16) {
+        let was_in_transaction =
+            std::mem::replace(&mut self.is_in_transaction, status & STATUS_IN_TRANS != 0);
+        let is_statement = matches!(command, Command::Statement { .. });
+        if is_statement && status & STATUS_MORE_RESULTS_EXISTS != 0 {
+            self.phase = ResponsePhase::Start;
+            return;
+        }
+        if let Some(cursor) = command.cursor() {
+            if status & (STATUS_CURSOR_EXISTS | STATUS_LAST_ROW_SENT) == STATUS_CURSOR_EXISTS {
+                self.cursors.insert(cursor);
+            } else {
+                self.cursors.remove(&cursor);
+            }
+        }
+        self.complete_command();
+        // Without autocommit, the server reports a transaction only once a statement has used a table.
+        self.has_result = is_statement && (was_in_transaction || status & STATUS_AUTOCOMMIT != 0);
+    }
+
+    fn fail_command(&mut self, command: Command) {
+        // An error has no status, and a statement can begin a transaction before it fails.
+        self.is_in_transaction |= matches!(command, Command::Statement { .. });
+        self.complete_command();
+    }
+
+    fn complete_command(&mut self) {
+        self.unanswered.pop_front();
+        self.phase = ResponsePhase::Start;
+        self.has_result = false;
+    }
+
+    /// Returns the number of packets that follow a `COM_STMT_PREPARE_OK`.
+    fn count_definitions(&self, payload: &[u8]) -> Option<usize> {
+        let mut reader = ByteReader(payload.get(5..)?);
+        let columns = reader.read_u16_le()?;
+        let parameters = reader.read_u16_le()?;
+        let with_eof = |count: usize| count + usize::from(count > 0 && self.has_eof_packets);
+        Some(with_eof(columns) + with_eof(parameters))
+    }
+
+    fn parse_terminator_status(&self, payload: &[u8]) -> Option<u16> {
+        if !self.has_eof_packets {
+            return parse_ok_status(payload);
+        }
+        let [_, _, _, low, high] = *payload else { return None };
+        Some(u16::from_le_bytes([low, high]))
+    }
+}
+
+impl Command {
+    const fn cursor(self) -> Option<u32> {
+        match self {
+            Self::Statement { cursor } | Self::Fetch { cursor } => cursor,
+            Self::Prepare | Self::Simple | Self::Statistics => None,
+        }
+    }
+}
+
+/// Returns the status flags of an `OK_Packet`, which follow two length-encoded integers.
+fn parse_ok_status(payload: &[u8]) -> Option<u16> {
+    let mut reader = ByteReader(payload.get(1..)?);
+    for _ in 0..2 {
+        let len = match reader.read_u8()? {
+            0..=0xfa => 0,
+            0xfc => 2,
+            0xfd => 3,
+            0xfe => 8,
+            _ => return None,
+        };
+        reader.read_bytes(len)?;
+    }
+    reader.read_array().map(u16::from_le_bytes)
+}
+
+fn packet_len(header: &[u8; 4]) -> Option<usize> {
+    let [a, b, c, _] = *header;
+    usize::try_from(u32::from_le_bytes([a, b, c, 0])).ok().map(|len| header.len() + len)
+}
+
+fn is_continued(header: &[u8; 4]) -> bool {
+    packet_len(header) == Some(header.len() + MAX_PACKET_PAYLOAD_LEN)
+}
+
+#[cfg(test)]
+mod tests;
