@@ -8,7 +8,8 @@ use std::{
 };
 
 use warren_testkit::{
-    ExtraGateway, LaunchEnv, MariaDb, Postgres, Process, Site, eventually, http, http_app, mysql_client,
+    ExtraGateway, GROUP, LaunchEnv, MariaDb, Postgres, Process, Site, eventually, http, http_app,
+    mysql_client,
 };
 
 use super::{
@@ -183,4 +184,39 @@ fn agent_drain_and_connect_shutdown_close_idle_mysql_and_http_connections() {
     assert_contains(&tunneled.finish(), "warren connect is shutting down");
     // A reset would be an error.
     keep_alive.read_to_end(&mut Vec::new()).unwrap();
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn rebalance_and_maximum_age_close_sessions_at_all_gateways() {
+    let (mut fixture, mut second) = start_two_gateways();
+    let site = &fixture.site;
+    let addresses = [fixture.address, address_at_gateway(2, fixture.address)];
+    let count_on = |agent| site.run_json(&["sessions", "list", "--agent", agent]).as_array().unwrap().len();
+    let mut pool = Vec::new();
+    site.run_json(&["resources", "update", "shop", "--agents", "agent-0"]);
+    for address in addresses.repeat(4) {
+        pool.push(open_on_first_agent(&fixture, address));
+    }
+    site.run_json(&["resources", "update", "shop", "--agents", "agent-0,agent-1", "--policy", "round_robin"]);
+    let rebalance = |flags: &[&str]| {
+        let args = [&["groups", "rebalance", GROUP], flags].concat();
+        site.run_with_env(&args, &[("WARREN_API", &second.url)]).try_json().map(|json| json["count"].clone())
+    };
+    eventually("half of the sessions are excess", TIMEOUT, || {
+        (rebalance(&["--dry-run"])? == 4).then_some(())
+    });
+    assert_eq!(count_on("agent-0"), 8);
+
+    assert_eq!(rebalance(&[]).unwrap(), 4);
+    eventually("the excess is closed", TIMEOUT, || (count_on("agent-0") == 4).then_some(()));
+    pool.extend((0..2).map(|_| SqlShell::psql(&fixture, fixture.address)));
+    eventually("the new sessions are listed", TIMEOUT, || (count_on("agent-1") == 2).then_some(()));
+    assert_contains(&site.run_json(&["audit", "list"]).to_string(), "groups.rebalance");
+
+    site.run_json(&["resources", "update", "shop", "--max-session-age", "1s"]);
+    eventually("all sessions are retired", TIMEOUT, || {
+        (count_retired(&mut fixture.site.gateway) + count_retired(&mut second.process) == 10).then_some(())
+    });
+    assert_contains(&pool.pop().unwrap().finish(), "maximum age");
 }

@@ -3698,6 +3698,9 @@ pub struct ResourceView {
     /// The maximum number of concurrent sessions in the whole group. Omitted if there is no limit.
     #[prost(uint32, optional, tag = "43")]
     pub max_sessions: ::core::option::Option<u32>,
+    /// The age from which a database session is closed between transactions, such as `30m`. Omitted if there is no limit.
+    #[prost(string, optional, tag = "61")]
+    pub max_session_age: ::core::option::Option<::prost::alloc::string::String>,
     /// The bandwidth limit of the resource in the whole group, such as `90Mbit`. Omitted if there is no limit.
     #[prost(string, optional, tag = "60")]
     pub bandwidth: ::core::option::Option<::prost::alloc::string::String>,
@@ -3811,6 +3814,9 @@ pub struct CreateResourceRequest {
     /// 0, which means no limit.
     #[prost(uint32, optional, tag = "24")]
     pub max_sessions: ::core::option::Option<u32>,
+    /// The age from which a PostgreSQL or MySQL session is closed between transactions, from `1s` to `30d`. Defaults to `none`.
+    #[prost(string, optional, tag = "61")]
+    pub max_session_age: ::core::option::Option<::prost::alloc::string::String>,
     /// The bandwidth limit of the resource in the whole group: one rate for each direction, such as `90Mbit`, or
     /// `outbound=20Mbit,inbound=100Mbit`, where outbound is from the site. Defaults to `none`.
     #[prost(string, optional, tag = "60")]
@@ -3917,6 +3923,9 @@ pub struct UpdateResourceRequest {
     /// The maximum number of concurrent sessions in the whole group. 0 removes the limit.
     #[prost(uint32, optional, tag = "24")]
     pub max_sessions: ::core::option::Option<u32>,
+    /// The age from which a PostgreSQL or MySQL session is closed between transactions, from `1s` to `30d`, or `none`.
+    #[prost(string, optional, tag = "61")]
+    pub max_session_age: ::core::option::Option<::prost::alloc::string::String>,
     /// The bandwidth limit of the resource in the whole group: one rate for each direction, such as `90Mbit`, or
     /// `outbound=20Mbit,inbound=100Mbit`, where outbound is from the site. `none` removes the limit.
     #[prost(string, optional, tag = "60")]
@@ -4452,6 +4461,24 @@ pub struct DeleteGroupRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteGroupResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RebalanceGroupRequest {
+    /// Group name or ID.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// Count the sessions, but do not close them.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RebalanceGroupResponse {
+    /// The number of sessions that will be closed or, in a dry run, would be.
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// The gateways whose sessions are not included.
+    #[prost(message, repeated, tag = "2")]
+    pub unreachable: ::prost::alloc::vec::Vec<UnreachableGateway>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecoverGroupRequest {
     /// Group name or ID.
@@ -8374,6 +8401,34 @@ pub mod groups_client {
             req.extensions_mut().insert(GrpcMethod::new("warren.v1.Groups", "Recover"));
             self.inner.unary(req, path, codec).await
         }
+        /// Rebalance a group
+        ///
+        /// Closes PostgreSQL and MySQL sessions of the agents that have more than their share, on all gateways. Each is closed
+        /// between two transactions, and loses its session state. Its client reconnects to the least loaded agent.
+        pub async fn rebalance(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RebalanceGroupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RebalanceGroupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/warren.v1.Groups/Rebalance",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("warren.v1.Groups", "Rebalance"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -8448,6 +8503,17 @@ pub mod groups_server {
             request: tonic::Request<super::RecoverGroupRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RecoverGroupResponse>,
+            tonic::Status,
+        >;
+        /// Rebalance a group
+        ///
+        /// Closes PostgreSQL and MySQL sessions of the agents that have more than their share, on all gateways. Each is closed
+        /// between two transactions, and loses its session state. Its client reconnects to the least loaded agent.
+        async fn rebalance(
+            &self,
+            request: tonic::Request<super::RebalanceGroupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RebalanceGroupResponse>,
             tonic::Status,
         >;
     }
@@ -8824,6 +8890,51 @@ pub mod groups_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RecoverSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/warren.v1.Groups/Rebalance" => {
+                    #[allow(non_camel_case_types)]
+                    struct RebalanceSvc<T: Groups>(pub Arc<T>);
+                    impl<
+                        T: Groups,
+                    > tonic::server::UnaryService<super::RebalanceGroupRequest>
+                    for RebalanceSvc<T> {
+                        type Response = super::RebalanceGroupResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RebalanceGroupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Groups>::rebalance(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RebalanceSvc(inner);
                         let codec = crate::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -42,6 +42,7 @@ mod member_stats;
 mod path_breakers;
 pub(crate) mod random;
 mod ranking;
+mod rebalance;
 mod response;
 mod response_times;
 mod retry_budget;
@@ -58,6 +59,7 @@ use member_stats::MemberStats;
 use path_breakers::PathBreakers;
 pub use path_breakers::{MAX_CONSECUTIVE_MISSES, OutlierEvidence, ResponseExpectation};
 use random::SplitMix64;
+pub use rebalance::count_excess_sessions;
 pub use response::{PathFault, Response, is_ssh_identification};
 pub use response_times::SlowEvidence;
 pub use retry_budget::RetryBudget;
@@ -213,6 +215,8 @@ pub struct Balancer {
     disconnected: BTreeMap<AgentId, DisconnectedMember>,
     paths: BTreeMap<Name, PathBreakers>,
     turns: BTreeMap<Name, Turns>,
+    /// Until when each resource's sessions go to the least loaded member. See [`Self::start_rebalancing`].
+    rebalancing_until: BTreeMap<Name, Instant>,
 }
 
 /// The flap penalty and circuit breaker of a member, kept after its last tunnel has closed.
@@ -289,6 +293,7 @@ impl Balancer {
     pub fn retain_resources(&mut self, exists: impl Fn(&Name) -> bool) {
         self.turns.retain(|resource, _| exists(resource));
         self.paths.retain(|resource, _| exists(resource));
+        self.rebalancing_until.retain(|resource, _| exists(resource));
     }
 
     /// Ranks the candidates for one session and counts the first as selected. Each call needs a fresh

@@ -100,6 +100,8 @@ pub struct Resource {
     pub resume_timeout: Option<Duration>,
     /// Maximum number of concurrent sessions in the whole group.
     pub max_sessions: Option<NonZeroU32>,
+    /// The age from which a database session is closed between transactions, in whole seconds.
+    pub max_session_age: Option<Duration>,
     /// The limit on the resource's sessions in the whole group.
     pub bandwidth: BandwidthLimit,
 }
@@ -184,6 +186,7 @@ impl Resource {
             fallback_targets: Vec::new(),
             resume_timeout: None,
             max_sessions: None,
+            max_session_age: None,
             bandwidth: BandwidthLimit::default(),
         }
     }

@@ -36,7 +36,7 @@ pub(super) enum RoutingTarget {
     ConnectedAgent,
 }
 
-pub(super) static METHODS: [MethodSpec; 80] = [
+pub(super) static METHODS: [MethodSpec; 81] = [
     admin_method("Customers/Create").with_min_scope(ScopeLevel::All),
     viewer_method("Customers/List"),
     viewer_method("Customers/Get"),
@@ -50,6 +50,7 @@ pub(super) static METHODS: [MethodSpec; 80] = [
     admin_method("Groups/Delete").with_min_scope(ScopeLevel::Customer).removing_access(),
     viewer_method("Groups/GetStatus").routed_by(RoutingTarget::Group),
     admin_method("Groups/Recover").routed_by(RoutingTarget::Group),
+    operator_method("Groups/Rebalance").with_fanout(),
     viewer_method("Agents/List").routed_by(RoutingTarget::Group).with_fanout(),
     viewer_method("Agents/Get").routed_by(RoutingTarget::ConnectedAgent),
     operator_method("Agents/Update").routed_by(RoutingTarget::ConnectedAgent),

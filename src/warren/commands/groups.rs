@@ -1,6 +1,7 @@
 //! `warren groups`: manages groups and shows their health.
 
 use clap::Subcommand;
+use serde::Serialize;
 use warren_api::v1;
 use warren_core::{
     bandwidth::BandwidthLimit,
@@ -10,6 +11,7 @@ use warren_core::{
 use super::{
     ApiCommand,
     metadata_flags::{FilterArgs, MetadataArgs},
+    sessions::count_sessions,
 };
 use crate::{
     client::{ConnectionArgs, with_deadline},
@@ -99,6 +101,22 @@ pub(crate) enum GroupsCommand {
     ///
     /// The connected agent with the newest Raft log continues as the only voter, without a restart and without interrupting sessions. The other agents rejoin automatically when they can. A group of two recovers by itself, and so does a group whose lost agents have been revoked, unless the surviving agent is behind.
     Recover(recover::RecoverGroupArgs),
+    /// Spread open PostgreSQL and MySQL sessions over the group's agents
+    ///
+    /// Agents that have more than their share of the sessions close the excess between transactions, and the clients reconnect to the least loaded agents. A closed session loses its state, such as temporary tables and advisory locks.
+    Rebalance {
+        /// Group name or ID
+        group: String,
+        /// Count the sessions, but do not close them
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+#[derive(Debug, Serialize)]
+struct RebalancedSessions {
+    count: u32,
+    dry_run: bool,
 }
 
 pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat) -> anyhow::Result<()> {
@@ -175,6 +193,23 @@ pub(crate) async fn run(command: ApiCommand<GroupsCommand>, format: OutputFormat
             format.show_result(&DeleteOutput { deleted: &group }, format_args!("Deleted group {group}."))
         }
         GroupsCommand::Recover(args) => recover::run(&command.api, args, format).await,
+        GroupsCommand::Rebalance { group, dry_run } => {
+            let response =
+                with_deadline(groups.rebalance(v1::RebalanceGroupRequest { group, dry_run })).await?;
+            let count = response.count;
+            let message = match (count, dry_run) {
+                (0, _) => "No database sessions need to move.".to_owned(),
+                (_, true) => format!("Would close {} between transactions.", count_sessions(count)),
+                (_, false) => format!("Closing {} between transactions.", count_sessions(count)),
+            };
+            format.show_result(&RebalancedSessions { count, dry_run }, message)?;
+            match response.unreachable.first() {
+                Some(v1::UnreachableGateway { gateway, message }) => {
+                    anyhow::bail!("sessions on gateway {gateway} are not included: {message}")
+                }
+                None => Ok(()),
+            }
+        }
         GroupsCommand::Status { group, .. } => format.show(&fetch_status(&command.api, &group).await?),
     }
 }

@@ -190,6 +190,9 @@ struct ResourceFlags {
     /// Maximum number of concurrent sessions in the whole group, or 0 for no limit; a limit implies active_standby
     #[arg(long, value_name = "N")]
     max_sessions: Option<u32>,
+    /// Close PostgreSQL and MySQL sessions between transactions once they are this old: 1s to 30d, or `none`
+    #[arg(long, value_name = "DURATION")]
+    max_session_age: Option<String>,
     /// Bandwidth limit in the whole group, such as 90Mbit or outbound=20Mbit,inbound=100Mbit; `none` removes it
     ///
     /// A single rate applies to each direction. Outbound is traffic from the site. Rates are bits per second (kbit, Mbit or Gbit), including protocol headers.
@@ -234,6 +237,7 @@ impl ResourceFlags {
                 quick_start: None,
             }),
             max_sessions: self.max_sessions,
+            max_session_age: self.max_session_age.clone(),
             bandwidth: self.bandwidth.map(String::from),
             resume_timeout: self.resume_timeout.clone(),
             logins: logins.0,

@@ -192,6 +192,6 @@ pub(crate) fn print_outdated_sessions(count: u32, group: Option<&str>) {
     }
 }
 
-fn count_sessions(count: u32) -> String {
+pub(super) fn count_sessions(count: u32) -> String {
     format!("{count} open session{}", if count == 1 { "" } else { "s" })
 }

@@ -268,6 +268,7 @@ impl View for ResourceDetails {
         page.field("agents", or_empty(&spec.agents.as_ref().map(describe_agents)));
         page.field("policy", or_empty(&self.effective_policy()));
         page.field("max sessions", or_empty(&spec.max_sessions));
+        page.field("max session age", or_empty(&spec.max_session_age));
         page.field("bandwidth", or_empty(&spec.bandwidth));
         page.field("resume timeout", or_empty(&spec.resume_timeout));
         let healthy = format!("{} of {}", self.healthy_agents, self.total_agents);

@@ -130,6 +130,7 @@ macro_rules! resource_message {
                     policy: read_policy(self.policy)?,
                     resume_timeout: self.resume_timeout.clone(),
                     max_sessions: self.max_sessions,
+                    max_session_age: self.max_session_age.clone(),
                     bandwidth: self.bandwidth.clone(),
                     health_check: self.health_check.as_ref().map(read_health_check),
                     when_down: read_when_down(self.when_down)?,
@@ -175,6 +176,7 @@ macro_rules! resource_message {
                     policy: spec.policy.map(policy).unwrap_or_default().into(),
                     resume_timeout: spec.resume_timeout,
                     max_sessions: spec.max_sessions,
+                    max_session_age: spec.max_session_age,
                     bandwidth: spec.bandwidth,
                     health_check: spec.health_check.map(health_check),
                     when_down: spec.when_down.map(when_down).unwrap_or_default().into(),
@@ -367,6 +369,7 @@ resources:
   path: {target: 'a:1', health_check: {path: /healthz, status: 200-204}}
   expect: {target: 'a:1', health_check: {send: PING, expect: PONG}}
   writable: {target: 'a:1', postgres: {user: u, password: {secret: p}}, health_check: {writable: true}}
+  aged: {target: 'a:1', mysql: {user: u, password: {secret: p}}, max_session_age: 90m}
   folder: {folder: invoices}
   commands: {commands: tools}
 ";

@@ -53,7 +53,8 @@ pub(super) fn rank_candidates(
 ) -> RoutingPlan {
     let scores = score_candidates(balancer, candidates, now);
     let mut records = record_exclusions(balancer, request, candidates, &scores, compared, now);
-    let mut rule = SelectionRule::Policy(request.policy);
+    let is_rebalancing = balancer.is_rebalancing(request, now);
+    let mut rule = SelectionRule::Policy(if is_rebalancing { Policy::LeastSessions } else { request.policy });
     if records.iter().all(|record| record.excluded.is_some()) {
         rule = SelectionRule::Panic;
     }
@@ -70,7 +71,11 @@ pub(super) fn rank_candidates(
         }
         _ => rule,
     };
-    sort_by_policy(balancer, request, &mut scored, random);
+    if is_rebalancing {
+        sort_by_sessions_per_weight(&mut scored, random);
+    } else {
+        sort_by_policy(balancer, request, &mut scored, random);
+    }
     for record in &mut records {
         if let Some(scored) = scored.iter().find(|scored| scored.agent == record.member) {
             record.score = scored.score();
@@ -144,6 +149,14 @@ fn sort_by_policy(
         // The candidates are already in order of preference.
         Policy::ActiveStandby => {}
     }
+}
+
+/// Sorts by the load that one more session would cause. Latency and slow start do not count.
+fn sort_by_sessions_per_weight(scored: &mut [ScoredCandidate], random: &mut SplitMix64) {
+    let load =
+        |scored: &ScoredCandidate| (f64::from(scored.in_flight) + 1.0) / f64::from(scored.weight.max(1));
+    random.shuffle(scored);
+    scored.sort_by(|a, b| load(a).total_cmp(&load(b)));
 }
 
 /// Keeps a small delay, such as the hop to a peer gateway, from overriding the weights.

@@ -7,6 +7,7 @@ use crate::{
 };
 
 mod outliers;
+mod rebalance;
 
 fn agent(number: u64) -> AgentId {
     AgentId::from_random(number)

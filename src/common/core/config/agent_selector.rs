@@ -229,6 +229,8 @@ mod tests {
             ("fallback_targets: ['a:1']", "listed more than once"),
             ("resume_timeout: 2h", "db.resume_timeout: must be"),
             ("resume_timeout: 500ms", "db.resume_timeout: must be"),
+            ("max_session_age: 1h", "db.max_session_age: not supported for type tcp"),
+            ("mysql: {user: u, password: {secret: p}}, max_session_age: 0s", "db.max_session_age: must be"),
         ] {
             let text = format!("resources: {{db: {{target: 'a:1', {settings}}}}}");
             let error = GroupConfig::parse("t", &text).unwrap_err().to_string();

@@ -82,6 +82,9 @@ pub struct ResourceSpec {
     /// 0 means no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub max_sessions: Option<u32>,
+    /// A duration such as `30m`, or `none`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub max_session_age: Option<String>,
     /// A limit such as `90Mbit`, or `none`.
     #[serde(skip_serializing_if = "is_default")]
     pub bandwidth: Option<String>,
@@ -233,6 +236,10 @@ impl ResourceSpec {
             agents: self.agents.clone().or_else(|| old.agents.clone()),
             resume_timeout: self.resume_timeout.clone().or_else(|| old.resume_timeout.clone()),
             max_sessions: self.max_sessions.or(old.max_sessions),
+            max_session_age: self
+                .max_session_age
+                .clone()
+                .or_else(|| old.max_session_age.clone().filter(|_| new_type == old_type)),
             bandwidth: self.bandwidth.clone().or_else(|| old.bandwidth.clone()),
             callers: access.callers,
             allowed_networks: access.allowed_networks.clone(),
@@ -271,6 +278,7 @@ impl From<&Resource> for ResourceSpec {
             policy: Some(resource.policy),
             resume_timeout: resource.resume_timeout.map(|timeout| Interval(timeout).into()),
             max_sessions: resource.max_sessions.map(u32::from),
+            max_session_age: resource.max_session_age.map(crate::config_reader::format_duration),
             bandwidth: resource.bandwidth.to_optional_string(),
             health_check: Some(HealthCheckSpec::from(resource)).filter(|check| !is_default(check)),
             when_down: (!resource.when_down.is_refuse()).then_some(resource.when_down),

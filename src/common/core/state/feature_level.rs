@@ -22,6 +22,7 @@
 //! | 10 | applications with `client_certificate` |
 //! | 12 | application health checks, and password results in health records |
 //! | 13 | folder claims |
+//! | 14 | resources with `max_session_age` |
 //!
 //! A new login protocol declares its level in [`LoginProtocol::info`] instead.
 //!
@@ -57,9 +58,10 @@ impl FeatureLevel {
     pub(super) const CLIENT_CERTIFICATE: Self = Self(10);
     pub const APPLICATION_CHECKS: Self = Self(12);
     pub const FOLDER_CLAIMS: Self = Self(13);
+    pub(super) const SESSION_AGE: Self = Self(14);
     /// The highest feature level that this binary supports, including the levels of the login protocols.
     pub const NEWEST: Self = {
-        let mut newest = Self::FOLDER_CLAIMS.0;
+        let mut newest = Self::SESSION_AGE.0;
         let mut index = 0;
         while index < LoginProtocol::ALL.len() {
             let level = LoginProtocol::ALL[index].info().feature_level;
@@ -133,6 +135,7 @@ impl Setting {
     /// The level that every member must support before this setting may be installed.
     pub fn required_level(&self) -> FeatureLevel {
         let of = |resource: &Resource| match &resource.kind {
+            _ if resource.max_session_age.is_some() => FeatureLevel::SESSION_AGE,
             _ if resource.application_check.is_some() => FeatureLevel::APPLICATION_CHECKS,
             ResourceKind::Http(_, http) if http.client_certificate.is_some() => {
                 FeatureLevel::CLIENT_CERTIFICATE
@@ -208,6 +211,9 @@ mod tests {
         let mtls = json!({ "tls": { "mode": "verify" }, "client_certificate": { "secret": "b" } });
         assert_eq!(put("http", mtls), 10);
         assert_eq!(put("health_check", json!({ "path": "/" })), 12);
+        let login = json!({ "user": "app", "password": { "secret": "db" } });
+        let aged = json!({ "target": "db:1", "postgres": login, "max_session_age": "1h" });
+        assert_eq!(of(testing::resource("db".parse().unwrap(), serde_json::from_value(aged).unwrap())), 14);
     }
 
     #[test]

@@ -191,6 +191,19 @@ impl TunnelHandle {
         wakers.into_iter().for_each(std::task::Waker::wake);
     }
 
+    /// Requests that a session be retired after `delay`; see [`RetirementHandle`](super::RetirementHandle). Returns
+    /// `false` if the session has ended.
+    pub fn retire(&self, session: u64, delay: Duration, detail: &str) -> bool {
+        let mut state = self.shared.state.lock();
+        let Some(slot) = state.slots.get_mut(&session) else { return false };
+        let watcher = slot.retire_at(now() + delay, detail.to_owned());
+        drop(state);
+        if let Some(watcher) = watcher {
+            watcher.wake();
+        }
+        true
+    }
+
     /// Asks the peer to open no new sessions, waits up to `deadline` for existing ones, and resets the rest.
     /// Returns the number that were reset. The tunnel stays open until [`Self::close`].
     pub async fn drain(&self, deadline: Duration, detail: &str) -> usize {

@@ -34,6 +34,7 @@ const VERBS = {
   get: (it) => [t`viewed ${it}`, t`view ${it}`],
   leave: () => [t`left its group`, t`leave its group`],
   list: (it) => [t`viewed ${it}`, t`view ${it}`],
+  rebalance: (it) => [t`rebalanced ${it}`, t`rebalance ${it}`],
   recover: (it) => [t`recovered ${it}`, t`recover ${it}`],
   remove: (it) => [t`removed ${it} from its group`, t`remove ${it} from its group`],
   renew: (it) => [t`renewed the token of ${it}`, t`renew the token of ${it}`],

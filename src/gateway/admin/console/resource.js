@@ -91,6 +91,7 @@ function details(resource, group) {
     [t`Expected response`, code(check?.status ?? check?.expect)],
     [t`Required server`, check?.writable && t`Accepts writes`],
     [t`Session limit`, resource.max_sessions],
+    [t`Maximum session age`, resource.max_session_age],
     [t`Bandwidth limit`, resource.bandwidth],
     [t`Last changed`, t`Revision ${resource.revision}`],
     ...metadataFacts({ ...resource, display_name: '' }),

@@ -4,8 +4,8 @@ use rand::Rng;
 use tonic::{Code, Request, Response};
 use warren_api::v1::{
     CreateGroupRequest, DeleteGroupRequest, DeleteGroupResponse, GetGroupRequest, GetGroupStatusRequest,
-    Group, GroupStatus, ListGroupsRequest, ListGroupsResponse, RecoverGroupRequest, RecoverGroupResponse,
-    UpdateGroupRequest, groups_server::Groups,
+    Group, GroupStatus, ListGroupsRequest, ListGroupsResponse, RebalanceGroupRequest, RebalanceGroupResponse,
+    RecoverGroupRequest, RecoverGroupResponse, UpdateGroupRequest, groups_server::Groups,
 };
 use warren_core::{
     id::GroupId,
@@ -25,9 +25,11 @@ use crate::{
 };
 
 mod list;
+mod rebalance;
 mod recover;
 
 use list::list_groups;
+use rebalance::rebalance_group;
 use recover::recover_group;
 
 #[tonic::async_trait]
@@ -135,6 +137,19 @@ impl Groups for AdminServices {
         }
         let apply = |api: ScopedApi, _, params| async move { recover_group(&api, params).await };
         self.run_audited_change(request, "groups.recover", apply, |params| params.group.clone()).await
+    }
+
+    async fn rebalance(&self, request: Request<RebalanceGroupRequest>) -> RpcResult<RebalanceGroupResponse> {
+        if request.get_ref().dry_run {
+            let api = self.scoped_api(&request)?;
+            return Ok(Response::new(rebalance_group(&api, request.get_ref()).await?));
+        }
+        let apply = |api: ScopedApi, _, params| async move {
+            let response = rebalance_group(&api, &params).await?;
+            api.audit.record_old_value(format_args!("{} sessions", response.count));
+            Ok(response)
+        };
+        self.run_audited_change(request, "groups.rebalance", apply, |params| params.group.clone()).await
     }
 }
 

@@ -42,6 +42,7 @@ pub(super) fn for_field(method: &str, field: &str) -> Value {
             "items": { "type": "string", "format": "target" },
         }),
         ("Resources", "resume_timeout") => json!({ "pattern": "^(default|[0-9]{1,4}[smh])$" }),
+        ("Resources", "max_session_age") => json!({ "pattern": "^(none|[0-9]{1,7}[smhd])$" }),
         ("Resources", "listen") => json!({ "format": "listen" }),
         ("Resources" | "Callers", "allowed_networks") => {
             json!({ "items": { "type": "string", "format": "network" } })

@@ -197,6 +197,7 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         "Groups/Delete" => DeleteGroupRequest { group, force: true }.encode_to_vec(),
         "Groups/GetStatus" => GetGroupStatusRequest { group }.encode_to_vec(),
         "Groups/Recover" => RecoverGroupRequest { group, ..Default::default() }.encode_to_vec(),
+        "Groups/Rebalance" => RebalanceGroupRequest { group, dry_run: false }.encode_to_vec(),
         "Agents/List" => ListAgentsRequest { group, ..Default::default() }.encode_to_vec(),
         "Agents/Get" => GetAgentRequest { agent }.encode_to_vec(),
         "Agents/SetAdminState" => {

@@ -3,11 +3,12 @@
 //! Only the gateway that the client has logged in to tracks its transactions. If that gateway has forwarded the
 //! session, the peer knows the agent, and passes its own reasons on over the tunnel.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Instant};
 
 use futures_util::future::OptionFuture;
+use tokio::time::sleep_until;
 use tokio_util::task::AbortOnDropHandle;
-use warren_core::id::AgentId;
+use warren_core::{id::AgentId, retirement::time_for_age};
 use warren_protocols::{activity::ActivityTracker, idle_gate::IdleGate};
 use warren_tunnel::RetirementHandle;
 
@@ -74,6 +75,28 @@ impl RetirementTriggers {
             reason = self.upstream.requested(jitter) => reason,
             Some(reason) = OptionFuture::from(downstream) => reason,
             Some(()) = OptionFuture::from(drained) => "agent is draining".to_owned(),
+            () = self.wait_for_max_age(jitter) => "session has reached its maximum age".to_owned(),
+        }
+    }
+
+    /// Follows changes to the resource's limit. The age counts from the call.
+    async fn wait_for_max_age(&self, jitter: f64) {
+        let opened = Instant::now();
+        let resource = &self.access.request.key.resource;
+        let mut policy = self.group.watch_policy();
+        loop {
+            let max_age = policy
+                .borrow_and_update()
+                .resources
+                .get(resource)
+                .and_then(|known| known.resource.max_session_age);
+            let due = max_age
+                .map(|max_age| sleep_until(time_for_age(Instant::now(), opened, max_age, jitter).into()));
+            tokio::select! {
+                Some(()) = OptionFuture::from(due) => return,
+                // This cannot fail, because the group holds the sender.
+                _ = policy.changed() => {}
+            }
         }
     }
 }

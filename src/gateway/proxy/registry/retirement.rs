@@ -1,22 +1,53 @@
 //! What the registry knows about moving database sessions to other agents.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
 use tokio::time::sleep;
 use warren_core::{
-    balance::{Candidate, RoutingRequest, TunnelAvailability},
-    id::{AgentId, Name},
+    balance::{Candidate, RoutingRequest, TunnelAvailability, count_excess_sessions},
+    config::{Policy, Protocol, Resource},
+    id::{AgentId, GroupId, Name},
     retirement::delay_for_request,
     state::MemberAdminState,
 };
 
-use super::{GroupEntry, RoutingTable, group::GroupEntryState};
+use super::{AgentUsage, GroupEntry, Registry, RoutingTable, group::GroupEntryState};
+use crate::sessions::{SessionAttempt, SessionRecord};
 
 /// How often a session on a draining agent checks whether another agent has become available.
 const SUBSTITUTE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+impl Registry {
+    /// Retires the database sessions by which the group's agents exceed their shares, and returns their number.
+    ///
+    /// `open` holds this gateway's open sessions of the group, newest first. Those are retired first, because old
+    /// sessions are more likely to be streams or to hold state. Every gateway must do the same for its own.
+    pub fn rebalance(&self, group: GroupId, open: &[SessionRecord], dry_run: bool) -> u32 {
+        let Some(group) = self.get_group(group) else { return 0 };
+        let now = Instant::now();
+        let excess = group.state.lock().select_excess_sessions(open, now);
+        if dry_run {
+            return excess.len() as u32;
+        }
+        group.state.lock().start_rebalancing(now);
+        let tunnels = group.tunnels();
+        let mut retired = 0;
+        for session in excess {
+            let Some(SessionAttempt { chosen, number: Some(number), .. }) = session.attempts.last() else {
+                continue;
+            };
+            let delay = delay_for_request(rand::random());
+            let mut tunnels = tunnels.iter().filter(|tunnel| tunnel.agent == *chosen);
+            retired += u32::from(
+                tunnels.any(|tunnel| tunnel.handle.retire(*number, delay, "group is being rebalanced")),
+            );
+        }
+        retired
+    }
+}
 
 impl GroupEntry {
     /// Waits until an operator drains `agent`, and another agent can serve `resource`. Without one, the client
@@ -49,6 +80,62 @@ impl GroupEntry {
 }
 
 impl GroupEntryState {
+    /// Selects this gateway's part of each agent's excess, in proportion to the agent's sessions that it carries.
+    fn select_excess_sessions<'a>(&self, open: &'a [SessionRecord], now: Instant) -> Vec<&'a SessionRecord> {
+        let usage = self.total_usage(now);
+        let mut by_agent = BTreeMap::<AgentId, Vec<&SessionRecord>>::new();
+        for session in open {
+            // A forwarded session belongs to the gateway that knows its agent.
+            if let Some(agent) = session.member {
+                by_agent.entry(agent).or_default().push(session);
+            }
+        }
+        let mut selected = Vec::new();
+        for (agent, carried) in by_agent {
+            let mut excess_by_resource = BTreeMap::new();
+            let mut count = 0;
+            for session in &carried {
+                let excess = excess_by_resource
+                    .entry(&session.resource)
+                    .or_insert_with(|| self.excess_fraction(agent, &session.resource, &usage, now));
+                if f64::from(count) < (*excess * carried.len() as f64).round() {
+                    selected.push(*session);
+                    count += 1;
+                }
+            }
+        }
+        selected
+    }
+
+    /// Returns the part of the agent's sessions, from 0 to 1, that the other agents of `resource` should have.
+    fn excess_fraction(
+        &self,
+        agent: AgentId,
+        resource: &Name,
+        usage: &BTreeMap<AgentId, AgentUsage>,
+        now: Instant,
+    ) -> f64 {
+        let Some(known) = self.table.resources.get(resource).filter(|known| can_rebalance(&known.resource))
+        else {
+            return 0.0;
+        };
+        let sessions_of = |agent: AgentId| usage.get(&agent).map_or(0, |usage| usage.sessions);
+        let selected = self.table.selected_agents(resource, &known.resource);
+        let total = selected.into_iter().map(sessions_of).fold(0, u32::saturating_add);
+        let mut eligible = self.eligible_agents(resource, now);
+        for candidate in &mut eligible {
+            candidate.in_flight = sessions_of(candidate.agent);
+        }
+        let sessions = sessions_of(agent);
+        f64::from(count_excess_sessions(agent, sessions, total, &eligible)) / f64::from(sessions.max(1))
+    }
+
+    fn start_rebalancing(&mut self, now: Instant) {
+        for (name, _) in self.table.resources.iter().filter(|(_, known)| can_rebalance(&known.resource)) {
+            self.balancer.start_rebalancing(name.clone(), now);
+        }
+    }
+
     /// Returns the healthy agents, at any gateway, among which new sessions to `resource` are distributed.
     fn eligible_agents(&self, resource: &Name, now: Instant) -> Vec<Candidate> {
         let Some(known) = self.table.resources.get(resource) else { return Vec::new() };
@@ -68,4 +155,10 @@ impl GroupEntryState {
             _ => self.remote_agent(agent, now).map(|_| self.remote_candidate(resource, agent, now)),
         }
     }
+}
+
+/// A sticky caller would return to the same agent.
+fn can_rebalance(resource: &Resource) -> bool {
+    resource.protocol().is_some_and(Protocol::tracks_transactions)
+        && resource.effective_policy() != Policy::Sticky
 }

@@ -31,6 +31,7 @@ pub(in crate::config) fn read_spec(fields: &mut SectionReader<'_>) -> ResourceSp
         policy: fields.parse("policy"),
         resume_timeout: fields.string("resume_timeout"),
         max_sessions: fields.integer("max_sessions", 0..=u32::MAX.into()).and_then(|max| max.try_into().ok()),
+        max_session_age: fields.string("max_session_age"),
         bandwidth: fields.string("bandwidth"),
         health_check: read_block(fields, "health_check", |fields| HealthCheckSpec {
             disabled: fields.boolean("disabled").unwrap_or_default(),

@@ -149,6 +149,8 @@ impl SpecValidator {
         let bandwidth =
             spec.bandwidth.and_then(|text| self.check("bandwidth", text.parse::<BandwidthLimit>()));
         let kind = kind?;
+        let max_session_age =
+            spec.max_session_age.and_then(|text| self.validate_max_session_age(kind.resource_type(), &text));
         Some(Resource {
             policy: spec.policy.unwrap_or_else(|| kind.resource_type().default_policy()),
             kind,
@@ -162,6 +164,7 @@ impl SpecValidator {
             fallback_targets,
             resume_timeout,
             max_sessions: spec.max_sessions.and_then(NonZeroU32::new),
+            max_session_age,
             bandwidth: bandwidth.unwrap_or_default(),
         })
     }
@@ -225,6 +228,23 @@ impl SpecValidator {
         let timeout =
             parse_duration(text).filter(|time| *time <= MAX_RESUME_TIMEOUT && time.subsec_nanos() == 0);
         self.check("resume_timeout", timeout.ok_or("must be `default`, or whole seconds from 0s to 1h"))
+    }
+
+    fn validate_max_session_age(&mut self, kind: ResourceType, text: &str) -> Option<Duration> {
+        const KEY: &str = "max_session_age";
+        if text == "none" {
+            return None;
+        }
+        self.reject_if(
+            !kind.protocol().is_some_and(Protocol::tracks_transactions),
+            KEY,
+            format_args!(
+                "not supported for type {kind}, whose sessions cannot be closed between transactions"
+            ),
+        );
+        let range = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
+        let age = parse_duration(text).filter(|age| range.contains(age) && age.subsec_nanos() == 0);
+        self.check(KEY, age.ok_or("must be `none`, or whole seconds from 1s to 30d"))
     }
 
     fn validate_kind(&mut self, spec: &mut ResourceSpec) -> Option<ResourceKind> {

@@ -1,0 +1,23 @@
+//! Rebalances a group's database sessions, on all gateways.
+
+use warren_api::v1::{RebalanceGroupRequest, RebalanceGroupResponse};
+use warren_proxy::sessions::SessionFilter;
+
+use crate::{api::ScopedApi, error::Problem, peers::fanout::unreachable_gateways};
+
+pub(super) async fn rebalance_group(
+    api: &ScopedApi,
+    request: &RebalanceGroupRequest,
+) -> Result<RebalanceGroupResponse, Problem> {
+    let group = api.find_group(&request.group).await?.id;
+    let filter = SessionFilter { group: Some(group), limit: usize::MAX, ..Default::default() };
+    let (open, _) = api.store.sessions(filter).await?;
+    let count = api.context.registry.rebalance(group, &open, request.dry_run);
+    let mut response = RebalanceGroupResponse { count, unreachable: Vec::new() };
+    if let Some(fanout) = &api.fanout {
+        let add = |_, peer: RebalanceGroupResponse| response.count += peer.count;
+        let failures = api.query_all_peers(fanout, request, add).await?;
+        response.unreachable = unreachable_gateways(failures);
+    }
+    Ok(response)
+}
