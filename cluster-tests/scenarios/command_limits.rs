@@ -6,7 +6,10 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::{Value, json};
 use warren_testkit::{CliOutput, eventually, http, warren};
 
-use super::commands::{CommandFixture, is_alive};
+use super::{
+    commands::{CommandFixture, is_alive},
+    hot_restart::upgrade,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -155,6 +158,29 @@ fn calls_over_the_limit_wait_in_order_until_they_time_out_or_leave() {
     assert_eq!(log(), "queued\nbrief\nfirst\nsecond\nthird\n");
     let results = ["started", "full", "timeout", "canceled"].map(|result| sample("calls_total", result));
     assert_eq!(results, [3.0, 1.0, 1.0, 1.0]);
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn call_in_an_old_process_counts_toward_the_limit_after_a_hot_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = CommandFixture::new(&[&format!(
+        "commands: {{tools: {{once: {{run: [/bin/sh, -c, 'mkdir started || exit 0; until [ -e gate ]; do sleep 0.05; done'], \
+         working_dir: '{}', timeout: 60s, max_concurrency: 1, queue_timeout: 100ms}}}}}}",
+        dir.path().display()
+    )]);
+    let mut first = fixture.curl("once").arg("--fail").stdout(Stdio::null()).spawn().unwrap();
+    eventually("the first call runs", TIMEOUT, || dir.path().join("started").exists().then_some(()));
+    upgrade(&fixture.site.agents[0].process);
+    let wait_for_status = |status| {
+        eventually("the limit is up to date", TIMEOUT, || {
+            (fixture.post("once", &Value::Null).0 == status).then_some(())
+        });
+    };
+    wait_for_status(429);
+    fs::write(dir.path().join("gate"), "").unwrap();
+    assert!(first.wait().unwrap().success());
+    wait_for_status(200);
 }
 
 #[test]

@@ -50,7 +50,7 @@ enable) touch "$root/enabled" ;;
 disable) rm -f "$root/enabled"; stop ;;
 stop) stop ;;
 start) start ;;
-restart) stop; start ;;
+restart | reload) stop; start ;;
 esac
 "#;
 
@@ -161,18 +161,18 @@ fn install_joins_group_and_uninstall_leaves_it() {
     assert_eq!(again.try_json().unwrap()["changes"], Value::Array(Vec::new()), "{again:?}");
     assert!(machine.take_system_commands().is_empty());
 
-    // A config file that is newer than the process, as after a manual edit, causes a restart.
+    // A config file that is newer than the process, as after a manual edit, causes a reload.
     let file = fs::File::options().append(true).open(machine.resolve("etc/warren/agent.yaml")).unwrap();
     file.set_modified(SystemTime::now()).unwrap();
     machine.run_agent_command("install", &[]).assert_success();
-    assert_eq!(machine.take_system_commands(), ["systemctl restart warren-agent.service"]);
+    assert_eq!(machine.take_system_commands(), ["systemctl reload warren-agent.service"]);
 
     let refused = machine.run_agent_command("install", &["--name", "other"]);
     assert_eq!(refused.code, 3, "{refused:?}");
     assert!(refused.stderr.contains("name: installed -> other"), "{refused:?}");
     let forced = machine.run_agent_command("install", &["--name", "other", "--force"]).assert_success();
     assert_eq!(forced.try_json().unwrap()["agent"], id, "the identity stays");
-    assert_eq!(machine.take_system_commands(), ["systemctl restart warren-agent.service"]);
+    assert_eq!(machine.take_system_commands(), ["systemctl reload warren-agent.service"]);
 
     // A reinstalled agent keeps its identity.
     let uninstalled = machine.run_agent_command("uninstall", &[]).assert_success();

@@ -52,6 +52,7 @@ mod health_checks;
 mod hostile_customer;
 mod hostile_gateway;
 mod hostname_routing;
+mod hot_restart;
 mod http_pooling;
 mod http_resources;
 mod http_resources_tls;
@@ -133,5 +134,6 @@ mod webhooks;
 
 /// These tests need an earlier build, so `.ci/run` skips them by the module's name. `just release-check` runs them.
 mod manual {
+    mod hot_restart;
     mod mixed_versions;
 }

@@ -14,6 +14,7 @@ use warren_testkit::{
 
 use super::{
     callers::{listen_address, start_connect},
+    hot_restart::upgrade,
     logins_mysql::MysqlFixture,
     logins_postgres::{PASSWORD, PostgresFixture},
     multi_gateway::address_at_gateway,
@@ -219,4 +220,37 @@ fn rebalance_and_maximum_age_close_sessions_at_all_gateways() {
         (count_retired(&mut fixture.site.gateway) + count_retired(&mut second.process) == 10).then_some(())
     });
     assert_contains(&pool.pop().unwrap().finish(), "maximum age");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn idle_sessions_survive_hot_restarts_until_an_operator_moves_them() {
+    let database = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
+    let mut fixture =
+        PostgresFixture::with_gateway_args(&[], "127.0.0.1", database, &[PASSWORD; 2], &LaunchEnv::default());
+    fixture.site.run_json(&["resources", "update", "shop", "--policy", "round_robin"]);
+    let mut shells = [(); 4].map(|()| SqlShell::psql(&fixture, fixture.address));
+    let site = &mut fixture.site;
+    upgrade(&site.agents[0].process);
+    upgrade(&site.gateway);
+    eventually("the old gateway only finishes sessions", TIMEOUT, || {
+        site.gateway.log().contains("ports closed").then_some(())
+    });
+    for shell in &mut shells {
+        assert_eq!(shell.run("SELECT 2"), "2");
+    }
+    let open_count = || site.run_json(&["sessions", "list"]).as_array().unwrap().len();
+    assert_eq!(open_count(), 4);
+    let rebalance =
+        |flags: &[&str]| site.run_json(&[&["groups", "rebalance", GROUP], flags].concat())["count"].clone();
+    assert_eq!(rebalance(&[]), 0);
+    site.run_json(&["agents", "drain", "agent-1"]);
+    eventually("the drained agent's sessions are closed", TIMEOUT, || (open_count() == 2).then_some(()));
+    site.run_json(&["agents", "enable", "agent-1"]);
+    eventually("the group is uneven", TIMEOUT, || (rebalance(&["--dry-run"]) == 2).then_some(()));
+    assert_eq!(rebalance(&[]), 2);
+    eventually("the other sessions are closed", TIMEOUT, || (open_count() == 0).then_some(()));
+    for shell in shells {
+        assert_contains(&shell.finish(), "57P01");
+    }
 }

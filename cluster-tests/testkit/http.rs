@@ -14,7 +14,7 @@ use crate::caller;
 /// Fails on an I/O error or a malformed response.
 pub fn get(address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
     let mut socket = caller::connect(address)?;
-    write!(socket, "GET {path} HTTP/1.1\r\nhost: probe\r\nconnection: close\r\n\r\n")?;
+    write!(socket, "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")?;
     let mut response = String::new();
     socket.read_to_string(&mut response)?;
     let malformed = || io::Error::other(format!("malformed HTTP response: {response}"));

@@ -6,13 +6,20 @@ use std::{
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     process::{Child, ExitStatus, Stdio},
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
     time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::{LaunchEnv, binary::warren_in, eventually, launch_env::PIN_GATEWAYS_VARIABLE};
+use crate::{
+    LaunchEnv,
+    binary::{warren, warren_in},
+    eventually,
+    launch_env::PIN_GATEWAYS_VARIABLE,
+    poll_until,
+};
 
 /// Debug binaries start slowly on a busy machine. Usually a process is ready in well under a second.
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
@@ -24,6 +31,10 @@ pub struct Process {
     child: Child,
     log: PathBuf,
     ready_file: PathBuf,
+    /// The arguments of `upgrade` for this process.
+    upgrade_args: Vec<String>,
+    /// Whether there may be other generations, which are not children of the test.
+    has_successors: AtomicBool,
 }
 
 impl Process {
@@ -43,7 +54,16 @@ impl Process {
         command.args(args).arg("--ready-file").arg(&ready_file);
         command.stdin(Stdio::null()).stdout(output.try_clone().expect("a file handle")).stderr(output);
         let child = command.spawn().expect("the binary starts");
-        Self { name: name.to_owned(), child, log, ready_file }
+        let data_dir = args.iter().skip_while(|arg| *arg != "--data-dir").take(2).cloned();
+        let upgrade_args = [args[0].clone(), "upgrade".to_owned()].into_iter().chain(data_dir).collect();
+        Self {
+            name: name.to_owned(),
+            child,
+            log,
+            ready_file,
+            upgrade_args,
+            has_successors: AtomicBool::new(false),
+        }
     }
 
     /// Waits for the ready file and returns its contents. Panics if the process exits first or times out.
@@ -70,7 +90,13 @@ impl Process {
     }
 
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("a child can be waited for")
+        let status = self.child.try_wait().expect("a child can be waited for")?;
+        if self.has_successors.load(SeqCst) && !self.generations().is_empty() {
+            return None;
+        }
+        // A restarted process has the same arguments, and must not be taken for a successor.
+        self.has_successors.store(false, SeqCst);
+        Some(status)
     }
 
     /// Waits for the process to exit. Panics after `timeout`.
@@ -78,8 +104,58 @@ impl Process {
         eventually(&format!("{} ends", self.name), timeout, || self.exit_status()).0
     }
 
-    /// Sends SIGKILL and waits for the process to exit.
+    /// Runs `warren agent upgrade` or `warren gateway upgrade`. From then on, signals go to all
+    /// [`Self::generations`], as they do in a systemd unit, and the process counts as running while any of them is.
+    ///
+    /// # Errors
+    ///
+    /// Returns the command's error message, instead of the new process's ID.
+    pub fn upgrade(&self) -> Result<u32, String> {
+        self.has_successors.store(true, SeqCst);
+        let output = warren()
+            .args(&self.upgrade_args)
+            .args(["--output", "json"])
+            .output()
+            .map_err(|error| error.to_string())?;
+        let result: Option<Value> = serde_json::from_slice(&output.stdout).ok();
+        let pid = result.and_then(|result| result["pid"].as_u64()?.try_into().ok());
+        pid.filter(|_| output.status.success())
+            .ok_or_else(|| String::from_utf8_lossy(&output.stderr).into_owned())
+    }
+
+    /// Like [`Self::upgrade`], but sends SIGUSR2 and does not wait.
+    pub fn request_upgrade(&self) {
+        self.has_successors.store(true, SeqCst);
+        self.signal(Signal::USR2);
+    }
+
+    /// Returns the IDs of the running processes that hot restarts have left or started, including the first.
+    pub fn generations(&self) -> Vec<u32> {
+        let own_argument = self.ready_file.as_os_str().as_encoded_bytes();
+        let has_argument = |pid: &u32| {
+            let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            arguments.split(|byte| *byte == 0).any(|argument| argument == own_argument)
+        };
+        let entries = fs::read_dir("/proc").expect("procfs is mounted").flatten();
+        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(has_argument).collect()
+    }
+
+    /// Sends a signal to one of the [`Self::generations`], unless it has exited.
+    pub fn signal_generation(&self, pid: u32, signal: Signal) {
+        if let Some(pid) = Pid::from_raw(pid.cast_signed()).filter(|_| self.generations().contains(&pid)) {
+            let _ = kill_process(pid, signal);
+        }
+    }
+
+    /// Sends SIGKILL to every generation, and waits for them to exit.
     pub fn kill(&mut self) {
+        if self.has_successors.load(SeqCst) {
+            poll_until(READY_TIMEOUT, || {
+                self.signal(Signal::KILL);
+                self.generations().is_empty().then_some(())
+            });
+            self.has_successors.store(false, SeqCst);
+        }
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -126,8 +202,10 @@ impl Process {
         all
     }
 
+    /// Returns the process ID, which is that of one of the generations after an upgrade.
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        let successor = self.has_successors.load(SeqCst).then(|| self.generations().pop()).flatten();
+        successor.unwrap_or_else(|| self.child.id())
     }
 
     /// The whole log, also from before restarts.
@@ -154,6 +232,11 @@ impl Process {
     }
 
     pub fn signal(&self, signal: Signal) {
+        if self.has_successors.load(SeqCst) {
+            let pids = self.generations().into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed()));
+            // A generation may just have exited.
+            return pids.for_each(|pid| kill_process(pid, signal).unwrap_or_default());
+        }
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         kill_process(pid.expect("a child has a pid"), signal).expect("a child can be signalled");
     }

@@ -121,7 +121,7 @@ mod tests {
 
         config.listen = "127.0.0.1:0".parse().unwrap();
         config.access_log = AccessLogTarget::File("/nowhere/sessions.jsonl".into());
-        let error = Gateway::build(config, Tracer::default()).await.unwrap_err();
+        let error = Gateway::build(config, Tracer::default(), None).await.unwrap_err();
         assert!(error.to_string().contains("`/nowhere/sessions.jsonl`"), "{error}");
         assert_eq!(exit_code_of(&error.into()), Exit::Usage);
     }

@@ -19,6 +19,8 @@ pub(crate) const CONDITION: &str = "warren_condition";
 pub(crate) const DATA_AVAILABLE_BYTES: &str = "warren_data_dir_available_bytes";
 pub(crate) const OTLP_SPANS_TOTAL: &str = "warren_otlp_spans_total";
 pub(crate) const DATA_SIZE_BYTES: &str = "warren_data_dir_size_bytes";
+pub(crate) const HOT_RESTARTS_TOTAL: &str = "warren_hot_restarts_total";
+pub(crate) const LINGERING_PROCESSES: &str = "warren_lingering_processes";
 pub(crate) const LOG_LINES_DROPPED_TOTAL: &str = "warren_log_lines_dropped_total";
 
 pub(crate) const CATALOG: &[MetricInfo] = &[
@@ -51,6 +53,18 @@ pub(crate) const CATALOG: &[MetricInfo] = &[
         kind: MetricKind::Gauge,
         labels: &["version"],
         help: "Build information. The value is always 1.",
+    },
+    MetricInfo {
+        name: HOT_RESTARTS_TOTAL,
+        kind: MetricKind::Counter,
+        labels: &["result"],
+        help: "Hot restarts by result: `ok` for the one that started this process, and `failed` for each attempt to replace it that failed.",
+    },
+    MetricInfo {
+        name: LINGERING_PROCESSES,
+        kind: MetricKind::Gauge,
+        labels: &[],
+        help: "Number of old processes that are finishing their sessions after hot restarts. Their session metrics have the additional label `generation`.",
     },
     MetricInfo {
         name: CONDITION,
@@ -152,6 +166,17 @@ fn render_cpu_metric(seconds: f64) -> String {
     format!(
         "# HELP {CPU_SECONDS_TOTAL} {help}\n# TYPE {CPU_SECONDS_TOTAL} counter\n{CPU_SECONDS_TOTAL} {seconds:.2}\n\n"
     )
+}
+
+#[cfg(unix)]
+pub(crate) fn count_hot_restart(result: &'static str) {
+    counter!(HOT_RESTARTS_TOTAL, "result" => result).increment(1);
+}
+
+pub(crate) fn record_lingering_processes(count: usize) {
+    gauge!(LINGERING_PROCESSES).set(count as f64);
+    // Otherwise, `increase` would miss the first failure.
+    counter!(HOT_RESTARTS_TOTAL, "result" => "failed").increment(0);
 }
 
 #[cfg(test)]

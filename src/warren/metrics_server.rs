@@ -15,21 +15,24 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use tokio::{
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     sync::watch,
     task::JoinHandle,
     time::{sleep, timeout},
 };
 use warren_core::{status::ConditionSet, trusted_proxies::TrustedProxies};
 use warren_gateway::skip_proxy_header;
-use warren_net::{drain::ReadinessProbes, preauth_pool::Pool, sampled};
+use warren_net::{drain::ReadinessProbes, listener::Listener, preauth_pool::Pool, sampled};
 
 use crate::{
     exit::{CliError, Exit},
     metrics_catalog,
+    serve::hot_restart::RestartStatus,
     status_page::{self, ClientAddr, StatusSource},
     telemetry::Telemetry,
 };
+
+mod lingering;
 
 /// Maximum number of connections. At the limit, the source with the most connections loses its oldest one.
 const MAX_CONNECTIONS: usize = 128;
@@ -44,19 +47,21 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The metrics server, bound but not yet serving.
 #[derive(Debug)]
 pub(crate) struct MetricsServer {
-    listener: TcpListener,
+    listener: Listener,
     pub(crate) address: SocketAddr,
     /// The load balancers whose health checks may start with a PROXY header. `None` on an agent.
     pub(crate) trusted_proxies: Option<TrustedProxies>,
+    pub(crate) restart: RestartStatus,
 }
 
 impl MetricsServer {
     pub(crate) fn bind(address: SocketAddr) -> Result<Self, CliError> {
         let bind_error =
             || CliError::new(Exit::Failed, format!("failed to listen on metrics address {address}"));
-        let listener = warren_net::listen::bind(address).map_err(|error| bind_error().with_source(error))?;
+        let listener = Listener::bind("metrics", address, |_| Ok(()))
+            .map_err(|error| bind_error().with_source(error))?;
         let address = listener.local_addr().map_err(|error| bind_error().with_source(error))?;
-        Ok(Self { listener, address, trusted_proxies: None })
+        Ok(Self { listener, address, trusted_proxies: None, restart: RestartStatus::default() })
     }
 
     /// Serves requests until the returned guard is dropped. With `site`, also serves the agent's status page.
@@ -68,9 +73,16 @@ impl MetricsServer {
     ) -> MetricsServerGuard {
         let pages = site.map(status_page::router).unwrap_or_default();
         let readiness_probes = ReadinessProbes::default();
-        let router = router(telemetry.clone(), conditions, readiness_probes.clone()).merge(pages);
-        let accept_task =
-            tokio::spawn(accept_loop(self.listener, router, self.trusted_proxies.map(Arc::new)));
+        let Self { listener, trusted_proxies, restart, .. } = self;
+        let router =
+            router(telemetry.clone(), conditions, readiness_probes.clone(), restart.clone()).merge(pages);
+        let accept_task = tokio::spawn(async move {
+            restart.wait_until_in_charge().await;
+            tokio::select! {
+                () = accept_loop(listener, router, trusted_proxies.map(Arc::new), &restart) => {}
+                () = restart.wait_until_replaced() => {}
+            }
+        });
         let upkeep_task = tokio::spawn(async move {
             loop {
                 sleep(UPKEEP_INTERVAL).await;
@@ -99,11 +111,12 @@ fn router(
     telemetry: Telemetry,
     conditions: watch::Receiver<ConditionSet>,
     probes: ReadinessProbes,
+    restart: RestartStatus,
 ) -> Router {
     Router::new()
         .route("/livez", get(async || "alive\n"))
         .route("/readyz", get(readyz).with_state((conditions.clone(), probes)))
-        .route("/metrics", get(metrics).with_state((telemetry, conditions)))
+        .route("/metrics", get(metrics).with_state((telemetry, conditions, restart)))
 }
 
 async fn readyz(
@@ -118,16 +131,24 @@ async fn readyz(
 }
 
 async fn metrics(
-    State((telemetry, conditions)): State<(Telemetry, watch::Receiver<ConditionSet>)>,
+    State((telemetry, conditions, restart)): State<(Telemetry, watch::Receiver<ConditionSet>, RestartStatus)>,
 ) -> impl IntoResponse {
     metrics_catalog::record_conditions(&conditions.borrow().without_symptoms());
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], telemetry.render_metrics())
+    let predecessors = restart.fetch_predecessor_metrics().await;
+    metrics_catalog::record_lingering_processes(predecessors.len());
+    let text = lingering::add_session_metrics(telemetry.render_metrics(), &predecessors);
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text)
 }
 
-async fn accept_loop(listener: TcpListener, router: Router, trusted_proxies: Option<Arc<TrustedProxies>>) {
+async fn accept_loop(
+    listener: Listener,
+    router: Router,
+    trusted_proxies: Option<Arc<TrustedProxies>>,
+    restart: &RestartStatus,
+) {
     let connections = Pool::for_sockets(MAX_CONNECTIONS);
     loop {
-        let (mut stream, peer) = match warren_net::listen::accept(&listener).await {
+        let (mut stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 sampled!(warn, %error, "failed to accept metrics connection");
@@ -139,13 +160,14 @@ async fn accept_loop(listener: TcpListener, router: Router, trusted_proxies: Opt
         connections.wait_for_evicted_to_close().await;
         let mut ticket = connections.admit(peer.ip());
         let trusted_proxies = trusted_proxies.clone();
+        let restart = restart.clone();
         let serving = async move {
             if let Some(trusted) = trusted_proxies
                 && !skip_proxy_header(&mut stream, peer, &trusted).await
             {
                 return;
             }
-            serve_connection(stream, router).await;
+            serve_connection(stream, router, &restart).await;
         };
         tokio::spawn(async move {
             tokio::select! {
@@ -156,11 +178,20 @@ async fn accept_loop(listener: TcpListener, router: Router, trusted_proxies: Opt
     }
 }
 
-async fn serve_connection(stream: TcpStream, router: Router) {
+async fn serve_connection(stream: TcpStream, router: Router, restart: &RestartStatus) {
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
     let connection = server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    if let Ok(Err(error)) = timeout(MAX_CONNECTION_AGE, connection).await {
+    let serving = async {
+        let mut connection = std::pin::pin!(connection);
+        tokio::select! {
+            ended = connection.as_mut() => return ended,
+            // A scraper keeps its connection, and must reach the new process next time.
+            () = restart.wait_until_replaced() => connection.as_mut().graceful_shutdown(),
+        }
+        connection.await
+    };
+    if let Ok(Err(error)) = timeout(MAX_CONNECTION_AGE, serving).await {
         tracing::debug!(%error, "metrics connection closed with an error");
     }
 }

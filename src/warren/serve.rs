@@ -21,12 +21,15 @@ mod agent;
 mod data_dir_lock;
 mod flags;
 mod gateway;
+#[cfg_attr(not(unix), path = "serve/no_hot_restart.rs")]
+pub(crate) mod hot_restart;
 
 pub(crate) use agent::{overrides_from_site_and_env, run as agent};
 pub(crate) use flags::{AgentArgs, GatewayArgs, GatewaySettings, SiteArgs};
 #[cfg(unix)]
 pub(crate) use gateway::overrides as gateway_overrides;
 pub(crate) use gateway::run as gateway;
+use hot_restart::RestartStatus;
 
 fn remove_ready_file(path: Option<&Path>) -> anyhow::Result<()> {
     match path.map_or(Ok(()), ready_file::remove) {
@@ -51,10 +54,12 @@ fn start_metrics_server(
     conditions: watch::Receiver<ConditionSet>,
     site: Option<StatusSource>,
     trusted_proxies: Option<TrustedProxies>,
+    restart: RestartStatus,
 ) -> Result<(Option<SocketAddr>, Option<MetricsServerGuard>), CliError> {
     let Some(address) = address else { return Ok((None, None)) };
     let mut server = MetricsServer::bind(address)?;
     server.trusted_proxies = trusted_proxies;
+    server.restart = restart;
     Ok((Some(server.address), Some(server.serve(telemetry.clone(), conditions, site))))
 }
 

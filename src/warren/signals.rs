@@ -61,12 +61,12 @@ impl ShutdownSignals {
         Ok(Self { drain, stop, reload })
     }
 
-    /// Stops the process immediately when stdin closes, which happens when the parent process exits.
-    pub(crate) fn stop_with_stdin(&self) {
+    /// Stops the process immediately when `stdin` closes, which happens when the parent process exits.
+    pub(crate) fn stop_with(&self, mut stdin: impl io::Read + Send + 'static) {
         let (drain, stop) = (self.drain.clone(), self.stop.clone());
         // Use a plain thread, because a blocking read on the runtime would delay its shutdown.
         std::thread::spawn(move || {
-            let _ = io::copy(&mut io::stdin(), &mut io::sink());
+            let _ = io::copy(&mut stdin, &mut io::sink());
             drain.cancel();
             stop.cancel();
         });

@@ -51,7 +51,40 @@ struct WaitReport<'a> {
     result: &'static str,
 }
 
+/// The places that the calls of another process take up in the queues, until this is dropped.
+#[derive(Debug)]
+pub struct ExternalCalls {
+    queues: CallQueues,
+    permits: BTreeMap<String, Vec<CallPermit>>,
+}
+
+impl ExternalCalls {
+    pub(crate) const fn new(queues: CallQueues) -> Self {
+        Self { queues, permits: BTreeMap::new() }
+    }
+
+    /// Takes the other process's [`Executor::count_calls`](crate::Executor::count_calls).
+    pub fn update(&mut self, counts: BTreeMap<String, usize>) {
+        self.permits.retain(|command, _| counts.contains_key(command));
+        for (command, count) in counts {
+            let queue = self.queues.0.lock().entry(command.clone()).or_default().clone();
+            self.permits.entry(command).or_default().resize_with(count, || {
+                let mut ticket = 0;
+                queue.send_modify(|queue| ticket = queue.append());
+                CallPermit { queue: queue.clone(), ticket }
+            });
+        }
+    }
+}
+
 impl CallQueues {
+    /// Returns the number of running and waiting calls of each command that has any.
+    pub(crate) fn count_calls(&self) -> BTreeMap<String, usize> {
+        let queues = self.0.lock();
+        let counts = queues.iter().map(|(command, queue)| (command.clone(), queue.borrow().tickets.len()));
+        counts.filter(|(_, count)| *count > 0).collect()
+    }
+
     /// Waits until a call of `command` may run. Dropping the future leaves the queue.
     pub(crate) async fn acquire(
         &self,
@@ -86,11 +119,13 @@ impl CallQueues {
 impl CallQueue {
     /// Adds a call and returns its ticket, unless there are already `capacity` calls.
     fn join(&mut self, capacity: usize) -> Option<u64> {
-        (self.tickets.len() < capacity).then(|| {
-            self.last_ticket += 1;
-            self.tickets.push(self.last_ticket);
-            self.last_ticket
-        })
+        (self.tickets.len() < capacity).then(|| self.append())
+    }
+
+    fn append(&mut self) -> u64 {
+        self.last_ticket += 1;
+        self.tickets.push(self.last_ticket);
+        self.last_ticket
     }
 
     fn count_ahead(&self, ticket: u64) -> usize {

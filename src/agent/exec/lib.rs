@@ -27,7 +27,7 @@ mod unix_user;
 mod worker_pool;
 
 use call_queue::CallQueues;
-pub use call_queue::{COMMAND_QUEUE_CALLS_TOTAL, COMMAND_QUEUE_LENGTH};
+pub use call_queue::{COMMAND_QUEUE_CALLS_TOTAL, COMMAND_QUEUE_LENGTH, ExternalCalls};
 pub use command_spec::{CommandArgument, CommandLimits, CommandSpec, CommandSpecError, MCP_PATH, UnixUser};
 pub use unix_user::{UserError, find_user};
 use worker_pool::WorkerPool;
@@ -52,6 +52,16 @@ pub enum NotRunnableError {
 }
 
 impl Executor {
+    /// Returns the number of running and waiting calls of each command that has any, by `SET/COMMAND`.
+    pub fn count_calls(&self) -> BTreeMap<String, usize> {
+        self.queues.count_calls()
+    }
+
+    /// Returns a handle that counts the calls of another process toward the concurrency limits.
+    pub fn track_external_calls(&self) -> ExternalCalls {
+        ExternalCalls::new(self.queues.clone())
+    }
+
     /// Serves one request to the command set named `set`. Failures are reported in the response.
     pub async fn handle(
         &self,

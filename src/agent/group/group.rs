@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tokio::{
-    sync::watch,
+    sync::{OwnedMutexGuard, watch},
     task::spawn_blocking,
     time::{Instant, timeout},
 };
@@ -67,6 +67,21 @@ pub struct Group {
     view: watch::Receiver<Arc<GroupView>>,
     shutdown: CancellationToken,
     tasks: TaskTracker,
+}
+
+/// Keeps the Raft log closed until it is dropped. See [`Group::release_log`].
+#[derive(Debug)]
+pub struct ReleasedLog {
+    context: Arc<MemberContext>,
+    guard: Option<OwnedMutexGuard<()>>,
+}
+
+impl Drop for ReleasedLog {
+    fn drop(&mut self) {
+        self.context.is_log_wanted.store(false, Ordering::SeqCst);
+        // Transferring leadership has set this.
+        self.context.shutting_down.store(false, Ordering::SeqCst);
+    }
 }
 
 impl Group {
@@ -356,6 +371,18 @@ impl Group {
             if let Ok(member) = self.member() {
                 leader_transfer::prepare_for_shutdown(&member).await;
             }
+        })
+    }
+
+    /// Transfers leadership, stops Raft and closes the log, so that another process can open it. The view stays as
+    /// it was. Raft starts again when the result is dropped, or if this future is.
+    pub fn release_log(&self) -> BoxFuture<'_, ReleasedLog> {
+        Box::pin(async {
+            let mut released = ReleasedLog { context: self.context.clone(), guard: None };
+            self.transfer_leadership().await;
+            self.context.is_log_wanted.store(true, Ordering::SeqCst);
+            released.guard = Some(self.context.log_lock.clone().lock_owned().await);
+            released
         })
     }
 

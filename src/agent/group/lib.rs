@@ -60,7 +60,7 @@ mod tests;
 
 pub use bandwidth_exchange::PeerDemands;
 pub use error::{JoinError, OpenLogError, ProposeError};
-pub use group::Group;
+pub use group::{Group, ReleasedLog};
 pub use message_limits::SizeLimitedPeerService;
 pub use options::{Options, PeerCaller, PeerDialer, ProfileError, RaftProfile};
 pub use peer_channel::{PeerChannel, PeerResponseFuture};

@@ -59,6 +59,10 @@ pub(crate) struct MemberContext {
     pub(crate) has_tunnel: AtomicBool,
     /// Set while another process holds this member's identity. Raft does not run meanwhile.
     pub(crate) suspended: watch::Sender<bool>,
+    /// Held by the supervisor while it may have the log open, and by a [`ReleasedLog`](crate::ReleasedLog).
+    pub(crate) log_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Asks the supervisor to close the log and give up `log_lock`.
+    pub(crate) is_log_wanted: AtomicBool,
 }
 
 impl MemberContext {
@@ -74,6 +78,8 @@ impl MemberContext {
             shutting_down: AtomicBool::new(false),
             has_tunnel: AtomicBool::new(false),
             suspended: watch::Sender::new(false),
+            log_lock: Arc::default(),
+            is_log_wanted: AtomicBool::new(false),
         }
     }
 

@@ -13,7 +13,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64},
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -100,6 +100,8 @@ enum StopReason {
     NeedsUpgrade(String),
     /// Another process holds this member's identity.
     Suspended,
+    /// The log is wanted for this process's successor.
+    Released,
     Rewrite(LogRewrite),
 }
 
@@ -145,6 +147,8 @@ impl Supervisor {
     pub(crate) async fn run(mut self, mut started: Result<RunningMember, String>) {
         let mut backoff = Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_BACKOFF, STABLE_UPTIME);
         let (mut logged_failure, mut crashes) = (None, 0_u32);
+        let log_lock = self.context.log_lock.clone();
+        let mut log_guard = log_lock.lock().await;
         loop {
             let mut min_delay = MIN_RESTART_DELAY;
             let reason = match started {
@@ -172,12 +176,10 @@ impl Supervisor {
                 StopReason::Shutdown => return,
                 StopReason::NeedsUpgrade(cause) => {
                     tracing::error!(error = cause, "Raft stopped, serving the last known config");
+                    drop(log_guard);
                     return self.shutdown.cancelled().await;
                 }
-                StopReason::Suspended => {
-                    self.wait_until_resumed().await;
-                    None
-                }
+                StopReason::Suspended | StopReason::Released => None,
                 StopReason::Failed(cause) => Some(cause),
                 StopReason::Rewrite(rewrite) => {
                     let mut rewriting = Box::pin(self.rewrite_log(rewrite));
@@ -191,6 +193,10 @@ impl Supervisor {
                     result.err().map(|error| format_error_chain(&error))
                 }
             };
+            drop(log_guard);
+            if *self.context.suspended.borrow() {
+                self.wait_until_resumed().await;
+            }
             if let Some(cause) = failure {
                 self.publish_stopped(Some(&cause));
                 if logged_failure.as_ref() != Some(&cause) {
@@ -203,9 +209,8 @@ impl Supervisor {
                 let delay = min_delay + backoff.next_delay(rand::random());
                 self.shutdown.run_until_cancelled(sleep(delay)).await;
             }
-            if self.shutdown.is_cancelled() {
-                return;
-            }
+            let Some(guard) = self.shutdown.run_until_cancelled(log_lock.lock()).await else { return };
+            log_guard = guard;
             started = self.start_member().await.map_err(|error| format_error_chain(&error));
         }
     }
@@ -229,6 +234,9 @@ impl Supervisor {
             applied.mark_unchanged();
             if *self.context.suspended.borrow() {
                 break StopReason::Suspended;
+            }
+            if self.context.is_log_wanted.load(SeqCst) {
+                break StopReason::Released;
             }
             if let Some(reason) = running.failure().or_else(|| self.needed_rewrite(&member)) {
                 break reason;
@@ -259,6 +267,8 @@ impl Supervisor {
             StopReason::Suspended => self.publish_stopped(Some(SUSPENDED_MESSAGE)),
             // A rewrite is no failure, but it does not repair a disk that has failed.
             StopReason::Rewrite(_) => self.publish_stopped(member.log.write_failure().as_deref()),
+            // The view stays as it is. A gateway would take the pause for a lost quorum, and start a recovery.
+            StopReason::Released => drop(self.current.send_replace(Err("restarting".into()))),
         }
         running.stop().await;
         reason

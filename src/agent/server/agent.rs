@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
     sync::{mpsc, watch},
-    time::sleep,
+    time::{sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use warren_core::{
@@ -15,7 +15,11 @@ use warren_core::{
     trace::Tracer,
 };
 use warren_group::Group;
-use warren_net::{conditions::ProcessConditions, drain::serve_until_replaceable};
+use warren_net::{
+    conditions::ProcessConditions,
+    drain::serve_until_replaceable,
+    handover::{Generation, MAX_LINGER_TIME, MIN_LINGER_TIME, ReleasedState},
+};
 use warren_secrets::VaultClient;
 
 use crate::{
@@ -40,9 +44,12 @@ use crate::{
 
 mod build;
 mod conditions;
+mod handover;
 
 pub use build::StartError;
 pub(crate) use build::{load_extra_ca, read_ca_file};
+pub use handover::AgentHandover;
+use handover::Phase;
 
 /// Time allowed for telling the gateways that the tunnels are closing.
 const TUNNEL_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,6 +77,7 @@ pub struct Agent {
     conditions: ProcessConditions,
     status_reader: StatusReader,
     audit_log: AuditLog,
+    handover: AgentHandover,
     background: BackgroundTasks,
 }
 
@@ -105,11 +113,12 @@ impl Agent {
     /// Fails if the data directory, a CA file, the peer port or the Raft log cannot be used, or if a gateway
     /// rejects the registration token.
     pub fn build(config: AgentConfig, tracer: Tracer) -> BoxFuture<'static, Result<Self, StartError>> {
-        Self::build_with_hooks(config, tracer, LogBuffer::default(), ProcessConditions::default())
+        Self::build_with_hooks(config, tracer, LogBuffer::default(), ProcessConditions::default(), None)
     }
 
     /// Like [`Self::build`], with hooks for the binary. Gateways can read recent log lines from `log_buffer`.
-    /// The agent keeps `conditions` up to date from the start, also while it waits to enroll.
+    /// The agent keeps `conditions` up to date from the start, also while it waits to enroll. In a hot restart,
+    /// `takeover` has this process's generation and what its predecessor has released.
     ///
     /// # Errors
     ///
@@ -119,8 +128,14 @@ impl Agent {
         tracer: Tracer,
         log_buffer: LogBuffer,
         conditions: ProcessConditions,
+        takeover: Option<(Generation, ReleasedState)>,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(build::build(config, tracer, log_buffer, conditions))
+        Box::pin(build::build(config, tracer, log_buffer, conditions, takeover))
+    }
+
+    /// Returns the handle for hot restarts.
+    pub fn handover(&self) -> AgentHandover {
+        self.handover.clone()
     }
 
     /// Returns the agent's identity and peer address.
@@ -170,6 +185,8 @@ impl Agent {
 
     /// Serves until `drain` is canceled, then waits up to the drain timeout for open sessions to finish.
     ///
+    /// After a hot restart, it also returns once its sessions have ended.
+    ///
     /// Canceling `stop` ends the agent immediately. Each message on `reload` reloads the config file. The
     /// agent remains a member of its group, unless its StatefulSet was scaled down to exclude it or its data
     /// directory contains [`LEAVE_REQUEST_FILE`](crate::LEAVE_REQUEST_FILE).
@@ -195,32 +212,41 @@ impl Agent {
             conditions,
             status_reader: _,
             audit_log,
+            handover,
             background,
         } = self;
-        let (serving, dialing, tasks) =
-            (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
+        // Each of these ends earlier than the one before: at the exit, at a handover, and when a drain starts.
+        let serving = CancellationToken::new();
+        let owning = serving.child_token();
+        let dialing = owning.child_token();
+        let tasks = TaskTracker::new();
+        let as_owner =
+            |stop: &CancellationToken, task| handover.clone().after_taking_over(stop.clone(), task).boxed();
         for task in [
             sessions.clone().enforce_rules(serving.clone()).boxed(),
+            background.bandwidth.run(serving.clone()).boxed(),
+            background.vault_client.run(serving.clone()).boxed(),
             record_config_changes(
                 audit_log.clone(),
                 background.initial_config,
                 group.watch_view(),
-                serving.clone(),
+                owning.clone(),
             )
             .boxed(),
-            background.pause.run(serving.clone()).boxed(),
-            background.bandwidth.run(serving.clone()).boxed(),
-            background.listener.run(group.clone(), serving.clone()).boxed(),
-            background.peer_paths.report(group.watch_view(), conditions.clone(), serving.clone()).boxed(),
+            as_owner(&owning, background.pause.run(owning.clone()).boxed()),
+            handover.clone().serve_peers(background.listener, owning.clone()).boxed(),
+            background.peer_paths.report(group.watch_view(), conditions.clone(), owning.clone()).boxed(),
+            background.usage_monitor.run(owning.clone()).boxed(),
+            background.disk_monitor.run(owning.clone()).boxed(),
+            background.condition_task.run(owning.clone()).boxed(),
+            as_owner(&owning, background.renewal.run(owning.clone()).boxed()),
             background.uplink.run(background.renewed, dialing.clone()).boxed(),
-            background.health_checker.run(dialing.clone()).boxed(),
-            background.usage_monitor.run(serving.clone()).boxed(),
-            background.disk_monitor.run(serving.clone()).boxed(),
-            background.membership.run(dialing.clone()).boxed(),
-            background.declaration.run(dialing.clone()).boxed(),
-            background.renewal.run(serving.clone()).boxed(),
-            background.vault_client.run(serving.clone()).boxed(),
-            background.condition_task.run(serving.clone()).boxed(),
+            as_owner(
+                &dialing,
+                handover.clone().run_health_checks(background.health_checker, dialing.clone()).boxed(),
+            ),
+            as_owner(&dialing, background.membership.run(dialing.clone()).boxed()),
+            as_owner(&dialing, background.declaration.run(dialing.clone()).boxed()),
         ] {
             tasks.spawn(task);
         }
@@ -228,6 +254,7 @@ impl Agent {
             tokio::select! {
                 () = drain.cancelled() => break,
                 () = stop.cancelled() => break,
+                () = handover.wait_for_phase(|phase| phase == Phase::Lingering) => break,
                 Some(()) = reload.recv() => {
                     let result = reload_config(&config, &reloadable_config);
                     let is_rejected = matches!(result, AuditEntry::ConfigFileRejected { .. });
@@ -236,13 +263,27 @@ impl Agent {
                 }
             }
         }
-        // A request to leave expires, so it is read before any waiting.
-        let leaving = self_decommission::reason_to_leave(&decommission.data_dir, config.kubernetes.as_ref());
-        let leave_reason = stop.run_until_cancelled(leaving).await.flatten();
+        let has_handed_over = *handover.phase.borrow() == Phase::Lingering;
+        let mut leave_reason = None;
+        if has_handed_over {
+            owning.cancel();
+            tokio::select! {
+                () = linger(&sessions) => {}
+                () = drain.cancelled() => {}
+                () = stop.cancelled() => {}
+            }
+        } else {
+            // A request to leave expires, so it is read before any waiting.
+            let leaving =
+                self_decommission::reason_to_leave(&decommission.data_dir, config.kubernetes.as_ref());
+            leave_reason = stop.run_until_cancelled(leaving).await.flatten();
+        }
         let drain_timeout = reloadable_config.borrow().drain_timeout;
         let has_successor = || async {
-            let peers = group.announce_shutdown().await;
-            current_view(&group).can_hand_over_to(&peers)
+            has_handed_over || {
+                let peers = group.announce_shutdown().await;
+                current_view(&group).can_hand_over_to(&peers)
+            }
         };
         let is_idle = || *sessions.watch_open_count().borrow() == 0;
         let replacement_is_blocked = || async {
@@ -306,10 +347,18 @@ impl Agent {
             audit_log.flush().await;
             group.shutdown().await;
         };
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, stopped).await.is_err() {
+        if timeout(SHUTDOWN_TIMEOUT, stopped).await.is_err() {
             tracing::warn!("timed out waiting for background tasks to stop");
         }
         tracing::info!(agent = %info.id, "agent stopped");
+    }
+}
+
+/// Waits until the sessions of a process that has handed over have ended, or it has lingered for too long.
+async fn linger(sessions: &SessionHandler) {
+    sleep(MIN_LINGER_TIME).await;
+    if timeout(MAX_LINGER_TIME, sessions.wait_until_idle()).await.is_err() {
+        tracing::warn!("sessions have outlasted the time limit after a hot restart");
     }
 }
 

@@ -9,6 +9,8 @@
 //! | `pending-approval` | The gateway's message | While enrollment waits for approval |
 //! | `boot-id` | The IDs of the latest starts | On each start |
 //! | `lock` | Nothing; the running agent locks it | On the first start |
+//! | `agent.process` | Nothing; its lock names the process that `warren agent upgrade` signals | On the first start |
+//! | `upgrade.json` | The result of the latest hot restart | After each attempt |
 //! | `agent.revocations` | Signed proofs of the group's revocations | When a gateway sends new ones |
 //! | `audit.sessions.jsonl`, `audit.secrets.jsonl`, `audit.changes.jsonl` | The site's audit log | Appended to, with mode 0640 |
 //! | `agent.pause` | The pauses that the agent knows | When one begins or ends |
@@ -140,10 +142,7 @@ impl DataDir {
         let Some(ids) = self.load_ids()? else { return Ok(None) };
         let key_path = self.path("agent.key");
         let key = PrivateKey::load(&key_path)?.ok_or(StoredIdentityError::Missing { path: key_path })?;
-        let issued = IssuedCertificate {
-            certificate: self.read_file("agent.crt")?,
-            bundle: self.read_file("ca-bundle.pem")?,
-        };
+        let issued = self.load_certificate()?;
         let identity = AgentIdentity {
             certificate: SwappableKey::new(&issued.certificate, key.to_rustls())?,
             peer_cas: TrustStore::from_pem(&issued.bundle)?,
@@ -192,11 +191,24 @@ impl DataDir {
     /// Returns this process's place in the history of the directory, and stores it. If that fails, the agent
     /// still runs, and gateways report its next start as a restore unless [`Self::save_instance`] succeeds.
     pub(crate) fn next_instance(&self, now: SystemTime, random: u64) -> AgentInstance {
-        let last = fs::read_to_string(self.path("boot-id")).ok().and_then(|text| text.trim().parse().ok());
+        let last = self.last_instance();
         let now_ms = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let instance = AgentInstance::after(last, u64::try_from(now_ms).unwrap_or_default(), random);
         warn_if_not_saved(self.save_instance(&instance));
         instance
+    }
+
+    /// Returns the instance of a process that a hot restart has started, which is that of its predecessor.
+    pub(crate) fn inherited_instance(&self, boot_id: u64) -> AgentInstance {
+        match self.last_instance() {
+            Some(last) if last.boot_id == boot_id => last,
+            // The predecessor could not store it.
+            last => AgentInstance { boot_id, ..AgentInstance::after(last, 0, 0) },
+        }
+    }
+
+    fn last_instance(&self) -> Option<AgentInstance> {
+        fs::read_to_string(self.path("boot-id")).ok()?.trim().parse().ok()
     }
 
     /// Stores this process's place in the history of the directory, unless it is already stored.
@@ -268,6 +280,13 @@ impl DataDir {
             remove_if_present(&self.path(name)).map_err(failed)?;
         }
         Ok(Some(left))
+    }
+
+    fn load_certificate(&self) -> Result<IssuedCertificate, StoredIdentityError> {
+        Ok(IssuedCertificate {
+            certificate: self.read_file("agent.crt")?,
+            bundle: self.read_file("ca-bundle.pem")?,
+        })
     }
 
     fn store_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
@@ -345,12 +364,22 @@ impl AgentIdentity {
     /// rejected, and nothing changes. One that cannot be stored is still used, so that a full disk does not
     /// let the agent expire.
     pub(crate) fn replace_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
+        self.use_certificate(issued)?;
+        *self.unsaved.lock() = Some(issued.clone());
+        warn_if_not_saved(self.save_certificate());
+        Ok(())
+    }
+
+    /// Uses the stored certificate, which this process's successor may have renewed.
+    pub(crate) fn reload_certificate(&self) -> Result<(), StoredIdentityError> {
+        self.use_certificate(&self.data_dir.load_certificate()?)
+    }
+
+    fn use_certificate(&self, issued: &IssuedCertificate) -> Result<(), StoredIdentityError> {
         let peers = tls::roots_from_pem(&issued.bundle)?;
         let gateways = tls::gateway_roots(self.ca.as_deref(), Some(&issued.bundle))?;
         let renewed = SwappableKey::new(&issued.certificate, self.key.to_rustls())?;
         self.check_agent_id(&renewed, SystemTime::now())?;
-        *self.unsaved.lock() = Some(issued.clone());
-        warn_if_not_saved(self.save_certificate());
         self.peer_cas.swap(peers)?;
         self.gateway_cas.swap(gateways)?;
         Ok(self.certificate.swap(&issued.certificate, self.key.to_rustls())?)

@@ -65,7 +65,7 @@ mod uninstall_guard;
 mod uplink;
 mod usage_sampler;
 
-pub use agent::{Agent, StartError};
+pub use agent::{Agent, AgentHandover, StartError};
 pub use audit_log::AuditFile;
 pub use config::{
     AgentConfig, ConfigOverrides, GatewayUrl, ProxySettings, ProxyUrl, QuickStartResource, RegistrationToken,

@@ -29,7 +29,7 @@ const BUFFER_SIZE: usize = 256 << 10;
 #[derive(Debug, Clone)]
 pub(crate) struct LocalServices {
     config: watch::Receiver<Arc<ReloadableConfig>>,
-    executor: Executor,
+    pub(crate) executor: Executor,
     folders: Folders,
 }
 

@@ -11,7 +11,11 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tokio::{
+    sync::{Mutex, watch},
+    task::spawn_blocking,
+    time::sleep,
+};
 use tokio_util::sync::CancellationToken;
 use warren_core::{
     group_view::GroupView,
@@ -67,6 +71,8 @@ pub(crate) struct PauseTask {
     pub(crate) stored: PauseState,
     /// The request that has been applied, but whose file is still there.
     pub(crate) applied: Option<PauseRequest>,
+    /// Held while the files are in use. A hot restart holds it to leave them to the successor.
+    pub(crate) files_lock: Arc<Mutex<()>>,
 }
 
 impl PauseRequest {
@@ -126,6 +132,7 @@ impl PauseTask {
         let mut views = self.group.watch_view();
         let following = async {
             loop {
+                let files = self.files_lock.clone().lock_owned().await;
                 let dir = self.data_dir.clone();
                 let request = spawn_blocking(move || PauseRequest::pending(&dir)).await.ok().flatten();
                 self.update(request);
@@ -133,6 +140,7 @@ impl PauseTask {
                     std::mem::replace(notice, self.state.ledger.notice().clone()) != *notice
                 });
                 self.store_and_confirm(request).await;
+                drop(files);
                 let known = views.borrow_and_update().state.pause_notices.clone();
                 tokio::select! {
                     () = sleep(REQUEST_POLL_INTERVAL) => {}

@@ -10,7 +10,7 @@ use warren_core::{
     trace::{AttributeValue, Span, SpanId, SpanSide, TraceId, Tracer},
 };
 use warren_tunnel::{
-    OpenRequest, OpenResult, ResetReason, SessionMeter,
+    OpenRequest, OpenResult, ResetReason,
     splice::{SpliceOutcome, SpliceReport},
 };
 
@@ -161,13 +161,8 @@ impl SessionSummary {
     }
 
     /// Summarizes a session that is still open.
-    pub(crate) fn in_progress(meter: &SessionMeter) -> Self {
-        Self {
-            outcome: "open",
-            bytes_to_target: meter.received(),
-            bytes_to_caller: meter.sent(),
-            ..Self::default()
-        }
+    pub(crate) fn in_progress(bytes_to_target: u64, bytes_to_caller: u64) -> Self {
+        Self { outcome: "open", bytes_to_target, bytes_to_caller, ..Self::default() }
     }
 
     /// Returns whether the session failed. A disconnect by the caller is not a failure.

@@ -24,7 +24,6 @@ use warren_core::{
     group_view::GroupView,
     id::Name,
     state::Revision,
-    target_usage::is_device_port,
     trace::{TraceId, Tracer},
 };
 use warren_net::{
@@ -59,6 +58,7 @@ use crate::{
 };
 
 mod grant;
+mod lingering;
 mod status_page_tracker;
 
 use grant::{CurrentRules, SessionGrant};
@@ -102,6 +102,10 @@ struct SessionHandlerInner {
     /// Number of open sessions to targets. Receivers are notified only when the number reaches zero.
     open_count: watch::Sender<usize>,
     tracker: SessionTracker,
+    /// Notified whenever open sessions must be checked again.
+    rules_changed: watch::Sender<()>,
+    /// New sessions wait while this is set, because the hot restart that has started this process may still fail.
+    is_on_hold: watch::Sender<bool>,
     draining: AtomicBool,
     metrics: SessionMetrics,
     tracer: Tracer,
@@ -137,6 +141,8 @@ impl SessionHandler {
             shapers: Arc::default(),
             open_count: watch::Sender::new(0),
             tracker: SessionTracker::new(recorders.audit_log),
+            rules_changed: watch::Sender::new(()),
+            is_on_hold: watch::Sender::new(false),
             draining: AtomicBool::new(false),
             metrics: SessionMetrics::new(),
             tracer: recorders.tracer,
@@ -158,6 +164,20 @@ impl SessionHandler {
         self.0.tracker.list(max)
     }
 
+    /// Returns the number of the latest session, as the status page and the audit log show it.
+    pub(crate) fn last_session_number(&self) -> u64 {
+        self.0.tracker.last_id()
+    }
+
+    pub(crate) fn number_sessions_from(&self, first: u64) {
+        self.0.tracker.skip_to(first);
+    }
+
+    /// Makes new sessions wait, or lets them go on.
+    pub(crate) fn set_on_hold(&self, is_on_hold: bool) {
+        self.0.is_on_hold.send_replace(is_on_hold);
+    }
+
     /// Rejects all new target sessions from now on.
     pub(crate) fn start_draining(&self) {
         self.0.draining.store(true, Ordering::Relaxed);
@@ -177,6 +197,7 @@ impl SessionHandler {
         let mut is_paused = self.0.targets.is_paused.clone();
         loop {
             let version = view.borrow_and_update().state.signed_config.version();
+            self.0.rules_changed.send_replace(());
             let open = self.0.tracker.list_grants();
             self.with_rules(|rules| {
                 for (grant, resetter) in open {
@@ -272,7 +293,7 @@ impl SessionHandler {
                 return None;
             }
         };
-        let (permit, OpenedBackend { mut backend, grant }) = match opened {
+        let (permit, OpenedBackend { mut backend, kind, grant }) = match opened {
             Ok(opened) => opened,
             Err(OpenRejection { result, detail }) => {
                 let resource = &*incoming.request().name;
@@ -298,20 +319,15 @@ impl SessionHandler {
         };
         self.0.metrics.opened.increment(1);
         let grant = Arc::new(grant);
-        let (tracked, session) = self.0.tracker.accept(incoming, grant.clone());
+        let (tracked, session) = self.0.tracker.accept(incoming, &kind, grant.clone());
         // The rules may have changed while the session was opening, when it was not listed yet.
         if let Err(error) = self.with_rules(|rules| grant.check(rules)) {
             session.reset(ResetReason::Revoked, &error.to_string());
         }
         let session = self.0.shapers.attach(session, Some(&grant.resource));
-        // The session is a passive health check, but only a plain TCP session suspends the checks of a device port.
-        let is_tcp = matches!(grant.kind, ResourceKind::Tcp(_));
-        let target = grant
-            .kind
-            .target()
-            .filter(|target| grant.address.is_some() && (is_tcp || !is_device_port(target.port())));
-        let connection =
-            target.map(|target| self.0.targets.connections.track(target.clone(), session.meter()));
+        let connection = grant
+            .occupied_target()
+            .map(|target| self.0.targets.connections.track(target.clone(), session.meter()));
         if let SessionBackend::Application(exchange) = &mut backend {
             exchange.audit = tracked.audit();
         }
@@ -344,6 +360,10 @@ impl SessionHandler {
     ) -> Result<(SessionPermit, OpenedBackend), OpenRejection> {
         let request = incoming.request();
         let busy = |detail: &str| OpenRejection { result: OpenResult::Busy, detail: detail.to_owned() };
+        if *self.0.is_on_hold.borrow() {
+            // This cannot fail: we hold the sender.
+            let _ = self.0.is_on_hold.subscribe().wait_for(|is_on_hold| !is_on_hold).await;
+        }
         if self.0.draining.load(Ordering::Relaxed) {
             let detail = "the agent is draining".to_owned();
             return Err(OpenRejection { result: OpenResult::Draining, detail });
@@ -365,9 +385,9 @@ impl SessionHandler {
         }
         if resource.login_target().is_some() && request.caller_name.is_empty() {
             let backend = self.serve_cached_greeting_or_deny(incoming, name, resource).await?;
-            let grant =
-                self.with_rules(|rules| SessionGrant::new(name.clone(), resource.kind.clone(), rules));
-            return Ok((permit, OpenedBackend { backend, grant }));
+            let kind = resource.kind.clone();
+            let grant = self.with_rules(|rules| SessionGrant::new(name.clone(), &kind, rules));
+            return Ok((permit, OpenedBackend { backend, kind, grant }));
         }
         let preface = read_preface(incoming, resource).await?;
         let is_cancel = matches!(preface, SessionPreface::Login { is_cancel: true, .. });
@@ -419,12 +439,16 @@ impl SessionHandler {
         one: Cow<'_, Resource>,
         time_limit: Duration,
     ) -> Result<OpenedBackend, LoginFailure> {
-        let mut grant =
-            self.with_rules(|rules| SessionGrant::new(request.name.clone(), one.kind.clone(), rules));
+        let kind = one.kind.clone();
+        let mut grant = self.with_rules(|rules| SessionGrant::new(request.name.clone(), &kind, rules));
         if let SessionPreface::Http(preface) = request.preface {
             let exchange = self.open_http_exchange(request, &one, preface, time_limit).await?;
             grant.address = exchange.peer_address();
-            return Ok(OpenedBackend { backend: SessionBackend::Application(Box::new(exchange)), grant });
+            return Ok(OpenedBackend {
+                backend: SessionBackend::Application(Box::new(exchange)),
+                kind,
+                grant,
+            });
         }
         if let Some(target) = one.login_target() {
             self.0.logins.check_before_connecting(target).await?;
@@ -444,14 +468,14 @@ impl SessionHandler {
         self.0.metrics.dial_duration.record(elapsed);
         let (Some(target), SessionPreface::Login { bytes, .. }) = (one.login_target(), &request.preface)
         else {
-            return Ok(OpenedBackend { backend: SessionBackend::Socket(socket), grant });
+            return Ok(OpenedBackend { backend: SessionBackend::Socket(socket), kind, grant });
         };
         let remaining = time_limit.saturating_sub(elapsed);
         let proxy_source = one.proxy_protocol.then(|| ProxySource::Caller(request.open.caller.clone()));
         let requires_writable = one.application_check == Some(ApplicationCheck::Writable);
         let caller = LoginCaller { name: request.open.caller_name.clone(), proxy_source, requires_writable };
         let login = self.0.logins.log_in(socket, target, bytes, caller, remaining).await?;
-        Ok(OpenedBackend { backend: SessionBackend::Login(Box::new(login)), grant })
+        Ok(OpenedBackend { backend: SessionBackend::Login(Box::new(login)), kind, grant })
     }
 
     /// Sends a cancel request to every target, since any of them may run the query. The others ignore the key.
@@ -541,7 +565,7 @@ impl SessionHandler {
         });
         is_allowed.then(|| {
             self.0.metrics.open_count.increment(1.0);
-            SessionPermit { handler: self.0.clone(), resource_slot: None }
+            SessionPermit { handler: self.0.clone(), resource_slot: None, is_in_metrics: true }
         })
     }
 }
@@ -568,6 +592,8 @@ enum SessionPreface {
 #[derive(Debug)]
 struct OpenedBackend {
     backend: SessionBackend,
+    /// The resource's settings, with the target that the session reached.
+    kind: ResourceKind,
     grant: SessionGrant,
 }
 
@@ -659,6 +685,8 @@ async fn close_gracefully(session: SessionStream) -> SpliceReport {
 struct SessionPermit {
     handler: Arc<SessionHandlerInner>,
     resource_slot: Option<SlotPermit<Name>>,
+    /// `false` for a predecessor's session, which is in the metrics of that process.
+    is_in_metrics: bool,
 }
 
 impl Drop for SessionPermit {
@@ -668,7 +696,9 @@ impl Drop for SessionPermit {
             *open_count -= 1;
             *open_count == 0
         });
-        self.handler.metrics.open_count.decrement(1.0);
+        if self.is_in_metrics {
+            self.handler.metrics.open_count.decrement(1.0);
+        }
     }
 }
 

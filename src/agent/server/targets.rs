@@ -42,7 +42,7 @@ mod target_states;
 
 pub(crate) use egress_policy::EgressPolicy;
 pub(crate) use failure::{CheckFailure, DialFailure, RuleSet};
-pub(crate) use open_connections::{BusyTargets, OpenConnections, RemoteReports};
+pub(crate) use open_connections::{BusyTargets, ConnectionGuard, OpenConnections, RemoteReports};
 pub(crate) use proxy_protocol::ProxySource;
 pub(crate) use resolve::CanonicalResolver;
 pub(crate) use resolved_targets::{ResolvedTargets, TargetAddresses};

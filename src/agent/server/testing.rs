@@ -77,7 +77,7 @@ impl TestSite {
     /// Starts a Raft member with a peer listener.
     pub(crate) async fn start_member(&self, agent: u64, group: u64) -> TestMember {
         let identity = self.create_identity(agent, group);
-        let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = PeerListener::bind(([127, 0, 0, 1], 0).into(), None).unwrap();
         let address = socket.local_addr().unwrap().to_string();
         let options = Options {
             group: identity.ids.group,
@@ -93,9 +93,9 @@ impl TestSite {
         let group = Group::open(options, Arc::new(dialer)).await.unwrap();
         group.set_gateway_keys(&[*GATEWAY_KEY.verifier().public_key()]);
         let stop = CancellationToken::new();
-        tokio::spawn(
-            PeerListener::new(Some(socket), None, &identity).unwrap().run(group.clone(), stop.clone()),
-        );
+        let mut listener = PeerListener::new(Some(socket), None, &identity).unwrap();
+        let (served, stop_serving) = (group.clone(), stop.clone());
+        tokio::spawn(async move { listener.run(served, stop_serving).await });
         TestMember { id: identity.ids.agent, group, identity, address, stop }
     }
 }

@@ -5,13 +5,14 @@ use std::{fs, io, path::Path};
 /// Name prefixes of the files that an agent or its Raft store creates.
 const OWNED_PREFIXES: [&str; 4] = ["agent.", "audit.", "peer.", "group."];
 /// Full names of an agent's other files.
-const OWNED_NAMES: [&str; 7] = [
+const OWNED_NAMES: [&str; 8] = [
     "ca-bundle.pem",
     "boot-id",
     "pending-approval",
     "left-group",
     "leave-requested",
     "lock",
+    "upgrade.json",
     "gateways.json",
 ];
 

@@ -21,7 +21,7 @@ use warren_core::{
     status::ConditionKind,
     uplink::{self, DisconnectReason, UplinkCommand},
 };
-use warren_net::dial::Connector;
+use warren_net::{dial::Connector, handover::Generation};
 use warren_tunnel::{Bundles, CloseReason, TunnelHandle, replica::GatewaySelector};
 
 use crate::{
@@ -29,6 +29,7 @@ use crate::{
     control_service::ControlContext,
     gateway_list::GatewayList,
     gateway_tls::GatewayTls,
+    identity::AgentIdentity,
     metrics,
     peers::RelayEndpoint,
     sessions::SessionHandler,
@@ -82,6 +83,11 @@ pub(crate) struct TunnelContext {
     pub(crate) bundles: Bundles,
     /// Identifies this process, so that a gateway can tell it from another one with the same identity.
     pub(crate) instance: AgentInstance,
+    /// Tells this process from its predecessors and successors, which have the same `instance`.
+    pub(crate) generation: Generation,
+    pub(crate) identity: Arc<AgentIdentity>,
+    /// Canceled when the agent drains. It opens no tunnel from then on, not even to resume sessions.
+    pub(crate) draining: CancellationToken,
     /// The number of dials so far, from which each connection gets the sequence number in its hello.
     pub(crate) dial_count: Arc<AtomicU64>,
     /// Notified whenever a gateway rejects the agent's certificate, which a renewal may fix.
@@ -93,13 +99,20 @@ pub(crate) struct TunnelContext {
 pub(crate) struct ConnectedTunnels {
     connected: Arc<Mutex<BTreeMap<u64, TunnelHandle>>>,
     bundles: Bundles,
+    draining: CancellationToken,
 }
 
 impl ConnectedTunnels {
+    /// Tells every gateway to send new sessions to this process's successor.
+    pub(crate) fn announce_handover(&self) {
+        self.bundles.announce_handover();
+    }
+
     /// Tells every gateway that this agent accepts no new sessions, then waits up to `time_limit` for open
     /// sessions, including those waiting to resume. Resets the remaining sessions and returns their number.
     /// No tunnel may be opened meanwhile.
     pub(crate) async fn drain(&self, time_limit: Duration, detail: &str) -> usize {
+        self.draining.cancel();
         let deadline = tokio::time::Instant::now() + time_limit;
         let handles = self.handles();
         let drains = handles.iter().map(|handle| handle.drain(time_limit, detail));
@@ -109,6 +122,7 @@ impl ConnectedTunnels {
 
     /// Closes every tunnel, and waits up to `time_limit` for the close to complete.
     pub(crate) async fn close(&self, time_limit: Duration) {
+        self.draining.cancel();
         let handles = self.handles();
         handles.iter().for_each(|handle| handle.close(CloseReason::Shutdown, "agent is shutting down"));
         let closed = futures_util::future::join_all(handles.iter().map(TunnelHandle::closed));
@@ -141,7 +155,11 @@ impl Uplink {
         slots: RangeInclusive<usize>,
     ) -> (Self, ConnectedTunnels, watch::Receiver<UplinkStatus>) {
         let (status, status_rx) = watch::channel(UplinkStatus::default());
-        let tunnels = ConnectedTunnels { connected: Arc::default(), bundles: context.bundles.clone() };
+        let tunnels = ConnectedTunnels {
+            connected: Arc::default(),
+            bundles: context.bundles.clone(),
+            draining: context.draining.clone(),
+        };
         let machine = uplink::Uplink::with_addresses(slots, context.gateways.addresses(), Instant::now())
             .spread_by(rand::random());
         let uplink = Self {
@@ -262,6 +280,7 @@ impl Uplink {
                 log_failed_trial(&detail, self.machine.is_retry(slot, connection_seq));
                 self.machine.on_disconnected(slot, connection_seq, reason, now, random);
             }
+            TunnelEvent::HandedOver => self.machine.on_gateway_handover(slot, connection_seq, now),
             TunnelEvent::Ended { reason, detail } => {
                 ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => reason.as_str()).increment(1);
                 self.refusal = match reason {

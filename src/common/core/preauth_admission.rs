@@ -52,6 +52,10 @@ impl<T> Admission<T> {
         }
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     /// The maximum number of entries.
     pub fn capacity(&self) -> usize {
         self.capacity

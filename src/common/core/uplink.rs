@@ -290,6 +290,21 @@ impl<U: Clone + PartialEq> Uplink<U> {
         self.schedule_rebalance(now);
     }
 
+    /// Records that a gateway has handed over to its successor. A replacement is dialed at once, at the same address.
+    /// The old connection stays open for its sessions, and counts as verified until that dial has succeeded or failed.
+    pub fn on_gateway_handover(&mut self, slot: usize, epoch: u64, now: Instant) {
+        let next_epoch = self.epoch + 1;
+        let is_verified = |slot: &&mut TunnelSlot| matches!(slot.phase(), SlotPhase::Verified { .. });
+        let Some(current) = self.current_slot(slot, epoch).filter(is_verified) else {
+            self.disconnect(slot, epoch, DisconnectReason::Closed, now);
+            return;
+        };
+        let gateway = current.gateway();
+        current.start_replacing(next_epoch);
+        self.epoch = next_epoch;
+        self.commands.push_back(UplinkCommand::Dial { slot, gateway, epoch: next_epoch });
+    }
+
     /// Records that a connection closed or a dial failed. `random` must be uniformly distributed.
     pub fn on_disconnected(
         &mut self,

@@ -5,12 +5,14 @@
 pub mod conditions;
 pub mod dial;
 pub mod drain;
+pub mod handover;
 pub mod http_client;
 pub mod keepalive;
 pub mod keyed_limiter;
 pub mod kubernetes;
 pub mod line_appender;
 pub mod listen;
+pub mod listener;
 pub mod log_sampling;
 pub mod preauth_pool;
 pub mod slot_limiter;

@@ -52,6 +52,11 @@ impl Pool {
         self.0.admission.lock().capacity()
     }
 
+    /// Whether no slot is in use.
+    pub fn is_empty(&self) -> bool {
+        self.0.admission.lock().is_empty()
+    }
+
     /// Waits until few enough evicted connections are still open. An accept loop calls this before
     /// [`Self::admit`], so that it does not open sockets faster than evicted ones are closed.
     pub async fn wait_for_evicted_to_close(&self) {

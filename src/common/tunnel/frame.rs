@@ -150,6 +150,8 @@ pub enum Frame {
         session: u64,
         detail: String,
     },
+    /// The sender has handed over to its successor, which new sessions should use. Open sessions continue.
+    Handover,
 }
 
 impl Frame {
@@ -178,7 +180,8 @@ impl Frame {
             | Self::Abandon { .. }
             | Self::ResumeDone { .. }
             | Self::BulkDemand { .. }
-            | Self::BulkAck { .. } => 0,
+            | Self::BulkAck { .. }
+            | Self::Handover => 0,
         }
     }
 
@@ -204,6 +207,7 @@ impl Frame {
             Self::BulkDemand { .. } => T::BulkDemand,
             Self::BulkAck { .. } => T::BulkAck,
             Self::Retire { .. } => T::Retire,
+            Self::Handover => T::Handover,
         }
     }
 }

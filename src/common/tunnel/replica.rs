@@ -2,7 +2,7 @@
 //!
 //! A load balancer picks the gateway for each connection, but a session resumes only on the gateway that
 //! holds it. A client therefore names that gateway in its upgrade request, and the gateway that it reaches
-//! forwards the connection there.
+//! forwards the connection there. In the same way, a gateway forwards it to the predecessor that the client names.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use hyper::{HeaderMap, header::HeaderValue};
 use tokio::time::sleep;
 use warren_core::{backoff::Backoff, id::GatewayId};
 
-use crate::Bundles;
+use crate::{Bundles, Hello};
 
 /// The hello feature bit of a gateway that shares its store, and so may have replicas.
 pub const FEATURE: u64 = 2;
@@ -18,6 +18,9 @@ pub const FEATURE: u64 = 2;
 pub const RESUME_SLOT: u16 = u16::MAX;
 /// The HTTP status with which a gateway declines a request because of its [`GatewaySelector`].
 pub const MISDIRECTED: u16 = 421;
+
+/// The header with which a client asks for one generation of a gateway, by its number.
+pub const GENERATION_HEADER: &str = "warren-generation";
 
 const HEADER: &str = "warren-gateway";
 /// Gives the client's regular reconnection, which may reach the same gateway, a head start.
@@ -33,8 +36,8 @@ pub enum GatewaySelector {
     Any,
     /// This gateway if it is reachable, and otherwise any.
     Prefer(u64),
-    /// This gateway or none.
-    Only(u64),
+    /// This generation of this gateway, or none.
+    Only(u64, u32),
     /// Whichever gateway receives the connection, unless it is this one.
     Except(u64),
 }
@@ -62,11 +65,21 @@ impl TunnelRoute {
     }
 }
 
+/// Returns the generation that an upgrade request asks for, if any.
+pub fn requested_generation(headers: &HeaderMap) -> Option<u32> {
+    headers.get(GENERATION_HEADER)?.to_str().ok()?.parse().ok()
+}
+
 impl GatewaySelector {
+    /// Selects the gateway process that sent `hello`.
+    pub const fn sender_of(hello: &Hello) -> Self {
+        Self::Only(hello.gateway_id, hello.generation)
+    }
+
     fn parse(text: &str) -> Self {
         match text.trim().split_once('=').map(|(kind, id)| (kind, id.parse())) {
             Some(("prefer", Ok(id))) => Self::Prefer(id),
-            Some(("only", Ok(id))) => Self::Only(id),
+            Some(("only", Ok(id))) => Self::Only(id, 0),
             Some(("except", Ok(id))) => Self::Except(id),
             _ => Self::Any,
         }
@@ -84,7 +97,10 @@ impl GatewaySelector {
         let text = match self {
             Self::Any => return,
             Self::Prefer(id) => format!("prefer={id}"),
-            Self::Only(id) => format!("only={id}"),
+            Self::Only(id, generation) => {
+                headers.insert(GENERATION_HEADER, generation.into());
+                format!("only={id}")
+            }
             Self::Except(id) => format!("except={id}"),
         };
         if let Ok(value) = HeaderValue::try_from(text) {
@@ -98,33 +114,34 @@ impl GatewaySelector {
         match self {
             Self::Except(id) if id == own.number() => TunnelRoute::Decline,
             Self::Prefer(id) if id != own.number() => forward(id, true).unwrap_or(TunnelRoute::Accept),
-            Self::Only(id) if id != own.number() => forward(id, false).unwrap_or(TunnelRoute::Decline),
+            Self::Only(id, _) if id != own.number() => forward(id, false).unwrap_or(TunnelRoute::Decline),
             _ => TunnelRoute::Accept,
         }
     }
 }
 
-/// Calls `run_tunnel`, with a backoff, while resource sessions wait for a tunnel to `gateway`. Their resume
+/// Calls `run_tunnel`, with a backoff, while resource sessions wait for a tunnel to the sender of `gateway`. Their resume
 /// timeout bounds the retries. Of concurrent calls for one gateway, only one continues. Not cancel safe.
 ///
 /// `run_tunnel` dials [`GatewaySelector::Only`] and returns once that has failed or the tunnel has closed.
 /// `may_have_missed_opens` forces one attempt, for sessions of which only the gateway may know.
 pub async fn resume_sessions<F: Future<Output = ()>>(
     bundles: &Bundles,
-    gateway: u64,
+    gateway: &Hello,
     mut may_have_missed_opens: bool,
     mut run_tunnel: impl FnMut() -> F,
 ) {
     let mut backoff = RESUME_BACKOFF;
+    let key = (gateway.gateway_id, gateway.generation);
     loop {
         sleep(MIN_RESUME_DELAY + backoff.next_delay(rand::random())).await;
         let is_wanted = std::mem::take(&mut may_have_missed_opens) || bundles.has_parked_resources(gateway);
-        if !is_wanted || bundles.has_tunnel(gateway) || !bundles.resuming().insert(gateway) {
+        if !is_wanted || bundles.has_tunnel(gateway) || !bundles.resuming().insert(key) {
             return;
         }
         let started = Instant::now();
         run_tunnel().await;
-        bundles.resuming().remove(&gateway);
+        bundles.resuming().remove(&key);
         backoff.record_uptime(started.elapsed());
     }
 }
@@ -139,10 +156,10 @@ mod tests {
         for (selector, route) in [
             (GatewaySelector::Any, TunnelRoute::Accept),
             (GatewaySelector::Prefer(own.number()), TunnelRoute::Accept),
-            (GatewaySelector::Only(own.number()), TunnelRoute::Accept),
+            (GatewaySelector::Only(own.number(), 0), TunnelRoute::Accept),
             (GatewaySelector::Except(own.number()), TunnelRoute::Decline),
             (GatewaySelector::Prefer(other.number()), TunnelRoute::Forward { to: other, or_accept: true }),
-            (GatewaySelector::Only(other.number()), TunnelRoute::Forward { to: other, or_accept: false }),
+            (GatewaySelector::Only(other.number(), 2), TunnelRoute::Forward { to: other, or_accept: false }),
             (GatewaySelector::Except(other.number()), TunnelRoute::Accept),
         ] {
             let mut headers = GatewaySelector::Except(3).to_headers();

@@ -17,6 +17,8 @@ pub(super) struct MethodSpec {
     pub(super) target: Option<RoutingTarget>,
     /// Whether the request is sent to all gateways, each of which has part of the result.
     pub(super) fans_out: bool,
+    /// Whether it is also sent to the processes that linger after a hot restart, because it concerns their sessions.
+    pub(super) concerns_sessions: bool,
     /// Whether the method asks all gateways for the sessions that it leaves on an old target.
     pub(super) counts_sessions: bool,
     /// Whether the method can change state.
@@ -50,7 +52,7 @@ pub(super) static METHODS: [MethodSpec; 81] = [
     admin_method("Groups/Delete").with_min_scope(ScopeLevel::Customer).removing_access(),
     viewer_method("Groups/GetStatus").routed_by(RoutingTarget::Group),
     admin_method("Groups/Recover").routed_by(RoutingTarget::Group),
-    operator_method("Groups/Rebalance").with_fanout(),
+    operator_method("Groups/Rebalance").with_session_fanout(),
     viewer_method("Agents/List").routed_by(RoutingTarget::Group).with_fanout(),
     viewer_method("Agents/Get").routed_by(RoutingTarget::ConnectedAgent),
     operator_method("Agents/Update").routed_by(RoutingTarget::ConnectedAgent),
@@ -79,14 +81,14 @@ pub(super) static METHODS: [MethodSpec; 81] = [
     operator_method("Config/Rollback").routed_by(RoutingTarget::Group).counting_sessions(),
     // Each change in a document also needs the permission of the method that makes it on its own.
     operator_method("Config/Apply").with_min_scope(ScopeLevel::Customer).counting_sessions(),
-    viewer_method("Sessions/List").with_fanout(),
-    viewer_method("Sessions/Get").with_fanout(),
-    operator_method("Sessions/Terminate").with_fanout().removing_access(),
-    operator_method("Sessions/BatchTerminate").with_fanout().removing_access(),
-    viewer_method("Traffic/GetOverview").with_fanout(),
-    viewer_method("Traffic/GetGroup").with_fanout(),
+    viewer_method("Sessions/List").with_session_fanout(),
+    viewer_method("Sessions/Get").with_session_fanout(),
+    operator_method("Sessions/Terminate").with_session_fanout().removing_access(),
+    operator_method("Sessions/BatchTerminate").with_session_fanout().removing_access(),
+    viewer_method("Traffic/GetOverview").with_session_fanout(),
+    viewer_method("Traffic/GetGroup").with_session_fanout(),
     viewer_method("Traffic/GetTopology").with_fanout(),
-    viewer_method("Traffic/GetCurrent").with_fanout(),
+    viewer_method("Traffic/GetCurrent").with_session_fanout(),
     viewer_method("Gateways/List").with_min_scope(ScopeLevel::All).with_fanout(),
     admin_method("Users/Create"),
     viewer_method("Users/List"),
@@ -134,6 +136,7 @@ const fn viewer_method(method: &'static str) -> MethodSpec {
         min_scope: ScopeLevel::Group,
         target: None,
         fans_out: false,
+        concerns_sessions: false,
         counts_sessions: false,
         is_mutating: false,
         removes_access: false,
@@ -160,6 +163,10 @@ impl MethodSpec {
 
     const fn routed_by(self, target: RoutingTarget) -> Self {
         Self { target: Some(target), ..self }
+    }
+
+    const fn with_session_fanout(self) -> Self {
+        Self { concerns_sessions: true, ..self.with_fanout() }
     }
 
     const fn counting_sessions(self) -> Self {

@@ -199,7 +199,8 @@ impl Control {
     async fn exchange_contacts(&self) {
         let mut ticks = interval(CONTACTS_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while self.services.store.is_shared() {
+        // A successor publishes under the same ID.
+        while self.services.store.is_shared() && !self.services.drain.is_cancelled() {
             ticks.tick().await;
             if let Err(error) = self.exchange_contacts_once().await {
                 sampled!(

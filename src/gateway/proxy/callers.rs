@@ -121,6 +121,8 @@ struct CallerServices {
     dispatcher: Dispatcher,
     tasks: TaskTracker,
     draining: CancellationToken,
+    /// Canceled once each HTTP response should be the last on its connection.
+    keep_alive_ended: CancellationToken,
 }
 
 impl CallerServices {
@@ -159,6 +161,7 @@ impl Callers {
             trusted_proxies,
             dispatcher,
             tasks,
+            keep_alive_ended: draining.child_token(),
             draining,
         };
         let logins = Arc::new(LoginServer::new(services.clone(), &config.tls));
@@ -270,6 +273,22 @@ impl Callers {
         self.services.authenticator.revalidate_tokens_forever().await;
     }
 
+    /// Tells the clients of caller tunnels to dial this process's successor.
+    pub fn announce_handover(&self) {
+        self.tunnels.announce_handover();
+    }
+
+    /// Has busy HTTP clients reconnect ahead of a drain. Closing an idle connection can race with its next request
+    /// (RFC 9112, section 9.5), which a response with `Connection: close` cannot.
+    pub fn end_keep_alive(&self) {
+        self.services.keep_alive_ended.cancel();
+    }
+
+    /// Returns whether any connection has yet to authenticate.
+    pub fn has_unauthenticated_connections(&self) -> bool {
+        !self.unauthenticated.is_empty()
+    }
+
     /// Refuses new sessions on caller tunnels and waits up to `deadline` for open ones to end. Returns how
     /// many were reset.
     pub async fn drain(&self, deadline: Duration) -> usize {
@@ -328,7 +347,7 @@ impl Callers {
     }
 
     async fn authenticate(&self, headers: &HeaderMap, client: &ClientInfo) -> Result<Principal, CallerError> {
-        if self.services.draining.is_cancelled() {
+        if self.tunnels.is_stopping() {
             return Err(CallerError::Stopping);
         }
         let principal = self.services.authenticator.authenticate_headers(headers).await?;

@@ -21,7 +21,7 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -65,6 +65,7 @@ mod early_data;
 mod early_write_stream;
 mod forward_to_peer;
 mod greeting;
+mod lingering;
 mod open;
 mod response_observer;
 mod retirement;
@@ -82,7 +83,7 @@ pub(crate) use cancel_keys::{CANCEL_LOOKUP, CancelTarget};
 use early_data::EarlyDataSource;
 pub(crate) use early_write_stream::PendingStream;
 pub(crate) use response_observer::ResponseObserver;
-pub(crate) use reuse::ReusableSession;
+pub(crate) use reuse::{ReusableSession, SessionRoute};
 use session_limits::{SessionLimiter, SessionPermit};
 
 static NO_PREFACE: Bytes = Bytes::new();
@@ -134,6 +135,10 @@ struct DispatcherInner {
     tasks: TaskTracker,
     /// Tracks sessions that are still being opened.
     opening: TaskTracker,
+    /// Counts the sessions of this process's predecessors.
+    lingering: TaskTracker,
+    /// Until when agents may still be on their way from a predecessor.
+    agents_expected_by: OnceLock<Instant>,
     shutdown: ShutdownPhases,
     /// Cached metric handles. Looking them up would cost more than the rest of a short request.
     meters: Mutex<BTreeMap<GroupId, Arc<SessionMeters>>>,
@@ -238,6 +243,8 @@ impl Dispatcher {
             cancel_keys,
             tasks,
             opening,
+            lingering: TaskTracker::new(),
+            agents_expected_by: OnceLock::new(),
             shutdown,
             meters,
         };
@@ -383,8 +390,10 @@ impl DispatcherInner {
     }
 
     fn default_options<'a>(&self, preface: &'a Bytes) -> SessionOpenOptions<'a> {
+        let reconnecting =
+            self.agents_expected_by.get().map(|by| by.saturating_duration_since(Instant::now()));
         SessionOpenOptions {
-            agent_wait_timeout: self.limits.agent_wait_timeout,
+            agent_wait_timeout: self.limits.agent_wait_timeout.max(reconnecting.unwrap_or_default()),
             may_forward: true,
             open_timeout: self.limits.open_timeout,
             retry_window: RETRY_WINDOW,

@@ -16,10 +16,7 @@ use std::{
 
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::watch,
-};
+use tokio::{net::TcpStream, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::info;
 use warren_core::{
@@ -27,6 +24,7 @@ use warren_core::{
     id::{GroupId, Name},
 };
 use warren_gateway_config::config::{IngressConfig, PortRange};
+use warren_net::listener::Listener;
 use warren_store::{Store, StoreError};
 
 use crate::{
@@ -139,7 +137,7 @@ pub struct Ingress {
 struct IngressInner {
     listeners: Mutex<BTreeMap<ResourceKey, ResourceListener>>,
     /// The sockets of each [`Reservation`].
-    reserved: Mutex<BTreeMap<SocketAddr, (GroupId, TcpListener)>>,
+    reserved: Mutex<BTreeMap<SocketAddr, (GroupId, Listener)>>,
     /// The `accepting` senders of stopped listeners, which close when their sockets have.
     closing: Mutex<Vec<watch::Sender<bool>>>,
     /// Why each resource's port could not be bound at the last attempt.
@@ -227,7 +225,7 @@ impl Ingress {
 }
 
 impl IngressInner {
-    fn spawn_accept_loop(self: Arc<Self>, key: ResourceKey, listener: TcpListener, stop: CancellationToken) {
+    fn spawn_accept_loop(self: Arc<Self>, key: ResourceKey, listener: Listener, stop: CancellationToken) {
         let entry =
             self.listeners.lock().get(&key).map(|entry| (entry.accepting.subscribe(), entry.protocol));
         // The listener may have been closed meanwhile.

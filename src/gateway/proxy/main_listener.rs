@@ -33,7 +33,7 @@ use hyper_util::{
 use parking_lot::Mutex;
 use rustls::{ServerConfig, pki_types::CertificateDer, server::ClientHello};
 use tokio::{
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     sync::Semaphore,
     time::{sleep, timeout},
 };
@@ -44,7 +44,10 @@ use tracing::{debug, trace};
 use warren_core::id::Tenant;
 use warren_core::{config::LoginProtocol, id::GatewayId};
 use warren_identity::{GatewayIdentity, PeerIdentity, tls::failure_reason};
-use warren_net::{keyed_limiter::KeyedLimiter, listen::is_disconnect, preauth_pool::Ticket, tls::TlsStream};
+use warren_net::{
+    keyed_limiter::KeyedLimiter, listen::is_disconnect, listener::Listener, preauth_pool::Ticket,
+    tls::TlsStream,
+};
 use warren_tunnel::{
     accept_websocket::{self, PendingUpgrade},
     websocket_transport,
@@ -173,7 +176,7 @@ impl MainListener {
     }
 
     /// Accepts connections until `stop` is canceled, then waits for pending requests.
-    pub async fn run(self: Arc<Self>, listener: TcpListener) {
+    pub async fn run(self: Arc<Self>, listener: Listener) {
         let tasks = TaskTracker::new();
         let stop = self.stop.clone();
         let on_accept = |socket: TcpStream, from| {

@@ -22,7 +22,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info};
 use warren_core::id::GatewayId;
 use warren_identity::GatewayIdentity;
-use warren_store::{Store, StoreError, clock::now_ms, with_cached_reads};
+use warren_store::{Store, StoreError, with_cached_reads};
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, IncomingSession, OpenResult, SessionKind, TunnelHandle,
     TunnelRole,
@@ -87,8 +87,6 @@ struct PeerListenerInner {
     dispatcher: Dispatcher,
     relay: PeerRelay,
     bundles: Bundles,
-    /// The boot ID. It increases with each start of the gateway, like an agent's.
-    boot: u64,
     connections: AtomicU64,
     tunnels: Mutex<BTreeMap<u64, TunnelHandle>>,
     tunnel_permits: Arc<Semaphore>,
@@ -116,7 +114,6 @@ impl PeerListener {
                 registry,
                 dispatcher,
                 bundles: Bundles::with_side(WebSocketSide::Server, TunnelRole::Agent, tunnel_config, budget),
-                boot: now_ms(),
                 connections: AtomicU64::new(0),
                 tunnels: Mutex::default(),
                 tunnel_permits: Arc::new(Semaphore::new(MAX_TUNNELS)),
@@ -148,7 +145,7 @@ impl PeerListener {
         identity: &GatewayIdentity,
         api: Router,
     ) -> Result<Response<Body>, PeerTunnelRejection> {
-        if self.inner.draining.is_cancelled() {
+        if self.inner.is_stopping() {
             return Err(PeerTunnelRejection::Stopping);
         }
         self.inner.authorize_peer(identity).await?;
@@ -165,6 +162,15 @@ impl PeerListener {
 
     pub(crate) fn own_id(&self) -> GatewayId {
         self.inner.own
+    }
+
+    pub(crate) fn own_generation(&self) -> u32 {
+        self.inner.registry.generation().number
+    }
+
+    /// Tells the peers to dial this process's successor, and admits that process as a peer.
+    pub fn announce_handover(&self) {
+        self.inner.bundles.announce_handover();
     }
 
     pub(crate) fn peer_gateways(&self) -> PeerGateways {
@@ -206,13 +212,18 @@ impl PeerListener {
 }
 
 impl PeerListenerInner {
+    /// A process that has handed over still accepts the tunnels on which its sessions resume.
+    fn is_stopping(&self) -> bool {
+        self.draining.is_cancelled() && !self.bundles.has_handed_over()
+    }
+
     /// Checks that the peer is registered in the store, since a certificate can outlive its gateway. While
     /// the store is unavailable, previously admitted peers are accepted, so that forwarding survives a
     /// reconnect.
     async fn authorize_peer(&self, identity: &GatewayIdentity) -> Result<(), PeerTunnelRejection> {
         let GatewayIdentity { gateway, validity } = *identity;
         if gateway == self.own {
-            return Err(PeerTunnelRejection::OwnId);
+            return if self.bundles.has_handed_over() { Ok(()) } else { Err(PeerTunnelRejection::OwnId) };
         }
         if !validity.contains(SystemTime::now()) {
             return Err(PeerTunnelRejection::Expired(gateway));
@@ -240,7 +251,10 @@ impl PeerListenerInner {
 
     async fn serve_tunnel(&self, upgrading: PendingUpgrade, gateway: GatewayId, api: &Router) {
         let connection_seq = self.connections.fetch_add(1, Relaxed) + 1;
-        let hello = Hello { gateway_id: self.own.number(), ..Hello::new(self.boot, connection_seq, 0) };
+        let hello = Hello {
+            gateway_id: self.own.number(),
+            ..Hello::for_generation(self.registry.generation(), connection_seq, 0)
+        };
         let negotiated = match tunnel_handshake_drain::upgrade_and_handshake(&self.bundles, upgrading, hello)
             .await
         {
@@ -252,7 +266,7 @@ impl PeerListenerInner {
         let (handle, driver) = self.bundles.join(gateway.number(), negotiated);
         let driver_task = self.tasks.spawn(driver.into_task());
         self.tunnels.lock().insert(connection_seq, handle.clone());
-        if self.draining.is_cancelled() {
+        if self.is_stopping() {
             // The drain may have missed this tunnel.
             handle.close(CloseReason::Shutdown, "gateway is shutting down");
         }

@@ -34,10 +34,11 @@ pub mod forwarded_api;
 mod forwarded_name;
 pub(crate) mod forwarded_tunnel;
 pub(crate) mod port_sync;
+mod predecessors;
 pub(crate) mod revocation_relay;
 pub(crate) mod successor;
 
-pub use dialer::PeerConnector;
+pub use dialer::{PeerConnector, PeerGatewayDialer};
 use forward_throttle::ForwardThrottle;
 pub(crate) use forwarded_name::ForwardedName;
 
@@ -54,6 +55,10 @@ pub struct PeerGateways {
 struct PeerGatewaysInner {
     /// The newest tunnel to each peer, with its sequence number.
     tunnels: RwLock<BTreeMap<GatewayId, (u64, TunnelHandle)>>,
+    /// The tunnels to the old processes of peers that have handed over.
+    lingering: RwLock<Vec<TunnelHandle>>,
+    /// This gateway's own old processes, by generation.
+    predecessors: RwLock<BTreeMap<u32, predecessors::Predecessor>>,
     next_sequence: AtomicU64,
     preferred: RwLock<BTreeMap<GroupId, GatewayId>>,
     throttle: ForwardThrottle,
@@ -251,7 +256,15 @@ impl PeerGateways {
     }
 
     fn tunnels(&self) -> Vec<TunnelHandle> {
-        self.inner.tunnels.read().values().map(|(_, tunnel)| tunnel.clone()).collect()
+        let mut tunnels = self.inner.lingering.read().clone();
+        tunnels.extend(self.inner.tunnels.read().values().map(|(_, tunnel)| tunnel.clone()));
+        tunnels
+    }
+
+    fn add_lingering_tunnel(&self, tunnel: TunnelHandle) {
+        let mut lingering = self.inner.lingering.write();
+        lingering.retain(|tunnel| tunnel.status().borrow().closed.is_none());
+        lingering.push(tunnel);
     }
 }
 

@@ -19,6 +19,7 @@ use std::{
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use warren_api::{convert::Snapshot, v1::control_client::ControlClient};
 use warren_core::{
@@ -27,7 +28,8 @@ use warren_core::{
     tcp_stats::TunnelTcpStats,
 };
 use warren_identity::{PeerIdentity, TokenKey};
-use warren_tunnel::{CloseReason, Hello, Liveness, ResetReason, TunnelHandle};
+use warren_net::handover::Generation;
+use warren_tunnel::{Bundles, CloseReason, Hello, Liveness, ResetReason, TunnelHandle};
 
 use crate::sessions::{SessionAttempt, SessionRecord};
 
@@ -51,6 +53,7 @@ mod state_copies;
 mod tests;
 mod tunnel;
 
+pub(crate) use agent_usage::CountedSession;
 pub use agent_usage::{AgentUsage, UsageByGroup};
 pub use directory::GroupDirectory;
 pub use drill::{DrillMode, Drills};
@@ -79,6 +82,7 @@ pub struct Registry {
 
 #[derive(Debug, Default)]
 struct RegistryInner {
+    generation: Generation,
     groups: RwLock<BTreeMap<GroupId, Arc<GroupEntry>>>,
     revoked: RwLock<BTreeSet<AgentId>>,
     /// The agents that have opened a tunnel since [`Registry::take_arrivals`] was last called.
@@ -93,9 +97,20 @@ struct RegistryInner {
     signer: OnceLock<Arc<TokenKey>>,
     /// The gateway URLs that agents are told about.
     advertised_urls: RwLock<Vec<String>>,
+    /// Canceled once this process routes no more sessions, because its successor does.
+    lingering: CancellationToken,
 }
 
 impl Registry {
+    /// Creates the empty registry of the gateway process `generation`.
+    pub fn new(generation: Generation) -> Self {
+        Self { inner: Arc::new(RegistryInner { generation, ..RegistryInner::default() }) }
+    }
+
+    pub fn generation(&self) -> Generation {
+        self.inner.generation
+    }
+
     pub const fn directory(&self) -> GroupDirectory<'_> {
         GroupDirectory { registry: self }
     }
@@ -172,13 +187,11 @@ impl Registry {
         let Some(SessionAttempt { chosen, number: Some(number), .. }) = session.attempts.last() else {
             return false;
         };
-        let tunnels = self.get_group(session.group).map(|group| group.tunnels()).unwrap_or_default();
-        // Any tunnel of the agent works: they share its sessions.
-        let tunnel = tunnels.iter().find(|tunnel| tunnel.agent == *chosen);
-        tunnel.is_some_and(|tunnel| {
-            tunnel.handle.reset(*number, ResetReason::Terminated, detail);
-            true
-        })
+        let mut tunnels = self.get_group(session.group).map(|group| group.all_tunnels()).unwrap_or_default();
+        tunnels.retain(|tunnel| tunnel.agent == *chosen);
+        // Only one of the agent's processes has the session, and the tunnels of the others ignore this.
+        tunnels.iter().for_each(|tunnel| tunnel.handle.reset(*number, ResetReason::Terminated, detail));
+        !tunnels.is_empty()
     }
 
     /// Returns whether the session may be connected to a target that its resource no longer has.
@@ -213,7 +226,7 @@ impl Registry {
     }
 
     /// Adds a verified tunnel. It replaces the agent's tunnels from an earlier boot, and its previous tunnel
-    /// in the same slot.
+    /// in the same slot. If either end has handed over, it only carries the sessions that resume on it.
     pub(crate) fn admit_tunnel(
         &self,
         identity: &PeerIdentity,
@@ -222,7 +235,12 @@ impl Registry {
     ) -> Result<Arc<AgentTunnel>, TunnelAdmissionError> {
         let number = self.inner.last_tunnel_id.fetch_add(1, Relaxed) + 1;
         let tunnel = Arc::new(AgentTunnel::new(number, identity, hello, handle));
-        self.get_or_create_group(identity.group).admit_tunnel(&tunnel, Instant::now())?;
+        let group = self.get_or_create_group(identity.group);
+        if self.is_lingering() || tunnel.handle.status().borrow().has_peer_handed_over {
+            group.add_lingering_tunnel(&tunnel)?;
+        } else {
+            group.admit_tunnel(&tunnel, Instant::now())?;
+        }
         // A concurrent revocation or drill either finds the tunnel in its group, or is detected here.
         let rejection = if self.is_revoked(identity.agent) {
             Some(TunnelAdmissionError::Revoked)
@@ -243,6 +261,30 @@ impl Registry {
     /// Returns the agents that have opened a tunnel since the last call, even if it has closed again.
     pub(crate) fn take_arrivals(&self) -> BTreeSet<AgentId> {
         std::mem::take(&mut self.inner.arrivals.lock())
+    }
+
+    /// Makes all tunnels linger, now and later. See [`Self::linger_after_handover`].
+    pub fn start_lingering(&self) {
+        self.inner.lingering.cancel();
+    }
+
+    fn is_lingering(&self) -> bool {
+        self.inner.lingering.is_cancelled()
+    }
+
+    /// Waits until either end of the tunnel has handed over, and then keeps the tunnel only for its open sessions. It
+    /// no longer counts as a connection of its agent.
+    pub(crate) async fn linger_after_handover(&self, tunnel: &Arc<AgentTunnel>, bundles: &Bundles) {
+        self.inner.lingering.run_until_cancelled(tunnel.handle.peer_handed_over()).await;
+        if bundles.has_handed_over() {
+            // The agent's successor has connected to this gateway's successor, so the last requests need this tunnel.
+            self.inner.lingering.cancelled().await;
+        }
+        if let Some(Err(error)) = self.get_group(tunnel.group).map(|group| group.add_lingering_tunnel(tunnel))
+        {
+            tunnel.handle.close(error.close_reason(), &error.to_string());
+        }
+        self.notify_changed();
     }
 
     /// Removes a closed tunnel.
@@ -351,6 +393,11 @@ impl Registry {
     /// Returns the tunnels of all groups.
     pub fn tunnels(&self) -> Vec<Arc<AgentTunnel>> {
         self.all_groups().iter().flat_map(|group| group.tunnels()).collect()
+    }
+
+    /// Like [`Self::tunnels`], but includes the lingering ones.
+    pub(crate) fn all_tunnels(&self) -> Vec<Arc<AgentTunnel>> {
+        self.all_groups().iter().flat_map(|group| group.all_tunnels()).collect()
     }
 
     pub(crate) fn get_or_create_group(&self, group: GroupId) -> Arc<GroupEntry> {

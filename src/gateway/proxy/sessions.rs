@@ -49,6 +49,7 @@ use history::SessionHistory;
 use live_record::ActiveSession;
 pub use metric_handles::SessionMeters;
 pub use outcome::{SessionFailure, SessionOutcome, UnknownOutcome};
+pub(crate) use record::SessionUsage;
 pub use record::{SessionAttempt, SessionRecord};
 pub use record_updater::SessionRecorder;
 pub use rejected::NO_GROUP;
@@ -187,6 +188,26 @@ impl SessionLog {
     /// Returns the number of sessions that are open or being opened.
     pub fn open_session_count(&self) -> usize {
         self.state.lock().open.len()
+    }
+
+    /// Returns what each open session counts toward, by its number.
+    pub(crate) fn list_usage(&self) -> BTreeMap<u64, SessionUsage> {
+        self.state.lock().open.iter().map(|(id, active)| (*id, active.usage())).collect()
+    }
+
+    pub fn last_number(&self) -> u64 {
+        self.state.lock().last_id
+    }
+
+    /// Makes later sessions' numbers greater than `number`.
+    pub fn skip_numbers_to(&self, number: u64) {
+        let mut state = self.state.lock();
+        state.last_id = state.last_id.max(number);
+    }
+
+    /// Forgets the sessions that have ended. A successor has read the failed ones from their file.
+    pub fn clear_history(&self) {
+        self.state.lock().history = SessionHistory::default();
     }
 
     /// Returns the number of open sessions per group.

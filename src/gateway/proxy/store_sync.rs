@@ -112,7 +112,7 @@ impl StoreSync {
         if self.last_relayed_row == Some(revocations.next_row()) {
             return;
         }
-        for tunnel in self.registry.tunnels() {
+        for tunnel in self.registry.all_tunnels() {
             if revocations.journal().contains(&Credential::Agent(tunnel.agent)) {
                 self.registry.disconnect_agent(tunnel.group, tunnel.agent, CloseReason::Revoked);
             }

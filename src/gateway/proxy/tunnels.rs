@@ -133,11 +133,10 @@ impl AgentTunnels {
         limits: TunnelLimits,
         draining: CancellationToken,
     ) -> Self {
-        // The boot ID is random, so that agents notice a gateway restart.
         let hello = Hello {
             gateway_id: limits.gateway.number(),
             features: peer_relay::FEATURE | if store.is_shared() { replica::FEATURE } else { 0 },
-            ..Hello::new(rand::random(), 0, 0)
+            ..Hello::for_generation(registry.generation(), 0, 0)
         };
         let inner = AgentTunnelsInner {
             registry,
@@ -174,9 +173,19 @@ impl AgentTunnels {
 
     /// Whether this gateway accepts tunnels from the agent with this identity.
     pub(crate) async fn is_authorized(&self, identity: &PeerIdentity) -> bool {
-        !self.inner.draining.is_cancelled()
+        !self.is_stopping()
             && identity.check_validity(SystemTime::now()).is_ok()
             && self.inner.authorize_agent(identity).await.is_ok()
+    }
+
+    /// Tells every agent to dial this process's successor.
+    pub fn announce_handover(&self) {
+        self.inner.bundles.announce_handover();
+    }
+
+    /// A process that has handed over still accepts the tunnels on which its sessions resume.
+    fn is_stopping(&self) -> bool {
+        self.inner.draining.is_cancelled() && !self.inner.bundles.has_handed_over()
     }
 
     /// Tells every agent that this gateway is draining, and gives open sessions `deadline` to finish. Returns
@@ -194,7 +203,7 @@ impl AgentTunnels {
     }
 
     fn handles(&self) -> Vec<TunnelHandle> {
-        self.inner.registry.tunnels().iter().map(|tunnel| tunnel.handle.clone()).collect()
+        self.inner.registry.all_tunnels().iter().map(|tunnel| tunnel.handle.clone()).collect()
     }
 
     /// For tests: serves a tunnel that the test has set up.
@@ -210,7 +219,7 @@ impl AgentTunnels {
     ) -> Result<Response<Body>, AgentTunnelRejection> {
         let identity = identity.map_err(AgentTunnelRejection::NoIdentity)?;
         identity.check_validity(SystemTime::now()).map_err(AgentTunnelRejection::NoIdentity)?;
-        if self.inner.draining.is_cancelled() {
+        if self.is_stopping() {
             return Err(AgentTunnelRejection::Stopping);
         }
         let record = self.inner.authorize_agent(identity).await?;
@@ -337,11 +346,19 @@ impl AgentTunnelsInner {
             tunnel.remote_ip.get_or_init(|| remote_ip.to_canonical());
         }
         info!(group = %identity.group, %agent, tunnel = tunnel.id, slot = hello.slot, "tunnel established");
+        let serving = async {
+            tokio::select! {
+                biased;
+                () = self.registry.linger_after_handover(&tunnel, &self.bundles) => {}
+                () = self.relay.serve_tunnel(&tunnel) => return,
+                () = agent_control_client::run_control_sessions(self.registry.clone(), self.store.clone(), tunnel.clone()) => return,
+            }
+            handle.close_when_idle(self.echo_interval).await;
+        };
         let closed = tokio::select! {
             closed = handle.closed() => closed,
             closed = self.monitor_tunnel(&tunnel, &identity) => closed,
-            () = self.relay.serve_tunnel(&tunnel) => handle.closed().await,
-            () = agent_control_client::run_control_sessions(self.registry.clone(), self.store.clone(), tunnel.clone()) => handle.closed().await,
+            () = serving => handle.closed().await,
         };
         self.registry.remove_tunnel(&tunnel);
         self.tasks.spawn(self.clone().reset_sessions_if_exited(identity.group, agent));

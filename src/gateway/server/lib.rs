@@ -19,4 +19,4 @@ pub use warren_gateway_config::{
 pub use warren_proxy::{client_address::skip_proxy_header, metrics};
 pub use warren_store as store;
 
-pub use server::{Gateway, GatewayInfo, GatewayStartError};
+pub use server::{Gateway, GatewayHandover, GatewayInfo, GatewayStartError};

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! build: open store and keys ─▶ bind main port ─▶ bind resource ports ─▶ ready
+//! hot restart: hand over ─▶ linger ─▶ drain
 //! drain: fail readiness ─▶ wait for load balancers ─▶ stop accepting ─▶ finish pending opens ─▶ notify agents
 //!        ─▶ wait for sessions ─▶ terminate the rest
 //! ```
@@ -19,7 +20,6 @@ use futures_util::{FutureExt, future::BoxFuture};
 use rustls::{ServerConfig, client::verify_server_name, pki_types::ServerName, server::ParsedCertificate};
 use thiserror::Error;
 use tokio::{
-    net::TcpListener,
     sync::{oneshot, watch},
     task::JoinHandle,
     time::{Instant, sleep, timeout},
@@ -47,6 +47,8 @@ use warren_identity::{
 };
 use warren_net::{
     drain::{ReadinessProbes, serve_until_replaceable},
+    handover::Generation,
+    listener::Listener,
     preauth_pool::Pool,
 };
 use warren_proxy::{
@@ -70,11 +72,13 @@ mod advertised_urls;
 mod alerts;
 mod background;
 mod degraded;
+mod handover;
 mod isolation;
 #[cfg(test)]
 mod tests;
 
 use advertised_urls::UrlAdvertisement;
+pub use handover::GatewayHandover;
 
 /// Buffer budget, in bytes, for sessions on agent and peer gateway tunnels.
 const TUNNEL_BUDGET_BYTES: usize = 1 << 30;
@@ -133,8 +137,10 @@ pub struct GatewayInfo {
 pub struct Gateway {
     config: Arc<GatewayConfig>,
     info: GatewayInfo,
-    listener: TcpListener,
+    listener: Listener,
     server: Arc<MainListener>,
+    handover: GatewayHandover,
+    advertisement: UrlAdvertisement,
     components: GatewayComponents,
     store_sync: StoreSync,
     monitor: StoreMonitor,
@@ -147,7 +153,6 @@ pub struct Gateway {
 struct GatewayComponents {
     /// This gateway's entry in the store, which peer gateways use to discover it.
     record: GatewayRecord,
-    advertisement: UrlAdvertisement,
     state: GatewayState,
     certificate: ServerCertificate,
     caller_certificate: Option<CallerCertificate>,
@@ -170,19 +175,40 @@ struct GatewayComponents {
 }
 
 /// One cancellation token for each stage of a shutdown.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 struct ShutdownTokens {
+    /// Canceled when this process has handed over to its successor.
+    handed_over: CancellationToken,
+    /// Canceled to stop speaking for the gateway, as in heartbeats and alerts. A child of `drain`.
+    resign: CancellationToken,
     /// Canceled to stop accepting callers and tunnels.
     drain: CancellationToken,
     /// Canceled to reset callers that are still waiting for a session.
     terminate: CancellationToken,
-    /// Canceled to close the main listener.
+    /// Canceled to close the main listener. A child of `stop`.
+    close_main_port: CancellationToken,
+    /// Canceled to close everything else.
     stop: CancellationToken,
+}
+
+impl ShutdownTokens {
+    fn new() -> Self {
+        let drain = CancellationToken::new();
+        let stop = CancellationToken::new();
+        Self {
+            handed_over: CancellationToken::new(),
+            resign: drain.child_token(),
+            drain,
+            terminate: CancellationToken::new(),
+            close_main_port: stop.child_token(),
+            stop,
+        }
+    }
 }
 
 impl Gateway {
     /// Opens the store, initializes it on the first start, and binds all ports. Session spans are sent to
-    /// `tracer`. The caller must have locked the data directory.
+    /// `tracer`. The caller must have locked the data directory. `generation` is `None` unless this is a hot restart.
     ///
     /// # Errors
     ///
@@ -191,12 +217,19 @@ impl Gateway {
     pub fn build(
         config: GatewayConfig,
         tracer: Tracer,
+        generation: Option<Generation>,
     ) -> BoxFuture<'static, Result<Self, GatewayStartError>> {
-        Box::pin(Self::open(config, tracer))
+        Box::pin(Self::open(config, tracer, generation))
     }
 
-    async fn open(config: GatewayConfig, tracer: Tracer) -> Result<Self, GatewayStartError> {
+    async fn open(
+        config: GatewayConfig,
+        tracer: Tracer,
+        generation: Option<Generation>,
+    ) -> Result<Self, GatewayStartError> {
         let now = SystemTime::now();
+        let is_hot_restart = generation.is_some();
+        let registry = Registry::new(generation.unwrap_or_else(|| Generation::first(now, rand::random())));
         let state = GatewayState::open(&config, now).await?;
         let listener = bind::bind(config.listen).map_err(GatewayStartError::Listen)?;
         let listen = listener.local_addr().map_err(GatewayStartError::Address)?;
@@ -223,27 +256,42 @@ impl Gateway {
         let sessions = sessions.with_failed_log(&config.data_dir.join(FAILED_SESSIONS_FILE));
         let api_threads = ApiThreads::start().map_err(GatewayStartError::ApiThreads)?;
         let components =
-            GatewayComponents::new(&config, state, certificates, &info, advertisement, sessions, api_threads);
+            GatewayComponents::new(&config, state, certificates, &info, registry, sessions, api_threads);
         let store = components.state.store.clone();
         let monitor = StoreMonitor::start(store.clone(), config.store.clone(), config.store_cache()).await;
         degraded::update_conditions(&components.registry, &store, &config.data_dir).await;
-        with_cached_reads(components.check_id_is_unique()).await?;
+        if !is_hot_restart {
+            with_cached_reads(components.check_id_is_unique()).await?;
+        }
         // Load the current state from the store before accepting any connection.
         let mut store_sync = components.build_store_sync();
         with_cached_reads(Box::pin(store_sync.sync_once())).await?;
         with_cached_reads(Box::pin(components.control.load_all())).await?;
         components.ingress.load_dedicated_ports().await;
-        if store.is_shared() {
+        if store.is_shared() && !is_hot_restart {
             match store.gateways().heartbeat(&components.record).await {
                 // The heartbeat task registers the gateway when the store recovers.
                 Ok(()) | Err(StoreError::Unavailable { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        let server = components.build_main_listener(&config)?;
+        let server = components.build_main_listener(&config, &components.shutdown.close_main_port)?;
         let connector = components.build_peer_connector(&config)?;
+        let handover = GatewayHandover::new(components.clone(), config.clone(), connector.dialer());
         let readiness = watch::Sender::new(false);
-        Ok(Self { config, info, listener, server, components, store_sync, monitor, connector, readiness })
+        Ok(Self {
+            config,
+            info,
+            listener,
+            server,
+            handover,
+            advertisement,
+            components,
+            store_sync,
+            monitor,
+            connector,
+            readiness,
+        })
     }
 
     /// Makes a shutdown wait for the load balancers whose requests for `/readyz` are recorded in `probes`.
@@ -257,6 +305,11 @@ impl Gateway {
         &self.info
     }
 
+    /// Returns the handle for hot restarts.
+    pub fn handover(&self) -> GatewayHandover {
+        self.handover.clone()
+    }
+
     /// Returns a channel that is `true` while the gateway accepts agents and callers.
     pub fn readiness(&self) -> watch::Receiver<bool> {
         self.readiness.subscribe()
@@ -267,15 +320,26 @@ impl Gateway {
         self.components.registry.health().gateway_conditions().subscribe()
     }
 
-    /// Serves until `drain` starts a graceful shutdown or `stop` an immediate one. Returns the number of
-    /// sessions that were terminated.
+    /// Serves until `drain` starts a graceful shutdown or `stop` an immediate one, or until the sessions have
+    /// ended after a hot restart. Returns the number of sessions that were terminated.
     pub fn run(self, drain: CancellationToken, stop: CancellationToken) -> BoxFuture<'static, usize> {
         Box::pin(self.serve(drain, stop))
     }
 
     async fn serve(self, drain: CancellationToken, stop: CancellationToken) -> usize {
-        let Self { config, info, listener, server, components, store_sync, monitor, connector, readiness } =
-            self;
+        let Self {
+            config,
+            info,
+            listener,
+            server,
+            handover,
+            advertisement,
+            components,
+            store_sync,
+            monitor,
+            connector,
+            readiness,
+        } = self;
         let shutdown = components.shutdown.clone();
         let listener_task = tokio::spawn(server.run(listener));
         let (ingress, callers) = (components.ingress.clone(), components.callers.clone());
@@ -285,44 +349,65 @@ impl Gateway {
         let notifier_task = tokio::spawn(alerts::run_notifier(components.clone()));
         let (registry, store) = (&components.registry, &components.state.store);
         let (admin, (applying, first_apply)) = (components.admin_context(&config), oneshot::channel());
-        let background_tasks = [
+        // After a hot restart, these are left to the successor.
+        let owner_tasks = [
             apply_file::run(admin.clone(), applying).boxed(),
-            components.control.clone().run().boxed(),
             publish_ca::run(admin).boxed(),
-            background::run_maintenance(components.clone()).boxed(),
-            background::sample_traffic(components.clone()).boxed(),
             background::poll_enrolled_agents(components.clone()).boxed(),
-            background::watch_ca(components.clone()).boxed(),
-            background::watch_caller_certificate(components.caller_certificate.clone()).boxed(),
-            store_sync.run().boxed(),
-            components.ingress.clone().run_dedicated_ports().boxed(),
             AgentMonitor::new(registry.clone(), store.clone(), info.id, config.ephemeral_timeout)
                 .run()
                 .boxed(),
-            monitor.run().boxed(),
             degraded::watch_conditions(registry.clone(), store.clone(), config.data_dir.clone()).boxed(),
-            async move { callers.revalidate_tokens_forever().await }.boxed(),
             RevokedMemberRemover::new(registry.clone(), store.clone(), components.state.token_key.clone())
                 .run()
                 .boxed(),
             audit_writer::enforce_retention(store.clone(), config.audit_retention).boxed(),
         ]
         .map(tokio::spawn);
+        let background_tasks = [
+            components.control.clone().run().boxed(),
+            background::run_maintenance(components.clone(), advertisement).boxed(),
+            background::sample_traffic(components.clone()).boxed(),
+            background::watch_ca(components.clone()).boxed(),
+            background::watch_caller_certificate(components.caller_certificate.clone()).boxed(),
+            store_sync.run().boxed(),
+            components.ingress.clone().run_dedicated_ports().boxed(),
+            monitor.run().boxed(),
+            async move { callers.revalidate_tokens_forever().await }.boxed(),
+        ]
+        .map(tokio::spawn);
         // Only a shared store has other gateways.
-        let peering_task = store.is_shared().then(|| tokio::spawn(connector.run(shutdown.drain.clone())));
+        let dialing = CancellationToken::new();
+        let peering_task = store.is_shared().then(|| tokio::spawn(connector.run(dialing.clone())));
         let _ = timeout(FIRST_APPLY_TIMEOUT, first_apply).await;
         let ca_fingerprint = components.state.ca.current().gateway_root().fingerprint();
         info!(id = %info.id, listen = %info.listen, url = %info.url, %ca_fingerprint, "gateway started");
         registry.health().gateway_conditions().clear(ConditionKind::NotAccepting);
         readiness.send_replace(true);
-        tokio::select! {
-            () = drain.cancelled() => {}
-            () = stop.cancelled() => {}
-        }
-        let has_successor = || components.peers.find_successor();
-        let is_idle = || components.sessions.open_session_count() == 0;
-        let serving = serve_until_replaceable(config.drain_timeout, has_successor, is_idle);
-        let drain_timeout = stop.run_until_cancelled(serving).await.unwrap_or_default();
+        let stopping = async || {
+            tokio::select! {
+                () = drain.cancelled() => {}
+                () = stop.cancelled() => {}
+            }
+        };
+        shutdown.handed_over.run_until_cancelled(stopping()).await;
+        let drain_timeout = if shutdown.handed_over.is_cancelled() {
+            owner_tasks.iter().for_each(JoinHandle::abort);
+            tokio::select! {
+                () = handover.linger() => {}
+                () = stopping() => {}
+            }
+            shutdown.close_main_port.cancel();
+            config.drain_timeout
+        } else {
+            let has_successor = || components.peers.find_successor();
+            let is_idle = || {
+                components.sessions.open_session_count() == 0
+                    && !components.dispatcher.has_lingering_sessions()
+            };
+            let serving = serve_until_replaceable(config.drain_timeout, has_successor, is_idle);
+            stop.run_until_cancelled(serving).await.unwrap_or_default()
+        };
         registry
             .health()
             .gateway_conditions()
@@ -331,6 +416,7 @@ impl Gateway {
         let drain_timeout = stop.run_until_cancelled(waiting).await.unwrap_or_default();
         readiness.send_replace(false);
         shutdown.drain.cancel();
+        dialing.cancel();
         components.sessions.stop_persisting_failures();
         components.ingress.wait_for_accept_loops().await;
         let terminated = components.drain(drain_timeout, &stop).await;
@@ -342,7 +428,7 @@ impl Gateway {
             // Ignore a panic: it was already logged, and there is nothing to clean up.
             drop(timeout(SHUTDOWN_STEP_TIMEOUT, task).await);
         }
-        background_tasks.iter().for_each(JoinHandle::abort);
+        background_tasks.iter().chain(&owner_tasks).for_each(JoinHandle::abort);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, components.sessions.flush()).await);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, audit_writer::flush_file(store)).await);
         drop(timeout(SHUTDOWN_STEP_TIMEOUT, store.close()).await);
@@ -408,12 +494,12 @@ impl GatewayComponents {
         state: GatewayState,
         certificates: GatewayCertificates,
         info: &GatewayInfo,
-        advertisement: UrlAdvertisement,
+        registry: Registry,
         sessions: SessionLog,
         api_threads: ApiThreads,
     ) -> Self {
         let GatewayCertificates { certificate, caller_certificate, login_tls } = certificates;
-        let shutdown = ShutdownTokens::default();
+        let shutdown = ShutdownTokens::new();
         let record = GatewayRecord {
             id: info.id,
             url: info.url.to_string(),
@@ -421,7 +507,6 @@ impl GatewayComponents {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             heartbeat_age_s: 0,
         };
-        let registry = Registry::default();
         registry.set_signing_key(state.token_key.clone());
         sessions.set_registry(registry.clone());
         registry.quotas().set_defaults(config.quotas.clone(), config.limits.sessions);
@@ -491,7 +576,6 @@ impl GatewayComponents {
         let webhooks = WebhookSender::new(config.webhooks.clone(), &state.token_key, &info.url.to_string());
         Self {
             record,
-            advertisement,
             state,
             certificate,
             caller_certificate,
@@ -521,6 +605,7 @@ impl GatewayComponents {
             self.state.store.clone(),
             tls,
             self.record.id,
+            self.registry.generation(),
             tunnel_config(config),
             self.budget.clone(),
         ))
@@ -570,7 +655,11 @@ impl GatewayComponents {
         }
     }
 
-    fn build_main_listener(&self, config: &Arc<GatewayConfig>) -> Result<Arc<MainListener>, TlsError> {
+    fn build_main_listener(
+        &self,
+        config: &Arc<GatewayConfig>,
+        stop: &CancellationToken,
+    ) -> Result<Arc<MainListener>, TlsError> {
         let context = self.admin_context(config);
         let keys = build_cert_resolver(&self.certificate, self.caller_certificate.as_ref());
         let tls = tls::gateway_server_config(keys, self.state.trust.clone(), ALPN)?;
@@ -587,7 +676,7 @@ impl GatewayComponents {
             self.inbound_peers.clone(),
             self.callers.clone(),
             limits,
-            self.shutdown.stop.clone(),
+            stop.clone(),
         ))
     }
 
@@ -595,10 +684,11 @@ impl GatewayComponents {
     /// what is left of `drain_timeout`.
     async fn wait_for_load_balancers(&self, shutdown_delay: Duration, drain_timeout: Duration) -> Duration {
         let delay = self.readiness_probes.shutdown_delay(shutdown_delay, drain_timeout);
-        if delay.is_zero() || self.peers.available().is_empty() {
+        if delay.is_zero() || self.peers.available().is_empty() || self.shutdown.handed_over.is_cancelled() {
             return drain_timeout;
         }
         info!(delay = %warren_core::message_formatting::display_duration(delay), "waiting for load balancers before closing ports");
+        self.callers.end_keep_alive();
         sleep(delay).await;
         drain_timeout - delay
     }

@@ -90,6 +90,11 @@ impl RevocationJournal {
         Ok(())
     }
 
+    /// Keeps later revocations only in memory, because the file now belongs to this process's successor.
+    pub async fn close_file(&self) {
+        *self.file.lock().await = None;
+    }
+
     /// Returns whether the credential no longer works at `now_s`.
     pub fn is_revoked(&self, credential: &Credential, now_s: u64) -> bool {
         let first = Revocation::new(credential.clone(), None, 0);

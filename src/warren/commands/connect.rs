@@ -38,8 +38,6 @@ use tunnel::{AllowedResource, AllowedResources, ClientTunnel};
 /// How long to wait for sessions to deliver their remaining data before exiting.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long open sessions can continue after a signal, as at an agent or a gateway by default.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 #[command(
@@ -146,7 +144,7 @@ async fn serve(args: &ConnectArgs, format: OutputFormat, tunnel: &ClientTunnel) 
     signals.drain.cancelled().await;
     let shut_down = async {
         sleep(args.linger.unwrap_or_default()).await;
-        tunnel.drain(DRAIN_TIMEOUT).await;
+        tunnel.drain().await;
     };
     signals.stop.run_until_cancelled(shut_down).await;
     Ok(())

@@ -26,6 +26,14 @@ pub(crate) enum SiteCommand {
     /// Run this on the host of the agent that was paused, or of any agent that has the same site key. On any other agent, it resumes that agent only.
     #[command(after_help = "Examples:\n  sudo warren agent resume")]
     Resume(DataDirArg),
+    /// Switch the running agent to its current binary and config file without interrupting a session
+    ///
+    /// Replace the binary first, at the path from which the agent was started. A new process takes over, and the old one exits when its sessions have ended, after 24 hours at most. If the new process does not become ready, the old one carries on and this command fails. SIGUSR2 does the same.
+    #[cfg(unix)]
+    #[command(
+        after_help = "Examples:\n  sudo warren agent upgrade\n  warren agent upgrade --data-dir ./agent"
+    )]
+    Upgrade(crate::serve::hot_restart::command::UpgradeArgs),
     /// Search this agent's audit log of sessions, config changes and uses of secrets
     ///
     /// Prints the matching entries, oldest first. With `--output json`, each is one line of JSON. The agent cannot verify the fields under `gateway_claims`.
@@ -59,6 +67,16 @@ pub(crate) fn run(command: &SiteCommand, format: OutputFormat) -> anyhow::Result
         }
         SiteCommand::Resume(dir) => {
             crate::runtime::run_command(pause::request(PauseRequest::Resume, &dir.data_dir, format))
+        }
+        #[cfg(unix)]
+        SiteCommand::Upgrade(args) => {
+            let default_dir = DEFAULT_DATA_DIR.as_ref();
+            crate::runtime::run_command(crate::serve::hot_restart::command::run(
+                args,
+                "agent",
+                default_dir,
+                format,
+            ))
         }
         SiteCommand::Audit(args) => audit::search(args, format),
         SiteCommand::AcceptFolder { folder, dir } => accept_folder::accept(folder, &dir.data_dir, format),

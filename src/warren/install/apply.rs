@@ -95,6 +95,10 @@ impl PlanExecutor<'_> {
                 Err(error) if argv.iter().any(|word| word == "restart") => {
                     Err(error.context(self.append_log_tail("the service failed to start".to_owned()).await))
                 }
+                Err(error) if argv.iter().any(|word| word == "reload") => {
+                    let message = "the service could not switch to the new binary or config".to_owned();
+                    Err(error.context(self.append_log_tail(message).await))
+                }
                 result => result,
             },
             InstallStep::AwaitReady | InstallStep::VerifyLeftGroup => {

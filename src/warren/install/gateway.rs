@@ -45,6 +45,13 @@ pub(crate) enum GatewayServiceCommand {
     /// Run the command again to upgrade or repair the installation. The gateway's keys, database and existing settings
     /// are preserved. Changing an existing setting requires --force.
     Install(Box<GatewayInstallArgs>),
+    /// Switch the running gateway to its current binary and config file without interrupting a session
+    ///
+    /// Replace the binary first, at the path from which the gateway was started. A new process takes over, and the old one exits when its sessions have ended, after 24 hours at most. If the new process does not become ready, the old one carries on and this command fails. SIGUSR2 does the same.
+    #[command(
+        after_help = "Examples:\n  sudo warren gateway upgrade\n  warren gateway upgrade --data-dir ./gateway"
+    )]
+    Upgrade(crate::serve::hot_restart::command::UpgradeArgs),
     /// Stop and remove the gateway service, keeping its config file, keys and database
     Uninstall(GatewayUninstallArgs),
 }
@@ -112,6 +119,10 @@ struct GatewayInstallOutput<'a> {
 pub(crate) async fn run(command: GatewayServiceCommand, format: OutputFormat) -> anyhow::Result<()> {
     match command {
         GatewayServiceCommand::Install(args) => install(*args, format).await,
+        GatewayServiceCommand::Upgrade(args) => {
+            let default_dir = GatewayConfig::default().data_dir;
+            crate::serve::hot_restart::command::run(&args, "gateway", &default_dir, format).await
+        }
         GatewayServiceCommand::Uninstall(args) => uninstall(args, format).await,
     }
 }
@@ -241,7 +252,7 @@ pub(super) fn merge_settings(
     let text = match existing {
         // Nothing changed, so keep the user's comments and formatting.
         Some(existing) if old == merged => existing.to_owned(),
-        _ => format!("{}{yaml}", file_header("gateway", "Restart the service to apply changes")),
+        _ => format!("{}{yaml}", file_header("gateway", super::paths::RELOAD_NOTE)),
     };
     Ok(MergedSettings { text, changes, conflicts, data_dir: checked.data_dir, ca: None, site_key: None })
 }

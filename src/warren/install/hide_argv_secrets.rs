@@ -26,8 +26,12 @@ pub(crate) fn hide_secrets() -> anyhow::Result<()> {
         return Ok(());
     }
     let program = env::current_exe().context("failed to locate the warren binary")?;
-    Err(Command::new(program).args(visible).envs(secrets).exec())
-        .context("failed to re-execute warren in order to remove the secret from its command line")
+    Err(Command::new(program)
+        .arg0(env::args_os().next().unwrap_or_default())
+        .args(visible)
+        .envs(secrets)
+        .exec())
+    .context("failed to re-execute warren in order to remove the secret from its command line")
 }
 
 /// Splits `arguments` into those that may stay visible, and environment variables for the secrets.

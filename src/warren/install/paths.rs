@@ -25,8 +25,7 @@ pub(super) const BINARY_PATH: &str = "/usr/local/bin/warren";
 pub(super) const LEFT_GROUP_MARKER: &str = "left-group";
 
 /// A note in the config file's header that says when edits take effect.
-pub(super) const RELOAD_NOTE: &str =
-    "Some changes take effect on `systemctl reload`; the rest require a restart";
+pub(super) const RELOAD_NOTE: &str = "Changes take effect on `systemctl reload`";
 
 /// Identifies one installation: the default agent, a named agent instance, or the gateway.
 #[derive(Debug, Clone)]

@@ -96,7 +96,8 @@ pub(super) fn plan_install(
     }
     let before_units = plan.steps.len();
     plan_units(paths, options, host, &program, &mut plan);
-    if plan.steps.len() > before_units || host.needs_daemon_reload {
+    let has_unit_changed = plan.steps.len() > before_units || host.needs_daemon_reload;
+    if has_unit_changed {
         plan.steps.push(systemctl(&["daemon-reload"]));
     }
     let needs_restart = plan.steps.len() > steps_before_config;
@@ -115,8 +116,14 @@ pub(super) fn plan_install(
     }
     if options.start {
         if needs_restart || token.is_some() || !host.active || host.stale {
-            plan.steps.push(systemctl(&["restart", &paths.unit()]));
-            let action = if host.active { "restarted" } else { "started" };
+            // A hot restart keeps the unit's settings and the data directory.
+            let is_hot = host.ready && !has_unit_changed && host.dirs.contains(&options.settings.data_dir);
+            let (command, action) = match (is_hot, host.active) {
+                (true, _) => ("reload", "reloaded"),
+                (false, true) => ("restart", "restarted"),
+                (false, false) => ("restart", "started"),
+            };
+            plan.steps.push(systemctl(&[command, &paths.unit()]));
             plan.changes.push(format!("{action} {}", paths.unit()));
         }
         plan.steps.push(InstallStep::AwaitReady);

@@ -163,6 +163,13 @@ fn site_key_is_written_once_and_redacted() {
     assert_eq!(plan(&line, &simulate(&first, fresh_host())).unwrap().changes, Vec::<String>::new());
 }
 
+/// Like [`installed`], with the data directory that the agent has created.
+fn installed_with_data() -> HostState {
+    let mut host = installed();
+    host.dirs.insert(paths().data_dir());
+    host
+}
+
 #[test]
 fn reinstall_is_idempotent() {
     let host = installed();
@@ -183,7 +190,7 @@ fn reinstall_is_idempotent() {
 
 #[test]
 fn interrupted_install_is_resumed() {
-    let not_reloaded = HostState { needs_daemon_reload: true, ..installed() };
+    let not_reloaded = HostState { needs_daemon_reload: true, ..installed_with_data() };
     assert_eq!(
         lines(&plan("", &not_reloaded).unwrap()),
         [
@@ -192,11 +199,11 @@ fn interrupted_install_is_resumed() {
             "wait for the service to become ready"
         ]
     );
-    let stale = HostState { stale: true, ..installed() };
+    let stale = HostState { stale: true, ..installed_with_data() };
     let again = plan("", &stale).unwrap();
     assert_eq!(
         lines(&again),
-        ["run systemctl restart warren-agent.service", "wait for the service to become ready"]
+        ["run systemctl reload warren-agent.service", "wait for the service to become ready"]
     );
     assert_eq!(lines(&plan("", &simulate(&again, stale)).unwrap()), ["wait for the service to become ready"]);
 }
@@ -232,18 +239,18 @@ fn empty_token_is_ignored() {
 }
 
 #[test]
-fn different_binary_upgrades_and_restarts() {
-    let host = HostState { binary_is_current: false, ..installed() };
+fn different_binary_is_installed_with_a_hot_restart() {
+    let host = HostState { binary_is_current: false, ..installed_with_data() };
     let upgrade = plan("", &host).unwrap();
     assert_eq!(
         lines(&upgrade),
         [
             "write /usr/local/bin/warren (copy of /media/usb/warren; mode 0755, owner root)",
-            "run systemctl restart warren-agent.service",
+            "run systemctl reload warren-agent.service",
             "wait for the service to become ready",
         ]
     );
-    assert_eq!(upgrade.changes, ["installed binary /usr/local/bin/warren", "restarted warren-agent.service"]);
+    assert_eq!(upgrade.changes, ["installed binary /usr/local/bin/warren", "reloaded warren-agent.service"]);
 }
 
 #[test]
@@ -562,8 +569,7 @@ fn config_paths_become_absolute_and_headers_are_redacted() {
 
 #[test]
 fn re_enroll_discards_previous_identity() {
-    let mut host = installed();
-    host.dirs.insert(paths().data_dir());
+    let host = installed_with_data();
     let (exit, message) = plan("--re-enroll", &host).unwrap_err();
     assert!(exit == Exit::Usage && message.contains("--token"), "{message}");
     let re_enroll = plan("--re-enroll --token eyJ", &host).unwrap();

@@ -18,8 +18,10 @@ use warren_core::{status::ConditionKind, trace::OtlpOverrides};
 use warren_net::{conditions::ProcessConditions, dial::proxy_env};
 
 use super::{
-    AgentArgs, SiteArgs, data_dir_lock::DataDirLock, nonempty_env_var, remove_ready_file,
-    start_metrics_server,
+    AgentArgs, SiteArgs,
+    data_dir_lock::DataDirLock,
+    hot_restart::{self, HotRestart, Server},
+    nonempty_env_var, remove_ready_file, start_metrics_server,
 };
 use crate::{
     otlp::{self, OtlpResource},
@@ -47,7 +49,11 @@ struct AgentReadyFile {
 
 /// Runs an agent until it has drained or is stopped.
 pub(crate) fn run(args: &AgentArgs) -> anyhow::Result<()> {
-    let config = AgentConfig::load(args.config.as_deref(), overrides(args))?;
+    let load_config = || Ok(AgentConfig::load(args.config.as_deref(), overrides(args))?);
+    hot_restart::run_detached(load_config, |config| run_with_config(args, config))
+}
+
+fn run_with_config(args: &AgentArgs, config: AgentConfig) -> anyhow::Result<()> {
     if args.dump_config {
         return output::print(&config.dump());
     }
@@ -60,7 +66,8 @@ pub(crate) fn run(args: &AgentArgs) -> anyhow::Result<()> {
 #[cfg(unix)]
 fn restart() -> anyhow::Result<()> {
     use std::{env, os::unix::process::CommandExt, process::Command};
-    let error = Command::new(env::current_exe()?).args(env::args_os().skip(1)).exec();
+    let mut command = Command::new(env::current_exe()?);
+    let error = command.args(env::args_os().skip(1)).env_remove(hot_restart::ENVIRONMENT_VARIABLE).exec();
     Err(anyhow::Error::new(error).context("failed to restart the agent; start it again to enroll it"))
 }
 
@@ -80,26 +87,41 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig, swept: CancellationTok
     let signals = ShutdownSignals::listen_with_reload()?;
     process_limits::raise_open_files();
     process_limits::keep_memory_private();
+    let mut restart = HotRestart::start(config.data_dir.clone(), String::new()).await?;
+    let is_successor = restart.generation().is_some();
     if args.stop_with_stdin {
-        signals.stop_with_stdin();
+        restart.stop_with_stdin(&signals)?;
     }
-    remove_ready_file(args.ready_file.as_deref())?;
+    if !is_successor {
+        remove_ready_file(args.ready_file.as_deref())?;
+    }
     let conditions = ProcessConditions::default();
     conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
     let site = StatusSource::default();
-    let (metrics, _metrics_guard) =
-        start_metrics_server(config.metrics, &telemetry, conditions.subscribe(), Some(site.clone()), None)?;
+    let (metrics, _metrics_guard) = start_metrics_server(
+        config.metrics,
+        &telemetry,
+        conditions.subscribe(),
+        Some(site.clone()),
+        None,
+        restart.status(),
+    )?;
     config.metrics_bound = metrics;
-    let report = |detail: &str| conditions.raise(ConditionKind::NoTunnel, detail);
-    let locking = DataDirLock::acquire(&config.data_dir, config.reloadable.drain_timeout, report);
-    let Some(lock) = signals.drain.run_until_cancelled(locking).await else { return Ok(()) };
-    lock?.hold_until_exit();
-    conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
+    if !is_successor {
+        let report = |detail: &str| conditions.raise(ConditionKind::NoTunnel, detail);
+        let locking = DataDirLock::acquire(&config.data_dir, config.reloadable.drain_timeout, report);
+        let Some(lock) = signals.drain.run_until_cancelled(locking).await else { return Ok(()) };
+        lock?.hold_until_exit();
+        conditions.raise(ConditionKind::NoTunnel, "the agent is starting");
+    }
+    // Enrollment may wait for a gateway or an approval for as long as it takes, which must not hold up a boot.
+    restart.notify_started();
 
     let (tracer, exporter) = otlp::init(&config.otlp)?;
     let (agent_name, stop) = (config.name.clone(), signals.stop.clone());
+    let takeover = restart.wait_for_release().await?;
     let agent = tokio::select! {
-        built = Agent::build_with_hooks(config, tracer, logs, conditions) => built?,
+        built = Agent::build_with_hooks(config, tracer, logs, conditions, takeover) => built?,
         // The agent is still waiting for a gateway or for approval, so there is nothing to drain.
         () = signals.drain.cancelled() => return Ok(()),
     };
@@ -112,10 +134,16 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig, swept: CancellationTok
     // This cannot fail, because nothing else sets the cell.
     let _ = site.set(agent.status_reader());
     let exporter = exporter.map(|exporter| exporter.start(otlp_resource(agent.info(), &agent_name)));
-    let _filter_task = reload_log_filter_on_change(agent.watch_reloadable_config(), telemetry);
+    let _filter_task = reload_log_filter_on_change(agent.watch_reloadable_config(), telemetry.clone());
     let (ready, state) = (agent.wait_until_ready(), agent.watch_uplink());
-    let running = agent.run(signals.drain, signals.stop, signals.reload);
-    tokio::pin!(running);
+    let server = Server::Agent(agent.handover());
+    let mut running = agent.run(signals.drain.clone(), signals.stop, signals.reload);
+    tokio::select! {
+        biased;
+        taken_over = restart.take_over(&server) => taken_over?,
+        () = &mut running => return Ok(()),
+    }
+    let _restart_task = restart.serve(server, telemetry, signals.drain, stop.clone());
     let info = tokio::select! {
         () = &mut running => None,
         info = ready => Some(AgentReadyFile::new(info, metrics)),

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
 use warren_core::message_formatting::display_duration;
@@ -17,7 +18,11 @@ use warren_identity::permissions;
 
 /// How long a process may need to exit after its drain has timed out.
 const EXIT_ALLOWANCE: Duration = Duration::from_secs(30);
+const LOCK_FILE: &str = "lock";
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The lock that this process holds until it exits or hands over.
+static HELD: Mutex<Option<File>> = Mutex::new(None);
 
 /// An exclusive lock on a data directory. The operating system releases it even if the process crashes.
 #[derive(Debug)]
@@ -76,13 +81,40 @@ impl DataDirLock {
 
     /// Keeps the lock until this process exits, because other threads may use the directory until then.
     pub(super) fn hold_until_exit(self) {
-        std::mem::forget(self.0);
+        *HELD.lock() = Some(self.0);
+    }
+}
+
+/// The lock belongs to the open file, so it passes to a successor without ever being free.
+#[cfg(unix)]
+impl DataDirLock {
+    /// Returns the file of the lock that this process holds.
+    pub(super) fn share() -> io::Result<File> {
+        HELD.lock().as_ref().ok_or(io::ErrorKind::NotFound)?.try_clone()
+    }
+
+    /// Takes a predecessor's lock, which must be that of `data_dir`.
+    pub(super) fn inherit(file: File, data_dir: &Path) -> anyhow::Result<Self> {
+        use std::os::unix::fs::MetadataExt;
+        let identify = |metadata: std::fs::Metadata| (metadata.dev(), metadata.ino());
+        let is_same =
+            data_dir.join(LOCK_FILE).metadata().ok().map(identify) == Some(identify(file.metadata()?));
+        anyhow::ensure!(
+            is_same,
+            "`{}` is not the data directory of the running process; changing it needs a restart",
+            data_dir.display()
+        );
+        Ok(Self(file))
+    }
+
+    pub(super) fn leave_to_successor() {
+        *HELD.lock() = None;
     }
 }
 
 fn open_lock_file(data_dir: &Path) -> io::Result<File> {
     permissions::create_private_dir(data_dir)?;
-    let path = data_dir.join("lock");
+    let path = data_dir.join(LOCK_FILE);
     let writable = permissions::with_private_mode(OpenOptions::new().create(true).append(true)).open(&path);
     // On a read-only disk, the file from an earlier start can still be locked.
     writable.or_else(|error| File::open(&path).map_err(|_| error))

@@ -26,6 +26,7 @@ Examples:
   warren gateway --data-dir /var/lib/warren/gateway --export store.jsonl
 
 SIGTERM or SIGINT starts a graceful shutdown; a second signal exits immediately.
+SIGUSR2 starts a hot restart (see `warren gateway upgrade`).
 To supply the operator key without a file, set WARREN_OPERATOR_KEY.
 The maintenance flags, except --import, are safe to use while the gateway is running.")]
 pub(crate) struct GatewayArgs {
@@ -162,7 +163,7 @@ Examples:
   WARREN_URL=https://gateway.example.com REGISTRATION_JWT=eyJ... NAME='Acme SQL' APP_HOST=sql.acme APP_PORT=1433 warren agent
 
 SIGTERM or SIGINT starts a graceful shutdown; a second signal exits immediately.
-SIGHUP reloads the config file.")]
+SIGHUP reloads the config file, and SIGUSR2 starts a hot restart (see `warren agent upgrade`).")]
 pub(crate) struct AgentArgs {
     /// Path to the YAML config file (see docs/reference/configuration.md)
     #[arg(long, env = "WARREN_CONFIG", value_name = "FILE")]

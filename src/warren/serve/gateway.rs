@@ -12,8 +12,10 @@ use warren_gateway::{
 };
 
 use super::{
-    GatewayArgs, GatewaySettings, absolute, data_dir_lock::DataDirLock, remove_ready_file,
-    start_metrics_server,
+    GatewayArgs, GatewaySettings, absolute,
+    data_dir_lock::DataDirLock,
+    hot_restart::{self, HotRestart, Server},
+    remove_ready_file, start_metrics_server,
 };
 use crate::{
     exit::CliError,
@@ -42,14 +44,18 @@ struct GatewayReadyFile {
 
 /// Runs a gateway until it has drained or is stopped.
 pub(crate) fn run(args: &GatewayArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let run = |config: GatewayConfig| match args.dump_config {
+        true => output::print(&config.dump()),
+        false => runtime::run_server(config.threads, serve(args, config, format)),
+    };
+    hot_restart::run_detached(|| load_config(args), run)
+}
+
+fn load_config(args: &GatewayArgs) -> anyhow::Result<GatewayConfig> {
     let apply = warren_gateway::config::ApplyConfig { file: args.apply.clone(), prune: args.apply_prune };
     let overrides =
         GatewayOverrides { ready_file: args.ready_file.clone(), apply, ..overrides(&args.settings)? };
-    let config = GatewayConfig::load(args.config.as_deref(), &overrides)?;
-    if args.dump_config {
-        return output::print(&config.dump());
-    }
-    runtime::run_server(config.threads, serve(args, config, format))
+    Ok(GatewayConfig::load(args.config.as_deref(), &overrides)?)
 }
 
 async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) -> anyhow::Result<()> {
@@ -72,11 +78,15 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
     let signals = ShutdownSignals::listen()?;
     process_limits::raise_open_files();
     process_limits::keep_memory_private();
+    let mut restart = HotRestart::start(config.data_dir.clone(), config.store.to_string()).await?;
+    let generation = restart.generation();
     if args.stop_with_stdin {
-        signals.stop_with_stdin();
+        restart.stop_with_stdin(&signals)?;
     }
     let ready_file = config.ready_file.clone();
-    remove_ready_file(ready_file.as_deref())?;
+    if generation.is_none() {
+        remove_ready_file(ready_file.as_deref())?;
+    }
     let not_accepting =
         |detail: &str| ConditionSet::from_iter([Condition::new(ConditionKind::NotAccepting, detail)]);
     let (conditions, conditions_rx) = watch::channel(not_accepting(STARTING));
@@ -86,34 +96,42 @@ async fn serve(args: &GatewayArgs, config: GatewayConfig, format: OutputFormat) 
         conditions_rx,
         None,
         Some(config.trusted_proxies.clone()),
+        restart.status(),
     )?;
-    // Lock first, so that no migration changes the store under a gateway that is still draining.
-    let report = |detail: &str| drop(conditions.send_replace(not_accepting(detail)));
-    let locking = DataDirLock::acquire(&config.data_dir, config.drain_timeout, report);
-    let Some(lock) = signals.drain.run_until_cancelled(locking).await else { return Ok(()) };
-    lock?.hold_until_exit();
-    conditions.send_replace(not_accepting(STARTING));
+    if generation.is_none() {
+        // Lock first, so that no migration changes the store under a gateway that is still draining.
+        let report = |detail: &str| drop(conditions.send_replace(not_accepting(detail)));
+        let locking = DataDirLock::acquire(&config.data_dir, config.drain_timeout, report);
+        let Some(lock) = signals.drain.run_until_cancelled(locking).await else { return Ok(()) };
+        lock?.hold_until_exit();
+        conditions.send_replace(not_accepting(STARTING));
+    }
 
     let (tracer, exporter) = otlp::init(&config.otlp)?;
     let stop = signals.stop.clone();
     let gateway = tokio::select! {
-        built = Gateway::build(config, tracer) => built?,
+        built = Gateway::build(config, tracer, generation) => built?,
         () = signals.drain.cancelled() => return Ok(()),
     };
     let probes = metrics_guard.as_ref().map(|guard| guard.readiness_probes.clone());
     let gateway = gateway.with_readiness_probes(probes.unwrap_or_default());
+    let server = Server::Gateway(gateway.handover());
+    restart.wait_for_release().await?;
+    restart.take_over(&server).await?;
     let info = GatewayReadyFile::new(&gateway, metrics);
     let exporter = exporter.map(|exporter| exporter.start(OtlpResource::new("warren-gateway", &info.id)));
     let mut is_serving = gateway.readiness();
     let _conditions_task =
         AbortOnDropHandle::new(tokio::spawn(forward_conditions(gateway.watch_conditions(), conditions)));
-    let running = gateway.run(signals.drain, signals.stop);
+    let running = gateway.run(signals.drain.clone(), signals.stop);
     tokio::pin!(running);
     let is_serving = tokio::select! {
         _ = &mut running => false,
         _ = is_serving.wait_for(|is_serving| *is_serving) => true,
     };
     if is_serving {
+        restart.notify_started();
+        let _restart_task = restart.serve(server, telemetry, signals.drain, stop.clone());
         let announce = async {
             match &ready_file {
                 Some(path) => ready_file::write_when_possible(path, &info).await,

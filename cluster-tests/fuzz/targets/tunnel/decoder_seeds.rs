@@ -110,6 +110,7 @@ fn one_of_each() -> Vec<Frame> {
         Frame::BulkDemand { connections: 3 },
         Frame::BulkAck { received: 10 },
         Frame::Retire { session: 1, detail: detail() },
+        Frame::Handover,
     ]
 }
 

@@ -217,6 +217,7 @@ impl Simulation {
             FrameType::BulkDemand => Frame::BulkDemand { connections: script.pick(&[1, 0, u16::MAX]) },
             FrameType::BulkAck => Frame::BulkAck { received: script.byte().into() },
             FrameType::Retire => Frame::Retire { session, detail },
+            FrameType::Handover => Frame::Handover,
             FrameType::ResumeDone => {
                 Frame::ResumeDone { connection_seq: script.pick(&[1, 2, 3, 4, u64::MAX]) }
             }

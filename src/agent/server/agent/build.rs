@@ -9,18 +9,21 @@ use std::{
 };
 
 use thiserror::Error;
-use tokio::{
-    net::TcpListener,
-    sync::{mpsc, watch},
-};
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
 use warren_core::{status::ConditionKind, trace::Tracer};
 use warren_group::{Group, OpenLogError, Options};
 use warren_identity::{TlsError, TrustStore};
-use warren_net::{conditions::ProcessConditions, text_file};
+use warren_net::{
+    conditions::ProcessConditions,
+    handover::{Generation, ReleasedState},
+    listener::Listener,
+    text_file,
+};
 use warren_secrets::{SealedSecrets, SecretStore};
 use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, TunnelRole};
 
-use super::{Agent, BackgroundTasks, conditions::ConditionTask};
+use super::{Agent, AgentHandover, BackgroundTasks, Phase, conditions::ConditionTask};
 use crate::{
     advertise_address::initial_peer_address,
     applications::ApplicationClient,
@@ -98,6 +101,7 @@ pub(super) async fn build(
     tracer: Tracer,
     log_buffer: LogBuffer,
     conditions: ProcessConditions,
+    takeover: Option<(Generation, ReleasedState)>,
 ) -> Result<Agent, StartError> {
     let data_dir = DataDir::open(&config.data_dir)?;
     if let Some(previous_id) = data_dir.delete_identity_if_left_group()? {
@@ -150,6 +154,7 @@ pub(super) async fn build(
         state: stored_pause.clone(),
         stored: stored_pause,
         applied: None,
+        files_lock: Arc::default(),
     };
     // Before anything is dialed or served.
     pause.update(PauseRequest::pending(&config.data_dir));
@@ -194,7 +199,16 @@ pub(super) async fn build(
         GatewayTls::new(identity.gateway_cas.clone(), extra_ca.clone(), client_cert, alpn)
     };
     let client_cert = || Some(identity.certificate.clone());
-    let instance = data_dir.next_instance(SystemTime::now(), rand::random());
+    let instance = match takeover {
+        Some((generation, released)) => {
+            sessions.set_on_hold(true);
+            sessions.number_sessions_from(released.first_session_number);
+            data_dir.inherited_instance(generation.boot_id)
+        }
+        None => data_dir.next_instance(SystemTime::now(), rand::random()),
+    };
+    let number = takeover.map_or(0, |(generation, _)| generation.number);
+    let generation = Generation { boot_id: instance.boot_id, number };
     let disk_monitor = DiskMonitor {
         data_dir: data_dir.clone(),
         identity: identity.clone(),
@@ -252,6 +266,9 @@ pub(super) async fn build(
         relay,
         bundles,
         instance,
+        generation,
+        identity: identity.clone(),
+        draining: CancellationToken::new(),
         dial_count: Arc::default(),
         certificate_rejected,
     };
@@ -284,6 +301,18 @@ pub(super) async fn build(
         conditions: conditions.subscribe(),
         health_results: health_checker.watch_results(),
         sessions: sessions.clone(),
+    };
+    let handover = AgentHandover {
+        generation,
+        phase: watch::Sender::new(if takeover.is_some() { Phase::Starting } else { Phase::Owner }),
+        group: group.clone(),
+        identity: identity.clone(),
+        sessions: sessions.clone(),
+        tunnels: tunnels.clone(),
+        uplink: uplink_status.clone(),
+        conditions: conditions.clone(),
+        pause_files: pause.files_lock.clone(),
+        released: Arc::default(),
     };
     let background = BackgroundTasks {
         condition_task: ConditionTask::new(
@@ -321,6 +350,7 @@ pub(super) async fn build(
         conditions,
         status_reader,
         audit_log,
+        handover,
         background,
     })
 }
@@ -338,7 +368,7 @@ fn bind_peer_listener(
     config: &AgentConfig,
     data_dir: &DataDir,
     conditions: &ProcessConditions,
-) -> Result<Option<(TcpListener, SocketAddr)>, StartError> {
+) -> Result<Option<(Listener, SocketAddr)>, StartError> {
     let Some(address) = config.peer_listen else { return Ok(None) };
     let bound = PeerListener::bind(address, data_dir.last_peer_port())
         .and_then(|socket| socket.local_addr().map(|bound| (socket, bound)));

@@ -185,6 +185,7 @@ async fn enrollment_waits_for_approval_and_reports_it() {
         Tracer::default(),
         LogBuffer::default(),
         conditions,
+        None,
     ));
     let raised =
         timeout(TEST_TIMEOUT, raised.wait_for(|now| now.contains(kind))).await.unwrap().unwrap().clone();

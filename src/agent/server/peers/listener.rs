@@ -12,7 +12,7 @@ use std::{
 use rustls::ServerConfig;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     sync::mpsc,
     time::{sleep, timeout},
 };
@@ -26,6 +26,7 @@ use warren_identity::{PeerIdentity, TlsError, tls};
 use warren_net::{
     keyed_limiter::{KeyedLimiter, Permit},
     listen,
+    listener::Listener,
     preauth_pool::{Pool, Ticket},
     sampled,
 };
@@ -60,7 +61,7 @@ type PeerTransport = Either<TcpStream, SessionStream>;
 /// Authenticates peers and serves the group's Peer service to them.
 #[derive(Debug)]
 pub(crate) struct PeerListener {
-    socket: Option<TcpListener>,
+    socket: Option<Listener>,
     relayed: Option<mpsc::Receiver<SessionStream>>,
     tls: Arc<ServerConfig>,
     group_id: GroupId,
@@ -70,21 +71,22 @@ pub(crate) struct PeerListener {
 impl PeerListener {
     /// Binds `address`. If its port is 0, tries `previous_port` first, so that a restarted agent keeps its
     /// address.
-    pub(crate) fn bind(address: SocketAddr, previous_port: Option<u16>) -> io::Result<TcpListener> {
+    pub(crate) fn bind(address: SocketAddr, previous_port: Option<u16>) -> io::Result<Listener> {
+        let bind = |address| Listener::bind("peer", address, |_| Ok(()));
         if let Some(port) = previous_port.filter(|_| address.port() == 0) {
-            match listen::bind(SocketAddr::new(address.ip(), port)) {
+            match bind(SocketAddr::new(address.ip(), port)) {
                 Ok(socket) => return Ok(socket),
                 Err(error) => {
                     tracing::warn!(port, %error, "the previous peer port is unavailable; choosing a new port")
                 }
             }
         }
-        listen::bind(address)
+        bind(address)
     }
 
     /// `socket` is `None` without a peer port, and `relayed` is `None` if the relay is turned off.
     pub(crate) fn new(
-        socket: Option<TcpListener>,
+        socket: Option<Listener>,
         relayed: Option<mpsc::Receiver<SessionStream>>,
         identity: &AgentIdentity,
     ) -> Result<Self, TlsError> {
@@ -94,9 +96,9 @@ impl PeerListener {
         Ok(Self { socket, relayed, tls, group_id, limiter: KeyedLimiter::default() })
     }
 
-    /// Serves until `stop` is canceled, then aborts all connections.
-    pub(crate) async fn run(mut self, group: Group, stop: CancellationToken) {
-        let relayed = self.relayed.take();
+    /// Serves until `stop` is canceled, then aborts all connections. The port stays open for another call.
+    pub(crate) async fn run(&mut self, group: Group, stop: CancellationToken) {
+        let mut relayed = self.relayed.take();
         let (ready, connections) = mpsc::channel(ACCEPT_QUEUE_LEN);
         let serving = Server::builder()
             .max_connection_age(MAX_CONNECTION_AGE)
@@ -109,20 +111,21 @@ impl PeerListener {
         tokio::select! {
             () = stop.cancelled() => {}
             () = self.accept_direct(&ready, &stop) => {}
-            () = self.accept_relayed(relayed, &ready, &stop) => {}
+            () = self.accept_relayed(relayed.as_mut(), &ready, &stop) => {}
             served = serving => {
                 if let Err(error) = served {
                     tracing::error!(error = error_chain(&error), "failed to serve peer connections");
                 }
             }
         }
+        self.relayed = relayed;
     }
 
     async fn accept_direct(&self, ready: &mpsc::Sender<io::Result<PeerStream>>, stop: &CancellationToken) {
         let Some(listener) = &self.socket else { return std::future::pending().await };
         let handshakes = Pool::for_sockets(MAX_HANDSHAKES);
         loop {
-            let (socket, from) = match listen::accept(listener).await {
+            let (socket, from) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     // The likely cause is running out of file descriptors. Retrying immediately would spin.
@@ -138,11 +141,11 @@ impl PeerListener {
 
     async fn accept_relayed(
         &self,
-        relayed: Option<mpsc::Receiver<SessionStream>>,
+        relayed: Option<&mut mpsc::Receiver<SessionStream>>,
         ready: &mpsc::Sender<io::Result<PeerStream>>,
         stop: &CancellationToken,
     ) {
-        if let Some(mut streams) = relayed {
+        if let Some(streams) = relayed {
             let handshakes = Pool::new(MAX_HANDSHAKES);
             while let Some(stream) = streams.recv().await {
                 let ticket = handshakes.admit(RELAY_SOURCE.ip());

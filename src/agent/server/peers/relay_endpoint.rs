@@ -64,7 +64,10 @@ impl RelayEndpoint {
         offers.retain(|(tunnel, _)| tunnel.status().borrow().closed.is_none());
         let rank = |tunnel: &TunnelHandle| {
             let stats = tunnel.stats();
-            (stats.liveness != Liveness::Alive, stats.peer_draining)
+            (
+                stats.liveness != Liveness::Alive,
+                stats.peer_draining || tunnel.status().borrow().has_peer_handed_over,
+            )
         };
         let best = (0..offers.len()).min_by_key(|index| rank(&offers[*index].0))?;
         offers.remove(best).map(|(_, stream)| stream)

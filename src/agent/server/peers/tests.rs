@@ -147,6 +147,6 @@ async fn previous_port_is_reused_unless_taken() {
     let other = PeerListener::bind(any, Some(port)).unwrap();
     assert_ne!(other.local_addr().unwrap().port(), port);
     drop(first);
-    let again: TcpListener = PeerListener::bind(any, Some(port)).unwrap();
+    let again = PeerListener::bind(any, Some(port)).unwrap();
     assert_eq!(again.local_addr().unwrap().port(), port);
 }

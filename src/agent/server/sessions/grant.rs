@@ -3,32 +3,40 @@
 //! A session ends only if what it uses would be refused now. It outlives a new target, a rotated password and a
 //! changed selector, since those only steer new sessions.
 
-use std::net::IpAddr;
+use std::{borrow::Cow, net::IpAddr, path::PathBuf};
 
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use warren_core::{
-    config::{GroupConfig, ResourceKind},
-    destination::ResolvedNames,
+    config::{GroupConfig, ResourceKind, ResourceType},
+    destination::{ResolvedNames, Target},
     id::Name,
     secret_policy::SecretPolicy,
+    target_usage::is_device_port,
 };
-use warren_files::FolderConfig;
 
 use crate::{
     config::ReloadableConfig,
     targets::{DialFailure, filter_allowed_addresses},
 };
 
-/// What an open session uses.
-#[derive(Debug)]
+/// What an open session uses. After a hot restart, the next version reads its serialized form.
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SessionGrant {
     pub(crate) resource: Name,
-    /// The resource's settings when the session opened, with the target that it reached.
-    pub(crate) kind: ResourceKind,
-    /// The address of that target.
+    resource_type: Cow<'static, str>,
+    /// The target that the session reached, and its address.
+    target: Option<Target>,
     pub(crate) address: Option<IpAddr>,
-    folder: Option<Box<FolderConfig>>,
+    service: Option<Box<ServiceGrant>>,
     secrets: Vec<(Name, SecretPolicy)>,
+}
+
+/// A service that the agent's config file defines.
+#[derive(Debug, Serialize, Deserialize)]
+enum ServiceGrant {
+    Folder { name: Name, path: PathBuf, is_writable: bool },
+    Commands(Name),
 }
 
 /// The rules that apply now.
@@ -56,18 +64,42 @@ pub(super) enum GrantError {
 
 impl SessionGrant {
     /// Records what a session is about to use. The caller adds the address once it has connected.
-    pub(super) fn new(resource: Name, kind: ResourceKind, rules: CurrentRules<'_>) -> Self {
+    pub(super) fn new(resource: Name, kind: &ResourceKind, rules: CurrentRules<'_>) -> Self {
         let with_policy = |name: &Name| {
             // Certificates are large, and matter only during a handshake.
             let policy = SecretPolicy { server_ca: None, ..(rules.secret_policy)(name)? };
             Some((name.clone(), policy))
         };
         let secrets = kind.credential_secrets().into_iter().filter_map(with_policy).collect();
-        let folder = match &kind {
-            ResourceKind::Folder(name) => rules.site.folders.get(name).cloned().map(Box::new),
-            _ => None,
+        let service = match kind {
+            ResourceKind::Folder(name) => {
+                let folder = rules.site.folders.get(name);
+                Some(ServiceGrant::Folder {
+                    name: name.clone(),
+                    path: folder.map(|folder| folder.path.clone()).unwrap_or_default(),
+                    is_writable: folder.is_some_and(|folder| folder.writable),
+                })
+            }
+            ResourceKind::Commands(name) => Some(ServiceGrant::Commands(name.clone())),
+            ResourceKind::Tcp(_) | ResourceKind::Login(_) | ResourceKind::Http(..) => None,
         };
-        Self { resource, kind, address: None, folder, secrets }
+        Self {
+            resource,
+            resource_type: kind.resource_type().as_str().into(),
+            target: kind.target().cloned(),
+            address: None,
+            service: service.map(Box::new),
+            secrets,
+        }
+    }
+
+    /// Returns the target for whose health checks the session stands in. Only a plain TCP session does that for a
+    /// device port.
+    pub(super) fn occupied_target(&self) -> Option<&Target> {
+        let is_tcp = self.resource_type == ResourceType::Tcp.as_str();
+        self.target
+            .as_ref()
+            .filter(|target| self.address.is_some() && (is_tcp || !is_device_port(target.port())))
     }
 
     pub(super) fn check(&self, rules: CurrentRules<'_>) -> Result<(), GrantError> {
@@ -75,21 +107,13 @@ impl SessionGrant {
             return Err(DialFailure::Paused.into());
         }
         let current = rules.group.resources.get(&self.resource);
-        if current.is_none_or(|current| current.kind.resource_type() != self.kind.resource_type()) {
+        if current.is_none_or(|current| current.kind.resource_type().as_str() != self.resource_type) {
             return Err(GrantError::Resource);
         }
-        let is_served = match &self.kind {
-            ResourceKind::Folder(name) => {
-                let both = rules.site.folders.get(name).zip(self.folder.as_deref());
-                both.is_some_and(|(new, old)| new.path == old.path && (new.writable || !old.writable))
-            }
-            ResourceKind::Commands(name) => rules.site.commands.contains_key(name),
-            ResourceKind::Tcp(_) | ResourceKind::Login(_) | ResourceKind::Http(..) => true,
-        };
-        if !is_served {
-            return Err(GrantError::LocalService(self.kind.to_string()));
+        if let Some(service) = &self.service {
+            service.check(rules.site)?;
         }
-        let Some(target) = self.kind.target() else { return Ok(()) };
+        let Some(target) = &self.target else { return Ok(()) };
         let addresses = self.address.as_slice();
         filter_allowed_addresses(
             target,
@@ -104,5 +128,19 @@ impl SessionGrant {
             }
         }
         Ok(())
+    }
+}
+
+impl ServiceGrant {
+    fn check(&self, site: &ReloadableConfig) -> Result<(), GrantError> {
+        let withdrawn = match self {
+            Self::Folder { name, path, is_writable } => match site.folders.get(name) {
+                Some(folder) if folder.path == *path && (folder.writable || !is_writable) => return Ok(()),
+                _ => ResourceKind::Folder(name.clone()),
+            },
+            Self::Commands(name) if site.commands.contains_key(name) => return Ok(()),
+            Self::Commands(name) => ResourceKind::Commands(name.clone()),
+        };
+        Err(GrantError::LocalService(withdrawn.to_string()))
     }
 }

@@ -6,10 +6,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use serde::Serialize;
-use warren_core::{message_formatting::truncate, trace::TraceId};
+use serde::{Deserialize, Serialize};
+use warren_core::{config::ResourceKind, message_formatting::truncate, trace::TraceId};
 use warren_tunnel::{
-    IncomingSession, OpenRequest, SessionMeter, SessionResetter, SessionStream, frame::MAX_DETAIL_LEN,
+    IncomingSession, OpenRequest, ResetReason, SessionMeter, SessionResetter, SessionStream,
+    frame::MAX_DETAIL_LEN,
 };
 
 use super::grant::SessionGrant;
@@ -56,6 +57,23 @@ struct SessionInfo {
     trace_id: TraceId,
 }
 
+/// An open session, as a lingering process describes it to its successor.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ExportedSession {
+    pub(super) grant: Arc<SessionGrant>,
+    caller_address: Box<str>,
+    caller_name: Box<str>,
+    opened_ms: u64,
+    trace_id: [u8; 16],
+}
+
+/// The bytes that a session has carried so far.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ByteCounts {
+    to_target: u64,
+    to_caller: u64,
+}
+
 /// The registry of open and recently ended sessions. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct SessionTracker {
@@ -67,6 +85,8 @@ pub(super) struct SessionTracker {
 struct SessionTable {
     last_id: u64,
     sessions: BTreeMap<u64, OpenSession>,
+    /// The open sessions of this process's predecessors, whose IDs are all lower.
+    lingering: BTreeMap<u64, (SessionInfo, ByteCounts)>,
     ended: VecDeque<SessionRecord>,
     failed: VecDeque<SessionRecord>,
 }
@@ -96,11 +116,11 @@ impl SessionTracker {
     pub(super) fn accept(
         &self,
         incoming: IncomingSession,
+        kind: &ResourceKind,
         grant: Arc<SessionGrant>,
     ) -> (TrackedSession, SessionStream) {
         let info = SessionInfo::from_request(incoming.request());
-        let mut target =
-            SessionTarget::new(incoming.request(), grant.resource.clone(), &grant.kind, grant.address);
+        let mut target = SessionTarget::new(incoming.request(), grant.resource.clone(), kind, grant.address);
         let session = incoming.accept();
         let mut table = self.table.lock();
         let id = table.next_id();
@@ -114,6 +134,57 @@ impl SessionTracker {
     /// Returns what each open session uses, with a handle that ends it.
     pub(super) fn list_grants(&self) -> Vec<(Arc<SessionGrant>, SessionResetter)> {
         self.table.lock().sessions.values().map(|open| (open.grant.clone(), open.resetter.clone())).collect()
+    }
+
+    pub(super) fn last_id(&self) -> u64 {
+        self.table.lock().last_id
+    }
+
+    pub(super) fn skip_to(&self, id: u64) {
+        self.table.lock().last_id = id;
+    }
+
+    /// Returns the progress of each of this process's own open sessions.
+    pub(super) fn list_byte_counts(&self) -> BTreeMap<u64, ByteCounts> {
+        self.table.lock().sessions.iter().map(|(id, open)| (*id, open.byte_counts())).collect()
+    }
+
+    pub(super) fn export(&self, id: u64) -> Option<ExportedSession> {
+        let table = self.table.lock();
+        let open = table.sessions.get(&id)?;
+        let SessionInfo { caller_address, caller_name, opened_ms, trace_id, .. } = open.info.clone();
+        Some(ExportedSession {
+            grant: open.grant.clone(),
+            caller_address,
+            caller_name,
+            opened_ms,
+            trace_id: trace_id.0,
+        })
+    }
+
+    /// Ends one of this process's own sessions because it is no longer allowed.
+    pub(super) fn revoke(&self, id: u64, detail: &str) {
+        let resetter = self.table.lock().sessions.get(&id).map(|open| open.resetter.clone());
+        if let Some(resetter) = resetter {
+            resetter.reset(ResetReason::Revoked, detail);
+        }
+    }
+
+    /// Lists a predecessor's session as open.
+    pub(super) fn import(&self, id: u64, session: ExportedSession) -> TrackedSession {
+        let ExportedSession { grant, caller_address, caller_name, opened_ms, trace_id } = session;
+        let resource = grant.resource.as_str().into();
+        let info =
+            SessionInfo { resource, caller_address, caller_name, opened_ms, trace_id: TraceId(trace_id) };
+        self.table.lock().lingering.insert(id, (info, ByteCounts::default()));
+        TrackedSession { tracker: self.clone(), id }
+    }
+
+    /// Records the progress of a predecessor's session.
+    pub(super) fn set_byte_counts(&self, id: u64, bytes: ByteCounts) {
+        if let Some((_, known)) = self.table.lock().lingering.get_mut(&id) {
+            *known = bytes;
+        }
     }
 
     /// Records a session that was rejected or canceled before it opened.
@@ -131,11 +202,12 @@ impl SessionTracker {
     /// Returns the current lists, with at most `max` open sessions.
     pub(super) fn list(&self, max: usize) -> SessionLists {
         let table = self.table.lock();
-        let open = table.sessions.iter().rev().take(max);
-        let open = open.map(|(&id, OpenSession { info, meter, .. })| SessionRecord {
+        let own = table.sessions.iter().rev().map(|(id, open)| (*id, &open.info, open.byte_counts()));
+        let lingering = table.lingering.iter().rev().map(|(id, (info, bytes))| (*id, info, *bytes));
+        let open = own.chain(lingering).take(max).map(|(id, info, bytes)| SessionRecord {
             id,
             info: info.clone(),
-            summary: SessionSummary::in_progress(meter),
+            summary: SessionSummary::in_progress(bytes.to_target, bytes.to_caller),
         });
         SessionLists {
             sessions: open.collect(),
@@ -161,7 +233,15 @@ impl TrackedSession {
 
 impl Drop for TrackedSession {
     fn drop(&mut self) {
-        self.tracker.table.lock().sessions.remove(&self.id);
+        let mut table = self.tracker.table.lock();
+        table.sessions.remove(&self.id);
+        table.lingering.remove(&self.id);
+    }
+}
+
+impl OpenSession {
+    fn byte_counts(&self) -> ByteCounts {
+        ByteCounts { to_target: self.meter.received(), to_caller: self.meter.sent() }
     }
 }
 

@@ -54,6 +54,8 @@ pub(super) enum TunnelEvent {
     Displaced,
     /// The gateway wants no new sessions on this tunnel.
     Draining,
+    /// The gateway has handed over to its successor.
+    HandedOver,
     Ended {
         reason: DisconnectReason,
         detail: String,
@@ -63,8 +65,8 @@ pub(super) enum TunnelEvent {
 /// What a tunnel leaves behind at its gateway.
 #[derive(Debug, Default)]
 struct TunnelUsage {
-    /// The gateway's ID, if it may have replicas.
-    replica: Option<u64>,
+    /// The gateway's hello.
+    gateway: Option<Hello>,
     last_session: Option<Instant>,
 }
 
@@ -105,34 +107,39 @@ impl TunnelTask {
             }
         };
         self.send_event(TunnelEvent::Ended { reason, detail }).await;
-        // The slot's next tunnel may reach another gateway.
-        if let Some(gateway) = usage.replica {
+        if let Some(gateway) = &usage.gateway {
             let was_busy = reason == DisconnectReason::Lost
+                && may_have_replicas(gateway)
                 && usage.last_session.is_some_and(|at| at.elapsed() < RECENT_SESSION_WINDOW);
             let urls = self.context.gateways.proven_urls();
             let mut turns = urls.iter().position(|url| *url == self.gateway).unwrap_or(0)..;
-            let run_tunnel =
-                || self.resume_task(gateway, &urls[turns.next().unwrap_or(0) % urls.len()]).run_to_resume();
+            let run_tunnel = || {
+                self.resume_task(gateway, &urls[turns.next().unwrap_or(0) % urls.len()])
+                    .run_to_resume(gateway)
+            };
             replica::resume_sessions(&self.context.bundles, gateway, was_busy, run_tunnel).await;
         }
     }
 
-    /// Prepares a tunnel to the gateway with the ID `gateway`, in addition to the slots' tunnels.
-    fn resume_task(&self, gateway: u64, url: &GatewayUrl) -> Self {
+    /// Prepares a tunnel to the process that sent `gateway`, in addition to the slots' tunnels.
+    fn resume_task(&self, gateway: &Hello, url: &GatewayUrl) -> Self {
         Self {
             slot: RESUME_SLOT.into(),
             hello_slot: RESUME_SLOT,
             // Differs from the slots' numbers, which count up from 1.
-            connection_seq: !gateway,
+            connection_seq: !gateway.gateway_id.wrapping_add(gateway.generation.into()),
             gateway: url.clone(),
-            selectors: vec![GatewaySelector::Only(gateway)],
+            selectors: vec![GatewaySelector::sender_of(gateway)],
             ..self.clone()
         }
     }
 
-    async fn run_to_resume(self) {
-        // An agent that is draining opens no tunnels.
-        if self.events.is_closed() {
+    async fn run_to_resume(self, gateway: &Hello) {
+        let TunnelContext { bundles, draining, .. } = &self.context;
+        // Otherwise, the slots' next tunnel reaches the same process.
+        let is_needed =
+            may_have_replicas(gateway) || bundles.has_successor(gateway) || bundles.has_handed_over();
+        if !is_needed || draining.is_cancelled() {
             return;
         }
         let (tls, observer) = self.context.tls.client_config(&self.gateway);
@@ -149,7 +156,13 @@ impl TunnelTask {
     }
 
     async fn dial(&self, tls: DialTls, selectors: &[GatewaySelector]) -> Result<DialedStream, DialError> {
-        let TunnelContext { connector, instance, .. } = &self.context;
+        let TunnelContext { connector, instance, bundles, identity, .. } = &self.context;
+        // A gateway takes an outdated certificate for a sign of a restored or copied data directory.
+        if bundles.has_handed_over()
+            && let Err(error) = identity.reload_certificate()
+        {
+            tracing::warn!(error = error_chain(&error), "failed to read the agent's current certificate");
+        }
         let (url, mut headers) = (self.gateway.to_string(), HeaderMap::new());
         selectors.iter().for_each(|selector| selector.append_to(&mut headers));
         // Digits and commas are always a valid header value.
@@ -159,10 +172,10 @@ impl TunnelTask {
     }
 
     async fn dial_and_serve(&self, tls: DialTls, usage: &mut TunnelUsage) -> Result<TunnelClosed, DialError> {
-        let TunnelContext { bundles, instance, dial_count, .. } = &self.context;
+        let TunnelContext { bundles, generation, dial_count, .. } = &self.context;
         let sequence = dial_count.fetch_add(1, Relaxed) + 1;
         let dialed = self.dial(tls, &self.selectors).await?;
-        let mut hello = Hello::new(instance.boot_id, sequence, self.hello_slot);
+        let mut hello = Hello::for_generation(*generation, sequence, self.hello_slot);
         if self.context.relay.is_some() {
             hello.features |= peer_relay::FEATURE;
         }
@@ -171,8 +184,9 @@ impl TunnelTask {
             Err(closed) => return Ok(closed),
         };
         let gateway = handshaken.peer.gateway_id;
-        if handshaken.peer.features & replica::FEATURE != 0 {
-            usage.replica = Some(gateway);
+        let same_gateway = [GatewaySelector::sender_of(&handshaken.peer)];
+        usage.gateway = Some(handshaken.peer);
+        if may_have_replicas(&handshaken.peer) {
             self.send_event(TunnelEvent::Replica(gateway)).await;
         }
         let (handle, driver) = bundles.join(gateway, handshaken.with_tls_optimizations());
@@ -180,7 +194,6 @@ impl TunnelTask {
         if handle.ready().await.is_ok() {
             self.tunnels.connected.lock().insert(self.connection_seq, handle.clone());
             self.send_event(TunnelEvent::Connected).await;
-            let same_gateway = [GatewaySelector::Only(gateway)];
             let dial_bulk = || self.dial(self.context.tls.client_config(&self.gateway).0, &same_gateway);
             tokio::select! {
                 () = self.serve(&handle, gateway, usage) => {}
@@ -204,7 +217,7 @@ impl TunnelTask {
     /// Accepts sessions until the tunnel closes. `gateway` is the gateway's numeric ID.
     async fn serve(&self, handle: &TunnelHandle, gateway: u64, usage: &mut TunnelUsage) {
         let (verification, mut status) = (TunnelVerification::default(), handle.status());
-        let (mut verified, mut draining) = (false, false);
+        let (mut verified, mut draining, mut handed_over) = (false, false, false);
         loop {
             tokio::select! {
                 incoming = handle.accept() => match incoming {
@@ -220,6 +233,11 @@ impl TunnelTask {
                     verified = true;
                     tracing::info!(slot = self.slot, gateway = %self.gateway, connection_seq = self.connection_seq, "tunnel established");
                     self.send_event(TunnelEvent::Verified).await;
+                }
+                () = handle.peer_handed_over(), if verified && !handed_over => {
+                    handed_over = true;
+                    tracing::info!(slot = self.slot, gateway = %self.gateway, "gateway has handed over to a new process");
+                    self.send_event(TunnelEvent::HandedOver).await;
                 }
                 drains = async { status.wait_for(|status| status.peer_drain.is_some()).await.is_ok() }, if !draining => {
                     draining = true;
@@ -253,6 +271,10 @@ impl TunnelTask {
         // An error means that the uplink has stopped and needs no events.
         let _ = self.events.send(update).await;
     }
+}
+
+const fn may_have_replicas(gateway: &Hello) -> bool {
+    gateway.features & replica::FEATURE != 0
 }
 
 fn disconnect_reason_for_close(reason: CloseReason) -> DisconnectReason {

@@ -58,6 +58,8 @@ struct SpareConnection {
     epoch: u64,
     has_alternate_number: bool,
     since: Instant,
+    /// Its gateway has handed over, so the slot neither closes it nor falls back to it.
+    is_lingering: bool,
 }
 
 impl TunnelSlot {
@@ -79,10 +81,23 @@ impl TunnelSlot {
     pub(super) fn start_dialing(&mut self, gateway: usize, epoch: u64) {
         if let SlotPhase::Verified { since } = self.phase {
             let Self { gateway, replica, epoch, has_alternate_number, .. } = *self;
-            self.spare = Some(SpareConnection { gateway, replica, epoch, has_alternate_number, since });
+            self.spare = Some(SpareConnection {
+                gateway,
+                replica,
+                epoch,
+                has_alternate_number,
+                since,
+                is_lingering: false,
+            });
         }
         (self.phase, self.gateway, self.epoch) = (SlotPhase::Dialing, gateway, epoch);
         self.replica = None;
+    }
+
+    /// Starts to dial the successor of the gateway that the slot is connected to.
+    pub(super) fn start_replacing(&mut self, epoch: u64) {
+        self.start_dialing(self.gateway, epoch);
+        self.spare = self.spare.map(|spare| SpareConnection { replica: None, is_lingering: true, ..spare });
     }
 
     /// Records that the dial that has just started may reach the same gateway as the connection that it replaces.
@@ -123,7 +138,7 @@ impl TunnelSlot {
         if matches!(self.phase, SlotPhase::Dialing | SlotPhase::Unverified { .. }) {
             self.phase = SlotPhase::Verified { since: now };
         }
-        self.spare.take().map(|spare| spare.epoch)
+        self.spare.take().filter(|spare| !spare.is_lingering).map(|spare| spare.epoch)
     }
 
     /// Forgets the connection that is being replaced if it has this `epoch`, and returns its gateway's index.
@@ -142,9 +157,8 @@ impl TunnelSlot {
             self.permanent_backoff.record_uptime(uptime);
             self.lost_at = Some(now);
         }
-        if let Some(SpareConnection { gateway, replica, epoch, has_alternate_number, since }) =
-            self.spare.take()
-        {
+        let spare = self.spare.take().filter(|spare| !spare.is_lingering);
+        if let Some(SpareConnection { gateway, replica, epoch, has_alternate_number, since, .. }) = spare {
             (self.phase, self.gateway, self.epoch) = (SlotPhase::Verified { since }, gateway, epoch);
             self.replica = replica;
             self.has_alternate_number = has_alternate_number;

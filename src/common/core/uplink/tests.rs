@@ -485,3 +485,19 @@ fn learned_urls_and_tunnels_are_bounded() {
     assert_eq!(network.known_urls().len(), 1 + 2 * MAX_ADVERTISED_URLS);
     assert_eq!(network.fixture.uplink.verified_tunnel_count(), 8);
 }
+
+#[test]
+fn gateway_handover_replaces_the_tunnel_without_closing_it_or_falling_back_to_it() {
+    let mut fixture = Fixture::new(1, 2);
+    fixture.advance_to_timeout();
+    fixture.establish(0, 1);
+    fixture.uplink.on_gateway_handover(0, 1, fixture.now);
+    assert_eq!(fixture.drain_commands(), [dial(0, 0, 2)]);
+    assert_eq!(fixture.uplink.verified_tunnel_count(), 1);
+    fixture.establish(0, 2);
+    assert_eq!(fixture.drain_commands(), []);
+
+    fixture.uplink.on_gateway_handover(0, 2, fixture.now);
+    fixture.disconnect(0, 3, DisconnectReason::Unreachable, 0);
+    assert_eq!(fixture.uplink.verified_tunnel_count(), 0);
+}

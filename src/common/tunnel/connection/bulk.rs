@@ -86,7 +86,7 @@ impl Bundles {
     /// Runs a bulk connection that a peer has opened, until it closes. Drops it if the peer process has no
     /// tunnel. `peer_id` is the same as for [`Self::join`].
     pub async fn serve_bulk_connection(&self, peer_id: u64, negotiated: NegotiatedTunnel<TlsStream>) {
-        match self.find(peer_id, negotiated.peer.boot_id) {
+        match self.find(peer_id, negotiated.peer.process()) {
             Some(shared) => drop(spawn_connection(&shared, negotiated).await),
             None => debug!("bulk connection rejected: the peer has no tunnel"),
         }
@@ -137,7 +137,8 @@ where
     async fn dial_and_run(&self) -> Result<(), BulkDialError> {
         let dialed = (self.dial)().await?;
         let negotiated = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await?;
-        if (negotiated.peer.gateway_id, negotiated.peer.boot_id) != (self.peer.gateway_id, self.peer.boot_id)
+        if (negotiated.peer.gateway_id, negotiated.peer.process())
+            != (self.peer.gateway_id, self.peer.process())
         {
             return Err(BulkDialError::OtherPeer);
         }

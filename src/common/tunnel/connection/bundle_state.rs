@@ -93,6 +93,7 @@ enum StatusChange {
     Ready(crate::frame::Hello),
     Liveness(Liveness),
     PeerDrain(PeerDrain),
+    PeerHandedOver,
     Drained(usize),
     Closed(TunnelClosed),
 }
@@ -281,6 +282,7 @@ impl BundleState {
                 self.record_drain(at.into_std(), &detail);
                 deferred.changes.push(StatusChange::PeerDrain(PeerDrain { deadline: at.into_std(), detail }));
             }
+            TunnelEvent::PeerHandedOver => deferred.changes.push(StatusChange::PeerHandedOver),
             TunnelEvent::Drained { reset_count } => deferred.changes.push(StatusChange::Drained(reset_count)),
             TunnelEvent::Closed { reason, detail, by_peer } => {
                 let closed = TunnelClosed { reason, detail, by_peer };
@@ -330,6 +332,7 @@ impl BundleState {
             | TunnelEvent::Suspect
             | TunnelEvent::Recovered
             | TunnelEvent::PeerDraining { .. }
+            | TunnelEvent::PeerHandedOver
             | TunnelEvent::Drained { .. }
             | TunnelEvent::Closed { .. } => {}
         }
@@ -383,6 +386,7 @@ impl StatusChange {
             Self::Ready(peer) => status.peer = Some(peer),
             Self::Liveness(liveness) => status.liveness = liveness,
             Self::PeerDrain(drain) => status.peer_drain = Some(drain),
+            Self::PeerHandedOver => status.has_peer_handed_over = true,
             Self::Drained(reset_count) => status.drained = Some(reset_count),
             Self::Closed(closed) => {
                 status.liveness = Liveness::Dead;

@@ -2,7 +2,10 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
 };
 
 use bytes::Bytes;
@@ -12,6 +15,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use warren_core::tcp_stats::TunnelTcpStats;
+use warren_net::handover::Generation;
 
 use super::{
     Driver, NegotiatedTunnel, TunnelClosed, TunnelHandle, attach_tunnel,
@@ -41,14 +45,15 @@ struct BundlesInner {
     /// The bundles of each peer, by peer ID. There is one bundle for each run of the peer's process, newest
     /// last.
     peers: Mutex<HashMap<u64, Vec<PeerBundle>>>,
-    /// The peers for which [`crate::replica::resume_sessions`] is dialing or running a tunnel.
-    resuming: Mutex<HashSet<u64>>,
+    /// The gateway IDs and generations for which [`crate::replica::resume_sessions`] is dialing or running a tunnel.
+    resuming: Mutex<HashSet<(u64, u32)>>,
+    has_handed_over: AtomicBool,
 }
 
 /// A peer process and its bundle.
 #[derive(Debug)]
 struct PeerBundle {
-    boot_id: u64,
+    process: Generation,
     bundle: Weak<SharedBundle>,
 }
 
@@ -61,8 +66,16 @@ impl Bundles {
 
     /// Like [`Self::new`], but `side` sets this process's WebSocket role independently of its tunnel role.
     pub fn with_side(side: WebSocketSide, role: TunnelRole, config: Config, process_budget: Budget) -> Self {
-        let (peers, resuming) = Default::default();
-        Self { inner: Arc::new(BundlesInner { role, side, config, process_budget, peers, resuming }) }
+        let inner = BundlesInner {
+            role,
+            side,
+            config,
+            process_budget,
+            peers: Mutex::default(),
+            resuming: Mutex::default(),
+            has_handed_over: AtomicBool::new(false),
+        };
+        Self { inner: Arc::new(inner) }
     }
 
     /// Sends `hello` on `stream` and waits for the peer's. The stream's first bytes may already be in
@@ -84,7 +97,8 @@ impl Bundles {
     /// Adds a tunnel to the bundle of its peer process, and resumes that bundle's parked sessions on it.
     ///
     /// `peer_id` identifies the peer across restarts. An agent with a higher boot ID, or a gateway with a
-    /// different one, replaces the peer's previous process, whose sessions are reset.
+    /// different one, replaces the peer's previous process, whose sessions are reset. Generations with the same
+    /// boot ID run side by side.
     ///
     /// Nothing happens until the driver is polled, and dropping the driver closes the tunnel.
     pub fn join<S: AsyncRead + AsyncWrite + Unpin>(
@@ -93,11 +107,29 @@ impl Bundles {
         negotiated: NegotiatedTunnel<S>,
     ) -> (TunnelHandle, Driver<S>) {
         let NegotiatedTunnel { wire, tunnel, frames, peer } = negotiated;
-        let (shared, replaced) = self.find_or_create(peer_id, peer.boot_id);
+        let (shared, replaced) = self.find_or_create(peer_id, peer.process());
         for old in replaced {
             old.handle_peer_restart();
         }
-        attach_tunnel(&shared, tunnel, wire, frames)
+        let joined = attach_tunnel(&shared, tunnel, wire, frames);
+        if self.has_handed_over() {
+            shared.update_bundle(Bundle::announce_handover);
+        }
+        joined
+    }
+
+    /// Tells the peers of all tunnels, including those that join later, that this process has handed over to its
+    /// successor.
+    pub fn announce_handover(&self) {
+        self.inner.has_handed_over.store(true, SeqCst);
+        for bundle in self.all_bundles() {
+            bundle.update_bundle(Bundle::announce_handover);
+        }
+    }
+
+    /// Whether [`Self::announce_handover`] was called.
+    pub fn has_handed_over(&self) -> bool {
+        self.inner.has_handed_over.load(SeqCst)
     }
 
     /// Waits until `deadline` if any sessions have lost their tunnel, then resets those that remain and
@@ -118,20 +150,27 @@ impl Bundles {
         self.bundles_of(peer_id).iter().map(|bundle| bundle.update_bundle(reset_parked)).sum()
     }
 
-    /// Whether any resource session is waiting for a new tunnel to the peer.
-    pub fn has_parked_resources(&self, peer_id: u64) -> bool {
-        self.bundles_of(peer_id).iter().any(|shared| shared.state.lock().bundle.has_parked_resources())
+    /// Whether any resource session is waiting for a new tunnel to the gateway process that sent `gateway`.
+    pub fn has_parked_resources(&self, gateway: &Hello) -> bool {
+        let bundle = self.find(gateway.gateway_id, gateway.process());
+        bundle.is_some_and(|shared| shared.state.lock().bundle.has_parked_resources())
     }
 
-    /// Whether a tunnel to the peer is open.
-    pub(crate) fn has_tunnel(&self, peer_id: u64) -> bool {
-        let bundles = self.bundles_of(peer_id);
-        bundles
-            .iter()
-            .any(|shared| shared.state.lock().bundle.tunnels().any(|(_, tunnel)| !tunnel.is_ended()))
+    /// Whether a tunnel has reached a successor of the gateway process that sent `gateway`.
+    pub fn has_successor(&self, gateway: &Hello) -> bool {
+        let peers = self.inner.peers.lock();
+        let mut processes = peers.get(&gateway.gateway_id).into_iter().flatten().map(|peer| peer.process);
+        processes.any(|process| process.boot_id == gateway.boot_id && process.number > gateway.generation)
     }
 
-    pub(crate) fn resuming(&self) -> MutexGuard<'_, HashSet<u64>> {
+    /// Whether a tunnel is open to the gateway process that sent `gateway`.
+    pub(crate) fn has_tunnel(&self, gateway: &Hello) -> bool {
+        let bundle = self.find(gateway.gateway_id, gateway.process());
+        bundle
+            .is_some_and(|shared| shared.state.lock().bundle.tunnels().any(|(_, tunnel)| !tunnel.is_ended()))
+    }
+
+    pub(crate) fn resuming(&self) -> MutexGuard<'_, HashSet<(u64, u32)>> {
         self.inner.resuming.lock()
     }
 
@@ -147,12 +186,12 @@ impl Bundles {
     }
 
     /// Returns the bundle of a peer process, if it has one.
-    pub(super) fn find(&self, peer_id: u64, boot_id: u64) -> Option<Arc<SharedBundle>> {
+    pub(super) fn find(&self, peer_id: u64, process: Generation) -> Option<Arc<SharedBundle>> {
         let peers = self.inner.peers.lock();
         peers
             .get(&peer_id)?
             .iter()
-            .filter(|peer| peer.boot_id == boot_id)
+            .filter(|peer| peer.process == process)
             .find_map(|peer| peer.bundle.upgrade())
     }
 
@@ -162,7 +201,11 @@ impl Bundles {
     }
 
     /// Returns the bundle of this peer process, and the bundles of the processes that it replaces.
-    fn find_or_create(&self, peer_id: u64, boot_id: u64) -> (Arc<SharedBundle>, Vec<Arc<SharedBundle>>) {
+    fn find_or_create(
+        &self,
+        peer_id: u64,
+        process: Generation,
+    ) -> (Arc<SharedBundle>, Vec<Arc<SharedBundle>>) {
         let mut peers = self.inner.peers.lock();
         peers.retain(|_, bundles| {
             bundles.retain(|peer| peer.bundle.strong_count() > 0);
@@ -173,15 +216,19 @@ impl Bundles {
         let mut found = None;
         for peer in bundles.iter() {
             let Some(bundle) = peer.bundle.upgrade() else { continue };
-            if peer.boot_id == boot_id {
+            let is_replaced = match self.inner.role {
+                TunnelRole::Agent => peer.process.boot_id != process.boot_id,
+                TunnelRole::Gateway => peer.process.boot_id < process.boot_id,
+            };
+            if peer.process == process {
                 found = Some(bundle);
-            } else if self.inner.role == TunnelRole::Agent || peer.boot_id < boot_id {
+            } else if is_replaced {
                 replaced.push(bundle);
             }
         }
         let shared = found.unwrap_or_else(|| {
             let shared = SharedBundle::new(Bundle::new(self.inner.config.clone(), self.inner.role));
-            bundles.push(PeerBundle { boot_id, bundle: Arc::downgrade(&shared) });
+            bundles.push(PeerBundle { process, bundle: Arc::downgrade(&shared) });
             shared
         });
         (shared, replaced)

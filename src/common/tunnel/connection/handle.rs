@@ -51,6 +51,8 @@ pub struct TunnelStatus {
     pub peer: Option<Hello>,
     pub liveness: Liveness,
     pub peer_drain: Option<PeerDrain>,
+    /// The peer has handed over to its successor, and only finishes its sessions.
+    pub has_peer_handed_over: bool,
     /// Set when this side's drain has completed, to the number of sessions that it reset.
     pub drained: Option<usize>,
     pub closed: Option<TunnelClosed>,
@@ -58,7 +60,14 @@ pub struct TunnelStatus {
 
 impl Default for TunnelStatus {
     fn default() -> Self {
-        Self { peer: None, liveness: Liveness::Alive, peer_drain: None, drained: None, closed: None }
+        Self {
+            peer: None,
+            liveness: Liveness::Alive,
+            peer_drain: None,
+            has_peer_handed_over: false,
+            drained: None,
+            closed: None,
+        }
     }
 }
 
@@ -239,12 +248,25 @@ impl TunnelHandle {
         });
     }
 
+    /// Calls [`Self::close_if_idle`] once per `interval`, until the tunnel is closed for any reason.
+    pub async fn close_when_idle(&self, interval: Duration) {
+        while tokio::time::timeout(interval, self.closed()).await.is_err() {
+            self.close_if_idle();
+        }
+    }
+
     /// Waits until the tunnel is closed.
     pub async fn closed(&self) -> TunnelClosed {
         let mut status = self.status();
         let status = status.wait_for(|status| status.closed.is_some()).await;
         let closed = status.ok().and_then(|status| status.closed.clone());
         closed.expect("wait_for only returns once the tunnel is closed")
+    }
+
+    /// Waits until the peer has handed over to its successor, which may be never.
+    pub async fn peer_handed_over(&self) {
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.status().wait_for(|status| status.has_peer_handed_over).await;
     }
 
     /// Subscribes to changes in readiness, liveness, draining and closure.

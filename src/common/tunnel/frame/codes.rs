@@ -87,6 +87,7 @@ codes! {
         BulkDemand = 16 "bulk_demand",
         BulkAck = 17 "bulk_ack",
         Retire = 18 "retire",
+        Handover = 19 "handover",
     }
 }
 

@@ -218,6 +218,7 @@ fn is_tunnel_level(kind: FrameType) -> bool {
             | T::ResumeDone
             | T::BulkDemand
             | T::BulkAck
+            | T::Handover
     )
 }
 
@@ -291,5 +292,6 @@ fn parse(head: &FrameHeader, payload: &[u8]) -> Result<Frame, DecodeError> {
         }
         FrameType::BulkAck => Frame::BulkAck { received: f.u64("received")? },
         FrameType::Retire => Frame::Retire { session, detail: f.read_detail()? },
+        FrameType::Handover => Frame::Handover,
     })
 }

@@ -22,6 +22,9 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
             out.put_u16(hello.slot);
             out.put_u32(hello.window);
             out.put_u32(hello.max_frame);
+            if hello.generation > 0 {
+                out.put_u32(hello.generation);
+            }
         }
         Frame::Open { request, .. } => put_open(out, request),
         Frame::OpenAck { result, window, detail, preface, .. } => {
@@ -70,6 +73,7 @@ pub fn encode(frame: &Frame, out: &mut BytesMut) {
         Frame::BulkDemand { connections } => out.put_u16(*connections),
         Frame::BulkAck { received } => out.put_u64(*received),
         Frame::Retire { detail, .. } => put_detail(out, detail),
+        Frame::Handover => {}
     }
     let length = (out.len() - start - HEADER_LEN) as u32;
     out[start + 4..start + 8].copy_from_slice(&length.to_be_bytes());

@@ -38,6 +38,7 @@ impl<'a> FieldReader<'a> {
             gateway_id: self.u64("gateway_id")?,
             features: 0,
             boot_id: 0,
+            generation: 0,
             connection_seq: 0,
             slot: 0,
             window: 0,
@@ -53,6 +54,7 @@ impl<'a> FieldReader<'a> {
             slot: self.u16("slot")?,
             window: self.u32("window")?,
             max_frame: self.u32("max_frame")?,
+            generation: if self.rest.is_empty() { 0 } else { self.u32("generation")? },
             ..hello
         })
     }

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use warren_net::handover::Generation;
+
 use super::MAX_DATA_LEN;
 
 /// The protocol version of this release.
@@ -22,8 +24,10 @@ pub struct Hello {
     pub gateway_id: u64,
     /// Optional feature bits. A feature is used if both sides set its bit. Unknown bits are ignored.
     pub features: u64,
-    /// Identifies this run of the process. An agent's boot ID increases with each start.
+    /// Identifies this run of the sender. It increases with each start that is not a hot restart.
     pub boot_id: u64,
+    /// Tells apart the processes that hot restarts have started since then. Several may run at once.
+    pub generation: u32,
     /// The sequence number of this connection within the sending process. A connection with a higher number
     /// supersedes one with a lower number.
     pub connection_seq: u64,
@@ -56,11 +60,22 @@ impl Hello {
             gateway_id: 0,
             features: 0,
             boot_id,
+            generation: 0,
             connection_seq,
             slot,
             window: 256 * 1024,
             max_frame: MAX_DATA_LEN as u32,
         }
+    }
+
+    /// Like [`Self::new`], for a process that hot restarts may replace.
+    pub fn for_generation(generation: Generation, connection_seq: u64, slot: u16) -> Self {
+        Self { generation: generation.number, ..Self::new(generation.boot_id, connection_seq, slot) }
+    }
+
+    /// Identifies the sending process among those of its agent or gateway.
+    pub const fn process(&self) -> Generation {
+        Generation { boot_id: self.boot_id, number: self.generation }
     }
 
     /// Whether the sender's version range includes this release's version.

@@ -45,12 +45,13 @@ fn point() -> impl Strategy<Value = ResumePoint> {
 
 fn frame() -> impl Strategy<Value = Frame> {
     let hello =
-        (any::<[u16; 3]>(), any::<[u64; 4]>(), any::<[u32; 2]>()).prop_map(|(shorts, longs, ints)| {
+        (any::<[u16; 3]>(), any::<[u64; 4]>(), any::<[u32; 3]>()).prop_map(|(shorts, longs, ints)| {
             Frame::Hello(Hello {
                 version_min: shorts[0] % (VERSION + 1),
                 version_max: shorts[1].max(VERSION),
                 features: longs[0],
                 boot_id: longs[1],
+                generation: ints[2],
                 connection_seq: longs[2],
                 slot: shorts[2],
                 window: ints[0],
@@ -122,6 +123,7 @@ fn frame() -> impl Strategy<Value = Frame> {
         any::<u16>().prop_map(|connections| Frame::BulkDemand { connections }),
         any::<u64>().prop_map(|received| Frame::BulkAck { received }),
         (session(), detail()).prop_map(|(session, detail)| Frame::Retire { session, detail }),
+        Just(Frame::Handover),
     ]
 }
 
@@ -265,7 +267,7 @@ fn codes_are_stable_and_reversible() {
 #[test]
 fn unknown_fields_and_skippable_frames_are_ignored() {
     let reset = Frame::Reset { session: 1, reason: ResetReason::Other(200), detail: "why".into() };
-    let hello = Frame::Hello(Hello::new(1, 2, 3));
+    let hello = Frame::Hello(Hello { generation: 4, ..Hello::new(1, 2, 3) });
     let mut request = OpenRequest::resource("db");
     (request.caller_name, request.preface) = ("ann".into(), 5);
     let open = Frame::Open { session: 1, request };
@@ -315,7 +317,7 @@ fn readme_frame_table_matches_encoder() {
     let (session, detail, preface) = (1, String::new(), 0);
     let point = ResumePoint::default();
     let frames = [
-        Frame::Hello(Hello::new(1, 1, 1)),
+        Frame::Hello(Hello { generation: 1, ..Hello::new(1, 1, 1) }),
         Frame::Open { session, request: OpenRequest::echo() },
         Frame::OpenAck { session, result: OpenResult::Ok, window: 0, detail: detail.clone(), preface },
         Frame::Data { session, offset: 0, bytes: Bytes::new() },
@@ -333,6 +335,7 @@ fn readme_frame_table_matches_encoder() {
         Frame::BulkDemand { connections: 0 },
         Frame::BulkAck { received: 0 },
         Frame::Retire { session, detail: String::new() },
+        Frame::Handover,
     ];
     assert_eq!(frames.each_ref().map(Frame::frame_type), FrameType::ALL, "one of each kind");
     let table = text.lines().skip_while(|line| *line != "| Frame | Offset | Size | Field |").skip(2);

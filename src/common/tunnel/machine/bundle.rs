@@ -255,6 +255,14 @@ impl Bundle {
         }
     }
 
+    /// Calls [`Tunnel::announce_handover`] on every tunnel.
+    pub fn announce_handover(&mut self) {
+        for (key, tunnel) in self.tunnels.iter_mut().filter(|(_, tunnel)| !tunnel.is_bulk()) {
+            tunnel.announce_handover();
+            self.modified.push(*key);
+        }
+    }
+
     /// Closes all tunnels and resets all sessions, because the peer process has been replaced.
     pub fn handle_peer_restart(&mut self, now: Instant) {
         let detail = "the peer process restarted";

@@ -35,6 +35,8 @@ pub enum TunnelEvent {
     RoundTrip { rtt: Duration },
     /// The peer accepts no new sessions, and will reset the remaining ones after `deadline`.
     PeerDraining { deadline: Duration, detail: String },
+    /// The peer has handed over to its successor.
+    PeerHandedOver,
     /// The local drain has completed. `reset_count` sessions were still open at its deadline.
     Drained { reset_count: usize },
     /// The tunnel has ended.

@@ -207,6 +207,14 @@ impl Tunnel {
         self.check_drained();
     }
 
+    /// Tells the peer that this process has handed over to its successor. Unlike after a drain, sessions can still be
+    /// opened, because some may already be on their way.
+    pub fn announce_handover(&mut self) {
+        if !self.is_ended() {
+            self.lanes.push_control(Frame::Handover);
+        }
+    }
+
     /// Closes the tunnel and sends the reason to the peer.
     pub fn close(&mut self, reason: CloseReason, detail: &str) {
         self.terminate(reason, detail, false, true);

@@ -109,6 +109,7 @@ impl Tunnel {
                 let deadline = Duration::from_millis(deadline_ms.into());
                 self.events.push_back(TunnelEvent::PeerDraining { deadline, detail });
             }
+            Frame::Handover => self.events.push_back(TunnelEvent::PeerHandedOver),
             Frame::Close { reason, detail } => self.terminate(reason, &reason.explain(detail), true, false),
             Frame::Resume { session, point } => self.receive_resume(session, point)?,
             Frame::ResumeAck { session, result, point, preface } => {

@@ -81,8 +81,12 @@ impl Sessions for AdminServices {
         let total_open = u64::try_from(open).unwrap_or(u64::MAX);
         let mut list = ListSessionsResponse { sessions, total_open, counts, ..Default::default() };
         if let Some(fanout) = fanout {
-            let on_response =
-                |gateway, response| merge::merge_peer_sessions(&mut list, gateway, response, limit);
+            let on_response = |gateway, mut response: ListSessionsResponse| {
+                let sessions = response.sessions.into_iter();
+                response.sessions =
+                    sessions.map(|session| api.context.identify_session(session, gateway)).collect();
+                merge::merge_peer_sessions(&mut list, response, limit);
+            };
             let failures = api.query_all_peers(&fanout, &params, on_response).await?;
             list.unreachable = unreachable_gateways(failures);
         }
@@ -99,7 +103,8 @@ impl Sessions for AdminServices {
         let own_id = api.context.gateway;
         let (local, remote) = match params.id.parse()? {
             SessionRef::Number { number, gateway } if gateway.is_none_or(|at| at == own_id) => {
-                (api.store.session(number).await, None)
+                // If this process does not have the session, one of its predecessors may.
+                (api.store.session(number).await, Some((number.to_string(), Some(own_id))))
             }
             SessionRef::Number { number, gateway } => (Ok(None), Some((number.to_string(), gateway))),
             SessionRef::Trace(trace) => {
@@ -116,7 +121,7 @@ impl Sessions for AdminServices {
             let on_response = |gateway, response| {
                 found = Some(merge::pick_fuller_record(
                     found.take(),
-                    convert::qualify_session_id(response, gateway),
+                    api.context.identify_session(response, gateway),
                 ))
             };
             let request = GetSessionRequest { id };

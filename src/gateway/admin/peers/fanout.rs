@@ -35,6 +35,8 @@ use crate::{
 
 /// How long a request waits for peer gateways.
 const FANOUT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long after a failed request a predecessor that was exiting has closed its tunnel.
+const PREDECESSOR_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The peer gateways that returned no result, with the cause for each.
 pub(crate) type PeerFailures = BTreeMap<GatewayId, PeerFailure>;
@@ -131,7 +133,7 @@ impl ScopedApi {
         .await;
     }
 
-    /// Sends `request` to every peer gateway and passes each response to `on_response`. Returns the peers
+    /// Sends `request` to every process that `fanout` includes, and passes each response to `on_response`. Returns the peers
     /// that failed.
     pub(crate) async fn query_all_peers<M: Message, A: Message + Default>(
         &self,
@@ -139,13 +141,15 @@ impl ScopedApi {
         request: &M,
         on_response: impl FnMut(GatewayId, A),
     ) -> Result<PeerFailures, Problem> {
-        let records = self.store.gateways().await?.into_iter();
-        let alive = records.filter(GatewayRecord::is_alive).map(|record| record.id);
-        let mut failures: PeerFailures = alive
-            .filter(|id| *id != self.context.gateway)
-            .map(|id| (id, PeerFailure::not_connected()))
-            .collect();
-        let peers = self.context.peers.reachable();
+        let mut failures = PeerFailures::new();
+        if fanout.includes_peers {
+            let records = self.store.gateways().await?.into_iter();
+            let alive = records.filter(GatewayRecord::is_alive).map(|record| record.id);
+            failures.extend(
+                alive.filter(|id| *id != self.context.gateway).map(|id| (id, PeerFailure::not_connected())),
+            );
+        }
+        let peers = self.list_recipients(fanout);
         failures.retain(|id, _| peers.iter().all(|peer| peer.gateway != *id));
         failures.extend(self.query_peers(fanout, request, peers, on_response).await);
         Ok(failures)
@@ -159,17 +163,23 @@ impl ScopedApi {
         gateway: GatewayId,
         on_response: impl FnMut(GatewayId, A),
     ) -> PeerFailures {
-        let mut peers = self.context.peers.reachable();
+        let mut peers = self.list_recipients(fanout);
         peers.retain(|peer| peer.gateway == gateway);
-        if peers.is_empty() {
+        if peers.is_empty() && fanout.includes_peers && gateway != self.context.gateway {
             return PeerFailures::from([(gateway, PeerFailure::not_connected())]);
         }
         self.query_peers(fanout, request, peers, on_response).await
     }
 
+    fn list_recipients(&self, fanout: &FanoutContext) -> Vec<PeerGateway> {
+        let peers = fanout.includes_peers.then(|| self.context.peers.reachable());
+        let predecessors = fanout.includes_predecessors.then(|| self.context.peers.predecessors());
+        peers.into_iter().chain(predecessors).flatten().collect()
+    }
+
     async fn query_peers<M: Message, A: Message + Default>(
         &self,
-        FanoutContext(head): &FanoutContext,
+        FanoutContext { head, .. }: &FanoutContext,
         request: &M,
         peers: Vec<PeerGateway>,
         mut on_response: impl FnMut(GatewayId, A),
@@ -178,10 +188,19 @@ impl ScopedApi {
             return peers.into_iter().map(|peer| (peer.gateway, PeerFailure::busy())).collect();
         };
         let body = encode_frame(request);
-        let mut responses: FuturesUnordered<_> =
-            peers.into_iter().map(|peer| fetch_from_peer(peer, head, body.clone())).collect();
+        let body = &body;
+        let fetch = |peer: PeerGateway| async move {
+            let response = fetch_from_peer(&peer, head, body.clone()).await;
+            // A predecessor exits when it has no more sessions, so nothing is missing without its response.
+            let has_exited = response.is_err()
+                && peer.gateway == self.context.gateway
+                && timeout(PREDECESSOR_EXIT_TIMEOUT, peer.tunnel.closed()).await.is_ok();
+            (!has_exited).then_some((peer.gateway, response))
+        };
+        let mut responses: FuturesUnordered<_> = peers.into_iter().map(fetch).collect();
         let mut failures = PeerFailures::new();
-        while let Some((gateway, response)) = responses.next().await {
+        while let Some(fetched) = responses.next().await {
+            let Some((gateway, response)) = fetched else { continue };
             match response {
                 Ok(response) => on_response(gateway, response),
                 Err(failure) => {
@@ -219,16 +238,16 @@ fn merge_remote_groups<L: MergeableList>(list: &mut L, mut peer: L, remote_group
 }
 
 async fn fetch_from_peer<A: Message + Default>(
-    peer: PeerGateway,
+    peer: &PeerGateway,
     head: &Parts,
     body: Bytes,
-) -> (GatewayId, Result<A, PeerFailure>) {
+) -> Result<A, PeerFailure> {
     let response = async {
         let response = forward::send_to_peer(&peer.tunnel, head, body).await;
         decode_response(response.map_err(|error| PeerFailure::new(error.to_string()))?).await
     };
     let timed_out = |_| Err(PeerFailure::new(format!("no response within {}s", FANOUT_TIMEOUT.as_secs())));
-    (peer.gateway, timeout(FANOUT_TIMEOUT, response).await.unwrap_or_else(timed_out))
+    timeout(FANOUT_TIMEOUT, response).await.unwrap_or_else(timed_out)
 }
 
 async fn decode_response<A: Message + Default>(response: Response) -> Result<A, PeerFailure> {

@@ -53,10 +53,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a peer gateway's response. It exceeds the timeout of any proposal.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// A request extension with the headers needed to repeat the request on peer gateways. It is absent if there
-/// are no peers or a peer sent the request.
+/// A request extension with the headers needed to repeat the request on other gateway processes. It is absent if
+/// there are none to ask.
 #[derive(Clone)]
-pub(crate) struct FanoutContext(pub(crate) Parts);
+pub(crate) struct FanoutContext {
+    pub(crate) head: Parts,
+    /// `false` if there are no peers, or if a peer sent the request.
+    pub(super) includes_peers: bool,
+    /// Whether the request concerns sessions, which the old processes of this gateway may still have.
+    pub(crate) includes_predecessors: bool,
+}
 
 impl std::fmt::Debug for FanoutContext {
     /// Omits the headers, which include the token.
@@ -95,9 +101,12 @@ pub(crate) async fn forward_middleware(
     let Some(spec) = method_table::find_spec(auth::method_name(request.uri())) else {
         return next.run(request).await;
     };
-    if (spec.fans_out && !is_forwarded || spec.counts_sessions) && !peers.is_standalone() {
+    let includes_peers = (spec.fans_out && !is_forwarded || spec.counts_sessions) && !peers.is_standalone();
+    let includes_predecessors =
+        (spec.concerns_sessions || spec.counts_sessions) && !peers.predecessors().is_empty();
+    if includes_peers || includes_predecessors {
         let (mut head, body) = request.into_parts();
-        let fanout = FanoutContext(head.clone());
+        let fanout = FanoutContext { head: head.clone(), includes_peers, includes_predecessors };
         head.extensions.insert(fanout);
         request = Request::from_parts(head, body);
     }

@@ -33,7 +33,6 @@ use warren_net::{
     tls::TlsStream,
 };
 use warren_protocols::{caller_tunnel::RENEW_TOKEN_SESSION, rejection::MAX_MESSAGE_LEN, s3::KEYS_SESSION};
-use warren_store::clock::now_ms;
 use warren_tunnel::{
     Budget, Bundles, CloseReason, Config, Hello, IncomingSession, NegotiatedTunnel, OpenResult, SessionKind,
     SessionStream, TunnelHandle, TunnelRole,
@@ -75,8 +74,6 @@ pub(super) struct CallerTunnels {
     http: Arc<HttpFrontend>,
     bundles: Bundles,
     gateway: GatewayId,
-    /// Identifies this gateway process to callers. It increases with each restart.
-    boot_id: u64,
     connection_seq: AtomicU64,
     /// The open tunnels, and closed ones whose sessions wait to resume, by connection sequence number.
     tunnels: Mutex<BTreeMap<u64, CallerTunnel>>,
@@ -116,7 +113,6 @@ impl CallerTunnels {
             http,
             bundles: Bundles::with_side(WebSocketSide::Server, TunnelRole::Agent, config, budget),
             gateway,
-            boot_id: now_ms(),
             connection_seq: AtomicU64::new(0),
             tunnels: Mutex::default(),
             permits: Arc::new(Semaphore::new(MAX_TUNNELS)),
@@ -128,6 +124,15 @@ impl CallerTunnels {
     /// Refuses new sessions and waits up to `deadline` for open ones to end. Returns how many were reset.
     pub(super) async fn drain(&self, deadline: Duration) -> usize {
         tunnel_handshake_drain::drain_tunnels(&self.bundles, &self.handles(), deadline).await
+    }
+
+    pub(super) fn announce_handover(&self) {
+        self.bundles.announce_handover();
+    }
+
+    /// A process that has handed over still accepts the tunnels on which its sessions resume.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.services.draining.is_cancelled() && !self.bundles.has_handed_over()
     }
 
     pub(super) fn close(&self) {
@@ -181,8 +186,11 @@ impl CallerTunnels {
         permit: (OwnedSemaphorePermit, Option<Permit<Tenant>>),
     ) {
         let connection_seq = self.connection_seq.fetch_add(1, Relaxed) + 1;
-        let hello =
-            Hello { gateway_id: self.gateway.number(), ..Hello::new(self.boot_id, connection_seq, 0) };
+        let generation = self.services.resolver.registry.generation();
+        let hello = Hello {
+            gateway_id: self.gateway.number(),
+            ..Hello::for_generation(generation, connection_seq, 0)
+        };
         let handshake =
             match tunnel_handshake_drain::upgrade_and_handshake(&self.bundles, upgrading, hello).await {
                 Ok(handshake) => handshake,
@@ -213,7 +221,7 @@ impl CallerTunnels {
             (client, handle, driver)
         };
         let driver_task = self.services.tasks.spawn(driver.into_task());
-        if self.services.draining.is_cancelled() {
+        if self.is_stopping() {
             // The drain may have missed this tunnel.
             handle.close(CloseReason::Shutdown, "gateway is shutting down");
         }

@@ -362,7 +362,15 @@ impl HttpConnection {
         let (state, monitor) = (self.clone(), downstream.monitor());
         let service = service_fn(move |request: Request<Incoming>| {
             let state = state.for_request(request.headers());
-            async move { Ok::<_, Infallible>(state.handle_request(DrainingBody::wrap(request)).await) }
+            async move {
+                let is_http1 = request.version() < Version::HTTP_2;
+                let mut response = state.handle_request(DrainingBody::wrap(request)).await;
+                let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+                if is_http1 && !is_upgrade && state.services().keep_alive_ended.is_cancelled() {
+                    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+                }
+                Ok::<_, Infallible>(response)
+            }
         });
         let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(downstream), service));
         let mut deadline = pin!(self.enforce_authentication_deadline(ticket));

@@ -10,7 +10,7 @@ use futures_util::FutureExt;
 use tokio::io::copy_bidirectional;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::debug;
-use warren_core::{id::AgentId, trace::TraceId};
+use warren_core::trace::TraceId;
 use warren_protocols::{
     activity::ActivityTracker,
     backend,
@@ -25,7 +25,7 @@ use warren_tunnel::{
 
 use super::{
     DispatchError, Dispatcher, DispatcherInner, EarlyDataSource, NO_PREFACE, OpenedSession, PendingStream,
-    ResponseObserver, ReusableSession, SessionOpenOptions, SessionSlot,
+    ResponseObserver, ReusableSession, SessionOpenOptions, SessionRoute, SessionSlot,
     attempt::AttemptError,
     cancel_keys::CancelKeyGuard,
     retirement::{Retirement, RetirementTriggers},
@@ -109,9 +109,12 @@ impl Dispatcher {
         let may_pool =
             self.with_resource(&access.request.key, |resource| resource.max_sessions.is_none()) == Some(true);
         let session = self.open_with_permit(EarlyDataSource::Request(stream), access, purpose).await?;
-        let member = session.agent_id().zip(revision).filter(|_| may_pool);
+        let tunnel = session.opened.slot.lease.as_ref().and_then(|lease| lease.tunnel.as_deref());
+        let route = tunnel
+            .zip(revision.filter(|_| may_pool))
+            .map(|(tunnel, revision)| SessionRoute::new(tunnel, revision));
         let CallerSession { opened: OpenedSession { session, slot }, recorder, _permit, _task, .. } = session;
-        let reusable = ReusableSession { member, session_id: session.id(), meter: session.meter() };
+        let reusable = ReusableSession { route, session_id: session.id(), meter: session.meter() };
         stream.attach_session(session);
         Ok(RequestSession { slot, recorder, reusable, _permit, _task })
     }
@@ -334,11 +337,6 @@ impl CallerSession {
 
     fn gate(&self) -> Option<IdleGate> {
         self.retirement.as_ref().map(|retirement| retirement.gate.clone())
-    }
-
-    /// Returns the agent that carries the session, or `None` if it was forwarded to a peer gateway.
-    pub(crate) fn agent_id(&self) -> Option<AgentId> {
-        Some(self.opened.slot.lease.as_ref()?.tunnel.as_ref()?.agent)
     }
 
     pub(crate) const fn access(&self) -> &Access {

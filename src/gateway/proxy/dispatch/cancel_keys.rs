@@ -20,7 +20,7 @@ use warren_tunnel::{IncomingSession, OpenRequest, SessionStream, TunnelHandle};
 
 use super::{CallerSession, Dispatcher};
 use crate::{
-    peering::{format_resource_path, parse_resource_path},
+    peering::{PeerGateway, format_resource_path, parse_resource_path},
     sessions::ResourceKey,
 };
 
@@ -64,6 +64,11 @@ impl Dispatcher {
 
     /// Finds the open session with this key, at this gateway or at a peer.
     pub(crate) async fn find_cancel_target(&self, key: &Bytes) -> Option<CancelTarget> {
+        self.find_cancel_target_at(key, self.inner.peers.reachable()).await
+    }
+
+    /// Looks in this process, and then in its predecessors and at `peers`.
+    async fn find_cancel_target_at(&self, key: &Bytes, peers: Vec<PeerGateway>) -> Option<CancelTarget> {
         let keys = &self.inner.cancel_keys;
         if let Some(target) = keys.get(key) {
             return Some(target);
@@ -71,7 +76,7 @@ impl Dispatcher {
         let query_peers = async {
             let _permit = keys.lookups.acquire().await.ok()?;
             let mut responses = FuturesUnordered::new();
-            for peer in self.inner.peers.reachable() {
+            for peer in self.inner.peers.predecessors().into_iter().chain(peers) {
                 responses.push(look_up_at_peer(peer.tunnel, key.clone()));
             }
             loop {
@@ -87,7 +92,7 @@ impl Dispatcher {
     pub(crate) async fn serve_cancel_lookup(self, incoming: IncomingSession) {
         let mut session = incoming.accept();
         let Ok(Some(key)) = timeout(LOOKUP_TIMEOUT, read_message(&mut session)).await else { return };
-        if let Some(target) = self.inner.cancel_keys.get(&key) {
+        if let Some(target) = self.find_cancel_target_at(&key, Vec::new()).await {
             // If this fails, the peer has stopped waiting.
             let _ = session.send_bytes(target.encode().into()).await;
         }

@@ -13,7 +13,11 @@ use warren_protocols::{activity::ActivityTracker, idle_gate::IdleGate};
 use warren_tunnel::RetirementHandle;
 
 use super::{DispatcherInner, OpenedSession};
-use crate::{access::Access, registry::GroupEntry, sessions::SessionOutcome};
+use crate::{
+    access::Access,
+    registry::{GroupEntry, Registry},
+    sessions::SessionOutcome,
+};
 
 /// A session's gate, and the task that tells it when to close. As a separate task, it adds no work to copying.
 #[derive(Debug)]
@@ -24,6 +28,7 @@ pub(super) struct Retirement {
 
 /// Everything that can call for retiring one session.
 pub(super) struct RetirementTriggers {
+    registry: Registry,
     group: Arc<GroupEntry>,
     access: Access,
     /// `None` if the agent is at a peer gateway.
@@ -56,6 +61,7 @@ impl RetirementTriggers {
         downstream: Option<RetirementHandle>,
     ) -> Self {
         Self {
+            registry: dispatcher.registry.clone(),
             group: dispatcher.registry.get_or_create_group(access.request.key.group),
             access: access.clone(),
             agent: opened.slot.lease.as_ref().and_then(|lease| Some(lease.tunnel.as_ref()?.agent)),
@@ -69,8 +75,9 @@ impl RetirementTriggers {
         let jitter = rand::random();
         let resource = &self.access.request.key.resource;
         let downstream = self.downstream.as_ref().map(|handle| handle.requested(jitter));
-        let drained =
-            self.agent.map(|agent| self.group.wait_until_drained_by_operator(agent, resource, jitter));
+        let drained = self
+            .agent
+            .map(|agent| self.group.wait_until_drained_by_operator(&self.registry, agent, resource, jitter));
         tokio::select! {
             reason = self.upstream.requested(jitter) => reason,
             Some(reason) = OptionFuture::from(downstream) => reason,

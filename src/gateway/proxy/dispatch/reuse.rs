@@ -9,21 +9,37 @@ use std::{
 };
 
 use warren_core::{id::AgentId, state::Revision};
+use warren_net::handover::Generation;
 use warren_tunnel::{OpenResult, SessionMeter};
 
 use super::{Dispatcher, RequestSession, ResponseObserver, SessionSlot, sticky_routing_key};
 use crate::{
     access::{Access, AccessRequest},
-    registry::{ChosenAgent, RouteRequest, RouteResult},
+    registry::{AgentTunnel, ChosenAgent, RouteRequest, RouteResult},
     sessions::SessionAttempt,
 };
+
+/// A request reuses only a session that it could have opened itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SessionRoute {
+    agent: AgentId,
+    /// The agent's process. One that has handed over has an outdated config.
+    process: Generation,
+    /// The resource's revision.
+    revision: Revision,
+}
+
+impl SessionRoute {
+    pub(super) const fn new(tunnel: &AgentTunnel, revision: Revision) -> Self {
+        Self { agent: tunnel.agent, process: tunnel.hello.process(), revision }
+    }
+}
 
 /// What a later request needs to know about an open session.
 #[derive(Debug, Clone)]
 pub(crate) struct ReusableSession {
-    /// The agent, and the resource's revision when the session was opened. `None` if the session must
-    /// not be reused.
-    pub(crate) member: Option<(AgentId, Revision)>,
+    /// `None` if the session must not be reused.
+    pub(crate) route: Option<SessionRoute>,
     /// The session's ID in the agent's tunnels.
     pub(crate) session_id: u64,
     pub(crate) meter: Arc<SessionMeter>,
@@ -52,7 +68,7 @@ impl Dispatcher {
     }
 
     /// Starts a request on an idle session of the chosen agent. `take` must return an idle session for the given
-    /// agent and resource revision, if there is one.
+    /// route, if there is one.
     ///
     /// # Errors
     ///
@@ -61,13 +77,17 @@ impl Dispatcher {
         &self,
         access: &Access,
         chosen: Box<ChosenAgent>,
-        take: impl FnOnce(AgentId, Revision) -> Option<(T, ReusableSession)>,
+        take: impl FnOnce(SessionRoute) -> Option<(T, ReusableSession)>,
     ) -> Result<(T, RequestSession), Box<ChosenAgent>> {
         let inner = &self.inner;
         let started = Instant::now();
         let AccessRequest { ref key, from, .. } = access.request;
         let member = chosen.session.agent;
-        let idle = chosen.lease.tunnel.as_ref().and_then(|_| take(member, chosen.session.revision));
+        let idle = chosen
+            .lease
+            .tunnel
+            .as_ref()
+            .and_then(|tunnel| take(SessionRoute::new(tunnel, chosen.session.revision)));
         let Some((idle, reusable)) = idle else { return Err(chosen) };
         let Ok(permit) = inner.acquire_permit(access) else { return Err(chosen) };
         let ChosenAgent { plan, session, expectation, lease, name, targets, .. } = *chosen;

@@ -9,16 +9,12 @@ use std::{
 };
 
 use socket2::SockRef;
-use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::watch,
-    task::yield_now,
-    time::sleep,
-};
+use tokio::{net::TcpStream, sync::watch, task::yield_now, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use warren_net::{
-    listen::{self, BACKLOG},
+    listen::BACKLOG,
+    listener::{self, Listener},
     preauth_pool::Pool,
     sampled,
 };
@@ -33,7 +29,7 @@ const ACCEPTS_PER_YIELD: usize = 8;
 /// Passes each accepted connection to `on_accept` until `stop` is canceled. Sockets inherit the listener's
 /// options. If `pool` is given, the loop first waits for the connections that the pool has evicted to close.
 pub(crate) async fn accept_loop(
-    listener: &TcpListener,
+    listener: &Listener,
     mut on_accept: impl FnMut(TcpStream, SocketAddr),
     pool: Option<&Pool>,
     stop: &CancellationToken,
@@ -44,7 +40,7 @@ pub(crate) async fn accept_loop(
         let accepted = tokio::select! {
             biased;
             () = &mut stopped => return,
-            accepted = listen::accept(listener) => accepted,
+            accepted = listener.accept() => accepted,
         };
         match accepted {
             Ok((socket, from)) => {
@@ -78,7 +74,7 @@ pub(crate) async fn accept_loop(
 /// works only on Linux. Other systems keep accepting. `on_listen` gets the error, if any, of each attempt to
 /// listen again.
 pub(super) async fn pausable_accept_loop(
-    mut listener: TcpListener,
+    mut listener: Listener,
     mut on_accept: impl FnMut(TcpStream, SocketAddr),
     on_listen: impl Fn(Option<String>),
     pool: Option<&Pool>,
@@ -88,6 +84,8 @@ pub(super) async fn pausable_accept_loop(
     loop {
         let paused = async {
             let _ = open.wait_for(|open| !open && cfg!(target_os = "linux")).await;
+            // Pausing would affect the other process too.
+            listener::wait_until_exclusive().await;
         };
         tokio::select! {
             () = accept_loop(&listener, &mut on_accept, pool, stop) => return,
@@ -98,6 +96,8 @@ pub(super) async fn pausable_accept_loop(
         let resumed = tokio::select! {
             resumed = pause_listener(listener, &mut open, &on_listen) => resumed,
             () = stop.cancelled() => return,
+            // A successor does not inherit a paused socket, so it needs the address.
+            () = listener::wait_until_standby() => return,
         };
         listener = match resumed {
             Ok(listener) => listener,
@@ -113,22 +113,24 @@ pub(super) async fn pausable_accept_loop(
 
 /// Stops listening but keeps the port bound, and listens again once `open` is true.
 async fn pause_listener(
-    listener: TcpListener,
+    listener: Listener,
     open: &mut watch::Receiver<bool>,
     on_listen: &impl Fn(Option<String>),
-) -> io::Result<TcpListener> {
+) -> io::Result<Listener> {
     // Deregister the socket, or tokio would report the shutdown below as readiness forever.
-    let listener = listener.into_std()?;
+    let (key, listener) = listener.into_std().await?;
     let socket = SockRef::from(&listener);
     socket.shutdown(Shutdown::Read)?;
     // Otherwise, another process could bind the port and receive its callers.
     socket.set_reuse_address(false)?;
     open.wait_for(|open| *open).await.map_err(io::Error::other)?;
+    // After a hot restart, nothing would accept the connections.
+    listener::wait_until_exclusive().await;
     let mut logged = false;
     loop {
         socket.set_reuse_address(true)?;
         match socket.listen(BACKLOG) {
-            Ok(()) => return TcpListener::from_std(listener),
+            Ok(()) => return Listener::from_std(key, listener),
             Err(error) => {
                 if !std::mem::replace(&mut logged, true) {
                     on_listen(Some(format!("failed to listen again: {error}")));

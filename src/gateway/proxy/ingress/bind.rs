@@ -3,8 +3,7 @@
 use std::{io, net::SocketAddr, time::Duration};
 
 use socket2::Socket;
-use tokio::net::TcpListener;
-use warren_net::{keepalive::keepalive, listen};
+use warren_net::{keepalive::keepalive, listener::Listener};
 use warren_tunnel::splice::RESETS_WHEN_KILLED;
 
 use super::IngressError;
@@ -32,8 +31,8 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, IngressError> {
 /// # Errors
 ///
 /// Fails if the address is in use, is not local, or cannot be bound for another reason.
-pub fn bind(address: SocketAddr) -> Result<TcpListener, IngressError> {
-    open_listener(address, |socket| socket.set_tcp_keepalive(&keepalive(DEAD_CLIENT_TIMEOUT)))
+pub fn bind(address: SocketAddr) -> Result<Listener, IngressError> {
+    open_listener("main", address, |socket| socket.set_tcp_keepalive(&keepalive(DEAD_CLIENT_TIMEOUT)))
         .map_err(|source| bind_error(address, source))
 }
 
@@ -43,12 +42,12 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, IngressError> {
 pub(super) fn bind_resource_port(
     address: SocketAddr,
     dead_peer_timeout: Duration,
-) -> Result<TcpListener, IngressError> {
+) -> Result<Listener, IngressError> {
     let options = |socket: &Socket| {
         socket.set_tcp_keepalive(&keepalive(dead_peer_timeout))?;
         if RESETS_WHEN_KILLED { socket.set_linger(Some(Duration::ZERO)) } else { Ok(()) }
     };
-    open_listener(address, options).map_err(|source| bind_error(address, source))
+    open_listener("resource", address, options).map_err(|source| bind_error(address, source))
 }
 
 fn bind_error(address: SocketAddr, source: io::Error) -> IngressError {
@@ -64,16 +63,17 @@ pub(super) fn retry_delays() -> impl Iterator<Item = Duration> {
     std::iter::successors(Some(MIN_RETRY_DELAY), |pause| Some((*pause * 2).min(MAX_RETRY_DELAY)))
 }
 
-pub(super) fn local_address(listener: &TcpListener) -> Result<SocketAddr, IngressError> {
+pub(super) fn local_address(listener: &Listener) -> Result<SocketAddr, IngressError> {
     let unknown = SocketAddr::from(([0, 0, 0, 0], 0));
     listener.local_addr().map_err(|source| IngressError::Bind { address: unknown, source })
 }
 
 fn open_listener(
+    purpose: &str,
     address: SocketAddr,
     configure: impl Fn(&Socket) -> io::Result<()>,
-) -> io::Result<TcpListener> {
-    listen::bind_with(address, |socket| {
+) -> io::Result<Listener> {
+    Listener::bind(purpose, address, |socket| {
         // Accepted sockets inherit these options, which saves five system calls per connection.
         socket.set_tcp_nodelay(true)?;
         configure(socket)

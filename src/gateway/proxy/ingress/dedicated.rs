@@ -21,10 +21,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio_util::sync::DropGuard;
 use warren_core::config::Protocol;
 use warren_gateway_config::config::{IngressConfig, PortRange};
+use warren_net::listener::Listener;
 use warren_net::sampled;
 use warren_store::{PortHolder, PortRecord, StoreError, clock::now_s};
 
@@ -148,7 +149,7 @@ impl IngressInner {
         }
     }
 
-    fn listen_for_lease(self: &Arc<Self>, leased: &mut LeasedPort, listener: TcpListener) {
+    fn listen_for_lease(self: &Arc<Self>, leased: &mut LeasedPort, listener: Listener) {
         let (inner, lease, stop) = (self.clone(), leased.lease.clone(), self.stop.child_token());
         leased.listening = Some(stop.clone().drop_guard());
         leased.may_have_sessions = true;

@@ -13,11 +13,14 @@ use warren_core::{
     id::{GroupId, Name},
     signed_config::SignedConfig,
 };
+use warren_net::listener;
 
 use super::{Ingress, IngressError, IngressInner, ResourceKey, ResourceListener, bind};
 
 /// How long a request waits for the sockets of stopped listeners to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long after a hot restart the old process has closed its paused ports.
+const HANDOVER_DELAY: Duration = Duration::from_millis(100);
 
 impl Ingress {
     /// Closes the group's listeners whose address or protocol is not that of their resource in `config`.
@@ -98,6 +101,11 @@ impl IngressInner {
     }
 
     async fn retry_bind(self: Arc<Self>, key: ResourceKey, address: SocketAddr) {
+        if !listener::is_exclusive() {
+            // The predecessor closes its paused ports when it hands over.
+            listener::wait_until_exclusive().await;
+            sleep(HANDOVER_DELAY).await;
+        }
         // The address may come from a resource that the same change has moved or deleted.
         self.wait_for_closing_sockets().await;
         let Err(error) = self.bind_listener(&key) else { return };
@@ -124,8 +132,11 @@ impl IngressInner {
             .next();
         let socket = match reserved {
             Some((_, (_, socket))) => socket,
-            None => bind::bind_resource_port(listener.address, self.dead_peer_timeout)
-                .inspect_err(|error| self.set_port_error(key, Some(error.describe_for_status())))?,
+            None => {
+                bind::bind_resource_port(listener.address, self.dead_peer_timeout).inspect_err(|error| {
+                    self.set_port_error(key, listener::is_exclusive().then(|| error.describe_for_status()))
+                })?
+            }
         };
         listener.is_bound = true;
         let stop = listener.stop.clone();

@@ -8,7 +8,6 @@ use std::{
     sync::Arc,
 };
 
-use tokio::net::TcpListener;
 use tracing::warn;
 use warren_core::{
     config::ListenAddress,
@@ -16,6 +15,7 @@ use warren_core::{
     signed_config::{Setting, SignedConfig},
 };
 use warren_gateway_config::config::PortRange;
+use warren_net::listener::Listener;
 use warren_store::{
     PortOwner, StoreError,
     clock::{format_timestamp, now_s},
@@ -226,7 +226,7 @@ impl PortBinder {
         owner: &PortOwner,
         address: SocketAddr,
         has_quota: bool,
-    ) -> Result<TcpListener, IngressError> {
+    ) -> Result<Listener, IngressError> {
         let range = self.ingress.dedicated.range;
         if range.contains(address.port()) {
             return Err(IngressError::InDedicatedRange { port: address.port(), range });
@@ -250,7 +250,7 @@ impl PortBinder {
         owner: &PortOwner,
         host: IpAddr,
         has_quota: bool,
-    ) -> Result<TcpListener, IngressError> {
+    ) -> Result<Listener, IngressError> {
         let previous = self.allocator.previous_port(owner, host);
         if let Some(socket) =
             previous.and_then(|port| self.bind_exact(owner, (host, port).into(), has_quota).ok())

@@ -1,15 +1,17 @@
-//! Routes each tunnel request to its handler, or to the peer gateway that the client asks for.
+//! Routes each tunnel request to its handler, or to the peer gateway or old process that the client asks for.
 
-use std::error::Error;
+use std::{error::Error, slice};
 
 use axum::{
     body::Body,
-    http::{Request, Response, StatusCode},
+    http::{HeaderMap, Request, Response, StatusCode},
 };
 use hyper::body::Incoming;
-use warren_identity::IdentityError;
+use rustls::pki_types::CertificateDer;
+use warren_core::id::GatewayId;
+use warren_identity::{GatewayIdentity, IdentityError};
 use warren_net::sampled;
-use warren_tunnel::replica::TunnelRoute;
+use warren_tunnel::replica::{TunnelRoute, requested_generation};
 
 use super::{MainListener, MainPortClient};
 use crate::{
@@ -20,24 +22,46 @@ use crate::{
     peering::forwarded_tunnel::forwarded_client,
 };
 
+/// Who asks for a tunnel, even if another gateway process has forwarded the request.
+struct TunnelClient {
+    info: ClientInfo,
+    certificate: Option<CertificateDer<'static>>,
+    /// Set if that is a peer gateway's certificate.
+    gateway: Option<GatewayIdentity>,
+}
+
 impl MainListener {
-    /// Answers a request for a tunnel. `info` describes the sender of this request on `client`'s connection.
+    /// Answers a request for a tunnel. `info` describes the sender of this request on `sender`'s connection.
     pub(super) async fn route_tunnel(
         &self,
         request: &mut Request<Incoming>,
-        client: &MainPortClient,
-        mut info: ClientInfo,
+        sender: &MainPortClient,
+        info: ClientInfo,
     ) -> Response<Body> {
-        if let Some(gateway) = &client.gateway {
-            match forwarded_client(request.headers(), &info) {
-                Some(forwarded) if self.peer_listener.is_authorized(gateway).await => info = forwarded,
-                Some(_) => return text_response(StatusCode::FORBIDDEN, "unknown_gateway", "unknown gateway"),
-                None => {
-                    return self.peer_listener.handle_upgrade(request, gateway, self.router.clone()).await;
+        let mut client =
+            TunnelClient { info, certificate: sender.certificate.clone(), gateway: sender.gateway.clone() };
+        if let Some(forwarder) = &sender.gateway {
+            if let Some((info, certificate)) = forwarded_client(request.headers(), &client.info) {
+                if !self.peer_listener.is_authorized(forwarder).await {
+                    return text_response(StatusCode::FORBIDDEN, "unknown_gateway", "unknown gateway");
                 }
+                let gateway = GatewayIdentity::from_chain(certificate.as_ref().map(slice::from_ref));
+                client = TunnelClient { info, certificate, gateway };
             }
-        } else if let Some(response) = self.apply_selector(request, client, &info).await {
+        } else if let Some(response) = self.apply_selector(request, &client).await {
             return response;
+        }
+        let generation = requested_generation(request.headers());
+        if generation.is_some_and(|generation| generation != self.peer_listener.own_generation())
+            && self.is_authenticated(request.headers(), &client).await
+        {
+            let response = self.forward(request, &client, self.gateway, generation).await;
+            return response
+                .unwrap_or_else(|| decline("the gateway process that had the sessions has exited"));
+        }
+        let TunnelClient { info, gateway, .. } = client;
+        if let Some(gateway) = &gateway {
+            return self.peer_listener.handle_upgrade(request, gateway, self.router.clone()).await;
         }
         if Callers::has_authorization_header(request.headers()) {
             return self.callers.handle_request(request, &info, CallerRequestKind::Tunnel).await;
@@ -51,37 +75,57 @@ impl MainListener {
     async fn apply_selector(
         &self,
         request: &mut Request<Incoming>,
-        client: &MainPortClient,
-        info: &ClientInfo,
+        client: &TunnelClient,
     ) -> Option<Response<Body>> {
         let route = TunnelRoute::for_request(request.headers(), self.gateway);
-        if route == TunnelRoute::Accept {
+        if route == TunnelRoute::Accept || !self.is_authenticated(request.headers(), client).await {
             return None;
         }
-        let is_authenticated = match (Callers::has_authorization_header(request.headers()), &info.identity) {
-            (true, _) => self.callers.is_authenticated(request.headers(), info).await,
-            (false, Ok(identity)) => self.tunnels.is_authorized(identity).await,
-            (false, Err(_)) => false,
-        };
-        if !is_authenticated {
-            return None;
-        }
-        let decline = |text: &str| text_response(StatusCode::MISDIRECTED_REQUEST, "wrong_gateway", text);
         let TunnelRoute::Forward { to, or_accept } = route else {
             return Some(decline("the connection reached the gateway that it was meant to avoid"));
         };
-        match self.peers.forward_tunnel(to, request, info.address, client.certificate.as_ref()).await {
+        let response = self.forward(request, client, to, None).await;
+        response.or_else(|| (!or_accept).then(|| decline(&format!("gateway {to} is not reachable"))))
+    }
+
+    async fn is_authenticated(&self, headers: &HeaderMap, client: &TunnelClient) -> bool {
+        if let Some(gateway) = &client.gateway {
+            return self.peer_listener.is_authorized(gateway).await;
+        }
+        match (Callers::has_authorization_header(headers), &client.info.identity) {
+            (true, _) => self.callers.is_authenticated(headers, &client.info).await,
+            (false, Ok(identity)) => self.tunnels.is_authorized(identity).await,
+            (false, Err(_)) => false,
+        }
+    }
+
+    /// Forwards the request to the gateway `to`, or to this one's `predecessor`. Returns `None` if that fails.
+    async fn forward(
+        &self,
+        request: &mut Request<Incoming>,
+        client: &TunnelClient,
+        to: GatewayId,
+        predecessor: Option<u32>,
+    ) -> Option<Response<Body>> {
+        let address = client.info.address;
+        match self.peers.forward_tunnel(to, predecessor, request, address, client.certificate.as_ref()).await
+        {
             Ok((response, copying)) => {
                 count_forwarded_tunnel("forwarded");
-                sampled!(info, gateway = %to, remote_addr = %info.address, "tunnel forwarded to peer gateway");
-                tokio::spawn(self.stop.clone().run_until_cancelled_owned(copying));
+                sampled!(info, gateway = %to, predecessor, remote_addr = %address, "tunnel forwarded to peer gateway");
+                // It outlives the listener after a hot restart.
+                tokio::spawn(copying);
                 Some(response)
             }
             Err(error) => {
                 count_forwarded_tunnel("failed");
-                sampled!(info, gateway = %to, error = &error as &dyn Error, "failed to forward a tunnel to peer gateway");
-                (!or_accept).then(|| decline(&format!("gateway {to} is not reachable")))
+                sampled!(info, gateway = %to, predecessor, error = &error as &dyn Error, "failed to forward a tunnel to peer gateway");
+                None
             }
         }
     }
+}
+
+fn decline(text: &str) -> Response<Body> {
+    text_response(StatusCode::MISDIRECTED_REQUEST, "wrong_gateway", text)
 }

@@ -20,13 +20,15 @@ use warren_core::{backoff::Backoff, id::GatewayId, message_formatting::error_cha
 use warren_identity::ca::gateway_server_name;
 use warren_net::{
     dial::{DialError, Direct},
-    tls::{TlsFailure, TlsStream},
+    handover::Generation,
+    tls::TlsFailure,
 };
 use warren_store::{Store, StoreError, StoreHealth, with_cached_reads};
 use warren_tunnel::{
-    Budget, Bundles, CloseReason, Config, Driver, Hello, TunnelClosed, TunnelHandle, TunnelRole,
+    Budget, Bundles, CloseReason, Config, Hello, TunnelClosed, TunnelHandle, TunnelRole,
     dial::{DialedStream, dial_with_server_name},
     echo::check_echo,
+    replica::{GatewaySelector, resume_sessions},
     websocket::WebSocketSide,
 };
 
@@ -37,6 +39,8 @@ use crate::tunnel_handshake_drain;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for the echo check on a new tunnel.
 const ECHO_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a tunnel to a peer's old process is checked for sessions.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A peer without an `internal_url` is dialed through the load balancer, which may pick another gateway.
 const MAX_DIAL_ATTEMPTS: usize = 8;
 
@@ -50,12 +54,14 @@ pub struct PeerConnector {
     tasks: TaskTracker,
 }
 
+/// Opens tunnels to other gateway processes. Cheap to clone.
 #[derive(Debug, Clone)]
-struct PeerGatewayDialer {
-    peers: PeerGateways,
+pub struct PeerGatewayDialer {
+    pub(super) peers: PeerGateways,
     tls: Arc<ClientConfig>,
     bundles: Bundles,
     hello: Hello,
+    drivers: TaskTracker,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,6 +86,7 @@ impl PeerConnector {
         store: Store,
         tls: Arc<ClientConfig>,
         own: GatewayId,
+        generation: Generation,
         tunnel_config: Config,
         budget: Budget,
     ) -> Self {
@@ -88,9 +95,14 @@ impl PeerConnector {
             || Bundles::with_side(WebSocketSide::Client, TunnelRole::Gateway, tunnel_config, budget);
         let bundles = peers.inner.bundles.get_or_init(new_bundles).clone();
         peers.inner.tls.get_or_init(|| tls.clone());
-        let hello = Hello { gateway_id: own.number(), ..Hello::new(rand::random(), 0, 0) };
-        let dialer = PeerGatewayDialer { peers, tls, bundles, hello };
-        Self { store, dialer, dial_tasks: BTreeMap::new(), tasks: TaskTracker::new() }
+        let hello = Hello { gateway_id: own.number(), ..Hello::for_generation(generation, 0, 0) };
+        let tasks = TaskTracker::new();
+        let dialer = PeerGatewayDialer { peers, tls, bundles, hello, drivers: tasks.clone() };
+        Self { store, dialer, dial_tasks: BTreeMap::new(), tasks }
+    }
+
+    pub fn dialer(&self) -> PeerGatewayDialer {
+        self.dialer.clone()
     }
 
     /// Dials every live gateway until `stop` is canceled. Established tunnels are left for
@@ -161,7 +173,11 @@ impl PeerGatewayDialer {
         while *is_alive.borrow_and_update() {
             let started = Instant::now();
             match self.run_tunnel(gateway, &address).await {
-                Ok(TunnelClosed { reason, detail, .. }) => {
+                Ok(None) => {
+                    info!(%gateway, "peer gateway has handed over to a new process");
+                    continue;
+                }
+                Ok(Some(TunnelClosed { reason, detail, .. })) => {
                     logged = false;
                     backoff.record_uptime(started.elapsed());
                     info!(%gateway, %reason, detail, "tunnel to peer gateway closed");
@@ -181,36 +197,65 @@ impl PeerGatewayDialer {
         }
     }
 
-    /// Dials a peer, verifies the tunnel and keeps it registered until it closes.
+    /// Dials a peer, verifies and registers the tunnel, and waits until it closes. Returns `None` if the peer hands
+    /// over to a new process first.
     async fn run_tunnel(
         &self,
         gateway: GatewayId,
         address: &str,
-    ) -> Result<TunnelClosed, Box<dyn Error + Send + Sync>> {
-        let (handle, driver) = self.dial(gateway, address).await?;
-        let driver_task = tokio::spawn(driver.into_task());
+    ) -> Result<Option<TunnelClosed>, Box<dyn Error + Send + Sync>> {
+        let handle = self.dial(gateway, address, GatewaySelector::Any).await?;
         if let Err(error) = check_echo(&handle, ECHO_TIMEOUT).await {
             handle.close(CloseReason::ConnectionLost, "echo check failed");
-            drop(driver_task.await);
             return Err(error.into());
         }
+        let peer = handle.ready().await?;
         info!(%gateway, address, "tunnel to peer gateway established");
         let number = self.peers.add_tunnel(gateway, handle.clone());
-        let closed = handle.closed().await;
-        self.peers.remove_tunnel(gateway, number);
-        // The driver may still have to send its last frame.
-        drop(driver_task.await);
+        let closed = tokio::select! {
+            closed = handle.closed() => Some(closed),
+            () = handle.peer_handed_over() => None,
+        };
+        let (dialer, address) = (self.clone(), address.to_owned());
+        tokio::spawn(async move {
+            dialer.keep_until_idle(&handle).await;
+            dialer.peers.remove_tunnel(gateway, number);
+            resume_sessions(&dialer.bundles, &peer, false, || dialer.run_to_resume(gateway, &address, &peer))
+                .await;
+        });
         Ok(closed)
     }
 
-    async fn dial(
+    /// Runs a tunnel for the sessions of a peer's old process. Those of its current one resume on the regular tunnel.
+    async fn run_to_resume(&self, gateway: GatewayId, address: &str, process: &Hello) {
+        if !self.bundles.has_successor(process) {
+            return;
+        }
+        match Box::pin(self.dial(gateway, address, GatewaySelector::sender_of(process))).await {
+            Ok(handle) => self.keep_until_idle(&handle).await,
+            Err(error) => {
+                info!(%gateway, error = error_chain(&*error), "failed to reach the gateway that holds waiting sessions")
+            }
+        }
+    }
+
+    async fn keep_until_idle(&self, tunnel: &TunnelHandle) {
+        self.peers.add_lingering_tunnel(tunnel.clone());
+        tunnel.close_when_idle(IDLE_CHECK_INTERVAL).await;
+    }
+
+    /// Opens a tunnel, and spawns the task that drives it.
+    pub(super) async fn dial(
         &self,
         gateway: GatewayId,
         address: &str,
-    ) -> Result<(TunnelHandle, Driver<TlsStream>), Box<dyn Error + Send + Sync>> {
-        let dialed = dial_peer(gateway, address, &self.tls, HeaderMap::new()).await?;
+        selector: GatewaySelector,
+    ) -> Result<TunnelHandle, Box<dyn Error + Send + Sync>> {
+        let dialed = dial_peer(gateway, address, &self.tls, selector.to_headers()).await?;
         let negotiated = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await?;
-        Ok(self.bundles.join(gateway.number(), negotiated.with_tls_optimizations()))
+        let (handle, driver) = self.bundles.join(gateway.number(), negotiated.with_tls_optimizations());
+        self.drivers.spawn(driver.into_task());
+        Ok(handle)
     }
 }
 

@@ -36,6 +36,7 @@ use warren_tunnel::{
     accept_websocket::{self, PendingUpgrade, UpgradeError},
     congestion_control::select_bbr,
     dial::{DialedStream, configure_socket},
+    replica::GENERATION_HEADER,
 };
 
 use super::{PeerGateways, dialer::dial_peer};
@@ -65,16 +66,21 @@ pub(crate) enum ForwardTunnelError {
 }
 
 impl PeerGateways {
-    /// Forwards the tunnel request of an authenticated client to `gateway`. Returns the response for the client,
-    /// and a future that copies the tunnel's bytes until it closes. The peer's tunnel limits bound these.
+    /// Forwards the tunnel request of an authenticated client to `gateway`, or to this gateway's
+    /// `predecessor`. Returns the response for the client, and a future that copies the tunnel's bytes until it closes.
+    /// The peer's tunnel limits bound these.
     pub(crate) async fn forward_tunnel<B>(
         &self,
         gateway: GatewayId,
+        predecessor: Option<u32>,
         request: &mut Request<B>,
         address: SocketAddr,
         certificate: Option<&CertificateDer<'static>>,
     ) -> Result<(Response<Body>, impl Future<Output = ()> + use<B>), ForwardTunnelError> {
-        let url = self.inner.addresses.read().get(&gateway).cloned();
+        let url = match predecessor {
+            Some(generation) => self.predecessor_url(generation),
+            None => self.inner.addresses.read().get(&gateway).cloned(),
+        };
         let (url, tls) = url.zip(self.inner.tls.get()).ok_or(ForwardTunnelError::NotRunning)?;
         let headers = forwarded_headers(request.headers(), address, certificate);
         let dialed = timeout(DIAL_TIMEOUT, Box::pin(dial_peer(gateway, &url, tls, headers))).await;
@@ -90,18 +96,22 @@ impl PeerGateways {
     }
 }
 
-/// Returns the client that a peer gateway's request speaks for, or `None` if the request is the peer's own.
-pub(crate) fn forwarded_client(headers: &HeaderMap, peer: &ClientInfo) -> Option<ClientInfo> {
+/// Returns the client that a peer gateway's request speaks for and its certificate, or `None` if the request is the
+/// peer's own.
+pub(crate) fn forwarded_client(
+    headers: &HeaderMap,
+    peer: &ClientInfo,
+) -> Option<(ClientInfo, Option<CertificateDer<'static>>)> {
     let address = headers.get(ADDRESS_HEADER)?.to_str().ok()?.parse().ok()?;
     let certificate = headers.get(CERTIFICATE_HEADER).and_then(|value| BASE64_STANDARD.decode(value).ok());
-    let identity = match certificate {
-        Some(der) => PeerIdentity::from_leaf(&der, SystemTime::now()),
+    let identity = match &certificate {
+        Some(der) => PeerIdentity::from_leaf(der, SystemTime::now()),
         None => Err(IdentityError::NoCertificate),
     };
-    Some(ClientInfo { address, identity, ..peer.clone() })
+    Some((ClientInfo { address, identity, ..peer.clone() }, certificate.map(CertificateDer::from)))
 }
 
-/// Copies only the client's credentials, so that it cannot set the headers that the peer trusts.
+/// Copies only the client's credentials and its choice of process, so that it cannot set the headers that the peer trusts.
 fn forwarded_headers(
     original: &HeaderMap,
     address: SocketAddr,
@@ -109,7 +119,8 @@ fn forwarded_headers(
 ) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for (name, value) in original {
-        if name == header::AUTHORIZATION || name == header::PROXY_AUTHORIZATION || name == INSTANCE_HEADER {
+        let is_credential = name == header::AUTHORIZATION || name == header::PROXY_AUTHORIZATION;
+        if is_credential || name == INSTANCE_HEADER || name == GENERATION_HEADER {
             headers.append(name, value.clone());
         }
     }

@@ -108,7 +108,7 @@ struct SessionCounts {
 
 /// Counts a session against its agent until it is dropped.
 #[derive(Debug)]
-pub(super) struct CountedSession {
+pub(crate) struct CountedSession {
     counts: Arc<Mutex<SessionCounts>>,
     second: u64,
 }

@@ -24,8 +24,13 @@ use warren_tunnel::{CloseReason, Liveness};
 
 use super::{
     AgentObservation, AgentTunnel, GroupObservation, RemoteAgent, ReportBudget, ReservedBytes, RoutingTable,
-    TunnelAdmissionError, agent_usage::GroupUsage, drill::Drill, health::HealthTracker,
-    inbound_pacing::InboundPacing, routing_table::LocalReports, tunnel::MAX_TUNNELS_PER_AGENT,
+    TunnelAdmissionError,
+    agent_usage::{CountedSession, GroupUsage},
+    drill::Drill,
+    health::HealthTracker,
+    inbound_pacing::InboundPacing,
+    routing_table::LocalReports,
+    tunnel::{MAX_LINGERING_TUNNELS_PER_AGENT, MAX_TUNNELS_PER_AGENT},
 };
 use crate::{access::GroupPolicy, metrics};
 
@@ -49,6 +54,8 @@ pub(crate) struct GroupEntry {
 #[derive(Debug)]
 pub(super) struct GroupEntryState {
     pub(super) members: BTreeMap<AgentId, AgentEntry>,
+    /// The tunnels that only carry their open sessions, because one of their ends has handed over. By tunnel ID.
+    lingering: BTreeMap<u64, Arc<AgentTunnel>>,
     pub(super) inputs: Arc<RoutingInputs>,
     /// Outlives the tunnels, so that listeners stay open during an outage.
     pub(super) table: Arc<RoutingTable>,
@@ -82,6 +89,7 @@ impl GroupEntry {
     pub(super) fn new(id: GroupId, now: Instant) -> Self {
         let state = GroupEntryState {
             members: BTreeMap::new(),
+            lingering: BTreeMap::new(),
             inputs: Arc::default(),
             table: Arc::default(),
             pacing: InboundPacing::default(),
@@ -168,22 +176,33 @@ impl GroupEntry {
         Ok(())
     }
 
+    /// Moves a tunnel to the lingering ones, or adds it to them.
+    pub(super) fn add_lingering_tunnel(&self, tunnel: &Arc<AgentTunnel>) -> Result<(), TunnelAdmissionError> {
+        let mut state = self.state.lock();
+        let others =
+            state.lingering.values().filter(|other| other.agent == tunnel.agent && other.id != tunnel.id);
+        if others.count() >= MAX_LINGERING_TUNNELS_PER_AGENT {
+            return Err(TunnelAdmissionError::TooMany);
+        }
+        state.lingering.insert(tunnel.id, tunnel.clone());
+        state.remove_active_tunnel(tunnel);
+        drop(state);
+        self.notify_changed();
+        Ok(())
+    }
+
     pub(super) fn remove_tunnel(&self, tunnel: &AgentTunnel) {
         let mut state = self.state.lock();
-        let Some(member) = state.members.get_mut(&tunnel.agent) else { return };
-        member.tunnels.retain(|kept| kept.id != tunnel.id);
-        member.control.take_if(|(number, _)| *number == tunnel.id);
-        if member.tunnels.is_empty() {
-            member.stopped = tunnel.announced_shutdown();
-            state.balancer.on_disconnect(tunnel.agent, Instant::now());
-            let known = state.view().is_some_and(|view| view.members.contains_key(&tunnel.agent));
-            if !known {
-                state.members.remove(&tunnel.agent);
-            }
-            state.rebuild_table();
+        if state.lingering.remove(&tunnel.id).is_none() {
+            state.remove_active_tunnel(tunnel);
         }
         drop(state);
         self.notify_changed();
+    }
+
+    /// Counts a predecessor's session toward the agent's load, until the result is dropped.
+    pub(crate) fn count_session(&self, agent: AgentId, is_for_peer: bool) -> CountedSession {
+        self.state.lock().usage.count_session(agent, is_for_peer, Instant::now())
     }
 
     /// Returns a counter that increases with each revocation, before the group's watchers are notified.
@@ -199,11 +218,9 @@ impl GroupEntry {
     pub(super) fn close_tunnels(&self, agent: Option<AgentId>, reason: CloseReason) -> usize {
         let mut state = self.state.lock();
         let mut closed = 0;
-        for (id, member) in &state.members {
-            if agent.is_none_or(|agent| agent == *id) {
-                member.tunnels.iter().for_each(|tunnel| tunnel.handle.close(reason, "closed by the gateway"));
-                closed += member.tunnels.len();
-            }
+        for tunnel in state.all_tunnels().filter(|tunnel| agent.is_none_or(|agent| agent == tunnel.agent)) {
+            tunnel.handle.close(reason, "closed by the gateway");
+            closed += 1;
         }
         if reason == CloseReason::Revoked {
             let revoked = |id: &&AgentId| agent.is_none_or(|agent| agent == **id);
@@ -330,6 +347,11 @@ impl GroupEntry {
         self.state.lock().members.values().flat_map(|member| member.tunnels.clone()).collect()
     }
 
+    /// Like [`Self::tunnels`], but includes the lingering ones.
+    pub(super) fn all_tunnels(&self) -> Vec<Arc<AgentTunnel>> {
+        self.state.lock().all_tunnels().cloned().collect()
+    }
+
     /// Returns whether any agent of the group has a tunnel.
     pub(crate) fn has_tunnels(&self) -> bool {
         self.state.lock().members.values().any(|member| !member.tunnels.is_empty())
@@ -427,6 +449,25 @@ impl GroupEntry {
 }
 
 impl GroupEntryState {
+    fn all_tunnels(&self) -> impl Iterator<Item = &Arc<AgentTunnel>> {
+        self.members.values().flat_map(|member| &member.tunnels).chain(self.lingering.values())
+    }
+
+    fn remove_active_tunnel(&mut self, tunnel: &AgentTunnel) {
+        let Some(member) = self.members.get_mut(&tunnel.agent) else { return };
+        member.tunnels.retain(|kept| kept.id != tunnel.id);
+        member.control.take_if(|(number, _)| *number == tunnel.id);
+        if member.tunnels.is_empty() {
+            member.stopped = tunnel.announced_shutdown();
+            self.balancer.on_disconnect(tunnel.agent, Instant::now());
+            let known = self.view().is_some_and(|view| view.members.contains_key(&tunnel.agent));
+            if !known {
+                self.members.remove(&tunnel.agent);
+            }
+            self.rebuild_table();
+        }
+    }
+
     pub(super) fn is_member(&self, agent: AgentId) -> bool {
         self.inputs.voters.voters.contains(&agent) || self.table.members.contains_key(&agent)
     }
@@ -473,11 +514,14 @@ impl AgentEntry {
     /// limit. Returns whether the agent has just connected or restarted.
     fn replace_old_tunnels(&mut self, new: &AgentTunnel) -> Result<bool, TunnelAdmissionError> {
         let same = |old: &AgentTunnel| old.hello.boot_id == new.hello.boot_id;
-        let stale = self.tunnels.iter().any(|old| {
-            same(old)
-                && old.hello.slot == new.hello.slot
-                && old.hello.connection_seq >= new.hello.connection_seq
-        });
+        // During a hot restart, two generations have tunnels in the same slots.
+        let same_slot = |old: &AgentTunnel| {
+            old.hello.process() == new.hello.process() && old.hello.slot == new.hello.slot
+        };
+        let stale = self
+            .tunnels
+            .iter()
+            .any(|old| same_slot(old) && old.hello.connection_seq >= new.hello.connection_seq);
         // If two processes share an identity, the one that started later wins. Otherwise, they would keep
         // closing each other's tunnels.
         let alive = |old: &AgentTunnel| old.liveness_and_draining().0 != Liveness::Dead;
@@ -485,10 +529,11 @@ impl AgentEntry {
         if stale || superseded {
             return Err(TunnelAdmissionError::Stale);
         }
-        // An agent is a single process, so tunnels from an earlier boot are dead or soon will be.
-        let fenced = |old: &Arc<AgentTunnel>| !same(old) || old.hello.slot == new.hello.slot;
-        let kept = self.tunnels.iter().filter(|old| !fenced(old)).count();
-        if kept >= MAX_TUNNELS_PER_AGENT {
+        // Tunnels from an earlier boot are dead or soon will be.
+        let fenced = |old: &Arc<AgentTunnel>| !same(old) || same_slot(old);
+        let kept: Vec<_> = self.tunnels.iter().filter(|old| !fenced(old)).collect();
+        let of_process = kept.iter().filter(|old| old.hello.generation == new.hello.generation).count();
+        if of_process >= MAX_TUNNELS_PER_AGENT || kept.len() >= 2 * MAX_TUNNELS_PER_AGENT {
             return Err(TunnelAdmissionError::TooMany);
         }
         let restarted = self.tunnels.iter().any(|old| !same(old));

@@ -21,6 +21,18 @@ use crate::sessions::{SessionAttempt, SessionRecord};
 const SUBSTITUTE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Registry {
+    /// Returns whether no agent of the group has more than its share of any resource that can be rebalanced.
+    pub fn is_balanced(&self, group: GroupId) -> bool {
+        let Some(group) = self.get_group(group) else { return true };
+        let (state, now) = (group.state.lock(), Instant::now());
+        let usage = state.total_usage(now);
+        let has_excess = |resource: &Name, known: &Resource| {
+            let mut agents = state.table.selected_agents(resource, known).into_iter();
+            agents.any(|agent| state.excess_fraction(agent, resource, &usage, now) > 0.0)
+        };
+        !state.table.resources.iter().any(|(name, known)| has_excess(name, &known.resource))
+    }
+
     /// Retires the database sessions by which the group's agents exceed their shares, and returns their number.
     ///
     /// `open` holds this gateway's open sessions of the group, newest first. Those are retired first, because old
@@ -28,12 +40,18 @@ impl Registry {
     pub fn rebalance(&self, group: GroupId, open: &[SessionRecord], dry_run: bool) -> u32 {
         let Some(group) = self.get_group(group) else { return 0 };
         let now = Instant::now();
-        let excess = group.state.lock().select_excess_sessions(open, now);
+        let state = group.state.lock();
+        let excess = match self.is_lingering() {
+            // This process no longer knows the agents' loads. Its clients reconnect to the successor, which does.
+            true => open.iter().filter(|session| state.can_move(session)).collect(),
+            false => state.select_excess_sessions(open, now),
+        };
+        drop(state);
         if dry_run {
             return excess.len() as u32;
         }
         group.state.lock().start_rebalancing(now);
-        let tunnels = group.tunnels();
+        let tunnels = group.all_tunnels();
         let mut retired = 0;
         for session in excess {
             let Some(SessionAttempt { chosen, number: Some(number), .. }) = session.attempts.last() else {
@@ -52,13 +70,19 @@ impl Registry {
 impl GroupEntry {
     /// Waits until an operator drains `agent`, and another agent can serve `resource`. Without one, the client
     /// could not reconnect. A drill does not count. `jitter` is from 0 to 1.
-    pub(crate) async fn wait_until_drained_by_operator(&self, agent: AgentId, resource: &Name, jitter: f64) {
+    pub(crate) async fn wait_until_drained_by_operator(
+        &self,
+        registry: &Registry,
+        agent: AgentId,
+        resource: &Name,
+        jitter: f64,
+    ) {
         let mut draining = self.draining_agents.subscribe();
         loop {
             // This cannot fail, because `self` holds the sender.
             drop(draining.wait_for(|agents| agents.contains(&agent)).await);
             sleep(delay_for_request(jitter)).await;
-            if draining.borrow().contains(&agent) && self.has_eligible_agent(resource) {
+            if draining.borrow().contains(&agent) && self.has_substitute(resource, registry.is_lingering()) {
                 return;
             }
             sleep(SUBSTITUTE_CHECK_INTERVAL).await;
@@ -74,8 +98,13 @@ impl GroupEntry {
         }
     }
 
-    fn has_eligible_agent(&self, resource: &Name) -> bool {
-        !self.state.lock().eligible_agents(resource, Instant::now()).is_empty()
+    fn has_substitute(&self, resource: &Name, is_lingering: bool) -> bool {
+        let state = self.state.lock();
+        if is_lingering {
+            // Only the successor knows which agents are healthy.
+            return state.has_enabled_agent(resource);
+        }
+        !state.eligible_agents(resource, Instant::now()).is_empty()
     }
 }
 
@@ -128,6 +157,18 @@ impl GroupEntryState {
         }
         let sessions = sessions_of(agent);
         f64::from(count_excess_sessions(agent, sessions, total, &eligible)) / f64::from(sessions.max(1))
+    }
+
+    fn can_move(&self, session: &SessionRecord) -> bool {
+        let known = self.table.resources.get(&session.resource);
+        session.member.is_some() && known.is_some_and(|known| can_rebalance(&known.resource))
+    }
+
+    fn has_enabled_agent(&self, resource: &Name) -> bool {
+        let Some(known) = self.table.resources.get(resource) else { return false };
+        let selected = self.table.selected_agents(resource, &known.resource);
+        let mut members = selected.into_iter().filter_map(|agent| self.table.members.get(&agent));
+        members.any(|member| member.admin_state == MemberAdminState::Enabled)
     }
 
     fn start_rebalancing(&mut self, now: Instant) {

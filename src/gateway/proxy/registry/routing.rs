@@ -312,9 +312,10 @@ impl AgentEntry {
     fn best_tunnel(&self) -> Option<Arc<AgentTunnel>> {
         let open = self.tunnels.iter().filter_map(|tunnel| match tunnel.liveness_and_draining() {
             (Liveness::Dead, _) | (_, true) => None,
-            (liveness, false) => Some((liveness, tunnel.session_count(), tunnel)),
+            // A successor gets no sessions while its hot restart can still fail.
+            (liveness, false) => Some(((liveness, tunnel.hello.generation, tunnel.session_count()), tunnel)),
         });
-        open.min_by_key(|(liveness, sessions, _)| (*liveness, *sessions)).map(|(_, _, tunnel)| tunnel.clone())
+        open.min_by_key(|(rank, _)| *rank).map(|(_, tunnel)| tunnel.clone())
     }
 
     pub(super) fn tunnel_availability(&self) -> TunnelAvailability {

@@ -13,12 +13,15 @@ use thiserror::Error;
 use tokio::sync::watch;
 use warren_core::id::{AgentId, GroupId};
 use warren_identity::PeerIdentity;
+use warren_net::handover::MAX_PREDECESSORS;
 use warren_tunnel::{CloseReason, Hello, Liveness, TunnelClosed, TunnelHandle, TunnelStatus};
 
 use super::TunnelObservation;
 
 /// Maximum number of tunnels from one agent to one gateway. An agent has up to 8, and one more while it replaces one.
 pub(crate) const MAX_TUNNELS_PER_AGENT: usize = 9;
+/// Maximum number of those tunnels that are lingering.
+pub(super) const MAX_LINGERING_TUNNELS_PER_AGENT: usize = MAX_TUNNELS_PER_AGENT * (MAX_PREDECESSORS + 1);
 
 /// An agent's tunnel that has passed the echo check.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use warren_core::{id::GroupId, trace::SpanId};
 use warren_tunnel::SessionMeter;
 
-use super::{SessionAttempt, SessionMeters, SessionRecord, spans::TracedSession};
+use super::{SessionAttempt, SessionMeters, SessionRecord, SessionUsage, spans::TracedSession};
 
 /// A session that is open or being opened.
 #[derive(Debug)]
@@ -42,6 +42,16 @@ impl ActiveSession {
     /// it never opens, only the first knows the final outcome.
     pub(super) fn is_counted_by_peer(&self) -> bool {
         if self.meter.is_some() { self.record.member.is_none() } else { !self.is_local() }
+    }
+
+    pub(super) fn usage(&self) -> SessionUsage {
+        SessionUsage {
+            group: self.record.group,
+            resource: self.record.resource.clone(),
+            caller: self.record.caller.ip(),
+            agent: self.record.member,
+            is_for_peer: !self.is_local(),
+        }
     }
 
     pub(super) fn push_attempt(&mut self, attempt: SessionAttempt) {

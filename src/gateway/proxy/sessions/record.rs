@@ -1,7 +1,7 @@
 //! The record of a session and of its attempts.
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -49,6 +49,17 @@ pub struct SessionRecord {
     /// The session has ended, and a peer gateway's record of it is the one that counts toward totals.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_counted_by_peer: bool,
+}
+
+/// What an open session counts toward. After a hot restart, the next version reads its serialized form.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SessionUsage {
+    pub(crate) group: GroupId,
+    pub(crate) resource: Name,
+    pub(crate) caller: IpAddr,
+    pub(crate) agent: Option<AgentId>,
+    /// A peer gateway has forwarded the session.
+    pub(crate) is_for_peer: bool,
 }
 
 impl SessionRecord {

@@ -28,7 +28,7 @@ pub(super) async fn run_notifier(components: GatewayComponents) {
         sender: components.webhooks.clone(),
         observations: shared.observations(),
     };
-    let stop = &components.shutdown.drain;
+    let stop = &components.shutdown.resign;
     tokio::join!(
         Box::pin(shared.run(stop.clone())),
         Box::pin(local.run(stop.clone())),

@@ -22,7 +22,7 @@ use warren_proxy::{
 use warren_store::{AgentRecord, StoreError, StoreHealth, clock::now_ms, with_cached_reads};
 
 use super::{
-    GatewayComponents,
+    GatewayComponents, UrlAdvertisement,
     isolation::{IsolationDetector, Routes},
 };
 
@@ -44,17 +44,17 @@ const CERTIFICATE_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Periodically updates group status, metrics and the advertised URLs, and renews the gateway's certificate.
 /// Runs until aborted and never waits for the store.
-pub(super) async fn run_maintenance(components: GatewayComponents) {
+pub(super) async fn run_maintenance(components: GatewayComponents, advertisement: UrlAdvertisement) {
     let mut exported = BTreeMap::new();
     let mut isolation = IsolationDetector::default();
     let [mut status_ticker, mut metrics_ticker, mut renewal_ticker] =
         [GROUP_STATUS_INTERVAL, METRICS_INTERVAL, CERTIFICATE_RENEWAL_INTERVAL].map(new_ticker);
     loop {
         tokio::select! {
-            _ = status_ticker.tick() => {
+            _ = status_ticker.tick(), if !components.shutdown.handed_over.is_cancelled() => {
                 let detail = isolation.update(find_routes(&components), Instant::now());
                 components.registry.health().gateway_conditions().set(ConditionKind::Isolated, detail);
-                components.registry.advertise_urls(components.advertisement.urls(components.peers.public_urls()));
+                components.registry.advertise_urls(advertisement.urls(components.peers.public_urls()));
                 update_group_statuses(&components).await;
             }
             _ = metrics_ticker.tick() => update_gauges(&components, &mut exported).await,
@@ -155,9 +155,10 @@ pub(super) async fn watch_caller_certificate(certificate: Option<CallerCertifica
     }
 }
 
-/// Writes heartbeats to a shared store until the gateway starts draining, then deregisters the gateway.
+/// Writes heartbeats to a shared store until this process resigns. Deregisters the gateway unless a successor has
+/// taken over.
 pub(super) async fn send_heartbeats(components: GatewayComponents) {
-    let (store, drain) = (&components.state.store, &components.shutdown.drain);
+    let store = &components.state.store;
     if !store.is_shared() {
         // No other gateway reads this store, so heartbeats would only cause disk writes.
         return;
@@ -171,11 +172,10 @@ pub(super) async fn send_heartbeats(components: GatewayComponents) {
             }
         }
     };
-    tokio::select! {
-        () = drain.cancelled() => {}
-        () = heartbeats => {}
+    components.shutdown.resign.run_until_cancelled(heartbeats).await;
+    if !components.shutdown.handed_over.is_cancelled() {
+        components.deregister().await;
     }
-    components.deregister().await;
 }
 
 /// Periodically loads the enrolled agents into the registry. Runs until aborted.

@@ -50,7 +50,7 @@ impl TestGateway {
             dir.path().join("gateway").display()
         );
         let config = GatewayConfig::parse("test", &text, &GatewayOverrides::default()).unwrap();
-        let gateway = Gateway::build(config, Tracer::default()).await.unwrap();
+        let gateway = Gateway::build(config, Tracer::default(), None).await.unwrap();
         let (components, ready) = (gateway.components.clone(), gateway.info().clone());
         let mut readiness = gateway.readiness();
         let (drain, stop) = (CancellationToken::new(), CancellationToken::new());

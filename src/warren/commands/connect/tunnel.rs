@@ -60,6 +60,8 @@ const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Delay before a rejected token or proxy password is tried again, in case the rejection was temporary.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// How long open sessions can continue after a signal, as at an agent or a gateway by default.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the final frames to reach the gateway.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a tunnel that was opened to resume sessions is checked for being idle.
@@ -120,6 +122,7 @@ struct ClientTunnelDialer {
     token: String,
     generation: Arc<AtomicU64>,
     drivers: TaskTracker,
+    draining: CancellationToken,
     bundles: Bundles,
     hello: Hello,
 }
@@ -142,6 +145,7 @@ impl ClientTunnel {
     /// Like [`Self::connect`]. Without `bbr`, the tunnel keeps the system's congestion control.
     pub(super) async fn connect_with_bbr(config: &ConnectionConfig, bbr: bool) -> Result<Self, CliError> {
         let drivers = TaskTracker::new();
+        let draining = CancellationToken::new();
         let (config, generation) = (Arc::new(config.clone()), Arc::new(AtomicU64::new(0)));
         let dialer = ClientTunnelDialer {
             config: config.clone(),
@@ -149,6 +153,7 @@ impl ClientTunnel {
             token: config.token.clone(),
             generation: generation.clone(),
             drivers: drivers.clone(),
+            draining: draining.clone(),
             bundles: Bundles::with_side(
                 WebSocketSide::Client,
                 TunnelRole::Gateway,
@@ -161,7 +166,6 @@ impl ClientTunnel {
         let first = dialer.dial(GatewaySelector::Any).await?;
         let (sender, tunnel) = watch::channel(ClientTunnelState::Up(first.clone()));
         let reconnect_task = tokio::spawn(dialer.reconnect_loop(first, sender)).abort_handle();
-        let draining = CancellationToken::new();
         Ok(Self {
             tunnel,
             config,
@@ -178,27 +182,18 @@ impl ClientTunnel {
         tokio::spawn(self.draining.clone().run_until_cancelled_owned(accept_loop));
     }
 
-    /// Closes the local ports, and waits up to `drain_timeout` for open sessions to finish. The gateway closes
+    /// Closes the local ports, and waits up to 30 seconds for open sessions to finish. The gateway closes
     /// database and HTTP connections when they are idle.
-    pub(super) async fn drain(&self, drain_timeout: Duration) {
+    pub(super) async fn drain(&self) {
         self.draining.cancel();
         self.sessions.close();
         if !self.sessions.is_empty() {
             print_stderr(format_args!(
                 "Waiting up to {} for open connections to finish. Press Ctrl-C to exit now.",
-                display_duration(drain_timeout)
+                display_duration(DRAIN_TIMEOUT)
             ));
         }
-        let notify_gateway = async {
-            if let Ok(tunnel) = self.wait_until_up().await {
-                tunnel.drain(drain_timeout, "warren connect is shutting down").await;
-            }
-            std::future::pending().await
-        };
-        tokio::select! {
-            _ = timeout(drain_timeout, self.sessions.wait()) => {}
-            () = notify_gateway => {}
-        }
+        drop(timeout(DRAIN_TIMEOUT, self.sessions.wait()).await);
     }
 
     /// Spawns a task for one forwarded connection. [`Self::close`] waits for it.
@@ -269,6 +264,13 @@ impl ClientTunnel {
     }
 }
 
+/// Tells the gateway process at the other end of `tunnel` when this one drains.
+async fn announce_drain(tunnel: TunnelHandle, draining: CancellationToken) {
+    if draining.run_until_cancelled(tunnel.closed()).await.is_none() {
+        tunnel.drain(DRAIN_TIMEOUT, "warren connect is shutting down").await;
+    }
+}
+
 impl ClientTunnelDialer {
     fn authorization(&self) -> Result<HeaderValue, CliError> {
         let mut authorization = HeaderValue::from_str(&format!("Bearer {}", self.token))
@@ -292,7 +294,8 @@ impl ClientTunnelDialer {
     async fn dial_bulk_connections(&self, tunnel: &TunnelHandle) -> Infallible {
         // The gateway has already accepted the token.
         let Ok(authorization) = self.authorization() else { return std::future::pending().await };
-        let selector = GatewaySelector::Only(tunnel.stats().peer.map_or(0, |hello| hello.gateway_id));
+        let Ok(gateway) = tunnel.ready().await else { return std::future::pending().await };
+        let selector = GatewaySelector::sender_of(&gateway);
         self.bundles.dial_bulk_connections(tunnel, || self.dial_stream(selector, authorization.clone())).await
     }
 
@@ -304,6 +307,7 @@ impl ClientTunnelDialer {
         let gateway = handshake.peer.gateway_id;
         let (handle, driver) = self.bundles.join(gateway, handshake.with_tls_optimizations());
         self.drivers.spawn(driver.into_task());
+        tokio::spawn(announce_drain(handle.clone(), self.draining.clone()));
         Ok(handle)
     }
 
@@ -313,7 +317,6 @@ impl ClientTunnelDialer {
         let mut resume_tasks = JoinSet::new();
         loop {
             let connected_at = Instant::now();
-            let gateway = tunnel.stats().peer.map_or(0, |hello| hello.gateway_id);
             while resume_tasks.try_join_next().is_some() {}
             let reason = tokio::select! {
                 reason = Self::wait_until_unusable(&tunnel) => reason,
@@ -321,20 +324,31 @@ impl ClientTunnelDialer {
             };
             backoff.record_uptime(connected_at.elapsed());
             state.send_replace(ClientTunnelState::Down);
-            print_stderr(format_args!(
-                "Lost the connection to {} ({reason}). Reconnecting...",
-                self.config.api
-            ));
-            tunnel = self.reconnect(gateway, &mut backoff, &state).await;
-            resume_tasks.spawn(self.clone().resume_stranded_sessions(gateway));
-            print_stderr(format_args!("Reconnected to {}", self.config.api));
+            let mut delay = Duration::ZERO;
+            if let Some(reason) = &reason {
+                print_stderr(format_args!(
+                    "Lost the connection to {} ({reason}). Reconnecting...",
+                    self.config.api
+                ));
+                delay = backoff.next_delay(rand::random());
+            }
+            let previous = tunnel.status().borrow().peer;
+            let replacement = self.reconnect(previous, delay, &mut backoff, &state).await;
+            resume_tasks
+                .spawn(self.clone().finish_sessions(std::mem::replace(&mut tunnel, replacement), previous));
+            if reason.is_some() {
+                print_stderr(format_args!("Reconnected to {}", self.config.api));
+            }
             self.generation.fetch_add(1, Relaxed);
             state.send_replace(ClientTunnelState::Up(tunnel.clone()));
         }
     }
 
-    /// Keeps a second tunnel to `gateway` for its sessions, if the main tunnel has had to go elsewhere.
-    async fn resume_stranded_sessions(self, gateway: u64) {
+    /// Keeps a second tunnel to the process that sent `gateway` for its sessions, after the main tunnel has gone
+    /// elsewhere. `old` is the previous main tunnel, which may still be open.
+    async fn finish_sessions(mut self, old: TunnelHandle, gateway: Option<Hello>) {
+        self.keep_until_idle(&old).await;
+        let Some(gateway) = &gateway else { return };
         // Each attempt needs the token to which the previous one has switched.
         let (bundles, dialer) = (self.bundles.clone(), Mutex::new(self));
         let dialer = &dialer;
@@ -342,21 +356,19 @@ impl ClientTunnelDialer {
         resume_sessions(&bundles, gateway, false, run_tunnel).await;
     }
 
-    async fn run_tunnel_until_idle(&mut self, gateway: u64) {
-        // Each session reports its own failure if it never resumes.
-        let tunnel = match Box::pin(self.dial(GatewaySelector::Only(gateway))).await {
-            Ok(tunnel) => tunnel,
-            Err(failure) if is_proxy_rejection(&failure) => return sleep(REJECTED_RETRY_DELAY).await,
-            Err(_) => return,
-        };
-        let closed = async {
-            while timeout(IDLE_CHECK_INTERVAL, tunnel.closed()).await.is_err() {
-                tunnel.close_if_idle();
-            }
-        };
+    async fn run_tunnel_until_idle(&mut self, gateway: &Hello) {
+        match Box::pin(self.dial(GatewaySelector::sender_of(gateway))).await {
+            Ok(tunnel) => self.keep_until_idle(&tunnel).await,
+            Err(failure) if is_proxy_rejection(&failure) => sleep(REJECTED_RETRY_DELAY).await,
+            // Each session reports its own failure if it never resumes.
+            Err(_) => {}
+        }
+    }
+
+    async fn keep_until_idle(&mut self, tunnel: &TunnelHandle) {
         tokio::select! {
-            () = closed => {}
-            never = self.renew_token_on_change(&tunnel) => match never {},
+            () = tunnel.close_when_idle(IDLE_CHECK_INTERVAL) => {}
+            never = self.renew_token_on_change(tunnel) => match never {},
         }
     }
 
@@ -364,17 +376,18 @@ impl ClientTunnelDialer {
     /// after the gateway has rejected it.
     async fn reconnect(
         &mut self,
-        previous: u64,
+        previous: Option<Hello>,
+        mut delay: Duration,
         backoff: &mut Backoff,
         state: &watch::Sender<ClientTunnelState>,
     ) -> TunnelHandle {
-        let (mut delay, mut reported) = (backoff.next_delay(rand::random()), String::new());
+        let mut reported = String::new();
         loop {
             sleep(delay).await;
             self.reload_ca();
-            let selector = match self.bundles.has_parked_resources(previous) {
-                true => GatewaySelector::Prefer(previous),
-                false => GatewaySelector::Any,
+            let selector = match previous.filter(|previous| self.bundles.has_parked_resources(previous)) {
+                Some(previous) => GatewaySelector::Prefer(previous.gateway_id),
+                None => GatewaySelector::Any,
             };
             let failure = match self.dial(selector).await {
                 Ok(tunnel) => return tunnel,
@@ -451,14 +464,17 @@ impl ClientTunnelDialer {
         }
     }
 
-    /// Waits until the tunnel has closed or its gateway is draining, and returns the reason. Open sessions
-    /// continue until the gateway stops.
-    async fn wait_until_unusable(tunnel: &TunnelHandle) -> String {
+    /// Waits until new sessions need another tunnel. Returns the reason, or `None` for a hot restart of the gateway.
+    /// Open sessions continue until the gateway's process stops.
+    async fn wait_until_unusable(tunnel: &TunnelHandle) -> Option<String> {
         let mut status = tunnel.status();
-        let changed = status.wait_for(|status| status.closed.is_some() || status.peer_drain.is_some()).await;
-        match changed.as_deref() {
-            Ok(TunnelStatus { closed: Some(closed), .. }) => closed.detail.clone(),
-            _ => "the gateway is shutting down or restarting".to_owned(),
+        let is_unusable = |status: &TunnelStatus| {
+            status.closed.is_some() || status.peer_drain.is_some() || status.has_peer_handed_over
+        };
+        match status.wait_for(is_unusable).await.as_deref() {
+            Ok(TunnelStatus { closed: Some(closed), .. }) => Some(closed.detail.clone()),
+            Ok(TunnelStatus { has_peer_handed_over: true, .. }) => None,
+            _ => Some("the gateway is shutting down or restarting".to_owned()),
         }
     }
 }

@@ -14,9 +14,11 @@ pub(super) async fn rebalance_group(
     let (open, _) = api.store.sessions(filter).await?;
     let count = api.context.registry.rebalance(group, &open, request.dry_run);
     let mut response = RebalanceGroupResponse { count, unreachable: Vec::new() };
-    if let Some(fanout) = &api.fanout {
+    if let Some(mut fanout) = api.fanout.clone() {
+        // An old process cannot tell, and would close all of its sessions.
+        fanout.includes_predecessors &= !api.context.registry.is_balanced(group);
         let add = |_, peer: RebalanceGroupResponse| response.count += peer.count;
-        let failures = api.query_all_peers(fanout, request, add).await?;
+        let failures = api.query_all_peers(&fanout, request, add).await?;
         response.unreachable = unreachable_gateways(failures);
     }
     Ok(response)

@@ -32,7 +32,7 @@ pub(super) async fn terminate(
         response.count += u32::from(dry_run || api.context.registry.reset_session(session, &detail));
     }
     if let Some(mut fanout) = api.fanout.clone() {
-        fanout.0.uri = Uri::from_static(GRPC_PATH);
+        fanout.head.uri = Uri::from_static(GRPC_PATH);
         let add = |_, peer: BatchTerminateSessionsResponse| response.count += peer.count;
         let failures = api.query_all_peers(&fanout, request, add).await?;
         response.unreachable = unreachable_gateways(failures);

@@ -49,7 +49,16 @@ impl GatewayHandles {
         if record.caller.ip().is_unspecified() {
             session.caller_address.clear();
         }
-        if self.peers.is_standalone() { session } else { qualify_session_id(session, self.gateway) }
+        self.identify_session(session, self.gateway)
+    }
+
+    /// Records that `gateway` has the session. If there are peers, appends `@GATEWAY` to an ID that is only a number.
+    pub(super) fn identify_session(&self, mut session: Session, gateway: GatewayId) -> Session {
+        if !self.peers.is_standalone() && !session.id.contains('@') {
+            session.id = format!("{}@{gateway}", session.id);
+        }
+        session.gateway = gateway.to_string();
+        session
     }
 
     /// Returns the names of a group's agents, from its replicated state and from the enrollment records.
@@ -67,15 +76,6 @@ impl GatewayHandles {
             )
             .collect()
     }
-}
-
-/// Appends `@GATEWAY` to a session ID that is only a number, as it is on a gateway that knows no peers.
-pub(super) fn qualify_session_id(mut session: Session, gateway: GatewayId) -> Session {
-    if !session.id.contains('@') {
-        session.id = format!("{}@{gateway}", session.id);
-    }
-    session.gateway = gateway.to_string();
-    session
 }
 
 fn attempt_to_proto(attempt: sessions::SessionAttempt, names: &BTreeMap<AgentId, String>) -> Attempt {

@@ -7,24 +7,21 @@ use warren_api::{
     time,
     v1::{ListSessionsResponse, Session},
 };
-use warren_core::id::GatewayId;
 
-use super::{convert::qualify_session_id, counts::sum_counts};
+use super::counts::sum_counts;
 use crate::{error::Problem, peers::fanout::PeerFailures};
 
 /// Merges a peer gateway's sessions into `list` and keeps at most `limit`. Open sessions sort before closed
 /// ones, and newer before older.
 pub(super) fn merge_peer_sessions(
     list: &mut ListSessionsResponse,
-    gateway: GatewayId,
     remote: ListSessionsResponse,
     limit: usize,
 ) {
     list.total_open = list.total_open.saturating_add(remote.total_open);
     list.counts = sum_counts(mem::take(&mut list.counts).into_iter().chain(remote.counts));
     let mut local = mem::take(&mut list.sessions).into_iter().peekable();
-    let mut remote =
-        remote.sessions.into_iter().map(|session| qualify_session_id(session, gateway)).peekable();
+    let mut remote = remote.sessions.into_iter().peekable();
     let key = |session: &Session| match time::to_millis(session.end_time) {
         0 => (false, Reverse(time::to_millis(session.start_time))),
         closed => (true, Reverse(closed)),
@@ -66,6 +63,8 @@ pub(super) fn session_not_found_error(id: &str, failures: &PeerFailures) -> Prob
 
 #[cfg(test)]
 mod tests {
+    use warren_core::id::GatewayId;
+
     use super::*;
     use crate::peers::fanout::PeerFailure;
 
@@ -84,15 +83,13 @@ mod tests {
 
     #[test]
     fn merge_sorts_open_before_closed_and_newest_first() {
-        let gateway = GatewayId::from_random(2);
         let mut all = list(vec![session("1@a", 30, 0), session("2@a", 10, 0), session("3@a", 5, 20)], 2);
-        let remote = vec![session("1", 40, 0), session("2", 20, 0), session("3", 1, 50), session("4", 2, 10)];
-        merge_peer_sessions(&mut all, gateway, list(remote, 7), 6);
-        let ids: Vec<_> =
-            all.sessions.iter().map(|session| session.id.replace(&gateway.to_string(), "b")).collect();
+        let remote =
+            vec![session("1@b", 40, 0), session("2@b", 20, 0), session("3@b", 1, 50), session("4@b", 2, 10)];
+        merge_peer_sessions(&mut all, list(remote, 7), 6);
+        let ids: Vec<_> = all.sessions.iter().map(|session| session.id.as_str()).collect();
         assert_eq!(ids, ["1@b", "1@a", "2@b", "2@a", "3@b", "3@a"], "the list is cut at the limit");
         assert_eq!(all.total_open, 9);
-        assert_eq!(all.sessions[0].gateway, gateway.to_string());
     }
 
     #[test]

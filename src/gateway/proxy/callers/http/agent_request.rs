@@ -242,8 +242,8 @@ impl HttpConnection {
         access: &Access,
         routed: &mut Option<Box<ChosenAgent>>,
     ) -> Option<Result<UpstreamResponse, UpstreamError>> {
-        let take = |agent, revision| {
-            let session = self.frontend.session_pool.take(access, agent, revision)?;
+        let take = |route| {
+            let session = self.frontend.session_pool.take(access, route)?;
             let reuse_info = session.reuse_info.clone();
             Some((session, reuse_info))
         };

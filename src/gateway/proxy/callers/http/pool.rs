@@ -14,10 +14,13 @@ use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
-use warren_core::{id::AgentId, state::Revision};
 
 use super::response_body::StallDetector;
-use crate::{access::Access, dispatch::ReusableSession, sessions::ResourceKey};
+use crate::{
+    access::Access,
+    dispatch::{ReusableSession, SessionRoute},
+    sessions::ResourceKey,
+};
 
 /// How long a session stays in the pool. This also delays an agent's drain.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,12 +73,12 @@ impl HttpSessionPool {
         self.0.lock().idle.get(&key).is_some_and(|idle| !idle.is_empty())
     }
 
-    pub(super) fn take(&self, access: &Access, agent: AgentId, revision: Revision) -> Option<PooledSession> {
+    pub(super) fn take(&self, access: &Access, route: SessionRoute) -> Option<PooledSession> {
         let key = access.into();
         let mut sessions = self.0.lock();
         let idle = sessions.idle.get_mut(&key)?;
         let position = idle.iter().rposition(|(last_used, session)| {
-            session.reuse_info.member == Some((agent, revision))
+            session.reuse_info.route == Some(route)
                 && last_used.elapsed() < IDLE_TIMEOUT
                 && !session.sender.is_closed()
         })?;
@@ -98,7 +101,7 @@ impl HttpSessionPool {
     }
 
     fn put_idle(&self, key: SessionPoolKey, session: PooledSession) {
-        if session.reuse_info.member.is_none() {
+        if session.reuse_info.route.is_none() {
             return;
         }
         let mut sessions = self.0.lock();

@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use thiserror::Error;
-use tokio::net::TcpListener;
 use warren_core::{config_reader::format_duration, id::CallerId};
 use warren_gateway_config::config::PortRange;
+use warren_net::listener::Listener;
 use warren_net::sampled;
 use warren_store::{CallerRecord, DedicatedPort, PortHolder, PortRecord, PortSaveOutcome, StoreError};
 
@@ -50,7 +50,7 @@ pub enum LeaseError {
 struct PortReservation<'a> {
     ingress: &'a IngressInner,
     ports: Vec<DedicatedPort>,
-    listeners: Vec<TcpListener>,
+    listeners: Vec<Listener>,
 }
 
 impl Ingress {

@@ -14,8 +14,9 @@ async fn operator_drain_retires_sessions_only_if_another_agent_can_take_them() {
     group_seen_by(1).report(&registry, &first.tunnel);
     let group = registry.get_or_create_group(test_group_id());
     let db = name("db");
-    let drained =
-        |agent| timeout(TEST_TIMEOUT, group.wait_until_drained_by_operator(test_agent_id(agent), &db, 0.5));
+    let drained = |agent| {
+        timeout(TEST_TIMEOUT, group.wait_until_drained_by_operator(&registry, test_agent_id(agent), &db, 0.5))
+    };
     assert!(drained(1).await.is_err());
 
     let second = connect_agent(&registry, 2, echo_handler).await;

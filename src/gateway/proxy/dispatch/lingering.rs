@@ -1,0 +1,107 @@
+//! Counts the sessions of a lingering process toward the limits of its successor, and toward their agents' load.
+//!
+//! The old process checks access itself, since it has the store. It sends its sessions as JSON lines, each of which
+//! is a session's number with its [`SessionUsage`], or with `null` once it has ended.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    time::{Duration, Instant},
+};
+
+use tokio::{
+    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, BufReader},
+    time::timeout,
+};
+use tokio_util::task::task_tracker::TaskTrackerToken;
+use warren_net::{handover::write_json_lines, slot_limiter::SlotPermit};
+
+use super::{Dispatcher, session_limits::SessionPermit};
+use crate::{
+    registry::CountedSession,
+    sessions::{ResourceKey, SessionUsage},
+};
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a predecessor's session holds in this process.
+struct HeldCapacity {
+    _counted: TaskTrackerToken,
+    _permit: Option<SessionPermit>,
+    _resource_slot: Option<SlotPermit<ResourceKey>>,
+    _load: Option<CountedSession>,
+}
+
+impl Dispatcher {
+    /// Reports this process's sessions to a successor, until it closes `link`.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error.
+    pub async fn report_to_successor(&self, mut link: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+        let mut reported = BTreeMap::new();
+        loop {
+            let current = self.inner.sessions.list_usage();
+            let ended = reported.keys().filter(|id| !current.contains_key(id)).map(|id| (*id, None));
+            let changed = current.iter().filter(|(id, usage)| reported.get(*id) != Some(*usage));
+            let updates: Vec<_> =
+                ended.chain(changed.map(|(id, usage)| (*id, Some(usage.clone())))).collect();
+            write_json_lines(&mut link, &updates).await?;
+            reported = current;
+            // The successor sends nothing, so a read ends only when it closes the link.
+            if timeout(REPORT_INTERVAL, link.read_u8()).await.is_ok() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Counts a predecessor's sessions, until it closes `link`.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error or an invalid message.
+    pub async fn count_predecessor_sessions(&self, link: impl AsyncRead + Unpin) -> io::Result<()> {
+        let mut lines = BufReader::new(link).lines();
+        let mut sessions = BTreeMap::new();
+        while let Some(line) = lines.next_line().await? {
+            let (id, usage): (u64, Option<SessionUsage>) = serde_json::from_str(&line)?;
+            sessions.remove(&id);
+            if let Some(usage) = usage {
+                sessions.insert(id, self.hold_capacity(usage).await);
+            }
+        }
+        Ok(())
+    }
+
+    pub fn has_lingering_sessions(&self) -> bool {
+        !self.inner.lingering.is_empty()
+    }
+
+    /// Lets new sessions wait longer for an agent during the next seconds, in which all agents dial this process.
+    pub fn expect_agents_to_reconnect(&self) {
+        self.inner.agents_expected_by.get_or_init(|| Instant::now() + RECONNECT_TIMEOUT);
+    }
+
+    async fn hold_capacity(&self, usage: SessionUsage) -> HeldCapacity {
+        let SessionUsage { group, resource, caller, agent, is_for_peer } = usage;
+        let registry = &self.inner.registry;
+        HeldCapacity {
+            _counted: self.inner.lingering.token(),
+            _permit: self
+                .inner
+                .limiter
+                .try_acquire(registry.directory().tenant(group), u64::MAX, caller)
+                .ok(),
+            _resource_slot: self
+                .inner
+                .resource_slots
+                .acquire(&ResourceKey { group, resource }, None)
+                .await
+                .ok(),
+            _load: agent
+                .zip(registry.get_group(group))
+                .map(|(agent, group)| group.count_session(agent, is_for_peer)),
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Connects a gateway with the processes that it has replaced in hot restarts.
+//!
+//! Each of them listens on a loopback port. It is queried about its sessions like a peer gateway, and the tunnels on
+//! which those sessions resume are forwarded to it. It is never given a new session.
+
+use std::{convert::Infallible, time::Duration};
+
+use tokio::time::sleep;
+use tracing::debug;
+use warren_core::{id::GatewayId, message_formatting::error_chain};
+use warren_tunnel::{CloseReason, TunnelHandle, replica::GatewaySelector};
+
+use super::{PeerGateway, PeerGatewayDialer, PeerGateways, PeerLimits};
+
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+#[derive(Debug)]
+pub(super) struct Predecessor {
+    gateway: GatewayId,
+    url: String,
+    tunnel: Option<TunnelHandle>,
+}
+
+/// Forgets a predecessor when it is dropped.
+struct Registration<'a> {
+    peers: &'a PeerGateways,
+    generation: u32,
+}
+
+impl PeerGatewayDialer {
+    /// Keeps a tunnel to the predecessor on the loopback `port`, until the future is dropped.
+    pub async fn connect_predecessor(&self, gateway: GatewayId, generation: u32, port: u16) -> Infallible {
+        let url = format!("https://127.0.0.1:{port}");
+        let predecessors = &self.peers.inner.predecessors;
+        predecessors.write().insert(generation, Predecessor { gateway, url: url.clone(), tunnel: None });
+        let _registration = Registration { peers: &self.peers, generation };
+        loop {
+            match self.dial(gateway, &url, GatewaySelector::Any).await {
+                Ok(tunnel) => {
+                    predecessors
+                        .write()
+                        .entry(generation)
+                        .and_modify(|known| known.tunnel = Some(tunnel.clone()));
+                    tunnel.closed().await;
+                }
+                Err(error) => {
+                    debug!(generation, error = error_chain(&*error), "failed to connect to an old process")
+                }
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+impl PeerGateways {
+    /// Returns the old processes of this gateway that can be queried. They have this gateway's ID.
+    pub fn predecessors(&self) -> Vec<PeerGateway> {
+        let predecessors = self.inner.predecessors.read();
+        let connected = predecessors.values().filter_map(|known| {
+            let tunnel = known.tunnel.clone().filter(|tunnel| tunnel.status().borrow().closed.is_none())?;
+            Some(PeerGateway { gateway: known.gateway, tunnel, limits: PeerLimits::default() })
+        });
+        connected.collect()
+    }
+
+    pub(super) fn predecessor_url(&self, generation: u32) -> Option<String> {
+        Some(self.inner.predecessors.read().get(&generation)?.url.clone())
+    }
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        let removed = self.peers.inner.predecessors.write().remove(&self.generation);
+        if let Some(tunnel) = removed.and_then(|predecessor| predecessor.tunnel) {
+            tunnel.close(CloseReason::Shutdown, "no longer needed");
+        }
+    }
+}

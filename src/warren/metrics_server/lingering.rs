@@ -1,0 +1,84 @@
+//! Adds the session metrics of the processes that linger after hot restarts to this process's.
+
+use std::collections::BTreeMap;
+
+/// The counters and gauges that describe a process's own sessions, so that their sum covers all of them.
+const SESSION_METRICS: [&str; 9] = [
+    "warren_agent_sessions",
+    "warren_agent_sessions_total",
+    "warren_agent_bandwidth_bytes_total",
+    "warren_gateway_sessions",
+    "warren_gateway_sessions_total",
+    "warren_gateway_peer_sessions",
+    "warren_gateway_session_bytes_total",
+    "warren_tunnel_bytes_total",
+    "warren_tunnel_sessions_resumed_total",
+];
+
+/// The lines of one metric that the predecessors have.
+#[derive(Debug, Default)]
+struct Family<'a> {
+    help: &'a str,
+    kind: &'a str,
+    samples: String,
+}
+
+/// Returns `own` with the samples of each of `predecessors`, which get its number as the label `generation`. All are in
+/// the Prometheus text format, which requires the lines of one metric to be together.
+pub(super) fn add_session_metrics(own: String, predecessors: &[(u32, String)]) -> String {
+    let mut families = BTreeMap::<&str, Family<'_>>::new();
+    for (generation, text) in predecessors {
+        for line in text.split_inclusive('\n').filter(|line| SESSION_METRICS.contains(&metric_name(line))) {
+            let name = metric_name(line);
+            let family = families.entry(name).or_default();
+            match line.strip_prefix(name) {
+                None if line.starts_with("# HELP") => family.help = line,
+                None => family.kind = line,
+                Some(rest) => {
+                    let rest = rest
+                        .strip_prefix('{')
+                        .map_or_else(|| format!("}}{rest}"), |labels| format!(",{labels}"));
+                    family.samples += &format!("{name}{{generation=\"{generation}\"{rest}");
+                }
+            }
+        }
+    }
+    if families.is_empty() {
+        return own;
+    }
+    let mut merged = String::new();
+    for line in own.split_inclusive('\n') {
+        merged += line;
+        if line.starts_with("# TYPE") {
+            merged.extend(families.remove(metric_name(line)).map(|family| family.samples));
+        }
+    }
+    for Family { help, kind, samples } in families.values() {
+        merged.extend([*help, *kind, samples]);
+    }
+    merged
+}
+
+fn metric_name(line: &str) -> &str {
+    let line = line.strip_prefix("# HELP ").or_else(|| line.strip_prefix("# TYPE ")).unwrap_or(line);
+    line.split(['{', ' ']).next().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_session_metrics_are_added_and_each_stays_together() {
+        let own = "# TYPE warren_agent_sessions gauge\nwarren_agent_sessions 1\n\n# TYPE up gauge\nup 1\n";
+        let old = "# TYPE up gauge\nup 0\n# TYPE warren_agent_sessions gauge\nwarren_agent_sessions 5\n\
+                   # HELP warren_agent_sessions_total All.\n# TYPE warren_agent_sessions_total counter\n\
+                   warren_agent_sessions_total{result=\"ok\"} 9\n";
+        assert_eq!(
+            add_session_metrics(own.to_owned(), &[(3, old.to_owned()), (4, String::new())]),
+            "# TYPE warren_agent_sessions gauge\nwarren_agent_sessions{generation=\"3\"} 5\nwarren_agent_sessions 1\n\n\
+             # TYPE up gauge\nup 1\n# HELP warren_agent_sessions_total All.\n# TYPE warren_agent_sessions_total counter\n\
+             warren_agent_sessions_total{generation=\"3\",result=\"ok\"} 9\n"
+        );
+    }
+}

@@ -1,0 +1,310 @@
+//! The side of a hot restart that hands over.
+
+use std::{
+    env,
+    fs::{self, File},
+    io,
+    os::fd::AsFd,
+    path::{Path, PathBuf},
+    process::ExitStatus,
+    time::Duration,
+};
+
+use anyhow::Context;
+use rustix::process::{Pid, Signal, kill_process};
+use sd_notify::NotifyState;
+use thiserror::Error;
+use tokio::{
+    process::{Child, Command},
+    signal::unix,
+    time::timeout,
+};
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info};
+use warren_core::message_formatting::error_chain;
+use warren_net::{
+    handover::Generation,
+    listener::{self, Sharing},
+};
+
+use super::{
+    ENVIRONMENT_VARIABLE, PredecessorInfo, RestartStatus, Role, Server, Takeover,
+    channel::{self, Channel, FromSuccessor, MAX_DESCRIPTORS, ToSuccessor},
+    new_process::DETACH,
+    notify_service_manager,
+    owner_files::{OwnerMark, Upgrade, UpgradeResult, now_ms},
+    predecessors::serve_successors,
+};
+use crate::{metrics_catalog::count_hot_restart, serve::data_dir_lock::DataDirLock, telemetry::Telemetry};
+
+/// How long the new process may take to read its config and, for a gateway, to open its store and ports.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the rest of the handover may take. An agent gives up sooner by itself, and says why.
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long to wait for a new process that was killed to exit, or for one that has taken over to serve.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a message that has either been sent already, or never will be.
+const UNREAD_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The process that runs the agent or gateway now.
+pub(super) struct Owner {
+    pub(super) data_dir: PathBuf,
+    pub(super) store: String,
+    pub(super) program: PathBuf,
+    pub(super) stdin: Option<File>,
+    pub(super) server: Server,
+    pub(super) status: RestartStatus,
+    pub(super) telemetry: Telemetry,
+    pub(super) drain: CancellationToken,
+    pub(super) stop: CancellationToken,
+}
+
+/// Why a hot restart failed. The old process carries on.
+#[derive(Debug, Error)]
+enum RestartError {
+    #[error("the container would stop with its first process; replace the container instead")]
+    InitProcess,
+    #[error(
+        "systemd would stop the service when this process exits; set `Type=notify` in its unit, and restart it"
+    )]
+    UnitType,
+    #[error("failed to start `{}`", program.display())]
+    Spawn { program: PathBuf, source: io::Error },
+    #[error("the new process failed: {0}")]
+    Failed(String),
+    #[error("the new process exited{}; see the log", .0.map(|status| format!(" ({status})")).unwrap_or_default())]
+    Exited(Option<ExitStatus>),
+    #[error("the new process was not ready after {}s", .0.as_secs())]
+    Timeout(Duration),
+    #[error("failed to hand over to the new process")]
+    Io(#[from] io::Error),
+    #[error("the process is shutting down")]
+    ShuttingDown,
+}
+
+/// A new process that has not taken over yet.
+#[derive(Debug)]
+struct Successor {
+    channel: Channel,
+    /// The process that starts it and exits.
+    launcher: Child,
+    /// Its process ID and version, once it has started.
+    started: Option<(u32, String)>,
+    /// Which listening sockets it has.
+    sockets_sent: u64,
+}
+
+/// Returns the path by which this process was started, which may be a symbolic link that an upgrade changes.
+pub(super) fn find_program() -> anyhow::Result<PathBuf> {
+    // Without procfs, this fails, and a hot restart reports that.
+    let binary = env::current_exe().unwrap_or_default();
+    let name = PathBuf::from(env::args_os().next().unwrap_or_default());
+    let candidates = match name.parent() {
+        Some(parent) if parent != Path::new("") => vec![name],
+        _ => env::split_paths(&env::var_os("PATH").unwrap_or_default()).map(|dir| dir.join(&name)).collect(),
+    };
+    match candidates.into_iter().find(|path| fs::canonicalize(path).is_ok_and(|path| path == binary)) {
+        Some(path) => std::path::absolute(path).context("failed to locate the warren binary"),
+        None => Ok(binary),
+    }
+}
+
+impl Owner {
+    /// Hands over after one of `requests`, and then lingers. `takeover` is the hot restart that has started this process.
+    pub(super) async fn run(self, mut requests: unix::Signal, takeover: Option<Takeover>) {
+        let role = if matches!(self.server, Server::Agent(_)) { "agent" } else { "gateway" };
+        let mark = OwnerMark::acquire(&self.data_dir, role);
+        self.status.role.send_replace(Role::Owner);
+        let supervising = self.status.predecessors.supervise(&self.server);
+        if let Some(takeover) = takeover {
+            count_hot_restart("ok");
+            info!(generation = takeover.generation.number, "took over from the old process");
+            takeover.send(FromSuccessor::Serving).await;
+        }
+        let mut generation = self.server.generation();
+        let (started_ms, successor, requests) = loop {
+            if self.drain.run_until_cancelled(requests.recv()).await.flatten().is_none() {
+                drop(mark);
+                self.status.predecessors.drain_all().await;
+                return std::future::pending().await;
+            }
+            let started_ms = now_ms();
+            generation.number += 1;
+            info!(program = %self.program.display(), "starting a hot restart");
+            match self.start_successor(generation).await {
+                Ok((successor, requests)) => break (started_ms, successor, requests),
+                Err(error) => {
+                    let error = error_chain(&error);
+                    count_hot_restart("failed");
+                    error!(error, "hot restart failed, continuing with this process");
+                    UpgradeResult { started_ms, outcome: Err(error) }.store(&self.data_dir).await;
+                }
+            }
+        };
+        drop((mark, supervising));
+        let committing = async {
+            let upgrade = self.commit(successor).await;
+            UpgradeResult { started_ms, outcome: upgrade }.store(&self.data_dir).await;
+        };
+        tokio::join!(
+            committing,
+            serve_successors(requests, &self.server, &self.telemetry, &self.drain, &self.stop)
+        );
+    }
+
+    /// Starts a successor and waits until it is ready. Also returns the channel for its later requests.
+    async fn start_successor(&self, generation: Generation) -> Result<(Successor, Channel), RestartError> {
+        if std::process::id() == 1 {
+            return Err(RestartError::InitProcess);
+        }
+        let is_main_process =
+            env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string());
+        if is_main_process && env::var_os("NOTIFY_SOCKET").is_none() {
+            return Err(RestartError::UnitType);
+        }
+        self.status.predecessors.wait_for_room().await;
+        let mut successor = Successor::spawn(&self.program)?;
+        listener::set_sharing(Sharing::Shared);
+        let preparing = async {
+            let offering = timeout(PREPARE_TIMEOUT, self.offer(&mut successor, generation));
+            offering.await.map_err(|_| RestartError::Timeout(PREPARE_TIMEOUT))??;
+            timeout(READY_TIMEOUT, self.release(&mut successor))
+                .await
+                .map_err(|_| RestartError::Timeout(READY_TIMEOUT))?
+        };
+        match self.drain.run_until_cancelled(preparing).await.unwrap_or(Err(RestartError::ShuttingDown)) {
+            Ok(requests) => Ok((successor, requests)),
+            Err(error) => {
+                let error = successor.abort(error).await;
+                self.server.resume();
+                listener::set_sharing(Sharing::Exclusive);
+                Err(error)
+            }
+        }
+    }
+
+    async fn offer(&self, successor: &mut Successor, generation: Generation) -> Result<(), RestartError> {
+        if let FromSuccessor::Started { pid, version } = successor.receive().await? {
+            info!(pid, version, "new process has started");
+            successor.started = Some((pid, version));
+        }
+        let lock = DataDirLock::share()?;
+        let files: Vec<_> = [&lock].into_iter().chain(&self.stdin).map(File::as_fd).collect();
+        successor
+            .channel
+            .send(
+                &ToSuccessor::Offer { generation, program: self.program.clone(), store: self.store.clone() },
+                &files,
+            )
+            .await?;
+        self.status.predecessors.pass_on(&successor.channel).await?;
+        successor.send_new_sockets().await?;
+        successor.channel.send(&ToSuccessor::EndOfOffer, &[]).await?;
+        successor.receive().await.map(drop)
+    }
+
+    async fn release(&self, successor: &mut Successor) -> Result<Channel, RestartError> {
+        let state = self.server.release().await?;
+        let (requests, other_end) = channel::socket_pair()?;
+        let own = PredecessorInfo { generation: self.server.generation().number, port: state.port };
+        successor.channel.send(&ToSuccessor::Predecessor(own), &[other_end.as_fd()]).await?;
+        successor.channel.send(&ToSuccessor::Released(state), &[]).await?;
+        info!("released the state to the new process");
+        successor.receive().await?;
+        successor.send_new_sockets().await?;
+        Ok(requests.into())
+    }
+
+    /// From here on, there is no way back.
+    async fn commit(&self, successor: Successor) -> Result<Upgrade, String> {
+        let (pid, version) = successor.started.clone().unwrap_or_default();
+        notify_service_manager(NotifyState::MainPid(pid));
+        listener::set_sharing(Sharing::Standby);
+        self.server.commit();
+        self.status.role.send_replace(Role::Lingering);
+        self.status.predecessors.clear();
+        DataDirLock::leave_to_successor();
+        info!(pid, version, "handed over to the new process, finishing open sessions");
+        let confirming = async {
+            successor.channel.send(&ToSuccessor::Committed, &[]).await?;
+            successor.receive().await
+        };
+        if let Ok(Err(error)) = timeout(FINISH_TIMEOUT, confirming).await {
+            return Err(format!(
+                "the new process took over, and then stopped ({}); start it again",
+                error_chain(&error)
+            ));
+        }
+        let previous_version = env!("CARGO_PKG_VERSION").to_owned();
+        Ok(Upgrade { pid, version, previous_pid: std::process::id(), previous_version })
+    }
+}
+
+impl Successor {
+    /// Starts `program` with this process's arguments and environment.
+    fn spawn(program: &Path) -> Result<Self, RestartError> {
+        let (socket, other_end) = channel::socket_pair()?;
+        let mut command = Command::new(program);
+        command.args(env::args_os().skip(1)).env(ENVIRONMENT_VARIABLE, DETACH).stdin(other_end);
+        let launcher =
+            command.spawn().map_err(|source| RestartError::Spawn { program: program.to_owned(), source })?;
+        Ok(Self { channel: socket.into(), launcher, started: None, sockets_sent: 0 })
+    }
+
+    /// Returns its next report, unless that is a failure.
+    async fn receive(&self) -> Result<FromSuccessor, RestartError> {
+        match self.channel.receive().await? {
+            Some((FromSuccessor::Failed { reason }, _)) => Err(RestartError::Failed(reason)),
+            Some((report, _)) => Ok(report),
+            None => Err(RestartError::Exited(None)),
+        }
+    }
+
+    async fn send_new_sockets(&mut self) -> io::Result<()> {
+        let exported = listener::export(self.sockets_sent);
+        self.sockets_sent = exported.cursor;
+        for batch in exported.sockets.chunks(MAX_DESCRIPTORS) {
+            let keys = batch.iter().map(|(key, _)| key.clone()).collect();
+            let sockets: Vec<_> = batch.iter().map(|(_, socket)| socket.as_fd()).collect();
+            self.channel.send(&ToSuccessor::Sockets(keys), &sockets).await?;
+        }
+        Ok(())
+    }
+
+    /// Kills it and waits until it has exited. Returns `error`, or a more specific cause.
+    async fn abort(mut self, error: RestartError) -> RestartError {
+        let mut error = match error {
+            // A write fails if it has exited, perhaps after it said why.
+            RestartError::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+                timeout(FINISH_TIMEOUT, self.receive())
+                    .await
+                    .ok()
+                    .and_then(Result::err)
+                    .unwrap_or(RestartError::Io(error))
+            }
+            error => error,
+        };
+        if let RestartError::Exited(status) = &mut error {
+            // Its process ID may already be another's.
+            self.started = None;
+            *status = timeout(FINISH_TIMEOUT, self.launcher.wait())
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .filter(|status| !status.success());
+        }
+        // These fail only if the process has exited.
+        drop(self.launcher.kill().await);
+        if self.started.is_none()
+            && let Ok(Ok(FromSuccessor::Started { pid, version })) =
+                timeout(UNREAD_TIMEOUT, self.receive()).await
+        {
+            self.started = Some((pid, version));
+        }
+        if let Some(pid) = self.started.and_then(|(pid, _)| Pid::from_raw(pid.try_into().ok()?)) {
+            let _ = kill_process(pid, Signal::KILL);
+            drop(timeout(FINISH_TIMEOUT, self.channel.wait_until_closed()).await);
+        }
+        error
+    }
+}
