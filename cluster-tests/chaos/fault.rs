@@ -22,6 +22,9 @@ pub(super) enum Fault {
     Freeze(Victim),
     /// SIGHUP: the agent reloads its config file.
     Reload(Victim),
+    /// SIGUSR2: a hot restart, which excuses no failure.
+    Upgrade(Victim),
+    UpgradeGateway,
     /// Cuts the connections of the agent's tunnels at any byte.
     Cut(Victim, CloseMode),
     /// The agent's tunnels stay up, but no bytes pass in these directions.
@@ -94,6 +97,7 @@ impl Fault {
             | Self::Terminate(victim)
             | Self::Freeze(victim)
             | Self::Reload(victim)
+            | Self::Upgrade(victim)
             | Self::Cut(victim, _)
             | Self::BlackHole(victim, _)
             | Self::Refuse(victim)
@@ -110,6 +114,7 @@ impl Fault {
             Self::KillGateway
             | Self::TerminateGateway
             | Self::FreezeGateway
+            | Self::UpgradeGateway
             | Self::LoseQuorum
             | Self::KillAll
             | Self::RestoreGateway
@@ -183,7 +188,15 @@ impl Fault {
 
     /// Whether the fault has no duration.
     pub(super) const fn is_instant(self) -> bool {
-        matches!(self, Self::Reload(_) | Self::Cut(..) | Self::PeerCut(..) | Self::RotateTokens)
+        matches!(
+            self,
+            Self::Reload(_)
+                | Self::Upgrade(_)
+                | Self::UpgradeGateway
+                | Self::Cut(..)
+                | Self::PeerCut(..)
+                | Self::RotateTokens
+        )
     }
 }
 
@@ -194,6 +207,8 @@ impl fmt::Display for Fault {
             Self::Terminate(victim) => write!(f, "stop {victim}"),
             Self::Freeze(victim) => write!(f, "freeze {victim}"),
             Self::Reload(victim) => write!(f, "send SIGHUP to {victim}"),
+            Self::Upgrade(victim) => write!(f, "upgrade {victim}"),
+            Self::UpgradeGateway => f.write_str("upgrade gateway"),
             Self::Cut(victim, end) => write!(f, "cut tunnels of {victim} by {end:?}"),
             Self::BlackHole(victim, directions) => {
                 write!(f, "black hole for tunnels of {victim}, {directions:?}")

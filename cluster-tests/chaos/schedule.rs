@@ -49,12 +49,14 @@ fn random_fault(random: &mut SeededRng, members: usize) -> (Fault, f64) {
     let end = [CloseMode::Reset, CloseMode::Fin][random.below(2) as usize];
     let delay = Duration::from_millis(5 + random.below(56));
     let mut between = |min: f64, max: f64| min + (max - min) * random_fraction(random);
-    let weights: [(u64, Fault, f64); 27] = [
+    let weights: [(u64, Fault, f64); 29] = [
         (10, Fault::Kill(victim), between(0.2, 8.0)),
         (6, Fault::Kill(Victim::Leader), between(0.2, 8.0)),
         (4, Fault::Terminate(victim), between(0.2, 5.0)),
         (8, Fault::Freeze(victim), between(0.5, 12.0)),
         (2, Fault::Reload(victim), 0.0),
+        (12, Fault::Upgrade(victim), 0.0),
+        (8, Fault::UpgradeGateway, 0.0),
         (10, Fault::Cut(victim, end), 0.0),
         (10, Fault::BlackHole(victim, directions), between(1.0, 12.0)),
         (5, Fault::Refuse(victim), between(0.5, 6.0)),
@@ -122,7 +124,7 @@ mod tests {
                 format!("{:?}", scheduled.fault).split('(').next().unwrap_or_default().to_owned()
             })
             .collect();
-        assert_eq!(kinds.len(), 27, "{kinds:?}");
+        assert_eq!(kinds.len(), 29, "{kinds:?}");
         assert!(plan.iter().all(|scheduled| scheduled.duration <= options(1).max_fault_duration));
         assert!(plan.is_sorted_by_key(|scheduled| scheduled.at));
     }

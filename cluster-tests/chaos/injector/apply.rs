@@ -23,6 +23,7 @@ impl FaultInjector<'_> {
                 fault if fault.kills_members() => agent.process.kill(),
                 Fault::Terminate(_) => agent.process.terminate(),
                 Fault::Freeze(_) => agent.process.freeze(),
+                Fault::Upgrade(_) => agent.process.request_upgrade(),
                 Fault::Reload(_) => agent.process.send_sighup(),
                 Fault::Cut(_, end) => relays.tunnels.cut(end),
                 Fault::BlackHole(_, directions) => relays.tunnels.black_hole(directions.directions()),
@@ -46,6 +47,7 @@ impl FaultInjector<'_> {
             Fault::KillGateway | Fault::RestoreGateway => self.cluster.site.kill_gateway(),
             Fault::TerminateGateway => self.cluster.site.gateway.terminate(),
             Fault::FreezeGateway => self.cluster.site.gateway.freeze(),
+            Fault::UpgradeGateway => self.cluster.site.gateway.request_upgrade(),
             _ => {}
         }
         active.phase = FaultPhase::ActiveUntil(self.now() + active.duration);

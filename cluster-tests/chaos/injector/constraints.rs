@@ -35,7 +35,7 @@ pub(super) fn can_start(
     if is_exclusive(fault) {
         return active.is_empty();
     }
-    if fault.targets_gateway() {
+    if fault.targets_gateway() || fault == Fault::UpgradeGateway {
         // The relay needs the gateway.
         return !any(&|other| other.targets_gateway() || other == Fault::PeerPartition);
     }

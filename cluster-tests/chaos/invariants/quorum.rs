@@ -20,7 +20,8 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
         let after_kills = outages
             .iter()
             .any(|outage| entry.invoked > outage.from + KILL_TIME && entry.returned < outage.end_time());
-        after_kills && matches!(entry.outcome, CallOutcome::Written { .. } | CallOutcome::Stale { .. })
+        // The gateway refuses a stale edit from its own store, which takes no quorum.
+        after_kills && matches!(entry.outcome, CallOutcome::Written { .. })
     });
     let violations = decided.map(|entry| format!("decided without a quorum: {entry:?}")).collect();
     let summary = format!("lost {} times on purpose, {} calls meanwhile", outages.len(), calls.len());

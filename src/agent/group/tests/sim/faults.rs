@@ -1,4 +1,4 @@
-//! Injects random partitions, delays, crashes, rollbacks and clones into the simulation.
+//! Injects random partitions, delays, crashes, hot restarts, rollbacks and clones into the simulation.
 
 use std::{sync::Arc, time::Duration};
 
@@ -88,6 +88,7 @@ impl FaultInjector {
 
     /// Injects the next fault if it is due.
     pub(super) fn inject_if_due(&mut self, sim: &mut Sim<'_>) {
+        self.hosts.iter().for_each(|host| host.finish_handover(sim));
         if sim.elapsed() < self.next {
             return;
         }
@@ -119,6 +120,7 @@ impl FaultInjector {
             self.heal_partitions(sim);
         }
         sim.set_max_message_latency(Duration::from_millis(10));
+        self.hosts.iter().for_each(|host| host.force_handover(sim));
         self.hosts.iter().filter(|host| !host.is_running()).for_each(|host| host.restart(sim));
     }
 
@@ -156,6 +158,12 @@ impl FaultInjector {
             4 | 5 if host.is_running() && self.plan != FaultPlan::Clone => {
                 host.crash(sim, &mut self.rng);
                 format!("{one} dies")
+            }
+            9 if host.is_running() => {
+                let fails_after =
+                    self.rng.random_bool(0.5).then(|| Duration::from_millis(self.rng.random_range(0..2_000)));
+                host.start_handover(fails_after);
+                format!("{one} hands over, failing after {fails_after:?}")
             }
             4..=6 => match self.hosts.iter().find(|host| !host.is_running()) {
                 Some(dead) => {

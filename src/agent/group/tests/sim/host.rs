@@ -48,6 +48,18 @@ pub(super) struct SimHost {
     disk: Mutex<FaultyDisk>,
     site: Arc<SimSite>,
     view: Mutex<Option<watch::Receiver<Arc<GroupView>>>>,
+    handover: watch::Sender<Handover>,
+}
+
+/// How far a hot restart has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Handover {
+    #[default]
+    None,
+    /// The member is to release its log. If the successor fails after this time, the member takes the log back.
+    Requested { fails_after: Option<Duration> },
+    /// The successor may open the log.
+    Released,
 }
 
 impl SimHost {
@@ -61,6 +73,7 @@ impl SimHost {
             disk,
             site,
             view: Mutex::new(None),
+            handover: watch::Sender::default(),
         })
     }
 
@@ -92,6 +105,41 @@ impl SimHost {
         sim.bounce(self.name());
     }
 
+    pub(super) fn start_handover(&self, fails_after: Option<Duration>) {
+        self.handover.send_replace(Handover::Requested { fails_after });
+    }
+
+    /// Starts the successor once the log is released. Unlike after a crash, the gateway sees no gap.
+    pub(super) fn finish_handover(&self, sim: &mut Sim<'_>) {
+        if *self.handover.borrow() == Handover::Released {
+            let contents = self.back_up();
+            *self.disk.lock() = FaultyDisk::new(contents, usize::MAX);
+            self.handover.send_replace(Handover::None);
+            self.restart(sim);
+        }
+    }
+
+    /// Completes a handover in progress at once.
+    pub(super) fn force_handover(&self, sim: &mut Sim<'_>) {
+        if *self.handover.borrow() == (Handover::Requested { fails_after: None }) {
+            self.handover.send_replace(Handover::Released);
+        }
+        self.finish_handover(sim);
+    }
+
+    async fn serve_handovers(self: Arc<Self>, group: Group) {
+        let mut requests = self.handover.subscribe();
+        while requests.changed().await.is_ok() {
+            let Handover::Requested { fails_after } = *requests.borrow_and_update() else { continue };
+            let _released = group.release_log().await;
+            let Some(delay) = fails_after else {
+                self.handover.send_replace(Handover::Released);
+                return std::future::pending().await;
+            };
+            sleep(delay).await;
+        }
+    }
+
     pub(super) fn back_up(&self) -> Vec<u8> {
         self.disk.lock().contents_after_kill()
     }
@@ -111,6 +159,7 @@ impl SimHost {
             disk: Mutex::new(FaultyDisk::new(self.back_up(), usize::MAX)),
             site: self.site.clone(),
             view: Mutex::new(None),
+            handover: watch::Sender::default(),
         });
         clone.add_to(sim);
         clone
@@ -121,6 +170,7 @@ impl SimHost {
             self.site.gateway.on_agent_stopped(self.agent());
         }
         *self.view.lock() = None;
+        self.handover.send_replace(Handover::None);
         *self.disk.lock() = FaultyDisk::new(contents, usize::MAX);
     }
 
@@ -163,6 +213,7 @@ impl SimHost {
         if !self.is_clone {
             tokio::spawn(self.clone().forward_trust_updates(group.clone()));
             tokio::spawn(self.clone().install_configs(group.clone()));
+            tokio::spawn(self.clone().serve_handovers(group.clone()));
         }
         self.bootstrap_or_join(&group, starts).await;
         if self.is_clone {
