@@ -12,6 +12,7 @@ from load import Caller, query
 CLOUD, SITE = Namespace("warren"), Namespace("site")
 GATEWAY, AGENTS = "gateway-warren-gateway", "site-1-warren-agent"
 URL = "https://gateway.example.com"
+BINARY, SITE_KEY = WORK / "images" / "binary", WORK / "pki" / "site.key"
 GROUP = {
     "resources": {"db": {"target": "db.internal:5432", "listen": 5432, "callers": "open"}},
     "service_accounts": [{"cluster": "local", "namespace": SITE.name, "name": AGENTS}],
@@ -69,7 +70,9 @@ class Deployment:
         self._install_gateway({**values, "publicUrl": URL, "apply": {"document": {"groups": {"site-1": group}}}})
         self.wait_for_gateway()
         fingerprint = re.search("sha256:[0-9a-f]*", CLOUD.kubectl("logs", f"deployment/{GATEWAY}"))[0]
-        SITE.install("site-1", "warren-agent", {**AGENT_VALUES, "ca": {"fingerprint": fingerprint}})
+        SITE_KEY.write_text(run(BINARY, "site-key", "new"))
+        values = {**AGENT_VALUES, "ca": {"fingerprint": fingerprint}, "siteKey": {"value": SITE_KEY.read_text()}}
+        SITE.install("site-1", "warren-agent", values)
 
     def _install_with_token(self):
         service = {"name": "db", "port": 5432, "targetPort": 15432}
@@ -81,8 +84,22 @@ class Deployment:
         SITE.install("site-1", "warren-agent", values, "--wait")
         self.cli("resources", "create", "db", "--group", "site-1", "--target", "db.internal:5432", "--listen", "0.0.0.0:15432")
 
-    def cli(self, *args):
-        return CLOUD.kubectl("exec", f"deployment/{GATEWAY}", "--", "warren", *args)
+    def create_postgres_resource(self):
+        """Exposes the node's PostgreSQL as a `postgres` resource, and returns a caller's connection string."""
+        target, password = "db.internal:5433", secrets.token_hex(16)
+        run("psql", "-h", "10.99.0.1", "-p", 5433, "-U", "postgres", "-c", f"alter role app password '{password}'")
+        public_key = json.loads(run(BINARY, "site-key", "show", SITE_KEY, "--output", "json"))["public_key"]
+        self.cli("secrets", "set", "orders", "--group", "site-1", "--for", target, "--site-key", public_key, stdin=password)
+        login = "user=app,password=secret:orders,database=postgres"
+        self.cli("resources", "create", "orders", "--group", "site-1", "--target", target, "--listen", 15432, "--postgres", login)
+        token = self.cli_json("callers", "create", "pool", "--allow", "site-1/orders")["token"]
+        CLOUD.kubectl("expose", f"deployment/{GATEWAY}", "--name", "orders", "--port", 5432, "--target-port", 15432)
+        host, port = CLOUD.service_address("orders")
+        return f"host={host} port={port} user=pool dbname=postgres password={token} sslmode=require connect_timeout=10"
+
+    def cli(self, *args, stdin=None):
+        flags = ["--stdin"] if stdin else []
+        return CLOUD.kubectl("exec", *flags, f"deployment/{GATEWAY}", "--", "warren", *args, stdin=stdin)
 
     def cli_json(self, *args):
         return json.loads(self.cli(*args, "--output", "json"))
@@ -150,9 +167,10 @@ def postgres_values():
     if not data.exists():
         run("install", "-d", "-o", "postgres", data)
         run(*as_postgres, tools / "initdb", "--no-sync", "--auth", "trust", data)
-        (data / "pg_hba.conf").write_text("host all all all trust\n")
+        (data / "pg_hba.conf").write_text("host all app all scram-sha-256\nhost all all all trust\n")
         options = "-h 10.99.0.1 -p 5433 -k '' -F"
         run(*as_postgres, tools / "pg_ctl", "start", "-D", data, "-l", data / "server.log", "-o", options)
+        run(tools / "createuser", "-h", "10.99.0.1", "-p", 5433, "-U", "postgres", "app")
     database = f"warren_{secrets.token_hex(4)}"
     run(tools / "createdb", "-h", "10.99.0.1", "-p", 5433, "-U", "postgres", database)
     key = run("openssl", "rand", "-base64", 32).strip()

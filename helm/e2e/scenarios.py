@@ -10,6 +10,7 @@ import threading
 import time
 import traceback
 from contextlib import contextmanager
+from datetime import datetime
 
 import cluster
 from cluster import CHARTS, WORK, CommandError, Namespace, eventually, failure_of, http_get, run
@@ -84,6 +85,15 @@ def assert_no_permission_warnings(namespace, release):
     for pod in namespace.pods(release):
         log = namespace.kubectl("logs", pod["metadata"]["name"])
         assert not re.search("accessible to other|ermission denied|not permitted", log), log
+
+
+def print_shutdown(pod):
+    """Prints when a deleted pod has logged each step of its shutdown, relative to SIGTERM."""
+    log = next((WORK / "log").glob(f"*_{pod['metadata']['uid']}-0.log")).read_text()
+    steps = re.findall(r'^(\S+) .*"message":"(draining before shutdown|draining"|\w+ stopped")', log, re.MULTILINE)
+    seconds = {step.strip('"'): datetime.fromisoformat(stamp).timestamp() for stamp, step in steps}
+    sigterm = seconds.pop("draining before shutdown")
+    print(f"   {pod['metadata']['name']}:", ", ".join(f"{step} at {at - sigterm:.1f} s" for step, at in seconds.items()))
 
 
 def token_of_another_cluster():
@@ -389,6 +399,20 @@ def postgres():
     for pod in CLOUD.pods("gateway"):
         CLOUD.kubectl("exec", pod["metadata"]["name"], "--", "warren", "groups", "list")
     helm_tests()
+
+
+@scenario(store="postgres")
+def busy_pool():
+    """The agents and then two gateways are upgraded under a busy PostgreSQL pool, and no transaction is cut."""
+    from busy_pool import BusyPool  # Imported here, so that --list works without psycopg.
+
+    conninfo = warren.create_postgres_resource()
+    for namespace, release, upgrade in ((SITE, "site-1", warren.upgrade_agents), (CLOUD, "gateway", warren.upgrade_gateway)):
+        pods = namespace.pods(release)
+        with BusyPool(conninfo, f"upgrade {release}"):
+            upgrade()
+            for pod in pods:
+                print_shutdown(pod)
 
 
 def main(names):
