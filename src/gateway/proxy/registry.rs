@@ -95,7 +95,7 @@ struct RegistryInner {
     /// Incremented whenever any group changes.
     changed: watch::Sender<u64>,
     signer: OnceLock<Arc<TokenKey>>,
-    /// The gateway URLs that agents are told about.
+    /// The gateway URLs that are advertised to agents.
     advertised_urls: RwLock<Vec<String>>,
     /// Canceled once this process routes no more sessions, because its successor does.
     lingering: CancellationToken,
@@ -133,7 +133,7 @@ impl Registry {
         let _ = self.inner.signer.set(key);
     }
 
-    /// Sets the gateway URLs that agents are told about, and has a change sent to them.
+    /// Sets the gateway URLs to advertise, and notifies agents if they have changed.
     pub fn advertise_urls(&self, urls: Vec<String>) {
         if *self.inner.advertised_urls.read() == urls {
             return;

@@ -1,4 +1,4 @@
-//! Stands in for `hot_restart.rs` on Windows, where a service cannot hand over to another process.
+//! Replaces `hot_restart.rs` on Windows, where a service cannot hand over to another process.
 
 #![expect(clippy::unused_async, reason = "these have the same signatures as on Unix")]
 

@@ -93,7 +93,7 @@ impl SessionGrant {
         }
     }
 
-    /// Returns the target for whose health checks the session stands in. Only a plain TCP session does that for a
+    /// Returns the target whose health checks this session replaces. Only a plain TCP session does that for a
     /// device port.
     pub(super) fn occupied_target(&self) -> Option<&Target> {
         let is_tcp = self.resource_type == ResourceType::Tcp.as_str();

@@ -1,4 +1,4 @@
-//! Decides which gateway URLs agents are told about.
+//! Decides which gateway URLs are advertised to agents.
 
 use std::collections::BTreeSet;
 

@@ -27,7 +27,7 @@ use super::GatewayComponents;
 
 /// How much longer than [`MIN_LINGER_TIME`] the old process waits for callers that are still logging in.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a request may take to need an agent, after its HTTP connection was told to close.
+/// Grace period for a request to open its session, after its HTTP connection begins a graceful shutdown.
 const REQUEST_DELAY: Duration = Duration::from_secs(1);
 /// How long the response may take to an admin request that has ended the last session.
 const RESPONSE_DELAY: Duration = Duration::from_millis(500);
