@@ -24,9 +24,15 @@ pub(crate) async fn commit_proposal(
     mut proposal: Proposal,
     deadline: Instant,
 ) -> Result<ProposalResult, LeaderError> {
+    let Ok(_guard) = timeout_at(deadline, member.write_gate.read()).await else {
+        return Err(LeaderError::Failed(ProposeError::Timeout));
+    };
+    // The earlier writes may have released the gate because the quorum is gone.
+    if member.status() == RaftStatus::LeaderWithoutQuorum {
+        return Err(LeaderError::Failed(member.no_quorum_error(false)));
+    }
     proposal.at_ms = now_ms();
-    let writing = member.with_write_gate(member.raft.client_write(proposal));
-    let written = await_while_leader(member, deadline, writing).await?;
+    let written = await_while_leader(member, deadline, member.raft.client_write(proposal)).await?;
     // Only Raft's internal entries have no result, and a proposal is not one of them.
     written.map_err(map_write_error)?.data.0.ok_or(LeaderError::NotLeader { sent: true })
 }

@@ -33,6 +33,9 @@ use crate::{
 
 /// Maximum number of concurrent proposals. Further ones fail with [`ProposeError::Busy`].
 pub(crate) const MAX_PROPOSALS: usize = 256;
+/// Maximum number of writes that the leader has passed to Raft at one time. openraft syncs queued writes one
+/// by one before it handles heartbeats, so a long queue would cost the leader its quorum.
+pub(crate) const MAX_CONCURRENT_WRITES: u32 = 4;
 
 /// The running member, or why there is none.
 pub(crate) type CurrentMember = Result<Arc<LocalMember>, Arc<str>>;
@@ -111,8 +114,8 @@ pub(crate) struct LocalMember {
     /// Held during a membership change, including the write of the member's record. Raft allows one change at
     /// a time.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
-    /// Lets a leadership transfer pause appends to the log. [`LocalMember::with_write_gate`] takes the read
-    /// lock, and the transfer takes the write lock.
+    /// Each append to the log holds one of [`MAX_CONCURRENT_WRITES`] read locks. A leadership transfer takes
+    /// the write lock to pause them.
     pub(crate) write_gate: RwLock<()>,
     pub(crate) proposal_permits: Semaphore,
     /// Snapshots are buffered in memory, so only one is received at a time.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 use warren_core::{
     group_view::GroupView,
@@ -10,7 +11,7 @@ use warren_core::{
 };
 
 use super::harness::{TEST_TIMEOUT, TestCluster, agent, has_resource};
-use crate::ProposeError;
+use crate::{ProposeError, local_member_state::MAX_CONCURRENT_WRITES};
 
 /// Proposes a change that member `number` must reject without waiting for the request's deadline.
 async fn expect_early_rejection(cluster: &TestCluster, number: u64, request: u128) -> ProposeError {
@@ -241,5 +242,18 @@ async fn member_catches_up_after_each_restart() {
         cluster.start_at(restarted, address).await;
         cluster.wait_for_view(restarted, "up to date", |view| has_resource(view, &name) && view.quorum).await;
     }
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn burst_of_changes_reaches_raft_a_few_at_a_time() {
+    let cluster = TestCluster::with_voters(2).await;
+    let leader = cluster.leader().await;
+    // Nothing commits from here on, so every write that reaches Raft stays queued.
+    cluster.isolate(cluster.follower().await);
+    let burst = (0..60).map(|request| expect_early_rejection(&cluster, leader, request));
+    let errors = join_all(burst).await;
+    let appended = errors.iter().filter(|error| error.may_still_be_applied()).count();
+    assert!(appended <= MAX_CONCURRENT_WRITES as usize, "{appended} writes were queued");
     cluster.shutdown().await;
 }

@@ -91,7 +91,8 @@ impl TestCluster {
             isolated: Arc::default(),
             blocked_links: Arc::default(),
             reserved_ports: Vec::new(),
-            dirs: tempfile::tempdir().unwrap(),
+            // These members run on real timers, so a stall of a shared disk would cost them their quorum.
+            dirs: tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap(),
         }
     }
 
