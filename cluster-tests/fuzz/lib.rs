@@ -1,5 +1,4 @@
-//! Fuzz targets for the parsers that read input before authentication, the TLS record layer and the tunnel
-//! protocol.
+//! Fuzz targets for the parsers that read input before authentication, and for the tunnel protocol.
 //!
 //! The libFuzzer binary in `libfuzzer/` and this crate's tests run the same [`TARGETS`]. See `README.md`.
 

@@ -12,7 +12,6 @@ mod mysql;
 mod ntlm;
 mod postgres;
 mod proxy;
-mod record_layer;
 mod s3;
 mod sealed_secret;
 mod tds;
@@ -40,7 +39,6 @@ pub const TARGETS: &[Target] = &[
     postgres::SERVER,
     proxy::CLIENT,
     proxy::SERVER,
-    record_layer::TARGET,
     s3::CHUNKS,
     s3::SIGV4,
     sealed_secret::TARGET,

@@ -94,7 +94,6 @@ mod quotas;
 mod raft_repair;
 mod rclone;
 mod rebootstrap;
-mod record_layer;
 mod recover;
 mod remote_logs;
 mod resource_limits;

@@ -1,11 +1,14 @@
 //! The first TLS messages of a client: on a socket, where the ClientHello selects the resource, and inside TDS packets.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use rustls::{ClientConnection, server::ClientHello};
+use rustls::{
+    ClientConfig, ClientConnection, RootCertStore, ServerConfig,
+    server::{ClientHello, WebPkiClientVerifier},
+};
+use rustls_pki_types::PrivateKeyDer;
 use warren_net::tls::{EmbeddedHandshake, TlsStream};
 
-use super::record_layer::{SERVER_NAME, TLS};
 use crate::{
     Target,
     input::Input,
@@ -15,10 +18,25 @@ use crate::{
 /// Input: a write size, then what a client sends to the gateway.
 pub(super) const TARGET: Target = Target { name: "tls_client", check, seeds };
 
+static SERVER_CONFIG: LazyLock<Arc<ServerConfig>> =
+    LazyLock::new(|| server_config().expect("create a TLS configuration").into());
+
+fn server_config() -> Result<ServerConfig, Box<dyn std::error::Error>> {
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519)?;
+    let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?;
+    let mut roots = RootCertStore::empty();
+    roots.add(certificate.der().clone())?;
+    let verifier = WebPkiClientVerifier::builder(roots.into()).build()?;
+    let key = PrivateKeyDer::try_from(key.serialize_der())?;
+    Ok(ServerConfig::builder()
+        .with_client_cert_verifier(verifier)
+        .with_single_cert(vec![certificate.into()], key)?)
+}
+
 fn check(input: &[u8]) -> bool {
     let mut input = Input(input);
     let write_size = input.read_size();
-    let config = Arc::new(TLS.server.clone());
+    let config = SERVER_CONFIG.clone();
     let mut handshake = EmbeddedHandshake::server(config.clone()).expect("a valid configuration");
     for piece in input.0.chunks(write_size) {
         let Ok(is_complete) = handshake.process_input(piece) else { break };
@@ -47,9 +65,10 @@ fn check(input: &[u8]) -> bool {
 
 fn seeds() -> Vec<Vec<u8>> {
     let seed = |max_fragment_size| {
-        let mut config = TLS.client.clone();
+        let mut config =
+            ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
         (config.max_fragment_size, config.alpn_protocols) = (max_fragment_size, vec![b"h2".to_vec()]);
-        let name = SERVER_NAME.try_into().expect("a valid name");
+        let name = "localhost".try_into().expect("a valid name");
         let mut client = ClientConnection::new(config.into(), name).expect("a valid configuration");
         let mut seed = vec![30];
         client.write_tls(&mut seed).expect("write to a vector");

@@ -125,8 +125,6 @@ pub struct AgentConfig {
     /// Default: 30 s.
     #[serde(serialize_with = "config_dump::duration")]
     pub resume_timeout: Duration,
-    /// Leaves all TLS records to rustls, instead of using Warren's record layer on tunnels.
-    pub rustls_only: bool,
     /// Selects BBR congestion control for tunnels where the kernel allows it. Default: `true`.
     pub bbr: bool,
     /// Maximum number of bulk connections to each gateway. Zero disables them. Default: 20.
@@ -412,7 +410,6 @@ impl AgentConfig {
             ("metrics", self.metrics != reloaded.metrics),
             ("tunnels", self.tunnels != reloaded.tunnels),
             ("threads", self.threads != reloaded.threads),
-            ("rustls_only", self.rustls_only != reloaded.rustls_only),
             ("bbr", self.bbr != reloaded.bbr),
             ("max_bulk_connections", self.max_bulk_connections != reloaded.max_bulk_connections),
             ("resume_timeout", self.resume_timeout != reloaded.resume_timeout),

@@ -299,8 +299,6 @@ fn without_resumption(mut config: ServerConfig, alpn: &[&str]) -> ServerConfig {
     config.alpn_protocols = alpn_protocols(alpn);
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    // For the tunnel's record layer, which is used only if the client presents a certificate.
-    config.enable_secret_extraction = true;
     config
 }
 
@@ -314,14 +312,12 @@ fn client_config(
         .map_err(|source| TlsError::Version { source })?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    let is_mutual = key.is_some();
     let mut config = match key {
         Some(key) => builder.with_client_cert_resolver(key),
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = alpn_protocols(alpn);
     config.resumption = Resumption::disabled();
-    config.enable_secret_extraction = is_mutual;
     Ok(Arc::new(config))
 }
 

@@ -20,14 +20,9 @@ pub trait SocketStream: AsyncRead + AsyncWrite + Unpin {
 }
 
 /// A stream that can carry a TLS connection. It may buffer writes until it is flushed.
-pub trait TransportLayer: SocketStream + Debug + Send + Sync {
-    /// Waits until a read would not block, so that an idle reader needs no buffer.
-    ///
-    /// # Errors
-    ///
-    /// Fails like a read.
-    fn poll_read_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
-}
+pub trait TransportLayer: SocketStream + Debug + Send + Sync {}
+
+impl<S: SocketStream + Debug + Send + Sync> TransportLayer for S {}
 
 /// A connection to a server.
 #[derive(Debug)]
@@ -42,14 +37,6 @@ impl Transport {
         match self {
             Self::Tcp(socket) => socket,
             Self::Layered(layer) => layer.socket(),
-        }
-    }
-
-    #[inline]
-    pub(crate) fn poll_read_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self {
-            Self::Tcp(socket) => socket.poll_read_ready(cx),
-            Self::Layered(layer) => layer.poll_read_ready(cx),
         }
     }
 }

@@ -24,7 +24,7 @@ use tokio::{
 use tokio_websockets::{ClientBuilder, Error, Limits, Message, ServerBuilder, WebSocketStream};
 use warren_net::{
     tls::TlsStream,
-    transport::{SocketStream, Transport, TransportLayer},
+    transport::{SocketStream, Transport},
 };
 
 use crate::websocket::WebSocketSide;
@@ -68,7 +68,8 @@ impl SocketStream for WebSocketBytes {
     }
 }
 
-impl TransportLayer for WebSocketBytes {
+impl WebSocketBytes {
+    /// Waits until `unread` has data or the stream has ended.
     fn poll_read_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.unread.is_empty() {
             let Some(message) = ready!(self.messages.poll_next_unpin(cx)) else { break };

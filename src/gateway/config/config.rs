@@ -97,8 +97,6 @@ pub struct GatewayConfig {
     #[serde(serialize_with = "config_dump::duration")]
     pub agent_wait_timeout: Duration,
     pub tunnel: TunnelTimeouts,
-    /// Leaves all TLS records to rustls, instead of using Warren's record layer on tunnels.
-    pub rustls_only: bool,
     /// Selects BBR congestion control for tunnels where the kernel allows it. Default: `true`.
     pub bbr: bool,
     /// Maximum number of bulk connections to each agent or `warren connect` process. Zero disables them. Default: 20.
@@ -407,7 +405,6 @@ impl Default for GatewayConfig {
             shutdown_delay: Duration::from_secs(10),
             threads: None,
             agent_wait_timeout: Duration::from_secs(5),
-            rustls_only: false,
             bbr: true,
             max_bulk_connections: 20,
             tunnel: TunnelTimeouts {

@@ -35,7 +35,7 @@ pub(crate) async fn upgrade_and_handshake(
     let upgraded = timeout(UPGRADE_TIMEOUT, upgrading.into_stream::<TlsStream>()).await;
     let upgraded = upgraded.map_err(|_| TunnelSetupError::Timeout)??;
     let negotiated = bundles.handshake(upgraded.stream, upgraded.read_buf, hello).await;
-    Ok(negotiated.map_err(TunnelSetupError::Handshake)?.with_tls_optimizations())
+    Ok(negotiated.map_err(TunnelSetupError::Handshake)?.with_socket_features())
 }
 
 /// Stops new sessions on the tunnels. Open sessions, including those waiting to resume, get `deadline` to

@@ -756,7 +756,6 @@ fn tunnel_config(config: &GatewayConfig) -> warren_tunnel::Config {
         suspect_timeout: config.tunnel.suspect_timeout,
         dead_timeout: config.tunnel.dead_timeout,
         resume_timeout: config.tunnel.resume_timeout,
-        rustls_only: config.rustls_only,
         bbr: config.bbr,
         ..Default::default()
     }

@@ -302,7 +302,7 @@ async fn connect_wrapped_tls(
             socket.write_all(&packet::encode(packet::PRELOGIN, &outgoing)).await?;
         }
         if done.map_err(tls_error)? {
-            return Ok(handshake.into_stream(socket));
+            return Box::pin(handshake.into_stream(socket)).await.map_err(tls_error);
         }
         // The packet type is not checked, because some servers use `TABULAR_RESULT` here.
         incoming = TdsMessage::read(&mut socket, MAX_RESPONSE_LEN).await.map_err(tls_error)?.body();

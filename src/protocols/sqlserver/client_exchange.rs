@@ -116,7 +116,7 @@ pub(super) async fn accept_wrapped_tls(
             socket.write_all(&packet::encode(packet::PRELOGIN, &outgoing)).await?;
         }
         if done? {
-            return Ok(handshake.into_stream(socket));
+            return Ok(Box::pin(handshake.into_stream(socket)).await?);
         }
     }
 }

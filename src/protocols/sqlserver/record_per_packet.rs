@@ -4,7 +4,7 @@
 //! one. The tunnel does not preserve write boundaries, so they are restored here.
 
 use std::{
-    io::{self, IoSlice},
+    io,
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -18,10 +18,6 @@ use warren_net::tls::{SocketStream, TlsPeer, TlsStream};
 
 /// Number of bytes needed to determine a packet's length.
 const HEADER_LEN: usize = 8;
-/// Maximum number of packets in one write.
-const MAX_PACKETS_PER_WRITE: usize = 16;
-/// Size in bytes at which no more packets are added to one write.
-const WRITE_BATCH_LEN: usize = 128 * 1024;
 /// Maximum packet size, in bytes, including a MARS header. With TLS, servers negotiate at most 16 KiB, which
 /// is one record.
 const MAX_PACKET_LEN: usize = 66_000;
@@ -76,7 +72,7 @@ impl RecordPerPacket {
         let is_complete = matches!(peek_frame(&self.buffer), FrameStart::Packet(_));
         if !self.buffer.is_empty() && (is_complete || force) {
             // A single packet is never written partially.
-            ready!(self.stream.poll_write_separate_records(cx, &[IoSlice::new(&self.buffer)]))?;
+            ready!(Pin::new(&mut self.stream).poll_write(cx, &self.buffer))?;
             self.buffer = BytesMut::new();
         }
         Poll::Ready(Ok(()))
@@ -102,19 +98,10 @@ impl AsyncWrite for RecordPerPacket {
         if this.is_passthrough {
             return Pin::new(&mut this.stream).poll_write(cx, bytes);
         }
-        if this.buffer.is_empty() {
-            let (mut slices, mut used, mut rest) = ([IoSlice::new(&[]); MAX_PACKETS_PER_WRITE], 0, bytes);
-            while let (Some(slice), FrameStart::Packet(length)) = (slices.get_mut(used), peek_frame(rest)) {
-                let (packet, tail) = rest.split_at(length);
-                *slice = IoSlice::new(packet);
-                (used, rest) = (used + 1, tail);
-                if bytes.len() - rest.len() >= WRITE_BATCH_LEN {
-                    break;
-                }
-            }
-            if used > 0 {
-                return this.stream.poll_write_separate_records(cx, &slices[..used]);
-            }
+        if this.buffer.is_empty()
+            && let FrameStart::Packet(length) = peek_frame(bytes)
+        {
+            return Pin::new(&mut this.stream).poll_write(cx, &bytes[..length]);
         }
         // Buffer up to the end of the header, and then up to the end of the packet.
         let mut taken = 0;

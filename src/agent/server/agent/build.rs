@@ -237,7 +237,6 @@ pub(super) async fn build(
     let (usage_monitor, usage) = UsageMonitor::new(config.data_dir.clone());
     let tunnel_config = TunnelConfig {
         resume_timeout: config.resume_timeout,
-        rustls_only: config.rustls_only,
         bbr: config.bbr,
         max_bulk_connections: config.max_bulk_connections,
         ..TunnelConfig::default()

@@ -130,7 +130,6 @@ fn read_config(
         max_tunnels: if has_fixed_tunnels { tunnels } else { MAX_TUNNELS as usize },
         threads: root.parse("threads"),
         resume_timeout: root.duration("resume_timeout").unwrap_or(Duration::from_secs(30)),
-        rustls_only: root.boolean("rustls_only").unwrap_or(false),
         bbr: root.boolean("bbr").unwrap_or(true),
         max_bulk_connections: root.integer("max_bulk_connections", 0..=64).map_or(20, |count| count as u16),
         raft_profile: root.parse("raft_profile").unwrap_or(RaftProfile::Lan),

@@ -189,7 +189,7 @@ impl TunnelTask {
         if may_have_replicas(&handshaken.peer) {
             self.send_event(TunnelEvent::Replica(gateway)).await;
         }
-        let (handle, driver) = bundles.join(gateway, handshaken.with_tls_optimizations());
+        let (handle, driver) = bundles.join(gateway, handshaken.with_socket_features());
         let driver_task = tokio::spawn(driver.into_task());
         if handle.ready().await.is_ok() {
             self.tunnels.connected.lock().insert(self.connection_seq, handle.clone());

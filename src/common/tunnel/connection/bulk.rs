@@ -143,7 +143,7 @@ where
             return Err(BulkDialError::OtherPeer);
         }
         let opened_at = Instant::now();
-        match spawn_connection(self.shared, negotiated.with_tls_optimizations()).await {
+        match spawn_connection(self.shared, negotiated.with_socket_features()).await {
             Ok(closed) if opened_at.elapsed() < BACKOFF.stable_after => Err(closed.into()),
             _ => Ok(()),
         }

@@ -148,7 +148,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             }
             let read_result = if self.phase == DriverPhase::Starting {
                 self.phase = DriverPhase::Running;
-                self.wire.decode_buffered(&mut self.frames)
+                self.wire.decode(&mut self.frames)
             } else {
                 match self.wire.poll_read(cx, &mut self.frames) {
                     Poll::Ready(Ok(read_result)) => read_result,

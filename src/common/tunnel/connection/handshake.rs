@@ -33,13 +33,12 @@ pub struct NegotiatedTunnel<S> {
 }
 
 impl NegotiatedTunnel<TlsStream> {
-    /// Enables the TLS stream's optimizations: Warren's record layer if both peers have certificates and
-    /// [`Config::rustls_only`](crate::Config::rustls_only) is off, and [early close
-    /// detection](Self::with_close_check). Also selects the socket's congestion control.
-    pub fn with_tls_optimizations(mut self) -> Self {
+    /// Enables the features that need the TCP socket: its statistics, its congestion control and [early close
+    /// detection](Self::with_close_check).
+    pub fn with_socket_features(mut self) -> Self {
         let is_agent = self.tunnel.role() == TunnelRole::Agent;
         self.wire.track_socket(if is_agent { self.tunnel.own_hello() } else { &self.peer });
-        self.wire.enable_tls_optimizations(self.tunnel.config().rustls_only);
+        self.wire.set_close_check(TlsStream::is_peer_closed);
         let path = congestion_control::configure(self.wire.socket(), self.tunnel.config().bbr);
         self.tunnel.set_sender_path(path);
         self
@@ -86,7 +85,7 @@ async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
     frames: &mut Vec<Frame>,
 ) -> Result<Hello, TunnelClosed> {
     flush_tunnel(wire, tunnel).await?;
-    let mut read_result = wire.decode_buffered(frames);
+    let mut read_result = wire.decode(frames);
     loop {
         let mut rest = std::mem::take(frames).into_iter();
         for frame in rest.by_ref() {

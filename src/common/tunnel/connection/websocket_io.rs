@@ -19,27 +19,25 @@ use crate::{
     websocket::{self, Opcode, WebSocketItem, WebSocketSide},
 };
 
-/// Read size for streams that do not expose their own buffers, in bytes.
+/// Size of one read buffer, in bytes. A session that keeps a part of a buffer keeps all of it allocated, so
+/// a large read uses several small buffers.
 const READ_SIZE: usize = 16 * 1024;
+/// Maximum number of buffers in one read.
+const MAX_READ_CHUNKS: usize = 16;
 /// Maximum number of slices in one vectored write.
 const MAX_WRITE_SLICES: usize = 64;
 /// The status code for a normal closure (RFC 6455, section 7.4.1).
 const CLOSE_NORMAL: [u8; 2] = 1000u16.to_be_bytes();
-
-/// A function that reads without copying, by appending chunks of the stream's own buffer to a vector. It
-/// appends nothing at EOF.
-type ReadChunksFn<S> = fn(&mut S, &mut Context<'_>, &mut Vec<BytesMut>) -> Poll<io::Result<()>>;
 
 #[derive(Debug)]
 pub(super) struct Transport<S> {
     stream: S,
     side: WebSocketSide,
     pub(super) tracked_socket: Option<Arc<TrackedSocket>>,
-    read_buffer: BytesMut,
-    /// A zero-copy alternative to `read_buffer`, if the stream supports it.
-    read_chunks: Option<ReadChunksFn<S>>,
-    /// The chunks from the last read.
+    /// The data that has been read but not decoded.
     chunks: Vec<BytesMut>,
+    /// An error that followed the data of the last read. The next read returns it.
+    read_error: Option<io::Error>,
     websocket: websocket::WebSocketDecoder,
     frames: FrameDecoder,
     /// The chunks of the current batch. Those before `next_unwritten` have been written.
@@ -71,16 +69,6 @@ impl Transport<TlsStream> {
         self.tracked_socket = TcpEndpoints::of(self.stream.socket())
             .map(|endpoints| TrackedSocket::new(endpoints, agent_hello));
     }
-
-    pub(super) fn enable_tls_optimizations(&mut self, rustls_only: bool) {
-        if !rustls_only {
-            self.stream.use_own_record_layer();
-        }
-        let record_layer = if self.stream.has_own_record_layer() { "warren" } else { "rustls" };
-        tracing::debug!(record_layer, "selected TLS record layer");
-        self.read_chunks = Some(TlsStream::poll_read_chunks);
-        self.set_close_check(TlsStream::is_peer_closed);
-    }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
@@ -89,9 +77,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
             stream,
             side,
             tracked_socket: None,
-            read_buffer: BytesMut::from(read_buf),
-            read_chunks: None,
-            chunks: Vec::new(),
+            chunks: vec![BytesMut::from(read_buf)],
+            read_error: None,
             websocket: websocket::WebSocketDecoder::new(side),
             frames: FrameDecoder::new(),
             batch: Vec::new(),
@@ -113,23 +100,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
         self.is_peer_closed.is_some_and(|is_peer_closed| is_peer_closed(&self.stream))
     }
 
-    /// Decodes the bytes that were read before the tunnel started.
-    pub(super) fn decode_buffered(&mut self, frames: &mut Vec<Frame>) -> Result<ReadOutcome, ProtocolError> {
-        self.chunks.push(std::mem::take(&mut self.read_buffer));
-        self.decode(frames)
-    }
-
     /// Reads once, and appends the complete frames. Partial data frames are appended as they arrive.
     pub(super) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
         frames: &mut Vec<Frame>,
     ) -> Poll<io::Result<Result<ReadOutcome, ProtocolError>>> {
-        let read = match self.read_chunks {
-            Some(read_chunks) => read_chunks(&mut self.stream, cx, &mut self.chunks),
-            None => self.poll_read_buffered(cx),
-        };
-        match ready!(read) {
+        match ready!(self.poll_read_chunks(cx)) {
             Ok(()) if self.chunks.is_empty() => Poll::Ready(Ok(Ok(ReadOutcome::Eof))),
             Ok(()) => Poll::Ready(Ok(self.decode(frames))),
             // Treat a close without TLS `close_notify` as EOF.
@@ -142,13 +119,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
 
     /// Discards all input. Resolves at EOF or on an error.
     pub(super) fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        loop {
-            self.read_buffer.clear();
-            self.read_buffer.reserve(READ_SIZE);
-            if let Ok(0) | Err(_) = ready!(pin!(self.stream.read_buf(&mut self.read_buffer)).poll(cx)) {
-                return Poll::Ready(());
-            }
+        while ready!(self.poll_read_chunks(cx)).is_ok() && !self.chunks.is_empty() {
+            self.chunks.clear();
         }
+        Poll::Ready(())
     }
 
     /// Builds a new batch with `fill`, and returns whether it is nonempty. The previous batch must be fully
@@ -226,19 +200,29 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 
-    /// Reads one chunk through `read_buffer`.
-    fn poll_read_buffered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Reuse what the previous read left of the buffer, unless that is less than half.
-        if self.read_buffer.capacity() < READ_SIZE / 2 {
-            self.read_buffer.reserve(READ_SIZE);
+    /// Appends the available data to `chunks`. Appends nothing at EOF.
+    fn poll_read_chunks(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Some(error) = self.read_error.take() {
+            return Poll::Ready(Err(error));
         }
-        if ready!(pin!(self.stream.read_buf(&mut self.read_buffer)).poll(cx))? > 0 {
-            self.chunks.push(self.read_buffer.split());
+        while self.chunks.len() < MAX_READ_CHUNKS {
+            let mut chunk = BytesMut::with_capacity(READ_SIZE);
+            let read = pin!(self.stream.read_buf(&mut chunk)).poll(cx);
+            match read {
+                Poll::Ready(Ok(1..)) => self.chunks.push(chunk),
+                _ if self.chunks.is_empty() => return read.map_ok(drop),
+                Poll::Ready(Err(error)) => {
+                    self.read_error = Some(error);
+                    break;
+                }
+                Poll::Ready(Ok(0)) | Poll::Pending => break,
+            }
         }
         Poll::Ready(Ok(()))
     }
 
-    fn decode(&mut self, frames: &mut Vec<Frame>) -> Result<ReadOutcome, ProtocolError> {
+    /// Decodes the data that has been read, including any from before the tunnel started.
+    pub(super) fn decode(&mut self, frames: &mut Vec<Frame>) -> Result<ReadOutcome, ProtocolError> {
         let count = self.chunks.iter().map(BytesMut::len).sum();
         for chunk in self.chunks.drain(..) {
             self.websocket.push(chunk);
@@ -257,7 +241,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Transport<S> {
                 }
             }
         }
-        // Release the decoders' empty chunks, which would keep the stream from reusing its buffer.
+        // Release the decoders' empty chunks, which would keep a buffer allocated on an idle tunnel.
         self.websocket.push(BytesMut::new());
         self.frames.push(Bytes::new());
         Ok(ReadOutcome::Bytes(count))

@@ -89,8 +89,6 @@ pub struct Config {
     pub resume_timeout: Duration,
     /// How long a closing tunnel tries to send its last frames. Default 1 s.
     pub close_timeout: Duration,
-    /// Leaves all TLS records to rustls, instead of using Warren's faster record layer. Default `false`.
-    pub rustls_only: bool,
     /// Selects BBR congestion control where the kernel allows it. Default `true`.
     pub bbr: bool,
     /// Maximum number of bulk connections to one peer process. Zero disables them, and so does a zero
@@ -119,7 +117,6 @@ impl Default for Config {
             credit_delay: Duration::from_millis(100),
             resume_timeout: Duration::from_secs(30),
             close_timeout: Duration::from_secs(1),
-            rustls_only: false,
             bbr: true,
             max_bulk_connections: 0,
         }

@@ -117,7 +117,6 @@ pub(super) fn parse_config(
     set_duration(&mut ingress, "dedicated_port_outage_timeout", outage, Duration::from_secs(10)..=DAY);
     ingress.finish();
 
-    config.rustls_only = root.boolean("rustls_only").unwrap_or(config.rustls_only);
     set_if_some(&mut config.bbr, root.boolean("bbr"));
     let max_bulk_connections = root.integer("max_bulk_connections", 0..=64).map(|count| count as u16);
     set_if_some(&mut config.max_bulk_connections, max_bulk_connections);

@@ -253,7 +253,7 @@ impl PeerGatewayDialer {
     ) -> Result<TunnelHandle, Box<dyn Error + Send + Sync>> {
         let dialed = dial_peer(gateway, address, &self.tls, selector.to_headers()).await?;
         let negotiated = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await?;
-        let (handle, driver) = self.bundles.join(gateway.number(), negotiated.with_tls_optimizations());
+        let (handle, driver) = self.bundles.join(gateway.number(), negotiated.with_socket_features());
         self.drivers.spawn(driver.into_task());
         Ok(handle)
     }

@@ -305,7 +305,7 @@ impl ClientTunnelDialer {
         let handshake = self.bundles.handshake(dialed.stream, dialed.read_buf, self.hello).await;
         let handshake = handshake.map_err(|error| self.gateway.unreachable("").with_source(error))?;
         let gateway = handshake.peer.gateway_id;
-        let (handle, driver) = self.bundles.join(gateway, handshake.with_tls_optimizations());
+        let (handle, driver) = self.bundles.join(gateway, handshake.with_socket_features());
         self.drivers.spawn(driver.into_task());
         tokio::spawn(announce_drain(handle.clone(), self.draining.clone()));
         Ok(handle)

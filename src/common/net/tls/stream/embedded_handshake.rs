@@ -2,52 +2,37 @@
 
 use std::{io, sync::Arc};
 
-use bytes::BytesMut;
-use rustls::{
-    ClientConfig, ServerConfig, client::UnbufferedClientConnection, server::UnbufferedServerConnection,
-};
+use rustls::{ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection};
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::{
-    CiphertextBuffer, KeyExtraction, MIN_READ_SIZE, PlaintextQueue, TlsStream,
-    record_codec::{RecordCodec, TlsProgress},
-    to_io_error,
-};
+use super::{ReadAhead, TlsStream};
 
 /// A sans-I/O TLS handshake that ends in a [`TlsStream`]. The caller transfers the bytes.
 #[derive(Debug)]
 pub struct EmbeddedHandshake {
-    records: RecordCodec,
-    incoming: BytesMut,
-    plaintext: PlaintextQueue,
-    outgoing: CiphertextBuffer,
+    connection: Box<Connection>,
+    config: SideConfig,
+}
+
+#[derive(Debug)]
+enum SideConfig {
+    Client(Arc<ClientConfig>, ServerName<'static>),
+    Server(Arc<ServerConfig>),
 }
 
 impl EmbeddedHandshake {
     /// Starts a client handshake.
-    ///
-    /// # Errors
-    ///
-    /// Fails if rustls rejects the configuration.
     pub fn client(config: Arc<ClientConfig>, name: ServerName<'static>) -> io::Result<Self> {
-        let connection = UnbufferedClientConnection::new(config, name).map_err(to_io_error)?;
-        Ok(Self::new(RecordCodec::Client(Box::new(connection))))
+        let connection = ClientConnection::new(config.clone(), name.clone()).map_err(to_io_error)?;
+        Ok(Self { connection: Box::new(connection.into()), config: SideConfig::Client(config, name) })
     }
 
     /// Starts a server handshake.
-    ///
-    /// # Errors
-    ///
-    /// Fails if rustls rejects the configuration.
     pub fn server(config: Arc<ServerConfig>) -> io::Result<Self> {
-        let connection = UnbufferedServerConnection::new(config).map_err(to_io_error)?;
-        Ok(Self::new(RecordCodec::Server(Box::new(connection))))
-    }
-
-    fn new(records: RecordCodec) -> Self {
-        let (incoming, plaintext) = (BytesMut::new(), PlaintextQueue::default());
-        Self { records, incoming, plaintext, outgoing: CiphertextBuffer::default() }
+        let connection = ServerConnection::new(config.clone()).map_err(to_io_error)?;
+        Ok(Self { connection: Box::new(connection.into()), config: SideConfig::Server(config) })
     }
 
     /// Processes bytes from the peer, and returns whether the handshake is complete. A client starts with an
@@ -56,37 +41,42 @@ impl EmbeddedHandshake {
     /// # Errors
     ///
     /// Fails on a TLS error, or if the peer closes the session.
-    pub fn process_input(&mut self, bytes: &[u8]) -> io::Result<bool> {
-        self.incoming.extend_from_slice(bytes);
-        match self.records.decrypt(&mut self.incoming, None, &mut self.plaintext, &mut self.outgoing)? {
-            TlsProgress::Handshaking => Ok(false),
-            TlsProgress::Open => Ok(true),
-            TlsProgress::Closed => Err(io::ErrorKind::UnexpectedEof.into()),
+    pub fn process_input(&mut self, mut bytes: &[u8]) -> io::Result<bool> {
+        while !bytes.is_empty() {
+            self.connection.read_tls(&mut bytes)?;
+            let state = self.connection.process_new_packets().map_err(to_io_error)?;
+            if state.peer_has_closed() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
         }
+        Ok(!self.connection.is_handshaking())
     }
 
     /// Removes and returns the bytes to send to the peer.
     pub fn take_output(&mut self) -> Vec<u8> {
-        let output = self.outgoing.bytes().to_vec();
-        self.outgoing.mark_sent(output.len());
+        let mut output = Vec::new();
+        while let Ok(1..) = self.connection.write_tls(&mut output) {}
         output
     }
 
-    /// Continues the connection as plain TLS records on `socket`.
-    pub fn into_stream(self, socket: TcpStream) -> TlsStream {
-        let Self { records, incoming, plaintext, outgoing } = self;
-        TlsStream {
-            shared_buffers: super::SharedBuffers::default(),
-            socket: socket.into(),
-            records,
-            key_extraction: KeyExtraction::Disabled,
-            incoming,
-            plaintext,
-            outgoing,
-            read_size: MIN_READ_SIZE,
-            received_close_notify: false,
-            sent_close_notify: false,
-            local_certificate: None,
+    /// Continues a completed handshake as plain TLS records on `socket`.
+    pub async fn into_stream(self, socket: TcpStream) -> io::Result<TlsStream> {
+        // tokio-rustls cannot wrap an existing connection, but it lets us replace the one that it creates.
+        let socket = ReadAhead::new(socket);
+        match (self.config, *self.connection) {
+            (SideConfig::Client(config, name), Connection::Client(established)) => {
+                let ready = TlsConnector::from(config).connect_with(name, socket, |new| *new = established);
+                ready.await.map(TlsStream::new)
+            }
+            (SideConfig::Server(config), Connection::Server(established)) => {
+                let ready = TlsAcceptor::from(config).accept_with(socket, |new| *new = established);
+                ready.await.map(TlsStream::new)
+            }
+            _ => unreachable!("the constructors pair each connection with its own config"),
         }
     }
+}
+
+fn to_io_error(error: rustls::Error) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
 }

@@ -3,10 +3,7 @@
 use std::sync::Arc;
 
 use rcgen::{CertificateParams, Issuer, KeyPair};
-use rustls::{
-    CipherSuite, RootCertStore, crypto::aws_lc_rs::default_provider, pki_types::PrivateKeyDer,
-    server::WebPkiClientVerifier,
-};
+use rustls::{RootCertStore, pki_types::PrivateKeyDer};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
@@ -15,16 +12,6 @@ use tokio::{
 use super::*;
 
 fn configs() -> (Arc<ServerConfig>, Arc<ClientConfig>) {
-    configs_for_suite(CipherSuite::TLS13_AES_128_GCM_SHA256)
-}
-
-pub(super) fn configs_for_suite(suite: CipherSuite) -> (Arc<ServerConfig>, Arc<ClientConfig>) {
-    build_configs(suite, true)
-}
-
-fn build_configs(suite: CipherSuite, is_mutual: bool) -> (Arc<ServerConfig>, Arc<ClientConfig>) {
-    let mut provider = default_provider();
-    provider.cipher_suites.retain(|known| known.suite() == suite);
     let ca_key = KeyPair::generate().unwrap();
     let mut ca = CertificateParams::default();
     ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -35,18 +22,9 @@ fn build_configs(suite: CipherSuite, is_mutual: bool) -> (Arc<ServerConfig>, Arc
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(root.der().clone()).unwrap();
-    let verifier =
-        WebPkiClientVerifier::builder(roots.clone().into()).allow_unauthenticated().build().unwrap();
-    let server = ServerConfig::builder().with_client_cert_verifier(verifier);
-    let mut server = server.with_single_cert(vec![leaf.der().clone()], key.clone_key()).unwrap();
-    let client = ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions();
-    let client = client.unwrap().with_root_certificates(roots);
-    let mut client = if is_mutual {
-        client.with_client_auth_cert(vec![leaf.der().clone()], key).unwrap()
-    } else {
-        client.with_no_client_auth()
-    };
-    (server.enable_secret_extraction, client.enable_secret_extraction) = (true, true);
+    let server = ServerConfig::builder().with_no_client_auth();
+    let server = server.with_single_cert(vec![leaf.der().clone()], key).unwrap();
+    let client = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
     (Arc::new(server), Arc::new(client))
 }
 
@@ -91,7 +69,7 @@ async fn non_tls_peer_gets_exactly_one_alert() {
     assert!(!response[..response.len() - ALERT.len()].ends_with(&ALERT), "one alert: {response:?}");
 }
 
-pub(super) fn pattern(len: usize) -> Vec<u8> {
+fn pattern(len: usize) -> Vec<u8> {
     (0..len).map(|at| (at * 31 % 251) as u8).collect()
 }
 
@@ -216,64 +194,6 @@ async fn idle_connection_releases_its_buffers() {
     for end in [&mut server, &mut client] {
         let idle_read = tokio::time::timeout(std::time::Duration::from_millis(20), end.read(&mut [0])).await;
         assert!(idle_read.is_err());
-        let held = end.incoming.capacity() + end.plaintext.capacity() + end.outgoing.capacity();
-        assert!(held <= 1_024, "{held}");
+        assert_eq!(end.inner.get_ref().0.unread.capacity(), 0);
     }
-}
-
-#[tokio::test]
-async fn own_record_layer_requires_tls_13_a_peer_certificate_and_key_extraction() {
-    let (new, old) =
-        (CipherSuite::TLS13_AES_128_GCM_SHA256, CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256);
-    for (suite, is_mutual, allows_extraction, is_extracted) in [
-        (new, true, true, true),
-        (new, false, true, false),
-        (new, true, false, false),
-        (old, true, true, false),
-    ] {
-        let (mut server, client) = build_configs(suite, is_mutual);
-        Arc::make_mut(&mut server).enable_secret_extraction = allows_extraction;
-        let (server, client) = connect_pair(server, client).await;
-        let (mut server, mut client) = (server.unwrap(), client.unwrap());
-        server.use_own_record_layer();
-        for _ in 0..2 {
-            let mut chunks = Vec::new();
-            client.write_all(b"ping").await.unwrap();
-            std::future::poll_fn(|cx| server.poll_read_chunks(cx, &mut chunks)).await.unwrap();
-            server.write_all(&chunks.concat()).await.unwrap();
-            assert_eq!(&client.read_u32().await.unwrap().to_be_bytes(), b"ping");
-            assert_eq!(matches!(server.records, RecordCodec::Own(_)), is_extracted);
-        }
-    }
-}
-
-#[tokio::test]
-async fn retained_chunks_pin_a_bounded_number_of_buffers() {
-    let (server, client) = configs();
-    let (server, client) = connect_pair(server, client).await;
-    let (mut server, mut client) = (server.unwrap(), client.unwrap());
-    server.use_own_record_layer();
-    server.write_all(b"hello").await.unwrap();
-    let sent = pattern(16_000);
-    let mut transfer = async |server: &mut TlsStream| {
-        let mut chunks = Vec::new();
-        client.write_all(&sent).await.unwrap();
-        std::future::poll_fn(|cx| server.poll_read_chunks(cx, &mut chunks)).await.unwrap();
-        assert_eq!(chunks.concat(), sent);
-        chunks[0].split_to(4_096).freeze()
-    };
-    let mut retained = Vec::new();
-    for _ in 0..10 * retained_buffer_limit::MAX_SHARED_BUFFERS {
-        retained.push(transfer(&mut server).await);
-    }
-    assert!(
-        (retained_buffer_limit::MAX_SHARED_BUFFERS..=retained_buffer_limit::MAX_SHARED_BUFFERS + 1)
-            .contains(&server.shared_buffers.count()),
-        "{}",
-        server.shared_buffers.count()
-    );
-    assert!(retained.pop().unwrap().is_unique(), "the last one is a copy");
-    retained.clear();
-    assert!(!transfer(&mut server).await.is_unique(), "buffers are shared again");
-    assert_eq!(server.shared_buffers.count(), 0);
 }
