@@ -126,9 +126,9 @@ pub(crate) fn describe_all() {
 pub(crate) fn record_conditions(conditions: &ConditionSet) {
     for kind in ConditionKind::ALL {
         let labels = [
-            ("scope", kind.scope().as_str()),
+            ("scope", kind.scope().into_str()),
             ("condition", kind.code()),
-            ("severity", kind.severity().as_str()),
+            ("severity", kind.severity().into_str()),
         ];
         gauge!(CONDITION, &labels).set(if conditions.contains(*kind) { 1.0 } else { f64::NAN });
     }

@@ -36,7 +36,8 @@ const BATCH_DELAY: Duration = Duration::from_secs(1);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The outcome of exporting a span, used as a metric label.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub(crate) enum ExportResult {
     Exported,
     /// The queue was full.
@@ -50,17 +51,8 @@ pub(crate) enum ExportResult {
 impl ExportResult {
     const ALL: [Self; 4] = [Self::Exported, Self::Dropped, Self::Failed, Self::Rejected];
 
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::Exported => "exported",
-            Self::Dropped => "dropped",
-            Self::Failed => "failed",
-            Self::Rejected => "rejected",
-        }
-    }
-
     fn counter(self) -> Counter {
-        ::metrics::counter!(metrics_catalog::OTLP_SPANS_TOTAL, "result" => self.as_str())
+        ::metrics::counter!(metrics_catalog::OTLP_SPANS_TOTAL, "result" => self.into_str())
     }
 }
 

@@ -32,34 +32,25 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const HEALTH_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One step of group maintenance.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 enum MaintenanceTask {
     /// Finish a joint consensus that a previous leader started.
     LeaveJointConsensus,
     /// Create the missing record of an agent that is in the Raft membership.
+    #[strum(serialize = "record_member")]
     WriteRecord(AgentId),
     /// Raise the group's feature level, because all members support a higher one.
     RaiseFeatureLevel(FeatureLevel),
+    #[strum(serialize = "promote_learner")]
     Promote(AgentId),
     /// Demote a voter that has been down for a while, because a learner can replace it or the group tolerates
     /// more failures without it. The agent stays a member and can be promoted again.
+    #[strum(serialize = "demote_voter")]
     Demote(AgentId),
     /// Finish removing an agent from the Raft membership, because the previous leader failed partway through.
+    #[strum(serialize = "remove_member")]
     RemoveNode(AgentId),
-}
-
-impl MaintenanceTask {
-    /// Returns the name that appears in logs.
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::LeaveJointConsensus => "leave_joint_consensus",
-            Self::WriteRecord(_) => "record_member",
-            Self::RaiseFeatureLevel(_) => "raise_feature_level",
-            Self::Promote(_) => "promote_learner",
-            Self::Demote(_) => "demote_voter",
-            Self::RemoveNode(_) => "remove_member",
-        }
-    }
 }
 
 /// Returns the most urgent maintenance task.
@@ -197,7 +188,7 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
 
 async fn commit_health_changes(member: &Arc<LocalMember>, changes: Vec<HealthChange>) {
     for change in &changes {
-        tracing::info!(agent = %change.member, health = change.status.as_str(), reason = change.detail, "agent health changed");
+        tracing::info!(agent = %change.member, health = change.status.into_str(), reason = change.detail, "agent health changed");
     }
     let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
     if let Err(error) = commit_own_command(member, GroupCommand::Health { changes }, deadline).await {
@@ -244,7 +235,7 @@ async fn run_next_task(
     let Some(task) = next_maintenance_task(&membership, &member.state(), level, caught_up, dead, live) else {
         return Ok(());
     };
-    tracing::debug!(task = task.as_str(), "running group maintenance");
+    tracing::debug!(task = task.into_str(), "running group maintenance");
     let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
     match task {
         MaintenanceTask::LeaveJointConsensus => membership::leave_joint_consensus(member, deadline).await,

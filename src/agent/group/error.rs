@@ -63,8 +63,9 @@ pub(crate) fn format_error_chain(error: &(dyn std::error::Error + 'static)) -> S
 }
 
 /// Why the group did not decide on a proposal.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Error, strum::IntoStaticStr)]
 #[non_exhaustive]
+#[strum(serialize_all = "snake_case")]
 pub enum ProposeError {
     /// A majority of the voters is unreachable. If `sent` is true, the proposal reached the leader's log and
     /// may still be applied when quorum returns. Retrying with the same request ID is safe.
@@ -104,17 +105,8 @@ pub enum ProposeError {
 
 impl ProposeError {
     /// Returns a stable code for metrics and API clients.
-    pub const fn reason(&self) -> &'static str {
-        match self {
-            Self::NoQuorum { .. } => "no_quorum",
-            Self::NoLeader => "no_leader",
-            Self::Timeout => "timeout",
-            Self::NotReady => "not_ready",
-            Self::Busy => "busy",
-            Self::WouldLoseQuorum { .. } => "would_lose_quorum",
-            Self::Stopped(_) => "stopped",
-            Self::Transport { .. } => "transport",
-        }
+    pub fn reason(&self) -> &'static str {
+        self.into()
     }
 
     /// Returns whether the group may still apply the proposal.

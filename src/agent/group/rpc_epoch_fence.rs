@@ -51,7 +51,8 @@ pub(crate) struct IncomingRpc {
 }
 
 /// Why an RPC was rejected for a mismatched epoch or log ID.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(crate) enum FenceError {
     #[error("agent {agent} is at epoch {epoch} and must rejoin the group, which is now at epoch {group}")]
     StaleEpoch { agent: AgentId, epoch: u64, group: u64 },
@@ -66,12 +67,8 @@ pub(crate) enum FenceError {
 
 impl FenceError {
     /// Returns the metric label.
-    pub(crate) const fn reason(&self) -> &'static str {
-        match self {
-            Self::StaleEpoch { .. } => "stale_epoch",
-            Self::NewerEpoch { .. } => "newer_epoch",
-            Self::LogLost(_) => "log_lost",
-        }
+    pub(crate) fn reason(&self) -> &'static str {
+        self.into()
     }
 }
 

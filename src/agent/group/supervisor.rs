@@ -334,7 +334,7 @@ impl Supervisor {
         };
         self.location.run_blocking(start).await?;
         count_repair("epoch_started");
-        tracing::warn!(epoch, reason = grant.reason.as_str(), "started a new epoch as the only voter");
+        tracing::warn!(epoch, reason = grant.reason.into_str(), "started a new epoch as the only voter");
         Ok(())
     }
 

@@ -216,6 +216,6 @@ fn update_gauges(view: &GroupView) {
     metrics::gauge!(GROUP_VOTERS).set(voters as f64);
     for health in [HealthState::Up, HealthState::Suspect, HealthState::Down] {
         let members = view.state.members.values().filter(|member| member.health.status == health).count();
-        metrics::gauge!(GROUP_MEMBERS, "health" => health.as_str()).set(members as f64);
+        metrics::gauge!(GROUP_MEMBERS, "health" => health.into_str()).set(members as f64);
     }
 }

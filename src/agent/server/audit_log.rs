@@ -106,7 +106,7 @@ impl AuditLog {
 }
 
 fn count(result: LineResult, lines: u64) {
-    ::metrics::counter!(AUDIT_LOG_LINES_TOTAL, "result" => result.as_str()).increment(lines);
+    ::metrics::counter!(AUDIT_LOG_LINES_TOTAL, "result" => result.into_str()).increment(lines);
 }
 
 fn format_line(line: &AuditLine, text: &mut Vec<u8>) {

@@ -162,7 +162,7 @@ impl BandwidthTask {
 fn log_limit(key: &LimitKey, rates: ConfiguredRates) {
     tracing::info!(
         resource = key.resource.as_ref().map(Name::as_str),
-        direction = key.direction.as_str(),
+        direction = key.direction.into_str(),
         group_bits_per_second = rates.shared.map(|rate| rate * 8),
         agent_bits_per_second = rates.local.map(|rate| rate * 8),
         "bandwidth limit {}",
@@ -199,7 +199,7 @@ fn next_report(limits: &mut ActiveLimits, is_refresh_due: bool) -> Option<Demand
 impl ActiveLimit {
     fn new(key: &LimitKey, shapers: &SessionShapers) -> Self {
         let resource = key.resource.as_ref().map(ToString::to_string).unwrap_or_default();
-        let labels = [("resource", resource), ("direction", key.direction.as_str().to_owned())];
+        let labels = [("resource", resource), ("direction", key.direction.into_str().to_owned())];
         Self {
             shaper: shapers.for_limit(key),
             rates: ConfiguredRates::default(),

@@ -322,7 +322,7 @@ impl HealthChecker {
         match changed {
             Some(HealthState::Up) => tracing::info!(resource = %name, "resource is healthy"),
             Some(health) => {
-                tracing::warn!(resource = %name, health = health.as_str(), error = detail, "resource is unhealthy");
+                tracing::warn!(resource = %name, health = health.into_str(), error = detail, "resource is unhealthy");
             }
             None => {}
         }

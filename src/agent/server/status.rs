@@ -88,7 +88,7 @@ impl From<&Condition> for LocalCondition {
         let kind = condition.kind;
         Self {
             code: kind.code(),
-            severity: kind.severity().as_str(),
+            severity: kind.severity().into_str(),
             message: condition.to_string(),
             advice: kind.advice(),
         }
@@ -155,7 +155,7 @@ impl StatusReader {
         let name = |id| state.members.get(id).map(|member| member.name.clone());
         let agents = state.members.iter().map(|(id, member)| {
             let (status, message) = member_status(&view, &conditions, *id, member);
-            let role = view.roles.get(id).map_or("none", |role| role.as_str());
+            let role = view.roles.get(id).map_or("none", |role| role.into_str());
             LocalMemberStatus {
                 id: id.to_string(),
                 name: member.name.clone(),
@@ -219,7 +219,7 @@ impl StatusReader {
                 .map(|id| (id, (HealthState::Up, String::new())));
             let by_agent = unhealthy.chain(healthy).take(MAX_PEERS_PER_RESOURCE).chain(own);
             let by_agent = by_agent.map(|(id, (health, message))| {
-                (id.to_string(), LocalHealthStatus { health: health.as_str(), message })
+                (id.to_string(), LocalHealthStatus { health: health.into_str(), message })
             });
             LocalResourceStatus {
                 name: name.to_string(),
@@ -261,7 +261,7 @@ fn member_status(
     }
     match member.health.status {
         HealthState::Up => with_message(MemberStatus::Active, ""),
-        health => (MemberStatus::Degraded, format!("reported as {} by its peers", health.as_str())),
+        health => (MemberStatus::Degraded, format!("reported as {} by its peers", health.into_str())),
     }
 }
 

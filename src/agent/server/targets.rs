@@ -249,7 +249,7 @@ impl TargetDialer {
         let allowed =
             timeout_at(deadline, self.resolve_allowed(target)).await.map_err(dns_timed_out).flatten();
         let denied_by = match &allowed {
-            Err(DialFailure::Denied { rule_set, .. }) => Some(rule_set.as_str()),
+            Err(DialFailure::Denied { rule_set, .. }) => Some(rule_set.into_str()),
             Err(DialFailure::AgentListener { .. }) => Some("listener"),
             _ => None,
         };

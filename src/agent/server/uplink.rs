@@ -282,7 +282,7 @@ impl Uplink {
             }
             TunnelEvent::HandedOver => self.machine.on_gateway_handover(slot, connection_seq, now),
             TunnelEvent::Ended { reason, detail } => {
-                ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => reason.as_str()).increment(1);
+                ::metrics::counter!(metrics::RECONNECTS_TOTAL, "reason" => reason.into_str()).increment(1);
                 self.refusal = match reason {
                     DisconnectReason::ProxyRefused => Some(ConditionKind::ProxyRejected),
                     DisconnectReason::Fenced => Some(ConditionKind::IdentityInUse),
@@ -340,10 +340,10 @@ fn log_tunnel_end(slot: usize, reason: DisconnectReason, detail: &str, wait: Opt
     let retry_in = wait.map(|wait| tracing::field::display(message_formatting::display_duration(wait)));
     match reason {
         DisconnectReason::Closed | DisconnectReason::Duplicate => {
-            tracing::info!(slot, reason = %reason.as_str(), detail, retry_in, "tunnel closed");
+            tracing::info!(slot, reason = %reason.into_str(), detail, retry_in, "tunnel closed");
         }
         DisconnectReason::Unreachable | DisconnectReason::Lost => {
-            tracing::warn!(slot, reason = %reason.as_str(), error = detail, retry_in, "tunnel down, reconnecting");
+            tracing::warn!(slot, reason = %reason.into_str(), error = detail, retry_in, "tunnel down, reconnecting");
         }
         DisconnectReason::Revoked => {
             tracing::error!(
@@ -371,7 +371,7 @@ fn log_tunnel_end(slot: usize, reason: DisconnectReason, detail: &str, wait: Opt
             );
         }
         DisconnectReason::Unauthorized | DisconnectReason::Protocol => {
-            tracing::error!(slot, reason = %reason.as_str(), error = detail, retry_in, "gateway rejected the tunnel");
+            tracing::error!(slot, reason = %reason.into_str(), error = detail, retry_in, "gateway rejected the tunnel");
         }
     }
 }

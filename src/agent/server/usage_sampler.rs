@@ -72,7 +72,7 @@ impl UsageMonitor {
                 None => {}
                 Some(HealthState::Up) => tracing::info!(percent, "{name} usage is back to normal"),
                 Some(health) => {
-                    tracing::warn!(percent, health = health.as_str(), "high {name} usage");
+                    tracing::warn!(percent, health = health.into_str(), "high {name} usage");
                 }
             }
         }

@@ -35,7 +35,8 @@ pub const fn wire_len(payload: u64) -> u64 {
 }
 
 /// A direction of traffic, as seen from the site.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum TrafficDirection {
     /// From the site to the gateways.
     Outbound,
@@ -45,13 +46,6 @@ pub enum TrafficDirection {
 
 impl TrafficDirection {
     pub const ALL: [Self; 2] = [Self::Outbound, Self::Inbound];
-
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Outbound => "outbound",
-            Self::Inbound => "inbound",
-        }
-    }
 }
 
 /// A maximum rate for each direction. The default is no limit.
@@ -107,7 +101,7 @@ impl FromStr for BandwidthLimit {
         let mut rates = [None; 2];
         for setting in text.split(',') {
             let (key, rate) = setting.split_once('=').ok_or_else(invalid)?;
-            let direction = TrafficDirection::ALL.into_iter().find(|one| one.as_str() == key.trim());
+            let direction = TrafficDirection::ALL.into_iter().find(|one| one.into_str() == key.trim());
             if rates[direction.ok_or_else(invalid)? as usize].replace(parse_rate(rate.trim())?).is_some() {
                 return Err(invalid());
             }

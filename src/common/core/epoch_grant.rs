@@ -17,8 +17,9 @@ use crate::{
 pub const EPOCHS_PER_RECOVERY: u64 = 1_000_000;
 
 /// Why a gateway issued a grant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum GrantReason {
     /// The seed has no log, and neither has any other agent of the group.
     Bootstrap,
@@ -30,19 +31,6 @@ pub enum GrantReason {
     Replacement,
     /// An admin recovered the group.
     Admin,
-}
-
-impl GrantReason {
-    /// Returns the name for logs and metric labels.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Bootstrap => "bootstrap",
-            Self::QuorumLost => "quorum_lost",
-            Self::Rollback => "rollback",
-            Self::Replacement => "replacement",
-            Self::Admin => "admin",
-        }
-    }
 }
 
 /// Permission for `seed` to start `epoch` as the only voter.

@@ -18,21 +18,13 @@ use crate::{
 };
 
 /// A member's role in the Raft membership.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum MembershipRole {
     Voter,
     /// Replicates the log but does not vote, because it is catching up or the group already has five voters.
     Learner,
-}
-
-impl MembershipRole {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Voter => "voter",
-            Self::Learner => "learner",
-        }
-    }
 }
 
 /// A possibly stale snapshot of one member's replicated state and Raft status.

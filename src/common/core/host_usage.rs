@@ -7,13 +7,15 @@
 use crate::state::HealthState;
 
 /// A system resource whose usage is measured.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum UsageMetric {
     /// The machine's CPU time over the last 30 seconds.
     Cpu,
     /// Memory of the machine or of the container.
     Memory,
     /// Open file descriptors of the process.
+    #[strum(serialize = "files")]
     FileDescriptors,
     /// The file system of the data directory.
     Disk,
@@ -45,15 +47,6 @@ const NEVER: u64 = u64::MAX;
 
 impl UsageMetric {
     pub const ALL: [Self; 4] = [Self::Cpu, Self::Memory, Self::FileDescriptors, Self::Disk];
-
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Cpu => "cpu",
-            Self::Memory => "memory",
-            Self::FileDescriptors => "files",
-            Self::Disk => "disk",
-        }
-    }
 
     /// The name used in status messages.
     const fn label(self) -> &'static str {

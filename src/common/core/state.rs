@@ -118,8 +118,9 @@ pub struct MemberRecord {
 }
 
 /// The administrative state of a member, which operators set.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum MemberAdminState {
     #[default]
     Enabled,
@@ -129,34 +130,17 @@ pub enum MemberAdminState {
     Disabled,
 }
 
-impl MemberAdminState {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Enabled => "enabled",
-            Self::Draining => "draining",
-            Self::Disabled => "disabled",
-        }
-    }
-}
-
 /// The health of a member, or of a resource as one member sees it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum HealthState {
     #[default]
     Up,
     Suspect,
     Down,
-}
-
-impl HealthState {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Up => "up",
-            Self::Suspect => "suspect",
-            Self::Down => "down",
-        }
-    }
 }
 
 /// A health status, with the time of its last change and the reason.

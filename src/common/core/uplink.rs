@@ -58,7 +58,8 @@ pub enum UplinkCommand {
 }
 
 /// Why a connection closed or could not be established.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum DisconnectReason {
     /// No connection was made: no route, no answer, or failed TLS.
     Unreachable,
@@ -75,6 +76,7 @@ pub enum DisconnectReason {
     /// A newer process with this agent's identity replaced it.
     Fenced,
     /// The peer violated the tunnel protocol.
+    #[strum(serialize = "protocol_error")]
     Protocol,
     /// The two sides have no common protocol version: the older one must be upgraded.
     VersionMismatch,
@@ -83,22 +85,6 @@ pub enum DisconnectReason {
 }
 
 impl DisconnectReason {
-    /// Label for metrics and logs.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Unreachable => "unreachable",
-            Self::Lost => "lost",
-            Self::Closed => "closed",
-            Self::Duplicate => "duplicate",
-            Self::Unauthorized => "unauthorized",
-            Self::Revoked => "revoked",
-            Self::Fenced => "fenced",
-            Self::Protocol => "protocol_error",
-            Self::VersionMismatch => "version_mismatch",
-            Self::ProxyRefused => "proxy_refused",
-        }
-    }
-
     /// Whether an operator must fix something first, which makes fast retries pointless.
     pub const fn needs_operator(self) -> bool {
         matches!(

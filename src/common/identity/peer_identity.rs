@@ -21,19 +21,24 @@ fn format_whole_seconds(duration: Duration) -> String {
 }
 
 /// The reason a peer's certificate was rejected.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum IdentityError {
     #[error("the peer did not present a certificate")]
     NoCertificate,
     #[error("the certificate is malformed")]
+    #[strum(serialize = "malformed_certificate")]
     Malformed,
     #[error("the certificate does not contain an agent identity")]
     NotAnAgent,
     #[error("the certificate contains {count} identities; expected exactly one")]
+    #[strum(serialize = "ambiguous_identity")]
     Ambiguous { count: usize },
     #[error("the certificate of agent {agent} expired {} ago", format_whole_seconds(*ago))]
+    #[strum(serialize = "cert_expired")]
     Expired { agent: AgentId, ago: Duration },
     #[error("the certificate of agent {agent} does not become valid for another {}; check for clock skew", format_whole_seconds(*wait))]
+    #[strum(serialize = "cert_not_yet_valid")]
     NotYetValid { agent: AgentId, wait: Duration },
     #[error("agent {agent} belongs to group {group}, not {expected}")]
     GroupMismatch { agent: AgentId, group: GroupId, expected: GroupId },
@@ -42,15 +47,7 @@ pub enum IdentityError {
 impl IdentityError {
     /// Returns a metrics label from a fixed set.
     pub fn reason(&self) -> &'static str {
-        match self {
-            Self::NoCertificate => "no_certificate",
-            Self::Malformed => "malformed_certificate",
-            Self::NotAnAgent => "not_an_agent",
-            Self::Ambiguous { .. } => "ambiguous_identity",
-            Self::Expired { .. } => "cert_expired",
-            Self::NotYetValid { .. } => "cert_not_yet_valid",
-            Self::GroupMismatch { .. } => "group_mismatch",
-        }
+        self.into()
     }
 }
 

@@ -51,7 +51,8 @@ pub enum LogRotation {
 }
 
 /// What happened to a line.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum LineResult {
     Written,
     /// The queue was full.
@@ -95,14 +96,6 @@ struct LineFile {
 
 impl LineResult {
     pub const ALL: [Self; 3] = [Self::Written, Self::Dropped, Self::Failed];
-
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Written => "written",
-            Self::Dropped => "dropped",
-            Self::Failed => "failed",
-        }
-    }
 }
 
 impl<T: Send + 'static> LineAppender<T> {

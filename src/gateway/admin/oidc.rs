@@ -227,7 +227,7 @@ impl SsoService {
 
     async fn audit_sign_in(&self, user: &UserRecord, outcome: Result<(), &str>) {
         self.api_state
-            .audit_user_action(user, AuditDetails::default(), "users.sign-in", user.role.as_str(), outcome)
+            .audit_user_action(user, AuditDetails::default(), "users.sign-in", user.role.into_str(), outcome)
             .await;
     }
 

@@ -46,8 +46,13 @@ async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Res
         let message = "this token belongs to a console session; sign in with an API token";
         return Err(Problem::new(Code::PermissionDenied, "permission_denied", message));
     }
-    let audit =
-        state.audit_user_action(&user, AuditDetails::default(), "users.sign-in", user.role.as_str(), Ok(()));
+    let audit = state.audit_user_action(
+        &user,
+        AuditDetails::default(),
+        "users.sign-in",
+        user.role.into_str(),
+        Ok(()),
+    );
     with_client_address(address, Box::pin(audit)).await;
     Ok(([(CACHE_CONTROL, "no-store")], Json(json!({ "token": token }))).into_response())
 }

@@ -58,9 +58,11 @@ pub struct EditOutcome {
 }
 
 /// Why an edit failed. Only [`Self::Unconfirmed`] has changed anything.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum EditError {
     #[error("no agents in the group are connected to this gateway or to a reachable peer gateway")]
+    #[strum(serialize = "no_agent_available")]
     NoAgent,
     #[error(
         "no quorum: {reachable} of {voters} voters are reachable and config changes need {}; sessions are not \
@@ -75,19 +77,23 @@ pub enum EditError {
     #[error(
         "the store lacks config changes that the group has; the gateway restores them, so try again shortly"
     )]
+    #[strum(serialize = "config_rolled_back")]
     Restoring,
     #[error("the group's config keeps changing; try again")]
+    #[strum(serialize = "busy")]
     Contended,
     #[error(
         "this change requires feature level {needs}, but the group is at level {level}; upgrade all of its agents \
          and revoke any that are no longer in use"
     )]
+    #[strum(serialize = "feature_level_too_low")]
     Level { needs: FeatureLevel, level: FeatureLevel },
     #[error("a group can have at most {MAX_RESOURCES} resources")]
     TooManyResources,
     #[error("a group can have at most {MAX_SECRETS} secrets")]
     TooManySecrets,
     #[error("a group's config, with its secrets, can take at most {} MiB", MAX_CONFIG_BYTES >> 20)]
+    #[strum(serialize = "config_too_large")]
     TooLarge,
     #[error(
         "the change was committed as revision {revision} and may still be applied, but it is not confirmed: {cause}"
@@ -119,19 +125,8 @@ enum Phase {
 
 impl EditError {
     /// Returns a stable code for API clients.
-    pub const fn reason(&self) -> &'static str {
-        match self {
-            Self::NoAgent => "no_agent_available",
-            Self::NoQuorum { .. } => "no_quorum",
-            Self::NoLeader => "no_leader",
-            Self::Restoring => "config_rolled_back",
-            Self::Contended => "busy",
-            Self::Level { .. } => "feature_level_too_low",
-            Self::TooManyResources => "too_many_resources",
-            Self::TooManySecrets => "too_many_secrets",
-            Self::TooLarge => "config_too_large",
-            Self::Unconfirmed { .. } => "unconfirmed",
-        }
+    pub fn reason(&self) -> &'static str {
+        self.into()
     }
 }
 

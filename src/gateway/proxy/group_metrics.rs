@@ -44,13 +44,13 @@ pub fn set_group_gauges(
         *members.entry(health.status).or_default() += 1;
     }
     for (status, count) in members {
-        gauge!(AGENTS, "group" => label(), "status" => status.metric_label()).set(f64::from(count));
+        gauge!(AGENTS, "group" => label(), "status" => status.into_str()).set(f64::from(count));
     }
     gauge!(EXPECTED_AGENTS, "group" => label()).set(f64::from(report.evaluation.expected_agents));
     let as_gauge = |is_set: bool| if is_set { 1.0 } else { 0.0 };
     let health = report.evaluation.group;
     for state in GroupHealth::ALL {
-        gauge!(GROUP_STATE, "group" => label(), "state" => state.metric_label())
+        gauge!(GROUP_STATE, "group" => label(), "state" => state.into_str())
             .set(as_gauge(state == health.status));
     }
     for reason in GroupHealthReason::CODES {
@@ -94,7 +94,7 @@ fn changing_series(
         |id: &AgentId, name: &Name| vec![group(), ("agent", name.to_string()), ("id", id.to_string())];
     let condition = |name, mut labels: Vec<(&'static str, String)>, kind: ConditionKind| {
         labels.push(("condition", kind.code().to_owned()));
-        labels.push(("severity", kind.severity().as_str().to_owned()));
+        labels.push(("severity", kind.severity().into_str().to_owned()));
         (GaugeSeries { name, labels }, true)
     };
     all.extend(evaluation.conditions.iter().map(|one| condition(GROUP_CONDITION, vec![group()], one.kind)));
@@ -132,10 +132,10 @@ pub fn clear_group_gauges(label: &str) {
         gauge!(name, "group" => label.to_owned()).set(f64::NAN);
     }
     for status in MemberStatus::ALL {
-        gauge!(AGENTS, "group" => label.to_owned(), "status" => status.metric_label()).set(f64::NAN);
+        gauge!(AGENTS, "group" => label.to_owned(), "status" => status.into_str()).set(f64::NAN);
     }
     for state in GroupHealth::ALL {
-        gauge!(GROUP_STATE, "group" => label.to_owned(), "state" => state.metric_label()).set(f64::NAN);
+        gauge!(GROUP_STATE, "group" => label.to_owned(), "state" => state.into_str()).set(f64::NAN);
     }
     for reason in GroupHealthReason::CODES {
         gauge!(GROUP_REASON, "group" => label.to_owned(), "reason" => reason).set(f64::NAN);

@@ -369,7 +369,7 @@ pub fn count_exceeded_quota(quota: warren_core::quota::Quota) {
 }
 
 pub(crate) fn count_access_log_entries(result: LineResult, lines: u64) {
-    let result = result.as_str();
+    let result = result.into_str();
     counter!(ACCESS_LOG_ENTRIES_TOTAL, "result" => result).increment(lines);
 }
 

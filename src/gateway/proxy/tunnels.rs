@@ -337,9 +337,9 @@ impl AgentTunnelsInner {
         let tunnel = match self.registry.admit_tunnel(&identity, hello, handle.clone()) {
             Ok(tunnel) => tunnel,
             Err(rejection) => {
-                count_rejection(RejectionReason::NotAdmitted(rejection.as_str()));
+                count_rejection(RejectionReason::NotAdmitted(rejection.into_str()));
                 handle.close(rejection.close_reason(), &rejection.to_string());
-                return info!(%agent, reason = rejection.as_str(), "tunnel rejected");
+                return info!(%agent, reason = rejection.into_str(), "tunnel rejected");
             }
         };
         if let Some(remote_ip) = remote_ip {
@@ -480,7 +480,7 @@ impl AgentTunnelRejection {
             Self::Unknown(_) => RejectionReason::UnknownAgent,
             Self::IdentityInUse(_) => RejectionReason::NotAdmitted("identity_in_use"),
             Self::Stopping => RejectionReason::Stopping,
-            Self::Drill(_) => RejectionReason::NotAdmitted(TunnelAdmissionError::Drill.as_str()),
+            Self::Drill(_) => RejectionReason::NotAdmitted(TunnelAdmissionError::Drill.into_str()),
             Self::TunnelLimit { .. } => RejectionReason::TunnelLimit,
             Self::ThroughputTestLimit => RejectionReason::NotAdmitted("throughput_test_limit"),
             Self::Store(_) => RejectionReason::StoreUnavailable,

@@ -39,7 +39,8 @@ pub struct BrowserPolicy<'a> {
 }
 
 /// Why a request that a browser may have sent is refused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum BrowserRefusal {
     #[error(
         "the port in the Host header is not this resource's port; connect to the resource directly, or send a bearer token"
@@ -49,19 +50,17 @@ pub enum BrowserRefusal {
         "this gateway serves several customers, and browsers cannot keep its ports apart; open the resource at its own hostname, \
          or use `warren connect`"
     )]
+    #[strum(serialize = "hostname_required")]
     HostNameRequired,
     #[error("cross-origin request rejected; non-browser clients should send a bearer token")]
+    #[strum(serialize = "origin_not_allowed")]
     CrossOrigin,
 }
 
 impl BrowserRefusal {
     /// Returns a stable identifier for metrics and the `Warren-Reason` header.
-    pub const fn reason(self) -> &'static str {
-        match self {
-            Self::PortMismatch => "port_mismatch",
-            Self::HostNameRequired => "hostname_required",
-            Self::CrossOrigin => "origin_not_allowed",
-        }
+    pub fn reason(self) -> &'static str {
+        self.into()
     }
 
     /// Returns the status of the response.

@@ -157,7 +157,7 @@ impl CheckLayout {
         if let Some(hint) = check.hint.as_ref().filter(|_| check.status != CheckStatus::Ok) {
             text.push_str(&format!("\nhint: {hint}"));
         }
-        let mut labels = (check.status.as_str(), check.name.as_str());
+        let mut labels = (check.status.into_str(), check.name.into_str());
         for line in text.lines() {
             let (status, name) = std::mem::take(&mut labels);
             lines.push(format!("  {status:0$}  {name:1$}  {line}", Self::STATUS_WIDTH, Self::NAME_WIDTH));

@@ -41,7 +41,7 @@ fn conditions_reference_matches_the_code() {
         [ConditionScope::Agent, ConditionScope::Group, ConditionScope::Resource, ConditionScope::Gateway];
     check_tables(
         "docs/reference/conditions.md",
-        &scopes.map(|scope| (scope.as_str(), condition_table(scope))),
+        &scopes.map(|scope| (scope.into_str(), condition_table(scope))),
     );
 }
 
@@ -51,7 +51,7 @@ fn condition_table(scope: ConditionScope) -> String {
         let command = kind.command().map(|command| format!("`{command}`")).unwrap_or_default();
         let command =
             command.replace("{group}", "GROUP").replace("{agent}", "ID").replace("{resource}", "RESOURCE");
-        let (code, severity) = (kind.code(), kind.severity().as_str());
+        let (code, severity) = (kind.code(), kind.severity().into_str());
         table.push_str(&format!(
             "| `{code}` | {severity} | {} | {} | {command} |\n",
             kind.summary(),

@@ -5,8 +5,11 @@ use std::{fmt, time::Duration};
 use serde::{Serialize, Serializer};
 
 /// The kinds of check, in the order in which they run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::IntoStaticStr, strum::Display,
+)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case", const_into_str)]
 pub enum CheckKind {
     /// The config file, flags and environment are valid.
     Config,
@@ -61,8 +64,9 @@ pub enum CheckKind {
 }
 
 /// Whether a check passed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, strum::IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum CheckStatus {
     Ok,
     /// The check passed, but found something that needs attention.
@@ -198,53 +202,6 @@ impl CheckKind {
             is_gateway_unreachable: false,
         }
     }
-
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Config => "config",
-            Self::DataDir => "data-dir",
-            Self::DiskSpace => "disk-space",
-            Self::DiskLatency => "disk-latency",
-            Self::Bbr => "bbr",
-            Self::Identity => "identity",
-            Self::Ca => "ca",
-            Self::Proxy => "proxy",
-            Self::Dns => "dns",
-            Self::Tcp => "tcp",
-            Self::ProxyConnect => "proxy-connect",
-            Self::Websocket => "websocket",
-            Self::Tls => "tls",
-            Self::Auth => "auth",
-            Self::Clock => "clock",
-            Self::Mtu => "mtu",
-            Self::Throughput => "throughput",
-            Self::Egress => "egress",
-            Self::Secret => "secret",
-            Self::Folder => "folder",
-            Self::Commands => "commands",
-            Self::Agent => "agent",
-            Self::Tunnel => "tunnel",
-            Self::Peers => "peers",
-            Self::Target => "target",
-        }
-    }
-}
-
-impl CheckStatus {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Warn => "warn",
-            Self::Failed => "failed",
-            Self::Skipped => "skipped",
-        }
-    }
-}
-
-impl fmt::Display for CheckKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
 }
 
 /// Serializes a duration as milliseconds, rounded to one decimal place.
@@ -291,8 +248,8 @@ mod tests {
         let expected = r#"{"checks":[{"name":"tcp","subject":"https://gw:443","status":"ok","message":"x","duration_ms":1.3}],"ok":true}"#;
         assert_eq!(text, expected);
         for kind in [CheckKind::Config, CheckKind::DataDir, CheckKind::ProxyConnect, CheckKind::Target] {
-            assert_eq!(serde_json::to_value(kind).unwrap(), kind.as_str());
+            assert_eq!(serde_json::to_value(kind).unwrap(), kind.into_str());
         }
-        assert_eq!(serde_json::to_value(CheckStatus::Failed).unwrap(), CheckStatus::Failed.as_str());
+        assert_eq!(serde_json::to_value(CheckStatus::Failed).unwrap(), CheckStatus::Failed.into_str());
     }
 }

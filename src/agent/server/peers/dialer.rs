@@ -185,7 +185,7 @@ impl TlsPeerDialerInner {
         };
         if self.backoffs.lock().record_denial_if_new(peer, address) {
             // Count once, because the address is probed for as long as the relay is in use.
-            ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => RuleSet::Site.as_str())
+            ::metrics::counter!(metrics::EGRESS_DENIED_TOTAL, "policy" => RuleSet::Site.into_str())
                 .increment(1);
             tracing::warn!(
                 %peer,

@@ -12,7 +12,8 @@ use warren_core::{
 use warren_tunnel::OpenResult;
 
 /// The rule set that denied a destination.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub(crate) enum RuleSet {
     /// The group's replicated config.
     Group,
@@ -21,14 +22,6 @@ pub(crate) enum RuleSet {
 }
 
 impl RuleSet {
-    /// Returns the value of the `policy` metric label.
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Group => "group",
-            Self::Site => "site",
-        }
-    }
-
     const fn description(self) -> &'static str {
         match self {
             Self::Group => "the group's config",

@@ -41,8 +41,11 @@ pub enum TunnelAvailability {
 }
 
 /// Why a member is excluded from routing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum Exclusion {
     NoTunnel,
     /// The member is being drained, by an operator or by the agent itself.
@@ -75,26 +78,6 @@ pub enum Exclusion {
 }
 
 impl Exclusion {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::NoTunnel => "no_tunnel",
-            Self::Draining => "draining",
-            Self::Disabled => "disabled",
-            Self::NotJoined => "not_joined",
-            Self::Suspect => "suspect",
-            Self::StaleConfig => "stale_config",
-            Self::Down => "down",
-            Self::Ejected => "ejected",
-            Self::Unreachable => "unreachable",
-            Self::Outlier => "outlier",
-            Self::Compared => "compared",
-            Self::Flapping => "flapping",
-            Self::Overloaded => "overloaded",
-            Self::Standby => "standby",
-            Self::AlreadyTried => "already_tried",
-        }
-    }
-
     /// Whether this exclusion is ignored when every member is excluded (panic mode). Health signals can be
     /// wrong and are ignored, but an operator's decision or a missing tunnel still applies.
     pub(super) const fn is_ignored_in_panic_mode(self) -> bool {

@@ -22,7 +22,8 @@ pub enum Response {
 }
 
 /// How a session failed at the target.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum PathFault {
     /// The agent could not connect or log in.
     Unreachable,
@@ -39,18 +40,6 @@ pub enum PathFault {
 }
 
 impl PathFault {
-    /// The label for metrics and logs.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Unreachable => "unreachable",
-            Self::Refused => "refused",
-            Self::Reset => "reset",
-            Self::EmptyReply => "empty_reply",
-            Self::ServerError => "server_error",
-            Self::Timeout => "timeout",
-        }
-    }
-
     /// What happened to the sessions, as a phrase in the past tense.
     pub(super) const fn describe(self) -> &'static str {
         match self {

@@ -142,7 +142,7 @@ impl Setting {
                 compare("listen", &old.listen, &new.listen)
             }
             (Self::Agent(_, old), Self::Agent(_, new)) => {
-                compare("admin_state", &old.admin_state.as_str(), &new.admin_state.as_str());
+                compare("admin_state", &old.admin_state.into_str(), &new.admin_state.into_str());
                 compare("weight", &old.weight, &new.weight);
                 compare("tier", &old.tier, &new.tier);
             }

@@ -76,16 +76,19 @@ pub struct AppliedProposal {
 }
 
 /// Why a group rejected a proposal. The state is unchanged.
-#[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum ProposalRejection {
     #[error("the config update is incomplete, or lacks changes that the group has")]
     ConfigMismatch,
     #[error("agent {0} not found in this group")]
+    #[strum(serialize = "agent_not_in_group")]
     UnknownMember(AgentId),
     #[error(
         "agent {0} was permanently removed from the group; clear its data directory and enroll it as a new agent"
     )]
+    #[strum(serialize = "agent_removed")]
     Departed(AgentId),
     /// This and all later variants are detected before a proposal enters the Raft log.
     #[error("agent {0} is not allowed to make this change; make the change through a gateway")]
@@ -93,6 +96,7 @@ pub enum ProposalRejection {
     #[error("the value is not a sealed secret; encrypt it with the site's public key")]
     SecretNotSealed,
     #[error("the group has reached its limit of {0} agents; revoke agents that are no longer in use")]
+    #[strum(serialize = "too_many_agents")]
     TooManyMembers(usize),
     #[error("the request does not have a valid gateway signature")]
     BadGatewaySignature,
@@ -100,27 +104,19 @@ pub enum ProposalRejection {
         "this change requires feature level {needs}, but the group is at level {level}; upgrade all of its \
          agents and revoke any that are no longer in use"
     )]
+    #[strum(serialize = "feature_level_too_low")]
     Level { needs: FeatureLevel, level: FeatureLevel },
     #[error(
         "the group is at feature level {level}, but this agent only supports up to level {known}; upgrade the agent"
     )]
+    #[strum(serialize = "agent_too_old")]
     Outdated { known: FeatureLevel, level: FeatureLevel },
 }
 
 impl ProposalRejection {
     /// A stable reason code for API clients and metrics.
-    pub const fn reason(&self) -> &'static str {
-        match self {
-            Self::ConfigMismatch => "config_mismatch",
-            Self::UnknownMember(_) => "agent_not_in_group",
-            Self::Departed(_) => "agent_removed",
-            Self::NotPermitted(_) => "not_permitted",
-            Self::SecretNotSealed => "secret_not_sealed",
-            Self::TooManyMembers(_) => "too_many_agents",
-            Self::BadGatewaySignature => "bad_gateway_signature",
-            Self::Level { .. } => "feature_level_too_low",
-            Self::Outdated { .. } => "agent_too_old",
-        }
+    pub fn reason(&self) -> &'static str {
+        self.into()
     }
 }
 

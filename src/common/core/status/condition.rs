@@ -11,7 +11,8 @@ use crate::message_formatting::truncate;
 pub const MAX_CONDITION_DETAIL_LEN: usize = 500;
 
 /// How a condition affects its subject, from harmless to worst.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum Severity {
     /// Nothing needs to be repaired.
     Info,
@@ -21,36 +22,14 @@ pub enum Severity {
     Critical,
 }
 
-impl Severity {
-    /// The name of this severity in metric labels and JSON.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Info => "info",
-            Self::Warning => "warning",
-            Self::Critical => "critical",
-        }
-    }
-}
-
 /// The type of thing that a condition describes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum ConditionScope {
     Agent,
     Group,
     Resource,
     Gateway,
-}
-
-impl ConditionScope {
-    /// The name of this scope in metric labels.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Agent => "agent",
-            Self::Group => "group",
-            Self::Resource => "resource",
-            Self::Gateway => "gateway",
-        }
-    }
 }
 
 macro_rules! condition_kinds {
@@ -435,7 +414,7 @@ impl ConditionSet {
         conditions.sort_by_key(|condition| std::cmp::Reverse(condition.kind.severity()));
         let lines = conditions.into_iter().map(|condition| {
             let (kind, severity) = (condition.kind, condition.kind.severity());
-            let prefix = if severity == Severity::Critical { "not ready" } else { severity.as_str() };
+            let prefix = if severity == Severity::Critical { "not ready" } else { severity.into_str() };
             format!("{prefix}: {condition} [{}]\n  fix: {}\n", kind.code(), kind.advice())
         });
         self.is_ready().then(|| "ready\n".to_owned()).into_iter().chain(lines).collect()

@@ -9,7 +9,8 @@ use crate::state::MemberAdminState;
 pub const MAX_EXPECTED_AGENTS: u32 = 1_000;
 
 /// The health of a group, from good to bad.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum GroupHealth {
     /// The group has no members yet.
     AwaitingSetup,
@@ -32,17 +33,6 @@ impl GroupHealth {
             Self::AtRisk => "At risk",
             Self::Degraded => "Degraded",
             Self::Down => "Down",
-        }
-    }
-
-    /// The name of this state in metric labels, such as `at_risk`.
-    pub const fn metric_label(self) -> &'static str {
-        match self {
-            Self::AwaitingSetup => "awaiting_setup",
-            Self::Healthy => "healthy",
-            Self::AtRisk => "at_risk",
-            Self::Degraded => "degraded",
-            Self::Down => "down",
         }
     }
 }

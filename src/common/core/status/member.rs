@@ -11,7 +11,8 @@ use crate::{
 };
 
 /// The status of one member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum MemberStatus {
     /// Enrolled, but not in its group yet.
     AwaitingSetup,
@@ -39,18 +40,6 @@ impl MemberStatus {
             Self::NoResponse => "No response",
             Self::Draining => "Draining",
             Self::Disabled => "Disabled",
-        }
-    }
-
-    /// The name of this status in metric labels.
-    pub const fn metric_label(self) -> &'static str {
-        match self {
-            Self::AwaitingSetup => "awaiting_setup",
-            Self::Active => "active",
-            Self::Degraded => "degraded",
-            Self::NoResponse => "no_response",
-            Self::Draining => "draining",
-            Self::Disabled => "disabled",
         }
     }
 
@@ -293,7 +282,7 @@ fn raise_degradations(observed: &MemberObservations, conditions: &mut ConditionS
     if observed.reachability.is_unreachable() {
         conditions.raise(ConditionKind::PeersUnreachable, "unreachable from all of its peers");
     } else if observed.health != HealthState::Up {
-        let detail = format!("reported as {} by its peers", observed.health.as_str());
+        let detail = format!("reported as {} by its peers", observed.health.into_str());
         conditions.raise(ConditionKind::PeersUnreachable, &detail);
     }
     if observed.resources_down > 0 {

@@ -51,7 +51,8 @@ pub struct Proxy {
     cas: Vec<TrustAnchor<'static>>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 enum ProxyProtocol {
     Http,
     Https,
@@ -203,12 +204,8 @@ impl Proxy {
 }
 
 impl ProxyProtocol {
-    const fn scheme(self) -> &'static str {
-        match self {
-            Self::Http => "http",
-            Self::Https => "https",
-            Self::Socks5 => "socks5",
-        }
+    fn scheme(self) -> &'static str {
+        self.into()
     }
 }
 

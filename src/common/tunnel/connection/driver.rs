@@ -171,7 +171,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let count = self.with_state(|state, frames| {
             for frame in frames.drain(..) {
                 trace!(
-                    role = role.as_str(),
+                    role = role.into_str(),
                     frame = frame.name(),
                     session = frame.session(),
                     "frame received"
@@ -200,7 +200,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.traffic[0].bytes.increment(count as u64);
         if let Some(error) = violation {
             metrics::record_protocol_error();
-            warn!(role = role.as_str(), error = error_chain(&error), "tunnel protocol violation");
+            warn!(role = role.into_str(), error = error_chain(&error), "tunnel protocol violation");
         }
         self.begin_close_if_ended();
         count
@@ -412,7 +412,7 @@ impl<S> Drop for Driver<S> {
         self.shared.run_deferred(&self.signals, &mut self.deferred);
         if let Some(TunnelClosed { reason, detail, by_peer }) = closed {
             metrics::record_close(reason);
-            debug!(role = self.role.as_str(), %reason, detail, by_peer, "tunnel closed");
+            debug!(role = self.role.into_str(), %reason, detail, by_peer, "tunnel closed");
         }
     }
 }

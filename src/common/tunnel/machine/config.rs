@@ -10,20 +10,11 @@ use crate::websocket::WebSocketSide;
 pub(crate) const PACKET_PAYLOAD_SIZE: usize = 63 * 1024;
 
 /// Which side of the tunnel this is. Only the gateway opens sessions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum TunnelRole {
     Gateway,
     Agent,
-}
-
-impl TunnelRole {
-    /// The name used in logs.
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Gateway => "gateway",
-            Self::Agent => "agent",
-        }
-    }
 }
 
 impl From<TunnelRole> for WebSocketSide {

@@ -405,7 +405,7 @@ fn collect_resource_errors(view: &RoutingTable) -> BTreeMap<Name, Vec<String>> {
         let Some(agent) = view.members.get(member).filter(|_| health.status != HealthState::Up) else {
             continue;
         };
-        let reason = if health.detail.is_empty() { health.status.as_str() } else { &health.detail };
+        let reason = if health.detail.is_empty() { health.status.into_str() } else { &health.detail };
         errors.entry(resource.clone()).or_default().push(format!("{}: {reason}", agent.name));
     }
     errors

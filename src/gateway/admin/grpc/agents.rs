@@ -95,7 +95,7 @@ impl Agents for AdminServices {
         };
         let subject = |params: &SetAgentAdminStateRequest| {
             let admin_state =
-                convert::admin_state_from_proto(params.admin_state).map_or("?", |state| state.as_str());
+                convert::admin_state_from_proto(params.admin_state).map_or("?", |state| state.into_str());
             format!("{} {admin_state}{}", params.agent, if params.force { " (forced)" } else { "" })
         };
         self.run_audited_change(request, "agents.set-admin-state", apply, subject).await

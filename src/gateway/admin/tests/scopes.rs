@@ -329,7 +329,7 @@ fn non_empty_or(text: String, other: &str) -> String {
 async fn create_user(gateway: &TestGateway, role: UserRole, customer: &str, group: &str) -> String {
     let request = CreateUserRequest {
         name: role.to_string(),
-        role: v1::UserRole::from_str_name(&format!("USER_ROLE_{}", role.as_str().to_uppercase()))
+        role: v1::UserRole::from_str_name(&format!("USER_ROLE_{}", role.into_str().to_uppercase()))
             .unwrap()
             .into(),
         customer: customer.into(),

@@ -109,7 +109,7 @@ impl GroupReport {
         }
         Self {
             agents: connected().map(|(id, agent)| (*id, is_member(id) && agent.snapshot.is_some())).collect(),
-            state: health.group.status.metric_label().to_owned(),
+            state: health.group.status.into_str().to_owned(),
             cause: Cause::new(health.group.reason.as_str(), &health.group.reason.to_string()),
             revision: view.map(|view| view.revision),
             not_up,
@@ -123,7 +123,7 @@ impl GroupReport {
     /// Higher is healthier.
     fn rank(&self) -> Option<usize> {
         let ranked = [GroupHealth::Down, GroupHealth::Degraded, GroupHealth::AtRisk, GroupHealth::Healthy];
-        ranked.iter().position(|state| state.metric_label() == self.state)
+        ranked.iter().position(|state| state.into_str() == self.state)
     }
 
     fn resource_health(&self, name: &Name, revision: u64) -> ResourceHealth {

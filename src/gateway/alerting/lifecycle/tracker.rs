@@ -136,7 +136,7 @@ impl GroupTracker {
 
 impl ReportedState {
     fn group_state(&self) -> &str {
-        self.state.as_deref().unwrap_or(GroupHealth::AwaitingSetup.metric_label())
+        self.state.as_deref().unwrap_or(GroupHealth::AwaitingSetup.into_str())
     }
 
     /// Returns whether an agent is in its grace period, during which the group only appears to be unhealthy.

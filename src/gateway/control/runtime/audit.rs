@@ -60,8 +60,8 @@ pub(super) fn report_repair(group: GroupId, write: &ConfigWrite, result: &Commit
 
 pub(super) fn report_grant(&EpochGrant { group, epoch, seed, reason, .. }: &EpochGrant) {
     if reason != GrantReason::Bootstrap {
-        count_epoch_grant("issued", reason.as_str());
-        warn!(%group, %seed, epoch, reason = reason.as_str(), "epoch grant issued");
+        count_epoch_grant("issued", reason.into_str());
+        warn!(%group, %seed, epoch, reason = reason.into_str(), "epoch grant issued");
     }
 }
 
@@ -75,7 +75,7 @@ pub(super) async fn report(store: &Store, group: GroupId, notice: Notice) {
         // Enrollment audits a bootstrap.
         Notice::EpochStarted(EpochGrant { reason: GrantReason::Bootstrap, .. }) => return,
         Notice::EpochStarted(EpochGrant { epoch, seed, reason, .. }) => {
-            let reason = reason.as_str();
+            let reason = reason.into_str();
             count_epoch_grant("started", reason);
             info!(%group, %seed, epoch, reason, "agent started a new epoch");
             (

@@ -30,15 +30,20 @@ pub(crate) struct AccessRequest {
 }
 
 /// How a caller has reached the gateway, as far as that decides whether it needs a token.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub(crate) enum EntryPoint {
     /// The resource's own port, on a loopback address.
+    #[strum(serialize = "loopback")]
     LoopbackPort,
     /// The resource's own port, on any other address.
+    #[strum(serialize = "exposed")]
     ExposedPort,
     /// The resource's host name, on a gateway that has `trust_source_networks` set.
+    #[strum(serialize = "host")]
     TrustedHostName,
     /// Any other host name, a login at the main port, `CONNECT`, a caller tunnel or a dedicated port.
+    #[strum(serialize = "token")]
     Authenticated,
     /// The gateway itself, which fetches a server's greeting or cancels a query.
     Internal,
@@ -163,17 +168,6 @@ impl EntryPoint {
 
     pub(crate) fn of_port(listen: IpAddr) -> Self {
         if listen.to_canonical().is_loopback() { Self::LoopbackPort } else { Self::ExposedPort }
-    }
-
-    /// Returns the name by which a peer gateway learns the entry point of a forwarded session.
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::LoopbackPort => "loopback",
-            Self::ExposedPort => "exposed",
-            Self::TrustedHostName => "host",
-            Self::Authenticated => "token",
-            Self::Internal => "internal",
-        }
     }
 }
 

@@ -161,7 +161,7 @@ impl DispatcherInner {
             ),
             RouteResult::NoAgent(plan) => {
                 let describe = |record: &warren_core::balance::CandidateRecord| {
-                    let excluded = record.excluded.map_or("", |excluded| excluded.as_str());
+                    let excluded = record.excluded.map_or("", |excluded| excluded.into_str());
                     format!("{}: {excluded}", record.member)
                 };
                 let all: Vec<_> = plan.records.iter().map(describe).collect();

@@ -45,7 +45,7 @@ impl ForwardedName {
         let entry = words.next()?;
         Some(Self {
             key: ResourceKey { group, resource },
-            entry: EntryPoint::ALL.into_iter().find(|known| known.as_str() == entry)?,
+            entry: EntryPoint::ALL.into_iter().find(|known| known.into_str() == entry)?,
             protocol: parse_optional::<ResourceType>(words.next()?)?.and_then(ResourceType::protocol),
             caller: parse_optional(words.next()?)?,
             only_agent: parse_optional(words.next()?)?,
@@ -63,6 +63,6 @@ impl fmt::Display for ForwardedName {
         let protocol = self.protocol.map_or(NONE, Protocol::as_str);
         let caller = self.caller.map_or_else(|| NONE.to_owned(), |id| id.to_string());
         let agent = self.only_agent.map_or_else(|| NONE.to_owned(), |id| id.to_string());
-        write!(f, "{path} {} {protocol} {caller} {agent}", self.entry.as_str())
+        write!(f, "{path} {} {protocol} {caller} {agent}", self.entry.into_str())
     }
 }

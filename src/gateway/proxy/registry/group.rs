@@ -318,7 +318,7 @@ impl GroupEntry {
     }
 
     fn report_ejection(&self, agent: AgentId, resource: &Name, evidence: OutlierEvidence) {
-        let reason = evidence.fault.as_str();
+        let reason = evidence.fault.into_str();
         warn!(group = %self.id, %agent, %resource, reason, %evidence, "agent ejected for a resource");
         metrics::count_ejection(reason);
     }

@@ -41,13 +41,16 @@ pub struct AgentTunnel {
 }
 
 /// Why the registry rejected a tunnel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum TunnelAdmissionError {
     #[error("the agent has been revoked")]
     Revoked,
     #[error("the agent already has a newer connection to this gateway")]
+    #[strum(serialize = "fenced")]
     Stale,
     #[error("the agent already has the maximum of {MAX_TUNNELS_PER_AGENT} tunnels to this gateway")]
+    #[strum(serialize = "too_many_tunnels")]
     TooMany,
     #[error("the agent is out of service for a drill")]
     Drill,
@@ -60,15 +63,6 @@ impl TunnelAdmissionError {
             Self::Stale => CloseReason::Fenced,
             Self::TooMany => CloseReason::Duplicate,
             Self::Drill => CloseReason::ConnectionLost,
-        }
-    }
-
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Revoked => "revoked",
-            Self::Stale => "fenced",
-            Self::TooMany => "too_many_tunnels",
-            Self::Drill => "drill",
         }
     }
 }

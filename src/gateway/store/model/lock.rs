@@ -8,8 +8,9 @@ use warren_core::id::{CallerId, CustomerId, GroupId, LockId, Name, Tenant};
 use super::ScopeLevel;
 
 /// What a lock applies to.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum LockTarget {
     Customer(CustomerId),
     Group(GroupId),
@@ -41,13 +42,8 @@ impl LockRecord {
 }
 
 impl LockTarget {
-    pub const fn kind(&self) -> &'static str {
-        match self {
-            Self::Customer(_) => "customer",
-            Self::Group(_) => "group",
-            Self::Resource(..) => "resource",
-            Self::Caller(_) => "caller",
-        }
+    pub fn kind(&self) -> &'static str {
+        self.into()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Users of the admin API, with their roles and tokens.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use thiserror::Error;
 use warren_core::id::{Name, UserId};
@@ -91,7 +91,8 @@ impl UserRecord {
 }
 
 /// A user's role. Each role includes the permissions of those before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::Display)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum UserRole {
     Viewer,
     Operator,
@@ -104,27 +105,16 @@ pub struct UserRoleError(String);
 
 impl UserRole {
     pub const ALL: [Self; 3] = [Self::Viewer, Self::Operator, Self::Admin];
-
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-        }
-    }
 }
 
 impl FromStr for UserRole {
     type Err = UserRoleError;
 
     fn from_str(text: &str) -> Result<Self, UserRoleError> {
-        Self::ALL.into_iter().find(|role| role.as_str() == text).ok_or_else(|| UserRoleError(text.to_owned()))
-    }
-}
-
-impl fmt::Display for UserRole {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
+        Self::ALL
+            .into_iter()
+            .find(|role| role.into_str() == text)
+            .ok_or_else(|| UserRoleError(text.to_owned()))
     }
 }
 

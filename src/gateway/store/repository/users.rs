@@ -64,7 +64,7 @@ impl UserRepository<'_> {
         record_revocations(&mut tx, &before, Some(user)).await?;
         let query = "UPDATE users SET role = $1, token_hash = $2, token_created_s = $3, expires_s = $4, previous_token_hash = $5, \
                    previous_expires_s = $6 WHERE id = $7";
-        bind_token(sql(op, query).bind(user.role.as_str()), user).bind(before.id).execute(&mut tx).await?;
+        bind_token(sql(op, query).bind(user.role.into_str()), user).bind(before.id).execute(&mut tx).await?;
         tx.commit().await
     }
 
@@ -206,7 +206,7 @@ async fn insert(tx: &mut Transaction, op: &'static str, user: &UserRecord) -> Re
     let statement = sql(op, insert)
         .bind(user.id)
         .bind(&user.name)
-        .bind(user.role.as_str())
+        .bind(user.role.into_str())
         .bind(customer)
         .bind(group)
         .bind(user.created_s);

@@ -50,7 +50,7 @@ fn disk_latency_warning_uses_median_and_raft_profile() {
 fn disk_space_check_uses_agent_thresholds() {
     let status = |used: u64| disk_space_check(used * 1_000_000_000, 100_000_000_000).status;
     assert_eq!(
-        [status(89), status(90), status(97), status(98)].map(CheckStatus::as_str),
+        [status(89), status(90), status(97), status(98)].map(|status| status.into_str()),
         ["ok", "warn", "warn", "failed"]
     );
     assert_eq!(disk_space_check(89_000_000_000, 100_000_000_000).message, "11.0 GB free (89% used)");
@@ -137,7 +137,7 @@ fn clock_skew_check_allows_for_latency_and_rounding() {
         let [start, ended] =
             local_times.map(|seconds| SystemTime::UNIX_EPOCH + Duration::from_secs_f64(seconds));
         let check = clock_skew_check(unix_time(10_000), start, ended);
-        (check.status.as_str(), check.message)
+        (check.status.into_str(), check.message)
     };
     // The header reads 10000 for the whole of that second.
     assert_eq!(evaluate([10_000.9, 10_000.95]).0, "ok");

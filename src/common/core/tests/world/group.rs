@@ -213,7 +213,7 @@ impl Simulation {
         let Some(next) = self.agents[agent].record_probe(resource, result, random) else { return };
         let after = self.agents[agent].resource_status(resource);
         if before != after {
-            self.trace_event(|| format!("a{agent}: {resource} is {}", after.as_str()));
+            self.trace_event(|| format!("a{agent}: {resource} is {}", after.into_str()));
             *self.run_log.health_changes.entry((agent, number)).or_default() += 1;
         }
         let boot = self.agents[agent].boot;

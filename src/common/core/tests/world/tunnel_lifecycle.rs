@@ -90,7 +90,7 @@ impl Simulation {
     pub(crate) fn close_tunnel_at_agent(&mut self, id: TunnelId, reason: DisconnectReason) {
         let (at, random) = (self.instant(), self.rng.next_u64());
         self.trace_event(|| {
-            format!("a{}: slot {} loses epoch {}: {}", id.agent, id.slot, id.epoch, reason.as_str())
+            format!("a{}: slot {} loses epoch {}: {}", id.agent, id.slot, id.epoch, reason.into_str())
         });
         let agent = &mut self.agents[id.agent];
         agent.tunnels.remove(&id.epoch);

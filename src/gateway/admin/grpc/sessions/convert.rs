@@ -104,6 +104,6 @@ fn candidate_to_proto(candidate: CandidateRecord, names: &BTreeMap<AgentId, Stri
         agent_name: names.get(&candidate.member).cloned().unwrap_or_default(),
         score: candidate.score,
         sessions: candidate.sessions,
-        exclusion_reason: candidate.excluded.map(|reason| reason.as_str().to_owned()).unwrap_or_default(),
+        exclusion_reason: candidate.excluded.map(|reason| reason.into_str().to_owned()).unwrap_or_default(),
     }
 }

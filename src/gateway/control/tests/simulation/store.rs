@@ -73,7 +73,7 @@ impl World {
             return false;
         }
         if let Some(grant) = &write.grant {
-            self.record(grant.reason.as_str(), format_args!("{grant:?}"));
+            self.record(grant.reason.into_str(), format_args!("{grant:?}"));
             self.check(self.oracle.check_grant(grant, self.size));
         }
         self.store.row.site = write.site.clone();
