@@ -60,6 +60,18 @@ mod tests {
     }
 
     #[test]
+    fn usage_lines_fit_in_100_columns() {
+        fn check(command: &mut Command) {
+            let usage = command.render_usage().to_string();
+            assert!(usage.lines().all(|line| line.len() <= 100), "{usage}");
+            command.get_subcommands_mut().for_each(check);
+        }
+        let mut root = Cli::command();
+        root.build();
+        check(&mut root);
+    }
+
+    #[test]
     fn shared_headings_contain_only_the_shared_options() {
         fn check(command: &Command) {
             for arg in command.get_arguments() {

@@ -50,6 +50,7 @@ pub(crate) enum AgentsCommand {
     /// Change an agent's display name, external ID or labels
     ///
     /// Resources do not select agents by these labels, but by the routing labels in each agent's own configuration.
+    #[command(override_usage = "warren agents update <OPTIONS> <AGENT>")]
     #[command(group = MetadataArgs::required_group())]
     Update {
         #[command(flatten)]

@@ -36,6 +36,7 @@ pub(crate) enum CustomersCommand {
         customer: String,
     },
     /// Change a customer's display name, external ID, labels or quotas
+    #[command(override_usage = "warren customers update <OPTIONS> <CUSTOMER>")]
     #[command(group = MetadataArgs::required_group().arg("quotas"))]
     Update {
         /// Customer name or ID

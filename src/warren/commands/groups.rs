@@ -58,6 +58,7 @@ pub(crate) enum GroupsCommand {
     /// Change a group's display name, external ID, labels, expected size or bandwidth limit
     ///
     /// The bandwidth limit applies to all agents together, and takes effect on open sessions. It is stored as `bandwidth` in the group's configuration.
+    #[command(override_usage = "warren groups update <OPTIONS> <GROUP>")]
     #[command(group = MetadataArgs::required_group().args(["expected_agents", "bandwidth"]))]
     #[command(
         after_help = "Examples:\n  warren groups update site-1 --display-name 'Ohio plant' --expected-agents 1\n  \

@@ -105,6 +105,10 @@ pub(crate) enum ResourcesCommand {
 }
 
 #[derive(Debug, Args)]
+#[command(override_usage = "\
+    warren resources create [OPTIONS] --group <GROUP> --target <HOST:PORT> <NAME>\n       \
+    warren resources create [OPTIONS] --group <GROUP> --folder <NAME> <NAME>\n       \
+    warren resources create [OPTIONS] --group <GROUP> --commands <NAME> <NAME>")]
 #[command(group = ArgGroup::new("destination").required(true).args(["target", "folder", "commands"]))]
 pub(crate) struct CreateResourceArgs {
     /// Resource name: up to 63 lowercase letters, digits, hyphens, underscores or periods
@@ -124,7 +128,8 @@ pub(crate) struct CreateResourceArgs {
 }
 
 #[derive(Debug, Args)]
-#[command(mut_group("changes", |group| group.args(MetadataArgs::IDS)))]
+#[command(override_usage = "warren resources update <OPTIONS> <NAME>")]
+#[command(mut_group("changes", |group| group.required(true).args(MetadataArgs::IDS)))]
 pub(crate) struct UpdateResourceArgs {
     /// Resource name
     name: String,
@@ -144,7 +149,7 @@ pub(crate) struct UpdateResourceArgs {
 
 // The options that `create` and `update` share.
 #[derive(Debug, Args)]
-#[group(id = "changes", required = true, multiple = true)]
+#[group(id = "changes", multiple = true)]
 #[command(group = ArgGroup::new("settings").args(["http", "folder", "commands"]))]
 struct ResourceFlags {
     /// Address that agents connect to; repeat it to add fallback targets, in order of preference
