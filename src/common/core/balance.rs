@@ -42,7 +42,6 @@ mod member_stats;
 mod path_breakers;
 pub(crate) mod random;
 mod ranking;
-mod rebalance;
 mod response;
 mod response_times;
 mod retry_budget;
@@ -59,13 +58,15 @@ use member_stats::MemberStats;
 use path_breakers::PathBreakers;
 pub use path_breakers::{MAX_CONSECUTIVE_MISSES, OutlierEvidence, ResponseExpectation};
 use random::SplitMix64;
-pub use rebalance::count_excess_sessions;
 pub use response::{PathFault, Response, is_ssh_identification};
 pub use response_times::SlowEvidence;
 pub use retry_budget::RetryBudget;
 pub use sticky::{MAX_LOAD_FACTOR, MIN_SESSION_ALLOWANCE, caller_key};
 use turns::Turns;
 
+/// How long after a rebalance sessions go to the least loaded member. A pool may notice a closed connection only
+/// when it next uses it.
+const REBALANCING_DURATION: Duration = Duration::from_secs(300);
 /// The assumed time to open a session, until one has been measured.
 pub const INITIAL_LATENCY: Duration = Duration::from_millis(30);
 /// The latency recorded for a failed open, so that failing fast does not attract sessions.
@@ -463,5 +464,31 @@ impl Balancer {
         let others = self.members.iter().filter(|(id, _)| **id != agent);
         let ejected = others.filter(|(_, stats)| stats.is_ejected_or_suppressed(now)).count();
         (ejected + 1) * 2 <= self.members.len() + joining
+    }
+
+    /// Sends the resource's sessions to the least loaded member for a while. The usual policies would return many of
+    /// the retired sessions to the members that they came from.
+    pub fn start_rebalancing(&mut self, resource: Name, now: Instant) {
+        self.rebalancing_until.insert(resource, now + REBALANCING_DURATION);
+    }
+
+    fn is_rebalancing(&self, request: RoutingRequest<'_>, now: Instant) -> bool {
+        matches!(request.policy, Policy::P2c | Policy::RoundRobin | Policy::LeastSessions)
+            && self.rebalancing_until.get(request.resource).is_some_and(|until| now < *until)
+    }
+}
+
+/// Returns how many of its `sessions` the member `agent` has beyond its share of `total`, which the `eligible`
+/// members divide by weight. Shares are rounded down, so this returns 0 while each of them has its share and at
+/// most two sessions more.
+pub fn count_excess_sessions(agent: AgentId, sessions: u32, total: u32, eligible: &[Candidate]) -> u32 {
+    let weight = |candidate: &Candidate| u64::from(candidate.weight.max(1));
+    let weights: u64 = eligible.iter().map(weight).sum();
+    let share = |candidate: &Candidate| (u64::from(total) * weight(candidate) / weights) as u32;
+    let is_uneven = |one: &Candidate| one.in_flight < share(one) || one.in_flight > share(one) + 2;
+    match eligible.iter().find(|candidate| candidate.agent == agent) {
+        Some(own) if eligible.iter().any(is_uneven) => sessions.saturating_sub(share(own)),
+        None if !eligible.is_empty() => sessions,
+        _ => 0,
     }
 }

@@ -37,10 +37,9 @@ use crate::{
     metrics::{RejectionReason, count_rejection},
     peer_relay::PeerRelay,
     peering::{
-        ForwardedName, PeerGateways, forwarded_api,
+        ForwardedName, PeerGateways, TAKE_OVER, forwarded_api,
         port_sync::{LEASE_LIST, PORT_SYNC},
         revocation_relay::{self, REVOCATION_LIST},
-        successor::TAKE_OVER,
     },
     registry::Registry,
     tunnel_handshake_drain,

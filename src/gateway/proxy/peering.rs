@@ -15,16 +15,26 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
+    time::Duration,
 };
 
+use futures_util::future::join_all;
 use parking_lot::RwLock;
 use rustls::ClientConfig;
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit, watch},
+    time::timeout,
+};
 use warren_core::id::{GatewayId, GroupId, Name, Tenant};
 use warren_net::keyed_limiter::KeyedLimiter;
-use warren_tunnel::{Bundles, Config, Liveness, TunnelHandle, TunnelStatus};
+use warren_tunnel::{
+    Bundles, Config, IncomingSession, Liveness, OpenRequest, OpenResult, TunnelHandle, TunnelStatus,
+};
 
 use crate::metrics;
 
@@ -36,12 +46,14 @@ pub(crate) mod forwarded_tunnel;
 pub(crate) mod port_sync;
 mod predecessors;
 pub(crate) mod revocation_relay;
-pub(crate) mod successor;
 
 pub use dialer::{PeerConnector, PeerGatewayDialer};
 use forward_throttle::ForwardThrottle;
 pub(crate) use forwarded_name::ForwardedName;
 
+/// Name of the control session in which a peer gateway asks this one to take over. Accepting it means yes.
+pub(crate) const TAKE_OVER: &str = "take-over";
+const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of groups with a preferred peer. The map is cleared when it is full.
 const MAX_PREFERRED_PEERS: usize = 100_000;
 
@@ -265,6 +277,24 @@ impl PeerGateways {
         let mut lingering = self.inner.lingering.write();
         lingering.retain(|tunnel| tunnel.status().borrow().closed.is_none());
         lingering.push(tunnel);
+    }
+
+    /// Stops offering this gateway as a successor, and returns whether a peer agrees to be its successor. Of two
+    /// gateways that call this at the same time, at least one is refused by the other.
+    pub async fn find_successor(&self) -> bool {
+        self.inner.is_shutting_down.store(true, SeqCst);
+        let requests = self.available().into_iter().map(|peer| async move {
+            let request = OpenRequest { name: TAKE_OVER.to_owned(), ..OpenRequest::control() };
+            matches!(timeout(TAKE_OVER_TIMEOUT, peer.tunnel.open(request)).await, Ok(Ok(_)))
+        });
+        join_all(requests).await.contains(&true)
+    }
+
+    pub(crate) async fn serve_take_over(self, incoming: IncomingSession) {
+        if self.inner.is_shutting_down.load(SeqCst) {
+            return incoming.reject(OpenResult::Busy, "that gateway is shutting down too");
+        }
+        incoming.accept().close_gracefully().await;
     }
 }
 

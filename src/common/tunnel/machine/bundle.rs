@@ -24,8 +24,13 @@ use std::{
 use bytes::Bytes;
 use warren_core::message_formatting::display_duration;
 
-use super::{Config, Liveness, ProtocolError, SessionIdHasher, Tunnel, TunnelEvent, TunnelRole};
-use crate::frame::{CloseReason, Frame, ResetReason};
+use super::{
+    Config, Liveness, ProtocolError, SessionIdHasher, SessionSendError, Tunnel, TunnelEvent, TunnelRole,
+};
+use crate::{
+    frame::{CloseReason, Frame, ResetReason},
+    session::SessionBuffers,
+};
 
 mod abandoned_tunnels;
 mod bulk;
@@ -33,7 +38,6 @@ mod bulk_demand;
 mod delivery_window;
 mod migration;
 mod operations;
-mod pacing;
 mod parked;
 mod queue_limit;
 mod recent_session_ids;
@@ -305,5 +309,23 @@ impl Bundle {
     #[cfg(test)]
     pub(super) fn attached_sessions(&self) -> usize {
         self.session_tunnels.len()
+    }
+
+    /// Like [`Self::send_capacity`], but 0 while the peer's window holds back queued bytes. More would pile
+    /// up behind them, and leave in one burst when the window opens.
+    pub(crate) fn paced_send_capacity(&mut self, id: u64) -> Result<usize, SessionSendError> {
+        let capacity = self.send_capacity(id)?;
+        let is_window_full = self.buffers_mut(id).is_some_and(|one| one.queued_len() > one.sendable_len());
+        // `has_backlog` also asks for a `Writable` event.
+        Ok(if is_window_full && self.has_backlog(id) { 0 } else { capacity })
+    }
+
+    /// Returns the buffers of a session, whether it is on a tunnel or waiting for one.
+    pub(crate) fn buffers_mut(&mut self, id: u64) -> Option<&mut SessionBuffers> {
+        let entry = match self.session_tunnels.get(&id).and_then(|key| self.tunnels.get_mut(key)) {
+            Some(tunnel) => tunnel.session_mut(id),
+            None => self.parked.get_mut(id),
+        };
+        entry.map(|entry| &mut entry.session)
     }
 }
