@@ -9,7 +9,7 @@ const vectors = JSON.parse(/## Test vectors.*?```json(.*?)```/s.exec(specificati
 // `page` shows any page of the console.
 export async function checkSealingVectors(page) {
   const actual = await page.evaluate(async ({ site_key: siteKey, group_id: groupId, valid }) => {
-    const { fingerprintOf, publicKeyOf, seal } = await import('/console/seal.js');
+    const { fingerprintOf, publicKeyOf, seal } = await import('/console/secrets/seal.js');
     const publicKey = await publicKeyOf(` ${siteKey}\n`);
     const fromHex = (text) => Uint8Array.from(text.match(/../g), (digits) => parseInt(digits, 16));
     const sealVector = (vector, key) => seal({ ...vector, publicKey, groupId }, key);

@@ -1,7 +1,7 @@
 // The help page: the terms that the console uses, and where to find more.
 
 import { el } from './dom.js';
-import { card, facts, pageHeader } from './layout.js';
+import { card, facts, pageHeader } from './ui/layout.js';
 import { whoami } from './user.js';
 import { t } from './i18n.js';
 

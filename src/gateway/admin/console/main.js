@@ -2,7 +2,7 @@
 
 import { isSignedIn, signOut } from './api.js';
 import { actionButton, el, flatten, setTitle } from './dom.js';
-import { emptyState, linkButton } from './layout.js';
+import { emptyState, linkButton } from './ui/layout.js';
 import { currentRoute } from './router.js';
 import { sidebarContent } from './sidebar.js';
 import { resumeSession, signInPage } from './sign-in.js';

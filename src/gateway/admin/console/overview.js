@@ -1,13 +1,13 @@
 // The home page: current traffic, what needs attention, the groups and recent events, from one API call.
 
-import { failureProblem, isOngoing, problemKind } from './diagnosis.js';
+import { failureProblem, isOngoing, problemKind } from './groups/diagnosis.js';
 import { el } from './dom.js';
-import { eventsCard } from './events.js';
-import { createGroupButton, groupName, groupTable, noGroups } from './group-table.js';
-import { card, pageHeader } from './layout.js';
+import { eventsCard } from './groups/events.js';
+import { createGroupButton, groupName, groupTable, noGroups } from './groups/group-table.js';
+import { card, pageHeader } from './ui/layout.js';
 import { liveView } from './live.js';
-import { problemsCard, unreachableNote } from './problems.js';
-import { currentRange, rangeButtons, rateStats, stat } from './rates.js';
+import { problemsCard, unreachableNote } from './groups/problems.js';
+import { currentRange, rangeButtons, rateStats, stat } from './ui/rates.js';
 import { href } from './router.js';
 import { t } from './i18n.js';
 

@@ -1,7 +1,7 @@
 // The main navigation, with the signed-in user. On a phone it folds into a top bar.
 
 import { actionButton, el, sentenceCase } from './dom.js';
-import { icon } from './icons.js';
+import { icon } from './ui/icons.js';
 import { can, whoami } from './user.js';
 import { t, translate } from './i18n.js';
 

@@ -3,7 +3,7 @@
 import { isSignedIn, signIn, startSession } from './api.js';
 import { isFirstVisit, sessionHasExpired } from './browser-session.js';
 import { el, showNotice } from './dom.js';
-import { callout, richText } from './layout.js';
+import { callout, richText } from './ui/layout.js';
 import { t } from './i18n.js';
 
 const TOKEN_LINK = '#token=';

@@ -1,0 +1,84 @@
+// The page of one group: its header and tabs, and the overview tab.
+
+import { encodePath, get } from '../api.js';
+import { diagnose } from './diagnosis.js';
+import { actionButton, el, stateBadge } from '../dom.js';
+import { eventsCard } from './events.js';
+import { readGroup } from './group-data.js';
+import { groupName } from './group-table.js';
+import { card, emptyState, linkButton, pageHeader, tabLinks } from '../ui/layout.js';
+import { liveView } from '../live.js';
+import { peerLinks } from './peer-links.js';
+import { problemsCard, unreachableNote } from './problems.js';
+import { href } from '../router.js';
+import { topologyCard } from './topology.js';
+import { trafficCharts } from './traffic.js';
+import { can } from '../user.js';
+import { t } from '../i18n.js';
+
+const MAX_PROBLEMS = 10;
+const MAX_EVENTS = 8;
+
+// By path: the label, and a function from the group to the tab's content.
+const TABS = new Map([
+  ['', [t`Overview`, overviewTab]],
+  ['agents', [t`Agents`, async (group) => (await import('./group-agents.js')).agentsTab(group)]],
+  ['resources', [t`Resources`, async (group) => (await import('./group-resources.js')).resourcesTab(group)]],
+  ['sessions', [t`Sessions`, async ({ id }) => (await import('../sessions/sessions.js')).sessionList({ group: id })]],
+  ['secrets', [t`Secrets`, async (group) => (await import('../secrets/secrets.js')).secretsTab(group)]],
+  ['config', [t`Config`, async (group) => (await import('./config.js')).configTab(group)]],
+  ['settings', [t`Settings`, async (group) => (await import('./group-settings.js')).settingsTab(group)]],
+]);
+
+// Shows one tab of the group with the given ID or name.
+export async function show(id, tab = '') {
+  if (!TABS.has(tab)) throw Object.assign(new Error(t`The console has no page at this address.`), { status: 404 });
+  const group = await get(encodePath('groups', id));
+  const [, content] = TABS.get(tab);
+  const body = await content(group);
+  const path = encodePath('groups', group.id);
+  const load = (read) => Promise.all([read(path), read(`${path}/status`)]);
+  return [liveView(load, ([latest, status]) => header(latest, tab, status), header(group, tab)), body];
+}
+
+function header(group, current, status) {
+  const counts = { agents: status?.members.length, resources: status?.resources.length };
+  const addAgent = async () => (await import('../agents/add-agent.js')).addAgent(group);
+  // The overview tab lists the causes of these states in full.
+  const isListed = group.state === 'healthy' || (!current && group.state !== 'at_risk');
+  const online = t`${group.online_agents}/${group.agents} agents online`;
+  return [
+    pageHeader(groupName(group), {
+      crumbs: [[t`Groups`, href('groups')]],
+      status: stateBadge(group.state),
+      description:
+        [group.display_name, group.agents > 0 && online, !isListed && group.message].filter(Boolean).join(' · '),
+      actions: [
+        can('admin') && actionButton(t`Add agent`, addAgent, { kind: group.agents ? 'quiet' : 'primary' }),
+        can('operator') &&
+          linkButton(t`Add resource`, href('groups', group.id, 'add-resource'), group.agents ? 'primary' : 'quiet'),
+      ],
+    }),
+    tabLinks(t`Group`, [...TABS].map(([path, [label]]) =>
+      [label, path ? href('groups', group.id, path) : href('groups', group.id), path === current, counts[path]])),
+  ];
+}
+
+function overviewTab({ id }) {
+  const view = liveView((read) => readGroup(read, id), (data) => {
+    const { status, topology, traffic } = data;
+    const problems = diagnose(status, traffic.failures);
+    const omitted = problems.length - MAX_PROBLEMS;
+    return [
+      unreachableNote(traffic.unreachable),
+      problemsCard(problems.slice(0, MAX_PROBLEMS), omitted > 0 &&
+        el('p', {}, el('a', { href: href('groups', id, 'resources') }, t`${omitted} more problems`))),
+      status.members.length ? el('div', { class: 'parts', 'data-key': 'activity' },
+        topologyCard(status, topology, peerLinks(status, topology)),
+        trafficCharts(data, view.refresh),
+        eventsCard(traffic.markers.slice(0, MAX_EVENTS))) : card('', emptyState(t`No agents yet`,
+        t`Select “Add agent” to get an install command. The agent appears here as soon as it connects.`)),
+    ];
+  });
+  return view;
+}

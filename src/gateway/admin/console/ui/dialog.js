@@ -1,0 +1,62 @@
+// Modal dialogs, and the field that shows text to copy.
+
+import { el, flatten } from '../dom.js';
+import { FieldError, form } from './forms.js';
+import { icon } from './icons.js';
+import { t } from '../i18n.js';
+
+const COPIED_MS = 2000;
+
+// Opens a dialog and returns it. Add the class `wide` to it for tables or long commands.
+export function openDialog(title, ...content) {
+  const dialog = el('dialog', { 'aria-label': title }, el('h2', {}, title), content);
+  dialog.addEventListener('close', () => dialog.remove());
+  document.body.append(dialog);
+  dialog.showModal();
+  return dialog;
+}
+
+// A button that closes the dialog that it is in.
+export function closeButton(label) {
+  const onclick = ({ target }) => target.closest('dialog').close();
+  return el('button', { type: 'button', class: 'quiet close', onclick }, label);
+}
+
+// Opens a dialog with a `form`, and returns the dialog. It stays open after an error.
+// `onSubmit` may return elements that replace the form, such as a new token.
+export function formDialog(title, fields, label, onSubmit, { danger } = {}) {
+  const element = form(fields, label, async (values) => {
+    const result = flatten(await onSubmit(values)).filter((node) => node instanceof Node);
+    if (!result.length) return dialog.close();
+    const done = closeButton(t`Done`);
+    element.replaceWith(...result, done);
+    dialog.scrollTop = 0;
+    return done.focus({ preventScroll: true });
+  }, { danger, buttons: closeButton(t`Cancel`) });
+  const dialog = openDialog(title, element);
+  return dialog;
+}
+
+// Asks before a destructive action. `consequence` says what will happen. With `typeToConfirm`, the user must type that
+// name. `fields` are extra form fields, whose values `onConfirm` receives.
+export function confirmDialog(title, consequence, label, onConfirm, { typeToConfirm: name, fields = [] } = {}) {
+  const check = name && ['confirmation', t`Type ${name} to confirm`, '', { required: true }];
+  return formDialog(title, [el('div', { class: 'parts' }, consequence), ...fields, check], label, (values) => {
+    if (name && values.confirmation.trim() !== name) throw new FieldError('confirmation', t`The name does not match.`);
+    return onConfirm(values);
+  }, { danger: true });
+}
+
+// Preformatted text with a copy button. `subject` names the text for screen readers.
+export function copyableText(text, subject) {
+  const onclick = async ({ currentTarget: button }) => {
+    getSelection().selectAllChildren(button.previousSibling);
+    // If the browser denies access to the clipboard, the text stays selected for the user to copy.
+    if (!await navigator.clipboard?.writeText(text).then(() => true, () => false)) return;
+    button.replaceChildren(icon('good'));
+    setTimeout(() => button.replaceChildren(icon('copy')), COPIED_MS);
+  };
+  const label = subject ? t`Copy ${subject}` : t`Copy`;
+  return el('div', { class: 'copy' }, el('pre', {}, text),
+    el('button', { type: 'button', class: 'ghost', 'aria-label': label, title: label, onclick }, icon('copy')));
+}
