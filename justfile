@@ -54,10 +54,11 @@ lint:
     cargo fmt --all --check
     cargo clippy --workspace --all-targets --all-features -- -D warnings
 
-# Run ShellCheck and actionlint
+# Run ShellCheck and actionlint, and type-check and lint the console
 [group("check")]
 lint-scripts:
     .ci/lint-scripts
+    cluster-tests/console/lint
 
 # Check dependencies for advisories, bans and licenses
 [group("check")]

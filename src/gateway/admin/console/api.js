@@ -65,6 +65,11 @@ async function request(method, url, body, revision) {
   return send(method, `/v1/${url}`, { token: currentToken(), body, revision });
 }
 
+/**
+ * @param {string} method
+ * @param {string} path
+ * @param {{token?: string, body?: any, revision?: number | string, keepalive?: boolean}} options
+ */
 async function send(method, path, { token, body, revision, keepalive }) {
   const headers = { authorization: `Bearer ${token}` };
   if (body !== undefined) headers['content-type'] = 'application/json';

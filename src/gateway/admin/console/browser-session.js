@@ -32,7 +32,7 @@ export const isFirstVisit = () => localStorage.getItem(END_KEY) === null;
 export function storeSession(token) {
   const replaced = storedTokens();
   tabToken = undefined;
-  localStorage.setItem(SESSION_PREFIX + token, Date.now());
+  localStorage.setItem(SESSION_PREFIX + token, String(Date.now()));
   removeTokens(replaced, '');
   return replaced;
 }

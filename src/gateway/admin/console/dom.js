@@ -2,6 +2,7 @@
 
 import { t, translate } from './i18n.js';
 
+/** @type {[seconds: number, unit: string][]} */
 const TIME_UNITS = [[86400, 'd'], [3600, 'h'], [60, 'm'], [1, 's']];
 const CLOCK_SKEW_MS = 30_000;
 // Attributes that the user's interaction sets, and that an update must keep.
@@ -84,7 +85,7 @@ export function relativeTime(time) {
 
 // Locale formatting is slow, so the tooltip is computed on hover.
 document.addEventListener('pointerover', ({ target }) => {
-  if (target.nodeName === 'TIME') target.title = new Date(target.dateTime).toLocaleString();
+  if (target instanceof HTMLTimeElement) target.title = new Date(target.dateTime).toLocaleString();
 });
 
 // Formats a number of bytes in decimal units.
@@ -116,8 +117,13 @@ export async function runAction(action) {
   }
 }
 
-// A button that is disabled while `onClick` runs and shows any error. `kind` is `quiet`, `primary` or `danger`.
-// `subject` names its object for screen readers.
+/**
+ * A button that is disabled while `onClick` runs and shows any error. `kind` is `quiet`, `primary` or `danger`.
+ * `subject` names its object for screen readers.
+ * @param {any} label
+ * @param {Function} onClick
+ * @param {{kind?: string, subject?: string}} [options]
+ */
 export function actionButton(label, onClick, { kind = 'quiet', subject } = {}) {
   const onclick = async ({ currentTarget: button }) => {
     // Unlike `disabled`, this keeps the focus, so that a dialog can return it to the button.

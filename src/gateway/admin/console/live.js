@@ -76,7 +76,8 @@ async function subscribe() {
 }
 
 async function withStreamSlot(work) {
-  if (['h2', 'h3'].includes(performance.getEntriesByType('navigation')[0]?.nextHopProtocol)) return work();
+  const [navigation] = /** @type {PerformanceNavigationTiming[]} */ (performance.getEntriesByType('navigation'));
+  if (['h2', 'h3'].includes(navigation?.nextHopProtocol)) return work();
   for (const name of STREAM_LOCKS) {
     if (await navigator.locks.request(name, { ifAvailable: true }, (lock) => lock && work().then(() => true))) break;
   }

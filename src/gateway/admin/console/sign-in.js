@@ -17,7 +17,7 @@ const TOKEN_ERRORS = {
 function takeMeta(name) {
   const element = document.querySelector(`meta[name="warren-${name}"]`);
   element?.remove();
-  return element?.content;
+  return element?.getAttribute('content');
 }
 
 const isSsoResult = location.pathname !== '/console/';

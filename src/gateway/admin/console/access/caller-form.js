@@ -10,7 +10,7 @@ import { customerOptions } from './scopes.js';
 import { t } from '../i18n.js';
 
 // Opens the dialog that creates a caller, with the resources in `allow` selected. `onDone` receives the response.
-export async function createCaller({ allow = [] } = {}, onDone = () => {}) {
+export async function createCaller({ allow = [] } = {}, onDone = (_response) => {}) {
   const [picker, customers] = await Promise.all([resourcePicker(allow), customerOptions()]);
   const networks = field('networks', t`Source networks`,
     t`IP addresses or CIDR ranges that may connect, separated by commas. Leave blank to allow any.`);

@@ -26,7 +26,7 @@ export const days = (count) => `${count * DAY_S}s`;
 // Shows when a token expires, or that it has expired. `time` is absent if it never does.
 export function expiration(time) {
   if (!time) return t`Never`;
-  if (new Date(time) > Date.now()) return relativeTime(time);
+  if (new Date(time) > new Date()) return relativeTime(time);
   return el('div', { class: 'row' }, colorBadge('bad', t`Expired`), el('span', { class: 'soft' }, relativeTime(time)));
 }
 

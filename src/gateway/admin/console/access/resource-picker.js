@@ -16,7 +16,7 @@ export async function resourcePicker(allow) {
   const missing = allow.filter((name) => !choices.some((choice) => choice.name === name));
   choices.unshift(...missing.map((name) => ({ name, grant: name, note: t`Not currently listed` })));
   const selected = new Set(allow.map((name) => choices.find((choice) => choice.name === name)));
-  choices.sort((a, b) => selected.has(b) - selected.has(a));
+  choices.sort((a, b) => Number(selected.has(b)) - Number(selected.has(a)));
   let offered = choices;
 
   const summary = el('small', { role: 'status' });

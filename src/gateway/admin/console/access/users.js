@@ -15,6 +15,7 @@ import { t } from '../i18n.js';
 
 const isSelf = (user) => user.id === whoami().user.id;
 const roleName = ({ role }) => ({ viewer: t`Viewer`, operator: t`Operator`, admin: t`Admin` })[role];
+/** @param {{group?: string, customer?: string}} scope */
 const scopeName = ({ group, customer }) =>
   (group && t`Group ${group}`) || (customer && t`Customer ${customer}`) || t`Global`;
 

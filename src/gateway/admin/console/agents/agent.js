@@ -49,7 +49,7 @@ export async function show(id, tab = '') {
     return header({ ...member, ...latest, group_id: groupId }, tab, () => view.refresh());
   };
   const load = (read) => Promise.all([read(pathOf(agent)), read(encodePath('groups', groupId, 'status'))]);
-  const view = liveView(load, render, render([agent]));
+  const view = liveView(load, render, render([agent, undefined]));
   return [view, body];
 }
 
@@ -143,7 +143,7 @@ function linksCard(member, { members }, { tunnels, peer_links: links }) {
 
 function resourcesCard(member, { resources, group_id: group }, { edges }) {
   const rows = resources.map((resource) => ({ name: resource.name, health: resourceHealth(member, resource) }))
-    .sort((a, b) => Boolean(b.health.detail) - Boolean(a.health.detail)).slice(0, MAX_RESOURCES);
+    .sort((a, b) => Number(!a.health.detail) - Number(!b.health.detail)).slice(0, MAX_RESOURCES);
   const ratesOf = ({ name }) => sumRates(edges.filter((edge) => edge.agent_id === member.id && edge.resource === name));
   return card(t`Resources`, table(t`Resources`, [
     [t`Resource`, ({ name }) => el('a', { href: href('groups', group, 'resources', name) }, name)],

@@ -4,7 +4,7 @@ import { encodePath, patch, post, remove } from '../api.js';
 import { confirmDialog, formDialog } from '../ui/dialog.js';
 import { actionButton, el, relativeTime, table } from '../dom.js';
 import { groupName } from './group-table.js';
-import { callout, card, facts, toast } from '../ui/layout.js';
+import { card, facts, toast } from '../ui/layout.js';
 import { liveView } from '../live.js';
 import { expectedAgentsField, metadataChanges, metadataFacts, metadataFields } from '../ui/metadata.js';
 import { go } from '../router.js';

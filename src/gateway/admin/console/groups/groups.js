@@ -10,6 +10,7 @@ import { currentRange } from '../ui/rates.js';
 import { query } from '../router.js';
 import { t } from '../i18n.js';
 
+/** @param {{search?: string, customer?: string, unhealthy?: string}} query */
 const filters = ({ search, customer, unhealthy }) => ({ search: search?.toLowerCase(), customer, unhealthy });
 
 // Shows the page.

@@ -19,7 +19,7 @@ const MAX_WIDE_EDGES = 20;
 // If a column is too long, the nodes that are healthy and idle are the first to fold into one.
 function fold(nodes, link) {
   if (nodes.length <= MAX_NODES) return nodes;
-  const rank = ({ kind, rates }) => 2 * (kind !== 'good') + Number(rates.sessions + throughput(rates) > 0);
+  const rank = ({ kind, rates }) => 2 * Number(kind !== 'good') + Number(rates.sessions + throughput(rates) > 0);
   const kept = new Set(nodes.toSorted((a, b) => rank(b) - rank(a)).slice(0, MAX_NODES - 1));
   const rest = nodes.filter((node) => !kept.has(node));
   const unhealthy = rest.filter(({ kind }) => kind !== 'good').length;

@@ -77,6 +77,7 @@ export function webhookActions(webhook, onChanged, onDeleted) {
   ];
 }
 
+/** @param {{url?: string, description?: string, event_types?: string[]}} webhook */
 function webhookFields({ url, description, event_types: chosen = ['*'] }, owner) {
   const isAll = chosen.includes('*');
   const types = new Set([...Object.keys(EVENT_NAMES), ...(isAll ? [] : chosen)]);

@@ -59,7 +59,7 @@ function deliveryList(path) {
       el('div', { class: 'soft' }, error ? richText(error) : status > 0 && `HTTP ${status}`),
     ]],
     [t`Next attempt`, ({ next_attempt_time: time }) =>
-      time && (new Date(time) - Date.now() < SOON_MS ? t`Soon` : relativeTime(time))],
+      time && (new Date(time).getTime() - Date.now() < SOON_MS ? t`Soon` : relativeTime(time))],
     [t`Actions`, (delivery) => actionButton(delivery.state === 'delivered' ? t`Send again` : t`Retry`,
       () => retry(delivery), { subject: delivery.id }), 'actions'],
   ], deliveries.map((delivery) => ({ ...delivery, id: delivery.event.id })),

@@ -10,6 +10,7 @@ const MAX_BARS = 100;
 const INTERVALS_S = [1, 10, 60, 300, 900, 3600, 7200, 6 * 3600, 12 * 3600, 86400, 7 * 86400, 30 * 86400];
 const HOUR_MS = 3_600_000;
 const MIN_BAR_PERCENT = 3;
+/** @type {[unit: string, ms: number][]} */
 const UNITS = [['day', 24 * HOUR_MS], ['hour', HOUR_MS], ['minute', 60_000], ['second', 1000]];
 
 // Returns the period to chart for a filter's time bounds, in milliseconds. Without a start, it is one hour.

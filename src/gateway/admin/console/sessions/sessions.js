@@ -70,6 +70,7 @@ export function sessionList(fixed = {}) {
   return el('div', { class: 'parts' }, filters, chart, list);
 }
 
+/** @param {{view?: string, failed?: string, outcome?: string}} query */
 function currentView({ view, failed, outcome }) {
   if (Object.hasOwn(VIEWS, view)) return view;
   return (failed === 'true' && 'failed') || (outcome && 'history') || 'active';

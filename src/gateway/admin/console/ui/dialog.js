@@ -22,8 +22,15 @@ export function closeButton(label) {
   return el('button', { type: 'button', class: 'quiet close', onclick }, label);
 }
 
-// Opens a dialog with a `form`, and returns the dialog. It stays open after an error.
-// `onSubmit` may return elements that replace the form, such as a new token.
+/**
+ * Opens a dialog with a `form`, and returns the dialog. It stays open after an error.
+ * `onSubmit` may return elements that replace the form, such as a new token.
+ * @param {string} title
+ * @param {any[]} fields
+ * @param {string} label
+ * @param {Function} onSubmit
+ * @param {{danger?: boolean}} [options]
+ */
 export function formDialog(title, fields, label, onSubmit, { danger } = {}) {
   const element = form(fields, label, async (values) => {
     const result = flatten(await onSubmit(values)).filter((node) => node instanceof Node);
@@ -37,8 +44,15 @@ export function formDialog(title, fields, label, onSubmit, { danger } = {}) {
   return dialog;
 }
 
-// Asks before a destructive action. `consequence` says what will happen. With `typeToConfirm`, the user must type that
-// name. `fields` are extra form fields, whose values `onConfirm` receives.
+/**
+ * Asks before a destructive action. `consequence` says what will happen. With `typeToConfirm`, the user must type that
+ * name. `fields` are extra form fields, whose values `onConfirm` receives.
+ * @param {string} title
+ * @param {any} consequence
+ * @param {string} label
+ * @param {Function} onConfirm
+ * @param {{typeToConfirm?: string, fields?: any[]}} [options]
+ */
 export function confirmDialog(title, consequence, label, onConfirm, { typeToConfirm: name, fields = [] } = {}) {
   const check = name && ['confirmation', t`Type ${name} to confirm`, '', { required: true }];
   return formDialog(title, [el('div', { class: 'parts' }, consequence), ...fields, check], label, (values) => {

@@ -15,6 +15,7 @@ export class FieldError extends Error {
   }
 }
 
+/** @param {Record<string, any>} attributes */
 function control({ options, type, value, ...attributes }) {
   if (options) {
     const pairs = options.map((option) => (Array.isArray(option) ? option : [option, option]));
@@ -53,9 +54,15 @@ export function formValues(element) {
   return values;
 }
 
-// A form that passes its values to `onSubmit` and shows what that throws: a FieldError under its field, and any other
-// error above the buttons. Each of `fields` is an element, or the arguments of `field` as an array.
-// `buttons` appear before the submit button.
+/**
+ * A form that passes its values to `onSubmit` and shows what that throws: a FieldError under its field, and any other
+ * error above the buttons. Each of `fields` is an element, or the arguments of `field` as an array.
+ * `buttons` appear before the submit button.
+ * @param {any[]} fields
+ * @param {string} label
+ * @param {Function} onSubmit
+ * @param {{danger?: boolean, buttons?: any}} [options]
+ */
 export function form(fields, label, onSubmit, { danger = false, buttons } = {}) {
   const error = el('p', { role: 'alert', class: 'problem', hidden: true });
   const submit = el('button', { type: 'submit', class: danger ? 'danger' : 'primary' }, label);

@@ -7,7 +7,11 @@ import { t } from '../i18n.js';
 const TOAST_MS = 5000;
 let tabListCount = 0;
 
-// The top of a page. `crumbs` lists the parent pages as [label, href]. `status` appears beside the title.
+/**
+ * The top of a page. `crumbs` lists the parent pages as [label, href]. `status` appears beside the title.
+ * @param {any} title
+ * @param {{crumbs?: any[], status?: any, description?: any, actions?: any}} [options]
+ */
 export function pageHeader(title, { crumbs = [], status, description, actions } = {}) {
   const trail = el('nav', { class: 'crumbs', 'aria-label': t`Breadcrumbs` },
     crumbs.map(([label, href]) => el('a', { href }, label)));

@@ -14,7 +14,10 @@ export const metadataFacts = ({ display_name: title, external_id: id, labels }) 
   [t`Labels`, labelLines(labels).map((line) => el('div', {}, el('code', {}, line)))],
 ];
 
-// The form fields for an object's metadata.
+/**
+ * The form fields for an object's metadata.
+ * @param {{display_name?: string, external_id?: string, labels?: Record<string, string>}} object
+ */
 export const metadataFields = ({ display_name: title, external_id: id, labels = {} }) => [
   ['display_name', t`Display name`, '', { value: title, maxlength: 128 }],
   ['external_id', t`External ID`, t`The ID in your own system.`, { value: id, maxlength: 255 }],
@@ -34,7 +37,10 @@ export function metadataChanges(object, values) {
   return { ...values, labels: Object.fromEntries([...removed, ...labels]) };
 }
 
-// The form field for the number of agents that a group should have.
+/**
+ * The form field for the number of agents that a group should have.
+ * @param {{expected_agents?: number}} [group]
+ */
 export const expectedAgentsField = ({ expected_agents: expected } = {}) => [
   'expected_agents', t`Expected agents`,
   t`Enter 1 if the group needs no failover. With fewer agents online, it is at risk.`,

@@ -8,11 +8,14 @@ const MINUTE_MS = 60_000;
 const UNIT_MS = { m: MINUTE_MS, h: 60 * MINUTE_MS, d: 24 * 60 * MINUTE_MS };
 const PERIOD = /^(\d{1,4})([mhd])$/;
 
-// Returns the API's `since_time` and `until_time` for a page's query. The start of a period is rounded down to the
-// minute, so that a live view does not change its request on every update.
+/**
+ * Returns the API's `since_time` and `until_time` for a page's query. The start of a period is rounded down to the
+ * minute, so that a live view does not change its request on every update.
+ * @param {{since?: string, until?: string}} query
+ */
 export function timeBounds({ since, until }) {
   const [, count, unit] = PERIOD.exec(since) ?? [];
-  const start = unit && new Date(Math.floor(Date.now() / MINUTE_MS) * MINUTE_MS - count * UNIT_MS[unit]);
+  const start = unit && new Date(Math.floor(Date.now() / MINUTE_MS) * MINUTE_MS - Number(count) * UNIT_MS[unit]);
   return { since_time: start ? start.toISOString() : since, until_time: until };
 }
 
@@ -52,5 +55,5 @@ const toUtc = ({ input }) => new Date(input.value).toJSON() ?? '';
 
 function toLocal(time) {
   const date = new Date(time);
-  return new Date(date - date.getTimezoneOffset() * MINUTE_MS).toJSON()?.slice(0, 'YYYY-MM-DDThh:mm'.length);
+  return new Date(date.getTime() - date.getTimezoneOffset() * MINUTE_MS).toJSON()?.slice(0, 'YYYY-MM-DDThh:mm'.length);
 }
