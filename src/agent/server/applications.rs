@@ -228,7 +228,7 @@ impl ApplicationClient {
         let key = ConnectionKey {
             resource: resource.to_owned(),
             credentials: http.credentials.clone(),
-            config_fingerprint: self.targets.config_fingerprint(),
+            rules: self.targets.dial_rules(),
             target: target.clone(),
             tls: http.tls_for(target),
             authority: http.authority_for(target),

@@ -5,7 +5,7 @@
 //! cannot bypass the rules.
 
 use std::{
-    hash::{DefaultHasher, Hash, Hasher},
+    hash::{Hash, Hasher},
     io,
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -24,10 +24,11 @@ use warren_core::{
     destination::{EgressRules, MAX_ADDRESSES, ResolvedNames, Target},
     group_view::GroupView,
     id::Name,
+    state::Revision,
 };
 use warren_net::{dial::connect_first_with, keepalive::keepalive};
 
-use crate::metrics;
+use crate::{config::ReloadableConfig, metrics};
 
 mod agent_port_guard;
 mod egress_policy;
@@ -68,6 +69,20 @@ pub(crate) struct DialOutcome {
 struct OwnDeclaration {
     name: String,
     attributes: AgentAttributes,
+}
+
+/// The group's config and the agent's own at one moment. Pooled connections are keyed by it, because a change
+/// of either can alter what may be dialed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct DialRules {
+    revision: Revision,
+    site_config: Arc<ReloadableConfig>,
+}
+
+impl Hash for DialRules {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.revision.hash(state);
+    }
 }
 
 /// Dials targets under the current rules. Cheap to clone.
@@ -152,14 +167,8 @@ impl TargetDialer {
         Self { outcomes: Some(outcomes), ..self }
     }
 
-    /// Returns a value that changes whenever the group's config or the agent's own config does. Pooled
-    /// connections are keyed by it, since either change can alter what may be dialed.
-    pub(crate) fn config_fingerprint(&self) -> u64 {
-        let mut hasher = DefaultHasher::new();
-        self.view.borrow().state.revision.hash(&mut hasher);
-        // Each reloaded config is a new allocation, so its address identifies it.
-        Arc::as_ptr(&self.egress.config()).addr().hash(&mut hasher);
-        hasher.finish()
+    pub(crate) fn dial_rules(&self) -> DialRules {
+        DialRules { revision: self.view.borrow().state.revision, site_config: self.egress.config() }
     }
 
     /// Connects to the target of the resource called `name`, for the caller at address `caller`.

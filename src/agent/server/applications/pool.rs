@@ -14,6 +14,7 @@ use warren_core::{
 };
 
 use super::UpstreamConnection;
+use crate::targets::DialRules;
 
 /// How long an idle connection stays in the pool. Many servers close one after 5 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -31,11 +32,11 @@ pub(super) struct ConnectionKey {
     /// leave bytes that the server would treat as part of another resource's authenticated request.
     pub(super) resource: String,
     /// The resource's credential settings, so that a connection is never reused with different credentials.
-    /// `egress_generation` alone does not ensure this, because the gateway can delay a session until after a
+    /// `rules` alone does not ensure this, because the gateway can delay a session until after a
     /// config change.
     pub(super) credentials: Option<HttpCredentials>,
-    /// Identifies the egress policy under which the connection was opened.
-    pub(super) config_fingerprint: u64,
+    /// The rules under which the connection was opened.
+    pub(super) rules: DialRules,
     pub(super) target: Target,
     pub(super) tls: HttpTls,
     /// The `Host` value that the application expects.

@@ -242,3 +242,16 @@ async fn probe_is_invisible_to_target_application() {
         OpenResult::Refused
     );
 }
+
+#[tokio::test]
+async fn dial_rules_differ_after_every_reload() {
+    let fixture = fixture("db:5432", EgressRules::default(), EgressRules::default());
+    let mut earlier = Vec::new();
+    for host in 0..20 {
+        let egress = rules(&[], &[&format!("10.0.0.{host}")]);
+        fixture.live.send_replace(Arc::new(live(egress)));
+        let current = fixture.targets.dial_rules();
+        assert!(!earlier.contains(&current), "reload {host} would reuse older connections");
+        earlier.push(current);
+    }
+}

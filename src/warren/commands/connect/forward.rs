@@ -1,7 +1,6 @@
 //! Forwards local ports, or stdin and stdout, to a resource.
 
 use std::{
-    hash::{DefaultHasher, Hash, Hasher},
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::{
@@ -17,6 +16,7 @@ use tokio::{
     time::sleep,
 };
 use warren_core::config::Protocol;
+use warren_identity::bearer_secret::hash_secret;
 use warren_protocols::caller_tunnel::reject_client;
 use warren_tunnel::{OpenError, PendingOpen, ResetReason, SessionStream, splice::splice};
 
@@ -88,13 +88,16 @@ pub(super) async fn listen_and_forward(
     Ok(local_addr)
 }
 
+/// Derives a port from the SHA-256 hash of a resource's name, so that it is the same in every release.
+fn stable_port(resource: &str) -> u16 {
+    let [high, low, ..] = hash_secret(resource);
+    let width = STABLE_PORT_RANGE.end - STABLE_PORT_RANGE.start;
+    STABLE_PORT_RANGE.start + u16::from_be_bytes([high, low]) % width
+}
+
 async fn bind_default_port(resource: &str, port: Option<u16>) -> io::Result<(Vec<TcpListener>, SocketAddr)> {
-    let mut hasher = DefaultHasher::new();
-    resource.hash(&mut hasher);
-    let width = u64::from(STABLE_PORT_RANGE.end - STABLE_PORT_RANGE.start);
-    let stable_port = STABLE_PORT_RANGE.start + u16::try_from(hasher.finish() % width).unwrap_or_default();
     // Skip privileged ports.
-    for port in [port.filter(|port| *port >= 1024), Some(stable_port)].into_iter().flatten() {
+    for port in [port.filter(|port| *port >= 1024), Some(stable_port(resource))].into_iter().flatten() {
         if let Ok(bound) = bind_with_both_loopbacks((Ipv4Addr::LOCALHOST, port).into()).await {
             return Ok(bound);
         }
@@ -208,4 +211,12 @@ pub(super) async fn forward_stdio(tunnel: &ClientTunnel, resource: &str) -> anyh
         failed = upload => failed?,
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn stable_port_is_pinned() {
+        assert_eq!(super::stable_port("site-1/orders"), 24_077);
+    }
 }
