@@ -108,11 +108,11 @@ fn both_ends_select_bbr_and_share_one_bulk_connection() {
 fn settings_apply_and_idle_connections_close() {
     run_isolated(|| {
         let wan = Wan::new("50/20/0.5".parse().unwrap(), Bbr::Available);
-        let (mut site, echo) = start_site(&wan, "{bbr: false, max_bulk_connections: 3}");
+        let (mut site, echo) = start_site(&wan, "{bbr: false}");
         transfer(echo, 2 << 20, || {});
-        assert_eq!(bulk_connections(&mut site.gateway), 3);
+        assert!(bulk_connections(&mut site.gateway) >= 2, "with BBR, the transfers would share one");
         let on_agent = wan.run_remotely(|| bbr_use(&mut site, "dport"));
-        assert!(on_agent.len() >= 5 && !on_agent.contains(&true), "{on_agent:?}");
+        assert!(on_agent.len() >= 4 && !on_agent.contains(&true), "{on_agent:?}");
         eventually("only the two tunnels remain", TIMEOUT, || {
             (bbr_use(&mut site, "sport").len() == 2).then_some(())
         });

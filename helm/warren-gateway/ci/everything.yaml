@@ -29,7 +29,7 @@ config:
   ingress: {dead_peer_timeout: 5m}
   certificate_lifetime: 3d
   threads: 2
-  tunnel: {ping_interval: 1s, suspect_timeout: 2s, dead_timeout: 4s}
+  tunnel: {resume_timeout: 1m}
   limits: {sessions: 50000, connections: 10000}
   log: {filter: "info,warren=debug", format: text}
   notify:

@@ -127,18 +127,12 @@ pub struct AgentConfig {
     pub resume_timeout: Duration,
     /// Selects BBR congestion control for tunnels where the kernel allows it. Default: `true`.
     pub bbr: bool,
-    /// Maximum number of bulk connections to each gateway. Zero disables them. Default: 20.
-    pub max_bulk_connections: u16,
     /// The Raft timing profile. Default: `lan`.
     #[serde(serialize_with = "serialize_profile")]
     pub raft_profile: RaftProfile,
     /// Maximum number of concurrent sessions. Further sessions are rejected as busy. Default: 16,384.
     #[serde(rename = "limits.sessions")]
     pub max_sessions: usize,
-    /// Maximum number of concurrent connection attempts. Further sessions are rejected as busy. Default:
-    /// 1,024.
-    #[serde(rename = "limits.pending_dials")]
-    pub max_pending_dials: usize,
     /// The quick-start resource, which the agent adds to the group's config after joining.
     pub app: Option<QuickStartResource>,
     /// The OTLP collector and sampling ratio for session traces. Default: disabled.
@@ -150,9 +144,6 @@ pub struct AgentConfig {
     pub log_format: LogFormat,
     #[serde(flatten)]
     pub reloadable: ReloadableConfig,
-    /// The paths of the empty allow lists in a file that an earlier version's `--dump-config` wrote.
-    #[serde(skip)]
-    ignored_keys: Vec<String>,
     #[serde(skip)]
     source: ConfigSource,
 }
@@ -367,7 +358,6 @@ impl AgentConfig {
     /// Fails like [`Self::load`].
     pub fn reload(&self) -> Result<ReloadResult, ConfigError> {
         let reloaded = read::load(self.source.clone(), Some(self))?;
-        reloaded.log_ignored_keys();
         let needs_restart = self.keys_needing_restart(&reloaded);
         Ok(ReloadResult { reloadable: reloaded.reloadable, needs_restart })
     }
@@ -376,15 +366,6 @@ impl AgentConfig {
     /// password and header values are omitted, but paths of files that hold them are included.
     pub fn dump(&self) -> String {
         config_dump::to_yaml(self)
-    }
-
-    /// Warns about empty allow lists that were accepted for compatibility.
-    pub(crate) fn log_ignored_keys(&self) {
-        if !self.ignored_keys.is_empty() {
-            // Once one is removed, the file is no longer recognized as a dump, and the others are errors.
-            let keys = self.ignored_keys.join(", ");
-            tracing::warn!(keys, "ignoring empty lists, which restrict nothing; remove all of them at once");
-        }
     }
 
     /// Returns what the agent declares about itself to its group.
@@ -411,11 +392,9 @@ impl AgentConfig {
             ("tunnels", self.tunnels != reloaded.tunnels),
             ("threads", self.threads != reloaded.threads),
             ("bbr", self.bbr != reloaded.bbr),
-            ("max_bulk_connections", self.max_bulk_connections != reloaded.max_bulk_connections),
             ("resume_timeout", self.resume_timeout != reloaded.resume_timeout),
             ("raft_profile", self.raft_profile != reloaded.raft_profile),
             ("limits.sessions", self.max_sessions != reloaded.max_sessions),
-            ("limits.pending_dials", self.max_pending_dials != reloaded.max_pending_dials),
             ("log.format", self.log_format != reloaded.log_format),
             ("app", self.app != reloaded.app),
             ("otlp", self.otlp != reloaded.otlp),

@@ -70,6 +70,9 @@ const REVISION_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a caller has to read a final response and close its side of the session.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Maximum number of concurrent attempts to connect to targets. Further sessions are rejected as busy.
+pub(crate) const MAX_PENDING_DIALS: usize = 1_024;
+
 /// The agent's concurrency limits.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SessionLimits {

@@ -35,7 +35,7 @@ const MAX_HINT_SECTIONS: usize = 10_000;
 /// One configuration error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigProblem {
-    /// Dotted path such as `tunnel.ping_interval` or `gateways[1]`; empty for the whole document.
+    /// Dotted path such as `log.format` or `gateways[1]`; empty for the whole document.
     pub path: String,
     pub message: String,
     pub location: ProblemLocation,

@@ -39,5 +39,5 @@ pub use connection::{
     TunnelClosed, TunnelHandle, TunnelStats, TunnelStatus, run,
 };
 pub use frame::{CloseReason, Hello, OpenRequest, OpenResult, ResetReason, SessionKind};
-pub use machine::{Config, Liveness, TunnelRole};
+pub use machine::{Config, Liveness, MAX_BULK_CONNECTIONS, TunnelRole};
 pub use memory_budget::Budget;

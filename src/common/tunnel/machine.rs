@@ -50,7 +50,7 @@ mod transmit;
 use bulk::{BulkLink, BulkRoute, BulkSenders};
 pub use bundle::{BulkCounts, Bundle, TunnelKey};
 pub(crate) use config::PACKET_PAYLOAD_SIZE;
-pub use config::{Config, Liveness, TunnelRole};
+pub use config::{Config, Liveness, MAX_BULK_CONNECTIONS, TunnelRole};
 pub use event::{OpenRejection, ProtocolError, RecvOutcome, SessionSendError, TunnelEvent};
 use in_flight_limit::InFlightLimit;
 use liveness::Keepalive;

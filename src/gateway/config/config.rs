@@ -99,8 +99,6 @@ pub struct GatewayConfig {
     pub tunnel: TunnelTimeouts,
     /// Selects BBR congestion control for tunnels where the kernel allows it. Default: `true`.
     pub bbr: bool,
-    /// Maximum number of bulk connections to each agent or `warren connect` process. Zero disables them. Default: 20.
-    pub max_bulk_connections: u16,
     pub limits: GatewayLimits,
     /// The quotas of every tenant, unless a customer has its own.
     pub quotas: Quotas,
@@ -218,12 +216,6 @@ pub struct CertificateFiles {
 /// Keepalive intervals and timeouts of tunnels.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct TunnelTimeouts {
-    #[serde(serialize_with = "config_dump::duration")]
-    pub ping_interval: Duration,
-    #[serde(serialize_with = "config_dump::duration")]
-    pub suspect_timeout: Duration,
-    #[serde(serialize_with = "config_dump::duration")]
-    pub dead_timeout: Duration,
     #[serde(serialize_with = "config_dump::duration")]
     pub echo_interval: Duration,
     #[serde(serialize_with = "config_dump::duration")]
@@ -406,11 +398,7 @@ impl Default for GatewayConfig {
             threads: None,
             agent_wait_timeout: Duration::from_secs(5),
             bbr: true,
-            max_bulk_connections: 20,
             tunnel: TunnelTimeouts {
-                ping_interval: Duration::from_secs(2),
-                suspect_timeout: Duration::from_secs(4),
-                dead_timeout: Duration::from_secs(8),
                 echo_interval: Duration::from_secs(10),
                 resume_timeout: Duration::from_secs(30),
             },

@@ -539,7 +539,8 @@ impl GatewayComponents {
             drain.clone(),
         );
         // Tunnels between gateways have no bulk connections.
-        let tunnel = warren_tunnel::Config { max_bulk_connections: config.max_bulk_connections, ..tunnel };
+        let tunnel =
+            warren_tunnel::Config { max_bulk_connections: warren_tunnel::MAX_BULK_CONNECTIONS, ..tunnel };
         let callers_config = CallersConfig {
             gateway: info.id,
             access_keys: state.token_key.access_keys(),
@@ -752,9 +753,6 @@ fn unauthenticated_pool(configured: usize) -> Pool {
 
 fn tunnel_config(config: &GatewayConfig) -> warren_tunnel::Config {
     warren_tunnel::Config {
-        ping_interval: config.tunnel.ping_interval,
-        suspect_timeout: config.tunnel.suspect_timeout,
-        dead_timeout: config.tunnel.dead_timeout,
         resume_timeout: config.tunnel.resume_timeout,
         bbr: config.bbr,
         ..Default::default()

@@ -84,7 +84,7 @@ fn plausible_wrong_keys_lead_to_the_right_key() {
     let dir = tempfile::tempdir().unwrap();
     let gateway = "domain_networks=trust_source_networks audit_lifetime=audit_retention drain=drain_timeout \
         tunnel_wait=agent_wait_timeout session_log=access_log gone_after=dead_peer_timeout \
-        ping=ping_interval echo=echo_interval suspect=suspect_timeout dead=dead_timeout \
+        echo=echo_interval \
         resume_within=resume_timeout enrolments=enrollments_per_second \
         listen=allowed_addresses session=session_ttl has=value url=endpoint sample=sample_ratio";
     let agent = "veto=egress drain=drain_timeout gone_after=dead_peer_timeout resume_within=resume_timeout \

@@ -21,7 +21,7 @@ use warren_net::{
     text_file,
 };
 use warren_secrets::{SealedSecrets, SecretStore};
-use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, TunnelRole};
+use warren_tunnel::{Budget, Bundles, Config as TunnelConfig, MAX_BULK_CONNECTIONS, TunnelRole};
 
 use super::{Agent, AgentHandover, BackgroundTasks, Phase, conditions::ConditionTask};
 use crate::{
@@ -49,7 +49,7 @@ use crate::{
     peers::{PeerListener, PeerPaths, RelayEndpoint, TlsPeerDialer},
     probes::HealthChecker,
     self_decommission::Decommission,
-    sessions::{SessionHandler, SessionLimits, SessionRecorders},
+    sessions::{MAX_PENDING_DIALS, SessionHandler, SessionLimits, SessionRecorders},
     status::{AgentInfo, StatusReader},
     targets::{EgressPolicy, TargetDialer},
     uplink::{self, TunnelContext, Uplink},
@@ -112,7 +112,6 @@ pub(super) async fn build(
     }
     // Discard a stale leave request, which was meant for an earlier shutdown.
     warn_if_not_saved(data_dir.take_leave_request(SystemTime::now()));
-    config.log_ignored_keys();
     config.proxy.log_routes(&config.gateways);
     let extra_ca = load_extra_ca(&config)?;
     // Bind before enrolling, so that a fatal port conflict does not use up the token.
@@ -163,7 +162,7 @@ pub(super) async fn build(
         .with_listeners(listeners)
         .with_pause(pause.is_paused.subscribe())
         .with_declaration(config.name.clone(), config.attributes());
-    let limits = SessionLimits { sessions: config.max_sessions, pending_dials: config.max_pending_dials };
+    let limits = SessionLimits { sessions: config.max_sessions, pending_dials: MAX_PENDING_DIALS };
     let sealed_secrets = SealedSecrets { group: info.group, view: group.watch_view() };
     let secrets = SecretStore::new(ReloadableConfig::secrets_reader(live.subscribe()), sealed_secrets);
     let secret_log = audit_log.clone();
@@ -238,7 +237,7 @@ pub(super) async fn build(
     let tunnel_config = TunnelConfig {
         resume_timeout: config.resume_timeout,
         bbr: config.bbr,
-        max_bulk_connections: config.max_bulk_connections,
+        max_bulk_connections: MAX_BULK_CONNECTIONS,
         ..TunnelConfig::default()
     };
     let bundles = Bundles::new(TunnelRole::Agent, tunnel_config, Budget::default());

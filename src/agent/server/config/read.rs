@@ -38,47 +38,12 @@ pub(super) fn load(source: ConfigSource, running: Option<&AgentConfig>) -> Resul
     };
     let mut root = parse_yaml(&origin, &text)?;
     let problems = ProblemCollector::default();
-    let ignored_keys = remove_dumped_empty_lists(&mut root);
     if let Value::Object(map) = &mut root {
         apply_overrides(map, &source.overrides, &problems);
     }
     let mut config = read_config(SectionReader::root(root, &problems), source, running);
-    config.ignored_keys = ignored_keys;
     protected_paths::protect_agent_files(&mut config, running, &problems);
     problems.into_result(&origin, config).map_err(|error| error.with_line_numbers(&text))
-}
-
-/// Removes the empty allow lists that `--dump-config` used to write for unset keys, so that an agent that runs
-/// from such a file still starts after an upgrade. Returns their paths. Any other file is left unchanged.
-fn remove_dumped_empty_lists(root: &mut Value) -> Vec<String> {
-    const ALWAYS_DUMPED: [&str; 7] = [
-        "/egress/allow",
-        "/egress/deny",
-        "/egress/peers",
-        "/health_check/timeout",
-        "/limits/pending_dials",
-        "/raft_profile",
-        "/tunnels",
-    ];
-    let mut removed = Vec::new();
-    if !ALWAYS_DUMPED.iter().all(|path| root.pointer(path).is_some()) {
-        return removed;
-    }
-    let mut remove_if_empty = |section: &mut Value, path: &str, key: &str| {
-        if section.get(key).and_then(Value::as_array).is_some_and(Vec::is_empty)
-            && let Some(section) = section.as_object_mut()
-        {
-            section.remove(key);
-            removed.push(format!("{path}.{key}"));
-        }
-    };
-    for key in ["allow", "peers"] {
-        remove_if_empty(&mut root["egress"], "egress", key);
-    }
-    for (name, secret) in root.get_mut("secrets").and_then(Value::as_object_mut).into_iter().flatten() {
-        remove_if_empty(secret, &format!("secrets.{name}"), "use");
-    }
-    removed
 }
 
 fn read_config(
@@ -131,7 +96,6 @@ fn read_config(
         threads: root.parse("threads"),
         resume_timeout: root.duration("resume_timeout").unwrap_or(Duration::from_secs(30)),
         bbr: root.boolean("bbr").unwrap_or(true),
-        max_bulk_connections: root.integer("max_bulk_connections", 0..=64).map_or(20, |count| count as u16),
         raft_profile: root.parse("raft_profile").unwrap_or(RaftProfile::Lan),
         app: root.optional_section("app", |section| read_quick_start_resource(section, &name)),
         otlp: read_otlp(&mut root, &source.overrides),
@@ -142,8 +106,6 @@ fn read_config(
         log_format,
         reloadable: read_reloadable(&mut root, log_filter, site_key, vault_proxy),
         max_sessions: 0,
-        max_pending_dials: 0,
-        ignored_keys: Vec::new(),
         source,
     };
     allow_only_quick_start_target(&mut config);
@@ -161,7 +123,6 @@ fn read_config(
     }
     let mut limits = root.section("limits");
     config.max_sessions = read_bounded_usize(&mut limits, "sessions", 1..=1_000_000, 16_384);
-    config.max_pending_dials = read_bounded_usize(&mut limits, "pending_dials", 1..=65_536, 1_024);
     config.reloadable.bandwidth = limits.parse("bandwidth").unwrap_or_default();
     limits.finish();
     root.finish();

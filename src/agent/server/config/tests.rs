@@ -67,16 +67,6 @@ fn empty_allow_lists_are_rejected() {
 }
 
 #[test]
-fn empty_allow_lists_in_an_earlier_versions_dump_are_ignored() {
-    let dump = AgentConfig::load(None, minimal_overrides()).unwrap().dump();
-    let earlier = dump.replace("  deny: []\n", "  allow: []\n  deny: []\n  peers: []\n")
-        + "secrets: {db: {source: 'env:A', for: ['db:1'], use: []}}\n";
-    let (_folder, path) = write_config(&earlier);
-    let config = AgentConfig::load(Some(&path), ConfigOverrides::default()).unwrap();
-    assert_eq!(config.ignored_keys, ["egress.allow", "egress.peers", "secrets.db.use"]);
-}
-
-#[test]
 fn denied_hostnames_are_limited() {
     let names = |count: usize| {
         let names = (0..count).map(|number| format!("h{number}.corp")).collect::<Vec<_>>().join(", ");

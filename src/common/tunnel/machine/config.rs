@@ -9,6 +9,9 @@ use crate::websocket::WebSocketSide;
 /// stack.
 pub(crate) const PACKET_PAYLOAD_SIZE: usize = 63 * 1024;
 
+/// The [`Config::max_bulk_connections`] between a gateway and an agent or `warren connect`.
+pub const MAX_BULK_CONNECTIONS: u16 = 20;
+
 /// Which side of the tunnel this is. Only the gateway opens sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case", const_into_str)]

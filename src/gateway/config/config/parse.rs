@@ -118,8 +118,6 @@ pub(super) fn parse_config(
     ingress.finish();
 
     set_if_some(&mut config.bbr, root.boolean("bbr"));
-    let max_bulk_connections = root.integer("max_bulk_connections", 0..=64).map(|count| count as u16);
-    set_if_some(&mut config.max_bulk_connections, max_bulk_connections);
     parse_tunnel_section(root.section("tunnel"), &mut config);
     parse_limits_section(root.section("limits"), &mut config);
     config.quotas = parse_quotas_section(root.section("quotas"));
@@ -248,18 +246,8 @@ fn parse_access_log(root: &mut SectionReader<'_>) -> AccessLogTarget {
 fn parse_tunnel_section(mut section: SectionReader<'_>, config: &mut GatewayConfig) {
     let timeouts = &mut config.tunnel;
     let bounds = Duration::from_millis(100)..=10 * MINUTE;
-    set_duration(&mut section, "ping_interval", &mut timeouts.ping_interval, bounds.clone());
-    set_duration(&mut section, "suspect_timeout", &mut timeouts.suspect_timeout, bounds.clone());
-    set_duration(&mut section, "dead_timeout", &mut timeouts.dead_timeout, bounds.clone());
     set_duration(&mut section, "echo_interval", &mut timeouts.echo_interval, bounds);
     set_duration(&mut section, "resume_timeout", &mut timeouts.resume_timeout, Duration::ZERO..=10 * MINUTE);
-    if timeouts.ping_interval >= timeouts.suspect_timeout || timeouts.suspect_timeout >= timeouts.dead_timeout
-    {
-        section.report(
-            "dead_timeout",
-            "ping_interval must be less than suspect_timeout, which must be less than dead_timeout",
-        );
-    }
     section.finish();
 }
 

@@ -14,7 +14,7 @@ fn empty_file_yields_defaults() {
 #[test]
 fn dumped_config_round_trips() {
     let text = "data_dir: /tmp/w\nlisten: 127.0.0.1:0\npublic_url: https://gw.example\nmetrics: 127.0.0.1:0\n\
-                ingress: {host: 0.0.0.0, ports: 20000-20010, allowed_addresses: [10.0.0.1]}\ntunnel: {ping_interval: 500ms, suspect_timeout: 1s}\n\
+                ingress: {host: 0.0.0.0, ports: 20000-20010, allowed_addresses: [10.0.0.1]}\ntunnel: {echo_interval: 500ms}\n\
                 token_lifetime: 2h\nlimits: {sessions: 7}\naccess_log: /tmp/s\nlog: {format: json}\n";
     let config = parse(text).unwrap();
     assert_eq!(config.store, StoreLocation::Sqlite("/tmp/w/gateway.db".into()));
@@ -50,7 +50,7 @@ fn oidc_section_is_parsed_and_validated() {
 
 #[test]
 fn file_and_flag_errors_are_reported_together() {
-    let text = "listen: 127.0.0.1\nlimits:\n  sessions: many\ntunnel: {suspect_timeout: 1s}\nstore: postgres://u:se/cret@h/db\n\
+    let text = "listen: 127.0.0.1\nlimits:\n  sessions: many\ntunnel: {echo_interval: 1h}\nstore: postgres://u:se/cret@h/db\n\
                 ingres: 1\n";
     let overrides = GatewayOverrides {
         ingress_ports: Some("9-1".into()),
@@ -62,7 +62,7 @@ fn file_and_flag_errors_are_reported_together() {
     let expected = [
         "listen",
         "limits.sessions",
-        "tunnel.dead_timeout",
+        "tunnel.echo_interval",
         "store",
         "ingres",
         "WARREN_OPERATOR_KEY",

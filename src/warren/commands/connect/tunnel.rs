@@ -30,8 +30,8 @@ use warren_protocols::{
     rejection::{Rejection, RejectionKind},
 };
 use warren_tunnel::{
-    Budget, Bundles, CloseReason, Config, Hello, OpenError, OpenRequest, OpenResult, PendingOpen,
-    ResetReason, SessionStream, TunnelHandle, TunnelRole, TunnelStatus,
+    Budget, Bundles, CloseReason, Config, Hello, MAX_BULK_CONNECTIONS, OpenError, OpenRequest, OpenResult,
+    PendingOpen, ResetReason, SessionStream, TunnelHandle, TunnelRole, TunnelStatus,
     dial::{DialedStream, dial_with_headers},
     replica::{GatewaySelector, resume_sessions},
     splice::SpliceOutcome,
@@ -46,8 +46,6 @@ use crate::{
 
 /// Buffer memory for all sessions together, in bytes.
 const MEMORY_BUDGET: usize = 256 << 20;
-/// Maximum number of bulk connections to the gateway.
-const MAX_BULK_CONNECTIONS: u16 = 20;
 /// How often an exiting client checks whether its last data has been delivered.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a new session waits for the tunnel to reconnect.
