@@ -111,7 +111,7 @@ mod tests {
     #[tokio::test]
     async fn permanent_startup_errors_exit_as_usage() {
         let dir = tempfile::tempdir().unwrap();
-        let overrides = GatewayOverrides { data_dir: Some(dir.path().to_owned()), ..Default::default() };
+        let overrides = GatewayOverrides::default().with(serde_json::json!({"data_dir": dir.path()}));
         let mut config = GatewayConfig::parse("test", "", &overrides).unwrap();
         GatewayState::open(&config, SystemTime::now()).await.unwrap().store.close().await;
         let other = "another operator key of the right length".to_owned();

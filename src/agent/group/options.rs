@@ -110,6 +110,8 @@ pub enum RaftProfile {
 #[error("invalid Raft profile `{0}`: expected lan, wan or slow-disk")]
 pub struct ProfileError(String);
 
+warren_core::text_value!(RaftProfile => |profile| profile.as_str());
+
 impl FromStr for RaftProfile {
     type Err = ProfileError;
 

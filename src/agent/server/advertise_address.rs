@@ -193,9 +193,11 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(temp.path()).unwrap();
         let detector_for = |gateways: &[&str]| {
-            let gateways = gateways.iter().map(|url| (*url).to_owned()).collect();
-            let config =
-                AgentConfig::load(None, ConfigOverrides { gateways, ..ConfigOverrides::default() }).unwrap();
+            let config = AgentConfig::load(
+                None,
+                ConfigOverrides::default().with(serde_json::json!({"gateways": gateways})),
+            )
+            .unwrap();
             AddressDetector {
                 gateways: config.gateways,
                 proxy: config.proxy,

@@ -1,7 +1,8 @@
 //! The agent's configuration: one file, overridden by flags and environment variables.
 //!
 //! The agent validates all settings at startup and reports all errors together. [`ReloadableConfig`] holds
-//! the settings that can change at run time, which [`AgentConfig::reload`] reads again.
+//! the settings that can change at run time, which [`AgentConfig::reload`] reads again. Each key is
+//! declared once, in one of these two or in a section that they name. See [`warren_core::config_schema`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,32 +15,31 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize, Serializer};
-use serde_json::json;
 use thiserror::Error;
 use tokio::sync::watch;
 use warren_core::{
     bandwidth::BandwidthLimit,
     config::{AgentAttributes, AgentLabel, QuickStartDeclaration},
-    config_dump,
     config_reader::ConfigError,
+    config_schema::{self, ConfigSection, ConfigValue, KeyOverrides},
+    config_section,
     destination::{DestinationPattern, EgressRules, Target},
     id::Name,
     log_format::LogFormat,
-    serialize_as,
+    text_value,
     threads::ThreadCount,
-    trace::{OtlpConfig, OtlpOverrides},
+    trace::{OtlpConfig, OtlpHeaderOverrides},
 };
 use warren_exec::CommandSet;
 use warren_files::FolderConfig;
 use warren_group::RaftProfile;
-use warren_identity::CaFingerprint;
+use warren_identity::{CaFingerprint, tls::check_ca_file};
 use warren_net::{
     kubernetes::{ConfigMapName, KubernetesApi},
     text_file,
 };
-use warren_secrets::SecretsConfig;
+use warren_secrets::{SecretsConfig, VaultConfig};
 
-mod ca_file;
 mod commands;
 mod folders;
 mod kubernetes_section;
@@ -50,7 +50,6 @@ mod secrets;
 mod status_page_access;
 #[cfg(test)]
 mod tests;
-mod vault;
 
 pub use kubernetes_section::{KubernetesConfig, PodName, PodNameError};
 pub use proxy::{ProxySettings, ProxyUrl};
@@ -66,136 +65,214 @@ pub const DEFAULT_PEER_PORT: u16 = 7_400;
 /// The address that an agent without a peer port advertises. It never resolves (RFC 6761, section 6.4).
 pub const RELAY_ONLY_ADDRESS: &str = "relay.invalid:1";
 /// Maximum number of parallel tunnels.
-pub const MAX_TUNNELS: u64 = 8;
+pub const MAX_TUNNELS: usize = 8;
 
-/// An agent's validated configuration.
-#[derive(Debug, Clone, Serialize)]
-pub struct AgentConfig {
-    /// Holds the private key, the certificate and the Raft log. Default: [`DEFAULT_DATA_DIR`].
-    pub data_dir: PathBuf,
-    /// The gateways to connect to (at least one). Tunnels are spread across them.
-    pub gateways: Vec<GatewayUrl>,
-    /// Whether to ignore the URLs that gateways advertise. Default: `false`.
-    pub pin_gateways: bool,
-    /// PEM file with the CA certificates that verify gateways. Default: `ca_config_map`, `ca_fingerprint`, the
-    /// fingerprint in the registration token, or else the system's CA store.
-    pub ca: Option<PathBuf>,
-    /// The fingerprint of the CA certificate to trust for enrollment.
-    pub ca_fingerprint: Option<CaFingerprint>,
-    /// The ConfigMap that has the CA certificates to trust for enrollment.
-    pub ca_config_map: Option<ConfigMapName>,
-    /// The API server of the cluster that the agent runs in, if any.
-    #[serde(skip)]
-    pub kubernetes_api: Option<KubernetesApi>,
-    /// PEM files with the CA certificates of proxies and load balancers. Default: none.
-    pub extra_ca: Vec<PathBuf>,
-    /// The outbound proxy, used only for gateway connections. Default: taken from the environment, or none.
-    pub proxy: ProxySettings,
-    /// The file from which [`SecretsConfig::site_key`] was loaded at startup. Default: none.
-    pub site_key: Option<PathBuf>,
-    /// The registration token, needed for enrollment.
-    pub token: Option<RegistrationToken>,
-    /// The agent's display name. Default: the hostname.
-    pub name: String,
-    /// The labels by which resources can select this agent. Default: none.
-    pub labels: BTreeSet<AgentLabel>,
-    /// Listen address for peers. With port 0, the agent picks a port and reuses it on later starts. `None`
-    /// (`off`) leaves only the relay. Default: [`DEFAULT_PEER_PORT`] on every IPv4 and IPv6 address.
-    #[serde(serialize_with = "serialize_peer_listen")]
-    pub peer_listen: Option<SocketAddr>,
-    /// Whether traffic to and from peers may fall back to a gateway's relay. Default: `true`.
-    pub peer_relay: bool,
-    /// The `host:port` advertised to peers. Default: the listen address or, if that is unspecified, the
-    /// address of the interface that routes to the gateway.
-    pub peer_advertise: Option<Target>,
-    /// Listen address for metrics. Default: disabled.
-    pub metrics: Option<SocketAddr>,
-    /// The address on which the metrics server actually listens. The agent refuses to connect to it as a
-    /// target.
-    #[serde(skip)]
-    pub metrics_bound: Option<SocketAddr>,
-    /// Number of parallel tunnels, from 1 to [`MAX_TUNNELS`]. Default: one for each gateway URL, and at least 2.
-    pub tunnels: usize,
-    /// The number of tunnels up to which the agent adds one for each URL that it learns.
-    #[serde(skip)]
-    pub(crate) max_tunnels: usize,
-    /// Number of worker threads. Default: based on the number of CPUs.
-    pub threads: Option<ThreadCount>,
-    /// How long sessions wait to resume on another tunnel after theirs breaks. Zero resets them immediately.
-    /// Default: 30 s.
-    #[serde(serialize_with = "config_dump::duration")]
-    pub resume_timeout: Duration,
-    /// Selects BBR congestion control for tunnels where the kernel allows it. Default: `true`.
-    pub bbr: bool,
-    /// The Raft timing profile. Default: `lan`.
-    #[serde(serialize_with = "serialize_profile")]
-    pub raft_profile: RaftProfile,
-    /// Maximum number of concurrent sessions. Further sessions are rejected as busy. Default: 16,384.
-    #[serde(rename = "limits.sessions")]
-    pub max_sessions: usize,
-    /// The quick-start resource, which the agent adds to the group's config after joining.
-    pub app: Option<QuickStartResource>,
-    /// The OTLP collector and sampling ratio for session traces. Default: disabled.
-    pub otlp: OtlpConfig,
-    /// Lets a stopping agent detect a StatefulSet scale-down and leave its group. Default: disabled.
-    pub kubernetes: Option<KubernetesConfig>,
-    /// The format of log lines. Default: text.
-    #[serde(rename = "log.format")]
-    pub log_format: LogFormat,
-    #[serde(flatten)]
-    pub reloadable: ReloadableConfig,
-    #[serde(skip)]
-    source: ConfigSource,
+config_section! {
+    /// An agent's validated configuration.
+    #[derive(Debug, Clone)]
+    pub struct AgentConfig {
+        /// Directory for the agent's identity and Raft log. Created with mode 0700.
+        #[key(default = DEFAULT_DATA_DIR)]
+        pub data_dir: PathBuf,
+        /// List of gateway URLs, with `https://`, or `wss://` for the
+        /// [WebSocket transport](../guides/load-balancers.md#terminate-tls-at-the-load-balancer).
+        /// The agent distributes its tunnels across these gateways.
+        #[key(required = "at least one gateway URL, such as https://gateway.example.com")]
+        pub gateways: Vec<GatewayUrl>,
+        /// If `true`, the agent ignores the
+        /// [URLs that gateways advertise](../guides/gateway-urls.md).
+        #[key(default = false)]
+        pub pin_gateways: bool,
+        /// CA certificate file for verifying the gateway. Default: The CA that the registration
+        /// token identifies, or else the system trust store.
+        #[key(check = check_ca_file)]
+        pub ca: Option<PathBuf>,
+        /// If `ca` and `ca_config_map` are not set: the fingerprint of the gateway's CA
+        /// certificate, as `sha256:HEX`. Needed only for enrollment.
+        pub ca_fingerprint: Option<CaFingerprint>,
+        /// If `ca` is not set: `NAMESPACE/NAME` of the ConfigMap in which a gateway in the
+        /// [same cluster](../guides/service-accounts.md#start-the-agent) publishes its CA
+        /// certificate. Needed only for enrollment.
+        pub ca_config_map: Option<ConfigMapName>,
+        /// CA certificate files for an `https://` proxy, or for the load balancer at a `wss://`
+        /// URL. They never authenticate the gateway.
+        #[key(check = check_ca_file)]
+        pub extra_ca: Vec<PathBuf>,
+        pub proxy: ProxySettings,
+        /// Registration token or [ServiceAccount token](../guides/service-accounts.md), or `@FILE`.
+        /// Needed only for enrollment.
+        pub token: Option<RegistrationToken>,
+        /// Name of the agent, with up to 63 ASCII characters. Capitals become lowercase, and
+        /// characters other than letters, digits, `_` and `.` become `-`. Default: Host name.
+        #[key(default = read::default_agent_name(), check = read::check_agent_name)]
+        pub name: String,
+        /// Up to 16 labels by which resources
+        /// [select this agent](../guides/resources.md#choose-the-agents), as a mapping or as a list
+        /// of `KEY=VALUE`. Keys and values follow the rules for resource names.
+        pub labels: BTreeSet<AgentLabel>,
+        /// Address on which to accept connections from other agents, or `off` to use only the
+        /// gateway's relay. If the port is 0, the agent picks a free port and reuses it after a
+        /// restart.
+        #[key(default = format!("[::]:{DEFAULT_PEER_PORT}"))]
+        pub peer_listen: PeerListen,
+        /// Whether traffic to and from other agents may fall back to the
+        /// [gateway's relay](../guides/relay.md).
+        #[key(default = true)]
+        pub peer_relay: bool,
+        /// `HOST:PORT` that other agents use to reach this agent. If `peer_listen` is a wildcard
+        /// address, the default is the local address that the agent uses to reach the gateway, or
+        /// the one on its default route if that is a loopback or link-local address. Default:
+        /// Derived from `peer_listen`.
+        pub peer_advertise: Option<Target>,
+        /// Address for `/metrics`, `/livez`, `/readyz` and the status page.
+        pub metrics: Option<SocketAddr>,
+        /// Number of parallel tunnels. With more than two gateway URLs, configured or learned, the
+        /// default is one for each.
+        #[key(default = 2, range = 1..=MAX_TUNNELS)]
+        pub tunnels: usize,
+        /// Number of worker threads (1 to 1024). Default: Half of the CPUs.
+        pub threads: Option<ThreadCount>,
+        /// How long the sessions on a failed tunnel are kept open so that they can resume. `0s`
+        /// disables resumption.
+        #[key(default = "30s")]
+        pub resume_timeout: Duration,
+        /// Select [BBR congestion control](../concepts/architecture.md#how-tunnels-use-the-link)
+        /// for tunnels where the kernel allows it. `false` keeps the system default.
+        #[key(default = true)]
+        pub bbr: bool,
+        /// Preset for Raft timeouts: `lan`, `wan` or `slow-disk`. Use the same value on every agent
+        /// in the group.
+        #[key(default = "lan")]
+        pub raft_profile: RaftProfile,
+        /// Maximum concurrent sessions. Additional sessions are rejected as `busy`.
+        #[key(name = "limits.sessions", default = 16_384, range = 1..=1_000_000)]
+        pub max_sessions: usize,
+        /// `text` or `json`.
+        #[key(name = "log.format", default = "text")]
+        pub log_format: LogFormat,
+        pub otlp: OtlpConfig,
+        #[key(name = "app")]
+        app_section: Option<AppSection>,
+        pub kubernetes: Option<KubernetesConfig>,
+    }
+    computed {
+        pub reloadable: ReloadableConfig,
+        /// The quick-start resource, which the agent adds to the group's config after joining.
+        pub app: Option<QuickStartResource>,
+        /// The API server of the cluster that the agent runs in, if any.
+        pub kubernetes_api: Option<KubernetesApi>,
+        /// The address on which the metrics server actually listens. The agent refuses to connect
+        /// to it as a target.
+        pub metrics_bound: Option<SocketAddr>,
+        /// The number of tunnels up to which the agent adds one for each URL that it learns.
+        pub(crate) max_tunnels: usize,
+        source: ConfigSource,
+    }
+    validate: read::validate_agent
 }
 
-/// The settings that a reload can change without a restart.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct ReloadableConfig {
-    /// The site's egress policy, which applies whatever the group's config says. By default, everything is
-    /// allowed except cloud metadata endpoints, which only the allow list can open.
-    #[serde(serialize_with = "serialize_egress")]
-    pub egress: EgressRules,
-    /// Addresses at which peers may be dialed. Default: whatever the egress policy allows.
-    #[serde(rename = "egress.peers", skip_serializing_if = "Vec::is_empty")]
-    pub allowed_peers: Vec<DestinationPattern>,
-    /// How long a drain waits for sessions to finish. Default: 30 s.
-    #[serde(serialize_with = "config_dump::duration")]
-    pub drain_timeout: Duration,
-    /// Timeout for connecting to a target. Default: 5 s.
-    #[serde(serialize_with = "config_dump::duration")]
-    pub dial_timeout: Duration,
-    /// The limit on this agent's sessions, which applies whatever the group's config says. Default: none.
-    #[serde(rename = "limits.bandwidth")]
-    pub bandwidth: BandwidthLimit,
-    /// The local addresses of connections to targets, at most one per address family. Default: chosen by the
-    /// operating system.
-    #[serde(rename = "source_address")]
-    pub source_addresses: Vec<IpAddr>,
-    /// Interval between health checks of a resource. Default: 10 s.
-    #[serde(rename = "health_check.interval", serialize_with = "config_dump::duration")]
-    pub probe_interval: Duration,
-    /// Timeout for one health check. Default: 3 s.
-    #[serde(rename = "health_check.timeout", serialize_with = "config_dump::duration")]
-    pub probe_timeout: Duration,
-    /// How long the target of an idle session may ignore TCP keepalives before the connection is considered
-    /// dead. Default: [`warren_net::keepalive::DEFAULT_DEAD_PEER_TIMEOUT`].
-    #[serde(serialize_with = "config_dump::duration")]
-    pub dead_peer_timeout: Duration,
-    #[serde(flatten, serialize_with = "secrets::serialize")]
-    pub secrets: Arc<SecretsConfig>,
-    /// The command sets that callers may run, by name.
-    #[serde(serialize_with = "commands::serialize")]
-    pub commands: BTreeMap<Name, CommandSet>,
-    /// The folders that callers may access, by name.
-    #[serde(serialize_with = "folders::serialize")]
-    pub folders: BTreeMap<Name, FolderConfig>,
-    /// Log filter such as `info` or `warren_agent=debug`; the binary applies it.
-    #[serde(rename = "log.filter", serialize_with = "serialize_log_filter")]
-    pub log_filter: Option<String>,
-    /// Whether gateways may read the agent's recent log lines. Default: true.
-    pub remote_logs: bool,
-    /// Who may view the agent's status page, which is served at the metrics address.
-    pub status_page: StatusPageAccess,
+config_section! {
+    /// The settings that a reload can change without a restart.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct ReloadableConfig {
+        /// How long open sessions can continue after `SIGTERM`.
+        #[key(default = "30s")]
+        pub drain_timeout: Duration,
+        /// Timeout for connecting to a target, excluding DNS resolution.
+        #[key(default = "5s", range = "1ms"..="1d")]
+        pub dial_timeout: Duration,
+        /// How long an idle connection stays open after the target stops responding.
+        #[key(default = "15m", range = "30s"..="2h")]
+        pub dead_peer_timeout: Duration,
+        /// [Local IP address](../guides/resources.md#use-one-source-address) of connections to
+        /// targets, or a list with one address per family. Default: Chosen by the system.
+        #[key(name = "source_address")]
+        pub source_addresses: Vec<IpAddr>,
+        /// Default interval between health checks of a resource.
+        #[key(name = "health_check.interval", default = "10s", range = "1ms"..="1d")]
+        pub probe_interval: Duration,
+        /// Timeout for one health check.
+        #[key(name = "health_check.timeout", default = "3s", range = "1ms"..="1d")]
+        pub probe_timeout: Duration,
+        /// If set, the agent connects only to these destinations. Must not be empty: to allow
+        /// nothing, deny `'*'`. See [egress policy](../guides/resources.md).
+        #[key(name = "egress.allow")]
+        pub(crate) egress_allow: Vec<DestinationPattern>,
+        /// Destinations that the agent never connects to. Takes precedence over `egress.allow`.
+        #[key(name = "egress.deny")]
+        pub(crate) egress_deny: Vec<DestinationPattern>,
+        /// Addresses that this agent may use when it connects to other agents. If set,
+        /// `egress.allow` and `egress.deny` do not apply to connections between agents.
+        #[key(name = "egress.peers")]
+        pub allowed_peers: Vec<DestinationPattern>,
+        /// File containing the [site key](../guides/secrets.md). Use the same key on every agent in
+        /// the group. `--site-key` and `WARREN_SITE_KEY` also accept the key itself.
+        #[key(name = "site_key")]
+        pub(crate) site_key_file: Option<PathBuf>,
+        #[key(name = "secrets")]
+        pub(crate) secret_sections: BTreeMap<Name, secrets::SecretSection>,
+        pub(crate) vault: Option<VaultConfig>,
+        #[key(name = "commands")]
+        pub(crate) command_sections: BTreeMap<Name, BTreeMap<Name, commands::CommandSection>>,
+        #[key(name = "folders")]
+        pub(crate) folder_sections: BTreeMap<Name, folders::FolderSection>,
+        /// [Bandwidth limit](../guides/bandwidth.md) of this agent, such as `50Mbit` or
+        /// `outbound=20Mbit,inbound=100Mbit`. The group's config cannot raise it.
+        #[key(name = "limits.bandwidth", default = "none")]
+        pub bandwidth: BandwidthLimit,
+        /// Log filter, such as `warn` or `info,warren_agent=debug`.
+        #[key(name = "log.filter", default = "info")]
+        pub log_filter: String,
+        /// Allow operators to read the agent's log through the gateway.
+        #[key(default = true)]
+        pub remote_logs: bool,
+        /// Who can view the [status page](../guides/monitoring.md): `off`, `local` (this host only)
+        /// or `public`.
+        #[key(default = "off")]
+        pub status_page: StatusPageAccess,
+    }
+    computed {
+        /// The site's egress policy, which applies whatever the group's config says. By default,
+        /// everything is allowed except cloud metadata endpoints, which only the allow list can open.
+        pub egress: EgressRules,
+        pub secrets: Arc<SecretsConfig>,
+        /// The command sets that callers may run, by name.
+        pub commands: BTreeMap<Name, CommandSet>,
+        /// The folders that callers may access, by name.
+        pub folders: BTreeMap<Name, FolderConfig>,
+    }
+    validate: read::validate_reloadable
+}
+
+config_section! {
+    #[derive(Debug, Clone, PartialEq)]
+    struct AppSection {
+        /// Host name or IP address of an application to expose as a resource. The resource is named
+        /// after the agent.
+        #[key(required = "the host name of the application (or set APP_HOST)")]
+        host: String,
+        /// Port of the application on `app.host`.
+        #[key(required = "the port of the application (or set APP_PORT)", range = 1..=u16::MAX)]
+        port: u16,
+    }
+}
+
+/// The listen address for peers, or `None` (`off`) to leave only the relay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PeerListen(pub Option<SocketAddr>);
+
+text_value!(PeerListen => |listen| listen.0.map_or("off".to_owned(), |address| address.to_string()));
+
+impl FromStr for PeerListen {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let address = text.parse().ok();
+        if address.is_none() && text != "off" {
+            return Err(format!("invalid address `{text}`: expected IP:PORT, such as [::]:7400, or `off`"));
+        }
+        Ok(Self(address))
+    }
 }
 
 impl ReloadableConfig {
@@ -209,23 +286,7 @@ impl ReloadableConfig {
 
 impl Default for ReloadableConfig {
     fn default() -> Self {
-        Self {
-            egress: EgressRules::default(),
-            allowed_peers: Vec::new(),
-            drain_timeout: Duration::from_secs(30),
-            dial_timeout: Duration::from_secs(5),
-            bandwidth: BandwidthLimit::default(),
-            source_addresses: Vec::new(),
-            probe_interval: Duration::from_secs(10),
-            probe_timeout: Duration::from_secs(3),
-            dead_peer_timeout: warren_net::keepalive::DEFAULT_DEAD_PEER_TIMEOUT,
-            secrets: Arc::default(),
-            commands: BTreeMap::new(),
-            folders: BTreeMap::new(),
-            log_filter: None,
-            remote_logs: true,
-            status_page: StatusPageAccess::Off,
-        }
+        Self::defaults()
     }
 }
 
@@ -237,62 +298,33 @@ pub struct QuickStartResource {
     pub target: Target,
 }
 
-serialize_as!(QuickStartResource, |app| json!({"host": app.target.host(), "port": app.target.port()}));
-
 /// Flags and environment variables that override the config file. They are kept as unparsed text and
 /// validated together with the file, so that all errors are reported at once.
 #[derive(Debug, Clone, Default)]
 pub struct ConfigOverrides {
-    pub data_dir: Option<PathBuf>,
-    /// The gateway URLs, from `--gateway` or `WARREN_URL`.
-    pub gateways: Vec<String>,
-    /// Pins the gateway URLs, from `--pin-gateways` or `WARREN_PIN_GATEWAYS`.
-    pub pin_gateways: bool,
-    pub ca: Option<PathBuf>,
-    pub ca_fingerprint: Option<String>,
-    pub ca_config_map: Option<String>,
+    pub keys: KeyOverrides,
     /// The site key, from `--site-key` or `WARREN_SITE_KEY`.
     pub site_key: Option<SiteKeyArgument>,
-    /// The registration token, from `--token` or `REGISTRATION_JWT`.
-    pub token: Option<RegistrationToken>,
-    /// The agent's name, from `--name` or `NAME`. It is also the name of the quick-start resource.
-    pub name: Option<String>,
-    /// Labels as `key=value`, from `--label` or `WARREN_LABELS`. They replace the file's labels.
-    pub labels: Vec<String>,
-    /// The source addresses, from `--source-address` or `WARREN_SOURCE_ADDRESS`.
-    pub source_addresses: Vec<String>,
-    /// The allowed destinations, from `--egress-allow` or `WARREN_EGRESS_ALLOW`. They replace the file's allow list.
-    pub egress_allow: Vec<String>,
     /// Makes a config without an egress policy an error. The container image sets this.
     pub require_egress_policy: bool,
-    pub peer_listen: Option<String>,
-    pub peer_advertise: Option<String>,
-    /// Turns the relay off, from `--no-peer-relay` or `WARREN_NO_PEER_RELAY`.
-    pub no_peer_relay: bool,
-    pub metrics: Option<String>,
-    pub tunnels: Option<String>,
-    pub threads: Option<String>,
-    pub raft_profile: Option<String>,
-    pub drain_timeout: Option<String>,
-    pub log: Option<String>,
-    pub log_format: Option<String>,
     /// The outbound proxy, from `--proxy` or `WARREN_PROXY`.
     pub proxy: Option<ProxyUrl>,
     /// The proxy from `HTTPS_PROXY` or a similar variable. It is used only if no other proxy is configured.
     pub environment_proxy: Option<ProxyUrl>,
     /// The value of `NO_PROXY`, which lists the hosts that bypass `environment_proxy`.
     pub environment_no_proxy: Option<String>,
-    /// The quick-start target's host, from `APP_HOST`.
-    pub app_host: Option<String>,
-    /// The quick-start target's port, from `APP_PORT`.
-    pub app_port: Option<String>,
-    pub otlp: OtlpOverrides,
-    /// The name of the agent's Kubernetes pod, from `--pod` or `WARREN_POD`.
-    pub pod: Option<String>,
-    /// The API server's host, from `KUBERNETES_SERVICE_HOST`, which is set in every pod.
-    pub kubernetes_host: Option<String>,
-    /// The API server's port, from `KUBERNETES_SERVICE_PORT`.
-    pub kubernetes_port: Option<String>,
+    pub otlp_headers: OtlpHeaderOverrides,
+    /// The API server that the pod's environment names. The config file takes precedence.
+    pub kubernetes_api_server: Option<Target>,
+}
+
+impl ConfigOverrides {
+    /// Adds `flags`, whose fields are named after keys. See [`KeyOverrides::add`].
+    #[must_use]
+    pub fn with(mut self, flags: impl Serialize) -> Self {
+        self.keys.add(flags);
+        self
+    }
 }
 
 /// The path of a site key file or, if it starts with `wsk_`, the key itself.
@@ -323,16 +355,6 @@ impl fmt::Debug for SiteKeyArgument {
     }
 }
 
-fn serialize_peer_listen<S: Serializer>(
-    address: &Option<SocketAddr>,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    match address {
-        Some(address) => serializer.collect_str(address),
-        None => serializer.serialize_str("off"),
-    }
-}
-
 /// The result of [`AgentConfig::reload`].
 #[derive(Debug)]
 pub struct ReloadResult {
@@ -358,14 +380,16 @@ impl AgentConfig {
     /// Fails like [`Self::load`].
     pub fn reload(&self) -> Result<ReloadResult, ConfigError> {
         let reloaded = read::load(self.source.clone(), Some(self))?;
-        let needs_restart = self.keys_needing_restart(&reloaded);
+        let needs_restart = self.changed_keys(&reloaded);
         Ok(ReloadResult { reloadable: reloaded.reloadable, needs_restart })
     }
 
     /// Returns the effective configuration as YAML that [`Self::load`] can read. The token, the proxy
     /// password and header values are omitted, but paths of files that hold them are included.
     pub fn dump(&self) -> String {
-        config_dump::to_yaml(self)
+        let mut config = self.to_value();
+        self.reloadable.dump_into(&mut config);
+        config_schema::to_yaml(&config)
     }
 
     /// Returns what the agent declares about itself to its group.
@@ -374,38 +398,10 @@ impl AgentConfig {
             self.app.clone().map(|app| QuickStartDeclaration { resource: app.name, target: app.target });
         AgentAttributes { labels: self.labels.clone(), quick_start }
     }
-
-    fn keys_needing_restart(&self, reloaded: &Self) -> Vec<&'static str> {
-        let differs = [
-            ("data_dir", self.data_dir != reloaded.data_dir),
-            ("gateways", self.gateways != reloaded.gateways),
-            ("pin_gateways", self.pin_gateways != reloaded.pin_gateways),
-            ("ca", self.ca != reloaded.ca),
-            ("extra_ca", self.extra_ca != reloaded.extra_ca),
-            ("proxy", self.proxy != reloaded.proxy),
-            ("name", self.name != reloaded.name),
-            ("labels", self.labels != reloaded.labels),
-            ("peer_listen", self.peer_listen != reloaded.peer_listen),
-            ("peer_relay", self.peer_relay != reloaded.peer_relay),
-            ("peer_advertise", self.peer_advertise != reloaded.peer_advertise),
-            ("metrics", self.metrics != reloaded.metrics),
-            ("tunnels", self.tunnels != reloaded.tunnels),
-            ("threads", self.threads != reloaded.threads),
-            ("bbr", self.bbr != reloaded.bbr),
-            ("resume_timeout", self.resume_timeout != reloaded.resume_timeout),
-            ("raft_profile", self.raft_profile != reloaded.raft_profile),
-            ("limits.sessions", self.max_sessions != reloaded.max_sessions),
-            ("log.format", self.log_format != reloaded.log_format),
-            ("app", self.app != reloaded.app),
-            ("otlp", self.otlp != reloaded.otlp),
-            ("kubernetes", self.kubernetes != reloaded.kubernetes),
-        ];
-        differs.into_iter().filter(|(_, differs)| *differs).map(|(key, _)| key).collect()
-    }
 }
 
 /// The file and overrides from which a config was loaded, kept for reloading.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 struct ConfigSource {
     file: Option<PathBuf>,
     overrides: ConfigOverrides,
@@ -456,7 +452,13 @@ impl TryFrom<String> for GatewayUrl {
     }
 }
 
-serialize_as!(GatewayUrl, |url| url.to_string());
+impl Serialize for GatewayUrl {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+text_value!(GatewayUrl);
 
 impl FromStr for GatewayUrl {
     type Err = GatewayUrlError;
@@ -516,8 +518,8 @@ impl RegistrationToken {
     }
 }
 
-// An inline token is a secret, so it is serialized as null.
-serialize_as!(RegistrationToken, |token| token.file().map(|path| format!("@{}", path.display())));
+// An inline token is a secret, so it is not dumped.
+text_value!(RegistrationToken => |token| token.file().map(|path| format!("@{}", path.display())));
 
 impl From<String> for RegistrationToken {
     fn from(text: String) -> Self {
@@ -540,18 +542,4 @@ impl fmt::Debug for RegistrationToken {
             None => f.write_str("Token(…)"),
         }
     }
-}
-
-fn serialize_profile<S: Serializer>(profile: &RaftProfile, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(profile.as_str())
-}
-
-/// Serializes the rules including an empty deny list, so that the dump always has an `egress` section.
-fn serialize_egress<S: Serializer>(rules: &EgressRules, serializer: S) -> Result<S::Ok, S::Error> {
-    let allow = (!rules.allow.is_empty()).then_some(("allow", &rules.allow));
-    serializer.collect_map(allow.into_iter().chain([("deny", &rules.deny)]))
-}
-
-fn serialize_log_filter<S: Serializer>(filter: &Option<String>, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(filter.as_deref().unwrap_or("info"))
 }

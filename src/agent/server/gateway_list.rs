@@ -162,12 +162,11 @@ mod tests {
     use crate::config::ConfigOverrides;
 
     fn load(data_dir: &Path, url: &str, pin_gateways: bool) -> GatewayList {
-        let overrides = ConfigOverrides {
-            data_dir: Some(data_dir.to_owned()),
-            gateways: vec![url.to_owned()],
-            pin_gateways,
-            ..ConfigOverrides::default()
-        };
+        let overrides = ConfigOverrides::default().with(serde_json::json!({
+            "data_dir": data_dir,
+            "gateways": [url],
+            "pin_gateways": pin_gateways,
+        }));
         GatewayList::load(&AgentConfig::load(None, overrides).unwrap())
     }
 

@@ -6,7 +6,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::HashSet,
+    collections::{BTreeMap, HashSet},
     fmt,
     ops::RangeInclusive,
     str::FromStr,
@@ -18,10 +18,12 @@ use thiserror::Error;
 
 mod line_index;
 mod suggest;
+mod value_reader;
 mod yaml;
 
 use line_index::{LineIndex, with_ancestors};
 use suggest::{SectionKeys, UnknownKey};
+pub use value_reader::ValueReader;
 
 use crate::message_formatting::truncate;
 
@@ -145,8 +147,8 @@ impl ProblemCollector {
         }
         let path = path.into();
         let message = truncate(&message.to_string(), MAX_MESSAGE_BYTES).into_owned();
-        let overridden = is_overridden(&path, &self.overridden.borrow());
-        let location = if overridden { ProblemLocation::Override } else { ProblemLocation::Unknown };
+        let location =
+            if self.is_overridden(&path) { ProblemLocation::Override } else { ProblemLocation::Unknown };
         self.found.borrow_mut().push(ConfigProblem { path, message, location });
     }
 
@@ -158,6 +160,19 @@ impl ProblemCollector {
     /// Attributes later errors about `path` to a flag or environment variable instead of the file.
     pub fn mark_overridden(&self, path: impl Into<String>) {
         self.overridden.borrow_mut().push(path.into());
+    }
+
+    fn is_overridden(&self, path: &str) -> bool {
+        is_overridden(path, &self.overridden.borrow())
+    }
+
+    /// Runs `read`, and discards the errors that it records.
+    pub(crate) fn ignore_errors<T>(&self, read: impl FnOnce() -> T) {
+        let count = self.found.borrow().len();
+        let omitted = self.omitted.get();
+        read();
+        self.omitted.set(omitted);
+        self.found.borrow_mut().truncate(count);
     }
 
     /// Returns `value` if there are no errors.
@@ -183,18 +198,6 @@ fn is_overridden(path: &str, overridden: &[String]) -> bool {
     overridden.iter().any(|key| {
         path.strip_prefix(key.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('['))
     })
-}
-
-/// Describes the expected format if `T` is `SocketAddr` or `IpAddr`, whose parse errors do not.
-fn expected_address_format<T>() -> Option<&'static str> {
-    let name = std::any::type_name::<T>();
-    if name == std::any::type_name::<std::net::SocketAddr>() {
-        Some("IP:PORT, such as 0.0.0.0:8443")
-    } else if name == std::any::type_name::<std::net::IpAddr>() {
-        Some("an IP address, such as 127.0.0.1")
-    } else {
-        None
-    }
 }
 
 fn join_path(path: &str, key: &str) -> String {
@@ -235,6 +238,8 @@ pub struct SectionReader<'p> {
     path: String,
     map: Map<String, Value>,
     known: Vec<&'static str>,
+    /// The nested mappings from which [`Self::value`] has read dotted keys.
+    nested: BTreeMap<&'static str, Self>,
     problems: &'p ProblemCollector,
 }
 
@@ -254,11 +259,16 @@ impl<'p> SectionReader<'p> {
                 Map::new()
             }
         };
-        Self { path, map, known: Vec::new(), problems }
+        Self { path, map, known: Vec::new(), nested: BTreeMap::new(), problems }
     }
 
     pub fn problems(&self) -> &'p ProblemCollector {
         self.problems
+    }
+
+    /// Gives access to the keys, in order to complete them before they are read.
+    pub fn keys_mut(&mut self) -> &mut Map<String, Value> {
+        &mut self.map
     }
 
     /// Full path of a key of this section.
@@ -271,108 +281,70 @@ impl<'p> SectionReader<'p> {
         self.problems.report(self.path_of(key), message);
     }
 
+    /// Records an error for the section as a whole.
+    pub fn report_section(&self, message: impl fmt::Display) {
+        self.problems.report(&self.path, message);
+    }
+
     pub fn section(&mut self, key: &'static str) -> Self {
         let value = self.take(key).unwrap_or(Value::Null);
         Self::at_path(self.path_of(key), value, self.problems)
     }
 
-    /// Reads the section `key` with `read`, or returns `None` if the section is absent.
-    ///
-    /// `read` also runs on an absent section, with its errors discarded, so that the section's keys can be
-    /// suggested when one of them appears at the wrong level.
-    pub fn optional_section<T>(
-        &mut self,
-        key: &'static str,
-        read: impl FnOnce(Self) -> Option<T>,
-    ) -> Option<T> {
-        let (is_present, error_count) = (self.has(key), self.problems.found.borrow().len());
-        let omitted = self.problems.omitted.get();
-        let value = read(self.section(key));
-        if !is_present {
-            self.problems.omitted.set(omitted);
-            self.problems.found.borrow_mut().truncate(error_count);
-        }
-        value.filter(|_| is_present)
+    /// Returns a copy of the value of `key`, which is `null` if it is absent. The key may be dotted, such as
+    /// `log.format`. Unlike [`Self::take`], this leaves the key for [`Self::has`] to find.
+    pub fn value(&mut self, key: &'static str) -> ValueReader<'p> {
+        let Some((name, rest)) = key.split_once('.') else {
+            self.known.push(key);
+            return self.reader_for(key, self.get(key).cloned().unwrap_or_default());
+        };
+        let mapping = self.value(name);
+        self.nested.entry(name).or_insert_with(|| mapping.section()).value(rest)
     }
 
-    /// Attributes later errors about `key` to a flag or environment variable instead of the file.
-    pub fn mark_overridden(&self, key: &str) {
-        self.problems.mark_overridden(self.path_of(key));
+    /// Looks up a key, which may be dotted.
+    fn get(&self, key: &str) -> Option<&Value> {
+        let mut names = key.split('.');
+        let first = self.map.get(names.next()?)?;
+        names.try_fold(first, |mapping, name| mapping.get(name))
     }
 
+    fn reader_for(&self, key: &str, value: Value) -> ValueReader<'p> {
+        ValueReader { path: self.path_of(key), value, problems: self.problems }
+    }
+
+    fn take_reader(&mut self, key: &'static str) -> Option<ValueReader<'p>> {
+        self.take(key).map(|value| self.reader_for(key, value))
+    }
+
+    /// See [`ValueReader::string`].
     pub fn string(&mut self, key: &'static str) -> Option<String> {
-        let value = self.take(key)?;
-        self.expect_string(&self.path_of(key), value)
+        self.take_reader(key)?.string()
     }
 
-    /// Reads `true` or `false`, or their YAML 1.1 spellings such as `yes` and `off`.
+    /// See [`ValueReader::boolean`].
     pub fn boolean(&mut self, key: &'static str) -> Option<bool> {
-        let is_one_of =
-            |text: &str, words: [&str; 4]| words.iter().any(|word| text.eq_ignore_ascii_case(word));
-        match self.take(key)? {
-            Value::Bool(flag) => Some(flag),
-            Value::String(text) if is_one_of(&text, ["true", "yes", "y", "on"]) => Some(true),
-            Value::String(text) if is_one_of(&text, ["false", "no", "n", "off"]) => Some(false),
-            other => self.report_type_mismatch(key, "true or false", &other),
-        }
+        self.take_reader(key)?.boolean()
     }
 
-    /// Reads an integer within `bounds`.
+    /// See [`ValueReader::integer`].
     pub fn integer(&mut self, key: &'static str, bounds: RangeInclusive<u64>) -> Option<u64> {
-        let value = self.take(key)?;
-        value.as_u64().filter(|number| bounds.contains(number)).or_else(|| {
-            let expected = format!("an integer from {} to {}", bounds.start(), bounds.end());
-            self.report_type_mismatch(key, &expected, &value)
-        })
+        self.take_reader(key)?.integer(bounds)
     }
 
-    /// Reads a string and parses it with [`FromStr`].
+    /// See [`ValueReader::parse`].
     pub fn parse<T: FromStr<Err: fmt::Display>>(&mut self, key: &'static str) -> Option<T> {
-        let text = self.string(key)?;
-        self.parse_or_report(&self.path_of(key), &text)
+        self.take_reader(key)?.parse()
     }
 
-    /// Like [`Self::parse`], but a value from a flag or environment variable takes precedence. Both are
-    /// validated.
-    pub fn parse_with_override<T: FromStr<Err: fmt::Display>>(
-        &mut self,
-        key: &'static str,
-        flag: Option<&str>,
-    ) -> Option<T> {
-        let own = self.parse(key);
-        if flag.is_some() {
-            self.mark_overridden(key);
-        }
-        flag.and_then(|text| self.parse_or_report(&self.path_of(key), text.trim())).or(own)
-    }
-
-    /// Reads a duration such as `500ms`, `30s`, `5m`, `1h` or `7d`.
+    /// See [`ValueReader::duration`].
     pub fn duration(&mut self, key: &'static str) -> Option<Duration> {
-        let text = self.string(key)?;
-        let parsed = parse_duration(&text);
-        if parsed.is_none() {
-            let expected = "expected a value such as 500ms, 30s, 5m, 1h or 7d";
-            self.report(key, format!("invalid duration `{text}`: {expected}"));
-        }
-        parsed
+        self.take_reader(key)?.duration()
     }
 
-    /// Reads a size such as `500B`, `64KiB`, `10MiB`, `5GiB` or `1TiB`, in bytes.
-    pub fn byte_size(&mut self, key: &'static str) -> Option<u64> {
-        let text = self.string(key)?;
-        let parsed = SIZE_UNITS
-            .iter()
-            .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(*bytes));
-        if parsed.is_none() {
-            let expected = "expected a value such as 500B, 64KiB, 10MiB or 5GiB";
-            self.report(key, format!("invalid size `{text}`: {expected}"));
-        }
-        parsed
-    }
-
-    /// Reads a list of strings and parses each. A single string counts as a list of one.
+    /// See [`ValueReader::list`].
     pub fn list<T: FromStr<Err: fmt::Display>>(&mut self, key: &'static str) -> Option<Vec<T>> {
-        Some(self.list_with_paths(key)?.into_iter().map(|(_, item)| item).collect())
+        self.take_reader(key)?.list()
     }
 
     /// Like [`Self::list`], with each item's path for later errors. Invalid items are left out, so an item's
@@ -381,38 +353,18 @@ impl<'p> SectionReader<'p> {
         &mut self,
         key: &'static str,
     ) -> Option<Vec<(String, T)>> {
-        let items = match self.take(key)? {
-            Value::Array(items) => items,
-            single @ Value::String(_) => vec![single],
-            other => return self.report_type_mismatch(key, "a list", &other),
-        };
-        let mut parsed = Vec::with_capacity(items.len());
-        for (index, item) in items.into_iter().enumerate() {
-            let path = format!("{}[{index}]", self.path_of(key));
-            let text = self.expect_string(&path, item);
-            let item = text.and_then(|text| self.parse_or_report(&path, &text));
-            parsed.extend(item.map(|item| (path, item)));
-        }
-        Some(parsed)
+        let items = self.take_reader(key)?.items()?;
+        Some(items.iter().filter_map(|item| Some((item.path.clone(), item.parse()?))).collect())
     }
 
-    /// Reads a mapping, or a list of `key=value` strings, and parses each entry in the form `key=value`.
+    /// See [`ValueReader::key_value_list`].
     pub fn key_value_list<T: FromStr<Err: fmt::Display>>(&mut self, key: &'static str) -> Option<Vec<T>> {
-        if !self.has_mapping(key) {
-            return self.list(key);
-        }
-        let mut parsed = Vec::new();
-        for (name, value) in self.section(key).entries() {
-            let path = join_path(&self.path_of(key), &name);
-            let text = self.expect_string(&path, value);
-            parsed.extend(text.and_then(|text| self.parse_or_report::<T>(&path, &format!("{name}={text}"))));
-        }
-        Some(parsed)
+        self.take_reader(key)?.key_value_list()
     }
 
     /// Whether the value of `key` is a mapping.
     pub fn has_mapping(&self, key: &str) -> bool {
-        self.map.get(key).is_some_and(Value::is_object)
+        self.get(key).is_some_and(Value::is_object)
     }
 
     /// Returns all entries, for sections whose keys are user-defined names.
@@ -422,19 +374,19 @@ impl<'p> SectionReader<'p> {
 
     /// Whether `key` has a value.
     pub fn has(&self, key: &str) -> bool {
-        self.map.get(key).is_some_and(|value| !value.is_null())
+        self.get(key).is_some_and(|value| !value.is_null())
     }
 
     /// Records an error if `key` is present without a value. Use it where the default would be unsafe.
     pub fn reject_null(&self, key: &str) {
-        if self.map.get(key).is_some_and(Value::is_null) {
+        if self.get(key).is_some_and(Value::is_null) {
             self.report(key, "must not be empty; set a value or remove the key");
         }
     }
 
     /// Whether `key` is present with an empty list or without a value.
     pub fn has_empty_list(&self, key: &str) -> bool {
-        self.map.get(key).is_some_and(|value| value.is_null() || value.as_array().is_some_and(Vec::is_empty))
+        self.get(key).is_some_and(|value| value.is_null() || value.as_array().is_some_and(Vec::is_empty))
     }
 
     /// Records an error if the list `key` is present but empty. Use it for a restriction that is lifted when
@@ -453,12 +405,13 @@ impl<'p> SectionReader<'p> {
 
     /// Records an error for every key that was not read.
     pub fn finish(self) {
-        let Self { path, map, known: mut keys, problems } = self;
+        let Self { path, map, known: mut keys, nested, problems } = self;
+        nested.into_values().for_each(Self::finish);
         keys.sort_unstable();
         keys.dedup();
         let section = problems.sections.borrow().len();
         let unknown_before = problems.unknown.borrow().len();
-        for (key, value) in map {
+        for (key, value) in map.into_iter().filter(|(key, _)| !keys.contains(&key.as_str())) {
             let problem = problems.found.borrow().len();
             problems.report(join_path(&path, &key), "unknown key");
             if problem < MAX_PROBLEMS {
@@ -473,34 +426,7 @@ impl<'p> SectionReader<'p> {
 
     /// Returns the text of the scalar `value`. Records an error at `path` for any other value.
     pub fn expect_string(&self, path: &str, value: Value) -> Option<String> {
-        match value {
-            Value::String(text) => Some(text),
-            scalar @ (Value::Number(_) | Value::Bool(_)) => Some(scalar.to_string()),
-            other => {
-                self.problems.report(path, format!("expected a string, found {}", type_name_of(&other)));
-                None
-            }
-        }
-    }
-
-    fn parse_or_report<T: FromStr<Err: fmt::Display>>(&self, path: &str, text: &str) -> Option<T> {
-        let report = |error: T::Err| match expected_address_format::<T>() {
-            Some(format) => {
-                self.problems.report(path, format!("invalid address `{text}`: expected {format}"))
-            }
-            None => self.problems.report(path, error),
-        };
-        text.parse::<T>().map_err(report).ok()
-    }
-
-    fn report_type_mismatch<T>(&self, key: &str, expected: &str, found: &Value) -> Option<T> {
-        let found = match found {
-            Value::String(text) => format!("`{text}`"),
-            Value::Number(number) => number.to_string(),
-            other => type_name_of(other).to_owned(),
-        };
-        self.report(key, format!("expected {expected}, found {found}"));
-        None
+        ValueReader { path: path.to_owned(), value, problems: self.problems }.string()
     }
 }
 
@@ -532,10 +458,10 @@ pub fn format_duration(duration: Duration) -> String {
 }
 
 /// Size units, largest first.
-const SIZE_UNITS: [(&str, u64); 5] =
+pub(crate) const SIZE_UNITS: [(&str, u64); 5] =
     [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
-/// Formats a size in the largest unit that is exact, in the form that [`SectionReader::byte_size`] reads.
+/// Formats a size in the largest unit that is exact, in the form that [`crate::config_schema::ByteSize`] reads.
 pub fn format_size(size: u64) -> String {
     let (unit, bytes) = SIZE_UNITS
         .into_iter()
@@ -570,14 +496,12 @@ mod tests {
         limits.integer("sessions", 1..=10);
         limits.integer("opens", 1..=10);
         limits.finish();
-        root.optional_section("sso", |mut sso| {
-            let issuer = sso.string("issuer");
-            if issuer.is_none() {
-                sso.report("issuer", "required");
-            }
-            sso.finish();
-            issuer
-        });
+        let has_sso = root.has("sso");
+        let mut sso = root.section("sso");
+        if sso.string("issuer").is_none() && has_sso {
+            sso.report("issuer", "required");
+        }
+        sso.finish();
         let rules = root.take("rules").and_then(|rules| rules.as_array().cloned()).unwrap_or_default();
         for (index, rule) in rules.into_iter().enumerate() {
             let mut rule = SectionReader::at_path(format!("rules[{index}]"), rule, &problems);

@@ -20,7 +20,7 @@ mod span;
 
 pub use collector_url::{CollectorUrl, CollectorUrlError};
 pub use id::{SpanId, TraceId, TraceIdError};
-pub use otlp_config::{OtlpConfig, OtlpOverrides};
+pub use otlp_config::{OtlpConfig, OtlpHeaderOverrides};
 pub use otlp_header::{OtlpHeader, OtlpHeaderError};
 pub use sample::{SampleRatio, SampleRatioError};
 pub use span::{AttributeValue, Span, SpanSide, SpanSink, Tracer};

@@ -4,15 +4,9 @@
 //! idle connection is therefore probed every minute, but dropped only after a long timeout. The kernel
 //! retransmits on a busy connection for about as long.
 
-use std::{ops::RangeInclusive, time::Duration};
+use std::time::Duration;
 
 use socket2::TcpKeepalive;
-
-/// The default time after which an unresponsive peer is considered dead.
-pub const DEFAULT_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// The allowed range of `dead_peer_timeout`.
-pub const DEAD_PEER_TIMEOUT_RANGE: RangeInclusive<Duration> =
-    Duration::from_secs(30)..=Duration::from_secs(2 * 3_600);
 
 /// Returns keepalive options that drop a connection whose peer has not responded for `dead_peer_timeout`.
 pub fn keepalive(dead_peer_timeout: Duration) -> TcpKeepalive {
@@ -38,9 +32,7 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn keepalive_probes_add_up_to_dead_peer_timeout() {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-        for dead_peer_timeout in
-            [*DEAD_PEER_TIMEOUT_RANGE.start(), DEFAULT_DEAD_PEER_TIMEOUT, *DEAD_PEER_TIMEOUT_RANGE.end()]
-        {
+        for dead_peer_timeout in [30, 15 * 60, 2 * 3_600].map(Duration::from_secs) {
             socket.set_tcp_keepalive(&keepalive(dead_peer_timeout)).unwrap();
             let probing = socket.tcp_keepalive_interval().unwrap() * socket.tcp_keepalive_retries().unwrap();
             assert_eq!(socket.tcp_keepalive_time().unwrap() + probing, dead_peer_timeout);

@@ -150,7 +150,7 @@ impl fmt::Display for ConfigMapName {
     }
 }
 
-warren_core::serialize_as!(ConfigMapName, |name| name.to_string());
+warren_core::text_value!(ConfigMapName);
 
 #[cfg(test)]
 mod tests {

@@ -1,30 +1,30 @@
 //! Gateway configuration: a YAML file, overridden by flags and environment variables.
 //!
-//! `docs/reference/configuration.md` lists every key and its default. A test keeps it in sync with this
-//! module.
+//! Each key is declared here once. See [`warren_core::config_schema`].
 
 use std::{
     fmt,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use serde::{Serialize, Serializer};
-use serde_json::json;
+use serde::Serialize;
 use thiserror::Error;
 use warren_core::{
-    config_dump,
-    config_reader::{ConfigError, ProblemCollector, format_duration},
-    destination::{PublicEgress, Target},
+    config_reader::{ConfigError, SectionReader, ValueReader, format_duration},
+    config_schema::{self, ConfigSection, ConfigValue, KeyOverrides, Value},
+    config_section,
+    destination::{EgressNetwork, PublicEgress, Target},
     log_format::LogFormat,
     quota::Quotas,
     resource_hostname::Domain,
-    serialize_as,
     threads::ThreadCount,
-    trace::{OtlpConfig, OtlpOverrides},
+    timing::Timing,
+    trace::{OtlpConfig, OtlpHeaderOverrides},
     trusted_proxies::TrustedProxies,
 };
+use warren_identity::{OperatorKey, tls::check_ca_file};
 use warren_net::{
     kubernetes::{ConfigMapName, DEFAULT_SERVICE_ACCOUNT_DIR, KubernetesApi},
     text_file,
@@ -34,119 +34,211 @@ pub use warren_store::StoreLocation;
 mod install;
 pub mod notify;
 mod oidc;
-mod parse;
 mod values;
 
 pub use install::{AgentUrl, InstallConfig};
 pub use oidc::{OidcConfig, RoleRule};
 pub use values::{AccessLogTarget, Alias, PortRange, PublicUrl};
 
-/// The validated gateway configuration.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct GatewayConfig {
-    pub data_dir: PathBuf,
-    pub listen: SocketAddr,
-    /// The URL that agents and users connect to. If unset, it is derived from `listen` once that is bound.
-    pub public_url: Option<PublicUrl>,
-    pub aliases: Vec<Alias>,
-    pub domain: Option<Domain>,
-    /// Whether callers from a resource's allowed networks may connect without a token.
-    pub trust_source_networks: bool,
-    /// The load balancers whose PROXY headers and `X-Forwarded-For` are believed.
-    pub trusted_proxies: TrustedProxies,
-    /// Accepts TLS connections inside a WebSocket, for clients behind a load balancer that terminates TLS.
-    pub websocket_transport: bool,
-    #[serde(flatten)]
-    pub caller_certificate: Option<CertificateFiles>,
-    /// The URL that peer gateways connect to. Defaults to `public_url`.
-    pub internal_url: Option<PublicUrl>,
-    pub metrics: Option<SocketAddr>,
-    pub ready_file: Option<PathBuf>,
-    #[serde(flatten, serialize_with = "serialize_store")]
-    pub store: StoreLocation,
-    #[serde(rename = "operator_key_file")]
-    pub operator_key: OperatorKeySource,
-    /// File with the token of the user `admin`. If `None`, the first start generates one.
-    pub admin_token_file: Option<PathBuf>,
-    pub ingress: IngressConfig,
-    #[serde(serialize_with = "config_dump::duration")]
-    pub certificate_lifetime: Duration,
-    /// How long after its certificate has expired an agent may renew it without approval.
-    #[serde(serialize_with = "config_dump::duration")]
-    pub certificate_grace_period: Duration,
-    /// How long an ephemeral agent may be offline, while its group is online, before it is removed.
-    #[serde(serialize_with = "config_dump::duration")]
-    pub ephemeral_timeout: Duration,
-    #[serde(serialize_with = "config_dump::duration")]
-    pub token_lifetime: Duration,
-    /// Upper limit on the lifetime of caller tokens. `None` allows tokens that never expire.
-    #[serde(serialize_with = "serialize_lifetime")]
-    pub max_caller_lifetime: Option<Duration>,
-    #[serde(serialize_with = "config_dump::duration")]
-    pub audit_retention: Duration,
-    /// How long the local copy of a shared store may be used during an outage. Zero disables the copy.
-    #[serde(serialize_with = "config_dump::duration")]
-    pub store_cache_max_age: Duration,
-    #[serde(serialize_with = "config_dump::duration")]
-    pub drain_timeout: Duration,
-    /// How long ports stay open after `/readyz` has started to fail, as part of `drain_timeout`.
-    #[serde(serialize_with = "config_dump::duration")]
-    pub shutdown_delay: Duration,
-    /// Number of worker threads. Defaults to half of the CPUs.
-    pub threads: Option<ThreadCount>,
-    #[serde(serialize_with = "config_dump::duration")]
-    pub agent_wait_timeout: Duration,
-    pub tunnel: TunnelTimeouts,
-    /// Selects BBR congestion control for tunnels where the kernel allows it. Default: `true`.
-    pub bbr: bool,
-    pub limits: GatewayLimits,
-    /// The quotas of every tenant, unless a customer has its own.
-    pub quotas: Quotas,
-    pub notify: Vec<notify::ReceiverConfig>,
-    pub webhooks: WebhooksConfig,
-    #[serde(serialize_with = "config_dump::display")]
-    pub access_log: AccessLogTarget,
-    /// A file that gets a copy of the audit entries that this gateway writes, as JSON lines.
-    pub audit_log: Option<PathBuf>,
-    pub log: LogConfig,
-    pub otlp: OtlpConfig,
-    pub oidc: Option<OidcConfig>,
-    pub install: InstallConfig,
-    pub apply: ApplyConfig,
-    pub kubernetes: GatewayKubernetesConfig,
+config_section! {
+    /// The validated gateway configuration.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct GatewayConfig {
+        /// Directory for keys and the SQLite store. Created with mode 0700.
+        #[key(default = "/var/lib/warren/gateway")]
+        pub data_dir: PathBuf,
+        /// HTTPS address for tunnels, enrollment, the API and the console. In every listen address,
+        /// `[::]` means all IPv4 and IPv6 addresses, even on a host without IPv6, and `0.0.0.0`
+        /// means IPv4 only.
+        #[key(default = "[::]:443")]
+        pub listen: SocketAddr,
+        /// URL that agents and users connect to. The gateway includes the host name from this URL
+        /// in its certificate. If you set it, the gateway
+        /// [advertises it to agents](../guides/gateway-urls.md). Default: Derived from `listen`.
+        pub public_url: Option<PublicUrl>,
+        /// Additional host names and IP addresses to include in the certificate.
+        pub aliases: Vec<Alias>,
+        /// If `true`, clients in a resource's `allowed_networks` can connect by host name without a
+        /// token. See [Trust source networks](#trust-source-networks).
+        #[key(default = false)]
+        pub trust_source_networks: bool,
+        /// Addresses and CIDR ranges of
+        /// [load balancers](../guides/load-balancers.md#pass-on-client-addresses) whose PROXY
+        /// protocol and `X-Forwarded-For` headers the gateway accepts.
+        pub trusted_proxies: TrustedProxies,
+        /// If `true`, clients with a `wss://` URL can connect through a
+        /// [load balancer that terminates TLS](../guides/load-balancers.md#terminate-tls-at-the-load-balancer).
+        #[key(default = false)]
+        pub websocket_transport: bool,
+        /// Parent domain for [resource host names](../guides/install-gateway.md).
+        pub domain: Option<Domain>,
+        /// TLS certificate (PEM) for clients that do not trust the gateway's own CA. The gateway
+        /// reloads the file when it changes.
+        pub caller_cert: Option<PathBuf>,
+        /// Private key for `caller_cert`. Default: Same file as `caller_cert`.
+        pub caller_key: Option<PathBuf>,
+        /// URL that [peer gateways](../guides/gateways.md) use to reach this specific gateway.
+        /// Default: Same as `public_url`.
+        pub internal_url: Option<PublicUrl>,
+        /// Address for `/metrics`, `/livez` and `/readyz`.
+        pub metrics: Option<SocketAddr>,
+        /// JSON file that the gateway writes once it is ready.
+        pub ready_file: Option<PathBuf>,
+        /// `sqlite:PATH` or `postgres://USER@HOST:PORT/DATABASE`. Default: `gateway.db` in `data_dir`.
+        #[key(default = "sqlite:gateway.db")]
+        pub store: StoreLocation,
+        /// File containing the PostgreSQL password. The file is reread when the server rejects a
+        /// login.
+        pub store_password_file: Option<PathBuf>,
+        /// File containing the operator key, which encrypts the private keys in the store. The
+        /// gateway creates this file on first start. Default: `operator.key` in `data_dir`.
+        #[key(name = "operator_key_file", default = "operator.key")]
+        pub operator_key: OperatorKeySource,
+        /// File containing the token of the user `admin`: `wrn_` followed by 32 to 200 random
+        /// letters, digits, `-` or `_`. It is read at every start, and replaces any other token of
+        /// that user. A token that was replaced or revoked earlier is ignored. By default, the
+        /// first start generates `admin.token` in the data directory.
+        pub admin_token_file: Option<PathBuf>,
+        pub ingress: IngressConfig,
+        /// Lifetime of agent certificates. Agents renew each certificate halfway through its
+        /// lifetime.
+        #[key(default = "7d", range = format_duration(Timing::current().min_certificate_lifetime)..="90d".into())]
+        pub certificate_lifetime: Duration,
+        /// How long after its certificate has expired an agent may
+        /// [renew it](../guides/groups.md#bring-back-an-agent-after-a-long-outage) without
+        /// approval. `0s` always requires approval or a token.
+        #[key(default = "90d", range = "0s"..="3650d")]
+        pub certificate_grace_period: Duration,
+        /// How long an [ephemeral agent](../guides/containers.md#run-without-a-volume) may be
+        /// offline, while another agent of its group is online, before it is removed.
+        #[key(default = "5m", range = "10s"..="30d")]
+        pub ephemeral_timeout: Duration,
+        /// Default lifetime of registration tokens.
+        #[key(default = "1h", range = "1m"..="365d")]
+        pub token_lifetime: Duration,
+        /// Maximum lifetime of [caller tokens](../guides/callers.md#limit-token-lifetimes).
+        #[key(range = "1m"..="3650d")]
+        pub max_caller_lifetime: Option<Duration>,
+        /// How long audit log entries are kept.
+        #[key(default = "400d", range = "1d"..="3650d")]
+        pub audit_retention: Duration,
+        /// A file to which the gateway also appends its
+        /// [audit entries](../guides/monitoring.md#review-the-audit-log), as JSON lines.
+        pub audit_log: Option<PathBuf>,
+        /// The limit of a [quota](../guides/quotas.md), such as `quotas.callers`, for every customer
+        /// that does not have its own. Default: Depends on the quota.
+        pub quotas: Quotas,
+        /// How long the gateway uses its
+        /// [local copy of a PostgreSQL store](../concepts/high-availability.md#the-local-copy-of-the-store)
+        /// during an outage. `0s` disables the copy.
+        #[key(default = "1d", range = "0s"..="90d")]
+        pub store_cache_max_age: Duration,
+        /// How long open sessions can continue after `SIGTERM`.
+        #[key(default = "30s")]
+        pub drain_timeout: Duration,
+        /// How long the gateway keeps accepting connections after `/readyz` has started to fail. It
+        /// applies only [behind a load balancer](../guides/load-balancers.md#restart-gateways), and
+        /// takes at most half of `drain_timeout`.
+        #[key(default = "10s", range = "0s"..="5m")]
+        pub shutdown_delay: Duration,
+        /// Number of worker threads (1 to 1024). Default: Half of the CPUs.
+        pub threads: Option<ThreadCount>,
+        /// How long a new session waits for an agent if none is connected.
+        #[key(default = "5s", range = "0s"..="1m")]
+        pub agent_wait_timeout: Duration,
+        /// Select [BBR congestion control](../concepts/architecture.md#how-tunnels-use-the-link)
+        /// for tunnels where the kernel allows it. `false` keeps the system default.
+        #[key(default = true)]
+        pub bbr: bool,
+        pub tunnel: TunnelTimeouts,
+        pub limits: GatewayLimits,
+        #[key(name = "notify")]
+        pub notify_sections: Vec<notify::ReceiverSection>,
+        pub webhooks: WebhooksConfig,
+        /// Where to write the [access log](../guides/monitoring.md): a file path, `log` (the
+        /// gateway's own log) or `off`.
+        #[key(default = "off")]
+        pub access_log: AccessLogTarget,
+        pub log: LogConfig,
+        pub otlp: OtlpConfig,
+        pub oidc: Option<OidcConfig>,
+        pub install: InstallConfig,
+        pub apply: ApplyConfig,
+        pub kubernetes: GatewayKubernetesConfig,
+    }
+    computed {
+        pub caller_certificate: Option<CertificateFiles>,
+        pub notify: Vec<notify::ReceiverConfig>,
+    }
+    validate: Self::validate
 }
 
-/// How the gateway connects to the webhooks that are managed with the API.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct WebhooksConfig {
-    #[serde(flatten)]
-    pub egress: PublicEgress,
-    /// PEM file with CA certificates to trust instead of the system's.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ca: Option<PathBuf>,
-    /// Whether `HTTPS_PROXY` applies. A proxy resolves host names again, so it must enforce its own policy.
-    pub use_proxy: bool,
+config_section! {
+    /// How the gateway connects to the webhooks that are managed with the API.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct WebhooksConfig {
+        /// Non-public networks that
+        /// [lifecycle webhooks](../guides/webhooks.md#restrict-where-webhooks-connect) may connect
+        /// to, also without TLS. This applies to every customer's webhooks.
+        allowed_networks: Vec<EgressNetwork>,
+        /// Networks that lifecycle webhooks may never connect to, such as your own public
+        /// addresses.
+        denied_networks: Vec<EgressNetwork>,
+        /// CA certificate file for verifying lifecycle webhooks. Default: System trust store.
+        #[key(check = check_ca_file)]
+        pub ca: Option<PathBuf>,
+        /// Send lifecycle webhooks through `HTTPS_PROXY`. The proxy must then block internal
+        /// addresses itself.
+        #[key(default = false)]
+        pub use_proxy: bool,
+    }
+    computed {
+        pub egress: PublicEgress,
+    }
+    validate: Self::build_egress
 }
 
-/// The declarative setup that the gateway applies by itself.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct ApplyConfig {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub file: Option<PathBuf>,
-    /// Whether everything that the file does not declare is deleted.
-    pub prune: bool,
+impl WebhooksConfig {
+    fn build_egress(&mut self, _: &SectionReader<'_>) {
+        self.egress.allowed_networks.clone_from(&self.allowed_networks);
+        self.egress.denied_networks.clone_from(&self.denied_networks);
+    }
 }
 
-/// The Kubernetes cluster that the gateway runs in.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct GatewayKubernetesConfig {
-    /// `None` outside Kubernetes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub api_server: Option<Target>,
-    pub service_account_dir: PathBuf,
-    /// The ConfigMap in which the gateway publishes its CA certificates.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ca_config_map: Option<ConfigMapName>,
+impl Default for WebhooksConfig {
+    fn default() -> Self {
+        Self::defaults()
+    }
+}
+
+config_section! {
+    /// The declarative setup that the gateway applies by itself.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct ApplyConfig {
+        /// [Setup file](../guides/apply.md#let-the-gateway-apply-the-file) that the gateway applies
+        /// at startup and whenever it changes.
+        pub file: Option<PathBuf>,
+        /// Delete everything that `apply.file` does not declare.
+        #[key(default = false)]
+        pub prune: bool,
+    }
+}
+
+config_section! {
+    /// The Kubernetes cluster that the gateway runs in.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct GatewayKubernetesConfig {
+        /// `HOST:PORT` of the Kubernetes API server, for
+        /// [ServiceAccount enrollment](../guides/service-accounts.md). Default: From the pod's
+        /// environment.
+        pub api_server: Option<Target>,
+        /// Directory containing the service account's `token` and `ca.crt`.
+        #[key(default = DEFAULT_SERVICE_ACCOUNT_DIR)]
+        pub service_account_dir: PathBuf,
+        /// `NAMESPACE/NAME` of an existing ConfigMap, in which the gateway publishes its CA
+        /// certificate as `ca.pem`.
+        pub ca_config_map: Option<ConfigMapName>,
+    }
 }
 
 impl GatewayKubernetesConfig {
@@ -159,30 +251,56 @@ impl GatewayKubernetesConfig {
     }
 }
 
-/// The addresses and ports on which resources listen.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct IngressConfig {
-    pub host: IpAddr,
-    pub ports: PortRange,
-    pub allowed_addresses: Vec<IpAddr>,
-    /// Ports outside `ports` that any operator may choose. The gateway never assigns them automatically.
-    pub allowed_ports: Vec<PortRange>,
-    #[serde(serialize_with = "config_dump::duration")]
-    pub dead_peer_timeout: Duration,
-    /// The ports that callers get for themselves. Resources cannot listen on them.
-    pub dedicated_ports: PortRange,
-    /// The host that endpoints with a dedicated port name, if not the usual one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub dedicated_host: Option<Alias>,
-    /// How long a released dedicated port is withheld from other resources.
-    #[serde(serialize_with = "config_dump::duration")]
-    pub dedicated_port_quarantine: Duration,
-    /// How long sessions on dedicated ports continue while neither the store nor a peer gateway confirms them.
-    #[serde(serialize_with = "config_dump::duration")]
-    pub dedicated_port_outage_timeout: Duration,
+config_section! {
+    /// The addresses and ports on which resources listen.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct IngressConfig {
+        /// Default IP address on which resources listen.
+        #[key(default = "127.0.0.1")]
+        pub host: IpAddr,
+        /// Range from which the gateway assigns a port if a resource does not specify one. Avoid
+        /// the system's ephemeral port range.
+        #[key(default = "20000-29999")]
+        pub ports: PortRange,
+        /// Additional IP addresses on which resources can listen. Admins with global scope can use
+        /// any address.
+        pub allowed_addresses: Vec<IpAddr>,
+        /// Ports or port ranges outside `ingress.ports` that resources can listen on, such as
+        /// `[5432, 8000-8099]`. Admins with global scope can use any port.
+        pub allowed_ports: Vec<PortRange>,
+        /// How long an idle connection stays open after the caller stops responding.
+        #[key(default = "15m", range = "30s"..="2h")]
+        pub dead_peer_timeout: Duration,
+        /// Range of the dedicated ports of callers. It must not overlap `ingress.ports`, and
+        /// resources cannot listen in it.
+        // The default ends below Linux's ephemeral ports.
+        #[key(default = "30000-32767")]
+        pub dedicated_ports: PortRange,
+        /// Host name or IP address that callers use to reach
+        /// [dedicated ports](../guides/callers.md#give-one-execution-its-own-port). By default,
+        /// this is `ingress.host`, or the host of `public_url` if that is a wildcard address.
+        pub dedicated_host: Option<Alias>,
+        /// How long a released dedicated port is withheld from other resources.
+        #[key(default = "10m", range = "10s"..="1d")]
+        pub dedicated_port_quarantine: Duration,
+        /// How long sessions on dedicated ports continue while neither the PostgreSQL store nor a
+        /// peer gateway can confirm that their callers still exist.
+        #[key(default = "10m", range = "10s"..="1d")]
+        pub dedicated_port_outage_timeout: Duration,
+    }
+    validate: Self::validate
 }
 
 impl IngressConfig {
+    fn validate(&self, section: &SectionReader<'_>) {
+        let Self { ports, dedicated_ports, .. } = self;
+        if ports.contains(dedicated_ports.low) || dedicated_ports.contains(ports.low) {
+            let message =
+                format!("{dedicated_ports} overlaps `ingress.ports` ({ports}); change either range");
+            section.report("dedicated_ports", message);
+        }
+    }
+
     /// Returns whether users other than global admins may have a resource listen on `address`.
     pub fn permits_listen_address(&self, address: IpAddr) -> bool {
         let (address, mut allowed) =
@@ -203,41 +321,65 @@ impl IngressConfig {
 }
 
 /// The files of an externally issued certificate.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateFiles {
     /// The certificate chain in PEM format, leaf first.
-    #[serde(rename = "caller_cert")]
     pub certificate: PathBuf,
     /// The private key in PEM format. May be the same file as `certificate`.
-    #[serde(rename = "caller_key")]
     pub key: PathBuf,
 }
 
-/// Keepalive intervals and timeouts of tunnels.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct TunnelTimeouts {
-    #[serde(serialize_with = "config_dump::duration")]
-    pub echo_interval: Duration,
-    #[serde(serialize_with = "config_dump::duration")]
-    pub resume_timeout: Duration,
+config_section! {
+    /// Timers of tunnels.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct TunnelTimeouts {
+        /// How often the gateway verifies that a tunnel can carry session data.
+        #[key(default = "10s", range = "100ms"..="10m")]
+        pub echo_interval: Duration,
+        /// How long the sessions on a failed tunnel are kept open so that they can resume. `0s`
+        /// disables resumption.
+        #[key(default = "30s", range = "0s"..="10m")]
+        pub resume_timeout: Duration,
+    }
 }
 
-/// Concurrency and rate limits of one gateway.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct GatewayLimits {
-    /// Maximum number of connections that have not authenticated yet, across all ports.
-    pub unauthenticated_connections: usize,
-    pub connections: usize,
-    pub tunnels: usize,
-    pub sessions: usize,
-    /// Enrollment rate limit for each registration token or agent, per source address.
-    pub enrollments_per_second: u32,
+config_section! {
+    /// Concurrency and rate limits of one gateway.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct GatewayLimits {
+        /// Maximum concurrent connections that have not authenticated yet, on all ports together.
+        /// At the limit, the gateway closes the oldest connection of the source network that has
+        /// the most. On Linux, the value is capped at a quarter of the open file limit.
+        #[key(default = 8_192, range = 1..=1_000_000)]
+        pub unauthenticated_connections: usize,
+        /// Maximum concurrent authenticated connections on the `listen` address, not counting
+        /// tunnels and sessions.
+        #[key(default = 20_000, range = 1..=1_000_000)]
+        pub connections: usize,
+        /// Maximum concurrent tunnels. One group can use at most half of this limit.
+        #[key(default = 10_000, range = 1..=1_000_000)]
+        pub tunnels: usize,
+        /// Maximum concurrent sessions.
+        #[key(default = 100_000, range = 1..=1_000_000)]
+        pub sessions: usize,
+        /// Maximum number of enrollment requests per second for one registration token or agent
+        /// certificate from one address. Requests with other credentials, valid or not, do not
+        /// count. The burst limit is twice this number.
+        #[key(default = 20, range = 1..=100_000)]
+        pub enrollments_per_second: u32,
+    }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct LogConfig {
-    pub filter: String,
-    pub format: LogFormat,
+config_section! {
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct LogConfig {
+        /// Log filter, such as `warn` or `info,warren_agent=debug`.
+        #[key(default = "info")]
+        pub filter: String,
+        /// `text` or `json`.
+        #[key(default = "text")]
+        pub format: LogFormat,
+    }
 }
 
 /// The source of the operator key, which encrypts the secrets in the store.
@@ -248,10 +390,18 @@ pub enum OperatorKeySource {
     File(PathBuf),
 }
 
-serialize_as!(OperatorKeySource, |source| match source {
-    OperatorKeySource::File(path) => Some(path),
-    OperatorKeySource::Inline(_) => None,
-});
+impl ConfigValue for OperatorKeySource {
+    fn read(reader: ValueReader<'_>) -> Option<Self> {
+        reader.parse().map(Self::File)
+    }
+
+    fn to_value(&self) -> Value {
+        match self {
+            Self::File(path) => path.to_value(),
+            Self::Inline(_) => Value::Null,
+        }
+    }
+}
 
 impl fmt::Debug for OperatorKeySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -265,42 +415,28 @@ impl fmt::Debug for OperatorKeySource {
 /// Settings from flags and environment variables. They are validated together with the config file.
 #[derive(Clone, Default)]
 pub struct GatewayOverrides {
-    pub data_dir: Option<PathBuf>,
-    pub listen: Option<String>,
-    pub public_url: Option<String>,
-    pub aliases: Vec<String>,
-    pub domain: Option<String>,
-    pub trusted_proxies: Vec<String>,
-    pub websocket_transport: bool,
-    pub caller_cert: Option<PathBuf>,
-    pub caller_key: Option<PathBuf>,
-    pub internal_url: Option<String>,
-    pub metrics: Option<String>,
-    pub ready_file: Option<PathBuf>,
-    pub store: Option<String>,
-    pub store_password_file: Option<PathBuf>,
+    pub keys: KeyOverrides,
     /// The store's password. It has no flag, and can only be set with an environment variable.
     pub store_password: Option<String>,
-    pub ingress_host: Option<String>,
-    pub ingress_ports: Option<String>,
-    pub dedicated_ports: Option<String>,
-    pub dedicated_host: Option<String>,
-    pub operator_key_file: Option<PathBuf>,
     /// The operator key. It has no flag, and can only be set with an environment variable.
     pub operator_key: Option<String>,
-    pub drain_timeout: Option<String>,
-    pub threads: Option<String>,
-    pub log_filter: Option<String>,
-    pub log_format: Option<String>,
-    pub otlp: OtlpOverrides,
-    pub apply: ApplyConfig,
+    pub otlp_headers: OtlpHeaderOverrides,
     /// The API server that the pod's environment names. The config file takes precedence.
     pub kubernetes_api_server: Option<Target>,
 }
 
+impl GatewayOverrides {
+    /// Adds `flags`, whose fields are named after keys. See [`KeyOverrides::add`].
+    #[must_use]
+    pub fn with(mut self, flags: impl Serialize) -> Self {
+        self.keys.add(flags);
+        self
+    }
+}
+
 impl fmt::Debug for GatewayOverrides {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GatewayOverrides").field("listen", &self.listen).finish_non_exhaustive()
+        f.debug_struct("GatewayOverrides").field("keys", &self.keys).finish_non_exhaustive()
     }
 }
 
@@ -343,102 +479,84 @@ impl GatewayConfig {
     ///
     /// Returns every invalid setting in `text` and `overrides`.
     pub fn parse(origin: &str, text: &str, overrides: &GatewayOverrides) -> Result<Self, ConfigError> {
-        let problems = ProblemCollector::default();
-        let config = parse::parse_config(origin, text, overrides, &problems)?;
-        problems.into_result(origin, config).map_err(|error| error.with_line_numbers(text))
+        overrides.keys.read_file(origin, text, |root| {
+            let mut config = Self::read_or_default(root);
+            config.apply_environment(root, overrides);
+            config
+        })
     }
 
     /// Returns the effective configuration as YAML, without inline operator keys, passwords and header
     /// values.
     pub fn dump(&self) -> String {
-        config_dump::to_yaml(self)
+        config_schema::to_yaml(&self.to_value())
+    }
+
+    /// Fills in the settings that depend on other keys, and checks their combinations.
+    fn validate(&mut self, root: &SectionReader<'_>) {
+        if !root.has("store") {
+            self.store = StoreLocation::Sqlite(self.data_dir.join("gateway.db"));
+        }
+        if !root.has("operator_key_file") {
+            self.operator_key = OperatorKeySource::File(self.data_dir.join("operator.key"));
+        }
+        if let Some(certificate) = self.caller_cert.clone() {
+            let key = self.caller_key.get_or_insert(certificate.clone()).clone();
+            self.caller_certificate = Some(CertificateFiles { certificate, key });
+        } else if self.caller_key.is_some() {
+            root.report("caller_key", "requires caller_cert");
+        }
+        self.notify = notify::collect_receivers(root, &self.notify_sections);
+        self.check_domain_conflicts(root);
+    }
+
+    /// Rejects a `domain` in which a resource's hostname could equal one of the gateway's own.
+    fn check_domain_conflicts(&self, root: &SectionReader<'_>) {
+        let Some(domain) = &self.domain else { return };
+        let urls = self.public_url.iter().chain(&self.internal_url).map(PublicUrl::host);
+        let aliases = self.aliases.iter().map(Alias::as_str).filter(|alias| !alias.starts_with("*."));
+        for host in urls.chain(aliases).filter(|host| domain.is_reserved(host)) {
+            root.report(
+                "domain",
+                format!("the gateway's hostname `{host}` could conflict with resource hostnames; choose a different domain"),
+            );
+        }
+    }
+
+    /// Applies the overrides that do not simply replace a key.
+    fn apply_environment(&mut self, root: &SectionReader<'_>, overrides: &GatewayOverrides) {
+        match (&mut self.store, overrides.store_password.clone(), self.store_password_file.clone()) {
+            (StoreLocation::Postgres(url), Some(password), _) => *url = url.clone().with_password(password),
+            (StoreLocation::Postgres(url), None, Some(file)) => *url = url.clone().with_password_file(file),
+            (StoreLocation::Sqlite(_), None, Some(_)) => {
+                root.report("store_password_file", "applies only to a PostgreSQL store");
+            }
+            _ => {}
+        }
+        if let Some(text) = &overrides.operator_key {
+            if let Err(error) = OperatorKey::from_text(text) {
+                root.report("WARREN_OPERATOR_KEY", error);
+            }
+            self.operator_key = OperatorKeySource::Inline(text.clone());
+        }
+        self.otlp.resolve(root, &overrides.otlp_headers, check_ca_file);
+        let kubernetes = &mut self.kubernetes;
+        if kubernetes.api_server.is_none() {
+            kubernetes.api_server.clone_from(&overrides.kubernetes_api_server);
+        }
+        if kubernetes.ca_config_map.is_some() && kubernetes.api_server.is_none() {
+            root.report(
+                "kubernetes.api_server",
+                "required unless KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are set",
+            );
+        }
     }
 }
 
 impl Default for GatewayConfig {
     fn default() -> Self {
-        let data_dir = PathBuf::from("/var/lib/warren/gateway");
-        Self {
-            listen: SocketAddr::from((Ipv6Addr::UNSPECIFIED, 443)),
-            public_url: None,
-            aliases: Vec::new(),
-            domain: None,
-            trust_source_networks: false,
-            trusted_proxies: TrustedProxies::default(),
-            websocket_transport: false,
-            caller_certificate: None,
-            internal_url: None,
-            metrics: None,
-            ready_file: None,
-            store: StoreLocation::Sqlite(data_dir.join("gateway.db")),
-            operator_key: OperatorKeySource::File(data_dir.join("operator.key")),
-            admin_token_file: None,
-            data_dir,
-            ingress: IngressConfig {
-                host: Ipv4Addr::LOCALHOST.into(),
-                ports: PortRange { low: 20_000, high: 29_999 },
-                allowed_addresses: Vec::new(),
-                allowed_ports: Vec::new(),
-                dead_peer_timeout: warren_net::keepalive::DEFAULT_DEAD_PEER_TIMEOUT,
-                // Ends below Linux's ephemeral ports.
-                dedicated_ports: PortRange { low: 30_000, high: 32_767 },
-                dedicated_host: None,
-                dedicated_port_quarantine: Duration::from_secs(600),
-                dedicated_port_outage_timeout: Duration::from_secs(600),
-            },
-            certificate_lifetime: Duration::from_secs(7 * 86_400),
-            certificate_grace_period: Duration::from_secs(90 * 86_400),
-            ephemeral_timeout: Duration::from_secs(300),
-            token_lifetime: Duration::from_secs(3_600),
-            max_caller_lifetime: None,
-            audit_retention: Duration::from_secs(400 * 86_400),
-            store_cache_max_age: Duration::from_secs(86_400),
-            drain_timeout: Duration::from_secs(30),
-            shutdown_delay: Duration::from_secs(10),
-            threads: None,
-            agent_wait_timeout: Duration::from_secs(5),
-            bbr: true,
-            tunnel: TunnelTimeouts {
-                echo_interval: Duration::from_secs(10),
-                resume_timeout: Duration::from_secs(30),
-            },
-            limits: GatewayLimits {
-                unauthenticated_connections: 8_192,
-                connections: 20_000,
-                tunnels: 10_000,
-                sessions: 100_000,
-                enrollments_per_second: 20,
-            },
-            quotas: Quotas::default(),
-            notify: Vec::new(),
-            webhooks: WebhooksConfig::default(),
-            access_log: AccessLogTarget::Off,
-            audit_log: None,
-            log: LogConfig { filter: "info".to_owned(), format: LogFormat::Text },
-            otlp: OtlpConfig::default(),
-            oidc: None,
-            install: InstallConfig::default(),
-            apply: ApplyConfig::default(),
-            kubernetes: GatewayKubernetesConfig {
-                api_server: None,
-                service_account_dir: DEFAULT_SERVICE_ACCOUNT_DIR.into(),
-                ca_config_map: None,
-            },
-        }
+        Self::defaults()
     }
-}
-
-/// Serializes the store location. Its `Display` form omits the password.
-fn serialize_store<S: Serializer>(store: &StoreLocation, serializer: S) -> Result<S::Ok, S::Error> {
-    let password_file = match store {
-        StoreLocation::Postgres(url) => url.password_file().map(|path| path.display().to_string()),
-        StoreLocation::Sqlite(_) => None,
-    };
-    json!({"store": store.to_string(), "store_password_file": password_file}).serialize(serializer)
-}
-
-fn serialize_lifetime<S: Serializer>(lifetime: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
-    lifetime.map(format_duration).serialize(serializer)
 }
 
 #[cfg(test)]

@@ -45,6 +45,9 @@ impl FromStr for StoreLocation {
     }
 }
 
+// The `Display` form omits the password.
+warren_core::text_value!(StoreLocation);
+
 impl fmt::Display for StoreLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -225,8 +225,7 @@ mod tests {
 
     /// A failed report, since only the agent crate can create checks.
     fn report() -> DoctorReport {
-        let overrides =
-            ConfigOverrides { gateways: vec!["http://x".to_owned()], ..ConfigOverrides::default() };
+        let overrides = ConfigOverrides::default().with(serde_json::json!({"gateways": ["http://x"]}));
         invalid_config_report(&AgentConfig::load(None, overrides).unwrap_err())
     }
 

@@ -1,7 +1,6 @@
 //! `warren gateway install` and `uninstall`: manage a gateway as a systemd service.
 
 use std::{
-    collections::BTreeMap,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -9,7 +8,7 @@ use std::{
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use warren_gateway::{
     GatewayConfig,
     config::{GatewayOverrides, StoreLocation},
@@ -227,25 +226,24 @@ pub(super) fn merge_settings(
     }
     let origin = paths.config().display().to_string();
     let old = parse_mapping(&origin, existing.unwrap_or_default())?;
+    let mut flags = overrides.keys.clone();
+    flags.add(json!({"otlp.headers": overrides.otlp_headers.flags}));
     let mut incoming =
-        flatten(&file.map(|(name, text)| parse_mapping(name, text)).transpose()?.unwrap_or_default());
-    incoming.extend(settings_from_flags(overrides));
+        Value::from(file.map(|(name, text)| parse_mapping(name, text)).transpose()?.unwrap_or_default());
+    flags.apply_to(&mut incoming);
     make_paths_absolute(&mut incoming);
     let has_password =
         |url: &str| matches!(url.parse(), Ok(StoreLocation::Postgres(url)) if url.has_password());
-    if incoming.get("/store").and_then(Value::as_str).is_some_and(has_password) {
+    if incoming["store"].as_str().is_some_and(has_password) {
         let message = "the store URL must not contain a password; use --store-password-file FILE";
         return Err(CliError::usage(message).into());
     }
-    let mut merged = flatten(&old);
-    merged.extend(incoming);
-    let merged = unflatten(merged);
+    let merged = merge_sections(old.clone(), incoming);
     let yaml = serde_saphyr::to_string(&Value::Object(merged.clone()))
         .context("failed to serialize the configuration")?;
     let checked = GatewayConfig::parse("gateway configuration", &yaml, &GatewayOverrides::default())
         .map_err(|error| {
-            let flag_paths: Vec<_> =
-                settings_from_flags(overrides).keys().map(|path| path[1..].replace('/', ".")).collect();
+            let flag_paths: Vec<_> = flags.0.into_keys().collect();
             settings::locate_errors(error, file, &origin, existing, &flag_paths)
         })?;
     let (changes, conflicts) = if old.is_empty() { Default::default() } else { diff_settings(&old, &merged) };
@@ -257,53 +255,8 @@ pub(super) fn merge_settings(
     Ok(MergedSettings { text, changes, conflicts, data_dir: checked.data_dir, ca: None, site_key: None })
 }
 
-/// Returns the settings from flags and environment variables.
-fn settings_from_flags(flags: &GatewayOverrides) -> FlatSettings {
-    let path = |path: &Option<PathBuf>| path.as_deref().map(|path| path.display().to_string());
-    let texts = [
-        ("/data_dir", path(&flags.data_dir)),
-        ("/listen", flags.listen.clone()),
-        ("/public_url", flags.public_url.clone()),
-        ("/domain", flags.domain.clone()),
-        ("/caller_cert", path(&flags.caller_cert)),
-        ("/caller_key", path(&flags.caller_key)),
-        ("/internal_url", flags.internal_url.clone()),
-        ("/metrics", flags.metrics.clone()),
-        ("/store", flags.store.clone()),
-        ("/store_password_file", path(&flags.store_password_file)),
-        ("/ingress/host", flags.ingress_host.clone()),
-        ("/ingress/ports", flags.ingress_ports.clone()),
-        ("/ingress/dedicated_ports", flags.dedicated_ports.clone()),
-        ("/ingress/dedicated_host", flags.dedicated_host.clone()),
-        ("/operator_key_file", path(&flags.operator_key_file)),
-        ("/drain_timeout", flags.drain_timeout.clone()),
-        ("/threads", flags.threads.clone()),
-        ("/log/filter", flags.log_filter.clone()),
-        ("/log/format", flags.log_format.clone()),
-        ("/otlp/endpoint", flags.otlp.endpoint.clone()),
-        ("/otlp/sample_ratio", flags.otlp.sample_ratio.clone()),
-        ("/otlp/ca", path(&flags.otlp.ca)),
-    ];
-    let number = |text: String| text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from);
-    let mut flat: FlatSettings =
-        texts.into_iter().filter_map(|(key, text)| Some((key.to_owned(), number(text?)))).collect();
-    if flags.websocket_transport {
-        flat.insert("/websocket_transport".to_owned(), true.into());
-    }
-    for (key, list) in [
-        ("/aliases", &flags.aliases),
-        ("/trusted_proxies", &flags.trusted_proxies),
-        ("/otlp/headers", &flags.otlp.headers),
-    ] {
-        if !list.is_empty() {
-            flat.insert(key.to_owned(), list.clone().into());
-        }
-    }
-    flat
-}
-
 /// Makes paths absolute, because the service has a different working directory.
-fn make_paths_absolute(flat: &mut FlatSettings) {
+fn make_paths_absolute(settings: &mut Value) {
     let paths = [
         "/data_dir",
         "/caller_cert",
@@ -313,49 +266,29 @@ fn make_paths_absolute(flat: &mut FlatSettings) {
         "/otlp/ca",
     ];
     for path in paths {
-        if let Some(Value::String(path)) = flat.get_mut(path) {
+        if let Some(Value::String(path)) = settings.pointer_mut(path) {
             *path = absolute(Path::new(path)).display().to_string();
         }
     }
-    if let Some(Value::String(store)) = flat.get_mut("/store")
+    if let Some(Value::String(store)) = settings.pointer_mut("/store")
         && let Some(path) = store.strip_prefix("sqlite:")
     {
         *store = format!("sqlite:{}", absolute(Path::new(path)).display());
     }
-    if let Some(Value::Array(headers)) = flat.get_mut("/otlp/headers") {
+    if let Some(Value::Array(headers)) = settings.pointer_mut("/otlp/headers") {
         for header in headers {
             *header = header.as_str().map(absolute_header_path).into();
         }
     }
 }
 
-/// Settings keyed by path, such as `/ingress/host`.
-type FlatSettings = BTreeMap<String, Value>;
-
-fn flatten(settings: &Map<String, Value>) -> FlatSettings {
-    let mut flat = FlatSettings::new();
-    for (key, value) in settings {
-        match value {
-            Value::Object(inner) => {
-                flat.extend(inner.iter().map(|(name, value)| (format!("/{key}/{name}"), value.clone())));
-            }
-            value => drop(flat.insert(format!("/{key}"), value.clone())),
-        }
-    }
-    flat
-}
-
-fn unflatten(flat: FlatSettings) -> Map<String, Value> {
-    let mut settings = Map::new();
-    for (path, value) in flat {
-        match path.trim_start_matches('/').split_once('/') {
-            None => drop(settings.insert(path.trim_start_matches('/').to_owned(), value)),
-            Some((key, name)) => {
-                let inner = settings.entry(key.to_owned()).or_insert_with(|| Map::new().into());
-                if let Value::Object(inner) = inner {
-                    inner.insert(name.to_owned(), value);
-                }
-            }
+/// Adds the settings in `incoming`. A section that both have is merged key by key.
+fn merge_sections(mut settings: Map<String, Value>, incoming: Value) -> Map<String, Value> {
+    let Value::Object(incoming) = incoming else { return settings };
+    for (key, value) in incoming {
+        match (settings.entry(key).or_insert(Value::Null), value) {
+            (Value::Object(section), Value::Object(new)) => section.extend(new),
+            (old, new) => *old = new,
         }
     }
     settings
@@ -371,14 +304,12 @@ mod tests {
 
     #[test]
     fn config_file_contains_only_explicit_settings() {
-        let flags = GatewayOverrides {
-            public_url: Some("https://gateway.example.com".into()),
-            ingress_host: Some("10.0.0.7".into()),
-            ready_file: Some("/run/x".into()),
-            // An explicit value is written even if it equals the default.
-            drain_timeout: Some("30s".into()),
-            ..GatewayOverrides::default()
-        };
+        // An explicit value is written even if it equals the default.
+        let flags = GatewayOverrides::default().with(json!({
+            "public_url": "https://gateway.example.com",
+            "ingress.host": "10.0.0.7",
+            "drain_timeout": "30s",
+        }));
         let first = merged_settings(flags, None);
         assert!(
             first.text.ends_with(
@@ -389,11 +320,8 @@ mod tests {
         );
         let same = merged_settings(GatewayOverrides::default(), Some(&first.text));
         assert_eq!((same.text, same.changes.len()), (first.text.clone(), 0));
-        let other = GatewayOverrides {
-            public_url: Some("https://other.example.com".into()),
-            domain: Some("apps.example.com".into()),
-            ..GatewayOverrides::default()
-        };
+        let other = GatewayOverrides::default()
+            .with(json!({"public_url": "https://other.example.com", "domain": "apps.example.com"}));
         let other = merged_settings(other, Some(&first.text));
         assert_eq!(other.conflicts.len(), 1, "{:?}", other.conflicts);
         assert_eq!(other.changes.len(), 2, "{:?}", other.changes);
@@ -402,11 +330,8 @@ mod tests {
 
     #[test]
     fn relative_paths_are_made_absolute() {
-        let flags = GatewayOverrides {
-            store: Some("sqlite:own.db".into()),
-            operator_key_file: Some("key".into()),
-            ..GatewayOverrides::default()
-        };
+        let flags =
+            GatewayOverrides::default().with(json!({"store": "sqlite:own.db", "operator_key_file": "key"}));
         let text = merged_settings(flags, None).text;
         let cwd = std::env::current_dir().unwrap();
         for part in [format!("sqlite:{}/own.db", cwd.display()), format!("{}/key", cwd.display())] {
@@ -416,7 +341,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_file_and_line_or_the_flag() {
-        let flags = GatewayOverrides { listen: Some("x".into()), ..GatewayOverrides::default() };
+        let flags = GatewayOverrides::default().with(json!({"listen": "x"}));
         let file = ("new.yaml".to_owned(), "listen: 0.0.0.0:1\ndrain: 1s\n".to_owned());
         let error = merge_settings(&InstallPaths::gateway(), &flags, Some(&file), Some("\n\nmetricz: x\n"))
             .unwrap_err();
@@ -428,8 +353,7 @@ mod tests {
     #[test]
     fn inline_secrets_are_rejected() {
         let flags = GatewayOverrides { store_password: Some("hush".into()), ..GatewayOverrides::default() };
-        let with_url =
-            GatewayOverrides { store: Some("postgres://w:hush@db/w".into()), ..GatewayOverrides::default() };
+        let with_url = GatewayOverrides::default().with(json!({"store": "postgres://w:hush@db/w"}));
         for flags in [flags, with_url] {
             let message =
                 merge_settings(&InstallPaths::gateway(), &flags, None, None).unwrap_err().to_string();

@@ -6,9 +6,12 @@ use std::{
 };
 
 use anyhow::Context;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use warren_agent::{AgentConfig, ConfigOverrides};
-use warren_core::config_reader::{ConfigError, parse_yaml};
+use warren_core::{
+    config_reader::{ConfigError, parse_yaml},
+    config_schema::KeyOverrides,
+};
 use warren_net::text_file;
 use zeroize::Zeroizing;
 
@@ -46,7 +49,8 @@ pub(super) fn merge_settings(
     let mut incoming =
         file.as_ref().map(|(name, text)| parse_mapping(name, text)).transpose()?.unwrap_or_default();
     make_paths_absolute(&mut incoming);
-    apply_flags(&mut incoming, args, &old);
+    let flags = installed_flags(args);
+    let mut incoming = apply_flags(incoming, &flags, &old);
     let ca = load_ca(paths, args, &old, &mut incoming)?;
     let site_key = load_site_key(paths, args, &mut incoming)?;
     let mut merged = old.clone();
@@ -59,13 +63,11 @@ pub(super) fn merge_settings(
             return Err(CliError::usage(message).into());
         }
     }
-    let originals = ConfigOverrides {
-        ca: args.site.ca.clone().filter(|_| ca.is_some()),
-        site_key: args.site.site_key.clone(),
-        ..ConfigOverrides::default()
-    };
+    let originals = ConfigOverrides { site_key: args.site.site_key.clone(), ..ConfigOverrides::default() }
+        .with(json!({"ca": args.site.ca.as_ref().filter(|_| ca.is_some())}));
+    let flag_paths: Vec<_> = flags.0.into_keys().collect();
     let checked = validate(&merged, originals)?
-        .map_err(|error| locate_errors(error, file.as_ref(), &origin, existing, &flag_paths(args)))?;
+        .map_err(|error| locate_errors(error, file.as_ref(), &origin, existing, &flag_paths))?;
     if args.site.token.as_ref().is_some_and(|token| !token.is_empty()) {
         merged.insert("token".to_owned(), format!("@{}", paths.token().display()).into());
     }
@@ -103,21 +105,6 @@ pub(super) fn locate_errors(
     error.with_line_numbers_in(&files, flag_paths)
 }
 
-/// Returns the config keys that are set by flags.
-fn flag_paths(args: &AgentInstallArgs) -> Vec<String> {
-    let mut set = Map::new();
-    apply_flags(&mut set, args, &Map::new());
-    let site = &args.site;
-    let others = [
-        ("ca", site.ca.is_some()),
-        ("site_key", site.site_key.is_some()),
-        ("app.host", site.app_host.is_some()),
-        ("app.port", site.app_port.is_some()),
-    ];
-    let others = others.into_iter().filter(|(_, is_set)| *is_set).map(|(path, _)| path.to_owned());
-    set.into_iter().map(|(key, _)| key).chain(others).collect()
-}
-
 /// Returns the comment at the top of a generated config file. `role` is `agent` or `gateway`.
 pub(super) fn file_header(role: &str, reload_note: &str) -> String {
     format!(
@@ -136,48 +123,30 @@ pub(super) fn data_dir(paths: &InstallPaths, text: &str) -> anyhow::Result<PathB
     Ok(configured.unwrap_or_else(|| paths.data_dir()))
 }
 
-fn apply_flags(incoming: &mut Map<String, Value>, args: &AgentInstallArgs, old: &Map<String, Value>) {
-    let texts = [
-        ("name", args.site.name.clone()),
-        ("ca_fingerprint", args.site.ca_fingerprint.clone()),
-        ("ca_config_map", args.site.ca_config_map.clone()),
-        ("proxy", args.site.proxy.clone().filter(|url| !url.is_empty())),
-        ("data_dir", args.site.data_dir.as_deref().map(absolute).map(|path| path.display().to_string())),
-        ("peer_listen", args.site.peer_listen.clone()),
-        ("peer_advertise", args.site.peer_advertise.clone()),
-        ("metrics", args.site.metrics.clone()),
-    ];
-    incoming.extend(texts.into_iter().filter_map(|(key, text)| Some((key.to_owned(), text?.into()))));
-    if args.site.pin_gateways {
-        incoming.insert("pin_gateways".to_owned(), true.into());
+/// Returns the flags whose values are written to the config file.
+fn installed_flags(args: &AgentInstallArgs) -> KeyOverrides {
+    let mut flags = args.site.keys();
+    // These are copied to files, to which the config then refers.
+    flags.0.retain(|key, _| key != "ca" && key != "token");
+    flags.add(json!({
+        "proxy": args.site.proxy.as_ref().filter(|url| !url.is_empty()),
+        "data_dir": args.site.data_dir.as_deref().map(absolute),
+    }));
+    flags
+}
+
+fn apply_flags(
+    mut incoming: Map<String, Value>,
+    flags: &KeyOverrides,
+    old: &Map<String, Value>,
+) -> Map<String, Value> {
+    // A flag changes one key of a section, and keeps the others.
+    for (section, _) in flags.0.keys().filter_map(|key| key.split_once('.')) {
+        incoming.entry(section).or_insert_with(|| json!(old.get(section)));
     }
-    if args.site.no_peer_relay {
-        incoming.insert("peer_relay".to_owned(), false.into());
-    }
-    if !args.site.gateways.is_empty() {
-        incoming.insert("gateways".to_owned(), args.site.gateways.clone().into());
-    }
-    for (key, items) in [("labels", &args.site.labels), ("source_address", &args.site.source_addresses)] {
-        if items.iter().any(|item| !item.is_empty()) {
-            incoming.insert(key.to_owned(), items.clone().into());
-        }
-    }
-    if args.site.egress_allow.iter().any(|pattern| !pattern.is_empty()) {
-        let current = incoming.get("egress").or_else(|| old.get("egress"));
-        let mut egress = current.and_then(Value::as_object).cloned().unwrap_or_default();
-        egress.insert("allow".to_owned(), args.site.egress_allow.clone().into());
-        incoming.insert("egress".to_owned(), egress.into());
-    }
-    let port = args.site.app_port.as_ref();
-    let port = port.map(|port| port.parse::<u64>().map_or_else(|_| port.clone().into(), Value::from));
-    let app = [("host", args.site.app_host.clone().map(Value::from)), ("port", port)];
-    let app: Map<_, _> = app.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
-    if !app.is_empty() {
-        let current = incoming.get("app").or_else(|| old.get("app"));
-        let mut merged = current.and_then(Value::as_object).cloned().unwrap_or_default();
-        merged.extend(app);
-        incoming.insert("app".to_owned(), merged.into());
-    }
+    let mut incoming = Value::from(incoming);
+    flags.apply_to(&mut incoming);
+    incoming.as_object().cloned().unwrap_or_default()
 }
 
 /// Makes the path in a `NAME=@FILE` header absolute. Other headers are returned unchanged.

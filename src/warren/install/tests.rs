@@ -591,10 +591,8 @@ fn re_enroll_discards_previous_identity() {
 #[test]
 fn gateway_install_needs_no_token() {
     let paths = InstallPaths::gateway();
-    let given = warren_gateway::config::GatewayOverrides {
-        public_url: Some("https://gateway.example.com".into()),
-        ..Default::default()
-    };
+    let given = warren_gateway::config::GatewayOverrides::default()
+        .with(serde_json::json!({"public_url": "https://gateway.example.com"}));
     let settings = super::gateway::merge_settings(&paths, &given, Default::default(), None).unwrap();
     let options = plan::InstallOptions { settings, token: None, start: true, force: false, re_enroll: false };
     let plan = plan::plan_install(&paths, &options, &fresh_host()).unwrap();

@@ -1,20 +1,15 @@
 //! `warren agent`: runs an agent.
 
-use std::{
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use serde::Serialize;
+use serde_json::json;
 use tokio::{sync::watch, time::timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use warren_agent::{
-    Agent, AgentConfig, AgentInfo, ConfigOverrides, LogBuffer, ProxyUrl, RegistrationToken, ReloadableConfig,
-    UplinkStatus,
+    Agent, AgentConfig, AgentInfo, ConfigOverrides, LogBuffer, ProxyUrl, ReloadableConfig, UplinkStatus,
 };
-use warren_core::{status::ConditionKind, trace::OtlpOverrides};
+use warren_core::{status::ConditionKind, trace::OtlpHeaderOverrides};
 use warren_net::{conditions::ProcessConditions, dial::proxy_env};
 
 use super::{
@@ -33,7 +28,6 @@ use crate::{
 
 /// How long an agent may have no tunnel before its ready file is removed.
 const NOT_READY_DELAY: Duration = Duration::from_secs(5);
-const DEFAULT_LOG_FILTER: &str = "info";
 
 /// The contents of the ready file. Scripts depend on these field names.
 #[derive(Debug, Serialize)]
@@ -79,7 +73,7 @@ fn restart() -> anyhow::Result<()> {
 
 /// Runs the agent. Cancels `swept` if it stopped in order to enroll again.
 async fn serve(args: &AgentArgs, mut config: AgentConfig, swept: CancellationToken) -> anyhow::Result<()> {
-    let filter = config.reloadable.log_filter.as_deref().unwrap_or(DEFAULT_LOG_FILTER);
+    let filter = &config.reloadable.log_filter;
     let gauges = config.metrics.map(|_| GaugeRetention::Forever);
     let logs = LogBuffer::default();
     let telemetry =
@@ -224,8 +218,7 @@ fn reload_log_filter_on_change(
     AbortOnDropHandle::new(tokio::spawn(async move {
         while live.changed().await.is_ok() {
             let filter = live.borrow_and_update().log_filter.clone();
-            let filter = filter.as_deref().unwrap_or(DEFAULT_LOG_FILTER);
-            match telemetry.set_log_filter(filter) {
+            match telemetry.set_log_filter(&filter) {
                 Ok(()) => tracing::info!(filter, "log filter applied"),
                 Err(error) => tracing::error!(%error, "invalid log filter; keeping the previous one"),
             }
@@ -234,65 +227,43 @@ fn reload_log_filter_on_change(
 }
 
 fn overrides(args: &AgentArgs) -> ConfigOverrides {
-    ConfigOverrides {
-        tunnels: args.tunnels.clone(),
-        raft_profile: args.raft_profile.clone(),
-        drain_timeout: args.drain_timeout.clone(),
-        threads: args.threads.clone(),
-        log: args.log.filter.clone(),
-        log_format: args.log.format.clone(),
-        otlp: args.otlp.overrides(),
-        pod: args.pod.clone(),
+    let overrides = ConfigOverrides {
+        otlp_headers: args.otlp.headers(),
         require_egress_policy: args.require_egress_policy,
         ..site_overrides(&args.site)
-    }
+    };
+    overrides.with(&args.log).with(&args.otlp).with(json!({
+        "tunnels": args.tunnels,
+        "raft_profile": args.raft_profile,
+        "drain_timeout": args.drain_timeout,
+        "threads": args.threads,
+        "kubernetes.pod": args.pod,
+    }))
 }
 
 /// Builds the agent's config overrides from `site` and the environment, for commands such as `warren doctor`
 /// that do not accept all of the agent's flags.
 pub(crate) fn overrides_from_site_and_env(site: &SiteArgs) -> ConfigOverrides {
-    ConfigOverrides {
-        tunnels: nonempty_env_var("WARREN_TUNNELS"),
-        raft_profile: nonempty_env_var("WARREN_RAFT_PROFILE"),
-        drain_timeout: nonempty_env_var("WARREN_DRAIN_TIMEOUT"),
-        threads: nonempty_env_var("WARREN_THREADS"),
-        log: nonempty_env_var("WARREN_LOG"),
-        log_format: nonempty_env_var("WARREN_LOG_FORMAT"),
-        otlp: OtlpOverrides {
-            endpoint: nonempty_env_var("WARREN_OTLP_ENDPOINT"),
-            sample_ratio: nonempty_env_var("WARREN_OTLP_SAMPLE_RATIO"),
-            ca: nonempty_env_var("WARREN_OTLP_CA").map(PathBuf::from),
-            headers: Vec::new(),
-            environment_headers: nonempty_env_var("WARREN_OTLP_HEADERS"),
-        },
-        pod: nonempty_env_var("WARREN_POD"),
-        ..site_overrides(site)
-    }
+    let otlp_headers =
+        OtlpHeaderOverrides { flags: Vec::new(), environment: nonempty_env_var("WARREN_OTLP_HEADERS") };
+    ConfigOverrides { otlp_headers, ..site_overrides(site) }.with(json!({
+        "tunnels": nonempty_env_var("WARREN_TUNNELS"),
+        "raft_profile": nonempty_env_var("WARREN_RAFT_PROFILE"),
+        "drain_timeout": nonempty_env_var("WARREN_DRAIN_TIMEOUT"),
+        "threads": nonempty_env_var("WARREN_THREADS"),
+        "log.filter": nonempty_env_var("WARREN_LOG"),
+        "log.format": nonempty_env_var("WARREN_LOG_FORMAT"),
+        "otlp.endpoint": nonempty_env_var("WARREN_OTLP_ENDPOINT"),
+        "otlp.sample_ratio": nonempty_env_var("WARREN_OTLP_SAMPLE_RATIO"),
+        "otlp.ca": nonempty_env_var("WARREN_OTLP_CA"),
+        "kubernetes.pod": nonempty_env_var("WARREN_POD"),
+    }))
 }
 
 fn site_overrides(site: &SiteArgs) -> ConfigOverrides {
     ConfigOverrides {
-        data_dir: site.data_dir.clone(),
-        gateways: site.gateways.iter().filter(|url| !url.trim().is_empty()).cloned().collect(),
-        pin_gateways: site.pin_gateways,
-        ca: site.ca.clone(),
-        ca_fingerprint: site.ca_fingerprint.clone().filter(|text| !text.is_empty()),
-        ca_config_map: site.ca_config_map.clone().filter(|text| !text.is_empty()),
+        keys: site.keys(),
         site_key: site.site_key.clone(),
-        token: site.token.clone().map(RegistrationToken::from),
-        name: site.name.clone(),
-        labels: site.labels.iter().filter(|label| !label.is_empty()).cloned().collect(),
-        egress_allow: site.egress_allow.iter().filter(|pattern| !pattern.is_empty()).cloned().collect(),
-        source_addresses: site
-            .source_addresses
-            .iter()
-            .filter(|address| !address.is_empty())
-            .cloned()
-            .collect(),
-        peer_listen: site.peer_listen.clone(),
-        peer_advertise: site.peer_advertise.clone(),
-        no_peer_relay: site.no_peer_relay,
-        metrics: site.metrics.clone(),
         proxy: site.proxy.clone().filter(|url| !url.is_empty()).map(|url| ProxyUrl {
             // clap does not say which was used, and `hide_secrets` turns the flag into the variable.
             source: "--proxy or WARREN_PROXY",
@@ -300,10 +271,7 @@ fn site_overrides(site: &SiteArgs) -> ConfigOverrides {
         }),
         environment_proxy: proxy_env::proxy_url().map(|(source, url)| ProxyUrl { source, url }),
         environment_no_proxy: proxy_env::no_proxy(),
-        app_host: site.app_host.clone(),
-        app_port: site.app_port.clone(),
-        kubernetes_host: nonempty_env_var("KUBERNETES_SERVICE_HOST"),
-        kubernetes_port: nonempty_env_var("KUBERNETES_SERVICE_PORT"),
+        kubernetes_api_server: warren_net::kubernetes::api_server_from_env(),
         ..ConfigOverrides::default()
     }
 }

@@ -1,10 +1,12 @@
 //! Flags of `warren gateway` and `warren agent`. Values stay unparsed here and are validated with the config
-//! file, so that all errors are reported at once.
+//! file, so that all errors are reported at once. A struct that derives `Serialize` is passed to the config
+//! as overrides, so its serialized field names are config keys.
 
 use std::path::PathBuf;
 
 use clap::Args;
-use warren_core::trace::OtlpOverrides;
+use serde::Serialize;
+use warren_core::trace::OtlpHeaderOverrides;
 
 use super::nonempty_env_var;
 
@@ -64,7 +66,7 @@ pub(crate) struct GatewayArgs {
 }
 
 /// Settings that are also available in the gateway's config file.
-#[derive(Debug, Args)]
+#[derive(Debug, Args, Serialize)]
 pub(crate) struct GatewaySettings {
     /// Directory for keys and the SQLite store [default: /var/lib/warren/gateway]
     #[arg(long, env = "WARREN_DATA_DIR", value_name = "DIR", help_heading = "Storage")]
@@ -98,6 +100,7 @@ pub(crate) struct GatewaySettings {
     pub(super) trusted_proxies: Vec<String>,
     /// Accept wss:// clients, which carry their TLS connection inside a WebSocket, for a load balancer that terminates TLS
     #[arg(long, env = "WARREN_WEBSOCKET_TRANSPORT", help_heading = "TLS")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) websocket_transport: bool,
     /// TLS certificate (PEM) to present to callers that do not trust the gateway's CA. It can come from a public CA and is reloaded when the file changes
     #[arg(long, env = "WARREN_CALLER_CERT", value_name = "FILE", help_heading = "TLS")]
@@ -125,15 +128,19 @@ pub(crate) struct GatewaySettings {
     pub(super) store_password_file: Option<PathBuf>,
     /// Default IP address on which resources listen for callers [default: 127.0.0.1]
     #[arg(long, env = "WARREN_INGRESS_HOST", value_name = "IP", help_heading = "Network")]
+    #[serde(rename = "ingress.host")]
     pub(super) ingress_host: Option<String>,
     /// Port range for resources that do not specify a port [default: 20000-29999]
     #[arg(long, env = "WARREN_INGRESS_PORTS", value_name = "RANGE", help_heading = "Network")]
+    #[serde(rename = "ingress.ports")]
     pub(super) ingress_ports: Option<String>,
     /// Port range for the dedicated ports of callers [default: 30000-32767]
     #[arg(long, env = "WARREN_DEDICATED_PORTS", value_name = "RANGE", help_heading = "Network")]
+    #[serde(rename = "ingress.dedicated_ports")]
     pub(super) dedicated_ports: Option<String>,
     /// Host name that callers use to reach dedicated ports [default: the ingress host, or the host of the public URL]
     #[arg(long, env = "WARREN_DEDICATED_HOST", value_name = "HOST", help_heading = "Network")]
+    #[serde(rename = "ingress.dedicated_host")]
     pub(super) dedicated_host: Option<String>,
     /// File containing the key that encrypts secrets at rest; created on first start [default: DATA_DIR/operator.key]
     #[arg(long, env = "WARREN_OPERATOR_KEY_FILE", value_name = "FILE", help_heading = "Storage")]
@@ -145,8 +152,10 @@ pub(crate) struct GatewaySettings {
     #[arg(long, env = "WARREN_THREADS", value_name = "N", help_heading = "Runtime")]
     pub(super) threads: Option<String>,
     #[command(flatten)]
+    #[serde(flatten)]
     pub(super) otlp: OtlpArgs,
     #[command(flatten)]
+    #[serde(flatten)]
     pub(super) log: LogArgs,
 }
 
@@ -212,42 +221,45 @@ pub(crate) struct AgentArgs {
 }
 
 /// Trace export flags.
-#[derive(Debug, Args)]
+#[derive(Debug, Args, Serialize)]
 pub(crate) struct OtlpArgs {
     /// Export session traces to this OTLP/gRPC collector: http://HOST:PORT or https://HOST:PORT [default: none]
     #[arg(long, env = "WARREN_OTLP_ENDPOINT", value_name = "URL", help_heading = "Observability")]
+    #[serde(rename = "otlp.endpoint")]
     otlp_endpoint: Option<String>,
     /// Fraction of traces to export, 0 to 1; use the same value on gateways and agents [default: 1]
     #[arg(long, env = "WARREN_OTLP_SAMPLE_RATIO", value_name = "RATIO", help_heading = "Observability")]
+    #[serde(rename = "otlp.sample_ratio")]
     otlp_sample_ratio: Option<String>,
     /// CA certificate (PEM) for verifying an HTTPS collector [default: system trust store]
     #[arg(long, env = "WARREN_OTLP_CA", value_name = "FILE", help_heading = "Observability")]
+    #[serde(rename = "otlp.ca")]
     otlp_ca: Option<PathBuf>,
     /// Header to send to the collector, with its value read from FILE (repeatable). To pass values directly, set WARREN_OTLP_HEADERS to NAME=VALUE,NAME=@FILE
     #[arg(long, value_name = "NAME=@FILE", help_heading = "Observability")]
+    #[serde(skip)]
     otlp_header: Vec<String>,
 }
 
 impl OtlpArgs {
-    pub(super) fn overrides(&self) -> OtlpOverrides {
-        OtlpOverrides {
-            endpoint: self.otlp_endpoint.clone(),
-            sample_ratio: self.otlp_sample_ratio.clone(),
-            ca: self.otlp_ca.clone(),
-            headers: self.otlp_header.clone(),
+    pub(super) fn headers(&self) -> OtlpHeaderOverrides {
+        OtlpHeaderOverrides {
+            flags: self.otlp_header.clone(),
             // Inline header values have no flag, because other users can read command lines.
-            environment_headers: nonempty_env_var("WARREN_OTLP_HEADERS"),
+            environment: nonempty_env_var("WARREN_OTLP_HEADERS"),
         }
     }
 }
 
 /// Logging flags.
-#[derive(Debug, Args)]
+#[derive(Debug, Args, Serialize)]
 pub(crate) struct LogArgs {
     /// Log filter, such as warn or info,warren_agent=debug [default: info]
     #[arg(long = "log", env = "WARREN_LOG", value_name = "FILTER", help_heading = "Observability")]
+    #[serde(rename = "log.filter")]
     pub(super) filter: Option<String>,
     /// Log format [default: text]
     #[arg(long = "log-format", env = "WARREN_LOG_FORMAT", value_parser = ["text", "json"], value_name = "FORMAT", help_heading = "Observability")]
+    #[serde(rename = "log.format")]
     pub(super) format: Option<String>,
 }

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, path::PathBuf};
 
 use serde::Serialize;
+use serde_json::json;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use warren_core::status::{Condition, ConditionKind, ConditionSet};
@@ -52,9 +53,11 @@ pub(crate) fn run(args: &GatewayArgs, format: OutputFormat) -> anyhow::Result<()
 }
 
 fn load_config(args: &GatewayArgs) -> anyhow::Result<GatewayConfig> {
-    let apply = warren_gateway::config::ApplyConfig { file: args.apply.clone(), prune: args.apply_prune };
-    let overrides =
-        GatewayOverrides { ready_file: args.ready_file.clone(), apply, ..overrides(&args.settings)? };
+    let overrides = overrides(&args.settings)?.with(json!({
+        "ready_file": args.ready_file,
+        "apply.file": args.apply,
+        "apply.prune": args.apply_prune.then_some(true),
+    }));
     Ok(GatewayConfig::load(args.config.as_deref(), &overrides)?)
 }
 
@@ -194,34 +197,11 @@ fn reject_password_in_store_flag(args: &GatewaySettings) -> Result<(), CliError>
 pub(crate) fn overrides(args: &GatewaySettings) -> Result<GatewayOverrides, CliError> {
     reject_password_in_store_flag(args)?;
     Ok(GatewayOverrides {
-        data_dir: args.data_dir.clone(),
-        listen: args.listen.clone(),
-        public_url: args.public_url.clone(),
-        aliases: args.aliases.clone(),
-        domain: args.domain.clone(),
-        trusted_proxies: args.trusted_proxies.clone(),
-        websocket_transport: args.websocket_transport,
-        caller_cert: args.caller_cert.clone(),
-        caller_key: args.caller_key.clone(),
-        internal_url: args.internal_url.clone(),
-        metrics: args.metrics.clone(),
-        ready_file: None,
-        store: args.store.clone(),
-        store_password_file: args.store_password_file.clone(),
         store_password: secret_from_env("WARREN_STORE_PASSWORD"),
-        ingress_host: args.ingress_host.clone(),
-        ingress_ports: args.ingress_ports.clone(),
-        dedicated_ports: args.dedicated_ports.clone(),
-        dedicated_host: args.dedicated_host.clone(),
-        operator_key_file: args.operator_key_file.clone(),
         // The key has no flag, because other users can read command lines.
         operator_key: secret_from_env("WARREN_OPERATOR_KEY"),
-        drain_timeout: args.drain_timeout.clone(),
-        threads: args.threads.clone(),
-        log_filter: args.log.filter.clone(),
-        log_format: args.log.format.clone(),
-        otlp: args.otlp.overrides(),
-        apply: Default::default(),
+        otlp_headers: args.otlp.headers(),
         kubernetes_api_server: warren_net::kubernetes::api_server_from_env(),
+        ..GatewayOverrides::default().with(args)
     })
 }

@@ -1,47 +1,78 @@
-//! Checks `docs/reference/configuration.md` against the gateway's and the agent's config loaders.
-//!
-//! Each example on that page sets every key, so its dump lists them all. The table must list the same keys,
-//! with the defaults that an empty file produces.
+//! Generates the tables in `docs/reference/configuration.md` and the `config` part of the Helm charts' schemas
+//! from the declarations of the keys, and checks the page's examples against the config loaders.
+//! Run `UPDATE=1 cargo test -p warren config_reference` to regenerate them.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{fs, path::Path};
 
-use serde_json::Value;
-use warren_agent::AgentConfig;
+use serde_json::{Map, Value, json};
+use warren_agent::{AgentConfig, ReloadableConfig};
 use warren_core::{
-    config::GroupDocument,
+    config::{GroupDocument, MAX_LABELS},
     config_reader::{ConfigError, ProblemLocation, parse_yaml},
+    config_schema::{ConfigSection, Key, Shape},
+    threads::MAX_THREADS,
 };
 use warren_gateway::GatewayConfig;
 
-use super::{reference_tables::section_text, repo_root};
+use super::{
+    reference_tables::{check_file, check_tables, section_text},
+    repo_root,
+};
 
-/// Keys that are required, or whose default depends on the machine.
-const NO_COMMON_DEFAULT: [&str; 2] = ["gateways", "name"];
+/// The keys that the gateway chart sets from other values, and therefore refuses under `config`.
+const GATEWAY_CHART_KEYS: &str = "data_dir listen public_url internal_url metrics ready_file caller_cert \
+    caller_key store store_password_file admin_token_file drain_timeout otlp apply kubernetes ingress.host \
+    ingress.ports ingress.dedicated_ports ingress.dedicated_host";
+/// The same for the agent chart.
+const AGENT_CHART_KEYS: &str = "data_dir gateways ca ca_fingerprint ca_config_map site_key token name \
+    peer_listen peer_advertise metrics drain_timeout otlp app kubernetes";
 
 #[test]
-fn reference_lists_every_gateway_key() {
-    let dir = tempfile::tempdir().unwrap();
-    let read = |text: &str| GatewayConfig::parse("docs", text, &Default::default()).unwrap().dump();
-    assert_table_matches(
-        "gateway",
-        &read(&with_real_files(example_config("gateway"), dir.path())),
-        &read(""),
+fn reference_matches_the_declarations() {
+    let gateway = String::from("| Key | Default | Description |\n|---|---|---|\n")
+        + &table_rows("", &GatewayConfig::keys(), "");
+    let agent = String::from("| Key | Default | Reload | Description |\n|---|---|---|---|\n")
+        + &table_rows("", &AgentConfig::keys(), " No |")
+        + &table_rows("", &ReloadableConfig::keys(), " Yes |");
+    check_tables(
+        "docs/reference/configuration.md",
+        &[("keys of warren gateway", gateway), ("keys of warren agent", agent)],
     );
 }
 
 #[test]
-fn reference_lists_every_agent_key() {
+fn helm_schemas_match_the_declarations() {
+    let agent_keys = AgentConfig::keys().into_iter().chain(ReloadableConfig::keys()).collect();
+    for (chart, keys, refused) in
+        [("gateway", GatewayConfig::keys(), GATEWAY_CHART_KEYS), ("agent", agent_keys, AGENT_CHART_KEYS)]
+    {
+        let refused: Vec<_> = refused.split_whitespace().collect();
+        let schema = format_schema(&section_schema("", &keys, &refused), "    ");
+        let file = format!("helm/warren-{chart}/values.schema.json");
+        let text = fs::read_to_string(repo_root().join(&file)).unwrap();
+        let (before, rest) = text.split_once("\n    \"config\": ").unwrap();
+        let (_, after) = rest.split_once("\n    },\n").unwrap();
+        check_file(&file, &format!("{before}\n    \"config\": {schema},\n{after}"));
+    }
+}
+
+#[test]
+fn dumps_of_the_examples_keep_every_key_and_round_trip() {
     let dir = tempfile::tempdir().unwrap();
-    let read = |text: &str| {
-        let file = dir.path().join("agent.yaml");
-        fs::write(&file, text).unwrap();
-        AgentConfig::load(Some(&file), Default::default()).unwrap().dump()
-    };
-    assert_table_matches(
-        "agent",
-        &read(&with_real_files(example_config("agent"), dir.path())),
-        &read("gateways: [https://gateway]\n"),
-    );
+    let file = dir.path().join("config.yaml");
+    for kind in ["gateway", "agent"] {
+        let dump = |text: &str| {
+            fs::write(&file, text).unwrap();
+            match kind {
+                "gateway" => GatewayConfig::load(Some(&file), &Default::default()).unwrap().dump(),
+                _ => AgentConfig::load(Some(&file), Default::default()).unwrap().dump(),
+            }
+        };
+        let example = with_real_files(example_config(kind), dir.path());
+        let dumped = dump(&example);
+        assert_has_keys(&parse_yaml(kind, &dumped).unwrap(), &parse_yaml(kind, &example).unwrap());
+        assert_eq!(dump(&dumped), dumped);
+    }
 }
 
 #[test]
@@ -148,27 +179,10 @@ fn with_real_files(example: String, dir: &Path) -> String {
     })
 }
 
-fn assert_table_matches(server: &str, full_dump: &str, defaults: &str) {
-    let rows = table_rows(&section_text(&reference_page(), &format!("keys of warren {server}")));
-    let keys = flatten_yaml(full_dump).into_keys().collect::<Vec<_>>();
-    let mut listed = rows.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>();
-    listed.sort();
-    assert_eq!(
-        listed, keys,
-        "the table of docs/reference/configuration.md, and the keys that its example has"
-    );
-    let defaults = flatten_yaml(defaults);
-    for key in defaults.keys() {
-        assert!(listed.contains(key), "`{key}` has a default and is not in docs/reference/configuration.md");
-    }
-    for (key, documented) in rows {
-        let default = defaults.get(&key).filter(|value| !value.is_empty());
-        match default {
-            Some(_) if NO_COMMON_DEFAULT.contains(&key.as_str()) => {}
-            Some(value) => assert_eq!(documented, format!("`{value}`"), "default of `{key}`"),
-            // A default that the table describes in words, such as "none".
-            None => assert!(!documented.is_empty(), "default of `{key}`"),
-        }
+fn assert_has_keys(dump: &Value, example: &Value) {
+    for (key, value) in example.as_object().into_iter().flatten() {
+        assert!(!dump[key].is_null(), "`{key}` is missing from {dump}");
+        assert_has_keys(&dump[key], value);
     }
 }
 
@@ -181,39 +195,145 @@ fn example_config(server: &str) -> String {
     block.trim().strip_prefix("```yaml").unwrap().strip_suffix("```").unwrap().to_owned()
 }
 
-/// Returns the key and the default in each row of a Markdown table.
-fn table_rows(table: &str) -> Vec<(String, String)> {
-    let cells = |line: &str| {
-        let mut cells = line.split('|').map(str::trim).skip(1);
-        Some((cells.next()?.trim_matches('`').to_owned(), cells.next()?.to_owned()))
-    };
-    table.lines().skip(2).filter_map(cells).collect()
-}
-
-/// Returns every value in `yaml` by its dotted key.
-fn flatten_yaml(yaml: &str) -> BTreeMap<String, String> {
-    fn collect_leaves(path: &str, value: &Value, found: &mut BTreeMap<String, String>) {
-        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        match value {
-            Value::Object(map) => {
-                for (key, value) in map {
-                    collect_leaves(
-                        &if path.is_empty() { key.clone() } else { format!("{path}.{key}") },
-                        value,
-                        found,
-                    );
-                }
-            }
-            Value::Array(items) => {
-                let items = items.iter().map(text).collect::<Vec<_>>();
-                found.insert(path.to_owned(), items.join(", "));
-            }
-            single => {
-                found.insert(path.to_owned(), text(single));
-            }
+/// Returns a row for each key that has a description, followed by the rows of the keys nested in it.
+fn table_rows(prefix: &str, keys: &[Key], reload_cell: &str) -> String {
+    let mut rows = String::new();
+    for key in keys {
+        let mut path = format!("{prefix}{}", key.name);
+        let mut shape = (key.shape)();
+        while let Shape::Map(value) = shape {
+            path += ".NAME";
+            shape = *value;
+        }
+        if !key.description.is_empty() {
+            let (default, description) = describe(key);
+            rows += &format!("| `{path}` | {default} |{reload_cell} {description} |\n");
+        }
+        if let Shape::List(item) = shape {
+            path += "[]";
+            shape = *item;
+        }
+        match shape {
+            Shape::Section(keys) => rows += &table_rows(&format!("{path}."), &keys, reload_cell),
+            _ => assert!(!key.description.is_empty(), "`{path}` has no doc comment"),
         }
     }
-    let mut found = BTreeMap::new();
-    collect_leaves("", &parse_yaml("dump", yaml).unwrap(), &mut found);
-    found
+    rows
+}
+
+/// Returns the Default and Description cells.
+fn describe(key: &Key) -> (String, String) {
+    let (description, default) = match key.description.split_once(" Default: ") {
+        Some((description, default)) => (description, default.trim_end_matches('.').to_owned()),
+        None if key.required.is_some() => (key.description, "Required".to_owned()),
+        None => (key.description, format_value(&key.default)),
+    };
+    let range = key
+        .range
+        .as_ref()
+        .map(|[min, max]| format!(" Range: {} to {}.", format_value(min), format_value(max)));
+    (default, format!("{}{}", description.trim(), range.unwrap_or_default()))
+}
+
+fn format_value(value: &Value) -> String {
+    match value {
+        Value::Null => "None".to_owned(),
+        Value::String(text) => format!("`{text}`"),
+        Value::Array(items) => items.iter().map(format_value).collect::<Vec<_>>().join(", "),
+        other => format!("`{other}`"),
+    }
+}
+
+/// Returns the JSON Schema of a section, without the `refused` keys.
+fn section_schema(prefix: &str, keys: &[Key], refused: &[&str]) -> Value {
+    let empty = json!({"type": "object", "additionalProperties": false, "properties": {}});
+    let mut section = empty.clone();
+    let mut required = Vec::new();
+    for key in keys {
+        let path = format!("{prefix}{}", key.name);
+        if refused.contains(&path.as_str()) {
+            continue;
+        }
+        let mut schema = value_schema(&path, (key.shape)(), refused);
+        if let Some([min @ Value::Number(_), max]) = &key.range {
+            schema["minimum"] = min.clone();
+            schema["maximum"] = max.clone();
+        }
+        let mut slot = &mut section;
+        for name in key.name.split('.') {
+            if slot.is_null() {
+                *slot = empty.clone();
+            }
+            slot = &mut slot["properties"][name];
+        }
+        *slot = refine_schema(&path, schema);
+        required.extend(key.required.map(|_| key.name));
+    }
+    if !required.is_empty() {
+        section["required"] = json!(required);
+    }
+    section
+}
+
+fn value_schema(path: &str, shape: Shape, refused: &[&str]) -> Value {
+    match shape {
+        Shape::Text => json!({"type": "string"}),
+        Shape::Boolean => json!({"type": "boolean"}),
+        Shape::Integer => json!({"type": "integer"}),
+        Shape::Duration => json!({"type": "string", "pattern": "^[0-9]+(ms|s|m|h|d)$"}),
+        Shape::List(item) => {
+            let types =
+                if matches!(*item, Shape::Text) { json!(["array", "string"]) } else { json!("array") };
+            json!({"type": types, "items": value_schema(path, *item, refused)})
+        }
+        Shape::Map(value) => {
+            json!({"type": "object", "additionalProperties": value_schema(path, *value, refused)})
+        }
+        Shape::Section(keys) => section_schema(&format!("{path}."), &keys, refused),
+    }
+}
+
+/// Adds what a [`Shape`] does not express: keywords, and the values that have several forms.
+fn refine_schema(path: &str, schema: Value) -> Value {
+    match path {
+        "log.format" => json!({"enum": ["text", "json"]}),
+        "oidc.issuer" => json!({"type": "string", "pattern": "^https://"}),
+        "oidc.roles.role" => json!({"enum": ["viewer", "operator", "admin"]}),
+        "raft_profile" => json!({"enum": ["lan", "wan", "slow-disk"]}),
+        "secrets.min_tls" => json!({"enum": ["none", "require", "verify"]}),
+        "status_page" => json!({"enum": ["off", "local", "public"]}),
+        "threads" => json!({"type": "integer", "minimum": 1, "maximum": MAX_THREADS}),
+        "ingress.allowed_ports" => json!({"type": "array", "items": {"type": ["integer", "string"]}}),
+        "egress.allow" | "egress.peers" => {
+            json!({"type": "array", "minItems": 1, "items": {"type": "string"}})
+        }
+        "commands.run" => json!({"type": ["array", "string"]}),
+        "proxy" => json!({"oneOf": [{"type": "string"}, schema]}),
+        "labels" => {
+            let value = json!({"type": "string", "pattern": "^[a-z0-9][a-z0-9._-]{0,62}$"});
+            json!({"type": "object", "maxProperties": MAX_LABELS, "additionalProperties": value})
+        }
+        _ => schema,
+    }
+}
+
+/// Formats a schema with one line for each key.
+fn format_schema(schema: &Value, indent: &str) -> String {
+    match schema.as_object() {
+        Some(members) if schema.to_string().contains("\"properties\"") => format_members(members, indent),
+        _ => schema.to_string().replace("\":", "\": ").replace(",\"", ", \""),
+    }
+}
+
+fn format_members(members: &Map<String, Value>, indent: &str) -> String {
+    let inner = format!("{indent}  ");
+    let mut lines = Vec::new();
+    for (name, value) in members {
+        let text = match value.as_object() {
+            Some(properties) if name == "properties" => format_members(properties, &inner),
+            _ => format_schema(value, &inner),
+        };
+        lines.push(format!("{inner}\"{name}\": {text}"));
+    }
+    format!("{{\n{}\n{indent}}}", lines.join(",\n"))
 }

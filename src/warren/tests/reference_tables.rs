@@ -62,19 +62,23 @@ fn condition_table(scope: ConditionScope) -> String {
 }
 
 /// Asserts that `page` contains each named table, or rewrites the page if `UPDATE` is set.
-fn check_tables(page: &str, tables: &[(&str, String)]) {
-    let path = repo_root().join(page);
-    let actual = fs::read_to_string(&path).unwrap();
-    let mut expected = actual.clone();
+pub(super) fn check_tables(page: &str, tables: &[(&str, String)]) {
+    let mut expected = fs::read_to_string(repo_root().join(page)).unwrap();
     for (name, table) in tables {
         expected = replace_section(&expected, name, table);
     }
+    check_file(page, &expected);
+}
+
+/// Asserts that `file` has the `expected` text, or rewrites it if `UPDATE` is set.
+pub(super) fn check_file(file: &str, expected: &str) {
+    let path = repo_root().join(file);
     if env::var_os("UPDATE").is_some() {
         fs::write(&path, expected).unwrap();
     } else {
         assert!(
-            actual == expected,
-            "{page} is out of date; run `UPDATE=1 cargo test -p warren reference_tables`"
+            fs::read_to_string(&path).unwrap() == expected,
+            "{file} is out of date; run `UPDATE=1 cargo test -p warren reference`"
         );
     }
 }

@@ -3,27 +3,68 @@
 use std::{fmt, net::IpAddr, path::PathBuf, str::FromStr};
 
 use thiserror::Error;
-use warren_core::{config::TokenUrl, destination::Target};
-use warren_net::dial::ViaProxy;
+use warren_core::{
+    config::TokenUrl, config_reader::SectionReader, config_section, destination::Target, text_value,
+};
+use warren_identity::tls::check_ca_file;
+use warren_net::{dial::ViaProxy, kubernetes::DEFAULT_SERVICE_ACCOUNT_DIR};
 
 use super::SecretSource;
 
-/// The `vault` section of the agent's config file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VaultConfig {
-    pub address: VaultUrl,
-    /// PEM file with the CA certificates that verify Vault. Default: the system's CA store.
-    pub ca: Option<PathBuf>,
-    pub namespace: Option<String>,
-    pub auth_method: VaultAuthMethod,
-    /// The auth method's mount path. Default: the method's name.
-    pub auth_mount: Option<String>,
-    /// The role ID (AppRole) or role name (Kubernetes).
-    pub role: Option<String>,
-    /// The source of the login credential: a Vault token, an AppRole secret ID or a service account token.
-    pub credential: Option<SecretSource>,
-    /// The agent's outbound proxy, from the `proxy` section or the environment.
-    pub proxy: Option<ViaProxy>,
+config_section! {
+    /// The `vault` section of the agent's config file.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct VaultConfig {
+        /// URL of the Vault or OpenBao server. An `http://` URL is allowed only if the server is on
+        /// the same host.
+        #[key(required = "the Vault server URL, such as https://vault.corp.internal:8200")]
+        pub address: VaultUrl,
+        /// CA certificate file for verifying Vault. Default: System trust store.
+        #[key(check = check_ca_file)]
+        pub ca: Option<PathBuf>,
+        /// Vault namespace.
+        pub namespace: Option<String>,
+        /// `token`, `approle` or `kubernetes`.
+        #[key(default = "token")]
+        pub auth_method: VaultAuthMethod,
+        /// Mount path of the auth method. Default: Same as `vault.auth_method`.
+        pub auth_mount: Option<String>,
+        /// Vault role ID (with `approle`) or role name (with `kubernetes`).
+        pub role: Option<String>,
+        /// Where to read the Vault token or AppRole secret ID: `file:PATH`, `env:NAME` or
+        /// `exec:PROGRAM`. Default: Service account token for `kubernetes`.
+        pub credential: Option<SecretSource>,
+    }
+    computed {
+        /// The agent's outbound proxy, from the `proxy` section or the environment.
+        pub proxy: Option<ViaProxy>,
+    }
+    validate: Self::validate
+}
+
+text_value!(SecretSource, VaultUrl);
+text_value!(VaultAuthMethod => |method| method.as_str());
+
+impl VaultConfig {
+    fn validate(&mut self, section: &SectionReader<'_>) {
+        match (&self.credential, self.auth_method) {
+            (Some(SecretSource::Vault(_)), _) => {
+                section.report("credential", "must not be a `vault:` reference; use file:, env: or exec:");
+            }
+            (None, VaultAuthMethod::Kubernetes) => {
+                self.credential =
+                    Some(SecretSource::File(format!("{DEFAULT_SERVICE_ACCOUNT_DIR}/token").into()));
+            }
+            (None, VaultAuthMethod::Token) => section.report(
+                "credential",
+                "required; specify where to read the Vault token from, such as file:/run/vault/token",
+            ),
+            _ => {}
+        }
+        if self.auth_method != VaultAuthMethod::Token && self.role.is_none() {
+            section.report("role", "required: the role ID (approle) or role name (kubernetes)");
+        }
+    }
 }
 
 /// The method with which the agent authenticates to Vault.

@@ -367,7 +367,7 @@ fn bind_peer_listener(
     data_dir: &DataDir,
     conditions: &ProcessConditions,
 ) -> Result<Option<(Listener, SocketAddr)>, StartError> {
-    let Some(address) = config.peer_listen else { return Ok(None) };
+    let Some(address) = config.peer_listen.0 else { return Ok(None) };
     let bound = PeerListener::bind(address, data_dir.last_peer_port())
         .and_then(|socket| socket.local_addr().map(|bound| (socket, bound)));
     let (socket, bound) = match bound {

@@ -16,7 +16,7 @@ use warren_tunnel::{OpenError, OpenRequest, OpenResult};
 
 use super::*;
 use crate::{
-    config::{ConfigOverrides, RegistrationToken},
+    config::ConfigOverrides,
     testing::{
         TEST_TIMEOUT, TestSite,
         gateway::{FakeGateway, VALID_TOKEN, closed_port},
@@ -25,16 +25,15 @@ use crate::{
 };
 
 fn overrides(gateway: &FakeGateway, site: &TestSite, name: &str, token: Option<&str>) -> ConfigOverrides {
-    ConfigOverrides {
-        data_dir: Some(site.path(name)),
-        gateways: vec![gateway.url.clone()],
-        ca: Some(gateway.ca.clone()),
-        token: token.map(|token| RegistrationToken::from(token.to_owned())),
-        name: Some(name.into()),
-        peer_listen: Some("127.0.0.1:0".into()),
-        drain_timeout: Some("5s".into()),
-        ..ConfigOverrides::default()
-    }
+    ConfigOverrides::default().with(serde_json::json!({
+        "data_dir": site.path(name),
+        "gateways": [gateway.url],
+        "ca": gateway.ca,
+        "token": token,
+        "name": name,
+        "peer_listen": "127.0.0.1:0",
+        "drain_timeout": "5s",
+    }))
 }
 
 struct RunningAgent {
@@ -61,13 +60,14 @@ async fn agent_enrolls_serves_drains_and_restarts() {
     let site = Arc::new(TestSite::new());
     let mut gateway = FakeGateway::start(site.clone(), 1).await;
     let target = start_echo_server().await;
-    let [settings, successor_settings] = ["db", "successor"].map(|dir| ConfigOverrides {
-        data_dir: Some(site.path(dir)),
-        app_host: Some(target.ip().to_string()),
-        app_port: Some(target.port().to_string()),
-        // Longer than `TEST_TIMEOUT`, so that the drain must end with the last session.
-        drain_timeout: Some("5m".into()),
-        ..overrides(&gateway, &site, "db", Some(VALID_TOKEN))
+    let [settings, successor_settings] = ["db", "successor"].map(|dir| {
+        overrides(&gateway, &site, "db", Some(VALID_TOKEN)).with(serde_json::json!({
+            "data_dir": site.path(dir),
+            "app.host": target.ip().to_string(),
+            "app.port": target.port().to_string(),
+            // Longer than `TEST_TIMEOUT`, so that the drain must end with the last session.
+            "drain_timeout": "5m",
+        }))
     });
     // `start` waits for a verified tunnel, so the gateway must verify concurrently.
     let (running, (tunnel, _second)) = tokio::join!(start_agent(settings), async {
@@ -211,11 +211,12 @@ async fn enrollment_retries_while_gateway_is_unreachable() {
     let site = Arc::new(TestSite::new());
     let gateway = FakeGateway::start(site.clone(), 1).await;
     let mut settings = overrides(&gateway, &site, "a", Some(VALID_TOKEN));
-    settings.gateways = vec![format!("https://{}", closed_port())];
+    let unreachable = format!("https://{}", closed_port());
+    settings.keys.add(serde_json::json!({"gateways": [unreachable]}));
     let build = Agent::build(AgentConfig::load(None, settings.clone()).unwrap(), Tracer::default());
     assert!(timeout(Duration::from_secs(2), build).await.is_err(), "enrollment should still be retrying");
     // With a second, reachable gateway, enrollment succeeds.
-    settings.gateways.push(gateway.url.clone());
+    settings.keys.add(serde_json::json!({"gateways": [unreachable, gateway.url]}));
     timeout(TEST_TIMEOUT, Agent::build(AgentConfig::load(None, settings).unwrap(), Tracer::default()))
         .await
         .unwrap()
@@ -247,9 +248,11 @@ async fn drain_timeout_resets_remaining_sessions() {
     let mut gateway = FakeGateway::start(site.clone(), 1).await;
     let target = start_echo_server().await;
     let mut settings = overrides(&gateway, &site, "db", Some(VALID_TOKEN));
-    settings.app_host = Some(target.ip().to_string());
-    settings.app_port = Some(target.port().to_string());
-    settings.drain_timeout = Some("200ms".into());
+    settings.keys.add(serde_json::json!({
+        "app.host": target.ip(),
+        "app.port": target.port(),
+        "drain_timeout": "200ms",
+    }));
     let (running, tunnel) = tokio::join!(start_agent(settings), gateway.next_tunnel());
     install_db(&tunnel, target).await;
     let request = OpenRequest { min_revision: 1, ..OpenRequest::resource("db") };

@@ -1,24 +1,29 @@
-//! Parses the `kubernetes` section, which identifies the agent's pod and the API server.
+//! The `kubernetes` section, which identifies the agent's pod and the API server.
 
 use std::{path::PathBuf, str::FromStr};
 
-use serde::Serialize;
 use thiserror::Error;
-use warren_core::{config_dump, config_reader::SectionReader, destination::Target};
+use warren_core::{config_section, destination::Target, text_value};
 use warren_net::kubernetes::{DEFAULT_SERVICE_ACCOUNT_DIR, KubernetesApi, is_object_name};
 
-use super::ConfigOverrides;
-
-/// The settings that the agent needs to look up its StatefulSet.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct KubernetesConfig {
-    #[serde(serialize_with = "config_dump::display")]
-    pub pod: PodName,
-    /// Host and port of the API server.
-    pub api_server: Target,
-    /// The directory that contains `token` and `ca.crt`. Default: the standard mount path.
-    pub service_account_dir: PathBuf,
+config_section! {
+    /// The settings that the agent needs to look up its StatefulSet.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct KubernetesConfig {
+        /// `NAMESPACE/NAME` of the agent's StatefulSet pod. If this is set, the agent leaves its
+        /// group when a scale-down removes the pod.
+        #[key(required = "this agent's pod, in the form NAMESPACE/NAME")]
+        pub pod: PodName,
+        /// `HOST:PORT` of the Kubernetes API server. Default: From the pod's environment.
+        #[key(required = "HOST:PORT, unless KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are set")]
+        pub api_server: Target,
+        /// Directory containing the service account's `token` and `ca.crt`.
+        #[key(default = DEFAULT_SERVICE_ACCOUNT_DIR)]
+        pub service_account_dir: PathBuf,
+    }
 }
+
+text_value!(PodName);
 
 impl KubernetesConfig {
     pub(crate) fn api(&self) -> KubernetesApi {
@@ -64,35 +69,6 @@ impl std::fmt::Display for PodName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}/{}-{}", self.namespace, self.stateful_set, self.ordinal)
     }
-}
-
-/// Returns the API server that the environment of every pod names, with the standard credentials.
-pub(super) fn api_from_environment(overrides: &ConfigOverrides) -> Option<KubernetesApi> {
-    let port = overrides.kubernetes_port.as_ref()?.parse().ok()?;
-    let server = Target::new(overrides.kubernetes_host.as_ref()?, port).ok()?;
-    Some(KubernetesApi { server, service_account_dir: DEFAULT_SERVICE_ACCOUNT_DIR.into() })
-}
-
-/// Parses the `kubernetes` section.
-pub(super) fn read(mut section: SectionReader<'_>, overrides: &ConfigOverrides) -> Option<KubernetesConfig> {
-    let (has_pod, has_api) = (section.has("pod"), section.has("api_server"));
-    let pod = section.parse("pod");
-    let from_environment = api_from_environment(overrides).filter(|_| !has_api);
-    let api = section.parse("api_server").or(from_environment.map(|api| api.server));
-    let account = section
-        .string("service_account_dir")
-        .map_or_else(|| PathBuf::from(DEFAULT_SERVICE_ACCOUNT_DIR), PathBuf::from);
-    if !has_pod {
-        section.report("pod", "must be set to this agent's pod, in the form NAMESPACE/NAME");
-    }
-    if !has_api && api.is_none() {
-        section.report(
-            "api_server",
-            "required unless KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT are set",
-        );
-    }
-    section.finish();
-    Some(KubernetesConfig { pod: pod?, api_server: api?, service_account_dir: account })
 }
 
 #[cfg(test)]

@@ -54,7 +54,7 @@ fn protected_paths(config: &AgentConfig) -> Vec<ProtectedPath> {
         let description = description.to_owned();
         paths.extend(path.map(|path| ProtectedPath { description, path: path.to_owned(), is_public }));
     };
-    add("the site key", config.site_key.as_deref(), false);
+    add("the site key", live.site_key_file.as_deref(), false);
     add("the data directory", Some(config.data_dir.as_path()), false);
     add("the config file", config.source.file.as_deref(), false);
     add("the registration token", config.token.as_ref().and_then(RegistrationToken::file), false);

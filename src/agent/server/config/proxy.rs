@@ -2,8 +2,7 @@
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
-use serde_json::{Value, json};
-use warren_core::{config_reader::SectionReader, destination::DestinationPattern, serialize_as};
+use warren_core::{config_reader::SectionReader, config_section, destination::DestinationPattern};
 use warren_identity::TrustStore;
 use warren_net::{
     dial::{Connector, Direct, Proxy, ProxyUrlError, ViaProxy, proxy_env},
@@ -14,6 +13,8 @@ use super::{ConfigOverrides, GatewayUrl};
 
 /// The value that disables the proxy, whatever the environment says.
 const DISABLED: &str = "none";
+/// The [`ProxySettings::source`] of `proxy.url`.
+const CONFIG_FILE: &str = "config file";
 
 /// A proxy URL from a flag or an environment variable. Redacted in `Debug` output, as it may contain a
 /// password.
@@ -30,18 +31,36 @@ impl fmt::Debug for ProxyUrl {
     }
 }
 
-/// The outbound proxy settings for connections to gateways and Vault. Targets, peers and health checks never
-/// use a proxy.
-#[derive(Debug, Clone, Default)]
-pub struct ProxySettings {
-    /// The proxy to connect through, or `None` to connect directly.
-    pub proxy: Option<Proxy>,
-    /// Gateways that bypass the proxy.
-    pub no_proxy: Vec<DestinationPattern>,
-    /// The flag, variable or file that the setting came from, or `None` if nothing was set.
-    pub source: Option<String>,
-    /// Unsupported `NO_PROXY` entries. They may be meant for other programs, so they are not errors.
-    pub(crate) ignored: Vec<String>,
+config_section! {
+    /// The outbound proxy settings for connections to gateways and Vault. Targets, peers and health
+    /// checks never use a proxy.
+    #[derive(Debug, Clone)]
+    pub struct ProxySettings {
+        /// URL of the [proxy](../guides/proxies.md) used to reach the gateway and Vault (`http://`,
+        /// `https://` or `socks5://`). `none` forces a direct connection. Default: `HTTPS_PROXY` or
+        /// `ALL_PROXY`.
+        url: Option<String>,
+        /// File containing the proxy password. The file is reread for each connection.
+        password_file: Option<PathBuf>,
+        /// Gateway and Vault hosts that the agent connects to directly, without the proxy. Default:
+        /// `NO_PROXY`, if the proxy comes from the environment.
+        #[key(name = "no_proxy", check = check_no_proxy_entry)]
+        no_proxy_entries: Vec<String>,
+    }
+    computed {
+        /// The proxy to connect through, or `None` to connect directly.
+        pub proxy: Option<Proxy>,
+        /// Gateways that bypass the proxy.
+        pub no_proxy: Vec<DestinationPattern>,
+        /// The flag, variable or file that the setting came from, or `None` if nothing was set.
+        pub source: Option<String>,
+        /// Unsupported `NO_PROXY` entries. They may be meant for other programs, so they are not errors.
+        pub(crate) ignored: Vec<String>,
+    }
+}
+
+fn check_no_proxy_entry(entry: &str) -> Result<(), String> {
+    proxy_env::add_no_proxy_entry(&mut Vec::new(), entry).map_err(|error| error.to_string())
 }
 
 /// Compares the effective settings, ignoring where they came from.
@@ -50,8 +69,6 @@ impl PartialEq for ProxySettings {
         (&self.proxy, &self.no_proxy) == (&other.proxy, &other.no_proxy)
     }
 }
-
-serialize_as!(ProxySettings, |settings| settings.to_config_value());
 
 impl ProxySettings {
     /// Returns the connector for gateways. An `https://` proxy is verified with the system trust store and with
@@ -103,19 +120,6 @@ impl ProxySettings {
         }
     }
 
-    /// Returns the setting in the config file's format, without the password.
-    fn to_config_value(&self) -> Option<Value> {
-        let Some(proxy) = &self.proxy else { return self.source.is_some().then(|| json!(DISABLED)) };
-        let mut dump = json!({"url": proxy.url_without_password()});
-        if let Some(path) = proxy.password_file() {
-            dump["password_file"] = json!(path);
-        }
-        if !self.no_proxy.is_empty() {
-            dump["no_proxy"] = json!(self.no_proxy);
-        }
-        Some(dump)
-    }
-
     /// Returns whether connections to this host and port go through the proxy.
     pub(crate) fn is_proxied(&self, host: &str, port: u16) -> bool {
         self.proxy.is_some() && !self.is_in_bypass_list(host, port)
@@ -128,99 +132,65 @@ impl ProxySettings {
     fn is_in_bypass_list(&self, host: &str, port: u16) -> bool {
         self.no_proxy.iter().any(|pattern| pattern.matches(host, None, port))
     }
-}
 
-/// Selects the proxy. In order of precedence: `--proxy`, `WARREN_PROXY`, the config file, then standard
-/// variables such as `HTTPS_PROXY`.
-pub(super) fn read(root: &mut SectionReader<'_>, overrides: &ConfigOverrides) -> ProxySettings {
-    let mut section = ProxySection::read(root);
-    if let Some(ProxyUrl { source, url }) = &overrides.proxy {
-        root.mark_overridden("proxy");
-        return section.build_settings("proxy", source, url, false);
-    }
-    if let Some(url) = section.url.take() {
-        return section.build_settings(section.key, "config file", &url, true);
-    }
-    match &overrides.environment_proxy {
-        Some(ProxyUrl { source, url }) => {
-            let mut settings = section.build_settings(source, source, url, false);
-            if let (None, Some(text)) = (&section.no_proxy, &overrides.environment_no_proxy) {
-                (settings.no_proxy, settings.ignored) = proxy_env::parse_no_proxy(text);
-            }
-            settings
+    /// Selects the proxy. In order of precedence: `--proxy`, `WARREN_PROXY`, the config file, then standard
+    /// variables such as `HTTPS_PROXY`.
+    ///
+    /// Replaces the keys with the effective settings, so that `url` no longer has a password.
+    pub(super) fn resolve(&mut self, root: &SectionReader<'_>, overrides: &ConfigOverrides) {
+        for entry in &self.no_proxy_entries {
+            // An invalid entry has been reported.
+            let _ = proxy_env::add_no_proxy_entry(&mut self.no_proxy, entry);
         }
-        None => {
-            if section.password_file.is_some() {
-                section.problems.report("proxy.password_file", "requires proxy.url");
+        match (&overrides.proxy, self.url.take(), &overrides.environment_proxy) {
+            (Some(ProxyUrl { source, url }), ..) => {
+                root.problems().mark_overridden("proxy");
+                self.select(root, "proxy", source, url);
             }
-            ProxySettings::default()
-        }
-    }
-}
-
-/// The `proxy` section of the config file.
-struct ProxySection<'p> {
-    /// The config key under which errors in the URL are reported.
-    key: &'static str,
-    url: Option<String>,
-    password_file: Option<PathBuf>,
-    no_proxy: Option<Vec<DestinationPattern>>,
-    problems: &'p warren_core::config_reader::ProblemCollector,
-}
-
-impl<'p> ProxySection<'p> {
-    fn read(root: &mut SectionReader<'p>) -> Self {
-        const KEY: &str = "proxy";
-        let problems = root.problems();
-        let section = match root.take(KEY) {
-            Some(Value::String(url)) => {
-                let (password_file, no_proxy) = (None, None);
-                return Self { key: KEY, url: Some(url), password_file, no_proxy, problems };
-            }
-            section => section.unwrap_or_default(),
-        };
-        let mut section = SectionReader::at_path(KEY.to_owned(), section, problems);
-        let url = section.string("url");
-        let password_file = section.string("password_file").map(PathBuf::from);
-        let no_proxy = section.list_with_paths::<String>("no_proxy").map(|texts| {
-            let mut patterns = Vec::new();
-            for (path, text) in &texts {
-                if let Err(error) = proxy_env::add_no_proxy_entry(&mut patterns, text) {
-                    problems.report(path, error);
+            (None, Some(url), _) => self.select(root, "proxy.url", CONFIG_FILE, &url),
+            (None, None, Some(ProxyUrl { source, url })) => {
+                self.select(root, source, source, url);
+                if !root.has("proxy.no_proxy")
+                    && let Some(text) = &overrides.environment_no_proxy
+                {
+                    (self.no_proxy, self.ignored) = proxy_env::parse_no_proxy(text);
                 }
             }
-            patterns
-        });
-        section.finish();
-        Self { key: "proxy.url", url, password_file, no_proxy, problems }
+            (None, None, None) => {
+                self.no_proxy.clear();
+                if self.password_file.is_some() {
+                    root.report("proxy.password_file", "requires proxy.url");
+                }
+            }
+        }
+        self.no_proxy_entries = self.no_proxy.iter().map(ToString::to_string).collect();
     }
 
-    /// Builds the proxy settings for `url`, and reports errors under the config key `key`.
+    /// Selects the proxy at `url`, which comes from `source`, and reports its errors under `key`.
     ///
     /// `proxy.password_file` applies if `url` comes from the config file, or if `url` has a username but no
     /// password.
-    fn build_settings(&self, key: &str, from: &str, url: &str, is_from_file: bool) -> ProxySettings {
-        let no_proxy = self.no_proxy.clone().unwrap_or_default();
-        let mut settings =
-            ProxySettings { no_proxy, source: Some(from.to_owned()), ..ProxySettings::default() };
+    fn select(&mut self, root: &SectionReader<'_>, key: &str, source: &str, url: &str) {
+        self.source = Some(source.to_owned());
         if url.trim() == DISABLED {
-            return settings;
+            self.url = Some(DISABLED.to_owned());
+            return;
         }
-        let parsed = match (Proxy::parse(url, None), self.password_file.clone()) {
-            (_, file @ Some(_)) if is_from_file => Proxy::parse(url, file),
+        let parsed = match (Proxy::parse(url, None), self.password_file.take()) {
+            (_, file @ Some(_)) if source == CONFIG_FILE => Proxy::parse(url, file),
             (Ok(proxy), file @ Some(_)) if proxy.lacks_password() => Proxy::parse(url, file),
             // A SOCKS5 URL with a username but no password fails to parse without the file.
             (Err(ProxyUrlError::Socks), file @ Some(_)) => Proxy::parse(url, file),
             (parsed, _) => parsed,
         };
-        settings.proxy = parsed.map_err(|error| self.problems.report(key, error)).ok();
-        if let Some(path) = settings.proxy.as_ref().and_then(Proxy::password_file)
+        self.proxy = parsed.map_err(|error| root.report(key, error)).ok();
+        self.url = self.proxy.as_ref().map(Proxy::url_without_password);
+        self.password_file = self.proxy.as_ref().and_then(Proxy::password_file).cloned();
+        if let Some(path) = &self.password_file
             && let Err(error) = text_file::read(path)
         {
-            self.problems
-                .report("proxy.password_file", format!("failed to read `{}`: {error}", path.display()));
+            root.report("proxy.password_file", format!("failed to read `{}`: {error}", path.display()));
         }
-        settings
     }
 }
 

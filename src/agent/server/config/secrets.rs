@@ -2,118 +2,138 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
-use serde::{Serialize, Serializer};
-use serde_json::{Value, json};
 use warren_core::{
+    config::TokenUrl,
     config_reader::SectionReader,
+    config_section,
+    destination::DestinationPattern,
     id::Name,
-    secret_policy::{AccountLimits, PolicyError, SecretPolicy, ValueKind},
+    secret_policy::{AccountLimits, MinTls, SecretPolicy, SecretUse, ServerPin, ValueKind, VirtualHost},
 };
-use warren_secrets::{LocalSecret, SecretSource, SecretsConfig};
+use warren_net::text_file;
+use warren_secrets::{LocalSecret, SecretSource};
 
-const MISSING_POLICY_MESSAGE: &str = "a secret needs a source and the servers that may receive it, such as \
+const MISSING_POLICY_ADVICE: &str = "a secret needs a source and the servers that may receive it, such as \
     {source: \"file:/etc/warren/orders.password\", for: [\"db.corp:5432\"]}";
 
-pub(super) fn read_secrets(section: SectionReader<'_>) -> BTreeMap<Name, LocalSecret> {
-    let problems = section.problems();
+config_section! {
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub(crate) struct SecretSection {
+        /// Source of a [secret](../guides/secrets.md): `file:PATH`, `env:NAME`, `exec:PROGRAM` or
+        /// `vault:PATH#FIELD`. The arguments of `exec:` are separated by spaces and cannot be
+        /// quoted.
+        #[key(required = MISSING_POLICY_ADVICE)]
+        source: SecretSource,
+        /// Servers that may receive the secret or anything derived from it. Uses the same patterns
+        /// as `egress.allow`, each with a port. Patterns match a resource's target as written, not
+        /// the address that it resolves to.
+        #[key(name = "for", required = MISSING_POLICY_ADVICE)]
+        servers: Vec<DestinationPattern>,
+        /// Allowed uses: `database`, `authorization`, `header:NAME`, `oauth-client`,
+        /// `client-certificate` or `ca-bundle`. The default is `client-certificate` for a private
+        /// key, `ca-bundle` for certificates, `oauth-client` if `token_url` is set, and otherwise
+        /// `database` and `authorization`. Default: Depends on the value.
+        #[key(name = "use")]
+        uses: Vec<SecretUse>,
+        /// Allowed `Host` headers and TLS server names of HTTP resources. Default: The target's
+        /// host.
+        virtual_hosts: Vec<VirtualHost>,
+        /// The OAuth token endpoint that may receive the secret.
+        token_url: Option<TokenUrl>,
+        /// `none`, `require` (any TLS) or `verify`. By default, methods that send the value itself
+        /// need `verify`, and challenge-response methods need `none`. Default: Depends on the
+        /// method.
+        min_tls: Option<MinTls>,
+        /// CA certificate file for `verify`. A resource's own CA or pin does not count. Default:
+        /// System trust store.
+        server_ca: Option<PathBuf>,
+        /// Server certificates that satisfy `verify`, as `sha256:FINGERPRINT`.
+        server_pin: Vec<ServerPin>,
+        /// Allow PostgreSQL's MD5 authentication, and SCRAM with fewer than 4,096 iterations.
+        #[key(default = false)]
+        allow_weak_auth: bool,
+        /// User names that a resource may log in with. Default: Any.
+        users: Vec<String>,
+        /// HTTP methods that requests with the secret may have. Default: Any.
+        methods: Vec<String>,
+        /// Paths that HTTP requests with the secret may have or be below. Default: Any.
+        paths: Vec<String>,
+        /// Allow only LDAP operations that change nothing.
+        #[key(default = false)]
+        read_only: bool,
+    }
+    computed {
+        policy: SecretPolicy,
+    }
+    validate: Self::build_policy
+}
+
+impl SecretSection {
+    fn build_policy(&mut self, section: &SectionReader<'_>) {
+        section
+            .reject_empty_list("use", "list at least one use, or remove the key to allow the default uses");
+        section.reject_empty_list("server_pin", "list at least one fingerprint, or remove the key");
+        for key in ["users", "methods", "paths"] {
+            section.reject_empty_list(key, "list at least one value, or remove the key to allow all");
+        }
+        let Self {
+            servers, uses, virtual_hosts, token_url, min_tls, server_pin, users, methods, paths, ..
+        } = self.clone();
+        self.policy = SecretPolicy {
+            servers,
+            uses,
+            virtual_hosts,
+            token_url,
+            min_tls,
+            server_ca: self.read_server_ca(section),
+            server_pins: server_pin,
+            allow_weak_auth: self.allow_weak_auth,
+            limits: AccountLimits { users, methods, paths, read_only: self.read_only },
+        };
+        // The default uses depend on the value, which is not read yet.
+        let mut complete = self.policy.clone();
+        if complete.uses.is_empty() {
+            complete.uses = ValueKind::Opaque.default_uses(complete.token_url.is_some());
+        }
+        if section.has("for")
+            && let Err(error) = complete.validate()
+        {
+            section.report_section(error);
+        }
+    }
+
+    fn read_server_ca(&self, section: &SectionReader<'_>) -> Option<String> {
+        let path = self.server_ca.as_ref()?;
+        text_file::read(path)
+            .map_err(|error| {
+                section.report("server_ca", format!("failed to read `{}`: {error}", path.display()))
+            })
+            .ok()
+    }
+}
+
+pub(super) fn build_secrets(sections: &BTreeMap<Name, SecretSection>) -> BTreeMap<Name, LocalSecret> {
     let mut secrets = BTreeMap::new();
-    for (key, value) in section.entries() {
-        let path = format!("secrets.{key}");
-        let name = key.parse::<Name>().map_err(|error| problems.report(path.clone(), error)).ok();
-        if !value.is_object() {
-            // The value may be the secret itself, so the error does not quote it.
-            problems.report(path, MISSING_POLICY_MESSAGE);
-            continue;
-        }
-        match read_secret(SectionReader::at_path(path.clone(), value, problems)) {
-            Ok(secret) => secrets.extend(name.zip(secret)),
-            Err(error) => problems.report(path, error),
-        }
+    for (name, SecretSection { source, policy, server_ca, .. }) in sections.clone() {
+        secrets.insert(name, LocalSecret { source, policy, server_ca_path: server_ca });
     }
     secrets
 }
 
-/// Serializes the settings in the form that the config file uses.
-pub(super) fn serialize<S: Serializer>(config: &SecretsConfig, serializer: S) -> Result<S::Ok, S::Error> {
-    let describe = |secret: &LocalSecret| {
-        let mut fields = json!(secret.policy);
-        fields["source"] = json!(secret.source.to_string());
-        if let (true, Some(fields)) = (secret.policy.uses.is_empty(), fields.as_object_mut()) {
-            fields.remove("use");
-        }
-        // The file has the limits next to the other keys.
-        if let Some(fields) = fields.as_object_mut()
-            && let Some(Value::Object(limits)) = fields.remove("limits")
-        {
-            fields.extend(limits);
-        }
-        if let Some(path) = &secret.server_ca_path {
-            fields["server_ca"] = json!(path);
-        }
-        fields
-    };
-    let secrets: Value =
-        config.local.iter().map(|(name, secret)| (name.to_string(), describe(secret))).collect();
-    json!({"secrets": secrets, "vault": config.vault.as_deref().map(super::vault::dump)})
-        .serialize(serializer)
-}
-
-/// Parses one secret's definition. If a required key is missing or the source is invalid, reports the problem
-/// and returns `None`.
-fn read_secret(mut fields: SectionReader<'_>) -> Result<Option<LocalSecret>, PolicyError> {
-    let is_complete = fields.has("source") && fields.has("for");
-    if !is_complete {
-        fields.report(if fields.has("source") { "for" } else { "source" }, MISSING_POLICY_MESSAGE);
-    }
-    let source = fields.parse::<SecretSource>("source");
-    let server_ca_path = fields.string("server_ca").map(PathBuf::from);
-    let server_ca = server_ca_path.as_deref().map(super::ca_file::read_pem).transpose();
-    fields.reject_empty_list("use", "list at least one use, or remove the key to allow the default uses");
-    fields.reject_empty_list("server_pin", "list at least one fingerprint, or remove the key");
-    let policy = SecretPolicy {
-        servers: fields.list("for").unwrap_or_default(),
-        uses: fields.list("use").unwrap_or_default(),
-        virtual_hosts: fields.list("virtual_hosts").unwrap_or_default(),
-        token_url: fields.parse("token_url"),
-        min_tls: fields.parse("min_tls"),
-        server_ca: server_ca.map_err(|problem| fields.report("server_ca", problem)).ok().flatten(),
-        server_pins: fields.list("server_pin").unwrap_or_default(),
-        allow_weak_auth: fields.boolean("allow_weak_auth").unwrap_or_default(),
-        limits: AccountLimits {
-            users: read_limit(&mut fields, "users"),
-            methods: read_limit(&mut fields, "methods"),
-            paths: read_limit(&mut fields, "paths"),
-            read_only: fields.boolean("read_only").unwrap_or_default(),
-        },
-    };
-    fields.finish();
-    if !is_complete {
-        return Ok(None);
-    }
-    // The default uses depend on the value, which is not read yet.
-    let mut complete = policy.clone();
-    if complete.uses.is_empty() {
-        complete.uses = ValueKind::Opaque.default_uses(complete.token_url.is_some());
-    }
-    complete.validate()?;
-    Ok(source.map(|source| LocalSecret { source, policy, server_ca_path }))
-}
-
-fn read_limit(fields: &mut SectionReader<'_>, key: &'static str) -> Vec<String> {
-    fields.reject_empty_list(key, "list at least one value, or remove the key to allow all");
-    fields.list(key).unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests {
-    use warren_core::config_reader::{ProblemCollector, parse_yaml};
+    use serde_json::{Value, json};
+    use warren_core::{
+        config_reader::{ProblemCollector, ValueReader, parse_yaml},
+        config_schema::ConfigValue,
+    };
 
     use super::*;
 
-    fn parse(value: Value) -> Result<BTreeMap<Name, LocalSecret>, String> {
+    fn parse(value: Value) -> Result<BTreeMap<Name, SecretSection>, String> {
         let problems = ProblemCollector::default();
-        let secrets = read_secrets(SectionReader::root(value, &problems));
-        problems.into_result("test", secrets).map_err(|error| error.to_string())
+        let secrets = BTreeMap::read(ValueReader { path: String::new(), value, problems: &problems });
+        problems.into_result("test", secrets.unwrap()).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -121,10 +141,9 @@ mod tests {
         let yaml = "a: {source: 'env:A', for: ['db:1'], users: [app]}\n\
             b: {source: 'env:B', for: 'erp:443', use: ['header:X-Key'], min_tls: none, virtual_hosts: [x.corp]}";
         let secrets = parse(parse_yaml("test", yaml).unwrap()).unwrap();
+        assert_eq!(build_secrets(&secrets)[&"a".parse::<Name>().unwrap()].policy.limits.users, ["app"]);
         assert_eq!(secrets.len(), 2);
-        let config = SecretsConfig { local: secrets, ..SecretsConfig::default() };
-        let mut dump = serialize(&config, serde_json::value::Serializer).unwrap();
-        assert_eq!(parse(dump["secrets"].take()).unwrap(), config.local);
+        assert_eq!(parse(secrets.to_value()).unwrap(), secrets);
     }
 
     #[test]

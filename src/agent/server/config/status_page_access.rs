@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use thiserror::Error;
-use warren_core::serialize_as;
+use warren_core::text_value;
 
 /// Who may view the agent's status page.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -32,7 +32,7 @@ impl StatusPageAccess {
     }
 }
 
-serialize_as!(StatusPageAccess, |page| page.as_str());
+text_value!(StatusPageAccess => |page| page.as_str());
 
 impl FromStr for StatusPageAccess {
     type Err = StatusPageAccessError;

@@ -1,9 +1,11 @@
 //! Tests of config loading, overrides and reloading.
 
+use serde_json::json;
+
 use super::*;
 
 fn minimal_overrides() -> ConfigOverrides {
-    ConfigOverrides { gateways: vec!["https://gw.example.com".into()], ..ConfigOverrides::default() }
+    ConfigOverrides::default().with(json!({"gateways": ["https://gw.example.com"]}))
 }
 
 fn write_config(text: &str) -> (tempfile::TempDir, PathBuf) {
@@ -18,7 +20,7 @@ fn defaults_need_only_a_gateway() {
     let config = AgentConfig::load(None, minimal_overrides()).unwrap();
     assert_eq!(config.gateways[0].to_string(), "https://gw.example.com:443");
     assert_eq!(config.tunnels..=config.max_tunnels, 2..=8);
-    assert_eq!((config.peer_listen, config.peer_relay), ("[::]:7400".parse().ok(), true));
+    assert_eq!((config.peer_listen.0, config.peer_relay), ("[::]:7400".parse().ok(), true));
     assert_eq!(config.reloadable.drain_timeout, Duration::from_secs(30));
     assert!(config.reloadable.egress.is_empty() && config.reloadable.allowed_peers.is_empty());
     assert!(!config.name.is_empty() && config.app.is_none());
@@ -36,7 +38,7 @@ fn all_config_errors_are_reported_together() {
         "peer_listen: invalid address `7400`: expected IP:PORT",
         "tunnels: expected an integer from 1 to 8, found 9",
         "egress.deny[0]: invalid pattern `10.0.0.0/40`",
-        "health_check.interval: invalid duration `soon`",
+        "health_check.interval: expected a duration from 1ms to 1d, found `soon`",
         "metrix: unknown key, did you mean `metrics`?",
     ] {
         assert!(error.contains(part), "{part} in {error}");
@@ -82,11 +84,7 @@ fn denied_hostnames_are_limited() {
 #[test]
 fn overrides_take_precedence_over_file() {
     let (_folder, path) = write_config("gateways: [https://a]\nname: file\ntunnels: 3\ndrain_timeout: 1m\n");
-    let flags = ConfigOverrides {
-        name: Some("flag".into()),
-        tunnels: Some("4".into()),
-        ..ConfigOverrides::default()
-    };
+    let flags = ConfigOverrides::default().with(json!({"name": "flag", "tunnels": "4"}));
     let config = AgentConfig::load(Some(&path), flags).unwrap();
     assert_eq!((config.name.as_str(), config.tunnels), ("flag", 4));
     assert_eq!(config.max_tunnels, 4);
@@ -95,19 +93,17 @@ fn overrides_take_precedence_over_file() {
 
 #[test]
 fn app_host_and_port_define_quick_start_resource() {
-    let flags = ConfigOverrides {
-        name: Some("Acme MS SQL".into()),
-        app_host: Some("db.corp".into()),
-        app_port: Some("1433".into()),
-        ..minimal_overrides()
-    };
+    let flags = minimal_overrides().with(json!({
+        "name": "Acme MS SQL",
+        "app.host": "db.corp",
+        "app.port": "1433",
+    }));
     let app = AgentConfig::load(None, flags).unwrap().app.unwrap();
     assert_eq!((app.name.as_str(), app.target.to_string().as_str()), ("acme-ms-sql", "db.corp:1433"));
-    let half = ConfigOverrides { app_host: Some("db.corp".into()), ..minimal_overrides() };
+    let half = minimal_overrides().with(json!({"app.host": "db.corp"}));
     let error = AgentConfig::load(None, half).unwrap_err().to_string();
     assert!(error.contains("app.port: required"), "{error}");
-    let bad =
-        ConfigOverrides { app_host: Some("db".into()), app_port: Some("many".into()), ..minimal_overrides() };
+    let bad = minimal_overrides().with(json!({"app.host": "db", "app.port": "many"}));
     let error = AgentConfig::load(None, bad).unwrap_err().to_string();
     assert!(
         error.contains("1 error\n  flag or environment variable: app.port: expected an integer"),
@@ -117,7 +113,7 @@ fn app_host_and_port_define_quick_start_resource() {
 
 #[test]
 fn dump_round_trips_and_omits_token() {
-    let flags = ConfigOverrides { token: Some("eyJsecret".to_owned().into()), ..minimal_overrides() };
+    let flags = minimal_overrides().with(json!({"token": "eyJsecret"}));
     let config = AgentConfig::load(None, flags).unwrap();
     let dump = config.dump();
     assert!(!dump.contains("eyJsecret") && !format!("{config:?}").contains("eyJsecret"), "{dump}");
@@ -128,7 +124,7 @@ fn dump_round_trips_and_omits_token() {
 
 #[test]
 fn token_file_is_read_lazily() {
-    let flags = ConfigOverrides { token: Some("@/nowhere/token".to_owned().into()), ..minimal_overrides() };
+    let flags = minimal_overrides().with(json!({"token": "@/nowhere/token"}));
     let token = AgentConfig::load(None, flags).unwrap().token.unwrap();
     assert!(token.read().is_err());
     assert_eq!(RegistrationToken::from(" abc \n".to_owned()).read().unwrap(), "abc");
@@ -146,7 +142,7 @@ fn reload_applies_reloadable_keys_and_lists_the_rest() {
     let reload = config.reload().unwrap();
     assert_eq!(reload.needs_restart, ["gateways", "tunnels"]);
     assert_eq!(reload.reloadable.egress.deny.len(), 1);
-    assert_eq!(reload.reloadable.log_filter.as_deref(), Some("debug"));
+    assert_eq!(reload.reloadable.log_filter, "debug");
     std::fs::write(&path, "gateways: [https://a]\nveto: {deny: []}\n").unwrap();
     let error = config.reload().unwrap_err().to_string();
     assert!(
@@ -175,13 +171,11 @@ fn gateway_url_requires_https_and_defaults_port() {
 
 #[test]
 fn otlp_settings_merge_environment_and_hide_headers() {
-    let otlp = OtlpOverrides {
-        endpoint: Some("http://otel".into()),
-        environment_headers: Some("authorization=Bearer%20hush".into()),
-        ..OtlpOverrides::default()
-    };
+    let environment = Some("authorization=Bearer%20hush".into());
+    let otlp_headers = OtlpHeaderOverrides { flags: Vec::new(), environment };
     let (_folder, path) = write_config("gateways: [https://a]\notlp: {sample_ratio: 0.5}\n");
-    let flags = ConfigOverrides { otlp, ..ConfigOverrides::default() };
+    let flags = ConfigOverrides { otlp_headers, ..ConfigOverrides::default() }
+        .with(json!({"otlp.endpoint": "http://otel"}));
     let config = AgentConfig::load(Some(&path), flags).unwrap();
     assert_eq!(config.otlp.headers[0].name(), "authorization");
     assert_eq!(config.otlp.sample_ratio.ratio(), 0.5);

@@ -22,12 +22,11 @@ use crate::{
 fn test_config(site: &TestSite, data: &Path, gateway: &str, ca: &Path, extra_yaml: &str) -> AgentConfig {
     let file = site.path("agent.yaml");
     fs::write(&file, extra_yaml).unwrap();
-    let overrides = ConfigOverrides {
-        data_dir: Some(data.to_owned()),
-        gateways: vec![gateway.to_owned()],
-        ca: Some(ca.to_owned()),
-        ..ConfigOverrides::default()
-    };
+    let overrides = ConfigOverrides::default().with(serde_json::json!({
+        "data_dir": data,
+        "gateways": [gateway],
+        "ca": ca,
+    }));
     AgentConfig::load(Some(&file), overrides).unwrap()
 }
 
@@ -283,7 +282,7 @@ fn missing_egress_allow_list_is_a_warning() {
 fn invalid_config_report_lists_all_errors() {
     let gateways = vec!["http://x".to_owned()];
     let overrides =
-        ConfigOverrides { gateways, peer_listen: Some("nope".into()), ..ConfigOverrides::default() };
+        ConfigOverrides::default().with(serde_json::json!({"gateways": gateways, "peer_listen": "nope"}));
     let report = invalid_config_report(&AgentConfig::load(None, overrides).unwrap_err());
     assert_eq!((report.ok, report.outcome()), (false, DoctorOutcome::InvalidConfig));
     assert!(

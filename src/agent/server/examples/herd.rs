@@ -14,7 +14,7 @@ use std::{
 
 use tokio::{io::AsyncReadExt, sync::mpsc, task::JoinSet, time};
 use tokio_util::sync::CancellationToken;
-use warren_agent::{Agent, AgentConfig, ConfigOverrides, RegistrationToken};
+use warren_agent::{Agent, AgentConfig, ConfigOverrides};
 
 const USAGE: &str = "usage: herd GATEWAY CA TOKENS DATA_DIR FIRST COUNT
   GATEWAY   https://HOST:PORT
@@ -106,17 +106,16 @@ impl HerdArgs {
 
     fn agent_config(&self, number: usize) -> Result<AgentConfig, Box<dyn std::error::Error>> {
         let name = format!("agent-{number}");
-        let overrides = ConfigOverrides {
-            data_dir: Some(Path::new(&self.data_dir).join(&name)),
-            gateways: vec![self.gateway.clone()],
-            ca: Some(self.ca.clone()),
-            token: Some(RegistrationToken::from(self.tokens[number % self.tokens.len()].clone())),
-            peer_listen: Some("127.0.0.1:0".into()),
-            name: Some(name),
+        let overrides = ConfigOverrides::default().with(serde_json::json!({
+            "data_dir": Path::new(&self.data_dir).join(&name),
+            "gateways": [self.gateway],
+            "ca": self.ca,
+            "token": self.tokens[number % self.tokens.len()],
+            "peer_listen": "127.0.0.1:0",
+            "name": name,
             // Use slow heartbeats, or hundreds of groups would saturate the machine.
-            raft_profile: Some("slow-disk".to_owned()),
-            ..ConfigOverrides::default()
-        };
+            "raft_profile": "slow-disk",
+        }));
         Ok(AgentConfig::load(None, overrides)?)
     }
 }

@@ -119,11 +119,10 @@ mod tests {
             ("db:5432", "localhost", false),
             ("127.0.0.0/8", "localhost", true),
         ] {
-            let overrides = ConfigOverrides {
-                gateways: vec![format!("https://127.0.0.1:{port}")],
-                egress_allow: vec![allow.to_owned()],
-                ..ConfigOverrides::default()
-            };
+            let overrides = ConfigOverrides::default().with(serde_json::json!({
+                "gateways": [format!("https://127.0.0.1:{port}")],
+                "egress.allow": [allow],
+            }));
             let config = AgentConfig::load(None, overrides).unwrap();
             let live = watch::Sender::new(Arc::new(config.reloadable.clone()));
             let connector =

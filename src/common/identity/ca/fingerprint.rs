@@ -54,7 +54,7 @@ impl fmt::Display for CaFingerprint {
     }
 }
 
-warren_core::serialize_as!(CaFingerprint, |fingerprint| fingerprint.to_string());
+warren_core::text_value!(CaFingerprint);
 
 #[cfg(test)]
 mod tests {

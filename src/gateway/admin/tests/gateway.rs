@@ -73,8 +73,7 @@ impl TestGateway {
     }
 
     async fn open(dir: Arc<tempfile::TempDir>, gateway: GatewayId) -> Self {
-        let overrides =
-            GatewayOverrides { data_dir: Some(dir.path().to_owned()), ..GatewayOverrides::default() };
+        let overrides = GatewayOverrides::default().with(serde_json::json!({"data_dir": dir.path()}));
         let config = Arc::new(GatewayConfig::parse("test", "", &overrides).unwrap());
         let foundation = GatewayState::open(&config, SystemTime::now()).await.unwrap();
         let (registry, sessions, stop) =

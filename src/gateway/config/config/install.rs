@@ -2,30 +2,41 @@
 
 use std::{fmt, str::FromStr};
 
-use serde::Serialize;
-use warren_core::{config_reader::SectionReader, serialize_as};
+use warren_core::{config_reader::SectionReader, config_section, text_value};
 
 use super::{PublicUrl, values::ConfigValueError};
 
-/// Where agents get Warren and find the gateway. Warren has no public releases, so there are no default
-/// locations.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct InstallConfig {
-    /// Defaults to `public_url`, with `wss://` if the WebSocket transport is enabled.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub gateway_url: Option<AgentUrl>,
-    /// The URL of a directory with the archives of a release, without a trailing slash.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub download_url: Option<String>,
-    /// The repository of the container image, without a tag.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image: Option<String>,
-    /// A reference to the agent chart.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub helm_chart: Option<String>,
-    /// The version of the archives, the image and the chart. Defaults to the gateway's own.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub version: Option<String>,
+config_section! {
+    /// Where agents get Warren and find the gateway. Warren has no public releases, so there are no
+    /// default locations.
+    #[derive(Debug, Clone, Default, PartialEq, Eq)]
+    pub struct InstallConfig {
+        /// Gateway URL in [install commands](../guides/onboarding.md#show-an-install-command).
+        /// Default: `public_url`, with `wss://` if `websocket_transport` is enabled.
+        pub gateway_url: Option<AgentUrl>,
+        /// `https://` URL of a directory with a release's archives, from which install commands
+        /// download the binary.
+        #[key(check = check_download_url)]
+        pub download_url: Option<String>,
+        /// Repository of the container image in install commands, without a tag.
+        #[key(check = check_image)]
+        pub image: Option<String>,
+        /// Reference to the agent chart in install commands.
+        #[key(check = |text| check_argument(text, true, "a chart such as oci://registry.example.com/warren-agent"))]
+        pub helm_chart: Option<String>,
+        /// Version of the archives, image and chart. Default: The gateway's version.
+        #[key(check = |text| check_argument(text, has_only(text, b"._-"), "a version such as 0.1.0"))]
+        pub version: Option<String>,
+    }
+    validate: Self::trim_download_url
+}
+
+impl InstallConfig {
+    fn trim_download_url(&mut self, _: &SectionReader<'_>) {
+        if let Some(url) = &mut self.download_url {
+            url.truncate(url.trim_end_matches('/').len());
+        }
+    }
 }
 
 /// A gateway's URL as agents use it.
@@ -36,7 +47,7 @@ pub struct AgentUrl {
     pub is_websocket: bool,
 }
 
-serialize_as!(AgentUrl, |url| url.to_string());
+text_value!(AgentUrl);
 
 impl FromStr for AgentUrl {
     type Err = ConfigValueError;
@@ -56,32 +67,24 @@ impl fmt::Display for AgentUrl {
     }
 }
 
-pub(super) fn parse_section(mut section: SectionReader<'_>) -> InstallConfig {
-    let gateway_url = section.parse("gateway_url");
-    let mut read = |key, expected: &str, is_valid: fn(&str) -> bool| {
-        let text = section.string(key)?;
-        let is_one_argument =
-            text.starts_with(|first| first != '-') && text.bytes().all(|byte| byte.is_ascii_graphic());
-        if !is_one_argument || !is_valid(&text) {
-            section.report(key, format!("expected {expected}"));
-        }
-        Some(text)
-    };
-    // Customers run the download as root, and see its URL.
-    let download_url = read("download_url", "an https:// URL without a password or a query", |text| {
-        text.strip_prefix("https://").is_some_and(|rest| !rest.is_empty() && !rest.contains(['@', '?', '#']))
-    });
-    let config = InstallConfig {
-        gateway_url,
-        download_url: download_url.map(|url| url.trim_end_matches('/').to_owned()),
-        image: read("image", "a repository without a tag, such as registry.example.com/warren", |text| {
-            has_only(text, b"._-/:") && text.rsplit('/').next().is_some_and(|last| !last.contains(':'))
-        }),
-        helm_chart: read("helm_chart", "a chart such as oci://registry.example.com/warren-agent", |_| true),
-        version: read("version", "a version such as 0.1.0", |text| has_only(text, b"._-")),
-    };
-    section.finish();
-    config
+/// Customers run the download as root, and see its URL.
+fn check_download_url(text: &str) -> Result<(), String> {
+    let is_valid =
+        text.strip_prefix("https://").is_some_and(|rest| !rest.is_empty() && !rest.contains(['@', '?', '#']));
+    check_argument(text, is_valid, "an https:// URL without a password or a query")
+}
+
+fn check_image(text: &str) -> Result<(), String> {
+    let is_valid =
+        has_only(text, b"._-/:") && text.rsplit('/').next().is_some_and(|last| !last.contains(':'));
+    check_argument(text, is_valid, "a repository without a tag, such as registry.example.com/warren")
+}
+
+/// Requires `is_valid`, and that `text` is one argument of a command and not a flag.
+fn check_argument(text: &str, is_valid: bool, expected: &str) -> Result<(), String> {
+    let is_one_argument =
+        text.starts_with(|first| first != '-') && text.bytes().all(|byte| byte.is_ascii_graphic());
+    if is_one_argument && is_valid { Ok(()) } else { Err(format!("expected {expected}")) }
 }
 
 fn has_only(text: &str, punctuation: &[u8]) -> bool {

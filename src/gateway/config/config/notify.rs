@@ -13,12 +13,9 @@
 use std::{collections::BTreeSet, fmt, path::PathBuf, str::FromStr};
 
 use hyper::http::Uri;
-use serde::{Serialize, Serializer, ser::SerializeMap};
-use serde_json::Value;
 use thiserror::Error;
-use warren_core::{config_reader::SectionReader, id::Name};
-
-use super::values::parse_ca_file;
+use warren_core::{config_reader::SectionReader, config_section, id::Name, text_value};
+use warren_identity::tls::check_ca_file;
 
 mod smtp_server;
 
@@ -28,24 +25,19 @@ pub use smtp_server::{SmtpServer, SmtpTlsMode};
 const MAX_RECEIVERS: usize = 32;
 
 /// A destination for alert notifications.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReceiverConfig {
     pub name: Name,
-    #[serde(flatten)]
     pub transport: ReceiverTransport,
     /// Groups to notify about, as `GROUP` or `CUSTOMER/GROUP`. An alert is sent if it matches `groups` or
     /// `customers`, or if both are empty.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub customers: Vec<Name>,
     /// PEM file with CA certificates to trust instead of the system's.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<PathBuf>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReceiverTransport {
     Webhook(WebhookConfig),
     Email(EmailConfig),
@@ -59,15 +51,72 @@ pub struct WebhookConfig {
     pub format: WebhookFormat,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct EmailConfig {
-    #[serde(flatten, serialize_with = "serialize_server")]
-    pub server: SmtpServer,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub password_file: Option<PathBuf>,
-    pub from: EmailAddress,
-    pub to: Vec<EmailAddress>,
+config_section! {
+    /// A receiver as the config file has it.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct ReceiverSection {
+        /// Unique name of a [webhook or email receiver](../guides/notifications.md). A receiver has
+        /// either `webhook` or `email`.
+        #[key(required = "a name for the receiver, such as `ops`")]
+        name: Name,
+        /// Groups whose alerts are sent, as `GROUP` or `CUSTOMER/GROUP`. Default: All, unless
+        /// `customers` is set.
+        groups: Vec<String>,
+        /// Customers whose alerts are sent. Default: All, unless `groups` is set.
+        customers: Vec<Name>,
+        /// CA certificate file for verifying the server. Default: System trust store.
+        #[key(check = check_ca_file)]
+        ca: Option<PathBuf>,
+        webhook: Option<WebhookSection>,
+        email: Option<EmailConfig>,
+    }
+    validate: Self::validate
 }
+
+config_section! {
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    struct WebhookSection {
+        /// The webhook's `https://` or `http://` URL. Default: Required unless `url_file` is set.
+        url: Option<WebhookUrl>,
+        /// File containing the URL, for a URL that is a credential.
+        url_file: Option<PathBuf>,
+        /// File containing the secret that signs requests.
+        secret_file: Option<PathBuf>,
+        /// `cloudevents` or `slack`.
+        #[key(default = "cloudevents")]
+        format: WebhookFormat,
+    }
+    computed {
+        source: Option<WebhookUrlSource>,
+    }
+    validate: Self::validate
+}
+
+config_section! {
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct EmailConfig {
+        /// `smtps://[USER@]HOST[:PORT]` for implicit TLS, or `smtp://` for STARTTLS.
+        #[key(required = "the SMTP server, such as smtps://USER@HOST")]
+        pub server: SmtpServer,
+        /// If `false`, the gateway connects to the server without TLS.
+        #[key(default = true)]
+        tls: bool,
+        /// File containing the password of the user in `server`.
+        pub password_file: Option<PathBuf>,
+        /// The sender's address.
+        #[key(required = "the sender's address")]
+        pub from: EmailAddress,
+        /// The recipients' addresses.
+        #[key(required = "the recipients' addresses")]
+        pub to: Vec<EmailAddress>,
+    }
+    validate: Self::validate
+}
+
+text_value!(SmtpServer);
+text_value!(EmailAddress => |address| address.as_str());
+text_value!(WebhookFormat => |format| format.as_str());
+text_value!(WebhookUrl => |url| url.0.to_string());
 
 /// Where a webhook's URL comes from. It can be kept in a file because the URL is often the only credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,7 +137,7 @@ pub enum WebhookFormat {
 }
 
 /// An email address of the form `NAME@HOST`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EmailAddress(String);
 
 /// An invalid value in the `notify` section. Messages omit values that may contain a secret.
@@ -106,140 +155,89 @@ pub enum ReceiverConfigError {
     Server,
 }
 
-pub(super) fn parse_receivers(root: &mut SectionReader<'_>) -> Vec<ReceiverConfig> {
-    let problems = root.problems();
-    let items = match root.take("notify") {
-        None => return Vec::new(),
-        Some(Value::Array(items)) => items,
-        Some(_) => {
-            root.report(
-                "notify",
-                "expected a list of receivers, each with `name` and either `webhook` or `email`",
-            );
-            return Vec::new();
-        }
-    };
-    if items.len() > MAX_RECEIVERS {
-        root.report("notify", format!("too many receivers ({}); the limit is {MAX_RECEIVERS}", items.len()));
+/// Returns the valid receivers, and records the errors that concern the list as a whole.
+pub(super) fn collect_receivers(
+    root: &SectionReader<'_>,
+    sections: &[ReceiverSection],
+) -> Vec<ReceiverConfig> {
+    if sections.len() > MAX_RECEIVERS {
+        root.report(
+            "notify",
+            format!("too many receivers ({}); the limit is {MAX_RECEIVERS}", sections.len()),
+        );
     }
     let mut names = BTreeSet::new();
-    let mut receivers = Vec::new();
-    for (index, item) in items.into_iter().enumerate() {
-        let fields = SectionReader::at_path(format!("notify[{index}]"), item, problems);
-        receivers.extend(parse_receiver(fields, &mut names));
+    for ReceiverSection { name, .. } in sections {
+        if !names.insert(name) {
+            root.report("notify", format!("duplicate receiver name `{name}`"));
+        }
     }
-    receivers
+    sections.iter().cloned().filter_map(ReceiverSection::into_receiver).collect()
 }
 
-fn parse_receiver(mut fields: SectionReader<'_>, names: &mut BTreeSet<Name>) -> Option<ReceiverConfig> {
-    let problems = fields.problems();
-    let has_name = fields.has("name");
-    let name: Option<Name> = fields.parse("name");
-    match &name {
-        Some(name) if !names.insert(name.clone()) => {
-            fields.report("name", format!("duplicate receiver name `{name}`"))
-        }
-        None if !has_name => fields.report("name", "is required; give the receiver a name, such as `ops`"),
-        _ => {}
-    }
-    let empty_filter = ["groups", "customers"].into_iter().find(|key| fields.has_empty_list(key));
-    let groups: Vec<String> = fields.list("groups").unwrap_or_default();
-    let customers: Vec<Name> = fields.list("customers").unwrap_or_default();
-    // The receiver would get the alerts of every customer.
-    if let Some(key) = empty_filter.filter(|_| groups.is_empty() && customers.is_empty()) {
-        fields.report(key, "must not be empty; list at least one name, or remove the key to send all alerts");
-    }
-    let ca = parse_ca_file(&mut fields);
-    let transport = match (fields.has("webhook"), fields.has("email")) {
-        (true, false) => parse_webhook(fields.section("webhook")).map(ReceiverTransport::Webhook),
-        (false, true) => parse_email(fields.section("email")).map(ReceiverTransport::Email),
-        _ => {
-            problems.report(fields.path_of("webhook"), "set exactly one of `webhook` and `email`");
-            fields.take("webhook");
-            fields.take("email");
-            None
-        }
-    };
-    fields.finish();
-    Some(ReceiverConfig { name: name?, transport: transport?, groups, customers, ca })
-}
-
-fn parse_webhook(mut fields: SectionReader<'_>) -> Option<WebhookConfig> {
-    let (text, file) = (fields.parse("url"), fields.string("url_file").map(PathBuf::from));
-    let url = match (text, file) {
-        (Some(url), None) => Some(WebhookUrlSource::Inline(url)),
-        (None, Some(file)) => Some(WebhookUrlSource::File(file)),
-        (Some(_), Some(_)) => {
-            fields.report("url_file", "set either url or url_file, not both");
-            None
-        }
-        (None, None) => {
-            fields.report("url", "required unless url_file is set");
-            None
-        }
-    };
-    let secret_file = fields.string("secret_file").map(PathBuf::from);
-    let format = fields.parse("format").unwrap_or(WebhookFormat::CloudEvents);
-    fields.finish();
-    Some(WebhookConfig { url: url?, secret_file, format })
-}
-
-fn parse_email(mut fields: SectionReader<'_>) -> Option<EmailConfig> {
-    for key in ["server", "from", "to"] {
-        if !fields.has(key) {
-            fields.report(key, "required");
-        }
-    }
-    let server: Option<SmtpServer> = fields.parse("server");
-    let from = fields.parse("from");
-    let to: Vec<EmailAddress> = fields.list("to").unwrap_or_default();
-    let password_file = fields.string("password_file").map(PathBuf::from);
-    let server = match fields.boolean("tls") {
-        Some(false) => server.map(SmtpServer::without_tls),
-        _ => server,
-    };
-    if let Some(server) = &server {
-        match (&server.user, &password_file) {
-            (Some(_), None) => {
-                fields.report("password_file", "required when the server URL includes a username")
+impl ReceiverSection {
+    fn validate(&self, section: &SectionReader<'_>) {
+        // The receiver would get the alerts of every customer.
+        if self.groups.is_empty() && self.customers.is_empty() {
+            for key in ["groups", "customers"] {
+                section
+                    .reject_empty_list(key, "list at least one name, or remove the key to send all alerts");
             }
-            (None, Some(_)) => fields.report(
+        }
+        if section.has("webhook") == section.has("email") {
+            section.report("webhook", "set exactly one of `webhook` and `email`");
+        }
+    }
+
+    fn into_receiver(self) -> Option<ReceiverConfig> {
+        let Self { name, groups, customers, ca, webhook, email } = self;
+        let transport = match webhook {
+            Some(WebhookSection { source, secret_file, format, .. }) => {
+                ReceiverTransport::Webhook(WebhookConfig { url: source?, secret_file, format })
+            }
+            None => ReceiverTransport::Email(email?),
+        };
+        Some(ReceiverConfig { name, transport, groups, customers, ca })
+    }
+}
+
+impl WebhookSection {
+    fn validate(&mut self, section: &SectionReader<'_>) {
+        match (section.has("url"), section.has("url_file")) {
+            (true, true) => section.report("url_file", "set either url or url_file, not both"),
+            (false, false) => section.report("url", "required unless url_file is set"),
+            (true, false) => self.source = self.url.clone().map(WebhookUrlSource::Inline),
+            (false, true) => self.source = self.url_file.clone().map(WebhookUrlSource::File),
+        }
+        // Unless requests are signed, the URL may be the webhook's only credential, so a dump must omit it.
+        if self.secret_file.is_none() {
+            self.url = None;
+        }
+    }
+}
+
+impl EmailConfig {
+    fn validate(&mut self, section: &SectionReader<'_>) {
+        if section.has("to") {
+            section.reject_empty_list("to", "list at least one address");
+        }
+        if !self.tls {
+            self.server.tls = SmtpTlsMode::Off;
+        }
+        match (&self.server.user, &self.password_file) {
+            (Some(_), None) => {
+                section.report("password_file", "required when the server URL includes a username")
+            }
+            (None, Some(_)) => section.report(
                 "server",
                 "must include a username when password_file is set, as in smtps://USER@HOST",
             ),
-            (Some(_), Some(_)) if server.tls == SmtpTlsMode::Off && !server.is_loopback() => {
-                fields.report("tls", "TLS is required to send a password to a remote SMTP server");
+            (Some(_), Some(_)) if !self.tls && !self.server.is_loopback() => {
+                section.report("tls", "TLS is required to send a password to a remote SMTP server");
             }
             _ => {}
         }
     }
-    fields.finish();
-    (!to.is_empty()).then_some(())?;
-    Some(EmailConfig { server: server?, password_file, from: from?, to })
-}
-
-/// Serializes the config. An inline URL is included only if requests are signed, because otherwise the URL
-/// may be the webhook's only credential.
-impl Serialize for WebhookConfig {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("format", self.format.as_str())?;
-        if let WebhookUrlSource::File(path) = &self.url {
-            map.serialize_entry("url_file", path)?;
-        }
-        if let Some(path) = &self.secret_file {
-            map.serialize_entry("secret_file", path)?;
-            if let WebhookUrlSource::Inline(url) = &self.url {
-                map.serialize_entry("url", &url.0.to_string())?;
-            }
-        }
-        map.end()
-    }
-}
-
-fn serialize_server<S: Serializer>(server: &SmtpServer, serializer: S) -> Result<S::Ok, S::Error> {
-    let tls = (server.tls == SmtpTlsMode::Off).then_some(("tls", Value::Bool(false)));
-    serializer.collect_map(tls.into_iter().chain([("server", Value::String(server.to_string()))]))
 }
 
 impl WebhookUrl {

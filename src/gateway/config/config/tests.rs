@@ -1,5 +1,7 @@
 use std::fs;
 
+use serde_json::json;
+
 use super::*;
 
 fn parse(text: &str) -> Result<GatewayConfig, ConfigError> {
@@ -53,9 +55,8 @@ fn file_and_flag_errors_are_reported_together() {
     let text = "listen: 127.0.0.1\nlimits:\n  sessions: many\ntunnel: {echo_interval: 1h}\nstore: postgres://u:se/cret@h/db\n\
                 ingres: 1\n";
     let overrides = GatewayOverrides {
-        ingress_ports: Some("9-1".into()),
         operator_key: Some("short".into()),
-        ..GatewayOverrides::default()
+        ..GatewayOverrides::default().with(json!({"ingress.ports": "9-1"}))
     };
     let error = GatewayConfig::parse("gateway.yaml", text, &overrides).unwrap_err();
     let paths: Vec<_> = error.problems.iter().map(|problem| problem.path.as_str()).collect();
@@ -65,8 +66,8 @@ fn file_and_flag_errors_are_reported_together() {
         "tunnel.echo_interval",
         "store",
         "ingres",
-        "WARREN_OPERATOR_KEY",
         "ingress.ports",
+        "WARREN_OPERATOR_KEY",
     ];
     assert_eq!(paths, expected, "{error}");
     assert!(error.to_string().contains("flag or environment variable: ingress.ports:"), "{error}");
@@ -136,12 +137,8 @@ fn access_log_accepts_off_log_or_path() {
 
 #[test]
 fn flags_override_config_file() {
-    let overrides = GatewayOverrides {
-        data_dir: Some("/srv/w".into()),
-        listen: Some("127.0.0.1:9".into()),
-        drain_timeout: Some("5s".into()),
-        ..GatewayOverrides::default()
-    };
+    let flags = json!({"data_dir": "/srv/w", "listen": "127.0.0.1:9", "drain_timeout": "5s"});
+    let overrides = GatewayOverrides::default().with(flags);
     let config =
         GatewayConfig::parse("f", "listen: 0.0.0.0:1\ndrain_timeout: 9s\ndata_dir: /tmp\n", &overrides)
             .unwrap();
@@ -201,19 +198,20 @@ fn otlp_settings_are_validated_with_the_config() {
     let authority = warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
     fs::write(path("ca.pem"), authority.bundle_pem()).unwrap();
     fs::write(path("token"), "Bearer hush\n").unwrap();
-    let otlp = |ca: &str| OtlpOverrides {
-        endpoint: Some("https://otel".into()),
-        ca: Some(path(ca).into()),
-        headers: vec![format!("authorization=@{}", path("token"))],
-        ..OtlpOverrides::default()
+    let otlp = |ca: &str| GatewayOverrides {
+        otlp_headers: OtlpHeaderOverrides {
+            flags: vec![format!("authorization=@{}", path("token"))],
+            environment: None,
+        },
+        ..GatewayOverrides::default().with(json!({"otlp.endpoint": "https://otel", "otlp.ca": path(ca)}))
     };
-    let overrides = GatewayOverrides { otlp: otlp("ca.pem"), ..GatewayOverrides::default() };
+    let overrides = otlp("ca.pem");
     let config = GatewayConfig::parse("f", "", &overrides).unwrap();
     assert_eq!(parse(&config.dump()).unwrap(), config, "{}", config.dump());
     assert!(!format!("{}{config:?}{overrides:?}", config.dump()).contains("hush"));
 
     for (ca, expected) in [("none.pem", "otlp.ca: failed to read"), ("token", "no CA certificates found")] {
-        let overrides = GatewayOverrides { otlp: otlp(ca), ..GatewayOverrides::default() };
+        let overrides = otlp(ca);
         let error_text = GatewayConfig::parse("f", "listen: x\n", &overrides).unwrap_err().to_string();
         assert!(error_text.contains("2 errors") && error_text.contains(expected), "{error_text}");
     }

@@ -7,11 +7,11 @@ use std::{
     str::FromStr,
 };
 
-use serde::Serialize;
 use thiserror::Error;
-use warren_core::{config_reader::SectionReader, destination::url_port, serialize_as};
-use warren_identity::tls::roots_from_pem;
-use warren_net::text_file;
+use warren_core::{destination::url_port, text_value};
+
+text_value!(AccessLogTarget, PortRange, PublicUrl);
+text_value!(Alias => |alias| alias.as_str());
 
 /// An invalid configuration value.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -26,16 +26,6 @@ pub enum ConfigValueError {
     Alias(String),
     #[error("expected `off`, `log` or a file path")]
     AccessLog,
-}
-
-/// Reads the key `ca`, and reports an error unless it names a PEM file with CA certificates.
-pub(super) fn parse_ca_file(section: &mut SectionReader<'_>) -> Option<PathBuf> {
-    let path = PathBuf::from(section.string("ca")?);
-    let pem = text_file::read(&path).map_err(|error| error.to_string());
-    if let Err(error) = pem.and_then(|pem| roots_from_pem(&pem).map_err(|error| error.to_string())) {
-        section.report("ca", format!("failed to load CA certificate `{}`: {error}", path.display()));
-    }
-    Some(path)
 }
 
 /// Where the access log is written. It has one entry per finished session.
@@ -77,8 +67,6 @@ pub struct PortRange {
     pub low: u16,
     pub high: u16,
 }
-
-serialize_as!(PortRange, |range| range.to_string());
 
 impl PortRange {
     pub const fn contains(self, port: u16) -> bool {
@@ -129,8 +117,6 @@ impl PublicUrl {
     }
 }
 
-serialize_as!(PublicUrl, |url| url.to_string());
-
 impl FromStr for PublicUrl {
     type Err = ConfigValueError;
 
@@ -149,7 +135,7 @@ impl FromStr for PublicUrl {
 }
 
 /// An additional hostname or IP address of the gateway. IPv6 addresses have no brackets.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Alias(String);
 
 impl Alias {

@@ -8,7 +8,7 @@ use super::*;
 use crate::config::GatewayOverrides;
 
 fn test_config(dir: &Path) -> GatewayConfig {
-    let overrides = GatewayOverrides { data_dir: Some(dir.to_owned()), ..GatewayOverrides::default() };
+    let overrides = GatewayOverrides::default().with(serde_json::json!({"data_dir": dir}));
     GatewayConfig::parse("test", "", &overrides).unwrap()
 }
 

@@ -84,7 +84,6 @@ fn open_listener(
 mod tests {
     use socket2::SockRef;
     use tokio::net::TcpStream;
-    use warren_net::keepalive::DEFAULT_DEAD_PEER_TIMEOUT;
 
     use super::*;
 
@@ -98,7 +97,7 @@ mod tests {
 
     #[tokio::test]
     async fn accepted_socket_inherits_listener_options() {
-        let listener = bind_resource_port("127.0.0.1:0".parse().unwrap(), DEFAULT_DEAD_PEER_TIMEOUT).unwrap();
+        let listener = bind_resource_port("127.0.0.1:0".parse().unwrap(), Duration::from_secs(900)).unwrap();
         let address = local_address(&listener).unwrap();
         let (_near, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
         let (accepted, _) = accepted.unwrap();

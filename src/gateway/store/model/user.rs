@@ -107,6 +107,8 @@ impl UserRole {
     pub const ALL: [Self; 3] = [Self::Viewer, Self::Operator, Self::Admin];
 }
 
+warren_core::text_value!(UserRole);
+
 impl FromStr for UserRole {
     type Err = UserRoleError;
 

@@ -3,10 +3,12 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use serde::Serialize;
 use warren_agent::SiteKeyArgument;
+use warren_core::config_schema::KeyOverrides;
 
 /// The agent's identity and network settings.
-#[derive(Debug, Args)]
+#[derive(Debug, Args, Serialize)]
 pub(crate) struct SiteArgs {
     /// Gateway URL (repeatable)
     #[arg(
@@ -19,6 +21,7 @@ pub(crate) struct SiteArgs {
     pub(crate) gateways: Vec<String>,
     /// Connect only to the given gateway URLs, and ignore those that gateways advertise
     #[arg(long, env = "WARREN_PIN_GATEWAYS", help_heading = "Gateway connection", value_parser = clap::builder::BoolishValueParser::new())]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) pin_gateways: bool,
     /// CA certificate (PEM) for verifying the gateway [default: the CA whose fingerprint the registration token carries, or else the system trust store]
     #[arg(long, env = "WARREN_CA", value_name = "FILE", help_heading = "Gateway connection")]
@@ -47,6 +50,7 @@ pub(crate) struct SiteArgs {
         hide_env_values = true,
         help_heading = "Group"
     )]
+    #[serde(skip)]
     pub(crate) site_key: Option<SiteKeyArgument>,
     /// Registration token or Kubernetes ServiceAccount token, or @FILE to read it from a file
     #[arg(
@@ -65,9 +69,11 @@ pub(crate) struct SiteArgs {
     pub(crate) labels: Vec<String>,
     /// Destination that the agent may connect to, such as db.corp:5432, 10.20.0.0/16 or * for all (repeatable); the installer asks if it is missing
     #[arg(long, env = "WARREN_EGRESS_ALLOW", value_name = "PATTERN", value_delimiter = ',')]
+    #[serde(rename = "egress.allow")]
     pub(crate) egress_allow: Vec<String>,
     /// Local address of connections to targets; give at most one per address family [default: chosen by the system]
     #[arg(long = "source-address", env = "WARREN_SOURCE_ADDRESS", value_name = "IP", value_delimiter = ',')]
+    #[serde(rename = "source_address")]
     pub(crate) source_addresses: Vec<String>,
     /// Proxy for gateway connections: http://HOST:PORT, https://HOST:PORT, socks5://HOST:PORT or none. To authenticate, put USER:PASSWORD@ before HOST
     #[arg(
@@ -77,6 +83,7 @@ pub(crate) struct SiteArgs {
         hide_env_values = true,
         help_heading = "Gateway connection"
     )]
+    #[serde(skip)]
     pub(crate) proxy: Option<String>,
     /// Directory for the agent's identity and Raft log [default: /var/lib/warren/agent]
     #[arg(long, env = "WARREN_DATA_DIR", value_name = "DIR")]
@@ -95,14 +102,27 @@ pub(crate) struct SiteArgs {
     pub(crate) peer_advertise: Option<String>,
     /// Never relay traffic to or from other agents in the group through the gateway
     #[arg(long, env = "WARREN_NO_PEER_RELAY", help_heading = "Group", value_parser = clap::builder::BoolishValueParser::new())]
+    #[serde(skip)]
     pub(crate) no_peer_relay: bool,
     /// Address on which to serve /metrics, /livez and /readyz [default: none]
     #[arg(long, env = "WARREN_METRICS", value_name = "ADDR", help_heading = "Observability")]
     pub(crate) metrics: Option<String>,
     /// Host of an application to publish; the resource is named after the agent
     #[arg(long, env = "APP_HOST", value_name = "HOST", help_heading = "Quick start")]
+    #[serde(rename = "app.host")]
     pub(crate) app_host: Option<String>,
     /// Port of the application given by --app-host
     #[arg(long, env = "APP_PORT", value_name = "PORT", help_heading = "Quick start")]
+    #[serde(rename = "app.port")]
     pub(crate) app_port: Option<String>,
+}
+
+impl SiteArgs {
+    /// Returns the config keys that these flags set. The site key and the proxy have rules of their own.
+    pub(crate) fn keys(&self) -> KeyOverrides {
+        let mut keys = KeyOverrides::default();
+        keys.add(self);
+        keys.add(serde_json::json!({"peer_relay": self.no_peer_relay.then_some(false)}));
+        keys
+    }
 }

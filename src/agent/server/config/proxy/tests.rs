@@ -124,7 +124,7 @@ fn proxy_errors_are_reported_without_passwords() {
         (
             "proxy: 'socks5://u@p'\n",
             ConfigOverrides::default(),
-            vec!["1 error", "proxy: SOCKS5 authentication requires both a username"],
+            vec!["1 error", "line 2: proxy.url: SOCKS5 authentication requires both a username"],
         ),
         ("proxy: [a]\n", ConfigOverrides::default(), vec!["proxy: expected a mapping, found a list"]),
         ("", flag(), vec!["1 error", "PAC) files are not supported"]),
@@ -190,7 +190,7 @@ fn dump_round_trips_and_omits_proxy_password() {
     };
     assert_eq!(reload_dump(&dump), dump);
     let none = load("proxy: none\n", ConfigOverrides::default()).unwrap().dump();
-    assert!(none.contains("proxy: none"), "{none}");
+    assert!(none.contains("proxy:\n  url: none"), "{none}");
     assert_eq!(reload_dump(&none), none);
 }
 

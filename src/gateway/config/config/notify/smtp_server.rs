@@ -24,10 +24,6 @@ pub enum SmtpTlsMode {
 }
 
 impl SmtpServer {
-    pub(super) fn without_tls(self) -> Self {
-        Self { tls: SmtpTlsMode::Off, ..self }
-    }
-
     pub(super) fn is_loopback(&self) -> bool {
         self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
     }

@@ -14,7 +14,7 @@ fn dumped_receivers_round_trip() {
         - {name: night, customers: [acme], email: {server: 'smtps://w@x.org@mail', password_file: /p, from: w@x, to: [a@x, b@x]}}\n\
         - {name: plain, email: {server: 'smtp://[::1]:25', tls: false, from: w@x, to: a@x}}\n";
     let receivers = parse(text).unwrap();
-    let config = GatewayConfig { notify: receivers.clone(), ..GatewayConfig::default() };
+    let config = GatewayConfig::parse("f", text, &GatewayOverrides::default()).unwrap();
     assert_eq!(parse(&config.dump()).unwrap(), receivers, "{}", config.dump());
     let ReceiverTransport::Email(mail) = &receivers[2].transport else { panic!() };
     assert_eq!((mail.server.user.as_deref(), mail.server.host.as_str()), (Some("w@x.org"), "mail"));
@@ -23,8 +23,9 @@ fn dumped_receivers_round_trip() {
 
 #[test]
 fn unsigned_webhook_url_is_redacted() {
-    let receivers = parse("notify: [{name: chat, webhook: {url: 'https://chat/T1/hush'}}]").unwrap();
-    let config = GatewayConfig { notify: receivers, ..GatewayConfig::default() };
+    let text = "notify: [{name: chat, webhook: {url: 'https://chat/T1/hush'}}]";
+    let config = GatewayConfig::parse("f", text, &GatewayOverrides::default()).unwrap();
+    assert_eq!(config.notify.len(), 1);
     assert!(!format!("{config:?} {}", config.dump()).contains("hush"), "{config:?}");
 }
 
@@ -46,6 +47,7 @@ fn receiver_errors_name_the_key_and_omit_secrets() {
         ),
         ("{name: a, email: {server: 'smtps://u@h', from: a@b, to: a@b}}", "password_file: required"),
         ("{name: a, email: {server: 'smtps://h', from: a@b}}", "notify[0].email.to"),
+        ("{name: a, email: {server: 'smtps://h', from: a@b, to: []}}", "email.to: must not be empty"),
         ("{name: a, email: {server: 'smtps://h', from: 'a <a@b>', to: a@b}}", "invalid email address"),
         (
             "{name: a, email: {server: 'smtp://u@h', tls: false, password_file: p, from: a@b, to: a@b}}",
