@@ -2,7 +2,7 @@
 //!
 //! All recipients share one mail transaction. A rejected recipient does not prevent delivery to the others.
 
-use std::{io, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
 use lettre::{
     Address,
@@ -18,12 +18,13 @@ use lettre::{
 };
 use thiserror::Error;
 use warren_gateway_config::config::notify::{EmailAddress, EmailConfig, SmtpServer, SmtpTlsMode};
-use warren_net::text_file;
 use warren_net::tls::TlsFailure;
 
 use crate::{
-    outbox::{DeliveryOutcome, Notification},
+    outbox::Notification,
+    outcome::{Accepted, DeliveryError},
     render,
+    webhook::{ReceiverError, read_file},
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,8 +32,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Why an email could not be built or submitted.
 #[derive(Debug, Error)]
 enum MailError {
-    #[error("failed to read {path}: {source}")]
-    Read { path: String, source: io::Error },
+    #[error(transparent)]
+    Read(#[from] ReceiverError),
     #[error("invalid email address `{address}`: {source}")]
     Address { address: String, source: AddressError },
     #[error(transparent)]
@@ -55,45 +56,46 @@ pub(crate) async fn send(
     notification: &Notification,
     source: &str,
     remaining: &[String],
-) -> DeliveryOutcome {
+) -> Result<Accepted, DeliveryError> {
     let to: Vec<&EmailAddress> = config
         .to
         .iter()
         .filter(|to| remaining.is_empty() || remaining.contains(&address_to_string(to)))
         .collect();
     let server = format!("{}:{}", config.server.host, config.server.port);
-    let all = || to.iter().map(|to| address_to_string(to)).collect();
-    let failed = |reason: String| DeliveryOutcome::Failed { reason, remaining: all(), retry_after: None };
-    let email = match build_email(config, notification, source) {
-        Ok(email) => email,
-        Err(error) => return failed(error.to_string()),
-    };
-    let mut connection = match connect(config, ca).await {
-        Ok(connection) => connection,
-        Err(reason) => return failed(format!("failed to connect to mail server {server}: {reason}")),
-    };
+    let failed = |reason| DeliveryError::Email { reason, remaining: remaining.to_vec() };
+    let email = build_email(config, notification, source).map_err(|error| failed(error.to_string()))?;
+    let connected = connect(config, ca).await;
+    let mut connection =
+        connected.map_err(|error| failed(format!("failed to connect to mail server {server}: {error}")))?;
     let outcome = submit_email(&mut connection, config, &to, &email).await;
     // The outcome is already known, so a failed QUIT does not matter.
     drop(connection.quit().await);
-    outcome.unwrap_or_else(|reason| failed(format!("failed to send email through {server}: {reason}")))
+    outcome.map_err(|error| failed(format!("failed to send email through {server}: {error}")))?
 }
 
+/// Returns the server's decision about the recipients, or fails if the transaction did not get that far.
 async fn submit_email(
     connection: &mut AsyncSmtpConnection,
     config: &EmailConfig,
     to: &[&EmailAddress],
     email: &[u8],
-) -> Result<DeliveryOutcome, MailError> {
+) -> Result<Result<Accepted, DeliveryError>, MailError> {
     let from = parse_address(&config.from)?;
     connection.command(MailFrom::new(Some(from), Vec::new())).await?;
-    let (mut accepted, mut rejected, mut deferred) = (0, Vec::new(), Vec::new());
+    let mut accepted = 0;
+    let mut problems = Vec::new();
+    let mut remaining = Vec::new();
     for to in to {
         match connection.command(Rcpt::new(parse_address(to)?, Vec::new())).await {
             Ok(_) => accepted += 1,
             Err(error) if error.is_permanent() => {
-                rejected.push(format!("recipient {} was rejected: {error}", to.as_str()))
+                problems.push(format!("recipient {} was rejected: {error}", to.as_str()))
             }
-            Err(error) if error.is_transient() => deferred.push((address_to_string(to), error.to_string())),
+            Err(error) if error.is_transient() => {
+                problems.push(format!("delivery to {} was deferred: {error}", to.as_str()));
+                remaining.push(address_to_string(to));
+            }
             Err(error) => return Err(error.into()),
         }
     }
@@ -101,22 +103,13 @@ async fn submit_email(
         connection.command(Data).await?;
         connection.message(email).await?;
     }
-    let rejected = (!rejected.is_empty()).then(|| rejected.join("; "));
-    if deferred.is_empty() {
-        return Ok(match rejected {
-            Some(reason) if accepted == 0 => DeliveryOutcome::Rejected { reason },
-            rejected => DeliveryOutcome::Delivered { rejected },
-        });
-    }
-    let reason = deferred
-        .iter()
-        .map(|(to, reason)| format!("delivery to {to} was deferred: {reason}"))
-        .chain(rejected);
-    let reason = reason.collect::<Vec<_>>().join("; ");
-    Ok(DeliveryOutcome::Failed {
-        reason,
-        remaining: deferred.into_iter().map(|(to, _)| to).collect(),
-        retry_after: None,
+    let reason = problems.join("; ");
+    Ok(if !remaining.is_empty() {
+        Err(DeliveryError::Email { reason, remaining })
+    } else if accepted == 0 && !problems.is_empty() {
+        Err(DeliveryError::Rejected(reason))
+    } else {
+        Ok(Accepted { status: 0, warning: reason })
     })
 }
 
@@ -188,8 +181,4 @@ fn domain_of(address: &EmailAddress) -> &str {
 
 fn address_to_string(address: &EmailAddress) -> String {
     address.as_str().to_owned()
-}
-
-fn read_file(file: &Path) -> Result<String, MailError> {
-    text_file::read(file).map_err(|source| MailError::Read { path: file.display().to_string(), source })
 }

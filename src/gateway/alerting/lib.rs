@@ -2,38 +2,51 @@
 //! when an agent, group or resource changes state.
 //!
 //! ```text
-//! registry ─▶ evaluate ──┐                                     ┌─▶ outbox ─▶ webhook
-//! peer gateways' alerts ─┴─▶ state: pending, firing, resolved ─┴─▶ outbox ─▶ email
+//! all gateways' ─▶ observer ─┬─▶ notifier: alerts, batched ─┬─▶ events in ─▶ deliverer ─┬─▶ receivers
+//!    reports                 └─▶ lifecycle: state changes ──┘   the store               └─▶ webhooks
 //! ```
-//! [`alert_tracker`] and [`outbox`] are state machines that take the time as an argument. [`notifier`] drives them
-//! once per second and saves their state before it sends anything. When gateways share a store, only the
-//! holder of the notifier lease sends. A notification is repeated, with the same ID, only if a delivery fails
-//! or the gateway crashes during it.
+//! Every gateway runs the [`observer`]. Only the holder of the lease runs the rest ([`EventTask`]). An event is
+//! saved in one transaction with the state that it leads to, so it is recorded once. It is sent again, with the
+//! same ID, only if a delivery fails or the gateway crashes during it.
 
-use std::time::Duration;
+use std::error::Error;
+
+use warren_store::StoreError;
 
 mod alert;
 mod alert_tracker;
+mod deliverer;
 mod email;
 mod evaluate;
+mod event_task;
+mod in_flight;
 pub mod lifecycle;
 pub mod metrics;
 mod notifier;
+mod observer;
 mod outbox;
+mod outcome;
 mod payload;
 mod receivers;
 mod render;
+mod retention;
 mod signature;
 mod webhook;
 
 pub use alert::{Alert, AlertKind};
-pub use notifier::Notifier;
-pub use receivers::{ReceiverStatus, Receivers, TestNotificationError};
-pub use webhook::StatusError;
+pub use event_task::EventTask;
+pub use outcome::DeliveryError;
+pub use receivers::{Receivers, TestNotificationError};
 
 /// The group label used for alerts about the gateways themselves.
 const GATEWAYS_LABEL: &str = "gateways";
-/// Lifetime of a task's lease, in seconds. Another gateway takes over if it is not renewed in time.
-const LEASE_TTL_S: u64 = 12;
-const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(3);
-const LEASE_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Logs the first of consecutive failures.
+fn warn_once(has_failed: &mut bool, result: Result<(), StoreError>, message: &str) {
+    if let Err(error) = &result
+        && !*has_failed
+    {
+        tracing::warn!(error = error as &dyn Error, "{message}");
+    }
+    *has_failed = result.is_err();
+}

@@ -1,9 +1,10 @@
 //! Prometheus metrics for notifications and lifecycle events.
 
 use metrics::{counter, gauge};
-use warren_core::metric_description::{MetricInfo, MetricKind};
-
-use crate::outbox::DeliveryStatus;
+use warren_core::{
+    id::Name,
+    metric_description::{MetricInfo, MetricKind},
+};
 
 /// Counter of delivery attempts, by receiver and result.
 pub const NOTIFICATIONS_TOTAL: &str = "warren_gateway_notifications_total";
@@ -74,15 +75,10 @@ pub(crate) fn set_pending_deliveries(count: u32) {
     gauge!(WEBHOOK_PENDING).set(f64::from(count));
 }
 
-pub(crate) fn record_attempt(receiver: &str, status: DeliveryStatus) {
-    let result = match status {
-        DeliveryStatus::Sent => "sent",
-        DeliveryStatus::Retrying => "failed",
-        DeliveryStatus::Dropped => "dropped",
-    };
-    counter!(NOTIFICATIONS_TOTAL, "receiver" => receiver.to_owned(), "result" => result).increment(1);
+pub(crate) fn count_notification(receiver: &Name, result: &'static str) {
+    counter!(NOTIFICATIONS_TOTAL, "receiver" => receiver.to_string(), "result" => result).increment(1);
 }
 
-pub(crate) fn set_pending_groups(receiver: &str, groups: usize) {
-    gauge!(NOTIFICATIONS_PENDING, "receiver" => receiver.to_owned()).set(groups as f64);
+pub(crate) fn set_pending_groups(receiver: &Name, groups: usize) {
+    gauge!(NOTIFICATIONS_PENDING, "receiver" => receiver.to_string()).set(groups as f64);
 }

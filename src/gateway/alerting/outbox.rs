@@ -1,19 +1,20 @@
-//! The notification queue of one receiver: batching, rate limiting and retries.
+//! The notification queue of one receiver: batching and rate limiting.
 //!
 //! ```text
-//! changes ─▶ queued ── batch delay, rate limit ──▶ in flight ─▶ delivered
-//!                                                    └─ failed: retried with the same ID for six hours
+//! changes ─▶ queued ── batch delay, rate limit ──▶ notification ─▶ deliverer
 //! ```
 //! At most one notification is in flight, and later changes are merged into a single batch. Memory use is
 //! therefore bounded while a receiver is down, and the receiver gets a summary when it recovers.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
+use rand::Rng;
 use serde::{Deserialize, Serialize};
-use warren_core::timing::{Timing, millis};
+use warren_core::{
+    id::Name,
+    timing::{Timing, millis},
+};
+use warren_store::{DeliveryRecord, DeliveryState, Destination, EventRecord, Result, Store};
 
 use crate::alert_tracker::{AlertChanges, FiredAlert};
 
@@ -22,8 +23,7 @@ const MAX_NOTIFICATIONS_PER_WINDOW: usize = 6;
 const RATE_WINDOW_MS: u64 = 300_000;
 /// A notification that cannot be delivered is dropped after this long.
 const RETRY_TIMEOUT_MS: u64 = 6 * 3_600_000;
-const INITIAL_BACKOFF_MS: u64 = 2_000;
-const MAX_BACKOFF_MS: u64 = 900_000;
+const KEY_PREFIX: &str = "outbox/";
 /// Maximum number of groups listed in one notification. Further groups are only counted.
 pub(crate) const MAX_GROUPS: usize = 200;
 
@@ -39,7 +39,7 @@ pub(crate) struct GroupChanges {
 }
 
 /// A batch of alert changes that is delivered as one webhook request or email.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Notification {
     /// Stays the same across retries, so that receivers can drop duplicates.
     pub id: String,
@@ -53,7 +53,7 @@ pub(crate) struct Notification {
     pub is_test: bool,
 }
 
-/// The queued changes and the in-flight notification of one receiver. Saved in the store as JSON.
+/// The queued changes of one receiver. Saved in the store as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Outbox {
     queued: BTreeMap<String, GroupChanges>,
@@ -61,45 +61,49 @@ pub(crate) struct Outbox {
     omitted_groups: usize,
     /// When the oldest queued change arrived, in Unix milliseconds.
     queued_since_ms: u64,
-    in_flight: Option<InFlightNotification>,
     /// Creation times of recent notifications, for rate limiting.
     sent_ms: Vec<u64>,
-    pub last_success_ms: Option<u64>,
-    /// The error of the last delivery attempt. Empty if it succeeded.
-    pub last_error: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct InFlightNotification {
-    notification: Notification,
-    attempts: u32,
-    next_attempt_ms: u64,
-    /// Email recipients that have not received the notification yet. An empty list means all recipients.
-    remaining: Vec<String>,
+impl Notification {
+    /// Returns an empty notification. Its ID is `msg_` followed by 128 random bits in hex.
+    pub(crate) fn new(created_ms: u64) -> Self {
+        Self { id: format!("msg_{:032x}", rand::rng().random::<u128>()), created_ms, ..Self::default() }
+    }
+
+    pub(crate) fn to_delivery(&self) -> DeliveryRecord {
+        let data = serde_json::to_string(self).unwrap_or_default();
+        DeliveryRecord {
+            event: EventRecord { data, created_ms: self.created_ms, ..EventRecord::default() },
+            retry_until_ms: self.created_ms + RETRY_TIMEOUT_MS,
+            ..DeliveryRecord::default()
+        }
+    }
 }
 
-/// The result of one delivery attempt.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum DeliveryOutcome {
-    /// The receiver accepted the notification. `rejected` describes any permanently rejected recipients.
-    Delivered { rejected: Option<String> },
-    /// A permanent failure, which is not retried.
-    Rejected { reason: String },
-    /// A temporary failure. The retry goes to `remaining`, or to all recipients if that is empty.
-    Failed { reason: String, remaining: Vec<String>, retry_after: Option<Duration> },
-}
-
-/// What happened to a notification after a delivery attempt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DeliveryStatus {
-    Sent,
-    Retrying,
-    Dropped,
+/// Returns the number of groups in the notification that is being delivered to a receiver, or 0 if there is none.
+pub(crate) async fn count_groups_in_flight(store: &Store, receiver: &Name) -> Result<usize> {
+    let destination = Destination::Receiver(receiver.clone());
+    let pending = store.deliveries().list(&destination, Some(DeliveryState::Pending), None, 1).await?.pop();
+    let notification: Option<Notification> =
+        pending.and_then(|pending| serde_json::from_str(&pending.event.data).ok());
+    Ok(notification.map_or(0, |notification| notification.groups.len() + notification.omitted_groups))
 }
 
 impl Outbox {
+    /// Returns the receiver's outbox in the notifier's saved state. It is empty if it is missing or unreadable.
+    pub(crate) fn load(saved: &BTreeMap<String, String>, receiver: &Name) -> Self {
+        let text = saved.get(&format!("{KEY_PREFIX}{receiver}"));
+        text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    }
+
+    /// Returns the key and value that [`Self::load`] reads.
+    pub(crate) fn to_entry(&self, receiver: &Name) -> Option<(String, String)> {
+        Some((format!("{KEY_PREFIX}{receiver}"), serde_json::to_string(self).ok()?))
+    }
+
     pub(crate) fn enqueue(&mut self, group: GroupChanges, now_ms: u64) {
-        if self.queued.is_empty() && self.omitted_groups == 0 {
+        if self.queued.is_empty() {
             self.queued_since_ms = now_ms;
         }
         match self.queued.remove(&group.id) {
@@ -112,93 +116,30 @@ impl Outbox {
         }
     }
 
-    /// Turns the queued changes into the in-flight notification if it is time to. Returns whether it did.
-    pub(crate) fn start_batch_if_due(&mut self, now_ms: u64, id: impl FnOnce() -> String) -> bool {
+    /// Turns the queued changes into a notification if it is time to. Call this only while none is in flight.
+    pub(crate) fn take_batch_if_due(&mut self, now_ms: u64) -> Option<Notification> {
         // `abs_diff`, because the clock may move backward.
-        self.sent_ms.retain(|sent| now_ms.abs_diff(*sent) < RATE_WINDOW_MS);
-        let is_empty = self.queued.is_empty() && self.omitted_groups == 0;
-        let is_batch_due =
-            now_ms.abs_diff(self.queued_since_ms) >= millis(Timing::current().alert_batch_delay);
-        if is_empty
-            || !is_batch_due
-            || self.in_flight.is_some()
-            || self.sent_ms.len() >= MAX_NOTIFICATIONS_PER_WINDOW
+        if self.queued.is_empty()
+            || now_ms.abs_diff(self.queued_since_ms) < millis(Timing::current().alert_batch_delay)
         {
-            return false;
+            return None;
         }
-        let groups = std::mem::take(&mut self.queued).into_values().collect();
-        let omitted_groups = std::mem::take(&mut self.omitted_groups);
-        let notification =
-            Notification { id: id(), created_ms: now_ms, groups, omitted_groups, is_test: false };
-        self.in_flight = Some(InFlightNotification {
-            notification,
-            attempts: 0,
-            next_attempt_ms: now_ms,
-            remaining: Vec::new(),
-        });
+        self.sent_ms.retain(|sent| now_ms.abs_diff(*sent) < RATE_WINDOW_MS);
+        if self.sent_ms.len() >= MAX_NOTIFICATIONS_PER_WINDOW {
+            return None;
+        }
         self.sent_ms.push(now_ms);
-        true
+        Some(Notification {
+            groups: std::mem::take(&mut self.queued).into_values().collect(),
+            omitted_groups: std::mem::take(&mut self.omitted_groups),
+            ..Notification::new(now_ms)
+        })
     }
 
-    /// Returns the notification that is due for an attempt, and its remaining recipients (empty means all).
-    pub(crate) fn due_notification(&self, now_ms: u64) -> Option<(&Notification, &[String])> {
-        let in_flight = self.in_flight.as_ref()?;
-        // No backoff is this long, so a longer wait means that the clock moved backward.
-        let is_due =
-            now_ms >= in_flight.next_attempt_ms || in_flight.next_attempt_ms - now_ms > 4 * MAX_BACKOFF_MS;
-        is_due.then_some((&in_flight.notification, &in_flight.remaining))
+    /// Returns the number of groups with queued changes.
+    pub(crate) fn group_count(&self) -> usize {
+        self.queued.len() + self.omitted_groups
     }
-
-    /// Returns the number of groups with undelivered changes.
-    pub(crate) fn pending_group_count(&self) -> usize {
-        let notification = self.in_flight.as_ref().map(|in_flight| &in_flight.notification);
-        let in_flight = notification.map_or(0, |sent| sent.groups.len() + sent.omitted_groups);
-        self.queued.len() + self.omitted_groups + in_flight
-    }
-
-    /// Records the result of a delivery attempt and schedules any retry. `random` provides the backoff
-    /// jitter.
-    pub(crate) fn record_attempt(
-        &mut self,
-        outcome: DeliveryOutcome,
-        now_ms: u64,
-        random: u64,
-    ) -> DeliveryStatus {
-        let Some(in_flight) = &mut self.in_flight else { return DeliveryStatus::Sent };
-        match outcome {
-            DeliveryOutcome::Delivered { rejected } => {
-                self.last_success_ms = Some(now_ms);
-                self.last_error = rejected.unwrap_or_default();
-                self.in_flight = None;
-                DeliveryStatus::Sent
-            }
-            DeliveryOutcome::Rejected { reason } => {
-                self.last_error = reason;
-                self.in_flight = None;
-                DeliveryStatus::Dropped
-            }
-            DeliveryOutcome::Failed { reason, remaining, retry_after } => {
-                self.last_error = reason;
-                if now_ms.saturating_sub(in_flight.notification.created_ms) >= RETRY_TIMEOUT_MS {
-                    self.in_flight = None;
-                    return DeliveryStatus::Dropped;
-                }
-                in_flight.remaining = remaining;
-                in_flight.next_attempt_ms = now_ms + retry_delay_ms(in_flight.attempts, retry_after, random);
-                in_flight.attempts += 1;
-                DeliveryStatus::Retrying
-            }
-        }
-    }
-}
-
-/// Returns the delay after a failed attempt that followed `earlier_attempts` others.
-pub(crate) fn retry_delay_ms(earlier_attempts: u32, retry_after: Option<Duration>, random: u64) -> u64 {
-    // Equal jitter: wait at least half of the backoff, so that retries are never immediate.
-    let ceiling = (INITIAL_BACKOFF_MS << earlier_attempts.min(12)).min(MAX_BACKOFF_MS);
-    let wait_ms = ceiling / 2 + random % (ceiling / 2 + 1);
-    let retry_after_ms = retry_after.map_or(0, |delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
-    wait_ms.max(retry_after_ms.min(MAX_BACKOFF_MS))
 }
 
 impl AlertChanges {

@@ -1,25 +1,19 @@
 //! The configured receivers: routes alerts to them, delivers notifications and reports delivery status.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use rand::Rng;
 use thiserror::Error;
-use tokio::time::timeout;
+use warren_api::{time, v1};
 use warren_core::id::Name;
 use warren_gateway_config::config::notify::{ReceiverConfig, ReceiverTransport};
-use warren_store::{Result, Store, clock::now_ms};
+use warren_store::{DeliveryState, Destination, Result, Store, clock::now_ms};
 
 use crate::{
     email,
-    outbox::{DeliveryOutcome, GroupChanges, Notification, Outbox},
+    outbox::{GroupChanges, Notification, Outbox, count_groups_in_flight},
+    outcome::{Accepted, DeliveryError, TEST_TIMEOUT, with_timeout},
     webhook,
 };
-
-/// Timeout for one delivery attempt, from DNS resolution to the response.
-pub(crate) const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for a test notification. Shorter, because an operator is waiting for the result.
-const TEST_TIMEOUT: Duration = Duration::from_secs(8);
-const OUTBOX_KEY_PREFIX: &str = "receiver/";
 
 /// The receivers of one gateway. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -27,22 +21,6 @@ pub struct Receivers {
     all: Arc<[ReceiverConfig]>,
     /// The gateway's public URL, used for console links and as the CloudEvents `source`.
     url: Arc<str>,
-}
-
-/// The delivery status of one receiver.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReceiverStatus {
-    pub name: Name,
-    /// `webhook` or `email`.
-    pub transport: &'static str,
-    /// The webhook's origin, or the email recipients.
-    pub destination: String,
-    /// Time of the last successful delivery, in Unix milliseconds.
-    pub last_success_ms: Option<u64>,
-    /// The error of the last delivery attempt. Empty if it succeeded.
-    pub last_error: String,
-    /// Number of groups with undelivered changes.
-    pub pending_groups: usize,
 }
 
 /// Why a test notification was not delivered.
@@ -72,39 +50,45 @@ impl Receivers {
     }
 
     /// Returns the status of every receiver. It is read from the store, so all gateways report the same.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store cannot be read.
-    pub async fn list_status(&self, store: &Store) -> Result<Vec<ReceiverStatus>> {
-        let saved = parse_outboxes(&store.notifier().load_state().await?);
-        let status = |receiver: &ReceiverConfig| {
-            let outbox = saved.get(receiver.name.as_str());
-            let (transport, destination) = match &receiver.transport {
-                ReceiverTransport::Webhook(config) => ("webhook", webhook::display_origin(config)),
+    pub async fn list_status(&self, store: &Store) -> Result<Vec<v1::Receiver>> {
+        let saved = store.notifier().load_state().await?;
+        let mut list = Vec::new();
+        for ReceiverConfig { name, transport, .. } in self.all.iter() {
+            let key = Destination::Receiver(name.clone());
+            let delivered =
+                store.deliveries().list(&key, Some(DeliveryState::Delivered), None, 1).await?.pop();
+            // The latest notification may not have been tried yet.
+            let latest = store.deliveries().list(&key, None, None, 2).await?;
+            let attempted = latest.into_iter().find(|delivery| delivery.attempts > 0);
+            let pending =
+                Outbox::load(&saved, name).group_count() + count_groups_in_flight(store, name).await?;
+            let (kind, destination) = match transport {
+                ReceiverTransport::Webhook(config) => {
+                    (v1::ReceiverType::Webhook, webhook::display_origin(config))
+                }
                 ReceiverTransport::Email(config) => {
                     let to: Vec<_> = config.to.iter().map(|to| to.as_str()).collect();
-                    ("email", to.join(", "))
+                    (v1::ReceiverType::Email, to.join(", "))
                 }
             };
-            ReceiverStatus {
-                name: receiver.name.clone(),
-                transport,
+            list.push(v1::Receiver {
+                name: name.to_string(),
+                r#type: kind.into(),
                 destination,
-                last_success_ms: outbox.and_then(|outbox| outbox.last_success_ms),
-                last_error: outbox.map_or_else(String::new, |outbox| outbox.last_error.clone()),
-                pending_groups: outbox.map_or(0, Outbox::pending_group_count),
-            }
-        };
-        Ok(self.all.iter().map(status).collect())
+                last_send_time: delivered.and_then(|delivery| time::from_millis(delivery.last_attempt_ms?)),
+                last_error: attempted.unwrap_or_default().last_error,
+                pending_groups: u32::try_from(pending).unwrap_or(u32::MAX),
+            });
+        }
+        Ok(list)
     }
 
-    /// Sends a test notification without retries. Returns a warning if only some recipients accepted it.
+    /// Sends a test notification without retries. Returns a warning, which is empty if all recipients accepted it.
     ///
     /// # Errors
     ///
     /// Fails if no receiver is called `name`, or if the delivery fails or times out.
-    pub async fn send_test(&self, name: &str) -> Result<Option<String>, TestNotificationError> {
+    pub async fn send_test(&self, name: &str) -> Result<String, TestNotificationError> {
         let receiver = self.all.iter().find(|receiver| receiver.name.as_str() == name);
         let receiver = receiver.ok_or_else(|| TestNotificationError::UnknownReceiver {
             name: name.to_owned(),
@@ -113,66 +97,34 @@ impl Receivers {
                 some => some,
             },
         })?;
-        let notification = Notification {
-            id: new_notification_id(),
-            created_ms: now_ms(),
-            groups: Vec::new(),
-            omitted_groups: 0,
-            is_test: true,
-        };
-        match self.deliver(&receiver.name, &notification, &[], TEST_TIMEOUT).await {
-            DeliveryOutcome::Delivered { rejected } => Ok(rejected),
-            DeliveryOutcome::Rejected { reason } | DeliveryOutcome::Failed { reason, .. } => {
-                Err(TestNotificationError::DeliveryFailed { name: receiver.name.clone(), reason })
-            }
+        let notification = Notification { is_test: true, ..Notification::new(now_ms()) };
+        match with_timeout(TEST_TIMEOUT, self.send(&receiver.name, &notification, &[])).await {
+            Ok(accepted) => Ok(accepted.warning),
+            Err(error) => Err(TestNotificationError::DeliveryFailed {
+                name: receiver.name.clone(),
+                reason: error.to_string(),
+            }),
         }
     }
 
-    pub(crate) async fn deliver(
+    /// `remaining` limits an email to some of its recipients, unless it is empty.
+    pub(crate) async fn send(
         &self,
         name: &Name,
         notification: &Notification,
         remaining: &[String],
-        limit: Duration,
-    ) -> DeliveryOutcome {
+    ) -> Result<Accepted, DeliveryError> {
         let Some(receiver) = self.all.iter().find(|receiver| receiver.name == *name) else {
-            return DeliveryOutcome::Rejected { reason: "receiver is no longer configured".to_owned() };
+            return Err(DeliveryError::Rejected("receiver is no longer configured".to_owned()));
         };
         let ca = receiver.ca.as_deref();
-        let sent = async {
-            match &receiver.transport {
-                ReceiverTransport::Webhook(config) => {
-                    webhook::send(config, ca, notification, &self.url, now_ms() / 1_000).await
-                }
-                ReceiverTransport::Email(config) => {
-                    email::send(config, ca, notification, &self.url, remaining).await
-                }
+        match &receiver.transport {
+            ReceiverTransport::Webhook(config) => webhook::send(config, ca, notification, &self.url).await,
+            ReceiverTransport::Email(config) => {
+                email::send(config, ca, notification, &self.url, remaining).await
             }
-        };
-        timeout(limit, sent).await.unwrap_or_else(|_| DeliveryOutcome::Failed {
-            reason: format!("timed out after {}s", limit.as_secs()),
-            remaining: remaining.to_vec(),
-            retry_after: None,
-        })
+        }
     }
-}
-
-/// Returns a new notification ID: `msg_` followed by 128 random bits in hex.
-pub(crate) fn new_notification_id() -> String {
-    format!("msg_{:032x}", rand::rng().random::<u128>())
-}
-
-pub(crate) fn outbox_key(receiver: &str) -> String {
-    format!("{OUTBOX_KEY_PREFIX}{receiver}")
-}
-
-/// Parses the outboxes in the saved notifier state, by receiver name. Skips unreadable entries.
-pub(crate) fn parse_outboxes(saved: &BTreeMap<String, String>) -> BTreeMap<String, Outbox> {
-    let outboxes = saved.iter().filter_map(|(key, value)| {
-        let name = key.strip_prefix(OUTBOX_KEY_PREFIX)?;
-        Some((name.to_owned(), serde_json::from_str(value).ok()?))
-    });
-    outboxes.collect()
 }
 
 fn matches_group(receiver: &ReceiverConfig, group: &GroupChanges) -> bool {

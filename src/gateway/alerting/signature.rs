@@ -12,7 +12,7 @@ const SECRET_LENGTHS: std::ops::RangeInclusive<usize> = 24..=64;
 /// The error for a malformed webhook secret. The message never includes the secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("expected `whsec_` followed by 24 to 64 base64-encoded bytes")]
-pub(crate) struct InvalidWebhookSecret;
+pub struct InvalidWebhookSecret;
 
 /// Returns a new secret with 256 random bits.
 pub(crate) fn generate_secret() -> String {

@@ -321,7 +321,7 @@ static TABLES: [TableSchema; 23] = [
     ),
     table("lifecycle_states", "group_id", &[("group_id", Text), ("version", Number), ("state", Text)]),
     table(
-        "lifecycle_events",
+        "events",
         "id",
         &[
             ("id", Text),
@@ -335,10 +335,10 @@ static TABLES: [TableSchema; 23] = [
         ],
     ),
     table(
-        "webhook_deliveries",
-        "webhook, event",
+        "deliveries",
+        "destination, event",
         &[
-            ("webhook", Text),
+            ("destination", Text),
             ("event", Text),
             ("group_id", Text),
             ("state", Text),
@@ -348,6 +348,7 @@ static TABLES: [TableSchema; 23] = [
             ("last_attempt_ms", Number),
             ("last_status", Number),
             ("last_error", Text),
+            ("remaining", Text),
         ],
     ),
     auto_increment_table(
@@ -386,8 +387,8 @@ fn cached_tables() -> Vec<&'static TableSchema> {
         "notifier_state",
         "webhooks",
         "lifecycle_states",
-        "lifecycle_events",
-        "webhook_deliveries",
+        "events",
+        "deliveries",
     ];
     let needed = TABLES.iter().filter(|table| !OMITTED.contains(&table.name));
     needed.chain([&CACHED_GATEWAYS]).collect()

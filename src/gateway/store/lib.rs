@@ -34,11 +34,8 @@ pub use import_export::{ExportFormatError, RowCounts, StoreExport};
 pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
 pub use model::*;
 pub use monitor::{StoreHealth, StoreMonitor};
+pub use repository::listeners::{PortOwner, RetiredPort};
 pub use repository::revocations::with_revocations_charged_to;
-pub use repository::{
-    leases::LeasedTask,
-    listeners::{PortOwner, RetiredPort},
-};
 pub use revocation_journal::RevocationJournal;
 
 /// A handle to the store. Clones share one connection pool.

@@ -30,7 +30,9 @@ pub use lock::{LockRecord, LockTarget};
 pub use revocation::{Credential, Revocation};
 pub use scope::{GroupRef, Scope, ScopeLevel};
 pub use user::{Creator, PreviousToken, UserRecord, UserRole, UserRoleError, UserToken};
-pub use webhook::{AttemptRecord, DeliveryRecord, DeliveryState, DueDelivery, WebhookChange, WebhookRecord};
+pub use webhook::{
+    AttemptRecord, DeliveryRecord, DeliveryState, Destination, DueDelivery, WebhookChange, WebhookRecord,
+};
 
 /// A tenant, which owns groups.
 #[derive(Debug, Clone, PartialEq, Eq)]

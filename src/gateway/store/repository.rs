@@ -122,9 +122,9 @@ impl Store {
         gateways::GatewayRepository { db: &self.database }
     }
 
-    /// The lease that lets one gateway at a time run `task`.
-    pub fn lease(&self, task: leases::LeasedTask) -> leases::LeaseRepository<'_> {
-        leases::LeaseRepository { db: &self.database, task }
+    /// The lease that lets one gateway at a time record and deliver events.
+    pub fn lease(&self) -> leases::LeaseRepository<'_> {
+        leases::LeaseRepository { db: &self.database }
     }
 
     /// Lifecycle events, and the state from which the next ones are derived.
@@ -137,7 +137,7 @@ impl Store {
         webhooks::WebhookRepository { db: &self.database }
     }
 
-    /// The outbox and delivery history of each webhook.
+    /// The outbox and delivery history of each webhook and alert receiver.
     pub fn deliveries(&self) -> webhook_deliveries::DeliveryRepository<'_> {
         webhook_deliveries::DeliveryRepository { db: &self.database }
     }

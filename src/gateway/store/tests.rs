@@ -41,8 +41,8 @@ use revocations::{
     revoked_token_cannot_be_declared_again,
 };
 use webhooks::{
-    deliveries_are_ordered_per_group_and_pruned, event_is_recorded_once_and_only_by_the_lease_holder,
-    events_reach_only_their_customers_webhooks,
+    alerts_share_the_outbox_but_reach_only_their_receiver, deliveries_are_ordered_per_group_and_pruned,
+    event_is_recorded_once_and_only_by_the_lease_holder, events_reach_only_their_customers_webhooks,
 };
 
 const NOW: u64 = 1_800_000_000;
@@ -150,6 +150,7 @@ on_each_store![
     notifier_lease_is_exclusive,
     events_reach_only_their_customers_webhooks,
     event_is_recorded_once_and_only_by_the_lease_holder,
+    alerts_share_the_outbox_but_reach_only_their_receiver,
     deliveries_are_ordered_per_group_and_pruned,
     idempotency_key_is_claimed_once_per_day,
     cached_lists_reflect_changes_by_other_process,
@@ -832,14 +833,15 @@ async fn gateways_are_listed_until_deregistered(fixture: TestStore) {
 async fn notifier_lease_is_exclusive(fixture: TestStore) {
     let store = &fixture.store;
     let [one, two] = [1, 2].map(GatewayId::from_random);
-    let statement = |key: &str, value: &str| (key.to_owned(), Some(value.to_owned()));
-    assert!(store.lease(LeasedTask::Alerts).acquire(one, 60).await.unwrap());
-    assert!(
-        store.lease(LeasedTask::Alerts).acquire(one, 60).await.unwrap(),
-        "the holder can renew the lease"
-    );
-    assert!(store.notifier().save_state(one, &[statement("a", "1"), statement("b", "1")]).await.unwrap());
-    assert!(store.notifier().save_state(one, &[statement("a", "2"), ("b".to_owned(), None)]).await.unwrap());
+    let save = async |gateway, entries: &[(&str, &str)]| {
+        let before = store.notifier().load_state().await.unwrap();
+        let after = entries.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        store.notifier().save_state(gateway, &before, &after, &[]).await.unwrap()
+    };
+    assert!(store.lease().acquire(one, 60).await.unwrap());
+    assert!(store.lease().acquire(one, 60).await.unwrap(), "the holder can renew the lease");
+    assert!(save(one, &[("a", "1"), ("b", "1")]).await);
+    assert!(save(one, &[("a", "2")]).await);
     assert_eq!(
         store.notifier().load_state().await.unwrap(),
         BTreeMap::from([("a".to_owned(), "2".to_owned())])
@@ -847,27 +849,18 @@ async fn notifier_lease_is_exclusive(fixture: TestStore) {
     if !store.is_shared() {
         return;
     }
-    assert!(!store.lease(LeasedTask::Alerts).acquire(two, 60).await.unwrap());
-    assert!(!store.notifier().save_state(two, &[statement("a", "3")]).await.unwrap());
+    assert!(!store.lease().acquire(two, 60).await.unwrap());
+    assert!(!save(two, &[("a", "3")]).await);
     // The first gateway releases its lease.
-    store.lease(LeasedTask::Alerts).release(two).await.unwrap();
-    assert!(
-        !store.lease(LeasedTask::Alerts).acquire(two, 60).await.unwrap(),
-        "only the holder can release the lease"
-    );
-    store.lease(LeasedTask::Alerts).release(one).await.unwrap();
-    let taken = tokio::join!(
-        store.lease(LeasedTask::Alerts).acquire(one, 60),
-        store.lease(LeasedTask::Alerts).acquire(two, 60)
-    );
+    store.lease().release(two).await.unwrap();
+    assert!(!store.lease().acquire(two, 60).await.unwrap(), "only the holder can release the lease");
+    store.lease().release(one).await.unwrap();
+    let taken = tokio::join!(store.lease().acquire(one, 60), store.lease().acquire(two, 60));
     let taken = (taken.0.unwrap(), taken.1.unwrap());
     assert!(taken.0 != taken.1, "{taken:?}");
     let (holder, other) = if taken.0 { (one, two) } else { (two, one) };
-    assert!(
-        !store.notifier().save_state(other, &[statement("a", "3")]).await.unwrap(),
-        "it does not hold the lease"
-    );
-    assert!(store.notifier().save_state(holder, &[statement("a", "4")]).await.unwrap());
+    assert!(!save(other, &[("a", "3")]).await, "it does not hold the lease");
+    assert!(save(holder, &[("a", "4")]).await);
     assert_eq!(store.notifier().load_state().await.unwrap()["a"], "4");
 }
 

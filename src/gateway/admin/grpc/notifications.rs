@@ -1,13 +1,10 @@
 //! The `Notifications` service: lists and tests the receivers of alerts.
 
 use tonic::{Code, Request, Response};
-use warren_alerting::{ReceiverStatus, TestNotificationError};
-use warren_api::{
-    time,
-    v1::{
-        ListReceiversRequest, ListReceiversResponse, Receiver, ReceiverType, TestReceiverRequest,
-        TestReceiverResponse, notifications_server::Notifications,
-    },
+use warren_alerting::TestNotificationError;
+use warren_api::v1::{
+    ListReceiversRequest, ListReceiversResponse, TestReceiverRequest, TestReceiverResponse,
+    notifications_server::Notifications,
 };
 use warren_store::Scope;
 
@@ -19,7 +16,7 @@ impl Notifications for AdminServices {
     async fn list(&self, request: Request<ListReceiversRequest>) -> RpcResult<ListReceiversResponse> {
         let api = self.scoped_api(&request)?;
         let listed = api.context.receivers.list_status(api.store.checked_for_scope(&Scope::All)?).await;
-        let receivers = listed.map_err(Problem::from)?.into_iter().map(receiver_to_proto).collect();
+        let receivers = listed.map_err(Problem::from)?;
         Ok(Response::new(ListReceiversResponse { receivers }))
     }
 
@@ -34,20 +31,8 @@ impl Notifications for AdminServices {
                 };
                 Problem::new(code, reason, error.to_string())
             })?;
-            Ok(TestReceiverResponse { warning: warning.unwrap_or_default() })
+            Ok(TestReceiverResponse { warning })
         };
         self.run_audited_change(request, "notifications.test", apply, |params| params.receiver.clone()).await
-    }
-}
-
-fn receiver_to_proto(status: ReceiverStatus) -> Receiver {
-    Receiver {
-        name: status.name.to_string(),
-        r#type: if status.transport == "webhook" { ReceiverType::Webhook } else { ReceiverType::Email }
-            .into(),
-        destination: status.destination,
-        last_send_time: status.last_success_ms.and_then(time::from_millis),
-        last_error: status.last_error,
-        pending_groups: u32::try_from(status.pending_groups).unwrap_or(u32::MAX),
     }
 }

@@ -5,7 +5,7 @@ use std::{error::Error, time::Duration};
 use rand::Rng;
 use tonic::{Code, Request, Response};
 use tracing::error;
-use warren_alerting::lifecycle::{DeliveryError, SigningSecret};
+use warren_alerting::{DeliveryError, lifecycle::SigningSecret};
 use warren_api::{
     time,
     v1::{
@@ -20,7 +20,8 @@ use warren_gateway_config::config::notify::WebhookUrl;
 use warren_identity::SealError;
 use warren_net::sampled;
 use warren_store::{
-    Creator, CustomerRef, DeliveryRecord, DeliveryState, EventId, Scope, WebhookChange, WebhookRecord,
+    Creator, CustomerRef, DeliveryRecord, DeliveryState, Destination, EventId, Scope, WebhookChange,
+    WebhookRecord,
     clock::{now_ms, now_s},
 };
 
@@ -173,7 +174,8 @@ impl Webhooks for AdminServices {
         };
         let webhook = api.find_webhook(&params.webhook).await?;
         let store = api.store.checked_for_scope(&webhook.scope())?;
-        let listed = store.deliveries().list(webhook.id, state, page.previous, page.fetch_limit()).await;
+        let destination = Destination::Webhook(webhook.id);
+        let listed = store.deliveries().list(&destination, state, page.previous, page.fetch_limit()).await;
         let mut deliveries = listed.map_err(Problem::from)?;
         let next_page_token = page.truncate(&mut deliveries, |delivery| &delivery.event);
         let deliveries = deliveries.into_iter().map(delivery_to_proto).collect();
@@ -186,8 +188,9 @@ impl Webhooks for AdminServices {
             let unknown = || Problem::not_found("delivery", &params.event);
             let event: EventId = params.event.parse().map_err(|_| unknown())?;
             let deliveries = api.store.checked_for_scope(&webhook.scope())?.deliveries();
-            deliveries.retry(webhook.id, event, now_ms()).await?;
-            deliveries.get(webhook.id, event).await?.map(delivery_to_proto).ok_or_else(unknown)
+            let destination = Destination::Webhook(webhook.id);
+            deliveries.retry(&destination, event, now_ms()).await?;
+            deliveries.get(&destination, event).await?.map(delivery_to_proto).ok_or_else(unknown)
         };
         let subject = |params: &RetryDeliveryRequest| format!("{} {}", params.webhook, params.event);
         self.run_audited_change(request, "webhooks.retry-delivery", apply, subject).await

@@ -46,7 +46,7 @@ pub(super) struct Cause {
 
 /// What all live gateways observe.
 #[derive(Debug, Default)]
-pub struct ClusterObservation {
+pub(crate) struct ClusterObservation {
     /// The start time of each gateway.
     pub(super) gateways: BTreeMap<GatewayId, u64>,
     pub(super) groups: BTreeMap<GroupId, ObservedGroup>,

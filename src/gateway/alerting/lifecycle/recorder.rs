@@ -2,12 +2,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    error::Error,
+    sync::Arc,
     time::Duration,
 };
 
-use tokio::{sync::Notify, time::Instant};
-use tracing::{debug, warn};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
+use tracing::debug;
 use warren_core::{
     id::{GatewayId, GroupId, Name},
     metadata::Metadata,
@@ -15,12 +18,11 @@ use warren_core::{
 use warren_store::{GroupSubjects, LifecycleChange, NewEvent, Result, clock::now_ms};
 
 use super::{
-    LifecycleTask,
     event::{EventData, EventObject, ObjectMetadata, RESOURCE_DELETED},
     observation::ClusterObservation,
     tracker::{GroupTracker, ReportedState, Subject, TrackerClock, Transition},
 };
-use crate::metrics;
+use crate::{EventTask, metrics, observer::Observation, warn_once};
 
 /// After a longer gap between two observations, the gateway or its store was stalled and may have lost tunnels.
 const MAX_OBSERVATION_GAP_MS: u64 = 5_000;
@@ -30,7 +32,7 @@ const GROUPS_PER_TRANSACTION: usize = 16;
 
 /// The trackers of all groups. They run ahead of the store, so they are reloaded after any failure.
 struct Recorder<'a> {
-    task: &'a LifecycleTask,
+    task: &'a EventTask,
     groups: BTreeMap<GroupId, TrackedGroup>,
     /// The deleted groups whose last event was recorded, while they are still observed.
     finished: BTreeSet<GroupId>,
@@ -49,10 +51,13 @@ struct TrackedGroup {
 }
 
 /// Records events until the observations end. Notifies `recorded` after each transaction.
-pub(super) async fn run(task: &LifecycleTask, recorded: &Notify) {
-    let mut observations = task.observations.clone();
-    observations.mark_unchanged();
-    let (mut recorder, mut has_failed) = (None, false);
+pub(crate) async fn run(
+    task: &EventTask,
+    mut observations: watch::Receiver<Arc<Observation>>,
+    recorded: &Notify,
+) {
+    let mut recorder = None;
+    let mut has_failed = false;
     while observations.changed().await.is_ok() {
         let observation = observations.borrow_and_update().clone();
         let result = async {
@@ -60,19 +65,15 @@ pub(super) async fn run(task: &LifecycleTask, recorded: &Notify) {
                 Some(current) => current,
                 None => Recorder::load(task).await?,
             };
-            recorder = current.record(&observation, recorded).await?.then_some(current);
-            Result::<()>::Ok(())
+            recorder = current.record(&observation.lifecycle, recorded).await?.then_some(current);
+            Ok(())
         };
-        let error = result.await.err();
-        if let Some(error) = error.as_ref().filter(|_| !has_failed) {
-            warn!(error = error as &dyn Error, "failed to record lifecycle events, retrying");
-        }
-        has_failed = error.is_some();
+        warn_once(&mut has_failed, result.await, "failed to record lifecycle events, retrying");
     }
 }
 
 impl<'a> Recorder<'a> {
-    async fn load(task: &'a LifecycleTask) -> Result<Self> {
+    async fn load(task: &'a EventTask) -> Result<Self> {
         let states = task.store.lifecycle_events().load_states().await?;
         let groups = states.into_iter().map(|(id, saved)| {
             let tracker = GroupTracker::new(serde_json::from_str(&saved.state).unwrap_or_default());

@@ -7,13 +7,12 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs, UdpSocket},
     sync::Arc,
-    time::Duration,
 };
 
 use hyper::header::CONTENT_TYPE;
 use rand::Rng;
 use thiserror::Error;
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::task::spawn_blocking;
 use warren_core::id::{CustomerId, WebhookId};
 use warren_gateway_config::config::{WebhooksConfig, notify::WebhookUrl};
 use warren_identity::{OperatorKey, SealError, TokenKey};
@@ -28,14 +27,13 @@ use warren_store::{
 
 use super::event::{EventData, TEST, render_body};
 use crate::{
+    outcome::{Accepted, DeliveryError, TEST_TIMEOUT, internal, with_timeout},
     payload::CLOUD_EVENT_CONTENT_TYPE,
     signature::{WebhookSigner, generate_secret},
-    webhook::{StatusError, check_status, signed_post},
+    webhook::{check_status, signed_post},
 };
 
 const MAX_URL_BYTES: usize = 2_048;
-/// Timeout for a test event, for which a user is waiting.
-const TEST_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_TESTS: usize = 64;
 const MAX_TESTS_PER_CUSTOMER: usize = 2;
 /// A DNS lookup blocks a thread and outlives an attempt that times out, so lookups have their own limit.
@@ -72,26 +70,6 @@ pub enum WebhookUrlError {
     Plaintext,
     #[error("must have a public address, or one in the gateway's `webhooks.allowed_networks`")]
     Forbidden,
-}
-
-/// Why an attempt failed. The webhook's owner sees the message, and only the log has the source.
-#[derive(Debug, Error)]
-pub enum DeliveryError {
-    #[error(transparent)]
-    Status(#[from] StatusError),
-    #[error("timed out after {}s", .0.as_secs())]
-    Timeout(Duration),
-    #[error(transparent)]
-    Connection(HttpError),
-    /// Has the same message as [`Self::Forbidden`], so that it does not reveal which internal names exist.
-    #[error("{host} does not resolve to an address that webhooks may use")]
-    Dns { host: String, source: io::Error },
-    #[error("{host} does not resolve to an address that webhooks may use")]
-    Forbidden { host: String },
-    #[error("too many requests to webhooks are in progress; try again later")]
-    Overloaded,
-    #[error("the gateway failed to send the request; see the gateway log for details")]
-    Internal(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl WebhookSender {
@@ -171,24 +149,18 @@ impl WebhookSender {
             created_ms: now_ms(),
             data: serde_json::to_string(&EventData::default()).unwrap_or_default(),
         };
-        self.send(webhook, &event, TEST_TIMEOUT).await.map(drop)
+        with_timeout(TEST_TIMEOUT, self.send(webhook, &event)).await.map(drop)
     }
 
     pub(super) fn source(&self) -> &str {
         &self.source
     }
 
-    /// Returns the response's 2xx status.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &self,
         webhook: &WebhookRecord,
         event: &EventRecord,
-        limit: Duration,
-    ) -> Result<u16, DeliveryError> {
-        timeout(limit, self.post(webhook, event)).await.map_err(|_| DeliveryError::Timeout(limit))?
-    }
-
-    async fn post(&self, webhook: &WebhookRecord, event: &EventRecord) -> Result<u16, DeliveryError> {
+    ) -> Result<Accepted, DeliveryError> {
         let text = self.decrypt_url(webhook).map_err(internal)?;
         let addresses = self.resolve(&Url::parse(&text).map_err(internal)?, owner_of(webhook)).await?;
         let url: WebhookUrl = text.parse().map_err(internal)?;
@@ -198,7 +170,7 @@ impl WebhookSender {
         let trust = ServerTrust::CaFile(self.config.ca.as_deref());
         let proxy = if self.config.use_proxy { ProxySelection::Environment } else { ProxySelection::Direct };
         match http_client::send_to(&addresses, request, body.into_bytes(), trust, proxy).await {
-            Ok(response) => Ok(check_status(&url, &response)?),
+            Ok(response) => check_status(&url, &response),
             Err(error @ (HttpError::Connect { .. } | HttpError::Tls { .. } | HttpError::Request { .. })) => {
                 Err(DeliveryError::Connection(error))
             }
@@ -243,31 +215,6 @@ impl WebhookSender {
         };
         [&webhook.secret].into_iter().chain(previous).map(signer).collect()
     }
-}
-
-impl DeliveryError {
-    pub(super) const fn response(&self) -> Option<&StatusError> {
-        match self {
-            Self::Status(response) => Some(response),
-            _ => None,
-        }
-    }
-
-    pub(super) const fn metric_label(&self) -> &'static str {
-        match self {
-            Self::Status(_) => "status",
-            Self::Timeout(_) => "timeout",
-            Self::Connection(_) => "connection",
-            Self::Dns { .. } => "dns",
-            Self::Forbidden { .. } => "forbidden",
-            Self::Overloaded => "overloaded",
-            Self::Internal(_) => "internal",
-        }
-    }
-}
-
-fn internal(error: impl std::error::Error + Send + Sync + 'static) -> DeliveryError {
-    DeliveryError::Internal(Box::new(error))
 }
 
 /// Whether `address` belongs to this host. Sends no packet.

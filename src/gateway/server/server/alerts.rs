@@ -1,9 +1,8 @@
-//! Starts the notifier and the lifecycle task, and provides the alerts about the gateway's own certificates and conditions.
+//! Starts the event task, and provides the alerts about the gateway's own certificates and conditions.
 
 use std::time::{Duration, SystemTime};
 
-use warren_alerting::{Alert, Notifier, lifecycle::LifecycleTask};
-use warren_core::status::ConditionKind;
+use warren_alerting::{Alert, EventTask};
 
 use super::GatewayComponents;
 
@@ -11,34 +10,19 @@ use super::GatewayComponents;
 const CA_EXPIRY_THRESHOLD: Duration = Duration::from_secs(90 * 86_400);
 const CERTIFICATE_EXPIRY_THRESHOLD: Duration = Duration::from_secs(14 * 86_400);
 
-/// Runs the notifier and the lifecycle task until the gateway starts draining.
+/// Sends alerts and lifecycle events until the gateway starts draining.
 pub(super) async fn run_notifier(components: GatewayComponents) {
-    let notifier = |select: fn(&Alert) -> bool| {
-        let (registry, store) = (components.registry.clone(), components.state.store.clone());
-        let (receivers, source) = (components.receivers.clone(), components.clone());
-        let alerts = Box::new(move || gateway_alerts(&source).into_iter().filter(select).collect::<Vec<_>>());
-        Notifier::new(registry, store, components.record.id, components.peers.clone(), receivers, alerts)
-    };
-    let shared = notifier(|alert| !is_store_outage(alert));
-    let local = notifier(is_store_outage).without_store();
-    let lifecycle = LifecycleTask {
+    let stop = components.shutdown.resign.clone();
+    let task = EventTask {
         registry: components.registry.clone(),
         store: components.state.store.clone(),
         gateway: components.record.id,
+        peers: components.peers.clone(),
+        receivers: components.receivers.clone(),
         sender: components.webhooks.clone(),
-        observations: shared.observations(),
+        gateway_alerts: Box::new(move || gateway_alerts(&components)),
     };
-    let stop = &components.shutdown.resign;
-    tokio::join!(
-        Box::pin(shared.run(stop.clone())),
-        Box::pin(local.run(stop.clone())),
-        Box::pin(lifecycle.run(stop.clone()))
-    );
-}
-
-fn is_store_outage(alert: &Alert) -> bool {
-    let kind = ConditionKind::from_code(&alert.condition);
-    matches!(kind, Some(ConditionKind::StoreUnreachable | ConditionKind::StoreReadOnly))
+    task.run(stop).await;
 }
 
 fn gateway_alerts(components: &GatewayComponents) -> Vec<Alert> {

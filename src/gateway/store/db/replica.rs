@@ -9,7 +9,7 @@ use super::{DbRow, POSTGRES_UNIX_TIME, SQLITE_UNIX_TIME, Statement, migrations::
 /// empty, and no counter may ever equal one that the database reports later.
 const FINISH_LOADING: &str = "DROP TABLE audit; DROP TABLE notifier_state; DROP TABLE leases; \
      DROP TABLE revoked_credentials; DROP TABLE config_history; \
-     DROP TABLE webhook_deliveries; DROP TABLE lifecycle_events; DROP TABLE lifecycle_states; DROP TABLE webhooks; \
+     DROP TABLE deliveries; DROP TABLE events; DROP TABLE lifecycle_states; DROP TABLE webhooks; \
      DROP TABLE gateway_observations; DROP TABLE gateway_contacts; DROP TABLE idempotency_keys; \
      DELETE FROM list_version; UPDATE change_counter SET number = 0; COMMIT; PRAGMA query_only = ON";
 

@@ -6,7 +6,7 @@ use sqlx::{AssertSqlSafe, Encode, Type, query::Query};
 use warren_core::id::{AgentId, CallerId, CustomerId, GatewayId, GroupId, Name, TokenId, UserId, WebhookId};
 
 use super::{Database, DbRow, Transaction};
-use crate::{EventId, Result};
+use crate::{Destination, EventId, Result};
 
 /// SQL text with its parameters. The text refers to them as `$1`, `$2` and so on, any number of times.
 #[derive(Debug)]
@@ -156,6 +156,7 @@ impl_from! {
     TokenId: |id| id.to_string().into();
     UserId: |id| id.to_string().into();
     WebhookId: |id| id.to_string().into();
+    &Destination: |destination| destination.to_string().into();
     EventId: |id| id.to_string().into();
     // Saturates at `i64::MAX`, which stored numbers never approach.
     Option<u64>: |number| Self::Number(number.map(|number| i64::try_from(number).unwrap_or(i64::MAX)));

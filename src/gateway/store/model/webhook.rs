@@ -1,8 +1,8 @@
-//! Webhooks and the deliveries of events to them.
+//! Webhooks, and the deliveries of events to webhooks and alert receivers.
 
 use std::{fmt, str::FromStr};
 
-use warren_core::id::{CustomerId, WebhookId};
+use warren_core::id::{CustomerId, Name, WebhookId};
 
 use super::{Creator, CustomerRef, EventId, EventRecord, Scope};
 
@@ -38,15 +38,25 @@ pub struct WebhookChange {
     pub creator: Option<Creator>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DeliveryState {
+    #[default]
     Pending,
     Delivered,
     Failed,
 }
 
-/// The delivery of one event to one webhook.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Where an event is delivered.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Destination {
+    /// A webhook that was created with the API. It gets lifecycle events.
+    Webhook(WebhookId),
+    /// A receiver in the gateway's config file. It gets alert notifications.
+    Receiver(Name),
+}
+
+/// The delivery of one event to one destination.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeliveryRecord {
     pub event: EventRecord,
     pub state: DeliveryState,
@@ -59,16 +69,18 @@ pub struct DeliveryRecord {
     /// The HTTP status of the last attempt, or 0 if there was no response.
     pub last_status: u32,
     pub last_error: String,
+    /// The email recipients that have not accepted it yet. Empty for all.
+    pub remaining: Vec<String>,
 }
 
 /// A delivery whose next attempt is due.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueDelivery {
-    pub webhook: WebhookId,
+    pub destination: Destination,
     pub event: EventId,
     /// The customer that the event is about.
     pub customer: Option<CustomerId>,
-    /// Whether the webhook receives the events of all groups.
+    /// Whether the destination is the operator's, and not a customer's.
     pub is_global: bool,
     pub attempts: u32,
 }
@@ -76,7 +88,7 @@ pub struct DueDelivery {
 /// The result of one delivery attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttemptRecord {
-    pub webhook: WebhookId,
+    pub destination: Destination,
     pub event: EventId,
     pub state: DeliveryState,
     pub ended_ms: u64,
@@ -84,6 +96,8 @@ pub struct AttemptRecord {
     pub next_attempt_ms: Option<u64>,
     pub status: u32,
     pub error: String,
+    /// See [`DeliveryRecord::remaining`].
+    pub remaining: Vec<String>,
 }
 
 impl WebhookRecord {
@@ -98,6 +112,26 @@ impl fmt::Debug for WebhookRecord {
             .field("id", &self.id)
             .field("customer", &self.customer)
             .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Display for Destination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Webhook(id) => id.fmt(f),
+            Self::Receiver(name) => write!(f, "receiver/{name}"),
+        }
+    }
+}
+
+impl FromStr for Destination {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        match text.strip_prefix("receiver/") {
+            Some(name) => name.parse().map(Self::Receiver).map_err(drop),
+            None => text.parse().map(Self::Webhook).map_err(drop),
+        }
     }
 }
 

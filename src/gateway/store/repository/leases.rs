@@ -1,4 +1,4 @@
-//! Leases, which let one gateway at a time run a cluster-wide task.
+//! The lease that lets one gateway at a time record and deliver events.
 
 use warren_core::id::GatewayId;
 
@@ -7,19 +7,10 @@ use crate::{
     db::{Database, Transaction, sql},
 };
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeasedTask {
-    /// Sends alert notifications.
-    Alerts,
-    /// Records lifecycle events and delivers them to webhooks.
-    Lifecycle,
-}
-
 /// Repository returned by [`Store::lease`](crate::Store::lease).
 #[derive(Debug, Clone, Copy)]
 pub struct LeaseRepository<'a> {
     pub(crate) db: &'a Database,
-    pub(crate) task: LeasedTask,
 }
 
 impl LeaseRepository<'_> {
@@ -35,11 +26,11 @@ impl LeaseRepository<'_> {
         }
         let now = self.db.unix_time_sql();
         let text = format!(
-            "INSERT INTO leases (task, gateway, expires_s) VALUES ($1, $2, {now} + $3) \
-             ON CONFLICT (task) DO UPDATE SET gateway = excluded.gateway, expires_s = excluded.expires_s \
+            "INSERT INTO leases (singleton, gateway, expires_s) VALUES (1, $1, {now} + $2) \
+             ON CONFLICT (singleton) DO UPDATE SET gateway = excluded.gateway, expires_s = excluded.expires_s \
              WHERE leases.gateway = excluded.gateway OR leases.expires_s <= {now}"
         );
-        let acquire = sql("acquire a lease", text).bind(self.task.as_str()).bind(gateway).bind(ttl_s);
+        let acquire = sql("acquire a lease", text).bind(gateway).bind(ttl_s);
         Ok(acquire.execute(self.db).await? > 0)
     }
 
@@ -49,9 +40,8 @@ impl LeaseRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn release(self, gateway: GatewayId) -> Result<()> {
-        let release =
-            sql("release a lease", "UPDATE leases SET expires_s = 0 WHERE task = $1 AND gateway = $2");
-        release.bind(self.task.as_str()).bind(gateway).execute(self.db).await.map(drop)
+        let release = sql("release a lease", "UPDATE leases SET expires_s = 0 WHERE gateway = $1");
+        release.bind(gateway).execute(self.db).await.map(drop)
     }
 
     /// Begins a transaction during which no other gateway can acquire the lease. Returns `None` if `gateway`
@@ -60,22 +50,13 @@ impl LeaseRepository<'_> {
         let mut tx = self.db.begin(op).await?;
         if !self.db.is_sqlite() {
             let lock_row = format!(
-                "UPDATE leases SET gateway = gateway WHERE task = $1 AND gateway = $2 AND expires_s > {}",
+                "UPDATE leases SET gateway = gateway WHERE gateway = $1 AND expires_s > {}",
                 self.db.unix_time_sql()
             );
-            if sql(op, lock_row).bind(self.task.as_str()).bind(gateway).execute(&mut tx).await? == 0 {
+            if sql(op, lock_row).bind(gateway).execute(&mut tx).await? == 0 {
                 return tx.rollback().await.map(|()| None);
             }
         }
         Ok(Some(tx))
-    }
-}
-
-impl LeasedTask {
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::Alerts => "alerts",
-            Self::Lifecycle => "lifecycle",
-        }
     }
 }

@@ -6,21 +6,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rand::Rng;
-use warren_core::id::{AgentId, GatewayId, GroupId, WebhookId};
+use warren_core::id::{AgentId, GatewayId, GroupId};
 
 use super::{
-    leases::{LeaseRepository, LeasedTask},
+    leases::LeaseRepository,
     metadata::metadata_from_row,
     webhook_deliveries::{enqueue, event_from_row, schedule_oldest},
 };
 use crate::{
-    EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, LifecycleChange, LifecycleState, Result,
-    Scope,
+    Destination, EventFilter, EventId, EventRecord, EventSubject, GroupSubjects, LifecycleChange,
+    LifecycleState, Result, Scope,
     db::{Database, DbRow, SqlValue, Transaction, sql},
 };
 
 /// Maximum number of events that one transaction deletes.
 const PRUNE_BATCH: u32 = 500;
+/// The events that may be deleted. Each receiver keeps its latest notification, which has its delivery status.
+const PRUNABLE: &str =
+    "FROM events WHERE id NOT IN (SELECT max(id) FROM events WHERE group_id = '' GROUP BY subject)";
 
 /// Repository returned by [`Store::lifecycle_events`](crate::Store::lifecycle_events).
 #[derive(Debug, Clone, Copy)]
@@ -94,7 +97,7 @@ impl LifecycleEventRepository<'_> {
     }
 
     /// Records events with the states that they lead to, and queues them for the subscribed webhooks.
-    /// Returns `false` and writes nothing if `gateway` does not hold the lifecycle lease, or if a state has
+    /// Returns `false` and writes nothing if `gateway` does not hold the lease, or if a state has
     /// changed since it was read.
     ///
     /// # Errors
@@ -108,18 +111,15 @@ impl LifecycleEventRepository<'_> {
         now_ms: u64,
     ) -> Result<bool> {
         let op = "record lifecycle events";
-        let lease = LeaseRepository { db: self.db, task: LeasedTask::Lifecycle };
+        let lease = LeaseRepository { db: self.db };
         let Some(mut tx) = lease.begin(op, gateway).await? else { return Ok(false) };
-        let newest = sql(op, "SELECT id FROM lifecycle_events ORDER BY id DESC LIMIT 1");
-        let mut id: EventId =
-            newest.fetch_optional(&mut tx, |row| row.parse("id")).await?.unwrap_or_default();
         for change in changes {
             if !swap_state(&mut tx, change).await? {
                 return tx.rollback().await.map(|()| false);
             }
             for event in &change.events {
-                id = id.next(now_ms, rand::rng().random());
-                let insert = "INSERT INTO lifecycle_events (id, customer, group_id, type, subject, source, created_ms, data) \
+                let id = next_event_id(&mut tx, now_ms).await?;
+                let insert = "INSERT INTO events (id, customer, group_id, type, subject, source, created_ms, data) \
                     SELECT $1, coalesce(customer, ''), id, $3, $4, $5, $6, $7 FROM groups WHERE id = $2";
                 sql(op, insert)
                     .bind(id)
@@ -137,7 +137,7 @@ impl LifecycleEventRepository<'_> {
         tx.commit().await.map(|()| true)
     }
 
-    /// Lists the events that match `filter`.
+    /// Lists the lifecycle events that match `filter`.
     ///
     /// # Errors
     ///
@@ -159,7 +159,7 @@ impl LifecycleEventRepository<'_> {
         let conditions: Vec<_> =
             conditions.iter().zip(2..).map(|(text, index)| format!("AND {text} ${index}")).collect();
         let text = format!(
-            "SELECT id, type, subject, source, created_ms, data FROM lifecycle_events WHERE 1 = 1 {} ORDER BY id {} LIMIT $1",
+            "SELECT id, type, subject, source, created_ms, data FROM events WHERE group_id <> '' {} ORDER BY id {} LIMIT $1",
             conditions.join(" "),
             if filter.newest_first { "DESC" } else { "ASC" }
         );
@@ -182,18 +182,18 @@ impl LifecycleEventRepository<'_> {
         let Some((customer, last)) = self.find_prunable(before_ms, max_per_customer).await? else {
             return Ok(PruneCounts::default());
         };
-        let events = "FROM lifecycle_events WHERE id <= $1 AND ($2 IS NULL OR customer = $2)";
+        let events = format!("{PRUNABLE} AND id <= $1 AND ($2 IS NULL OR customer = $2)");
         let mut tx = self.db.begin(op).await?;
         let delete = format!(
-            "DELETE FROM webhook_deliveries WHERE event IN (SELECT id {events}) RETURNING webhook, group_id, state"
+            "DELETE FROM deliveries WHERE event IN (SELECT id {events}) RETURNING destination, group_id, state"
         );
-        let read = |row: &DbRow| Ok((row.parse("webhook")?, row.text("group_id")?, row.text("state")?));
-        let mut pending: Vec<(WebhookId, String, String)> =
+        let read = |row: &DbRow| Ok((row.parse("destination")?, row.text("group_id")?, row.text("state")?));
+        let mut pending: Vec<(Destination, String, String)> =
             sql(op, delete).bind(last).bind(customer.clone()).fetch_all(&mut tx, read).await?;
         pending.retain(|(.., state)| state == "pending");
         let pending_deliveries = pending.len() as u64;
-        for (webhook, group, _) in BTreeSet::from_iter(pending) {
-            schedule_oldest(&mut tx, webhook, &group, now_ms).await?;
+        for (destination, group, _) in BTreeSet::from_iter(pending) {
+            schedule_oldest(&mut tx, &destination, &group, now_ms).await?;
         }
         let events = sql(op, format!("DELETE {events}")).bind(last).bind(customer).execute(&mut tx).await?;
         tx.commit().await.map(|()| PruneCounts { events, pending_deliveries })
@@ -202,21 +202,28 @@ impl LifecycleEventRepository<'_> {
     /// Returns the last event of the next batch to delete, and the customer if the batch is limited to one.
     async fn find_prunable(self, before_ms: u64, max: u32) -> Result<Option<(Option<String>, EventId)>> {
         let op = "find old lifecycle events";
-        let expired = sql(op, "SELECT id FROM lifecycle_events WHERE id < $1 ORDER BY id LIMIT $2");
+        let expired = sql(op, format!("SELECT id {PRUNABLE} AND id < $1 ORDER BY id LIMIT $2"));
         let expired = expired.bind(EventId::first_at(before_ms)).bind(PRUNE_BATCH);
         if let Some(last) = expired.fetch_all(self.db, |row| row.parse("id")).await?.pop() {
             return Ok(Some((None, last)));
         }
-        let text = "SELECT customer, count(*) - $1 AS excess FROM lifecycle_events GROUP BY customer \
+        let text = "SELECT customer, count(*) - $1 AS excess FROM events GROUP BY customer \
             HAVING count(*) > $1 LIMIT 1";
         let read = |row: &DbRow| Ok((row.text("customer")?, row.number::<u32>("excess")?));
         let Some((customer, excess)) = sql(op, text).bind(max).fetch_optional(self.db, read).await? else {
             return Ok(None);
         };
-        let oldest = sql(op, "SELECT id FROM lifecycle_events WHERE customer = $1 ORDER BY id LIMIT $2");
+        let oldest = sql(op, format!("SELECT id {PRUNABLE} AND customer = $1 ORDER BY id LIMIT $2"));
         let oldest = oldest.bind(customer.as_str()).bind(excess.min(PRUNE_BATCH));
         Ok(oldest.fetch_all(self.db, |row| row.parse("id")).await?.pop().map(|last| (Some(customer), last)))
     }
+}
+
+/// Returns an ID that is higher than that of every recorded event.
+pub(super) async fn next_event_id(tx: &mut Transaction, now_ms: u64) -> Result<EventId> {
+    let newest = sql("read the latest event ID", "SELECT id FROM events ORDER BY id DESC LIMIT 1");
+    let newest: Option<EventId> = newest.fetch_optional(tx, |row| row.parse("id")).await?;
+    Ok(newest.unwrap_or_default().next(now_ms, rand::rng().random()))
 }
 
 /// Gives a group that is being deleted a state if it has none, so that its deletion is noticed.

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use warren_core::id::GatewayId;
 
-use super::leases::{LeaseRepository, LeasedTask};
+use super::{leases::LeaseRepository, lifecycle_events::next_event_id, webhook_deliveries::schedule_oldest};
 use crate::{
-    Result,
+    DeliveryRecord, Destination, Result,
     db::{Database, sql},
 };
 
@@ -17,7 +17,7 @@ pub struct NotifierRepository<'a> {
 }
 
 impl NotifierRepository<'_> {
-    /// Returns the sent and pending notifications, as opaque key-value pairs.
+    /// Returns the fired alerts and those that wait to be batched, as opaque key-value pairs.
     ///
     /// # Errors
     ///
@@ -28,29 +28,39 @@ impl NotifierRepository<'_> {
         Ok(rows.into_iter().collect())
     }
 
-    /// Saves the given values and deletes those that are `None`. Returns `false` and writes nothing if
-    /// `gateway` does not hold the lease.
+    /// Replaces the state `before` with `after`, and queues the notifications that this change has produced. Of
+    /// each delivery, only the event's data and time and the end of the retries are used.
     ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn save_state(self, gateway: GatewayId, changes: &[(String, Option<String>)]) -> Result<bool> {
+    /// Returns `false` and writes nothing if `gateway` does not hold the lease.
+    pub async fn save_state(
+        self,
+        gateway: GatewayId,
+        before: &BTreeMap<String, String>,
+        after: &BTreeMap<String, String>,
+        notifications: &[(Destination, DeliveryRecord)],
+    ) -> Result<bool> {
         let op = "save notification state";
-        let lease = LeaseRepository { db: self.db, task: LeasedTask::Alerts };
+        let lease = LeaseRepository { db: self.db };
         let Some(mut tx) = lease.begin(op, gateway).await? else { return Ok(false) };
-        for (key, value) in changes {
-            let change = match value {
-                Some(value) => sql(
-                    op,
-                    "INSERT INTO notifier_state (key, value) VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET value = excluded.value",
-                )
-                .bind(key.as_str())
-                .bind(value.as_str()),
-                None => sql(op, "DELETE FROM notifier_state WHERE key = $1").bind(key.as_str()),
-            };
-            change.execute(&mut tx).await?;
+        for key in before.keys().filter(|key| !after.contains_key(*key)) {
+            sql(op, "DELETE FROM notifier_state WHERE key = $1").bind(key.as_str()).execute(&mut tx).await?;
         }
-        tx.commit().await?;
-        Ok(true)
+        for (key, value) in after.iter().filter(|(key, value)| before.get(*key) != Some(*value)) {
+            let upsert = "INSERT INTO notifier_state (key, value) VALUES ($1, $2) \
+                ON CONFLICT (key) DO UPDATE SET value = excluded.value";
+            sql(op, upsert).bind(key.as_str()).bind(value.as_str()).execute(&mut tx).await?;
+        }
+        for (destination, DeliveryRecord { event, retry_until_ms, .. }) in notifications {
+            let id = next_event_id(&mut tx, event.created_ms).await?;
+            let insert = "INSERT INTO events (id, customer, group_id, type, subject, source, created_ms, data) \
+                VALUES ($1, '', '', 'warren.alert', $2, '', $3, $4)";
+            let insert = sql(op, insert).bind(id).bind(destination);
+            insert.bind(event.created_ms).bind(event.data.as_str()).execute(&mut tx).await?;
+            let queue = "INSERT INTO deliveries (destination, event, group_id, state, retry_until_ms) \
+                VALUES ($1, $2, '', 'pending', $3)";
+            sql(op, queue).bind(destination).bind(id).bind(*retry_until_ms).execute(&mut tx).await?;
+            schedule_oldest(&mut tx, destination, "", event.created_ms).await?;
+        }
+        tx.commit().await.map(|()| true)
     }
 }

@@ -1,24 +1,26 @@
-//! The outbox and delivery history of each webhook.
+//! The outbox and delivery history of each webhook and alert receiver.
 //!
-//! Of the pending deliveries of one group to one webhook, only the oldest is scheduled. That keeps a group's
+//! Of the pending deliveries of one group to one destination, only the oldest is scheduled. That keeps a group's
 //! events in order, without one group holding up another.
 
 use std::collections::BTreeMap;
 
 use warren_core::id::{GatewayId, WebhookId};
 
-use super::leases::{LeaseRepository, LeasedTask};
+use super::leases::LeaseRepository;
 use crate::{
-    AttemptRecord, DeliveryRecord, DeliveryState, DueDelivery, EventId, EventRecord, Result,
+    AttemptRecord, DeliveryRecord, DeliveryState, Destination, DueDelivery, EventId, EventRecord, Result,
     db::{Database, DbRow, Transaction, sql},
 };
 
 /// How long failed attempts are repeated, from the event or from a manual retry.
 pub const RETRY_PERIOD_MS: u64 = 24 * 3_600_000;
+/// No backoff is this long. An attempt that is further ahead was scheduled before the clock was set back.
+const MAX_WAIT_MS: u64 = 3_600_000;
 
 const SELECT: &str = "SELECT e.id, e.type, e.subject, e.source, e.created_ms, e.data, d.state, d.attempts, \
-    d.next_attempt_ms, d.retry_until_ms, d.last_attempt_ms, d.last_status, d.last_error \
-    FROM webhook_deliveries d JOIN lifecycle_events e ON e.id = d.event WHERE d.webhook = $1";
+    d.next_attempt_ms, d.retry_until_ms, d.last_attempt_ms, d.last_status, d.last_error, d.remaining \
+    FROM deliveries d JOIN events e ON e.id = d.event WHERE d.destination = $1";
 
 /// Repository returned by [`Store::deliveries`](crate::Store::deliveries).
 #[derive(Debug, Clone, Copy)]
@@ -32,19 +34,20 @@ impl DeliveryRepository<'_> {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn get(self, webhook: WebhookId, event: EventId) -> Result<Option<DeliveryRecord>> {
-        let query = sql("read a delivery", format!("{SELECT} AND d.event = $2")).bind(webhook).bind(event);
+    pub async fn get(self, destination: &Destination, event: EventId) -> Result<Option<DeliveryRecord>> {
+        let query =
+            sql("read a delivery", format!("{SELECT} AND d.event = $2")).bind(destination).bind(event);
         query.fetch_optional(self.db, delivery_from_row).await
     }
 
-    /// Lists up to `limit` of a webhook's deliveries, newest first.
+    /// Lists up to `limit` of a destination's deliveries, newest first.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
     pub async fn list(
         self,
-        webhook: WebhookId,
+        destination: &Destination,
         state: Option<DeliveryState>,
         before: Option<EventId>,
         limit: u32,
@@ -53,7 +56,7 @@ impl DeliveryRepository<'_> {
             "{SELECT} AND ($2 IS NULL OR d.state = $2) AND ($3 IS NULL OR d.event < $3) ORDER BY d.event DESC LIMIT $4"
         );
         sql("list deliveries", text)
-            .bind(webhook)
+            .bind(destination)
             .bind(state.map(|state| state.as_str().to_owned()))
             .bind(before.map(|id| id.to_string()))
             .bind(limit)
@@ -67,31 +70,34 @@ impl DeliveryRepository<'_> {
     ///
     /// Fails if the database operation fails.
     pub async fn count_pending(self) -> Result<BTreeMap<WebhookId, u32>> {
-        let text = "SELECT webhook, count(*) AS count FROM webhook_deliveries WHERE state = 'pending' GROUP BY webhook";
-        let read = |row: &DbRow| Ok((row.parse("webhook")?, row.number("count")?));
+        let text = "SELECT destination, count(*) AS count FROM deliveries WHERE state = 'pending' AND group_id <> '' \
+            GROUP BY destination";
+        let read = |row: &DbRow| Ok((row.parse("destination")?, row.number("count")?));
         let counts: Vec<(WebhookId, u32)> =
             sql("count pending deliveries", text).fetch_all(self.db, read).await?;
         Ok(counts.into_iter().collect())
     }
 
-    /// Lists up to `limit` due deliveries, with at most `per_customer` for each webhook and customer. First
-    /// attempts come before retries, and customers take turns.
+    /// Lists up to `limit` due deliveries, with at most `per_customer` for each destination and customer.
+    /// Alerts come first, first attempts come before retries, and customers take turns.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
     pub async fn list_due(self, now_ms: u64, per_customer: u32, limit: u32) -> Result<Vec<DueDelivery>> {
-        let text = "SELECT webhook, event, attempts, nullif(customer, '') AS customer, owner FROM (\
-                SELECT d.webhook, d.event, d.attempts, d.next_attempt_ms, e.customer, w.customer AS owner, \
-                row_number() OVER (PARTITION BY d.webhook, e.customer ORDER BY d.next_attempt_ms, d.event) AS turn \
-                FROM webhook_deliveries d JOIN webhooks w ON w.id = d.webhook \
-                JOIN lifecycle_events e ON e.id = d.event WHERE d.next_attempt_ms <= $1 AND w.paused = 0\
-            ) due WHERE turn <= $2 ORDER BY attempts > 0, turn, next_attempt_ms, event LIMIT $3";
+        let text = "SELECT destination, event, attempts, nullif(customer, '') AS customer, owner FROM (\
+                SELECT d.destination, d.event, d.group_id, d.attempts, d.next_attempt_ms, e.customer, w.customer AS owner, \
+                row_number() OVER (PARTITION BY d.destination, e.customer ORDER BY d.next_attempt_ms, d.event) AS turn \
+                FROM deliveries d LEFT JOIN webhooks w ON w.id = d.destination \
+                JOIN events e ON e.id = d.event \
+                WHERE (d.next_attempt_ms <= $1 OR d.next_attempt_ms > $4) AND coalesce(w.paused, 0) = 0\
+            ) due WHERE turn <= $2 ORDER BY group_id <> '', attempts > 0, turn, next_attempt_ms, event LIMIT $3";
         let query = sql("list due deliveries", text).bind(now_ms).bind(per_customer).bind(limit);
         query
+            .bind(now_ms.saturating_add(MAX_WAIT_MS))
             .fetch_all(self.db, |row| {
                 Ok(DueDelivery {
-                    webhook: row.parse("webhook")?,
+                    destination: row.parse("destination")?,
                     event: row.parse("event")?,
                     customer: row.parse_optional("customer")?,
                     is_global: row.get::<Option<String>>("owner")?.is_none(),
@@ -102,31 +108,32 @@ impl DeliveryRepository<'_> {
     }
 
     /// Saves the results of attempts, and schedules the deliveries that waited for them. Returns `false` and
-    /// writes nothing if `gateway` does not hold the lifecycle lease.
+    /// writes nothing if `gateway` does not hold the lease.
     ///
     /// # Errors
     ///
     /// Fails if the database operation fails.
     pub async fn record_attempts(self, gateway: GatewayId, attempts: &[AttemptRecord]) -> Result<bool> {
         let op = "record delivery attempts";
-        let lease = LeaseRepository { db: self.db, task: LeasedTask::Lifecycle };
+        let lease = LeaseRepository { db: self.db };
         let Some(mut tx) = lease.begin(op, gateway).await? else { return Ok(false) };
         for attempt in attempts {
-            let update = "UPDATE webhook_deliveries SET state = $3, attempts = attempts + 1, next_attempt_ms = $4, \
-                last_attempt_ms = $5, last_status = $6, last_error = $7 WHERE webhook = $1 AND event = $2 \
-                RETURNING group_id";
+            let update = "UPDATE deliveries SET state = $3, attempts = attempts + 1, next_attempt_ms = $4, \
+                last_attempt_ms = $5, last_status = $6, last_error = $7, remaining = $8 \
+                WHERE destination = $1 AND event = $2 RETURNING group_id";
             let group = sql(op, update)
-                .bind(attempt.webhook)
+                .bind(&attempt.destination)
                 .bind(attempt.event)
                 .bind(attempt.state.as_str())
                 .bind(attempt.next_attempt_ms)
                 .bind(attempt.ended_ms)
                 .bind(attempt.status)
                 .bind(attempt.error.as_str())
+                .bind(attempt.remaining.join("\n"))
                 .fetch_optional(&mut tx, |row| row.text("group_id"))
                 .await?;
             if let Some(group) = group {
-                schedule_oldest(&mut tx, attempt.webhook, &group, attempt.ended_ms).await?;
+                schedule_oldest(&mut tx, &attempt.destination, &group, attempt.ended_ms).await?;
             }
         }
         tx.commit().await.map(|()| true)
@@ -137,13 +144,13 @@ impl DeliveryRepository<'_> {
     /// # Errors
     ///
     /// Fails if the database operation fails.
-    pub async fn retry(self, webhook: WebhookId, event: EventId, now_ms: u64) -> Result<()> {
+    pub async fn retry(self, destination: &Destination, event: EventId, now_ms: u64) -> Result<()> {
         let op = "retry a delivery";
-        let text = "UPDATE webhook_deliveries SET state = 'pending', next_attempt_ms = $3, retry_until_ms = $4 \
-            WHERE webhook = $1 AND event = $2";
+        let text = "UPDATE deliveries SET state = 'pending', next_attempt_ms = $3, retry_until_ms = $4 \
+            WHERE destination = $1 AND event = $2";
         let mut tx = self.db.begin(op).await?;
         sql(op, text)
-            .bind(webhook)
+            .bind(destination)
             .bind(event)
             .bind(now_ms)
             .bind(now_ms + RETRY_PERIOD_MS)
@@ -157,25 +164,25 @@ impl DeliveryRepository<'_> {
 ///
 /// This is the only place that matches events to webhooks. It compares customer IDs, which are never reused.
 pub(super) async fn enqueue(tx: &mut Transaction, event: EventId) -> Result<()> {
-    let text = "INSERT INTO webhook_deliveries (webhook, event, group_id, state, next_attempt_ms, retry_until_ms) \
-        SELECT w.id, e.id, e.group_id, 'pending', CASE WHEN NOT EXISTS (SELECT 1 FROM webhook_deliveries d \
-            WHERE d.webhook = w.id AND d.group_id = e.group_id AND d.state = 'pending') THEN e.created_ms END, \
+    let text = "INSERT INTO deliveries (destination, event, group_id, state, next_attempt_ms, retry_until_ms) \
+        SELECT w.id, e.id, e.group_id, 'pending', CASE WHEN NOT EXISTS (SELECT 1 FROM deliveries d \
+            WHERE d.destination = w.id AND d.group_id = e.group_id AND d.state = 'pending') THEN e.created_ms END, \
             e.created_ms + $2 \
-        FROM lifecycle_events e JOIN webhooks w ON w.customer = e.customer OR w.customer IS NULL \
+        FROM events e JOIN webhooks w ON w.customer = e.customer OR w.customer IS NULL \
         WHERE e.id = $1 AND (w.event_types = '' OR ' ' || w.event_types || ' ' LIKE '% ' || e.type || ' %')";
     sql("queue an event for delivery", text).bind(event).bind(RETRY_PERIOD_MS).execute(tx).await.map(drop)
 }
 
-/// Schedules the oldest pending delivery of a group to a webhook, unless it is scheduled already.
+/// Schedules the oldest pending delivery of a group to a destination, unless it is scheduled already.
 pub(super) async fn schedule_oldest(
     tx: &mut Transaction,
-    webhook: WebhookId,
+    destination: &Destination,
     group: &str,
     now_ms: u64,
 ) -> Result<()> {
-    let text = "UPDATE webhook_deliveries SET next_attempt_ms = $3 WHERE webhook = $1 AND next_attempt_ms IS NULL \
-        AND event = (SELECT min(event) FROM webhook_deliveries WHERE webhook = $1 AND group_id = $2 AND state = 'pending')";
-    sql("schedule a delivery", text).bind(webhook).bind(group).bind(now_ms).execute(tx).await.map(drop)
+    let text = "UPDATE deliveries SET next_attempt_ms = $3 WHERE destination = $1 AND next_attempt_ms IS NULL \
+        AND event = (SELECT min(event) FROM deliveries WHERE destination = $1 AND group_id = $2 AND state = 'pending')";
+    sql("schedule a delivery", text).bind(destination).bind(group).bind(now_ms).execute(tx).await.map(drop)
 }
 
 pub(super) fn event_from_row(row: &DbRow) -> Result<EventRecord> {
@@ -199,5 +206,6 @@ fn delivery_from_row(row: &DbRow) -> Result<DeliveryRecord> {
         last_attempt_ms: row.number_optional("last_attempt_ms")?,
         last_status: row.number("last_status")?,
         last_error: row.text("last_error")?,
+        remaining: row.text("remaining")?.lines().map(str::to_owned).collect(),
     })
 }

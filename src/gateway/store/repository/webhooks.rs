@@ -108,7 +108,7 @@ impl WebhookRepository<'_> {
             .execute(&mut tx)
             .await?;
         let expedite =
-            "UPDATE webhook_deliveries SET next_attempt_ms = $2 WHERE webhook = $1 AND next_attempt_ms > $2";
+            "UPDATE deliveries SET next_attempt_ms = $2 WHERE destination = $1 AND next_attempt_ms > $2";
         sql(op, expedite).bind(id).bind(now_ms).execute(&mut tx).await?;
         tx.commit().await
     }
@@ -143,7 +143,7 @@ pub(super) async fn delete_and_revoke(tx: &mut Transaction, id: WebhookId) -> Re
 
 /// Deletes a webhook with its deliveries, without recording a revocation. Returns whether it existed.
 pub(super) async fn delete_row(tx: &mut Transaction, id: WebhookId) -> Result<bool> {
-    sql(DELETE, "DELETE FROM webhook_deliveries WHERE webhook = $1").bind(id).execute(&mut *tx).await?;
+    sql(DELETE, "DELETE FROM deliveries WHERE destination = $1").bind(id).execute(&mut *tx).await?;
     Ok(sql(DELETE, "DELETE FROM webhooks WHERE id = $1").bind(id).execute(tx).await? > 0)
 }
 

@@ -47,9 +47,7 @@ async fn populate(store: &Store) {
     store.audit_log().append(&audit_entry(7)).await.unwrap();
     webhooks::create_webhook(store, 1, Some(&acme), &[]).await;
     assert!(webhooks::record(store, site.id, 0, &["a"]).await);
-    let state = [("group".to_owned(), Some("told".to_owned()))];
-    assert!(store.lease(LeasedTask::Alerts).acquire(GatewayId::from_random(1), 60).await.unwrap());
-    assert!(store.notifier().save_state(GatewayId::from_random(1), &state).await.unwrap());
+    webhooks::notify(store, "first").await;
 }
 
 /// Reads everything that the repositories expose, for comparison.

@@ -41,12 +41,22 @@ fn change(group: GroupId, version: u64, kinds: &[&'static str]) -> [LifecycleCha
 }
 
 pub(super) async fn record(store: &Store, group: GroupId, version: u64, kinds: &[&'static str]) -> bool {
-    assert!(store.lease(LeasedTask::Lifecycle).acquire(GATEWAY, 600).await.unwrap());
+    assert!(store.lease().acquire(GATEWAY, 600).await.unwrap());
     store
         .lifecycle_events()
         .record(GATEWAY, "https://gateway", &change(group, version, kinds), NOW_MS)
         .await
         .unwrap()
+}
+
+/// Queues an alert notification for the receiver `ops`. The caller must have the lease.
+pub(super) async fn notify(store: &Store, data: &str) -> Destination {
+    let destination = Destination::Receiver(name("ops"));
+    let event = EventRecord { data: data.to_owned(), created_ms: NOW_MS, ..EventRecord::default() };
+    let notifications = [(destination.clone(), DeliveryRecord { event, ..DeliveryRecord::default() })];
+    let state = BTreeMap::from([("group/".to_owned(), data.to_owned())]);
+    assert!(store.notifier().save_state(GATEWAY, &BTreeMap::new(), &state, &notifications).await.unwrap());
+    destination
 }
 
 async fn create_site(store: &Store, number: u64, customer: Option<&CustomerRecord>) -> GroupId {
@@ -57,14 +67,14 @@ async fn create_site(store: &Store, number: u64, customer: Option<&CustomerRecor
 
 /// Returns the types of a webhook's deliveries, oldest first.
 async fn queued(store: &Store, webhook: WebhookId) -> Vec<String> {
-    let deliveries = store.deliveries().list(webhook, None, None, 99).await.unwrap();
+    let deliveries = store.deliveries().list(&Destination::Webhook(webhook), None, None, 99).await.unwrap();
     deliveries.into_iter().rev().map(|delivery| delivery.event.kind).collect()
 }
 
 async fn due(store: &Store, now_ms: u64) -> Vec<String> {
     let mut kinds = Vec::new();
     for due in store.deliveries().list_due(now_ms, 9, 9).await.unwrap() {
-        kinds.push(store.deliveries().get(due.webhook, due.event).await.unwrap().unwrap().event.kind);
+        kinds.push(store.deliveries().get(&due.destination, due.event).await.unwrap().unwrap().event.kind);
     }
     kinds.sort();
     kinds
@@ -139,13 +149,14 @@ pub(super) async fn deliveries_are_ordered_per_group_and_pruned(fixture: TestSto
         .collect();
     let finish = async |event, state, next_attempt_ms| {
         let attempt = AttemptRecord {
-            webhook,
+            destination: Destination::Webhook(webhook),
             event,
             state,
             ended_ms: NOW_MS,
             next_attempt_ms,
             status: 0,
             error: String::new(),
+            remaining: Vec::new(),
         };
         assert!(store.deliveries().record_attempts(GATEWAY, &[attempt]).await.unwrap());
     };
@@ -159,7 +170,7 @@ pub(super) async fn deliveries_are_ordered_per_group_and_pruned(fixture: TestSto
     }
     finish(ids[0], DeliveryState::Failed, None).await;
     assert_eq!(due(store, NOW_MS).await, ["a2", "b1"]);
-    store.deliveries().retry(webhook, ids[0], NOW_MS).await.unwrap();
+    store.deliveries().retry(&Destination::Webhook(webhook), ids[0], NOW_MS).await.unwrap();
     assert_eq!(due(store, NOW_MS).await, ["a1", "a2", "b1"]);
 
     // A customer with too many events loses only its own.
@@ -168,4 +179,38 @@ pub(super) async fn deliveries_are_ordered_per_group_and_pruned(fixture: TestSto
     assert_eq!(due(store, NOW_MS).await, ["a3", "b1"]);
     assert_eq!(prune(NOW_MS + 1_000).await.events, 3);
     assert!(store.deliveries().count_pending().await.unwrap().is_empty());
+}
+
+pub(super) async fn alerts_share_the_outbox_but_reach_only_their_receiver(fixture: TestStore) {
+    let store = &fixture.store;
+    let deliveries = store.deliveries();
+    let group = create_site(store, 1, None).await;
+    let webhook = create_webhook(store, 1, None, &[]).await;
+    assert!(record(store, group, 0, &["a"]).await);
+    let ops = notify(store, "first").await;
+    notify(store, "second").await;
+    assert_eq!(queued(store, webhook).await, ["a"]);
+    assert_eq!(store.lifecycle_events().list(&EventFilter::oldest(9)).await.unwrap().len(), 1);
+    assert_eq!(deliveries.count_pending().await.unwrap(), BTreeMap::from([(webhook, 1)]));
+    assert_eq!(due(store, NOW_MS).await, ["a", "warren.alert"], "the second waits for the first");
+
+    let first = deliveries.list_due(NOW_MS, 9, 1).await.unwrap().remove(0);
+    assert!(first.destination == ops && first.is_global, "alerts come first: {first:?}");
+    let attempt = AttemptRecord {
+        destination: ops.clone(),
+        event: first.event,
+        state: DeliveryState::Pending,
+        ended_ms: NOW_MS,
+        next_attempt_ms: Some(NOW_MS + 9),
+        status: 0,
+        error: "greylisted".to_owned(),
+        remaining: vec!["a@x".to_owned(), "b@x".to_owned()],
+    };
+    assert!(deliveries.record_attempts(GATEWAY, std::slice::from_ref(&attempt)).await.unwrap());
+    assert_eq!(deliveries.get(&ops, first.event).await.unwrap().unwrap().remaining, attempt.remaining);
+    assert_eq!(due(store, NOW_MS).await, ["a"]);
+    assert_eq!(due(store, NOW_MS - 86_400_000).await.len(), 2, "the clock was set back");
+
+    assert_eq!(store.lifecycle_events().prune(NOW_MS + 1_000, 9, NOW_MS).await.unwrap().events, 2);
+    assert_eq!(deliveries.list(&ops, None, None, 9).await.unwrap()[0].event.data, "second");
 }

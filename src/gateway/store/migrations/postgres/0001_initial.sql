@@ -347,7 +347,7 @@ CREATE TABLE change_counter (
 );
 INSERT INTO change_counter (singleton, number) VALUES (1, 1);
 
--- Alert state per group and pending notifications per receiver, as JSON.
+-- Alert state per group, and the alerts that wait to be batched per receiver, as JSON.
 CREATE TABLE notifier_state (
     key TEXT NOT NULL PRIMARY KEY,
     value TEXT NOT NULL
@@ -381,11 +381,12 @@ CREATE TABLE lifecycle_states (
     state TEXT NOT NULL
 );
 
--- IDs increase in commit order, and begin with the time.
-CREATE TABLE lifecycle_events (
+-- Lifecycle events and alert notifications. IDs increase in commit order, and begin with the time.
+CREATE TABLE events (
     id TEXT COLLATE "C" NOT NULL PRIMARY KEY,
     -- Empty if the group has no customer.
     customer TEXT NOT NULL,
+    -- Empty for an alert notification, whose subject is its receiver.
     group_id TEXT NOT NULL,
     type TEXT NOT NULL,
     subject TEXT NOT NULL,
@@ -393,12 +394,13 @@ CREATE TABLE lifecycle_events (
     created_ms BIGINT NOT NULL,
     data TEXT NOT NULL
 );
-CREATE INDEX lifecycle_events_by_customer ON lifecycle_events (customer, id);
-CREATE INDEX lifecycle_events_by_group ON lifecycle_events (group_id, id);
+CREATE INDEX events_by_customer ON events (customer, id);
+CREATE INDEX events_by_group ON events (group_id, id);
 
-CREATE TABLE webhook_deliveries (
-    webhook TEXT NOT NULL REFERENCES webhooks (id) DEFERRABLE,
-    event TEXT COLLATE "C" NOT NULL REFERENCES lifecycle_events (id) DEFERRABLE,
+CREATE TABLE deliveries (
+    -- A webhook's ID, or `receiver/NAME`.
+    destination TEXT NOT NULL,
+    event TEXT COLLATE "C" NOT NULL REFERENCES events (id) DEFERRABLE,
     group_id TEXT NOT NULL,
     state TEXT NOT NULL CHECK (state IN ('pending', 'delivered', 'failed')),
     attempts BIGINT NOT NULL DEFAULT 0,
@@ -408,15 +410,17 @@ CREATE TABLE webhook_deliveries (
     last_attempt_ms BIGINT,
     last_status BIGINT NOT NULL DEFAULT 0,
     last_error TEXT NOT NULL DEFAULT '',
-    PRIMARY KEY (webhook, event)
+    -- The email recipients that have not accepted it yet, one per line. Empty for all.
+    remaining TEXT NOT NULL DEFAULT '',
+    PRIMARY KEY (destination, event)
 );
-CREATE INDEX webhook_deliveries_by_event ON webhook_deliveries (event);
-CREATE INDEX webhook_deliveries_pending ON webhook_deliveries (webhook, group_id, event) WHERE state = 'pending';
-CREATE INDEX webhook_deliveries_due ON webhook_deliveries (next_attempt_ms) WHERE next_attempt_ms IS NOT NULL;
+CREATE INDEX deliveries_by_event ON deliveries (event);
+CREATE INDEX deliveries_pending ON deliveries (destination, group_id, event) WHERE state = 'pending';
+CREATE INDEX deliveries_due ON deliveries (next_attempt_ms) WHERE next_attempt_ms IS NOT NULL;
 
--- The one gateway that runs each cluster-wide task. `expires_s` uses the database's clock.
+-- The one gateway that records and delivers events. `expires_s` uses the database's clock.
 CREATE TABLE leases (
-    task TEXT NOT NULL PRIMARY KEY,
+    singleton BIGINT NOT NULL PRIMARY KEY CHECK (singleton = 1),
     gateway TEXT NOT NULL,
     expires_s BIGINT NOT NULL
 );

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use warren_core::id::WebhookId;
-use warren_store::{DueDelivery, EventId};
+use warren_store::{Destination, DueDelivery, EventId};
 
 /// Maximum number of concurrent requests to one webhook about one customer.
-pub(super) const MAX_PER_WEBHOOK_AND_CUSTOMER: u32 = 4;
+pub(crate) const MAX_PER_WEBHOOK_AND_CUSTOMER: u32 = 4;
 /// Maximum number of concurrent requests to all webhooks of one customer.
 const MAX_PER_CUSTOMER: usize = 8;
-/// Maximum number of concurrent requests to one global webhook. They do not count toward [`MAX_REQUESTS`], so
-/// customers cannot delay them.
+/// Maximum number of concurrent requests to one global webhook or receiver. They do not count toward
+/// [`MAX_REQUESTS`], so customers cannot delay them.
 const MAX_PER_GLOBAL_WEBHOOK: usize = 32;
 /// Maximum number of concurrent requests to the webhooks of all customers.
 const MAX_REQUESTS: usize = 256;
@@ -19,45 +18,46 @@ const MAX_REQUESTS_FOR_RETRY: usize = MAX_REQUESTS / 2;
 
 /// The deliveries whose attempt has started, and whose result is not saved yet.
 #[derive(Debug, Default)]
-pub(super) struct InFlight(BTreeMap<(WebhookId, EventId), DueDelivery>);
+pub(crate) struct InFlight(BTreeMap<(Destination, EventId), DueDelivery>);
 
 impl InFlight {
-    /// Adds `due` and returns `true`, unless it is in flight already or a limit is reached.
-    pub(super) fn try_start(&mut self, due: DueDelivery) -> bool {
-        if self.0.contains_key(&(due.webhook, due.event)) {
+    /// Returns `false` if `due` is in flight already, or a limit is reached.
+    pub(crate) fn may_start(&self, due: &DueDelivery) -> bool {
+        if self.0.contains_key(&(due.destination.clone(), due.event)) {
             return false;
         }
         let count =
             |matches: &dyn Fn(&DueDelivery) -> bool| self.0.values().filter(|other| matches(other)).count();
-        let same_lane = count(&|other| (other.webhook, other.customer) == (due.webhook, due.customer));
+        let same_lane =
+            count(&|other| other.destination == due.destination && other.customer == due.customer);
         let has_room = if due.is_global {
-            count(&|other| other.webhook == due.webhook) < MAX_PER_GLOBAL_WEBHOOK
+            count(&|other| other.destination == due.destination) < MAX_PER_GLOBAL_WEBHOOK
         } else {
             count(&|other| !other.is_global && other.customer == due.customer) < MAX_PER_CUSTOMER
                 && count(&|other| !other.is_global)
                     < if due.attempts == 0 { MAX_REQUESTS } else { MAX_REQUESTS_FOR_RETRY }
         };
-        let may_start = has_room && same_lane < MAX_PER_WEBHOOK_AND_CUSTOMER as usize;
-        if may_start {
-            self.0.insert((due.webhook, due.event), due);
-        }
-        may_start
+        has_room && same_lane < MAX_PER_WEBHOOK_AND_CUSTOMER as usize
     }
 
-    pub(super) fn finish(&mut self, webhook: WebhookId, event: EventId) {
-        self.0.remove(&(webhook, event));
+    pub(crate) fn start(&mut self, due: DueDelivery) {
+        self.0.insert((due.destination.clone(), due.event), due);
+    }
+
+    pub(crate) fn finish(&mut self, destination: Destination, event: EventId) {
+        self.0.remove(&(destination, event));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use warren_core::id::CustomerId;
+    use warren_core::id::{CustomerId, WebhookId};
 
     use super::*;
 
     fn due(webhook: u64, customer: u64, event: u64) -> DueDelivery {
         DueDelivery {
-            webhook: WebhookId::from_random(webhook),
+            destination: Destination::Webhook(WebhookId::from_random(webhook)),
             event: EventId::first_at(event),
             customer: Some(CustomerId::from_random(customer)),
             is_global: false,
@@ -65,8 +65,12 @@ mod tests {
         }
     }
 
+    fn try_start(in_flight: &mut InFlight, due: DueDelivery) -> bool {
+        in_flight.may_start(&due).then(|| in_flight.start(due)).is_some()
+    }
+
     fn start_all(in_flight: &mut InFlight, all: impl Iterator<Item = DueDelivery>) -> usize {
-        all.filter(|due| in_flight.try_start(*due)).count()
+        all.filter(|due| try_start(in_flight, due.clone())).count()
     }
 
     #[test]
@@ -74,10 +78,10 @@ mod tests {
         let mut in_flight = InFlight::default();
         assert_eq!(start_all(&mut in_flight, (0..100).map(|event| due(1, 1, event))), 4);
         assert_eq!(start_all(&mut in_flight, (2..100).map(|webhook| due(webhook, 1, 0))), 4);
-        assert!(in_flight.try_start(due(200, 2, 0)));
-        assert!(!in_flight.try_start(due(200, 2, 0)), "it is in flight already");
-        in_flight.finish(WebhookId::from_random(1), EventId::first_at(0));
-        assert!(in_flight.try_start(due(1, 1, 50)));
+        assert!(try_start(&mut in_flight, due(200, 2, 0)));
+        assert!(!try_start(&mut in_flight, due(200, 2, 0)), "it is in flight already");
+        in_flight.finish(due(1, 1, 0).destination, EventId::first_at(0));
+        assert!(try_start(&mut in_flight, due(1, 1, 50)));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Deletes old lifecycle events with their deliveries, and reports how many deliveries are pending.
+//! Deletes old events with their deliveries, and reports how many deliveries are pending.
 
 use std::{error::Error, time::Duration};
 
@@ -17,7 +17,7 @@ const BATCH_PAUSE: Duration = Duration::from_millis(50);
 const GAUGE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until it is dropped.
-pub(super) async fn run(store: &Store) {
+pub(crate) async fn run(store: &Store) {
     tokio::join!(prune_periodically(store), report_pending_periodically(store));
 }
 

@@ -1,0 +1,248 @@
+//! Sends the deliveries that are due, to webhooks and alert receivers alike, and saves the result of each attempt.
+//!
+//! A delivery stays due in the store until its result is saved. After a crash it is therefore sent again.
+
+use std::{error::Error, sync::Arc, time::Duration};
+
+use tokio::{sync::Notify, task::JoinSet, time::sleep};
+use tracing::{debug, warn};
+use warren_core::timing::millis;
+use warren_net::sampled;
+use warren_store::{AttemptRecord, DeliveryRecord, DeliveryState, Destination, Result, clock::now_ms};
+
+use crate::{
+    EventTask,
+    evaluate::sanitize_line,
+    event_task::TICK,
+    in_flight::{InFlight, MAX_PER_WEBHOOK_AND_CUSTOMER},
+    metrics,
+    outcome::{Accepted, DeliveryError, internal, with_timeout},
+    warn_once,
+};
+
+/// Timeout for one attempt, from DNS resolution to the response's head.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_DUE_PER_POLL: u32 = 2_048;
+const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(900);
+
+#[derive(Default)]
+struct Deliverer {
+    in_flight: InFlight,
+    requests: JoinSet<AttemptRecord>,
+    unsaved: Vec<AttemptRecord>,
+}
+
+/// Delivers events until it is dropped, which aborts the requests in flight.
+pub(crate) async fn run(task: &Arc<EventTask>, recorded: &Notify) {
+    let mut deliverer = Deliverer::default();
+    let mut has_failed = false;
+    loop {
+        let result = deliverer.save_and_start(task).await;
+        warn_once(&mut has_failed, result, "store unavailable, deliveries paused");
+        tokio::select! {
+            Some(first) = deliverer.requests.join_next() => {
+                let mut ended = vec![first];
+                ended.extend(std::iter::from_fn(|| deliverer.requests.try_join_next()));
+                match ended.into_iter().collect::<Result<Vec<_>, _>>() {
+                    Ok(attempts) => deliverer.unsaved.extend(attempts),
+                    // A request has panicked. Everything that was in flight is still due in the store.
+                    Err(_) => {
+                        deliverer = Deliverer::default();
+                        sleep(TICK).await;
+                    }
+                }
+            }
+            () = recorded.notified() => {}
+            () = sleep(TICK) => {}
+        }
+    }
+}
+
+/// Delivers an event that the store could not take, with the usual retries.
+pub(crate) async fn deliver_from_memory(
+    task: Arc<EventTask>,
+    destination: Destination,
+    mut delivery: DeliveryRecord,
+) {
+    loop {
+        let result = attempt(task.clone(), destination.clone(), delivery.clone()).await;
+        let Some(next_ms) = result.next_attempt_ms else { return };
+        delivery.attempts += 1;
+        delivery.remaining = result.remaining;
+        sleep(Duration::from_millis(next_ms - result.ended_ms)).await;
+    }
+}
+
+impl Deliverer {
+    async fn save_and_start(&mut self, task: &Arc<EventTask>) -> Result<()> {
+        let deliveries = task.store.deliveries();
+        if !self.unsaved.is_empty() && !deliveries.record_attempts(task.gateway, &self.unsaved).await? {
+            return Ok(());
+        }
+        for attempt in self.unsaved.drain(..) {
+            self.in_flight.finish(attempt.destination, attempt.event);
+        }
+        for due in deliveries.list_due(now_ms(), MAX_PER_WEBHOOK_AND_CUSTOMER, MAX_DUE_PER_POLL).await? {
+            if self.in_flight.may_start(&due)
+                && let Some(delivery) = deliveries.get(&due.destination, due.event).await?
+            {
+                self.requests.spawn(attempt(task.clone(), due.destination.clone(), delivery));
+                self.in_flight.start(due);
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn attempt(task: Arc<EventTask>, destination: Destination, delivery: DeliveryRecord) -> AttemptRecord {
+    let result = with_timeout(ATTEMPT_TIMEOUT, Box::pin(send(&task, &destination, &delivery))).await;
+    let attempt = decide_outcome(destination, &delivery, &result, now_ms(), rand::random());
+    report_attempt(&attempt, result.as_ref().err());
+    attempt
+}
+
+async fn send(
+    task: &EventTask,
+    destination: &Destination,
+    delivery: &DeliveryRecord,
+) -> Result<Accepted, DeliveryError> {
+    match destination {
+        // An API user has chosen this URL, so the sender applies the egress policy for webhooks.
+        Destination::Webhook(id) => match task.store.webhooks().get(*id).await.map_err(internal)? {
+            Some(webhook) => task.sender.send(&webhook, &delivery.event).await,
+            None => Err(DeliveryError::Rejected("the webhook was deleted".to_owned())),
+        },
+        Destination::Receiver(name) => {
+            let notification = serde_json::from_str(&delivery.event.data).map_err(internal)?;
+            task.receivers.send(name, &notification, &delivery.remaining).await
+        }
+    }
+}
+
+fn decide_outcome(
+    destination: Destination,
+    delivery: &DeliveryRecord,
+    result: &Result<Accepted, DeliveryError>,
+    now_ms: u64,
+    random: u64,
+) -> AttemptRecord {
+    let state = match result {
+        Ok(_) => DeliveryState::Delivered,
+        Err(DeliveryError::Rejected(_)) => DeliveryState::Failed,
+        Err(_) if now_ms >= delivery.retry_until_ms => DeliveryState::Failed,
+        Err(_) => DeliveryState::Pending,
+    };
+    let (status, retry_after) = match result {
+        Ok(accepted) => (accepted.status, None),
+        Err(DeliveryError::Status { status, retry_after, .. }) => (*status, *retry_after),
+        Err(_) => (0, None),
+    };
+    let error = match (result, &destination) {
+        (Ok(accepted), _) => accepted.warning.clone(),
+        (Err(error), Destination::Webhook(_)) => sanitize_line(&error.to_string()),
+        (Err(error), Destination::Receiver(_)) => error.to_string(),
+    };
+    let remaining = match result {
+        Err(DeliveryError::Email { remaining, .. }) => remaining,
+        _ => &delivery.remaining,
+    };
+    // Equal jitter: wait at least half of the backoff, so that retries are never immediate.
+    let half_ms = millis((INITIAL_BACKOFF * (1 << delivery.attempts.min(12))).min(MAX_BACKOFF)) / 2;
+    let delay_ms =
+        millis(retry_after.unwrap_or_default().min(MAX_BACKOFF)).max(half_ms + random % (half_ms + 1));
+    AttemptRecord {
+        destination,
+        event: delivery.event.id,
+        state,
+        ended_ms: now_ms,
+        next_attempt_ms: (state == DeliveryState::Pending).then_some(now_ms + delay_ms),
+        status: status.into(),
+        error,
+        remaining: remaining.clone(),
+    }
+}
+
+fn report_attempt(attempt: &AttemptRecord, error: Option<&DeliveryError>) {
+    let AttemptRecord { destination, event, state, .. } = attempt;
+    if let Destination::Receiver(receiver) = destination {
+        let result = match state {
+            DeliveryState::Delivered => "sent",
+            DeliveryState::Pending => "failed",
+            DeliveryState::Failed => "dropped",
+        };
+        metrics::count_notification(receiver, result);
+        return match attempt.error.as_str() {
+            "" => debug!(%receiver, "notification sent"),
+            error => warn!(%receiver, result, error, "notification did not reach all recipients"),
+        };
+    }
+    metrics::count_webhook_attempts(error.map_or("delivered", DeliveryError::metric_label), 1);
+    let error = error.map(|error| error as &dyn Error);
+    match state {
+        DeliveryState::Delivered => debug!(webhook = %destination, %event, "webhook delivered"),
+        DeliveryState::Pending => {
+            sampled!(info, webhook = %destination, %event, error, "webhook delivery failed, retrying")
+        }
+        DeliveryState::Failed => {
+            metrics::count_abandoned_deliveries("failed", 1);
+            sampled!(warn, webhook = %destination, %event, error, "webhook delivery failed, giving up");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::outbox::Notification;
+
+    const TIMED_OUT: Result<Accepted, DeliveryError> = Err(DeliveryError::Timeout(ATTEMPT_TIMEOUT));
+
+    fn decide(
+        delivery: &DeliveryRecord,
+        result: Result<Accepted, DeliveryError>,
+        now_ms: u64,
+    ) -> AttemptRecord {
+        decide_outcome(Destination::Receiver("ops".parse().unwrap()), delivery, &result, now_ms, 0)
+    }
+
+    #[test]
+    fn failed_attempt_is_repeated_with_backoff_until_the_retry_period_ends() {
+        let delivery = DeliveryRecord { attempts: 2, retry_until_ms: 100_000, ..DeliveryRecord::default() };
+        let decide = |result, now_ms| {
+            let attempt = decide(&delivery, result, now_ms);
+            (attempt.state, attempt.next_attempt_ms, attempt.status)
+        };
+        assert_eq!(decide(TIMED_OUT, 50_000), (DeliveryState::Pending, Some(54_000), 0));
+        assert_eq!(decide(TIMED_OUT, 100_000), (DeliveryState::Failed, None, 0));
+        let accepted = Accepted { status: 204, ..Accepted::default() };
+        assert_eq!(decide(Ok(accepted), 100_000), (DeliveryState::Delivered, None, 204));
+        let busy =
+            DeliveryError::Status { origin: String::new(), status: 429, retry_after: Some(Duration::MAX) };
+        assert_eq!(decide(Err(busy), 0), (DeliveryState::Pending, Some(900_000), 429));
+        assert_eq!(decide(Err(DeliveryError::Rejected(String::new())), 0), (DeliveryState::Failed, None, 0));
+    }
+
+    #[test]
+    fn failed_notification_is_retried_for_six_hours_then_dropped() {
+        let mut delivery = Notification::new(0).to_delivery();
+        let mut now_ms = 0;
+        let mut waits = Vec::new();
+        while let Some(next_ms) = decide(&delivery, TIMED_OUT, now_ms).next_attempt_ms {
+            waits.push(next_ms - now_ms);
+            now_ms = next_ms;
+            delivery.attempts += 1;
+        }
+        assert_eq!(now_ms / 3_600_000, 6);
+        assert!((20..60).contains(&waits.len()), "{waits:?}");
+        assert!(waits.is_sorted() && waits[0] <= 2_000 && *waits.last().unwrap() <= 900_000, "{waits:?}");
+    }
+
+    #[test]
+    fn email_retry_goes_only_to_remaining_recipients() {
+        let mut delivery = Notification::new(0).to_delivery();
+        let deferred = DeliveryError::Email { reason: "greylisted".into(), remaining: vec!["b@x".into()] };
+        delivery.remaining = decide(&delivery, Err(deferred), 0).remaining;
+        assert_eq!(decide(&delivery, TIMED_OUT, 0).remaining, ["b@x"]);
+    }
+}
