@@ -277,14 +277,14 @@ fn running_gateways_notice_that_the_store_went_back_in_time() {
     };
     site.create_resource_with("echo", target::echo(), &["--callers", "token"]);
     let [kept, deleted] = ["kept", "deleted"].map(|name| lease(site, name, "site/echo", &[]));
-    run_sql("CREATE TABLE old_callers AS TABLE callers; CREATE TABLE old_ports AS TABLE dedicated_ports");
+    run_sql("CREATE TABLE old_callers AS TABLE callers; CREATE TABLE old_ports AS TABLE ports");
     site.run_json(&["callers", "delete", "deleted"]);
     let lost = lease(site, "lost", "site/echo", &[]);
     let (kept_sessions, lost_sessions) = (open_at_both(kept), open_at_both(lost));
     // No connection breaks, as behind a connection pooler.
     run_sql(
         "DELETE FROM callers; INSERT INTO callers TABLE old_callers; \
-         DELETE FROM dedicated_ports; INSERT INTO dedicated_ports TABLE old_ports",
+         DELETE FROM ports; INSERT INTO ports TABLE old_ports",
     );
     for mut session in lost_sessions {
         // Shorter than the interval at which gateways read the whole table anyway.

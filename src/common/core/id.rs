@@ -138,6 +138,14 @@ impl fmt::Display for Tenant {
     }
 }
 
+impl FromStr for Tenant {
+    type Err = IdError;
+
+    fn from_str(text: &str) -> Result<Self, IdError> {
+        text.parse().map(Self::Customer).or_else(|_| text.parse().map(Self::Group))
+    }
+}
+
 fn write_base32(number: u64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     for digit in (0..DIGITS).rev() {
         let value = (number >> (digit * 5)) & 31;

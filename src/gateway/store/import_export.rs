@@ -80,7 +80,7 @@ const fn auto_increment_table(
     TableSchema { name, order: "number", columns, has_sequence: true }
 }
 
-static TABLES: [TableSchema; 23] = [
+static TABLES: [TableSchema; 22] = [
     table("settings", "key", &[("key", Text), ("value", Text)]),
     table(
         "customers",
@@ -233,11 +233,6 @@ static TABLES: [TableSchema; 23] = [
     ),
     table("locks", "id", &[("id", Text), ("tenant", Text), ("record", Text)]),
     table(
-        "listeners",
-        "address",
-        &[("address", Text), ("group_id", Text), ("resource", Text), ("type", Text), ("retired_s", Number)],
-    ),
-    table(
         "users",
         "id",
         &[
@@ -288,10 +283,12 @@ static TABLES: [TableSchema; 23] = [
         ],
     ),
     table(
-        "dedicated_ports",
-        "port",
+        "ports",
+        "port, host",
         &[
             ("port", Number),
+            ("host", Text),
+            ("type", Text),
             ("group_id", Text),
             ("resource", Text),
             ("tenant", Text),

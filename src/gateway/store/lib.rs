@@ -34,7 +34,7 @@ pub use import_export::{ExportFormatError, RowCounts, StoreExport};
 pub use location::{PostgresUrl, StoreLocation, StoreUrlError};
 pub use model::*;
 pub use monitor::{StoreHealth, StoreMonitor};
-pub use repository::listeners::{PortOwner, RetiredPort};
+pub use repository::listeners::{PortOwner, QUARANTINE_S, RetiredPort};
 pub use repository::revocations::with_revocations_charged_to;
 pub use revocation_journal::RevocationJournal;
 

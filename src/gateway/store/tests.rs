@@ -26,6 +26,7 @@ mod webhooks;
 
 use dedicated_ports::{
     dedicated_port_has_one_caller_and_is_quarantined, dedicated_ports_follow_their_caller,
+    resources_and_callers_cannot_take_each_others_ports,
 };
 use group_states::{
     commit, contacts_are_listed_for_each_live_peer, forgotten_deletion_releases_its_row_and_address,
@@ -118,6 +119,7 @@ macro_rules! on_each_store {
 on_each_store![
     dedicated_port_has_one_caller_and_is_quarantined,
     dedicated_ports_follow_their_caller,
+    resources_and_callers_cannot_take_each_others_ports,
     setting_keeps_first_value_until_swapped,
     names_are_unique_per_owner_and_reusable_after_deletion,
     concurrent_enrollments_respect_max_uses,

@@ -4,7 +4,7 @@
 //! choose ─▶ bind ─▶ claim in the store ─▶ listening on every gateway ─▶ released ─▶ quarantined ─▶ free
 //! ```
 //!
-//! The store decides who has each port. Every gateway keeps a copy of that table ([`pool`]), from which it
+//! The store decides who has each port. Every gateway keeps a copy of that table, from which it
 //! chooses ports ([`lease`]), and follows the store's changes ([`sync`]).
 //!
 //! A port has no credential of its own, so serving it from an outdated copy could connect one customer's
@@ -15,7 +15,7 @@
 use std::{
     collections::BTreeMap,
     error::Error,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
@@ -23,13 +23,18 @@ use std::{
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio_util::sync::DropGuard;
-use warren_core::config::Protocol;
+use warren_core::config::{Protocol, ResourceType};
 use warren_gateway_config::config::{IngressConfig, PortRange};
 use warren_net::listener::Listener;
 use warren_net::sampled;
-use warren_store::{PortHolder, PortRecord, StoreError, clock::now_s};
+use warren_store::{DedicatedPort, PortHolder, PortOwner, PortRecord, StoreError, clock::now_s};
 
-use super::{IngressInner, accept::accept_loop, bind};
+use super::{
+    IngressInner,
+    accept::accept_loop,
+    bind,
+    port_allocator::{PortAllocator, PortUse},
+};
 use crate::{
     access::{EntryPoint, Port, PortLease},
     callers::Callers,
@@ -39,12 +44,10 @@ use crate::{
 
 mod lease;
 mod outage;
-mod pool;
 mod restore;
 mod sync;
 
 pub use lease::LeaseError;
-use pool::PortPool;
 use restore::LeaseSuspension;
 
 /// How old a gateway's copy of the table may be when a connection arrives.
@@ -62,7 +65,12 @@ pub(super) struct DedicatedPorts {
 
 #[derive(Debug)]
 struct DedicatedState {
-    pool: PortPool,
+    range: PortRange,
+    host: IpAddr,
+    /// Has the ports in the range. Its clock is the store's at the last read.
+    allocator: PortAllocator,
+    /// The latest known change of each port, including those outside the range.
+    versions: BTreeMap<u16, u64>,
     /// The ports that the store has assigned to a caller, who may have expired.
     leased: BTreeMap<u16, LeasedPort>,
 }
@@ -71,6 +79,7 @@ struct DedicatedState {
 #[derive(Debug)]
 struct LeasedPort {
     lease: Arc<PortLease>,
+    owner: PortOwner,
     /// Stops the accept loop when it is dropped. `None` if the port is not bound.
     listening: Option<DropGuard>,
     /// Whether the port may have sessions. They outlive the listener during a store outage.
@@ -79,9 +88,11 @@ struct LeasedPort {
 
 impl DedicatedPorts {
     pub(super) fn new(config: &IngressConfig) -> Self {
-        let (range, quarantine) = (config.dedicated_ports, config.dedicated_port_quarantine);
+        let IngressConfig { host, dedicated_ports: range, dedicated_port_quarantine: quarantine, .. } =
+            *config;
+        let allocator = PortAllocator::new(range, quarantine.as_secs(), 0);
         let state =
-            DedicatedState { pool: PortPool::new(range, quarantine.as_secs()), leased: BTreeMap::new() };
+            DedicatedState { range, host, allocator, versions: BTreeMap::new(), leased: BTreeMap::new() };
         Self {
             range,
             quarantine,
@@ -101,27 +112,41 @@ impl Drop for LeasedPort {
 impl DedicatedState {
     /// Applies a record from the store, unless a later change of its port is already known.
     fn apply(&mut self, record: &PortRecord) {
-        let port = record.port.port;
-        if self.pool.version(port) >= Some(record.version) {
+        let DedicatedPort { port, group, resource } = record.port.clone();
+        if self.version(port) >= Some(record.version) {
             return;
         }
-        let key = ResourceKey { group: record.port.group, resource: record.port.resource.clone() };
+        self.versions.insert(port, record.version);
+        let key = ResourceKey { group, resource: resource.clone() };
+        // The store releases a resource's dedicated ports when its type changes, so the type does not matter here.
+        let owner = PortOwner { tenant: record.tenant, group, resource, resource_type: ResourceType::Tcp };
         let caller = match &record.holder {
             PortHolder::Caller(caller) => caller,
             PortHolder::Released { at_s } => {
                 self.leased.remove(&port);
-                return self.pool.set(port, key, &record.tenant, Some(*at_s), record.version);
+                return self.set_use(port, PortUse::Retired { owner, at_s: *at_s });
             }
         };
-        self.pool.set(port, key.clone(), &record.tenant, None, record.version);
+        self.set_use(port, PortUse::Active(record.tenant));
         let current = self.leased.get(&port).map(|leased| &leased.lease);
         match current.filter(|lease| lease.token_hash() == caller.token_hash && lease.key == key) {
             Some(lease) => lease.set_expiry(caller.expires_s),
             None => {
                 let lease = Arc::new(PortLease::new(key, caller));
-                self.leased.insert(port, LeasedPort { lease, listening: None, may_have_sessions: false });
+                self.leased
+                    .insert(port, LeasedPort { lease, owner, listening: None, may_have_sessions: false });
             }
         }
+    }
+
+    fn set_use(&mut self, port: u16, port_use: PortUse) {
+        if self.range.contains(port) {
+            self.allocator.set((self.host, port).into(), port_use);
+        }
+    }
+
+    fn version(&self, port: u16) -> Option<u64> {
+        self.versions.get(&port).copied()
     }
 }
 
@@ -131,15 +156,16 @@ impl IngressInner {
         let (now_s, now) = (now_s(), Instant::now());
         let Some(suspension) = self.dedicated.suspension.get() else { return };
         for (port, leased) in &mut state.leased {
+            let address = SocketAddr::new(self.host, *port);
             // The request that has reserved a port brings its own listener.
-            let is_settled = leased.listening.is_some() || state.pool.is_reserved(*port);
+            let is_settled = leased.listening.is_some() || self.reserved.lock().contains_key(&address);
             if is_settled || !leased.lease.is_valid(now_s) || self.stop.is_cancelled() {
                 continue;
             }
-            if suspension.applies_to(state.pool.version(*port), now) {
+            if suspension.applies_to(state.versions.get(port).copied(), now) {
                 continue;
             }
-            match bind::bind_resource_port(SocketAddr::new(self.host, *port), self.dead_peer_timeout) {
+            match bind::bind_resource_port(address, self.dead_peer_timeout) {
                 Ok(listener) => self.listen_for_lease(leased, listener),
                 Err(error) => {
                     count_dedicated_port_event(DedicatedPortEvent::BindFailed);
@@ -222,9 +248,12 @@ fn report_store_error(error: &StoreError) {
 
 #[cfg(test)]
 mod tests {
-    use warren_core::{config::SourceAcl, id::CallerId};
+    use warren_core::{
+        config::SourceAcl,
+        id::{CallerId, Tenant},
+    };
     use warren_gateway_config::config::GatewayConfig;
-    use warren_store::{CallerRecord, DedicatedPort, Scope};
+    use warren_store::{CallerRecord, Scope};
 
     use super::*;
     use crate::testing::{name, test_group_id};
@@ -250,7 +279,7 @@ mod tests {
         PortRecord {
             port: DedicatedPort { port: PORT, group: test_group_id(), resource: name("db") },
             holder,
-            tenant: String::new(),
+            tenant: Tenant::Group(test_group_id()),
             version,
         }
     }
@@ -289,7 +318,7 @@ mod tests {
             assert!(state.leased.contains_key(&PORT), "the port was leased during the read");
             state.replace_all(&restored, 5);
             assert!(state.leased.is_empty(), "the previous caller does not get the port back either");
-            assert_eq!(state.pool.counts()[1], ("quarantined", 1));
+            assert_eq!(state.allocator.counts()[1], ("quarantined", 1));
         }
     }
 }

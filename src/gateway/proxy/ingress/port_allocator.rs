@@ -1,160 +1,213 @@
-//! Decides which listen addresses a resource may have.
+//! Decides who may have which port, for resources' listen addresses and for dedicated ports. Performs no I/O.
 //!
-//! Clients keep using an address after its resource has lost it, so a retired address goes back to the same resource
-//! with the same type at once, and to any other only after a day of quarantine. An address on which the gateway has
+//! Clients keep using an address after its resource has lost it. A retired address therefore goes back to the same
+//! resource with the same type early, and to any other only after its quarantine. An address on which the gateway has
 //! received tokens never becomes a TCP port of the same tenant, whose site would receive them.
 //!
-//! Users with global scope are exempt from these rules, and from the quota that leaves ports for other tenants.
+//! For listen addresses, users with global scope are exempt from these rules, and from the quota that leaves ports
+//! for other tenants.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
+    time::Duration,
 };
 
 use warren_core::{config::ResourceType, id::Tenant};
 use warren_gateway_config::config::PortRange;
-use warren_store::{PortOwner, RetiredPort};
+use warren_store::{PortOwner, clock::format_timestamp, repository::dedicated_ports::MIN_REUSE_DELAY_S};
 
-const QUARANTINE_S: u64 = 24 * 3_600;
-/// A tenant must leave `1 / RESERVE_DIVISOR` of the ports that are available to it for other tenants.
-const RESERVE_DIVISOR: usize = 5;
+use super::{IngressError, LeaseError};
 
-/// The addresses that are in use or retired, at one moment.
+/// A tenant may hold this many ports for each one that is still free, which leaves a fifth for others.
+const HELD_PER_FREE_PORT: usize = 4;
+/// A reused dedicated port is chosen at random among this many of the oldest, so that gateways rarely choose the same.
+const REUSE_CHOICES: usize = 16;
+
+/// The current or last use of the addresses that count toward one range.
 #[derive(Debug)]
 pub(super) struct PortAllocator {
     range: PortRange,
-    used: BTreeMap<SocketAddr, Tenant>,
+    quarantine_s: u64,
+    pub(super) now_s: u64,
     /// By port and host, so that the hosts of one port are adjacent.
-    retired: BTreeMap<(u16, IpAddr), RetiredPort>,
-    /// The number of addresses that each tenant uses or has in quarantine, and their sum.
-    held: BTreeMap<Tenant, usize>,
-    total_held: usize,
-    now_s: u64,
+    uses: BTreeMap<(u16, IpAddr), PortUse>,
 }
 
-/// Why a tenant's own users cannot have an address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PortDenial {
-    Quarantined {
-        until_s: u64,
-    },
-    /// Clients may still send tokens to it.
-    CarriedTokens,
-    /// The tenant already holds `held` ports, which uses up its quota.
-    QuotaExceeded {
-        held: usize,
-    },
+#[derive(Debug)]
+pub(super) enum PortUse {
+    Active(Tenant),
+    Retired { owner: PortOwner, at_s: u64 },
+}
+
+/// A request for one dedicated port.
+#[derive(Debug)]
+pub(super) struct LeaseRequest {
+    pub(super) owner: PortOwner,
+    pub(super) has_quota: bool,
+    /// The ports that requests on this gateway are about to claim.
+    pub(super) reserved: BTreeSet<u16>,
+    pub(super) random: u16,
 }
 
 impl PortAllocator {
-    /// `host` is that of the addresses that name none.
-    pub(super) fn new(
-        range: PortRange,
-        host: IpAddr,
-        used: BTreeMap<SocketAddr, Tenant>,
-        retired: Vec<RetiredPort>,
-        now_s: u64,
-    ) -> Self {
-        let mut allocator = Self {
-            range,
-            used: BTreeMap::new(),
-            retired: BTreeMap::new(),
-            held: BTreeMap::new(),
-            total_held: 0,
-            now_s,
-        };
-        for port in retired {
-            let address = port.address.with_default_host(host);
-            if allocator.is_quarantined(&port) && !used.contains_key(&address) {
-                allocator.charge(port.owner.tenant);
-            }
-            allocator.retired.insert((address.port(), address.ip()), port);
-        }
-        used.values().for_each(|tenant| allocator.charge(*tenant));
-        Self { used, ..allocator }
+    pub(super) const fn new(range: PortRange, quarantine_s: u64, now_s: u64) -> Self {
+        Self { range, quarantine_s, now_s, uses: BTreeMap::new() }
+    }
+
+    pub(super) fn set(&mut self, address: SocketAddr, port_use: PortUse) {
+        self.uses.insert((address.port(), address.ip()), port_use);
     }
 
     pub(super) fn is_used(&self, address: SocketAddr) -> bool {
-        self.used.contains_key(&address)
-    }
-
-    pub(super) fn mark_used(&mut self, address: SocketAddr, tenant: Tenant) {
-        let retired = self.retired.remove(&(address.port(), address.ip()));
-        if !retired.is_some_and(|port| self.is_quarantined(&port)) {
-            self.charge(tenant);
-        }
-        self.used.insert(address, tenant);
+        matches!(self.uses.get(&(address.port(), address.ip())), Some(PortUse::Active(_)))
     }
 
     /// Returns the port on `host` that `owner` had last, if it is in the range and free.
     pub(super) fn previous_port(&self, owner: &PortOwner, host: IpAddr) -> Option<u16> {
-        let own = self.retired.iter().filter(|((_, ip), port)| *ip == host && port.owner == *owner);
-        let (&(port, _), _) = own.max_by_key(|(_, port)| port.retired_s)?;
-        Some(port).filter(|port| self.range.contains(*port) && !self.is_used((host, *port).into()))
+        self.retired_by(owner, host).last().map(|(_, port)| *port).filter(|port| self.range.contains(*port))
     }
 
     /// Returns the free ports on `host`: first those that were never used, then those retired longest ago.
     pub(super) fn candidate_ports(&self, host: IpAddr, random: u16) -> Vec<u16> {
-        let PortRange { low, high } = self.range;
-        // Start at a random port, so that gateways on one host do not all take the lowest port while its owner
-        // restarts.
-        let start = low + random % (high - low).saturating_add(1);
         let mut free: Vec<_> =
-            (start..=high).chain(low..start).filter(|port| !self.is_used((host, *port).into())).collect();
-        free.sort_by_cached_key(|port| {
-            self.overlapping((host, *port).into()).map(|port| port.retired_s).max()
-        });
+            self.ports_from(random).filter(|port| !self.is_used((host, *port).into())).collect();
+        free.sort_by_cached_key(|port| self.overlapping((host, *port).into()).map(|(_, at_s)| at_s).max());
         free
     }
 
     /// Checks that a tenant's own users may give `address` to `owner`.
-    pub(super) fn check(&self, owner: &PortOwner, address: SocketAddr) -> Result<(), PortDenial> {
+    pub(super) fn check(&self, owner: &PortOwner, address: SocketAddr) -> Result<(), IngressError> {
         let mut is_charged = false;
-        for retired in self.overlapping(address) {
-            if retired.owner == *owner {
-                is_charged |= self.is_quarantined(retired);
-            } else if retired.owner.tenant == owner.tenant
-                && retired.owner.resource_type != ResourceType::Tcp
+        for (previous, at_s) in self.overlapping(address) {
+            if previous == owner {
+                is_charged |= self.is_quarantined(at_s);
+            } else if previous.tenant == owner.tenant
+                && previous.resource_type != ResourceType::Tcp
                 && owner.resource_type == ResourceType::Tcp
             {
-                return Err(PortDenial::CarriedTokens);
-            } else if self.is_quarantined(retired) {
-                return Err(PortDenial::Quarantined { until_s: retired.retired_s + QUARANTINE_S });
+                return Err(IngressError::CarriedTokens { address });
+            } else if self.is_quarantined(at_s) {
+                return Err(IngressError::Quarantined {
+                    address,
+                    until: format_timestamp(at_s + self.quarantine_s),
+                });
             }
         }
-        let held = self.held.get(&owner.tenant).copied().unwrap_or_default();
-        let size = usize::from(self.range.high - self.range.low) + 1;
-        let is_within_quota = held < size.saturating_sub(self.total_held) * (RESERVE_DIVISOR - 1);
-        if is_charged || is_within_quota { Ok(()) } else { Err(PortDenial::QuotaExceeded { held }) }
+        match self.exceeded_quota(owner.tenant, 0) {
+            Some(held) if !is_charged => Err(IngressError::QuotaExceeded { held }),
+            _ => Ok(()),
+        }
     }
 
-    fn charge(&mut self, tenant: Tenant) {
-        *self.held.entry(tenant).or_default() += 1;
-        self.total_held += 1;
+    /// Chooses a dedicated port on `host` that is not in `skipped`.
+    ///
+    /// When ports are scarce, a resource reuses its own during their quarantine. The rate of leases is therefore
+    /// not limited to the size of the range per quarantine period.
+    pub(super) fn choose_dedicated(
+        &self,
+        request: &LeaseRequest,
+        host: IpAddr,
+        skipped: &BTreeSet<u16>,
+    ) -> Result<u16, LeaseError> {
+        let is_available = |port: &u16| !request.reserved.contains(port) && !skipped.contains(port);
+        let is_free =
+            |port: &u16| self.uses.get(&(*port, host)).and_then(|used| self.charged_to(used)).is_none();
+        // Reserved ports count as held, so that one large request cannot take the rest of the range.
+        let reserved = request.reserved.iter().copied().filter(is_free).count();
+        let exceeded = self.exceeded_quota(request.owner.tenant, reserved).filter(|_| request.has_quota);
+        let free = match (self.ports_from(request.random).filter(is_free).find(is_available), exceeded) {
+            (None, _) => Err(LeaseError::Exhausted {
+                range: self.range,
+                quarantine: Duration::from_secs(self.quarantine_s),
+            }),
+            (_, Some(held)) => Err(LeaseError::QuotaExceeded { held }),
+            (Some(port), None) => Ok(port),
+        };
+        if free.is_ok() && self.free_count() * 2 > self.size() {
+            return free;
+        }
+        let own = self.retired_by(&request.owner, host).into_iter();
+        let rested =
+            own.filter(|(at_s, _)| self.is_quarantined(*at_s) && at_s + MIN_REUSE_DELAY_S <= self.now_s);
+        let choices: Vec<_> = rested.map(|(_, port)| port).filter(is_available).take(REUSE_CHOICES).collect();
+        usize::from(request.random).checked_rem(choices.len()).map_or(free, |index| Ok(choices[index]))
     }
 
-    fn is_quarantined(&self, port: &RetiredPort) -> bool {
-        self.now_s < port.retired_s + QUARANTINE_S
+    /// Returns the number of ports in each state, with the state's metric label.
+    pub(super) fn counts(&self) -> [(&'static str, usize); 3] {
+        let leased = self.uses.values().filter(|used| matches!(used, PortUse::Active(_))).count();
+        let free = self.free_count();
+        [("leased", leased), ("quarantined", self.size() - free - leased), ("free", free)]
     }
 
-    /// Returns the retired addresses whose clients could reach `address`.
-    fn overlapping(&self, address: SocketAddr) -> impl Iterator<Item = &RetiredPort> {
-        let from_port = self.retired.range((address.port(), IpAddr::from([0; 4]))..);
+    /// Returns the number of ports that the tenant holds, if it may not have another after `pending` more.
+    fn exceeded_quota(&self, tenant: Tenant, pending: usize) -> Option<usize> {
+        let held = self.uses.values().filter(|used| self.charged_to(used) == Some(tenant)).count();
+        (held + pending >= self.free_count().saturating_sub(pending) * HELD_PER_FREE_PORT).then_some(held)
+    }
+
+    /// Quarantined ports count too, or else repeatedly creating and deleting could quarantine every port.
+    fn charged_to(&self, port_use: &PortUse) -> Option<Tenant> {
+        match port_use {
+            PortUse::Active(tenant) => Some(*tenant),
+            PortUse::Retired { owner, at_s } => self.is_quarantined(*at_s).then_some(owner.tenant),
+        }
+    }
+
+    fn free_count(&self) -> usize {
+        self.size().saturating_sub(self.uses.values().filter_map(|used| self.charged_to(used)).count())
+    }
+
+    fn size(&self) -> usize {
+        usize::from(self.range.high - self.range.low) + 1
+    }
+
+    const fn is_quarantined(&self, retired_s: u64) -> bool {
+        self.now_s < retired_s + self.quarantine_s
+    }
+
+    /// Returns the whole range from a random port on, so that gateways do not all take the same.
+    fn ports_from(&self, random: u16) -> impl Iterator<Item = u16> {
+        let PortRange { low, high } = self.range;
+        let start = low + random % (high - low).saturating_add(1);
+        (start..=high).chain(low..start)
+    }
+
+    /// Returns when `owner` retired each of its ports on `host`, and which.
+    fn retired_by(&self, owner: &PortOwner, host: IpAddr) -> BTreeSet<(u64, u16)> {
+        let own = self.uses.iter().filter_map(|((port, ip), used)| match used {
+            PortUse::Retired { owner: previous, at_s } if *ip == host && previous == owner => {
+                Some((*at_s, *port))
+            }
+            _ => None,
+        });
+        own.collect()
+    }
+
+    /// Returns the owner and time of the retired addresses whose clients could reach `address`.
+    fn overlapping(&self, address: SocketAddr) -> impl Iterator<Item = (&PortOwner, u64)> {
+        let from_port = self.uses.range((address.port(), IpAddr::from([0; 4]))..);
         from_port
             .take_while(move |((port, _), _)| *port == address.port())
             .filter(move |((_, ip), _)| {
                 *ip == address.ip() || ip.is_unspecified() || address.ip().is_unspecified()
             })
-            .map(|(_, port)| port)
+            .filter_map(|(_, used)| match used {
+                PortUse::Retired { owner, at_s } => Some((owner, *at_s)),
+                PortUse::Active(_) => None,
+            })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use rand::{Rng, SeedableRng, rngs::StdRng};
     use warren_core::{
         config::LoginProtocol,
         id::{CustomerId, GroupId},
     };
+    use warren_store::QUARANTINE_S;
 
     use super::*;
 
@@ -169,18 +222,33 @@ mod tests {
         }
     }
 
-    fn retired(port: u16, owner: PortOwner, retired_s: u64) -> RetiredPort {
-        RetiredPort { address: format!(":{port}").parse().unwrap(), owner, retired_s }
+    fn retired(port: u16, owner: PortOwner, at_s: u64) -> (u16, PortOwner, u64) {
+        (port, owner, at_s)
     }
 
-    fn allocator(high: u16, retired: &[RetiredPort], now_s: u64) -> PortAllocator {
-        PortAllocator::new(PortRange { low: 1, high }, HOST, BTreeMap::new(), retired.to_vec(), now_s)
+    fn allocator(high: u16, history: &[(u16, PortOwner, u64)], now_s: u64) -> PortAllocator {
+        let mut ports = PortAllocator::new(PortRange { low: 1, high }, QUARANTINE_S, now_s);
+        for (port, owner, at_s) in history.iter().cloned() {
+            ports.set((HOST, port).into(), PortUse::Retired { owner, at_s });
+        }
+        ports
+    }
+
+    fn request(customer: u64, random: u16) -> LeaseRequest {
+        LeaseRequest { owner: owner(customer, "db"), has_quota: true, reserved: BTreeSet::new(), random }
+    }
+
+    fn lease(ports: &mut PortAllocator, customer: u64, random: u16) -> Result<u16, LeaseError> {
+        let request = request(customer, random);
+        let port = ports.choose_dedicated(&request, HOST, &BTreeSet::new())?;
+        ports.set((HOST, port).into(), PortUse::Active(request.owner.tenant));
+        Ok(port)
     }
 
     #[test]
     fn retired_port_is_chosen_last_except_by_its_owner() {
         let mut ports = allocator(5, &[retired(4, owner(1, "a"), 20), retired(5, owner(1, "b"), 10)], 30);
-        ports.mark_used((HOST, 2).into(), owner(1, "c").tenant);
+        ports.set((HOST, 2).into(), PortUse::Active(owner(1, "c").tenant));
         assert_eq!(ports.candidate_ports(HOST, 2), [3, 1, 5, 4]);
         assert_eq!(ports.previous_port(&owner(1, "a"), HOST), Some(4));
         let retyped = PortOwner { resource_type: ResourceType::Http, ..owner(1, "a") };
@@ -191,18 +259,23 @@ mod tests {
     fn retired_port_is_quarantined_for_every_other_resource() {
         let history = [retired(5_432, owner(1, "db"), 10)];
         let ports = allocator(100, &history, 20);
-        let quarantined = Err(PortDenial::Quarantined { until_s: 10 + QUARANTINE_S });
+        let end = format_timestamp(10 + QUARANTINE_S);
         let address = (HOST, 5_432).into();
-        assert_eq!(ports.check(&owner(1, "db"), address), Ok(()));
-        assert_eq!(ports.check(&owner(1, "other"), address), quarantined);
-        assert_eq!(
-            ports.check(&PortOwner { resource_type: ResourceType::Http, ..owner(1, "db") }, address),
-            quarantined
+        ports.check(&owner(1, "db"), address).unwrap();
+        assert!(
+            matches!(ports.check(&owner(1, "other"), address), Err(IngressError::Quarantined { until, .. }) if until == end)
         );
-        assert_eq!(ports.check(&owner(2, "db"), address), quarantined);
-        assert_eq!(ports.check(&owner(2, "db"), ([0, 0, 0, 0], 5_432).into()), quarantined);
-        assert_eq!(ports.check(&owner(2, "db"), ([127, 0, 0, 2], 5_432).into()), Ok(()));
-        assert_eq!(allocator(100, &history, 10 + QUARANTINE_S).check(&owner(2, "db"), address), Ok(()));
+        assert!(
+            matches!(ports.check(&PortOwner { resource_type: ResourceType::Http, ..owner(1, "db") }, address), Err(IngressError::Quarantined { until, .. }) if until == end)
+        );
+        assert!(
+            matches!(ports.check(&owner(2, "db"), address), Err(IngressError::Quarantined { until, .. }) if until == end)
+        );
+        assert!(
+            matches!(ports.check(&owner(2, "db"), ([0, 0, 0, 0], 5_432).into()), Err(IngressError::Quarantined { until, .. }) if until == end)
+        );
+        ports.check(&owner(2, "db"), ([127, 0, 0, 2], 5_432).into()).unwrap();
+        allocator(100, &history, 10 + QUARANTINE_S).check(&owner(2, "db"), address).unwrap();
     }
 
     #[test]
@@ -210,22 +283,24 @@ mod tests {
         let database =
             PortOwner { resource_type: ResourceType::Login(LoginProtocol::Postgres), ..owner(1, "db") };
         let ports = allocator(100, &[retired(7, database, 0)], 1_000 * QUARANTINE_S);
-        assert_eq!(ports.check(&owner(1, "db"), (HOST, 7).into()), Err(PortDenial::CarriedTokens));
-        assert_eq!(ports.check(&owner(2, "db"), (HOST, 7).into()), Ok(()));
+        assert!(matches!(
+            ports.check(&owner(1, "db"), (HOST, 7).into()),
+            Err(IngressError::CarriedTokens { .. })
+        ));
+        ports.check(&owner(2, "db"), (HOST, 7).into()).unwrap();
     }
 
-    /// Otherwise, repeatedly creating and deleting resources could quarantine every port.
     #[test]
     fn quarantined_ports_count_toward_quota() {
         let history: Vec<_> = (1..=8).map(|port| retired(port, owner(1, &format!("r{port}")), 0)).collect();
         let ports = allocator(10, &history, 1);
-        assert_eq!(
+        assert!(matches!(
             ports.check(&owner(1, "db"), (HOST, 9).into()),
-            Err(PortDenial::QuotaExceeded { held: 8 })
-        );
-        assert_eq!(ports.check(&owner(1, "r3"), (HOST, 3).into()), Ok(()));
-        assert_eq!(ports.check(&owner(2, "db"), (HOST, 9).into()), Ok(()));
-        assert_eq!(allocator(10, &history, QUARANTINE_S).check(&owner(1, "db"), (HOST, 9).into()), Ok(()));
+            Err(IngressError::QuotaExceeded { held: 8 })
+        ));
+        ports.check(&owner(1, "r3"), (HOST, 3).into()).unwrap();
+        ports.check(&owner(2, "db"), (HOST, 9).into()).unwrap();
+        allocator(10, &history, QUARANTINE_S).check(&owner(1, "db"), (HOST, 9).into()).unwrap();
     }
 
     #[test]
@@ -237,11 +312,71 @@ mod tests {
             while let Some(&port) = ports.candidate_ports(HOST, 0).first()
                 && ports.check(&greedy, (HOST, port).into()).is_ok()
             {
-                ports.mark_used((HOST, port).into(), greedy.tenant);
+                ports.set((HOST, port).into(), PortUse::Active(greedy.tenant));
                 count += 1;
             }
             count
         });
         assert_eq!(taken, [80, 16, 4]);
+    }
+
+    #[test]
+    fn resource_reuses_its_own_dedicated_port_only_when_ports_are_scarce() {
+        let mut ports = allocator(4, &[retired(1, owner(1, "db"), 0)], MIN_REUSE_DELAY_S);
+        assert_eq!([1, 2, 1].map(|customer| lease(&mut ports, customer, 0).unwrap()), [2, 3, 1]);
+    }
+
+    #[test]
+    fn one_customer_leaves_dedicated_ports_for_others() {
+        let mut ports = allocator(100, &[], 0);
+        let large = LeaseRequest { reserved: (1..=80).collect(), ..request(1, 7) };
+        let refused = ports.choose_dedicated(&large, HOST, &BTreeSet::new());
+        assert!(matches!(refused, Err(LeaseError::QuotaExceeded { .. })), "{refused:?}");
+        let take_all = |customer| std::iter::from_fn(|| lease(&mut ports, customer, 7).ok()).count();
+        assert_eq!([1, 2, 3].map(take_all), [80, 16, 4]);
+        assert!(matches!(lease(&mut ports, 4, 0), Err(LeaseError::Exhausted { .. })));
+    }
+
+    #[test]
+    fn churn_never_moves_a_port_to_another_customer_during_its_quarantine() {
+        const QUARANTINE_S: u64 = 60;
+        let mut ports = PortAllocator::new(PortRange { low: 1, high: 40 }, QUARANTINE_S, 0);
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut leased = BTreeMap::new();
+        let mut released = BTreeMap::new();
+        let mut moved = 0;
+        let mut reused = 0;
+        for _ in 0..20_000 {
+            ports.now_s += rng.random_range(0..2);
+            let now_s = ports.now_s;
+            // The set of busy customers changes over time.
+            let customer = 1 + now_s / 200 + rng.random_range(0..3);
+            if let Ok(port) = lease(&mut ports, customer, rng.random()) {
+                assert_eq!(leased.insert(port, customer), None);
+                match released.remove(&port) {
+                    Some((previous, at_s)) if previous == customer => {
+                        assert!(at_s + MIN_REUSE_DELAY_S <= now_s);
+                        reused += 1;
+                    }
+                    Some((_, at_s)) => {
+                        assert!(at_s + QUARANTINE_S <= now_s);
+                        moved += 1;
+                    }
+                    None => {}
+                }
+            }
+            let port: u16 = rng.random_range(1..=40);
+            if let Some(customer) = leased.remove(&port) {
+                ports
+                    .set((HOST, port).into(), PortUse::Retired { owner: owner(customer, "db"), at_s: now_s });
+                released.insert(port, (customer, now_s));
+            }
+        }
+        assert!(moved > 100 && reused > 100, "moved {moved}, reused {reused}");
+        ports.now_s += QUARANTINE_S;
+        assert_eq!(
+            ports.counts(),
+            [("leased", leased.len()), ("quarantined", 0), ("free", 40 - leased.len())]
+        );
     }
 }

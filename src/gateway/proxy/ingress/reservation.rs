@@ -16,14 +16,11 @@ use warren_core::{
 };
 use warren_gateway_config::config::PortRange;
 use warren_net::listener::Listener;
-use warren_store::{
-    PortOwner, StoreError,
-    clock::{format_timestamp, now_s},
-};
+use warren_store::{PortOwner, QUARANTINE_S, RetiredPort, StoreError, clock::now_s};
 
 use super::{
     Ingress, IngressError, IngressInner, ResourceKey, bind,
-    port_allocator::{PortAllocator, PortDenial},
+    port_allocator::{PortAllocator, PortUse},
 };
 
 /// The rules for the ports of one change.
@@ -66,6 +63,20 @@ impl Drop for Reservation {
 }
 
 impl Reservation {
+    pub(super) fn new(
+        ingress: &Arc<IngressInner>,
+        group: GroupId,
+        address: SocketAddr,
+        socket: Listener,
+    ) -> Self {
+        ingress.reserved.lock().insert(address, (group, socket));
+        Self { ingress: ingress.clone(), address }
+    }
+
+    pub(super) fn into_socket(self) -> Option<Listener> {
+        self.ingress.reserved.lock().remove(&self.address).map(|(_, socket)| socket)
+    }
+
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
@@ -149,13 +160,17 @@ impl Ingress {
         let mut used: Vec<_> =
             inner.listeners.lock().iter().map(|(key, listener)| (listener.address, key.group)).collect();
         used.extend(inner.reserved.lock().iter().map(|(address, (group, _))| (*address, *group)));
-        let used = used
-            .into_iter()
-            .map(|(address, group)| (address, inner.registry.directory().tenant(group)))
-            .collect();
         // Read these second, so that an address that is retired meanwhile is in one of the lists.
-        let retired = inner.store.listeners().list_retired().await?;
-        let allocator = PortAllocator::new(inner.range, inner.host, used, retired, now_s());
+        let retired = inner.store.listeners().list_retired(inner.range.low, inner.range.high).await?;
+        let mut allocator = PortAllocator::new(inner.range, QUARANTINE_S, now_s());
+        for RetiredPort { address, owner, retired_s } in retired {
+            allocator.set(self.local_address(address), PortUse::Retired { owner, at_s: retired_s });
+        }
+        for (address, group) in
+            used.into_iter().filter(|(address, _)| !inner.dedicated.range.contains(address.port()))
+        {
+            allocator.set(address, PortUse::Active(inner.registry.directory().tenant(group)));
+        }
         Ok(PortBinder { ingress: inner.clone(), allocator, free: BTreeMap::new() })
     }
 
@@ -216,9 +231,8 @@ impl PortBinder {
             _ => self.bind_exact(owner, requested, has_quota)?,
         };
         let address = bind::local_address(&socket)?;
-        self.allocator.mark_used(address, owner.tenant);
-        self.ingress.reserved.lock().insert(address, (owner.group, socket));
-        Ok(Reservation { ingress: self.ingress.clone(), address })
+        self.allocator.set(address, PortUse::Active(owner.tenant));
+        Ok(Reservation::new(&self.ingress, owner.group, address, socket))
     }
 
     fn bind_exact(
@@ -232,7 +246,7 @@ impl PortBinder {
             return Err(IngressError::InDedicatedRange { port: address.port(), range });
         }
         if has_quota {
-            self.allocator.check(owner, address).map_err(|denied| denied.into_error(address))?;
+            self.allocator.check(owner, address)?;
         }
         if !self.allocator.is_used(address) {
             return bind::bind_resource_port(address, self.ingress.dead_peer_timeout);
@@ -273,17 +287,5 @@ impl PortBinder {
         }
         let PortRange { low, high } = self.ingress.range;
         Err(IngressError::NoFreePort { low, high })
-    }
-}
-
-impl PortDenial {
-    fn into_error(self, address: SocketAddr) -> IngressError {
-        match self {
-            Self::Quarantined { until_s } => {
-                IngressError::Quarantined { address, until: format_timestamp(until_s) }
-            }
-            Self::CarriedTokens => IngressError::CarriedTokens { address },
-            Self::QuotaExceeded { held } => IngressError::QuotaExceeded { held },
-        }
     }
 }

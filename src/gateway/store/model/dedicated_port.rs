@@ -1,6 +1,6 @@
 //! Dedicated ports, each of which leads to one resource and belongs to one caller.
 
-use warren_core::id::{GroupId, Name};
+use warren_core::id::{GroupId, Name, Tenant};
 
 use super::CallerRecord;
 
@@ -17,8 +17,7 @@ pub struct DedicatedPort {
 pub struct PortRecord {
     pub port: DedicatedPort,
     pub holder: PortHolder,
-    /// The ID of the group's customer, or of the group if it has none. It outlives the group.
-    pub tenant: String,
+    pub tenant: Tenant,
     /// Increases with every change to any port, in commit order.
     pub version: u64,
 }

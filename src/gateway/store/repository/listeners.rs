@@ -1,4 +1,4 @@
-//! The current or last use of each resource's listen address.
+//! The current or last use of each resource's listen address. Dedicated ports are in the same table.
 
 use warren_core::{
     config::{ListenAddress, ResourceType},
@@ -6,12 +6,14 @@ use warren_core::{
     signed_config::{Setting, SignedConfig},
 };
 
+use super::dedicated_ports::MIN_REUSE_DELAY_S;
 use crate::{
     Result,
-    clock::now_s,
-    db::{Database, DbRow, Transaction, sql},
+    db::{Database, DbRow, Statement, Transaction, sql},
 };
 
+/// How long the clients of a resource may still dial an address that it has lost, in seconds.
+pub const QUARANTINE_S: u64 = 24 * 3_600;
 const MOVE: &str = "assign listen addresses";
 
 /// Repository returned by [`Store::listeners`](crate::Store::listeners).
@@ -38,15 +40,12 @@ pub struct RetiredPort {
 }
 
 impl ListenerRepository<'_> {
-    /// Lists the retired addresses, including those of deleted groups.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
-    pub async fn list_retired(self) -> Result<Vec<RetiredPort>> {
-        let select = "SELECT l.*, g.customer FROM listeners l JOIN groups g ON g.id = l.group_id \
-                      WHERE l.retired_s IS NOT NULL";
-        sql("list retired ports", select).fetch_all(self.db, retired_from_row).await
+    /// Lists the addresses that resources have retired, including those of deleted groups, and the released
+    /// dedicated ports from `low` to `high`.
+    pub async fn list_retired(self, low: u16, high: u16) -> Result<Vec<RetiredPort>> {
+        let select = "SELECT * FROM ports WHERE released_s IS NOT NULL AND (type IS NOT NULL OR port BETWEEN $1 AND $2)";
+        let select = sql("list retired ports", select).bind(u32::from(low)).bind(u32::from(high));
+        select.fetch_all(self.db, retired_from_row).await
     }
 }
 
@@ -65,19 +64,27 @@ pub(super) async fn apply_change(
     let changed: Vec<_> = changed.collect();
     // Resources may swap their addresses.
     for name in changed.iter().filter(|name| endpoint(base, name).is_some()) {
-        let retire =
-            "UPDATE listeners SET retired_s = $3 WHERE group_id = $1 AND resource = $2 AND retired_s IS NULL";
-        sql(MOVE, retire).bind(group).bind(name).bind(now_s()).execute(&mut *tx).await?;
+        retire(tx, "AND resource = $2").bind(group).bind(name).execute(&mut *tx).await?;
     }
     let mut taken = Vec::new();
     for name in &changed {
         let Some((address, resource_type)) = endpoint(next, name) else { continue };
-        let claim = "INSERT INTO listeners (address, group_id, resource, type) VALUES ($1, $2, $3, $4) \
-                     ON CONFLICT (address) DO UPDATE SET group_id = excluded.group_id, \
-                     resource = excluded.resource, type = excluded.type, retired_s = NULL \
-                     WHERE listeners.retired_s IS NOT NULL";
-        let claim =
-            sql(MOVE, claim).bind(address.to_string()).bind(group).bind(name).bind(resource_type.as_str());
+        // The row keeps its version, so that a gateway that missed the release of a dedicated port still sees it.
+        let claim = format!(
+            "INSERT INTO ports (port, host, group_id, resource, type, tenant) \
+             VALUES ($1, $2, $3, $4, $5, coalesce((SELECT customer FROM groups WHERE id = $3), $3)) \
+             ON CONFLICT (port, host) DO UPDATE SET group_id = $3, resource = $4, type = $5, \
+             tenant = excluded.tenant, released_s = NULL WHERE ports.released_s IS NOT NULL \
+             AND (ports.type IS NOT NULL OR ports.released_s <= {} - {MIN_REUSE_DELAY_S})",
+            tx.unix_time_sql()
+        );
+        let host = address.host.map(|host| host.to_string()).unwrap_or_default();
+        let claim = sql(MOVE, claim)
+            .bind(u32::from(address.port))
+            .bind(host)
+            .bind(group)
+            .bind(name)
+            .bind(resource_type.as_str());
         if claim.execute(&mut *tx).await? == 0 {
             taken.push(name.clone());
         }
@@ -86,8 +93,15 @@ pub(super) async fn apply_change(
 }
 
 pub(super) async fn retire_group(tx: &mut Transaction, group: GroupId) -> Result<()> {
-    let retire = "UPDATE listeners SET retired_s = $2 WHERE group_id = $1 AND retired_s IS NULL";
-    sql(MOVE, retire).bind(group).bind(now_s()).execute(tx).await.map(drop)
+    retire(tx, "").bind(group).execute(tx).await.map(drop)
+}
+
+fn retire(tx: &Transaction, condition: &str) -> Statement {
+    let text = format!(
+        "UPDATE ports SET released_s = {} WHERE type IS NOT NULL AND released_s IS NULL AND group_id = $1 {condition}",
+        tx.unix_time_sql()
+    );
+    sql(MOVE, text)
 }
 
 fn endpoint(config: &SignedConfig, name: &Name) -> Option<(ListenAddress, ResourceType)> {
@@ -96,12 +110,12 @@ fn endpoint(config: &SignedConfig, name: &Name) -> Option<(ListenAddress, Resour
 }
 
 fn retired_from_row(row: &DbRow) -> Result<RetiredPort> {
-    let group = row.parse("group_id")?;
     let owner = PortOwner {
-        tenant: Tenant::of_group(group, row.parse_optional("customer")?),
-        group,
+        tenant: row.parse("tenant")?,
+        group: row.parse("group_id")?,
         resource: row.parse("resource")?,
-        resource_type: row.parse("type")?,
+        resource_type: row.parse_optional("type")?.unwrap_or(ResourceType::Tcp),
     };
-    Ok(RetiredPort { address: row.parse("address")?, owner, retired_s: row.number("retired_s")? })
+    let address = ListenAddress { host: row.text("host")?.parse().ok(), port: row.number("port")? };
+    Ok(RetiredPort { address, owner, retired_s: row.number("released_s")? })
 }

@@ -49,7 +49,7 @@ pub(super) async fn dedicated_port_has_one_caller_and_is_quarantined(fixture: Te
     store.callers().delete(CallerId::from_random(1)).await.unwrap();
     let released = ports.changes_since(saved[0].version + 1).await.unwrap().records;
     assert!(matches!(released[..], [PortRecord { holder: PortHolder::Released { .. }, .. }]), "{released:?}");
-    let backdate = db::sql("backdate", "UPDATE dedicated_ports SET released_s = released_s - 10");
+    let backdate = db::sql("backdate", "UPDATE ports SET released_s = released_s - 10");
     backdate.execute(&store.database).await.unwrap();
     assert_eq!(claim(3, &other, QUARANTINE_S).await, PortSaveOutcome::PortTaken(1));
     assert!(
@@ -88,4 +88,30 @@ pub(super) async fn dedicated_ports_follow_their_caller(fixture: TestStore) {
 
     store.groups().delete(site.id, NOW).await.unwrap();
     assert!(held_ports(store).await.is_empty());
+}
+
+pub(super) async fn resources_and_callers_cannot_take_each_others_ports(fixture: TestStore) {
+    let store = &fixture.store;
+    let ports = store.dedicated_ports();
+    let site = group_record(1, "site", None);
+    store.groups().create(&site).await.unwrap();
+    let lease = async |number, claimed| {
+        let claims = [port(claimed, &site, "other")];
+        ports.save_caller(None, &caller(number, &site, &["other"]), &claims, 0).await.unwrap()
+    };
+    let (config, _) = commit(store, site.id, &Default::default(), "db", ":5000").await;
+    assert_eq!(ports.read_activity(0).await.unwrap(), None, "no port has been a dedicated one");
+    assert_eq!(lease(1, 5_000).await, PortSaveOutcome::PortTaken(5_000));
+    commit(store, site.id, &config, "db", ":5001").await;
+    assert_eq!(lease(1, 5_000).await, PortSaveOutcome::PortTaken(5_000), "its clients may still dial it");
+
+    assert!(matches!(lease(1, 6_000).await, PortSaveOutcome::Saved(_)));
+    ports.delete_caller(CallerId::from_random(1)).await.unwrap();
+    assert_eq!(store.listeners().list_retired(1, 9).await.unwrap().len(), 1);
+    assert_eq!(
+        store.listeners().list_retired(1, 6_000).await.unwrap().len(),
+        2,
+        "it is in the resources' range"
+    );
+    assert_eq!(ports.changes_since(0).await.unwrap().records.len(), 1);
 }

@@ -3,15 +3,15 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use thiserror::Error;
-use warren_core::{config_reader::format_duration, id::CallerId};
+use warren_core::{config::ResourceType, config_reader::format_duration, id::CallerId};
 use warren_gateway_config::config::PortRange;
-use warren_net::listener::Listener;
 use warren_net::sampled;
-use warren_store::{CallerRecord, DedicatedPort, PortHolder, PortRecord, PortSaveOutcome, StoreError};
+use warren_store::{
+    CallerRecord, DedicatedPort, PortHolder, PortOwner, PortRecord, PortSaveOutcome, StoreError,
+};
 
-use super::pool::{PortRequest, PortShortage};
 use crate::{
-    ingress::{Ingress, IngressError, IngressInner, bind},
+    ingress::{Ingress, IngressError, IngressInner, Reservation, bind, port_allocator::LeaseRequest},
     metrics::{DedicatedPortEvent, count_dedicated_port_event},
     sessions::ResourceKey,
 };
@@ -44,13 +44,6 @@ pub enum LeaseError {
     Bind(IngressError),
     #[error(transparent)]
     Store(#[from] StoreError),
-}
-
-/// Ports that are bound but not claimed yet. Dropping this frees them.
-struct PortReservation<'a> {
-    ingress: &'a IngressInner,
-    ports: Vec<DedicatedPort>,
-    listeners: Vec<Listener>,
 }
 
 impl Ingress {
@@ -110,27 +103,24 @@ impl IngressInner {
         caller: &CallerRecord,
         resources: &BTreeSet<ResourceKey>,
     ) -> Result<Vec<PortRecord>, LeaseError> {
-        let (mut skipped, quarantine_s) = (BTreeSet::new(), self.dedicated.quarantine.as_secs());
+        let mut skipped = BTreeSet::new();
+        let quarantine_s = self.dedicated.quarantine.as_secs();
         let sync = self.dispatcher.peers().port_sync();
         for attempt in 0..MAX_CLAIM_ATTEMPTS {
             if attempt > 0 {
                 sync.wait_until_fresh(Duration::ZERO).await;
             }
-            let reservation = match self.reserve_dedicated_ports(resources, &mut skipped) {
+            let reserved = resources.iter().map(|key| self.reserve_dedicated_port(key, &mut skipped));
+            let (ports, reservations): (Vec<_>, Vec<_>) = match reserved.collect::<Result<_, _>>() {
                 // The copy of the table may lack the latest releases.
                 Err(LeaseError::Exhausted { .. } | LeaseError::QuotaExceeded { .. }) if attempt == 0 => {
                     continue;
                 }
-                reservation => reservation?,
+                reserved => reserved?,
             };
-            match self
-                .store
-                .dedicated_ports()
-                .save_caller(previous, caller, &reservation.ports, quarantine_s)
-                .await?
-            {
+            match self.store.dedicated_ports().save_caller(previous, caller, &ports, quarantine_s).await? {
                 PortSaveOutcome::Saved(records) => {
-                    self.open_claimed_ports(reservation, &records, caller);
+                    self.open_claimed_ports(reservations, &records, caller);
                     return Ok(records);
                 }
                 PortSaveOutcome::PortTaken(port) => {
@@ -143,74 +133,65 @@ impl IngressInner {
         Err(LeaseError::Contended)
     }
 
-    /// Binds a port for each resource. Adds the ports that other processes use to `skipped`.
-    fn reserve_dedicated_ports(
-        &self,
-        resources: &BTreeSet<ResourceKey>,
+    /// Binds a port for a resource. Adds the ports that other processes use to `skipped`.
+    fn reserve_dedicated_port(
+        self: &Arc<Self>,
+        key: &ResourceKey,
         skipped: &mut BTreeSet<u16>,
-    ) -> Result<PortReservation<'_>, LeaseError> {
-        let mut reservation = PortReservation { ingress: self, ports: Vec::new(), listeners: Vec::new() };
-        let exhausted =
-            || LeaseError::Exhausted { range: self.dedicated.range, quarantine: self.dedicated.quarantine };
-        for key in resources {
-            let tenant = self
-                .registry
-                .directory()
-                .has_multiple_customers()
-                .then(|| self.registry.directory().tenant(key.group).to_string());
-            let (port, listener) = loop {
-                let request = PortRequest { key, tenant: tenant.as_deref(), skipped, random: rand::random() };
-                let chosen = self.dedicated.state.lock().pool.reserve(&request);
-                let port = chosen.map_err(|shortage| match shortage {
-                    PortShortage::Exhausted => exhausted(),
-                    PortShortage::QuotaExceeded { held } => LeaseError::QuotaExceeded { held },
-                })?;
-                let error = match bind::bind_resource_port(
-                    SocketAddr::new(self.host, port),
-                    self.dead_peer_timeout,
-                ) {
-                    Ok(listener) => break (port, listener),
-                    Err(error) => error,
-                };
-                self.dedicated.state.lock().pool.unreserve(port);
-                if !matches!(error, IngressError::InUse { .. }) || skipped.len() >= MAX_SKIPPED_PORTS {
+    ) -> Result<(DedicatedPort, Reservation), LeaseError> {
+        let ResourceKey { group, resource } = key.clone();
+        let tenant = self.registry.directory().tenant(group);
+        let owner = PortOwner { tenant, group, resource: resource.clone(), resource_type: ResourceType::Tcp };
+        let has_quota = self.registry.directory().has_multiple_customers();
+        // The lock is held until the port is reserved, so that no other request chooses it.
+        let state = self.dedicated.state.lock();
+        let reserved = self
+            .reserved
+            .lock()
+            .keys()
+            .map(SocketAddr::port)
+            .filter(|port| state.range.contains(*port))
+            .collect();
+        let request = LeaseRequest { owner, has_quota, reserved, random: rand::random() };
+        loop {
+            let port = state.allocator.choose_dedicated(&request, self.host, skipped)?;
+            let address = SocketAddr::new(self.host, port);
+            match bind::bind_resource_port(address, self.dead_peer_timeout) {
+                Ok(socket) => {
+                    return Ok((
+                        DedicatedPort { port, group, resource },
+                        Reservation::new(self, group, address, socket),
+                    ));
+                }
+                Err(IngressError::InUse { .. }) if skipped.len() < MAX_SKIPPED_PORTS => {
+                    _ = skipped.insert(port)
+                }
+                Err(error) => {
                     count_dedicated_port_event(DedicatedPortEvent::BindFailed);
                     sampled!(warn, error = &error as &dyn std::error::Error, "failed to bind dedicated port");
                     return Err(LeaseError::Bind(error));
                 }
-                skipped.insert(port);
-            };
-            reservation.ports.push(DedicatedPort { port, group: key.group, resource: key.resource.clone() });
-            reservation.listeners.push(listener);
+            }
         }
-        Ok(reservation)
     }
 
     fn open_claimed_ports(
         self: &Arc<Self>,
-        mut reservation: PortReservation<'_>,
+        reservations: Vec<Reservation>,
         records: &[PortRecord],
         caller: &CallerRecord,
     ) {
         let mut state = self.dedicated.state.lock();
         records.iter().for_each(|record| state.apply(record));
-        for (claimed, listener) in reservation.ports.drain(..).zip(reservation.listeners.drain(..)) {
+        for reservation in reservations {
             count_dedicated_port_event(DedicatedPortEvent::Leased);
-            state.pool.unreserve(claimed.port);
             // The caller may already have been deleted again.
-            let leased = state.leased.get_mut(&claimed.port);
-            if let Some(leased) = leased.filter(|leased| leased.lease.token_hash() == caller.token_hash) {
-                self.listen_for_lease(leased, listener);
+            if let Some(leased) = state.leased.get_mut(&reservation.address().port())
+                && leased.lease.token_hash() == caller.token_hash
+                && let Some(socket) = reservation.into_socket()
+            {
+                self.listen_for_lease(leased, socket);
             }
-        }
-    }
-}
-
-impl Drop for PortReservation<'_> {
-    fn drop(&mut self) {
-        self.listeners.clear();
-        for reserved in &self.ports {
-            self.ingress.dedicated.state.lock().pool.unreserve(reserved.port);
         }
     }
 }

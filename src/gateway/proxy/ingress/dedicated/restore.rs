@@ -59,7 +59,7 @@ impl IngressInner {
     /// Marks the table as in use, from the first lease on. Never returns.
     pub(super) async fn mark_activity_periodically(&self) {
         loop {
-            let is_used = self.dedicated.state.lock().pool.latest_version() > 0;
+            let is_used = !self.dedicated.state.lock().versions.is_empty();
             let is_marked = is_used && self.mark_activity().await.inspect_err(report_store_error).is_ok();
             sleep(if is_marked { self.dedicated.quarantine / MARKS_PER_QUARANTINE } else { CHECK_INTERVAL })
                 .await;

@@ -12,7 +12,7 @@ use warren_store::{PortHolder, PortRecord, clock::now_s, with_cached_reads};
 
 use super::{DedicatedState, report_store_error};
 use crate::{
-    ingress::{Ingress, IngressInner},
+    ingress::{Ingress, IngressInner, port_allocator::PortUse},
     metrics,
 };
 
@@ -83,7 +83,8 @@ impl IngressInner {
 
     /// Applies the changes since `cursor`. Returns the new cursor, or `None` if the whole table has to be read.
     async fn read_ports(self: &Arc<Self>, cursor: PortCursor) -> Option<PortCursor> {
-        let (started, known) = (Instant::now(), self.dedicated.state.lock().pool.latest_version());
+        let started = Instant::now();
+        let known = self.dedicated.state.lock().versions.values().copied().max().unwrap_or_default();
         let read = Box::pin(async {
             self.load_suspension().await?;
             self.store.dedicated_ports().changes_since(cursor.version).await
@@ -98,13 +99,11 @@ impl IngressInner {
         let latest =
             changes.records.last().map(|last| PortCursor { version: last.version, port: last.port.port });
         let mut state = self.dedicated.state.lock();
-        state.pool.advance_to(changes.now_s.unwrap_or_else(now_s));
+        state.allocator.now_s = changes.now_s.unwrap_or_else(now_s);
         match cursor.version {
             0 => state.replace_all(&changes.records, known),
             _ => changes.records.iter().for_each(|record| state.apply(record)),
         }
-        // Some of the records may be of ports whose quarantine is already over.
-        state.pool.advance_to(changes.now_s.unwrap_or_else(now_s));
         self.bind_leased_ports(&mut state);
         self.dispatcher.peers().port_sync().record_read(started);
         Some(latest.unwrap_or_default())
@@ -126,7 +125,7 @@ impl IngressInner {
                 }
                 unavailable += usize::from(is_valid && leased.listening.is_none());
             }
-            for (label, count) in state.pool.counts().into_iter().chain([("unavailable", unavailable)]) {
+            for (label, count) in state.allocator.counts().into_iter().chain([("unavailable", unavailable)]) {
                 metrics::set_dedicated_ports(label, count);
             }
         }
@@ -139,7 +138,7 @@ impl IngressInner {
             let is_due = {
                 let state = self.dedicated.state.lock();
                 state.leased.values().any(|leased| leased.lease.credential.has_ended())
-                    || state.pool.latest_version() > 0 && purged_at.elapsed() >= PURGE_INTERVAL
+                    || !state.versions.is_empty() && purged_at.elapsed() >= PURGE_INTERVAL
             };
             if is_due {
                 purged_at = Instant::now();
@@ -166,19 +165,17 @@ impl DedicatedState {
             PortHolder::Caller(caller) => Some((record.port.port, caller.token_hash)),
             PortHolder::Released { .. } => None,
         });
-        let (held, pool) = (held.collect::<BTreeSet<_>>(), &mut self.pool);
-        self.leased.retain(|port, leased| {
-            let is_lost =
-                pool.version(*port) <= Some(known) && !held.contains(&(*port, leased.lease.token_hash()));
-            if is_lost {
-                pool.quarantine(*port);
-                sampled!(
-                    warn,
-                    caller = &*leased.lease.credential.principal().name,
-                    "closing a dedicated port that the store has lost"
-                );
-            }
-            !is_lost
+        let held: BTreeSet<_> = held.collect();
+        let lost = self.leased.extract_if(.., |port, leased| {
+            self.versions.get(port) <= Some(&known) && !held.contains(&(*port, leased.lease.token_hash()))
         });
+        for (port, leased) in lost.collect::<Vec<_>>() {
+            self.set_use(port, PortUse::Retired { owner: leased.owner.clone(), at_s: self.allocator.now_s });
+            sampled!(
+                warn,
+                caller = &*leased.lease.credential.principal().name,
+                "closing a dedicated port that the store has lost"
+            );
+        }
     }
 }

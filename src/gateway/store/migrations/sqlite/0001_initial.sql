@@ -160,18 +160,6 @@ CREATE TABLE resource_metadata (
 ) STRICT;
 CREATE UNIQUE INDEX resource_metadata_by_external_id ON resource_metadata (group_id, external_id) WHERE external_id <> '';
 
--- The current or last use of each listen address, so that no two resources get the same one.
-CREATE TABLE listeners (
-    address TEXT NOT NULL PRIMARY KEY,
-    group_id TEXT NOT NULL REFERENCES groups (id),
-    resource TEXT NOT NULL,
-    type TEXT NOT NULL,
-    -- NULL while the resource has the address.
-    retired_s INTEGER
-) STRICT;
-
-CREATE INDEX listeners_by_resource ON listeners (group_id, resource);
-
 CREATE TABLE group_states (
     group_id TEXT NOT NULL PRIMARY KEY REFERENCES groups (id),
     -- The signed head of the group's config. Empty before the first change.
@@ -276,22 +264,28 @@ CREATE TABLE locks (
 ) STRICT;
 CREATE INDEX locks_by_tenant ON locks (tenant);
 
--- The current or last use of each dedicated port. Rows are never deleted, and there is at most one per port.
-CREATE TABLE dedicated_ports (
-    port INTEGER NOT NULL PRIMARY KEY,
+-- The current or last use of each port: a resource's listen address, or a caller's dedicated port. Rows are never deleted.
+CREATE TABLE ports (
+    port INTEGER NOT NULL,
+    -- An IP address, or empty for the gateway's default.
+    host TEXT NOT NULL DEFAULT '',
     group_id TEXT NOT NULL,
     resource TEXT NOT NULL,
+    -- The resource's type. NULL for a dedicated port.
+    type TEXT,
     -- Whose quota the port counts against: the group's customer, or else the group.
     tenant TEXT NOT NULL,
-    -- NULL once the port has been released.
+    -- Set while a caller has the port.
     caller TEXT,
-    -- When the port was released, by the database's clock. NULL while a caller has it.
+    -- When the port was released, by the database's clock. NULL while it is in use.
     released_s INTEGER,
-    -- Increases with every change to the table, in commit order.
-    version INTEGER NOT NULL
+    -- Increases with every change to a dedicated port, in commit order. NULL if the port has never been one.
+    version INTEGER,
+    PRIMARY KEY (port, host)
 ) STRICT;
-CREATE UNIQUE INDEX dedicated_ports_by_caller ON dedicated_ports (caller, group_id, resource) WHERE caller IS NOT NULL;
-CREATE INDEX dedicated_ports_by_version ON dedicated_ports (version);
+CREATE INDEX ports_by_resource ON ports (group_id, resource);
+CREATE UNIQUE INDEX ports_by_caller ON ports (caller, group_id, resource) WHERE caller IS NOT NULL;
+CREATE INDEX ports_by_version ON ports (version);
 
 CREATE TABLE audit (
     number INTEGER PRIMARY KEY AUTOINCREMENT,

@@ -9,8 +9,8 @@ use warren_core::id::{CallerId, GroupId, Name};
 
 use super::{caller_from_row, delete_row, encode_grants, fetch, insert, revocations};
 use crate::{
-    CallerRecord, DedicatedPort, PortActivity, PortChanges, PortHolder, PortRecord, PortSaveOutcome, Result,
-    Revocation, StoreError,
+    CallerRecord, DedicatedPort, PortActivity, PortChanges, PortHolder, PortRecord, PortSaveOutcome,
+    QUARANTINE_S, Result, Revocation, StoreError,
     clock::now_ms,
     db::{Database, DbRow, Statement, Transaction, not_found, sql},
 };
@@ -35,7 +35,8 @@ impl DedicatedPortRepository<'_> {
     /// Creates `caller`, or replaces `previous` with it, and claims `ports` for it.
     ///
     /// The caller loses the ports of resources that it may no longer use, or all of them if its token has
-    /// changed. A port that last led to another resource can be claimed `quarantine_s` after its release.
+    /// changed. A port that last led to another resource can be claimed `quarantine_s` after its release, or
+    /// after [`QUARANTINE_S`] if it was a resource's listen address.
     ///
     /// # Errors
     ///
@@ -96,7 +97,7 @@ impl DedicatedPortRepository<'_> {
             let order = "ORDER BY caller, group_id, resource";
             sql(
                 "list dedicated ports",
-                format!("SELECT {PORT_COLUMNS}, caller FROM dedicated_ports WHERE {condition} {order}"),
+                format!("SELECT {PORT_COLUMNS}, caller FROM ports WHERE {condition} {order}"),
             )
         };
         let query = caller.map_or_else(|| select("caller IS NOT NULL"), |id| select("caller = $1").bind(id));
@@ -112,7 +113,7 @@ impl DedicatedPortRepository<'_> {
     pub async fn read_activity(self, max_gap_s: u64) -> Result<Option<PortActivity>> {
         let query = format!(
             "SELECT {} AS now_s, version, (SELECT value FROM settings WHERE key = $1) AS saved \
-             FROM dedicated_ports ORDER BY version DESC LIMIT 1",
+             FROM ports WHERE version IS NOT NULL ORDER BY version DESC LIMIT 1",
             self.db.unix_time_sql()
         );
         let read = |row: &DbRow| {
@@ -160,7 +161,7 @@ impl DedicatedPortRepository<'_> {
         let query = format!(
             "SELECT p.port, p.group_id AS port_group, p.resource, p.tenant, p.version, p.released_s, {} AS now_s, u.*, \
              c.name AS customer_name, g.name AS group_name, o.id AS owner, o.name AS owner_name \
-             FROM dedicated_ports p LEFT JOIN callers u ON u.id = p.caller LEFT JOIN customers c ON c.id = u.customer \
+             FROM ports p LEFT JOIN callers u ON u.id = p.caller LEFT JOIN customers c ON c.id = u.customer \
              LEFT JOIN groups g ON g.id = u.group_id LEFT JOIN customers o ON o.id = g.customer \
              WHERE p.version >= $1 ORDER BY p.version",
             self.db.unix_time_sql(),
@@ -178,8 +179,8 @@ impl DedicatedPortRepository<'_> {
 /// Releases the ports whose caller has expired or is gone, or whose group is gone. Returns how many.
 pub(crate) async fn release_invalid(tx: &mut Transaction) -> Result<u64> {
     let condition = format!(
-        "caller IS NOT NULL AND NOT EXISTS (SELECT 1 FROM callers u, groups g WHERE u.id = dedicated_ports.caller \
-         AND (u.expires_s IS NULL OR u.expires_s > {}) AND g.id = dedicated_ports.group_id AND g.deleted_s IS NULL)",
+        "caller IS NOT NULL AND NOT EXISTS (SELECT 1 FROM callers u, groups g WHERE u.id = ports.caller \
+         AND (u.expires_s IS NULL OR u.expires_s > {}) AND g.id = ports.group_id AND g.deleted_s IS NULL)",
         tx.unix_time_sql()
     );
     Ok(release(tx, &condition).fetch_rows(tx).await?.len() as u64)
@@ -191,7 +192,7 @@ pub(crate) async fn release_resource(tx: &mut Transaction, group: GroupId, resou
     let released = statement.bind(group).bind(resource).fetch_rows(&mut *tx).await?;
     // A resource gets its own ports back during their quarantine. A later one of the same name must not.
     let disown = format!(
-        "UPDATE dedicated_ports SET group_id = $3, version = {} WHERE group_id = $1 AND resource = $2",
+        "UPDATE ports SET group_id = $3, version = {} WHERE group_id = $1 AND resource = $2 AND type IS NULL",
         next_version(tx)
     );
     sql("release dedicated ports", disown).bind(group).bind(resource).bind(NO_GROUP).execute(tx).await?;
@@ -222,12 +223,12 @@ async fn save_in_transaction(
     }
     let (now, version) = (tx.unix_time_sql(), next_version(tx));
     let claim = format!(
-        "INSERT INTO dedicated_ports (port, group_id, resource, caller, tenant, version) \
+        "INSERT INTO ports (port, group_id, resource, caller, tenant, version) \
          VALUES ($1, $2, $3, $4, coalesce((SELECT customer FROM groups WHERE id = $2), $2), {version}) \
-         ON CONFLICT (port) DO UPDATE SET group_id = $2, resource = $3, caller = $4, released_s = NULL, \
+         ON CONFLICT (port, host) DO UPDATE SET group_id = $2, resource = $3, type = NULL, caller = $4, released_s = NULL, \
          tenant = excluded.tenant, version = excluded.version \
-         WHERE dedicated_ports.released_s <= {now} - CASE \
-         WHEN dedicated_ports.group_id = $2 AND dedicated_ports.resource = $3 THEN $5 ELSE $6 END \
+         WHERE ports.released_s <= {now} - CASE WHEN ports.type IS NOT NULL THEN {QUARANTINE_S} \
+         WHEN ports.group_id = $2 AND ports.resource = $3 THEN $5 ELSE $6 END \
          RETURNING {PORT_COLUMNS}"
     );
     for DedicatedPort { port, group, resource } in ports {
@@ -273,15 +274,14 @@ pub(super) async fn replace_caller(
     }
     // A new version makes gateways read the caller again.
     let version = next_version(tx);
-    let touch =
-        format!("UPDATE dedicated_ports SET version = {version} WHERE caller = $1 RETURNING {PORT_COLUMNS}");
+    let touch = format!("UPDATE ports SET version = {version} WHERE caller = $1 RETURNING {PORT_COLUMNS}");
     let mut records =
         sql(op, touch).bind(caller.id).fetch_all(&mut *tx, |row| held_from_row(row, caller.clone())).await?;
     for record in &mut records {
         let DedicatedPort { port, group, resource } = &record.port;
         let is_allowed = caller.allow.iter().any(|grant| grant.covers(*group, resource));
         if !is_allowed || caller.token_hash != previous.token_hash {
-            let statement = release(tx, "port = $1").bind(u32::from(*port));
+            let statement = release(tx, "port = $1 AND caller IS NOT NULL").bind(u32::from(*port));
             if let Some(released) = statement.fetch_optional(&mut *tx, released_from_row).await? {
                 *record = released;
             }
@@ -293,7 +293,7 @@ pub(super) async fn replace_caller(
 fn release(tx: &Transaction, condition: &str) -> Statement {
     let (now, version) = (tx.unix_time_sql(), next_version(tx));
     let text = format!(
-        "UPDATE dedicated_ports SET caller = NULL, released_s = {now}, version = {version} WHERE {condition} \
+        "UPDATE ports SET caller = NULL, released_s = {now}, version = {version} WHERE {condition} \
          RETURNING {PORT_COLUMNS}"
     );
     sql("release dedicated ports", text)
@@ -303,9 +303,7 @@ fn release(tx: &Transaction, condition: &str) -> Statement {
 /// was restored from a backup does not repeat those that gateways have already seen.
 fn next_version(tx: &Transaction) -> String {
     let floor = format!("{} * {VERSIONS_PER_SECOND}", tx.unix_time_sql());
-    format!(
-        "coalesce((SELECT max(p.version) + 1 FROM dedicated_ports p WHERE p.version >= {floor}), {floor})"
-    )
+    format!("coalesce((SELECT max(p.version) + 1 FROM ports p WHERE p.version >= {floor}), {floor})")
 }
 
 fn port_from_row(row: &DbRow) -> Result<DedicatedPort> {
@@ -320,7 +318,7 @@ fn held_from_row(row: &DbRow, caller: CallerRecord) -> Result<PortRecord> {
     Ok(PortRecord {
         port: port_from_row(row)?,
         holder: PortHolder::Caller(Box::new(caller)),
-        tenant: row.text("tenant")?,
+        tenant: row.parse("tenant")?,
         version: row.number("version")?,
     })
 }
@@ -330,7 +328,7 @@ fn released_from_row(row: &DbRow) -> Result<PortRecord> {
     Ok(PortRecord {
         port: port_from_row(row)?,
         holder: PortHolder::Released { at_s },
-        tenant: row.text("tenant")?,
+        tenant: row.parse("tenant")?,
         version: row.number("version")?,
     })
 }
