@@ -22,7 +22,7 @@ use tokio::{
 };
 use warren_core::{status::ConditionSet, trusted_proxies::TrustedProxies};
 use warren_gateway::skip_proxy_header;
-use warren_net::{drain::ReadinessProbes, listener::Listener, preauth_pool::Pool, sampled};
+use warren_net::{drain::ReadinessProbes, listen::accept_with_retry, listener::Listener, preauth_pool::Pool};
 
 use crate::{
     exit::{CliError, Exit},
@@ -41,8 +41,6 @@ const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(300);
 /// How often histogram samples are aggregated, so that they do not accumulate without a scraper.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay after a failed accept, such as when the process is out of file descriptors.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The metrics server, bound but not yet serving.
 #[derive(Debug)]
@@ -148,14 +146,7 @@ async fn accept_loop(
 ) {
     let connections = Pool::for_sockets(MAX_CONNECTIONS);
     loop {
-        let (mut stream, peer) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                sampled!(warn, %error, "failed to accept metrics connection");
-                sleep(ACCEPT_RETRY_DELAY).await;
-                continue;
-            }
-        };
+        let (mut stream, peer) = accept_with_retry(|| listener.accept()).await;
         let router = router.clone().layer(Extension(ClientAddr(peer)));
         connections.wait_for_evicted_to_close().await;
         let mut ticket = connections.admit(peer.ip());

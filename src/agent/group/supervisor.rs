@@ -63,8 +63,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(5);
 /// Minimum delay before a failed member is restarted. A random delay is added to it.
 const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);
-/// Upper bound of the random delay.
-const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(4);
 /// A member that ran for this long resets the backoff.
 const STABLE_UPTIME: Duration = Duration::from_secs(60);
 /// A member that crashes this often without reaching [`STABLE_UPTIME`] is in a crash loop.
@@ -147,7 +145,7 @@ impl Supervisor {
 
     /// Keeps a member running until shutdown. `started` is the result of [`Self::start`].
     pub(crate) async fn run(mut self, mut started: Result<RunningMember, String>) {
-        let mut backoff = Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_BACKOFF, STABLE_UPTIME);
+        let mut backoff = Backoff::STANDARD;
         let (mut logged_failure, mut crashes) = (None, 0_u32);
         let log_lock = self.context.log_lock.clone();
         let mut log_guard = log_lock.lock().await;

@@ -29,8 +29,6 @@ use crate::{
 
 /// Maximum sleep before checking the wall clock again, since it can jump.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Backoff while the agent has no certificate that gateways accept.
-const URGENT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(15), Duration::MAX);
 /// Reason code: this ephemeral agent was removed because it stayed offline.
 const SWEPT: &str = "swept";
 /// Minimum interval between renewals, however short the certificate's lifetime.
@@ -93,7 +91,7 @@ impl RenewalTask {
     async fn renew_loop(&self) {
         let mut rejections = self.late.rejections.clone();
         // If new certificates are rejected too, renewing faster will not help.
-        let mut pause = Backoff::new(MIN_RENEWAL_INTERVAL, Duration::from_secs(300), Duration::MAX);
+        let mut pause = Backoff::new(MIN_RENEWAL_INTERVAL, Duration::from_secs(300));
         while let Some(schedule) = self.compute_renewal_schedule() {
             let mut is_rejected = false;
             while let Some(wait) = schedule.time_until_due(SystemTime::now()).filter(|_| !is_rejected) {
@@ -136,7 +134,7 @@ impl RenewalTask {
         mut is_rejected: bool,
         rejections: &mut watch::Receiver<()>,
     ) -> bool {
-        let (mut backoff, mut urgent_backoff) = (schedule.retry_backoff(), URGENT_BACKOFF);
+        let (mut backoff, mut urgent_backoff) = (schedule.retry_backoff(), Backoff::SLOW);
         if schedule.urgency(SystemTime::now()) == RenewalUrgency::Expired {
             self.late.conditions.raise(ConditionKind::CertificateExpired, "renewing it");
         }
@@ -341,7 +339,7 @@ impl RenewalSchedule {
     fn retry_backoff(&self) -> Backoff {
         let base = (self.lifetime / 50).clamp(MIN_RENEWAL_INTERVAL, Duration::from_secs(30));
         let cap = (self.lifetime / 20).clamp(MIN_RENEWAL_INTERVAL, Duration::from_secs(3_600));
-        Backoff::new(base, cap, Duration::MAX)
+        Backoff::new(base, cap)
     }
 }
 

@@ -41,8 +41,7 @@ impl DeclarationTask {
     }
 
     async fn declare_whenever_needed(&self) {
-        let new_backoff = || Backoff::new(Duration::from_millis(250), Duration::from_secs(10), Duration::MAX);
-        let (mut views, mut backoff) = (self.group.watch_view(), new_backoff());
+        let (mut views, mut backoff) = (self.group.watch_view(), Backoff::STANDARD);
         let mut tracker = DeclarationTracker::default();
         loop {
             let view = views.borrow_and_update().clone();
@@ -54,7 +53,7 @@ impl DeclarationTask {
                 if views.changed().await.is_err() {
                     return;
                 }
-                backoff = new_backoff();
+                backoff = Backoff::STANDARD;
                 continue;
             }
             // Only a gateway can tell whether this process is a clone, which must not replace the original's labels.
@@ -73,7 +72,7 @@ impl DeclarationTask {
                     tracing::warn!(%error, "failed to declare labels and quick-start resource, retrying")
                 }
             }
-            sleep(backoff.next_delay(rand::random()).max(Duration::from_millis(100))).await;
+            sleep(backoff.next_delay(rand::random())).await;
         }
     }
 }

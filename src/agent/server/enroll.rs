@@ -54,18 +54,6 @@ pub enum EnrollError {
     Storage(#[from] StoredIdentityError),
 }
 
-/// Backoff while the proxy rejects this agent. It is slow so that the proxy account is not locked out.
-const PROXY_REJECTED_BACKOFF: Backoff =
-    Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::MAX);
-/// Minimum delay for [`PROXY_REJECTED_BACKOFF`].
-const MIN_PROXY_REJECTED_DELAY: Duration = Duration::from_secs(5);
-
-/// Backoff for polling while an operator's approval is pending.
-const APPROVAL_BACKOFF: Backoff =
-    Backoff::new(Duration::from_secs(4), Duration::from_secs(15), Duration::MAX);
-/// Minimum delay for [`APPROVAL_BACKOFF`].
-const MIN_APPROVAL_DELAY: Duration = Duration::from_secs(1);
-
 /// Enrolls with the first gateway that accepts the token, and stores the identity. `ca` is the content of the
 /// CA file, if there is one.
 ///
@@ -84,7 +72,7 @@ pub(crate) async fn enroll(
     let csr = data_dir.load_or_create_key()?.csr_der().map_err(StoredIdentityError::from)?;
     let waits_for_token = config.kubernetes_api.is_some() && token.file().is_some();
     let (mut backoff, mut proxy_backoff, mut approval) =
-        (Backoff::default(), PROXY_REJECTED_BACKOFF, APPROVAL_BACKOFF);
+        (Backoff::default(), Backoff::REJECTED, Backoff::SLOW);
     let mut pending_approval = None;
     conditions.raise(ConditionKind::NotEnrolled, "");
     let response = loop {
@@ -97,7 +85,7 @@ pub(crate) async fn enroll(
                     conditions.raise(ConditionKind::AwaitingApproval, &message);
                     pending_approval = Some(message);
                 }
-                sleep(approval.next_delay(rand::random()).max(MIN_APPROVAL_DELAY)).await;
+                sleep(approval.next_delay(rand::random())).await;
             }
             Err(
                 error @ (EnrollError::Request(GatewayRequestError::Unreachable { .. })
@@ -109,7 +97,7 @@ pub(crate) async fn enroll(
                 sleep(wait).await;
             }
             Err(error @ EnrollError::Request(GatewayRequestError::ProxyRejected { .. })) => {
-                let wait = proxy_backoff.next_delay(rand::random()).max(MIN_PROXY_REJECTED_DELAY);
+                let wait = proxy_backoff.next_delay(rand::random());
                 tracing::error!(%error, retry_in = %message_formatting::display_duration(wait), "enrollment blocked by the proxy, retrying");
                 sleep(wait).await;
             }
@@ -121,8 +109,7 @@ pub(crate) async fn enroll(
                 if !waits_for_token || matches!(error, EnrollError::Tls(_)) {
                     return Err(error);
                 }
-                let (error, wait) =
-                    (error_chain(&error), approval.next_delay(rand::random()).max(MIN_APPROVAL_DELAY));
+                let (error, wait) = (error_chain(&error), approval.next_delay(rand::random()));
                 conditions.raise(ConditionKind::NotEnrolled, &error);
                 tracing::error!(error, retry_in = %message_formatting::display_duration(wait), "token not accepted, retrying");
                 sleep(wait).await;

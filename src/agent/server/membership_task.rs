@@ -146,21 +146,20 @@ impl MembershipTask {
 
     /// Joins the group or updates this member's address, retrying until it succeeds.
     async fn join_with_retry(&self) {
-        let mut backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10), Duration::MAX);
-        let mut rejected_backoff =
-            Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::MAX);
+        let mut backoff = Backoff::STANDARD;
+        let mut rejected_backoff = Backoff::REJECTED;
         loop {
             // The tunnel may open while the request is in flight.
             let new_tunnel = wait_for_new_tunnel(self.uplink.clone());
             let Err(error) = self.try_join().await else { return };
             if matches!(error, MembershipError::Gateway(GatewayRequestError::Rejected { .. })) {
-                let wait = rejected_backoff.next_delay(rand::random()).max(Duration::from_secs(5));
+                let wait = rejected_backoff.next_delay(rand::random());
                 tracing::error!(%error, retry_in = %message_formatting::display_duration(wait), "gateway rejected the request to join the group");
                 // A gateway that accepts a tunnel no longer rejects this agent.
                 let _ = timeout(wait, new_tunnel).await;
                 continue;
             }
-            let wait = backoff.next_delay(rand::random()).max(Duration::from_millis(50));
+            let wait = backoff.next_delay(rand::random());
             if is_member(&current_view(&self.group)) {
                 // This is not urgent: the group works, only an address may be stale.
                 tracing::info!(%error, retry_in = %message_formatting::display_duration(wait), "failed to advertise peer address, retrying");

@@ -366,7 +366,7 @@ async fn resolve_unchecked_targets(prober: Prober) {
 /// Proposes the health results that differ from the replicated state, until the checker or the group stops.
 async fn report_health_to_group(group: Group, mut results: watch::Receiver<HealthResults>) {
     let mut views = group.watch_view();
-    let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10), Duration::ZERO);
+    let mut backoff = Backoff::STANDARD;
     loop {
         let pending =
             scheduler::unreported_health_changes(&results.borrow_and_update(), &views.borrow_and_update());
@@ -387,7 +387,7 @@ async fn report_health_to_group(group: Group, mut results: watch::Receiver<Healt
         let request = RequestId(rand::random());
         let error = match group.propose(request, GroupCommand::Health { changes }, REPORT_TIMEOUT).await {
             Ok(Ok(_)) => {
-                backoff.record_uptime(Duration::ZERO);
+                backoff = Backoff::STANDARD;
                 continue;
             }
             Ok(Err(rejection)) => rejection.to_string(),

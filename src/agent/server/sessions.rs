@@ -27,9 +27,9 @@ use warren_core::{
     trace::{TraceId, Tracer},
 };
 use warren_net::{
+    keyed_limiter::{KeyedLimiter, Permit},
     log_sampling::failed_session_sampler,
     sampled,
-    slot_limiter::{SlotLimiter, SlotPermit},
 };
 use warren_protocols::{
     backend::CACHED_GREETING,
@@ -100,7 +100,7 @@ struct SessionHandlerInner {
     config: watch::Receiver<Arc<ReloadableConfig>>,
     dial_permits: Arc<Semaphore>,
     max_sessions: usize,
-    resource_slots: SlotLimiter<Name>,
+    resource_slots: KeyedLimiter<Name>,
     shapers: Arc<SessionShapers>,
     /// Number of open sessions to targets. Receivers are notified only when the number reaches zero.
     open_count: watch::Sender<usize>,
@@ -140,7 +140,7 @@ impl SessionHandler {
             config,
             dial_permits: Arc::new(Semaphore::new(limits.pending_dials)),
             max_sessions: limits.sessions,
-            resource_slots: SlotLimiter::default(),
+            resource_slots: KeyedLimiter::default(),
             shapers: Arc::default(),
             open_count: watch::Sender::new(0),
             tracker: SessionTracker::new(recorders.audit_log),
@@ -395,7 +395,7 @@ impl SessionHandler {
         let preface = read_preface(incoming, resource).await?;
         let is_cancel = matches!(preface, SessionPreface::Login { is_cancel: true, .. });
         if !is_cancel {
-            let slot = self.0.resource_slots.acquire(name, resource.max_sessions).await;
+            let slot = self.0.resource_slots.acquire_slot(name, resource.max_sessions).await;
             let result = OpenResult::MaxSessions;
             permit.resource_slot =
                 Some(slot.map_err(|error| OpenRejection { result, detail: error.to_string() })?);
@@ -687,7 +687,7 @@ async fn close_gracefully(session: SessionStream) -> SpliceReport {
 #[derive(Debug)]
 struct SessionPermit {
     handler: Arc<SessionHandlerInner>,
-    resource_slot: Option<SlotPermit<Name>>,
+    resource_slot: Option<Permit<Name>>,
     /// `false` for a predecessor's session, which is in the metrics of that process.
     is_in_metrics: bool,
 }

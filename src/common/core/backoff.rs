@@ -7,21 +7,43 @@ use std::time::Duration;
 
 use crate::timing::Timing;
 
-/// The settings and attempt counter of an exponential backoff.
+/// A connection that stays up for this long resets the attempt counter.
+const STABLE_UPTIME: Duration = Duration::from_secs(15);
+
+/// The settings and attempt counter of an exponential backoff. Start from one of the constants, unless there is a
+/// reason for other numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
+    /// The lower bound of any delay.
+    pub min: Duration,
     /// The upper bound of the first random delay. The bound doubles with each attempt.
     pub base: Duration,
     /// The upper bound of any delay.
     pub cap: Duration,
-    /// A connection that stays up for this long resets the attempt counter.
-    pub stable_after: Duration,
     attempt: u32,
 }
 
 impl Backoff {
-    pub const fn new(base: Duration, cap: Duration, stable_after: Duration) -> Self {
-        Self { base, cap, stable_after, attempt: 0 }
+    /// For a cheap attempt that sessions are waiting for.
+    pub const FAST: Self = Self::from_millis(50, 250, 2_000);
+    /// For a request or connection that failed for a transient reason.
+    pub const STANDARD: Self = Self::from_millis(50, 250, 5_000);
+    /// For an expensive attempt, or for polling until an operator has acted.
+    pub const SLOW: Self = Self::from_millis(1_000, 2_000, 15_000);
+    /// After a rejection that an operator must fix. Faster attempts could lock a proxy's account.
+    pub const REJECTED: Self = Self::from_millis(5_000, 10_000, 300_000);
+
+    /// Creates a backoff whose delays have no lower bound.
+    pub const fn new(base: Duration, cap: Duration) -> Self {
+        Self { min: Duration::ZERO, base, cap, attempt: 0 }
+    }
+
+    /// Creates a backoff from [`Self::min`], [`Self::base`] and [`Self::cap`], in milliseconds.
+    pub const fn from_millis(min: u64, base: u64, cap: u64) -> Self {
+        Self {
+            min: Duration::from_millis(min),
+            ..Self::new(Duration::from_millis(base), Duration::from_millis(cap))
+        }
     }
 
     /// Returns the next delay. `random` must be uniformly distributed.
@@ -29,30 +51,31 @@ impl Backoff {
         self.next_delay_capped(Duration::MAX, random)
     }
 
-    /// Returns the next random delay, which is at most `max`.
+    /// Returns the next random delay, which is at most `max` unless that is below [`Self::min`].
     pub fn next_delay_capped(&mut self, max: Duration, random: u64) -> Duration {
-        let ceiling = self.ceiling().min(max);
+        let ceiling = self.ceiling(self.attempt).min(max);
         self.attempt = self.attempt.saturating_add(1);
         let nanos = u64::try_from(ceiling.as_nanos()).unwrap_or(u64::MAX);
-        Duration::from_nanos(((u128::from(nanos) * u128::from(random)) >> 64) as u64)
+        Duration::from_nanos(((u128::from(nanos) * u128::from(random)) >> 64) as u64).max(self.min)
     }
 
-    /// Records the uptime of a connection that just closed. An uptime of at least `stable_after` resets the
+    /// Records the uptime of a connection that just closed. An uptime of at least 15 seconds resets the
     /// backoff. Otherwise the next delay is at most four times `base`, because sessions are waiting to
     /// resume.
     pub fn record_uptime(&mut self, uptime: Duration) {
-        self.attempt = if uptime >= self.stable_after { 0 } else { self.attempt.min(2) };
+        self.attempt = if uptime >= STABLE_UPTIME { 0 } else { self.attempt.min(2) };
     }
 
-    fn ceiling(&self) -> Duration {
-        self.base.saturating_mul(1_u32.checked_shl(self.attempt.min(31)).unwrap_or(u32::MAX)).min(self.cap)
+    /// Returns the longest delay after `earlier_attempts`, for a caller that counts them itself.
+    pub fn ceiling(&self, earlier_attempts: u32) -> Duration {
+        self.base.saturating_mul(2_u32.saturating_pow(earlier_attempts)).min(self.cap)
     }
 }
 
 impl Default for Backoff {
-    /// The backoff for dialing a gateway. Starts at 0.5 s, and resets after 15 s of uptime.
+    /// The backoff for dialing a gateway. Starts at 0.5 s.
     fn default() -> Self {
-        Self::new(Duration::from_millis(500), Timing::current().max_redial_delay, Duration::from_secs(15))
+        Self::new(Duration::from_millis(500), Timing::current().max_redial_delay)
     }
 }
 
@@ -66,6 +89,9 @@ mod tests {
         let waits: Vec<_> = (0..10).map(|_| backoff.next_delay(u64::MAX).as_millis()).collect();
         assert_eq!(waits, [499, 999, 1999, 3999, 7999, 15999, 29999, 29999, 29999, 29999]);
         assert_eq!(backoff.next_delay(0), Duration::ZERO);
+        let mut rejected = Backoff::REJECTED;
+        assert_eq!(rejected.next_delay(0), Duration::from_secs(5));
+        assert_eq!(rejected.ceiling(u32::MAX), rejected.cap);
     }
 
     #[test]

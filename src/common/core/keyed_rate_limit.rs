@@ -42,6 +42,13 @@ impl<K: Ord> RateLimit<K> {
         self.sample(key, now).is_some()
     }
 
+    /// Returns whether an event would exceed the limit, without counting it.
+    pub fn is_exhausted(&self, key: &K, now: Instant) -> bool {
+        self.buckets
+            .get(key)
+            .is_some_and(|bucket| bucket.full_at + self.interval > now + self.interval * self.burst)
+    }
+
     /// Counts an event. If it is within the limit, returns how many events of this key were suppressed before it.
     pub fn sample(&mut self, key: K, now: Instant) -> Option<u64> {
         if self.buckets.len() >= MAX_KEYS && !self.buckets.contains_key(&key) {
@@ -73,6 +80,17 @@ mod tests {
         assert!(limit.admit('b', start), "other keys are not affected");
         let later = start + Duration::from_secs(1);
         assert_eq!((0..20).filter(|_| limit.admit('a', later)).count(), 5);
+    }
+
+    #[test]
+    fn burst_of_one_allows_each_key_once_per_interval() {
+        let hour = Duration::from_secs(3_600);
+        let mut limit = RateLimit::new(hour, 1);
+        let start = Instant::now();
+        assert!(!limit.is_exhausted(&'a', start) && limit.admit('a', start));
+        assert!(limit.is_exhausted(&'a', start + hour / 2) && !limit.admit('a', start + hour / 2));
+        assert!(limit.admit('b', start));
+        assert!(!limit.is_exhausted(&'a', start + hour) && limit.admit('a', start + hour));
     }
 
     #[test]

@@ -44,3 +44,4 @@ mod tls_verifier_macro;
 pub mod trace;
 pub mod trusted_proxies;
 pub mod uplink;
+pub mod weak_map;

@@ -28,15 +28,13 @@ mod rebalance;
 mod slot;
 
 pub use addresses::{GatewayAddress, MAX_ADVERTISED_URLS};
-use rebalance::rebalance_backoff;
+use rebalance::REBALANCE_BACKOFF;
 use slot::{SlotPhase, TunnelSlot};
 
 /// A connected tunnel that the gateway has not used within this time is replaced.
 pub const VERIFY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a draining gateway is avoided, provided that another gateway is available.
 pub const DRAINING_AVOID_PERIOD: Duration = Duration::from_secs(30);
-/// Minimum delay after a failure that an operator must fix.
-pub const MIN_PERMANENT_FAILURE_DELAY: Duration = Duration::from_secs(5);
 /// Minimum delay before dialing an unused gateway to rebalance the tunnels.
 pub const MIN_REBALANCE_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of draining connections that are tracked.
@@ -181,7 +179,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
             commands: VecDeque::new(),
             draining: VecDeque::new(),
             rebalance_at: None,
-            rebalance_backoff: rebalance_backoff(),
+            rebalance_backoff: REBALANCE_BACKOFF,
             move_attempts: 0,
             random: 0,
             revoked: false,

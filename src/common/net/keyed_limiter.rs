@@ -1,12 +1,20 @@
 //! A concurrency limiter that counts permits per key, such as a group or a source address.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, futures::OwnedNotified},
+    time::timeout,
+};
 
-/// Limits how many permits each key holds at once. It never waits. Clones share their counts.
+/// How long a session waits for a slot. A client that closes its connection and opens another arrives before
+/// the close has reached the target and come back.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Limits how many permits each key holds at once. Clones share their counts.
 ///
-/// The default limiter has no overall capacity, so only [`Self::try_acquire_up_to`] limits a key.
+/// The default limiter has no overall capacity, so only the limit in each call applies.
 #[derive(Debug, Clone)]
 pub struct KeyedLimiter<K>(Arc<Mutex<PermitCounts<K>>>);
 
@@ -16,8 +24,20 @@ struct PermitCounts<K> {
     share_factor: usize,
     in_use: usize,
     /// The number of permits that each key holds. Keys that hold none are removed.
-    by_key: BTreeMap<K, usize>,
+    by_key: BTreeMap<K, HeldPermits>,
 }
+
+#[derive(Debug, Default)]
+struct HeldPermits {
+    count: usize,
+    /// Created by the first waiter.
+    released: Option<Arc<Notify>>,
+}
+
+/// All slots are in use. Holds the limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the resource has reached its session limit (max_sessions: {0})")]
+pub struct SlotsFullError(NonZeroU32);
 
 /// One permit of a [`KeyedLimiter`], released on drop.
 #[derive(Debug)]
@@ -56,14 +76,46 @@ impl<K: Ord + Clone> KeyedLimiter<K> {
     /// Returns the number of permits that `key` holds if it has reached `limit` or used up its fair share.
     pub fn try_acquire_up_to(&self, key: K, limit: usize) -> Result<Permit<K>, usize> {
         let mut counts = self.0.lock();
-        let held = counts.by_key.get(&key).copied().unwrap_or_default();
+        let held = counts.by_key.get(&key).map_or(0, |held| held.count);
         let fair_share = (counts.capacity - counts.in_use).saturating_mul(counts.share_factor);
         if held >= limit.min(fair_share) {
             return Err(held);
         }
         counts.in_use += 1;
-        counts.by_key.insert(key.clone(), held + 1);
+        counts.by_key.entry(key.clone()).or_default().count += 1;
         Ok(Permit { limiter: self.clone(), key })
+    }
+
+    /// Waits for one of a resource's `limit` session slots. Slots are counted even without a limit, so that a new
+    /// limit applies to the sessions that are already open. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no slot becomes free within one second.
+    pub async fn acquire_slot(
+        &self,
+        key: &K,
+        limit: Option<NonZeroU32>,
+    ) -> Result<Permit<K>, SlotsFullError> {
+        let limit = limit.unwrap_or(NonZeroU32::MAX);
+        let acquire = async {
+            let mut released = None;
+            loop {
+                if let Ok(permit) = self.try_acquire_up_to(key.clone(), limit.get() as usize) {
+                    return permit;
+                }
+                // The first attempt is repeated at once, because a release before the subscription wakes nobody.
+                if let Some(released) = released {
+                    released.await;
+                }
+                released = self.subscribe(key);
+            }
+        };
+        timeout(SLOT_TIMEOUT, acquire).await.map_err(|_| SlotsFullError(limit))
+    }
+
+    fn subscribe(&self, key: &K) -> Option<OwnedNotified> {
+        Some(self.0.lock().by_key.get_mut(key)?.released.get_or_insert_default().clone().notified_owned())
     }
 
     /// The number of permits held by all keys together.
@@ -83,8 +135,11 @@ impl<K: Ord> Drop for Permit<K> {
         let mut counts = self.limiter.0.lock();
         counts.in_use -= 1;
         if let Some(held) = counts.by_key.get_mut(&self.key) {
-            *held -= 1;
-            if *held == 0 {
+            held.count -= 1;
+            if let Some(released) = &held.released {
+                released.notify_waiters();
+            }
+            if held.count == 0 {
                 counts.by_key.remove(&self.key);
             }
         }
@@ -129,6 +184,24 @@ mod tests {
         held.pop();
         assert!(limiter.try_acquire_up_to(1, 8).is_ok());
         drop(held);
+        assert!(limiter.0.lock().by_key.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_limit_counts_open_sessions_and_waiter_gets_the_released_slot() {
+        let limiter = KeyedLimiter::default();
+        let one = NonZeroU32::new(1);
+        let open = limiter.acquire_slot(&"plc", None).await.unwrap();
+        assert!(limiter.acquire_slot(&"plc", one).await.is_err());
+        limiter.acquire_slot(&"other", one).await.unwrap();
+        let release = async {
+            tokio::time::sleep(SLOT_TIMEOUT / 2).await;
+            drop(open);
+        };
+        let (first, second, ()) =
+            tokio::join!(limiter.acquire_slot(&"plc", one), limiter.acquire_slot(&"plc", one), release);
+        assert_ne!(first.is_ok(), second.is_ok());
+        drop((first, second));
         assert!(limiter.0.lock().by_key.is_empty());
     }
 }

@@ -15,7 +15,6 @@ pub mod listen;
 pub mod listener;
 pub mod log_sampling;
 pub mod preauth_pool;
-pub mod slot_limiter;
 pub mod tcp_info;
 pub mod text_file;
 pub mod tls;

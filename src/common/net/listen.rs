@@ -7,13 +7,21 @@ use std::{
     error::Error,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
 };
 
 use socket2::{Domain, Protocol, Socket, Type};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    time::sleep,
+};
+
+use crate::sampled;
 
 /// Listen backlog. Matches the default of `net.core.somaxconn` on Linux.
 pub const BACKLOG: i32 = 4_096;
+/// Delay after an accept or listen error, such as too many open files. Retrying at once would spin.
+pub const ERROR_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Binds `address`. On a host without IPv6, `[::]` becomes `0.0.0.0`.
 ///
@@ -51,6 +59,22 @@ pub async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr
     let (socket, mut from) = listener.accept().await?;
     from.set_ip(from.ip().to_canonical());
     Ok((socket, from))
+}
+
+/// Calls `accept` until it returns a connection, and logs the errors. Cancel safe if `accept` is.
+pub async fn accept_with_retry<T, F: Future<Output = io::Result<T>>>(accept: impl Fn() -> F) -> T {
+    use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted};
+    loop {
+        match accept().await {
+            Ok(accepted) => return accepted,
+            // The client disconnected before it was accepted, which does not affect the next one.
+            Err(error) if matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted) => {}
+            Err(error) => {
+                sampled!(warn, error = &error as &dyn Error, "accept failed, retrying");
+                sleep(ERROR_RETRY_DELAY).await;
+            }
+        }
+    }
 }
 
 /// Returns whether `error` or one of its sources only says that the peer closed or reset the connection. A

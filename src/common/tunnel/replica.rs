@@ -25,8 +25,6 @@ pub const GENERATION_HEADER: &str = "warren-generation";
 const HEADER: &str = "warren-gateway";
 /// Gives the client's regular reconnection, which may reach the same gateway, a head start.
 const MIN_RESUME_DELAY: Duration = Duration::from_millis(500);
-const RESUME_BACKOFF: Backoff =
-    Backoff::new(Duration::from_millis(250), Duration::from_secs(2), Duration::from_secs(1));
 
 /// Which gateway a client wants its tunnel to reach. The numbers are from [`crate::Hello::gateway_id`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -131,7 +129,7 @@ pub async fn resume_sessions<F: Future<Output = ()>>(
     mut may_have_missed_opens: bool,
     mut run_tunnel: impl FnMut() -> F,
 ) {
-    let mut backoff = RESUME_BACKOFF;
+    let mut backoff = Backoff::FAST;
     let key = (gateway.gateway_id, gateway.generation);
     loop {
         sleep(MIN_RESUME_DELAY + backoff.next_delay(rand::random())).await;

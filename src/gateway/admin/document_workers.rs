@@ -1,10 +1,6 @@
 //! Parses and plans config documents away from the threads that carry traffic.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -12,7 +8,7 @@ use tokio::{
     time::timeout,
 };
 use tonic::Code;
-use warren_core::id::Tenant;
+use warren_core::{id::Tenant, weak_map::WeakMap};
 use warren_net::sampled;
 use warren_store::Scope;
 
@@ -23,14 +19,12 @@ const WORKERS: usize = 2;
 /// How long a document waits for a worker.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 
-type Queue = AsyncMutex<()>;
-
 /// A bounded pool in which each customer has at most one document in progress. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct DocumentWorkers {
     workers: Arc<Semaphore>,
     /// The queue of each tenant that has a document waiting or in progress.
-    queues: Arc<Mutex<BTreeMap<Option<Tenant>, Weak<Queue>>>>,
+    queues: Arc<Mutex<WeakMap<Option<Tenant>, AsyncMutex<()>>>>,
 }
 
 impl DocumentWorkers {
@@ -48,7 +42,7 @@ impl DocumentWorkers {
         scope: &Scope,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        let queue = self.queue_of(scope.tenant());
+        let queue = self.queues.lock().get_or_insert(scope.tenant(), AsyncMutex::default());
         let acquire = async { (queue.lock_owned().await, self.workers.clone().acquire_owned().await) };
         let Ok(permits) = timeout(QUEUE_TIMEOUT, acquire).await else {
             sampled!(warn, scope = scope.label(), "config document timed out waiting for a worker");
@@ -61,17 +55,6 @@ impl DocumentWorkers {
             work()
         });
         result.await.map_err(|_| Problem::new(Code::Internal, "internal", "failed to process the document"))
-    }
-
-    fn queue_of(&self, tenant: Option<Tenant>) -> Arc<Queue> {
-        let mut queues = self.queues.lock();
-        if let Some(queue) = queues.get(&tenant).and_then(Weak::upgrade) {
-            return queue;
-        }
-        queues.retain(|_, queue| queue.strong_count() > 0);
-        let queue = Arc::default();
-        queues.insert(tenant, Arc::downgrade(&queue));
-        queue
     }
 }
 

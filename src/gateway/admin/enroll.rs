@@ -57,14 +57,15 @@ use crate::{
     grpc::RpcResult,
 };
 
-mod audit_dedup;
 mod certificate_attributes;
 mod late_renewal;
 mod service_accounts;
 
-use audit_dedup::AuditDeduplicator;
 use certificate_attributes::CertificateAttributes;
 use service_accounts::ServiceAccountVerifier;
+
+/// After a rejection is audited, identical rejections get no audit entry for this long.
+const AUDIT_DEDUP_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Maximum request size in bytes, which is ample for a token and a CSR.
 pub(crate) const MAX_REQUEST_BYTES: usize = 32 * 1024;
@@ -90,7 +91,8 @@ pub(crate) struct EnrollmentService {
     started_s: u64,
     tracker: IdentityTracker,
     service_accounts: ServiceAccountVerifier,
-    audit_dedup: Mutex<AuditDeduplicator>,
+    /// By actor, method and reason.
+    audit_dedup: Mutex<RateLimit<(String, &'static str, String)>>,
     /// Limits requests per source address and credential (the ID of a token or an agent).
     rate_limit: Mutex<RateLimit<(String, IpAddr)>>,
 }
@@ -109,7 +111,7 @@ impl EnrollmentService {
             started_s: now_s(),
             tracker: IdentityTracker::new(context.registry.clone(), context.store.clone()),
             service_accounts: ServiceAccountVerifier::new(context),
-            audit_dedup: Mutex::default(),
+            audit_dedup: Mutex::new(RateLimit::new(AUDIT_DEDUP_INTERVAL, 1)),
             rate_limit: Mutex::new(RateLimit::per_second(context.config.limits.enrollments_per_second)),
         }
     }
@@ -428,7 +430,11 @@ impl EnrollmentService {
     }
 
     async fn audit_rejection(&self, actor: &str, method: &'static str, subject: &str, problem: &Problem) {
-        if self.audit_dedup.lock().should_audit(actor, method, &problem.reason, Instant::now()) {
+        if self
+            .audit_dedup
+            .lock()
+            .admit((actor.to_owned(), method, problem.reason.to_string()), Instant::now())
+        {
             let action = format!("agents.{method}");
             audit_writer::write(&self.store, actor, &action, subject, &problem.message).await;
         }

@@ -6,7 +6,7 @@ use std::{error::Error, sync::Arc, time::Duration};
 
 use tokio::{sync::Notify, task::JoinSet, time::sleep};
 use tracing::{debug, warn};
-use warren_core::timing::millis;
+use warren_core::{backoff::Backoff, timing::millis};
 use warren_net::sampled;
 use warren_store::{AttemptRecord, DeliveryRecord, DeliveryState, Destination, Result, clock::now_ms};
 
@@ -23,8 +23,7 @@ use crate::{
 /// Timeout for one attempt, from DNS resolution to the response's head.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_DUE_PER_POLL: u32 = 2_048;
-const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
-const MAX_BACKOFF: Duration = Duration::from_secs(900);
+const BACKOFF: Backoff = Backoff::from_millis(0, 2_000, 900_000);
 
 #[derive(Default)]
 struct Deliverer {
@@ -148,9 +147,9 @@ fn decide_outcome(
         _ => &delivery.remaining,
     };
     // Equal jitter: wait at least half of the backoff, so that retries are never immediate.
-    let half_ms = millis((INITIAL_BACKOFF * (1 << delivery.attempts.min(12))).min(MAX_BACKOFF)) / 2;
+    let half_ms = millis(BACKOFF.ceiling(delivery.attempts)) / 2;
     let delay_ms =
-        millis(retry_after.unwrap_or_default().min(MAX_BACKOFF)).max(half_ms + random % (half_ms + 1));
+        millis(retry_after.unwrap_or_default().min(BACKOFF.cap)).max(half_ms + random % (half_ms + 1));
     AttemptRecord {
         destination,
         event: delivery.event.id,

@@ -1,9 +1,7 @@
 //! Paces the requests that carry a config to one agent, or from it.
 
-use warren_core::{signed_config::ConfigVersion, state::AppliedProposal};
+use warren_core::{backoff::Backoff, signed_config::ConfigVersion, state::AppliedProposal, timing::millis};
 
-const MIN_RETRY_MS: u64 = 250;
-const MAX_RETRY_MS: u64 = 4_000;
 /// How long to wait for the report that follows a successful install, and for the response of one agent before
 /// another is asked too.
 const RESPONSE_TIMEOUT_MS: u64 = 1_000;
@@ -65,7 +63,7 @@ impl Pacer {
     }
 
     pub(crate) fn fail(&mut self, now_ms: u64) {
-        let delay_ms = (MIN_RETRY_MS << self.failures.min(8)).min(MAX_RETRY_MS);
+        let delay_ms = millis(Backoff::STANDARD.ceiling(self.failures));
         *self = Self {
             started_ms: None,
             not_before_ms: now_ms + delay_ms,

@@ -41,10 +41,7 @@ use warren_core::{
     state::Revision,
     trace::TraceId,
 };
-use warren_net::{
-    keyed_limiter::Permit,
-    slot_limiter::{SlotLimiter, SlotPermit},
-};
+use warren_net::keyed_limiter::{KeyedLimiter, Permit};
 use warren_tunnel::{
     IncomingSession, OpenResult, ResetReason, SessionStream,
     splice::{SpliceOutcome, splice},
@@ -130,7 +127,7 @@ struct DispatcherInner {
     sessions: SessionLog,
     limits: DispatchLimits,
     limiter: SessionLimiter,
-    resource_slots: SlotLimiter<ResourceKey>,
+    resource_slots: KeyedLimiter<ResourceKey>,
     cancel_keys: Arc<CancelKeys>,
     tasks: TaskTracker,
     /// Tracks sessions that are still being opened.
@@ -174,7 +171,7 @@ struct SessionSlot {
     /// A slot on the tunnel to a peer gateway.
     _forwarded: Option<Permit<Tenant>>,
     /// Counts toward the resource's `max_sessions`.
-    _resource: Option<SlotPermit<ResourceKey>>,
+    _resource: Option<Permit<ResourceKey>>,
     /// For the response to an HTTP request.
     observer: Option<Box<ResponseObserver>>,
 }
@@ -239,7 +236,7 @@ impl Dispatcher {
             sessions,
             limits,
             limiter,
-            resource_slots: SlotLimiter::default(),
+            resource_slots: KeyedLimiter::default(),
             cancel_keys,
             tasks,
             opening,

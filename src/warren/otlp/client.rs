@@ -24,8 +24,6 @@ use crate::exit::CliError;
 
 /// How long one batch is retried before it is dropped.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The reason an export request failed.
 #[derive(Debug, thiserror::Error)]
@@ -85,7 +83,7 @@ impl CollectorClient {
     /// not retry during shutdown.
     pub(super) async fn export_with_retry(&mut self, spans: &[Span], closing: &CancellationToken) {
         let deadline = Instant::now() + RETRY_TIMEOUT;
-        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF, Duration::ZERO);
+        let mut backoff = Backoff::STANDARD;
         loop {
             let error = match self.send(spans).await {
                 Ok(response) => return self.record_response(spans.len(), response),

@@ -9,10 +9,7 @@ use std::{
     fs::TryLockError,
     io::{self, Read, Write},
     path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -31,7 +28,6 @@ use super::{
 const TABLE_FILE: &str = "table";
 const UPDATE_LOCK_FILE: &str = "turn";
 const MAX_TABLE_SIZE: usize = 1 << 20;
-const WARN_INTERVAL_S: u64 = 60;
 const IO_TIMEOUT: Duration = Duration::from_secs(8);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -54,11 +50,7 @@ pub(super) fn read_table(dir: &Dir) -> Result<LockTable, LockError> {
     // Treat a corrupt table as empty, or it would block all writers forever.
     let mut table: LockTable = serde_json::from_slice(&text).unwrap_or_else(|error| {
         // Rate-limit the warning, because every request reads the table.
-        static LAST_WARNED_S: AtomicU64 = AtomicU64::new(0);
-        if unix_seconds().abs_diff(LAST_WARNED_S.load(Relaxed)) >= WARN_INTERVAL_S {
-            LAST_WARNED_S.store(unix_seconds(), Relaxed);
-            tracing::warn!(%error, "WebDAV lock table is corrupt, discarding its locks");
-        }
+        warren_net::sampled!(warn, %error, "WebDAV lock table is corrupt, discarding its locks");
         LockTable::default()
     });
     table.remove_expired(unix_seconds());

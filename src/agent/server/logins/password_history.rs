@@ -11,8 +11,8 @@
 //! has a [`LoginScope`], so that one caller cannot block the password for the others.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::{Arc, Weak},
+    collections::VecDeque,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -20,6 +20,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use warren_core::{
     config::{MAX_RESOURCES, TargetTls},
     id::Name,
+    weak_map::WeakMap,
 };
 use warren_protocols::site_account::ServerError;
 use warren_secrets::Secret;
@@ -37,7 +38,7 @@ pub(super) struct PasswordHistory {
     rejected: VecDeque<RejectedPassword>,
     /// At most one record per user and secret name.
     trials: VecDeque<PasswordTrial>,
-    attempt_locks: BTreeMap<AccountKey, Weak<AsyncMutex<()>>>,
+    attempt_locks: WeakMap<AccountKey, AsyncMutex<()>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -241,10 +242,7 @@ impl PasswordHistory {
     /// Returns the lock that serializes the logins to `account`, so that a burst of callers sends a wrong
     /// password only once.
     pub(super) fn attempt_lock(&mut self, account: &AccountKey) -> Arc<AsyncMutex<()>> {
-        self.attempt_locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = self.attempt_locks.get(account).and_then(Weak::upgrade).unwrap_or_default();
-        self.attempt_locks.insert(account.clone(), Arc::downgrade(&lock));
-        lock
+        self.attempt_locks.get_or_insert(account.clone(), AsyncMutex::default())
     }
 }
 

@@ -11,8 +11,6 @@ use std::{
 
 use warren_core::{backoff::Backoff, id::AgentId};
 
-const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// Maximum number of tracked peers. At the limit, peers that never authenticated are evicted.
 const MAX_TRACKED_PEERS: usize = 1_024;
 
@@ -74,7 +72,7 @@ impl PeerBackoffs {
         }
         self.0.entry(member).or_insert_with(|| PeerDialState {
             verified_address: None,
-            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF, Duration::MAX),
+            backoff: Backoff::FAST,
             next_dial_at: None,
             last_error: String::new(),
             logged_denial: None,

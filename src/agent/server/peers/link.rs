@@ -283,8 +283,7 @@ impl PeerLink {
 
     /// Keeps the relay connected while the selector wants it. Never returns.
     async fn maintain_relay(&self, endpoint: &RelayEndpoint, tls: &Arc<ClientConfig>) {
-        let new_backoff = || Backoff::new(Duration::from_millis(100), Duration::from_secs(1), Duration::MAX);
-        let mut backoff = new_backoff();
+        let mut backoff = Backoff::FAST;
         loop {
             let changed = self.changed.notified();
             if !self.wants_relay() {
@@ -300,13 +299,13 @@ impl PeerLink {
                     self.hold_while_wanted(connection).await;
                     self.mark_relay_down();
                     if since.elapsed() > POLL_INTERVAL {
-                        backoff = new_backoff();
+                        backoff = Backoff::FAST;
                         continue;
                     }
                 }
                 Err(error) => self.record_relay_error(&error),
             }
-            sleep(backoff.next_delay(rand::random()).max(Duration::from_millis(50))).await;
+            sleep(backoff.next_delay(rand::random())).await;
         }
     }
 

@@ -14,7 +14,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
     sync::mpsc,
-    time::{sleep, timeout},
+    time::timeout,
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_stream::wrappers::ReceiverStream;
@@ -26,9 +26,9 @@ use warren_identity::{PeerIdentity, TlsError, tls};
 use warren_net::{
     keyed_limiter::{KeyedLimiter, Permit},
     listen,
+    listen::accept_with_retry,
     listener::Listener,
     preauth_pool::{Pool, Ticket},
-    sampled,
 };
 use warren_tunnel::SessionStream;
 
@@ -125,15 +125,7 @@ impl PeerListener {
         let Some(listener) = &self.socket else { return std::future::pending().await };
         let handshakes = Pool::for_sockets(MAX_HANDSHAKES);
         loop {
-            let (socket, from) = match listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    // The likely cause is running out of file descriptors. Retrying immediately would spin.
-                    sampled!(warn, %error, "failed to accept peer connection, retrying");
-                    sleep(Duration::from_millis(100)).await;
-                    continue;
-                }
-            };
+            let (socket, from) = accept_with_retry(|| listener.accept()).await;
             handshakes.wait_for_evicted_to_close().await;
             self.spawn_handshake(Either::Left(socket), from, handshakes.admit(from.ip()), ready, stop);
         }

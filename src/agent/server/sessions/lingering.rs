@@ -135,7 +135,7 @@ impl SessionHandler {
     /// Counts a session toward the limits, even beyond them, since it is already open.
     async fn import(&self, id: u64, exported: ExportedSession) -> SupervisedSession {
         let grant = exported.grant.clone();
-        let resource_slot = self.0.resource_slots.acquire(&grant.resource, None).await.ok();
+        let resource_slot = self.0.resource_slots.acquire_slot(&grant.resource, None).await.ok();
         self.0.open_count.send_modify(|open_count| *open_count += 1);
         let permit = SessionPermit { handler: self.0.clone(), resource_slot, is_in_metrics: false };
         let connection = grant

@@ -1,10 +1,13 @@
 //! Chooses the gateway for each dial, and rebalances tunnels onto gateways that have none and onto
 //! the URLs that gateways advertise.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::{GatewayHistory, MIN_REBALANCE_DELAY, SlotPhase, TunnelSlot, Uplink};
 use crate::backoff::Backoff;
+
+/// The backoff between dials to a gateway that has no tunnel.
+pub(super) const REBALANCE_BACKOFF: Backoff = Backoff::from_millis(0, 5_000, 300_000);
 
 /// A dial that replaces a slot's working tunnel if it succeeds.
 #[derive(Debug, Clone, Copy)]
@@ -170,7 +173,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
     /// Schedules the next move as if none had failed.
     pub(super) fn restart_rebalance(&mut self, now: Instant) {
         self.rebalance_at = None;
-        self.rebalance_backoff = rebalance_backoff();
+        self.rebalance_backoff = REBALANCE_BACKOFF;
         self.move_attempts = 0;
         self.schedule_rebalance(now);
     }
@@ -179,7 +182,7 @@ impl<U: Clone + PartialEq> Uplink<U> {
         if self.redundant_slot().is_none() && self.moves_to_other_urls().is_empty() {
             // Only failed tries make the next wait longer.
             if !self.slots.iter().any(TunnelSlot::has_spare) {
-                self.rebalance_backoff = rebalance_backoff();
+                self.rebalance_backoff = REBALANCE_BACKOFF;
             }
             self.rebalance_at = None;
         } else if self.rebalance_at.is_none() {
@@ -192,9 +195,4 @@ impl<U: Clone + PartialEq> Uplink<U> {
                 Some(free.max(now) + MIN_REBALANCE_DELAY + self.rebalance_backoff.next_delay(self.random));
         }
     }
-}
-
-/// The backoff between dials to a gateway that has no tunnel.
-pub(super) const fn rebalance_backoff() -> Backoff {
-    Backoff::new(Duration::from_secs(5), Duration::from_secs(300), Duration::ZERO)
 }

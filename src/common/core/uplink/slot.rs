@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{DisconnectReason, MIN_PERMANENT_FAILURE_DELAY, VERIFY_TIMEOUT};
+use super::{DisconnectReason, VERIFY_TIMEOUT};
 use crate::backoff::Backoff;
 
 /// By default, the sessions of a broken tunnel wait this long for another tunnel.
@@ -12,9 +12,6 @@ const MAX_DELAY_WHILE_RESUMING: Duration = Duration::from_secs(4);
 /// Maximum dial delay while another process has the agent's identity. This agent does not vote meanwhile, and
 /// learns only by dialing that the other process has stopped.
 const MAX_DELAY_WHILE_FENCED: Duration = Duration::from_secs(20);
-/// The backoff for failures that an operator must fix.
-const PERMANENT_BACKOFF: Backoff =
-    Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::from_secs(15));
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SlotPhase {
@@ -74,7 +71,7 @@ impl TunnelSlot {
             spare: None,
             lost_at: None,
             transient_backoff: Backoff::default(),
-            permanent_backoff: PERMANENT_BACKOFF,
+            permanent_backoff: Backoff::REJECTED,
         }
     }
 
@@ -169,7 +166,7 @@ impl TunnelSlot {
             true => {
                 let max =
                     if reason == DisconnectReason::Fenced { MAX_DELAY_WHILE_FENCED } else { Duration::MAX };
-                self.permanent_backoff.next_delay_capped(max, random).max(MIN_PERMANENT_FAILURE_DELAY)
+                self.permanent_backoff.next_delay_capped(max, random)
             }
             false => {
                 let sessions_wait =

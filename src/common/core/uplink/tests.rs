@@ -121,7 +121,7 @@ fn permanent_failures_are_retried_slowly_forever() {
         fixture.advance_to_timeout();
     }
     fixture.disconnect(0, 11, DisconnectReason::Unauthorized, 0);
-    assert_eq!(fixture.dial_delay(0), MIN_PERMANENT_FAILURE_DELAY);
+    assert_eq!(fixture.dial_delay(0), Backoff::REJECTED.min);
     fixture.advance_to_timeout();
     fixture.disconnect(0, 12, DisconnectReason::Protocol, u64::MAX);
     assert_eq!(fixture.dial_delay(0).as_secs(), 299);

@@ -1,16 +1,10 @@
 //! Pauses requests after a proxy rejects their credentials, so that retries do not lock the proxy account.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Instant};
 
 use aws_lc_rs::digest;
 use parking_lot::Mutex;
 use warren_core::backoff::Backoff;
-
-/// The backoff after a proxy rejects its credentials: 10 s to 5 minutes, as for tunnels.
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(300), Duration::MAX);
 
 /// A hash of a server, a proxy and the proxy's credentials, used as the key for backoff.
 ///
@@ -58,7 +52,7 @@ impl ProxyBackoff {
     }
 
     pub(super) fn record_rejection(&self, route: ProxyRoute, now: Instant) {
-        self.0.lock().entry(route).or_insert_with(|| RoutePause::start(BACKOFF, now));
+        self.0.lock().entry(route).or_insert_with(|| RoutePause::start(Backoff::REJECTED, now));
     }
 
     pub(super) fn reset(&self, route: &ProxyRoute) {
@@ -68,6 +62,8 @@ impl ProxyBackoff {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -15,9 +15,9 @@ use warren_net::{dial::DialError, tls::TlsStream};
 use super::{Bundles, NegotiatedTunnel, SharedBundle, TunnelClosed, TunnelHandle, attach_tunnel};
 use crate::{dial::DialedStream, frame::Hello, machine::BulkCounts, metrics};
 
-/// The delays between failed attempts. A connection that closes within `stable_after` counts as one.
-const BACKOFF: Backoff =
-    Backoff::new(Duration::from_millis(200), Duration::from_secs(30), Duration::from_secs(5));
+const BACKOFF: Backoff = Backoff::from_millis(0, 200, 30_000);
+/// A connection that closes sooner counts as a failed attempt.
+const MIN_UPTIME: Duration = Duration::from_secs(5);
 /// How long nothing is dialed after the proxy has rejected this client, so that its account is not locked.
 const PROXY_REJECTION_PAUSE: Duration = Duration::from_secs(300);
 /// The number of consecutive failures at which a warning is logged.
@@ -144,7 +144,7 @@ where
         }
         let opened_at = Instant::now();
         match spawn_connection(self.shared, negotiated.with_socket_features()).await {
-            Ok(closed) if opened_at.elapsed() < BACKOFF.stable_after => Err(closed.into()),
+            Ok(closed) if opened_at.elapsed() < MIN_UPTIME => Err(closed.into()),
             _ => Ok(()),
         }
     }

@@ -31,7 +31,7 @@ use warren_store::{
     audit_writer::{self, AuditDropReason, count_dropped_entries},
 };
 
-use super::audit_dedup::AuditDeduplicator;
+use super::AUDIT_DEDUP_INTERVAL;
 use crate::{
     audit::ANONYMOUS_ACTOR,
     context::AdminContext,
@@ -92,7 +92,8 @@ struct LocalCluster {
 
 #[derive(Debug)]
 struct RejectionAuditLimits {
-    dedup: AuditDeduplicator,
+    /// By the token's hash and the reason.
+    dedup: RateLimit<([u8; 32], &'static str)>,
     /// Both limits count verified and unverified tokens separately.
     per_source: RateLimit<(bool, IpAddr)>,
     total: RateLimit<bool>,
@@ -110,7 +111,7 @@ pub(super) struct ServiceAccountVerifier {
 impl ServiceAccountVerifier {
     pub(super) fn new(context: &AdminContext) -> Self {
         let audit_limits = RejectionAuditLimits {
-            dedup: AuditDeduplicator::default(),
+            dedup: RateLimit::new(AUDIT_DEDUP_INTERVAL, 1),
             per_source: RateLimit::new(Duration::from_secs(1), 50),
             total: RateLimit::new(Duration::from_secs(10), 100),
         };
@@ -213,17 +214,18 @@ impl ServiceAccountVerifier {
     ) {
         let (is_verified, now) = (*rejection != PodRejection::UnknownCluster, Instant::now());
         {
-            let (mut limits, key) = (self.audit_limits.lock(), format!("{:x?}", hash_secret(text)));
+            let key = (hash_secret(text), rejection.reason());
+            let mut limits = self.audit_limits.lock();
             if !limits.per_source.admit((is_verified, client_source_address(from.ip())), now) {
                 return count_dropped_entries(AuditDropReason::RateLimited, 1);
             }
-            if limits.dedup.is_recent(&key, "enroll", rejection.reason(), now) {
+            if limits.dedup.is_exhausted(&key, now) {
                 return;
             }
             if !limits.total.admit(is_verified, now) {
                 return count_dropped_entries(AuditDropReason::RateLimited, 1);
             }
-            limits.dedup.should_audit(&key, "enroll", rejection.reason(), now);
+            limits.dedup.admit(key, now);
         }
         let actor = if is_verified { audit_actor(token) } else { ANONYMOUS_ACTOR.to_owned() };
         let subject = match rejection {

@@ -7,9 +7,8 @@
 //! keeps busy. An exchange that has started is never interrupted.
 
 use std::{
-    collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Weak},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -18,7 +17,7 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{sleep, timeout},
 };
-use warren_core::{keyed_rate_limit::RateLimit, preauth_admission::client_source_address};
+use warren_core::{keyed_rate_limit::RateLimit, preauth_admission::client_source_address, weak_map::WeakMap};
 use warren_net::preauth_pool::Pool;
 
 use super::{
@@ -45,8 +44,8 @@ pub(super) struct ExchangeQueue {
     /// The `state` values of the sign-in attempts that have already exchanged an authorization code.
     used_attempts: Mutex<RateLimit<String>>,
     waiting: Pool,
-    connections: KeyedSemaphore<SocketAddr>,
-    addresses: KeyedSemaphore<IpAddr>,
+    connections: Mutex<WeakMap<SocketAddr, Semaphore>>,
+    addresses: Mutex<WeakMap<IpAddr, Semaphore>>,
     global: Arc<Semaphore>,
 }
 
@@ -55,8 +54,8 @@ impl ExchangeQueue {
         Self {
             used_attempts: Mutex::new(RateLimit::new(ATTEMPT_LIFETIME, 1)),
             waiting: Pool::new(MAX_WAITING),
-            connections: KeyedSemaphore::new(1),
-            addresses: KeyedSemaphore::new(MAX_EXCHANGES_PER_ADDRESS),
+            connections: Mutex::default(),
+            addresses: Mutex::default(),
             global: Arc::new(Semaphore::new(MAX_EXCHANGES)),
         }
     }
@@ -72,10 +71,12 @@ impl ExchangeQueue {
         remote_addr: SocketAddr,
     ) -> Result<ExchangePermit, SignInError> {
         let mut ticket = self.waiting.admit(remote_addr.ip());
+        let connection = self.connections.lock().get_or_insert(remote_addr, Semaphore::new(1));
+        let source = client_source_address(remote_addr.ip());
+        let address = self.addresses.lock().get_or_insert(source, Semaphore::new(MAX_EXCHANGES_PER_ADDRESS));
         let permits = async {
-            let connection = self.connections.get(remote_addr).acquire_owned().await.ok()?;
-            let address =
-                self.addresses.get(client_source_address(remote_addr.ip())).acquire_owned().await.ok()?;
+            let connection = connection.acquire_owned().await.ok()?;
+            let address = address.acquire_owned().await.ok()?;
             Some(Arc::new([connection, address, self.global.clone().acquire_owned().await.ok()?]))
         };
         let permits = tokio::select! {
@@ -92,32 +93,6 @@ impl ExchangeQueue {
             drop(held);
         });
         Ok(permits)
-    }
-}
-
-/// One semaphore per key, which exists while it has holders or waiters.
-#[derive(Debug)]
-struct KeyedSemaphore<K> {
-    permits: usize,
-    semaphores: Mutex<BTreeMap<K, Weak<Semaphore>>>,
-}
-
-impl<K: Ord> KeyedSemaphore<K> {
-    const fn new(permits: usize) -> Self {
-        Self { permits, semaphores: Mutex::new(BTreeMap::new()) }
-    }
-
-    fn get(&self, key: K) -> Arc<Semaphore> {
-        let mut semaphores = self.semaphores.lock();
-        // Only about half of these can be in use, so the scan is rare.
-        if semaphores.len() >= 2 * MAX_WAITING {
-            semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
-        }
-        semaphores.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let semaphore = Arc::new(Semaphore::new(self.permits));
-            semaphores.insert(key, Arc::downgrade(&semaphore));
-            semaphore
-        })
     }
 }
 

@@ -34,7 +34,6 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30), Duration::MAX);
 
 #[derive(Debug, Error)]
 enum ApplyFileError {
@@ -49,13 +48,13 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
     let (Some(path), prune) = (context.config.apply.file.clone(), context.config.apply.prune) else { return };
     let (state, mut first_attempt) = (ApiState::new(context), Some(first_attempt));
     let mut latest = ApplyRequest { prune, ..ApplyRequest::default() };
-    let (mut backoff, mut retry_at, mut last_error) = (RETRY_BACKOFF, Some(Instant::now()), None);
+    let (mut backoff, mut retry_at, mut last_error) = (Backoff::SLOW, Some(Instant::now()), None);
     loop {
         let result = match read_request(path.clone(), latest.clone()).await {
             Ok(request) if request == latest && retry_at.is_none_or(|at| Instant::now() < at) => None,
             Ok(request) => {
                 if request != latest {
-                    backoff = RETRY_BACKOFF;
+                    backoff = Backoff::SLOW;
                 }
                 let previous = std::mem::replace(&mut latest, request);
                 let result = apply_request(&state, &path, &latest).await;

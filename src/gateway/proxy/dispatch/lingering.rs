@@ -14,7 +14,7 @@ use tokio::{
     time::timeout,
 };
 use tokio_util::task::task_tracker::TaskTrackerToken;
-use warren_net::{handover::write_json_lines, slot_limiter::SlotPermit};
+use warren_net::{handover::write_json_lines, keyed_limiter::Permit};
 
 use super::{Dispatcher, session_limits::SessionPermit};
 use crate::{
@@ -29,7 +29,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 struct HeldCapacity {
     _counted: TaskTrackerToken,
     _permit: Option<SessionPermit>,
-    _resource_slot: Option<SlotPermit<ResourceKey>>,
+    _resource_slot: Option<Permit<ResourceKey>>,
     _load: Option<CountedSession>,
 }
 
@@ -96,7 +96,7 @@ impl Dispatcher {
             _resource_slot: self
                 .inner
                 .resource_slots
-                .acquire(&ResourceKey { group, resource }, None)
+                .acquire_slot(&ResourceKey { group, resource }, None)
                 .await
                 .ok(),
             _load: agent

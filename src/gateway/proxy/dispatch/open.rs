@@ -80,7 +80,7 @@ impl DispatcherInner {
             let limit =
                 group.view().and_then(|view| view.resources.get(&key.resource)?.resource.max_sessions);
             let failure = SessionFailure::AgentRejected(OpenResult::MaxSessions);
-            let slot = self.resource_slots.acquire(key, limit).await;
+            let slot = self.resource_slots.acquire_slot(key, limit).await;
             Some(slot.map_err(|error| DispatchError::new(failure, error.to_string()))?)
         } else {
             None

@@ -4,8 +4,6 @@ use std::{
     error::Error,
     io,
     net::{Shutdown, SocketAddr},
-    pin::pin,
-    time::Duration,
 };
 
 use socket2::SockRef;
@@ -13,14 +11,10 @@ use tokio::{net::TcpStream, sync::watch, task::yield_now, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use warren_net::{
-    listen::BACKLOG,
+    listen::{BACKLOG, ERROR_RETRY_DELAY, accept_with_retry},
     listener::{self, Listener},
     preauth_pool::Pool,
-    sampled,
 };
-
-/// Delay before retrying after an accept or listen error, such as too many open files.
-const ERROR_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Connections accepted before other tasks get a turn. Tokio's own budget of 128 lets a flood spawn tasks
 /// faster than they run, which starves established tunnels and sessions.
@@ -34,39 +28,22 @@ pub(crate) async fn accept_loop(
     pool: Option<&Pool>,
     stop: &CancellationToken,
 ) {
-    let mut stopped = pin!(stop.cancelled());
-    let mut batch = 0;
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            () = &mut stopped => return,
-            accepted = listener.accept() => accepted,
-        };
-        match accepted {
-            Ok((socket, from)) => {
+    let accepting = async {
+        loop {
+            for _ in 0..ACCEPTS_PER_YIELD {
+                let (socket, from) = accept_with_retry(|| listener.accept()).await;
                 if let Some(pool) = pool {
-                    tokio::select! {
-                        biased;
-                        () = pool.wait_for_evicted_to_close() => {}
-                        () = &mut stopped => return,
-                    }
+                    pool.wait_for_evicted_to_close().await;
                 }
                 on_accept(socket, from);
-                batch = (batch + 1) % ACCEPTS_PER_YIELD;
-                if batch == 0 {
-                    yield_now().await;
-                }
             }
-            // The client disconnected before it was accepted, which does not affect the next one.
-            Err(error) if is_client_error(&error) => {}
-            Err(error) => {
-                sampled!(warn, error = &error as &dyn Error, "accept failed, retrying");
-                tokio::select! {
-                    () = &mut stopped => return,
-                    () = sleep(ERROR_RETRY_INTERVAL) => {}
-                }
-            }
+            yield_now().await;
         }
+    };
+    tokio::select! {
+        biased;
+        () = stop.cancelled() => {}
+        () = accepting => {}
     }
 }
 
@@ -136,15 +113,8 @@ async fn pause_listener(
                     on_listen(Some(format!("failed to listen again: {error}")));
                     warn!(error = &error as &dyn Error, "failed to resume listening; retrying");
                 }
-                sleep(ERROR_RETRY_INTERVAL).await;
+                sleep(ERROR_RETRY_DELAY).await;
             }
         }
     }
-}
-
-fn is_client_error(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::Interrupted
-    )
 }

@@ -10,8 +10,6 @@ use super::IngressError;
 
 /// TCP keepalive drops a dead client of the gateway's main port after this long.
 const DEAD_CLIENT_TIMEOUT: Duration = Duration::from_secs(120);
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Parses `IP:PORT` or `localhost:PORT`. An IPv4-mapped address becomes the IPv4 address, so that port
 /// quarantine and the store see one spelling of it.
@@ -56,11 +54,6 @@ fn bind_error(address: SocketAddr, source: io::Error) -> IngressError {
         io::ErrorKind::AddrNotAvailable => IngressError::NotLocal { ip: address.ip() },
         _ => IngressError::Bind { address, source },
     }
-}
-
-/// Returns the exponential backoff delays for an address that is in use.
-pub(super) fn retry_delays() -> impl Iterator<Item = Duration> {
-    std::iter::successors(Some(MIN_RETRY_DELAY), |pause| Some((*pause * 2).min(MAX_RETRY_DELAY)))
 }
 
 pub(super) fn local_address(listener: &Listener) -> Result<SocketAddr, IngressError> {

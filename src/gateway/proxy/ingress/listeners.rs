@@ -9,6 +9,7 @@ use tokio::{
 };
 use tracing::{info, warn};
 use warren_core::{
+    backoff::Backoff,
     config::ResourceType,
     id::{GroupId, Name},
     signed_config::SignedConfig,
@@ -110,11 +111,9 @@ impl IngressInner {
         self.wait_for_closing_sockets().await;
         let Err(error) = self.bind_listener(&key) else { return };
         warn!(resource = %key.resource, %address, error = &error as &dyn Error, "failed to bind resource listener, retrying");
-        for pause in bind::retry_delays() {
-            sleep(pause).await;
-            if self.bind_listener(&key).is_ok() {
-                return;
-            }
+        let mut backoff = Backoff::FAST;
+        while self.bind_listener(&key).is_err() {
+            sleep(backoff.next_delay(rand::random())).await;
         }
     }
 

@@ -167,8 +167,7 @@ impl PeerConnector {
 impl PeerGatewayDialer {
     async fn maintain_tunnel(self, peer: PeerEndpoint, mut is_alive: watch::Receiver<bool>) {
         let PeerEndpoint { gateway, address } = peer;
-        let mut backoff =
-            Backoff::new(Duration::from_millis(100), Duration::from_secs(5), Duration::from_secs(15));
+        let mut backoff = Backoff::STANDARD;
         let mut logged = false;
         while *is_alive.borrow_and_update() {
             let started = Instant::now();

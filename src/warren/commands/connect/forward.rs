@@ -7,16 +7,15 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
 };
 
 use tokio::{
     io::{AsyncWriteExt, copy, split, stdin, stdout},
     net::{TcpListener, TcpStream},
-    time::sleep,
 };
 use warren_core::config::Protocol;
 use warren_identity::bearer_secret::hash_secret;
+use warren_net::listen::accept_with_retry;
 use warren_protocols::caller_tunnel::reject_client;
 use warren_tunnel::{OpenError, PendingOpen, ResetReason, SessionStream, splice::splice};
 
@@ -27,8 +26,6 @@ use crate::{exit::CliError, output::print_stderr};
 
 /// The range of local ports that are derived from a resource's name.
 const STABLE_PORT_RANGE: std::ops::Range<u16> = 20_000..30_000;
-/// Delay after a failed accept, such as when the process is out of file descriptors.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Stands for no generation, so that the next session waits for the gateway's response.
 const UNCONFIRMED: u64 = u64::MAX;
@@ -78,10 +75,8 @@ pub(super) async fn listen_and_forward(
         let port = port.clone();
         tunnel.spawn_listener(async move {
             loop {
-                match listener.accept().await {
-                    Ok((socket, _)) => port.tunnel.spawn_session(port.clone().forward_connection(socket)),
-                    Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
-                }
+                let (socket, _) = accept_with_retry(|| listener.accept()).await;
+                port.tunnel.spawn_session(port.clone().forward_connection(socket));
             }
         });
     }

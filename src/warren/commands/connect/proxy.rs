@@ -3,11 +3,8 @@
 
 use std::{io, net::SocketAddr, time::Duration};
 
-use tokio::{
-    io::AsyncWriteExt,
-    net::TcpStream,
-    time::{sleep, timeout},
-};
+use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
+use warren_net::listen::accept_with_retry;
 use warren_protocols::frontend::send_rejection;
 use warren_protocols::local_proxy::{read_request, strip_trailing_dot};
 use warren_tunnel::{OpenResult, ResetReason, splice::splice};
@@ -20,7 +17,6 @@ use crate::{
 
 /// How long a client may take to send its proxy request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) fn serve(tunnel: &ClientTunnel, address: SocketAddr) -> Result<SocketAddr, CliError> {
     let bind_error = |error| {
@@ -32,10 +28,8 @@ pub(super) fn serve(tunnel: &ClientTunnel, address: SocketAddr) -> Result<Socket
     let client = tunnel.clone();
     tunnel.spawn_listener(async move {
         loop {
-            match listener.accept().await {
-                Ok((socket, _)) => client.spawn_session(proxy_connection(client.clone(), socket)),
-                Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
-            }
+            let (socket, _) = accept_with_retry(|| listener.accept()).await;
+            client.spawn_session(proxy_connection(client.clone(), socket));
         }
     });
     Ok(local_addr)

@@ -310,8 +310,7 @@ impl ClientTunnelDialer {
     }
 
     async fn reconnect_loop(mut self, mut tunnel: TunnelHandle, state: watch::Sender<ClientTunnelState>) {
-        let mut backoff =
-            Backoff::new(Duration::from_millis(100), Duration::from_secs(5), Duration::from_secs(15));
+        let mut backoff = Backoff::STANDARD;
         let mut resume_tasks = JoinSet::new();
         loop {
             let connected_at = Instant::now();

@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
 use warren_core::{
@@ -73,7 +72,7 @@ impl SimAgent {
             applied: 0,
             state: Arc::default(),
             probes: BTreeMap::new(),
-            report_backoff: Backoff::new(Duration::from_secs(1), Duration::from_secs(10), Duration::ZERO),
+            report_backoff: Backoff::STANDARD,
             is_reporting: false,
             usage: HostUsage::default(),
             drains: 0,

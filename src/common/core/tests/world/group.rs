@@ -239,7 +239,7 @@ impl Simulation {
         }
         let wait = match self.propose(agent, GroupCommand::Health { changes }) {
             Some(_) => {
-                self.agents[agent].report_backoff.record_uptime(std::time::Duration::ZERO);
+                self.agents[agent].report_backoff = warren_core::backoff::Backoff::STANDARD;
                 1_000
             }
             None => {

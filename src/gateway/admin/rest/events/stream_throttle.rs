@@ -3,13 +3,7 @@
 //! Polls start one at a time, with a delay proportional to the cost of earlier polls. Tenants take turns, so
 //! one with many streams mostly delays its own.
 
-use std::{
-    collections::BTreeMap,
-    future::poll_fn,
-    pin::pin,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -17,9 +11,12 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 use tonic::Code;
-use warren_core::id::{CustomerId, GroupId, UserId};
+use warren_core::{
+    id::{Tenant, UserId},
+    weak_map::WeakMap,
+};
 use warren_net::keyed_limiter::{KeyedLimiter, Permit};
-use warren_store::{Scope, audit_writer::scope_ids};
+use warren_store::Scope;
 
 use crate::error::Problem;
 
@@ -36,21 +33,12 @@ const MAX_EXCLUSIVE_TIME: Duration = Duration::from_millis(50);
 /// during the call.
 const MAX_CHARGED_STEP: Duration = Duration::from_millis(100);
 
-/// The party that an event stream belongs to. Limits and polling turns apply per tenant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum StreamTenant {
-    /// Users with access to all groups.
-    Global,
-    Customer(CustomerId),
-    /// A group that has no customer.
-    Group(GroupId),
-}
-
+/// Limits and polling turns apply per tenant. Users with access to all groups have none.
 #[derive(Debug, Default)]
 pub(super) struct StreamLimiter {
-    by_tenant: KeyedLimiter<StreamTenant>,
-    by_user: KeyedLimiter<(StreamTenant, UserId)>,
-    tenant_queues: Mutex<BTreeMap<StreamTenant, Weak<Queue<()>>>>,
+    by_tenant: KeyedLimiter<Option<Tenant>>,
+    by_user: KeyedLimiter<(Option<Tenant>, UserId)>,
+    tenant_queues: Mutex<WeakMap<Option<Tenant>, Queue<()>>>,
     poll_queue: Queue<()>,
     next_poll_at: Mutex<Option<Instant>>,
 }
@@ -60,7 +48,8 @@ pub(super) struct StreamLimiter {
 pub(super) struct StreamPermit {
     limiter: Arc<StreamLimiter>,
     tenant_queue: Arc<Queue<()>>,
-    _permits: (Permit<StreamTenant>, Permit<(StreamTenant, UserId)>),
+    _tenant: Permit<Option<Tenant>>,
+    _user: Permit<(Option<Tenant>, UserId)>,
 }
 
 impl StreamLimiter {
@@ -69,26 +58,20 @@ impl StreamLimiter {
         user: UserId,
         scope: &Scope,
     ) -> Result<StreamPermit, Problem> {
-        let tenant = match scope_ids(Some(scope)) {
-            (Some(customer), _) => StreamTenant::Customer(customer),
-            (None, Some(group)) => StreamTenant::Group(group),
-            (None, None) => StreamTenant::Global,
-        };
+        let tenant = scope.tenant();
         // Holding this lock also makes the three checks atomic.
         let mut queues = self.tenant_queues.lock();
         // The overall limit exempts the gateway's operators, so customers cannot lock them out.
         let (true, Ok(tenant_permit), Ok(user_permit)) = (
-            tenant == StreamTenant::Global || self.by_tenant.in_use() < MAX_STREAMS,
+            tenant.is_none() || self.by_tenant.in_use() < MAX_STREAMS,
             self.by_tenant.try_acquire_up_to(tenant, MAX_STREAMS_PER_TENANT),
             self.by_user.try_acquire_up_to((tenant, user), MAX_STREAMS_PER_USER),
         ) else {
             let message = "too many open event streams; close one, or poll the API instead";
             return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
         };
-        queues.retain(|_, queue| queue.strong_count() > 0);
-        let tenant_queue = queues.get(&tenant).and_then(Weak::upgrade).unwrap_or_default();
-        queues.insert(tenant, Arc::downgrade(&tenant_queue));
-        Ok(StreamPermit { limiter: self.clone(), tenant_queue, _permits: (tenant_permit, user_permit) })
+        let tenant_queue = queues.get_or_insert(tenant, Queue::default());
+        Ok(StreamPermit { limiter: self.clone(), tenant_queue, _tenant: tenant_permit, _user: user_permit })
     }
 }
 
@@ -122,6 +105,7 @@ impl StreamPermit {
 
 #[cfg(test)]
 mod tests {
+    use warren_core::id::CustomerId;
     use warren_store::CustomerRef;
 
     use super::*;
