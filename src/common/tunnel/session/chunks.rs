@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Chunks below this size are copied. A tiny slice would keep a whole read buffer alive, and a million
+/// Chunks below this size, half of a tunnel's read buffer, are copied. A tiny slice would keep a whole read buffer alive, and a million
 /// one-byte chunks would use far more memory than the budget counts.
-const COALESCE_THRESHOLD: usize = 4 * 1024;
+const COALESCE_THRESHOLD: usize = 8 * 1024;
 const MAX_TAIL_LEN: usize = 16 * 1024;
 /// The capacity, in chunks, that an empty queue may retain.
 const MAX_IDLE_CAPACITY: usize = 4;

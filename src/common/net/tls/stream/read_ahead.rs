@@ -68,7 +68,13 @@ impl AsyncWrite for ReadAhead {
     ) -> Poll<io::Result<usize>> {
         match &mut self.transport {
             Transport::Tcp(socket) => Pin::new(socket).poll_write_vectored(cx, slices),
-            Transport::Layered(layer) => Pin::new(layer).poll_write_vectored(cx, slices),
+            Transport::Layered(layer) => {
+                let count = ready!(Pin::new(&mut *layer).poll_write_vectored(cx, slices))?;
+                // tokio-rustls does not flush the alert that ends a failed connection, so a layer that buffers
+                // would lose it. The next write or flush reports an error.
+                let _ = Pin::new(layer).poll_flush(cx);
+                Poll::Ready(Ok(count))
+            }
         }
     }
 

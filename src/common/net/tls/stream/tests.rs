@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rcgen::{CertificateParams, Issuer, KeyPair};
 use rustls::{RootCertStore, pki_types::PrivateKeyDer};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncReadExt, AsyncWriteExt, BufWriter},
     net::TcpListener,
 };
 
@@ -196,4 +196,21 @@ async fn idle_connection_releases_its_buffers() {
         assert!(idle_read.is_err());
         assert_eq!(end.inner.get_ref().0.unread.capacity(), 0);
     }
+}
+
+impl SocketStream for BufWriter<TcpStream> {
+    fn socket(&self) -> &TcpStream {
+        self.get_ref()
+    }
+}
+
+#[tokio::test]
+async fn alert_passes_through_a_layer_that_buffers_writes() {
+    let (server, _) = configs();
+    let accept = async |socket: TcpStream| {
+        let layer = Transport::Layered(Box::new(BufWriter::new(socket)));
+        TlsStream::accept(server, layer).await.unwrap_err()
+    };
+    let (_, response) = response_to_non_tls_input(accept).await;
+    assert_eq!(response.first(), Some(&21), "an alert record");
 }
