@@ -31,6 +31,10 @@ pub(crate) async fn commit_proposal(
     if member.status() == RaftStatus::LeaderWithoutQuorum {
         return Err(LeaderError::Failed(member.no_quorum_error(false)));
     }
+    // A transfer must not wait for the whole queue. The next leader gets these proposals.
+    if member.is_transferring_leadership() {
+        return Err(LeaderError::NotLeader { sent: false });
+    }
     proposal.at_ms = now_ms();
     let written = await_while_leader(member, deadline, member.raft.client_write(proposal)).await?;
     // Only Raft's internal entries have no result, and a proposal is not one of them.
