@@ -64,12 +64,9 @@ pub(crate) struct AlertTracker {
 }
 
 impl AlertTracker {
-    /// Restores a tracker from the result of [`Self::snapshot`].
-    pub(crate) fn restore(fired: Vec<FiredAlert>) -> Self {
-        Self {
-            active_since: BTreeMap::new(),
-            fired: fired.into_iter().map(|fired| (fired.alert.key(), fired)).collect(),
-        }
+    /// Replaces the fired alerts with the result of [`Self::snapshot`].
+    pub(crate) fn restore(&mut self, fired: Vec<FiredAlert>) {
+        self.fired = fired.into_iter().map(|fired| (fired.alert.key(), fired)).collect();
     }
 
     /// Returns the state to persist: all firing and recently resolved alerts.

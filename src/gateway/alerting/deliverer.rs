@@ -16,6 +16,7 @@ use crate::{
     event_task::TICK,
     in_flight::{InFlight, MAX_PER_WEBHOOK_AND_CUSTOMER},
     metrics,
+    notifier::is_disk_full,
     outcome::{Accepted, DeliveryError, internal, with_timeout},
     warn_once,
 };
@@ -76,13 +77,23 @@ pub(crate) async fn deliver_from_memory(
 impl Deliverer {
     async fn save_and_start(&mut self, task: &Arc<EventTask>) -> Result<()> {
         let deliveries = task.store.deliveries();
-        if !self.unsaved.is_empty() && !deliveries.record_attempts(task.gateway, &self.unsaved).await? {
-            return Ok(());
+        if !self.unsaved.is_empty() {
+            let is_saved = deliveries.record_attempts(task.gateway, &self.unsaved).await;
+            if is_saved.as_ref().is_err_and(|error| is_disk_full(task, error)) {
+                self.retry_unsaved_alerts(task).await?;
+            }
+            if !is_saved? {
+                return Ok(());
+            }
         }
         for attempt in self.unsaved.drain(..) {
             self.in_flight.finish(attempt.destination, attempt.event);
         }
         for due in deliveries.list_due(now_ms(), MAX_PER_WEBHOOK_AND_CUSTOMER, MAX_DUE_PER_POLL).await? {
+            // A gateway without receivers leaves alerts for one that has them.
+            if is_alert(&due.destination) && task.receivers.is_empty() {
+                continue;
+            }
             if self.in_flight.may_start(&due)
                 && let Some(delivery) = deliveries.get(&due.destination, due.event).await?
             {
@@ -92,6 +103,27 @@ impl Deliverer {
         }
         Ok(())
     }
+
+    /// Repeats the failed attempts whose result cannot be saved. The notifier sends later alerts from memory
+    /// meanwhile, so an alert that waited for the disk would arrive after the one that resolves it.
+    async fn retry_unsaved_alerts(&mut self, task: &Arc<EventTask>) -> Result<()> {
+        while let Some(index) = self.unsaved.iter().position(is_due_alert) {
+            let AttemptRecord { destination, event, .. } = &self.unsaved[index];
+            let Some(mut delivery) = task.store.deliveries().get(destination, *event).await? else { break };
+            let failed = self.unsaved.remove(index);
+            delivery.remaining = failed.remaining;
+            self.requests.spawn(attempt(task.clone(), failed.destination, delivery));
+        }
+        Ok(())
+    }
+}
+
+const fn is_alert(destination: &Destination) -> bool {
+    matches!(destination, Destination::Receiver(_))
+}
+
+fn is_due_alert(attempt: &AttemptRecord) -> bool {
+    is_alert(&attempt.destination) && attempt.next_attempt_ms.is_some_and(|at_ms| at_ms <= now_ms())
 }
 
 async fn attempt(task: Arc<EventTask>, destination: Destination, delivery: DeliveryRecord) -> AttemptRecord {
@@ -193,7 +225,11 @@ fn report_attempt(attempt: &AttemptRecord, error: Option<&DeliveryError>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::outbox::Notification;
+    use crate::{
+        Receivers,
+        notifier::tests::{event_task, run_for},
+        outbox::Notification,
+    };
 
     const TIMED_OUT: Result<Accepted, DeliveryError> = Err(DeliveryError::Timeout(ATTEMPT_TIMEOUT));
 
@@ -235,6 +271,29 @@ mod tests {
         assert_eq!(now_ms / 3_600_000, 6);
         assert!((20..60).contains(&waits.len()), "{waits:?}");
         assert!(waits.is_sorted() && waits[0] <= 2_000 && *waits.last().unwrap() <= 900_000, "{waits:?}");
+    }
+
+    #[tokio::test]
+    async fn gateway_without_receivers_leaves_alerts_pending() {
+        let dir = tempfile::tempdir().unwrap();
+        let with_receiver = event_task(&dir).await;
+        assert_eq!(run_for(&with_receiver, 0..20, &["a"]).await.len(), 1);
+        let task = Arc::into_inner(with_receiver).unwrap();
+        let task = Arc::new(EventTask { receivers: Receivers::new(Vec::new(), ""), ..task });
+        let mut deliverer = Deliverer::default();
+        deliverer.save_and_start(&task).await.unwrap();
+        assert!(deliverer.requests.is_empty());
+    }
+
+    #[tokio::test]
+    async fn alert_is_retried_while_its_result_cannot_be_saved() {
+        let dir = tempfile::tempdir().unwrap();
+        let task = event_task(&dir).await;
+        let delivery = run_for(&task, 0..20, &["a"]).await.remove(0);
+        let mut deliverer =
+            Deliverer { unsaved: vec![decide(&delivery, TIMED_OUT, 20_000)], ..Deliverer::default() };
+        deliverer.retry_unsaved_alerts(&task).await.unwrap();
+        assert_eq!((deliverer.unsaved.len(), deliverer.requests.len()), (0, 1));
     }
 
     #[test]

@@ -147,11 +147,15 @@ impl Notifier {
     /// Replaces the state with the store's, and returns that.
     async fn load(&mut self, task: &EventTask) -> Result<BTreeMap<String, String>> {
         let saved = default_if_disk_full(task, task.store.notifier().load_state().await)?;
-        let trackers = saved.iter().filter_map(|(key, value)| {
-            let id = key.strip_prefix(GROUP_KEY_PREFIX)?;
-            Some((id.to_owned(), AlertTracker::restore(serde_json::from_str(value).ok()?)))
-        });
-        self.trackers = trackers.collect();
+        // Alerts that have not fired yet are not saved, and keep their start time.
+        self.trackers.values_mut().for_each(|tracker| tracker.restore(Vec::new()));
+        for (key, value) in &saved {
+            if let Some(id) = key.strip_prefix(GROUP_KEY_PREFIX)
+                && let Ok(fired) = serde_json::from_str(value)
+            {
+                self.trackers.entry(id.to_owned()).or_default().restore(fired);
+            }
+        }
         self.outboxes =
             task.receivers.names().map(|name| (name.clone(), Outbox::load(&saved, name))).collect();
         Ok(saved)
@@ -210,7 +214,7 @@ impl Notifier {
     }
 }
 
-fn is_disk_full(task: &EventTask, error: &StoreError) -> bool {
+pub(crate) fn is_disk_full(task: &EventTask, error: &StoreError) -> bool {
     !task.store.is_shared() && error.is_read_only()
 }
 
@@ -223,7 +227,7 @@ fn default_if_disk_full<T: Default>(task: &EventTask, result: Result<T>) -> Resu
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::ops::Range;
 
     use warren_core::id::GatewayId;
@@ -239,7 +243,7 @@ mod tests {
     use super::*;
     use crate::{AlertKind, Receivers, lifecycle::WebhookSender};
 
-    async fn event_task(dir: &tempfile::TempDir) -> Arc<EventTask> {
+    pub(crate) async fn event_task(dir: &tempfile::TempDir) -> Arc<EventTask> {
         let url = WebhookUrlSource::File("unused".into());
         let transport = ReceiverTransport::Webhook(WebhookConfig {
             url,
@@ -265,7 +269,11 @@ mod tests {
     }
 
     /// Runs a newly started notifier while the groups in `down` are down. Returns all deliveries, newest first.
-    async fn run_for(task: &Arc<EventTask>, seconds: Range<u64>, down: &[&str]) -> Vec<DeliveryRecord> {
+    pub(crate) async fn run_for(
+        task: &Arc<EventTask>,
+        seconds: Range<u64>,
+        down: &[&str],
+    ) -> Vec<DeliveryRecord> {
         let alert = Alert {
             kind: AlertKind::GroupDown,
             id: String::new(),

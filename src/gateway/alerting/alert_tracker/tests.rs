@@ -134,9 +134,11 @@ fn restored_tracker_does_not_repeat_notifications() {
     let mut tracker = AlertTracker::default();
     assert_eq!(run_tracker(&mut tracker, 0..20, &[not_responding("a")]).len(), 1);
     let saved = serde_json::to_string(&tracker.snapshot()).unwrap();
-    let mut restored = AlertTracker::restore(serde_json::from_str(&saved).unwrap());
+    let mut restored = AlertTracker::default();
+    restored.restore(serde_json::from_str(&saved).unwrap());
     assert_eq!(run_tracker(&mut restored, 30..90, &[not_responding("a")]), []);
     assert_eq!(run_tracker(&mut restored, 90..300, &[]).len(), 1, "the resolution is reported");
-    let mut restored_again = AlertTracker::restore(restored.snapshot());
+    let mut restored_again = AlertTracker::default();
+    restored_again.restore(restored.snapshot());
     assert_eq!(run_tracker(&mut restored_again, 300..900, &[]), []);
 }
