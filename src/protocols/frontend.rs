@@ -104,10 +104,6 @@ pub trait Frontend: Debug + Send + Sync {
 #[async_trait]
 pub trait FrontendContext: Send + Sync {
     /// Performs a TLS server handshake. On the main port, the client's SNI then selects the resource.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the handshake fails.
     async fn accept_tls(&self, socket: TcpStream) -> io::Result<TlsStream>;
 
     /// Returns a TLS 1.2 configuration, for protocols that wrap the handshake in their own packets.

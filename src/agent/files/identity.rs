@@ -63,10 +63,6 @@ pub(crate) struct RecordFile {
 
 /// Removes the record of `folder`, so that the agent accepts the directory that is at the folder's path. Returns
 /// whether there was a record.
-///
-/// # Errors
-///
-/// Fails if the data directory cannot be written.
 pub fn forget_folder(data_dir: &Path, folder: &Name) -> io::Result<bool> {
     Ok(ignore_not_found(fs::remove_file(data_dir.join(record_name(folder))))?.is_some())
 }

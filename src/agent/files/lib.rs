@@ -239,10 +239,6 @@ impl FolderRegistry {
     }
 
     /// Reads the folder's record, if it has one.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the record cannot be read or parsed.
     pub async fn load_record(
         &self,
         name: &Name,
@@ -254,10 +250,6 @@ impl FolderRegistry {
     }
 
     /// Makes `record` the one that the directory must match from now on.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the data directory cannot be written.
     pub async fn store_record(
         &self,
         name: &Name,

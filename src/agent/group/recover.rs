@@ -136,10 +136,6 @@ impl Survivor {
     }
 
     /// Makes this member the only voter. Does nothing if it already is.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the log cannot be written.
     pub fn recover(self) -> Result<RecoveryPlan, OpenLogError> {
         let Self { log, mut nodes, plan } = self;
         if !plan.alone {

@@ -77,10 +77,6 @@ pub(crate) struct PauseTask {
 
 impl PauseRequest {
     /// Leaves the request for the agent, in place of any earlier one. A stopped agent follows it before it serves.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the data directory cannot be written.
     pub fn submit(self, data_dir: &Path) -> io::Result<()> {
         // This does not follow a link, which the agent's user could have left for root.
         match fs::File::create_new(self.path(data_dir)) {
@@ -106,10 +102,6 @@ impl PauseRequest {
 
 impl PauseState {
     /// Reads the state from an agent's data directory. An agent that was never paused has the default state.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be read or parsed.
     pub fn load(data_dir: &Path) -> io::Result<Self> {
         match fs::read(data_dir.join(STATE_FILE)) {
             Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),

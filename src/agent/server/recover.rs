@@ -77,10 +77,6 @@ impl StoppedAgent {
     }
 
     /// Contacts the other voters, and returns those that respond.
-    ///
-    /// # Errors
-    ///
-    /// Fails if TLS cannot be initialized.
     pub async fn reachable_voters(&self) -> Result<Vec<AgentId>, RecoverError> {
         // `warren recover` does not load the agent's config, so the default egress policy applies.
         let (_, live) = watch::channel(Arc::default());
@@ -89,10 +85,6 @@ impl StoppedAgent {
     }
 
     /// Makes this agent the group's only voter, in a single transaction.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the Raft log cannot be updated.
     pub fn recover(self) -> Result<RecoveryPlan, RecoverError> {
         Ok(self.survivor.recover()?)
     }

@@ -100,10 +100,6 @@ pub struct CertificateAuthority {
 
 impl CertificateAuthority {
     /// Creates a CA with a new root certificate that is valid for [`ROOT_LIFETIME`].
-    ///
-    /// # Errors
-    ///
-    /// Fails if key generation or signing fails.
     pub fn generate(now: SystemTime) -> Result<Self, CaError> {
         let key = PrivateKey::generate()?;
         let serial = serial::generate(now, 0);
@@ -122,10 +118,6 @@ impl CertificateAuthority {
     }
 
     /// Returns the stored form: the encrypted key and the PEM certificate.
-    ///
-    /// # Errors
-    ///
-    /// Fails if encryption fails.
     pub fn export(&self, operator_key: &OperatorKey) -> Result<SealedCa, CaError> {
         let sealed_key = operator_key.seal(SEAL_PURPOSE, self.key.pair().serialized_der())?;
         Ok(SealedCa { sealed_key, certificate_pem: self.certificate_pem() })

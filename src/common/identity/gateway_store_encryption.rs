@@ -77,10 +77,6 @@ impl OperatorKey {
 
     /// Loads the key at `path`, or creates the file with 32 random bytes and mode 0600. Processes that start
     /// concurrently get the same key.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be read or created, is accessible to other users, or holds an invalid key.
     pub fn load_or_create(path: &Path) -> Result<Self, SealError> {
         if let Some(bytes) = owner_only_file::read_private(path)? {
             return Self::from_bytes(&bytes);
@@ -104,10 +100,6 @@ impl OperatorKey {
     }
 
     /// Encrypts `plaintext`. Decryption requires the same key and `purpose`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the crypto provider fails.
     pub fn seal(&self, purpose: &str, plaintext: &[u8]) -> Result<String, SealError> {
         let fingerprint = self.fingerprint();
         let encryption_failed = |_| SealError::EncryptionFailed { purpose: purpose.to_owned() };

@@ -60,10 +60,6 @@ pub fn read_private(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileEr
 }
 
 /// Atomically and durably creates or replaces a private file (mode 0600 on Unix).
-///
-/// # Errors
-///
-/// Fails if the file cannot be written, renamed or synced.
 pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), KeyFileError> {
     let temp_path = write_temp_file(path, bytes)?;
     let renamed = fs::rename(&temp_path, path);
@@ -72,10 +68,6 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), KeyFileError> {
 
 /// Like [`write_private`], but never replaces an existing file. Returns whether the file was created. If
 /// several processes race, exactly one gets `true`.
-///
-/// # Errors
-///
-/// Fails if the file cannot be written, linked or synced.
 pub fn create_private(path: &Path, bytes: &[u8]) -> Result<bool, KeyFileError> {
     let temp_path = write_temp_file(path, bytes)?;
     // Unlike a rename, a hard link fails if the destination exists.

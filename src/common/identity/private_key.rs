@@ -34,10 +34,6 @@ pub struct PrivateKey {
 
 impl PrivateKey {
     /// Generates a random key.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the crypto provider cannot generate a key.
     pub fn generate() -> Result<Self, KeyError> {
         let pair =
             KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|source| KeyError::Generate { source })?;
@@ -55,10 +51,6 @@ impl PrivateKey {
     }
 
     /// Atomically writes the key to `path` with mode 0600.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), KeyError> {
         let pem = Zeroizing::new(self.pair.serialize_pem());
         Ok(owner_only_file::write_private(path, pem.as_bytes())?)
@@ -66,19 +58,11 @@ impl PrivateKey {
 
     /// Returns a PEM certificate signing request for this key. It has no names, because the gateway chooses
     /// them.
-    ///
-    /// # Errors
-    ///
-    /// Fails if signing fails.
     pub fn csr_pem(&self) -> Result<String, KeyError> {
         self.build_csr()?.pem().map_err(|source| KeyError::Csr { source })
     }
 
     /// Like [`Self::csr_pem`], but in DER.
-    ///
-    /// # Errors
-    ///
-    /// Fails if signing fails.
     pub fn csr_der(&self) -> Result<Vec<u8>, KeyError> {
         Ok(self.build_csr()?.der().to_vec())
     }

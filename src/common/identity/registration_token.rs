@@ -118,10 +118,6 @@ pub struct TokenKey {
 
 impl TokenKey {
     /// Generates a random key.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the crypto provider cannot generate a key.
     pub fn generate() -> Result<Self, TokenError> {
         let pair = Ed25519KeyPair::generate().map_err(|_| TokenError::Key)?;
         let pkcs8 =
@@ -130,10 +126,6 @@ impl TokenKey {
     }
 
     /// Returns the key for storage, encrypted with the operator key.
-    ///
-    /// # Errors
-    ///
-    /// Fails if encryption fails.
     pub fn export(&self, operator_key: &OperatorKey) -> Result<String, TokenError> {
         Ok(operator_key.seal(SEAL_PURPOSE, &self.pkcs8)?)
     }

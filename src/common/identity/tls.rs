@@ -68,10 +68,6 @@ pub enum TlsError {
 ///
 /// An invalid client certificate fails the handshake. A missing one does not, so that enrollment and the API
 /// can share the port. Use [`crate::PeerIdentity`] to require an identity.
-///
-/// # Errors
-///
-/// Fails if the crypto provider does not support TLS 1.3.
 pub fn gateway_server_config(
     certificates: impl Into<GatewayCertResolver>,
     agents: Arc<TrustStore>,
@@ -82,10 +78,6 @@ pub fn gateway_server_config(
 
 /// Builds the configuration for callers' connections, such as database logins. It requests no client
 /// certificate, and allows TLS 1.2 for older drivers.
-///
-/// # Errors
-///
-/// Fails if the crypto provider does not support TLS 1.2 or 1.3.
 pub fn caller_server_config(
     certificates: impl Into<GatewayCertResolver>,
     alpn: &[&str],
@@ -124,10 +116,6 @@ pub fn resumable_config(server: &ServerConfig, alpn: &[&str]) -> Arc<ServerConfi
 }
 
 /// Builds the configuration for an agent's peer port. Only agents of `group` can complete the handshake.
-///
-/// # Errors
-///
-/// Fails if the crypto provider does not support TLS 1.3.
 pub fn peer_server_config(
     key: Arc<SwappableKey>,
     roots: Arc<TrustStore>,
@@ -138,10 +126,6 @@ pub fn peer_server_config(
 }
 
 /// Builds the configuration for connecting to a gateway. `key` is `None` for enrollment and the CLI.
-///
-/// # Errors
-///
-/// Fails if the crypto provider does not support TLS 1.3.
 pub fn agent_client_config(
     roots: Arc<TrustStore>,
     key: Option<Arc<SwappableKey>>,
@@ -152,10 +136,6 @@ pub fn agent_client_config(
 
 /// Builds the configuration for connecting to another agent of `group`. Use [`crate::ca::agent_server_name`]
 /// as the server name, so that any other agent is rejected.
-///
-/// # Errors
-///
-/// Fails if the crypto provider does not support TLS 1.3.
 pub fn peer_client_config(
     key: Arc<SwappableKey>,
     roots: Arc<TrustStore>,
@@ -167,10 +147,6 @@ pub fn peer_client_config(
 
 /// Builds the configuration for connecting to a peer gateway. Use [`crate::ca::gateway_server_name`] as the
 /// server name, so that any other gateway is rejected.
-///
-/// # Errors
-///
-/// Fails if the crypto provider does not support TLS 1.3.
 pub fn peer_gateway_client_config(
     key: Arc<SwappableKey>,
     roots: Arc<TrustStore>,

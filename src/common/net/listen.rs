@@ -51,10 +51,6 @@ pub fn bind_with(
 
 /// Accepts a connection. An IPv4 client of a dual-stack listener gets its IPv4 address, not the IPv4-mapped
 /// one (RFC 4291, section 2.5.5.2), so that policies, limits and logs see one spelling. Cancel safe.
-///
-/// # Errors
-///
-/// Fails like [`TcpListener::accept`].
 pub async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
     let (socket, mut from) = listener.accept().await?;
     from.set_ip(from.ip().to_canonical());

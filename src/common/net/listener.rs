@@ -96,29 +96,17 @@ impl Listener {
     }
 
     /// Wraps a socket that stays with this process, and that accepts connections whatever the [`Sharing`].
-    ///
-    /// # Errors
-    ///
-    /// Fails if the socket's address cannot be read.
     pub fn private(socket: TcpListener) -> io::Result<Self> {
         let key = SocketKey { purpose: String::new(), requested: socket.local_addr()? };
         Ok(Self { socket: Arc::new(socket), registration: Registration(None), key })
     }
 
     /// The reverse of [`Self::into_std`]. The socket must be listening and nonblocking.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`TcpListener::from_std`].
     pub fn from_std(key: SocketKey, socket: std::net::TcpListener) -> io::Result<Self> {
         Ok(Self::register(key, TcpListener::from_std(socket)?))
     }
 
     /// Returns the socket, which is no longer exported. Call [`wait_until_exclusive`] before changing it.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`TcpListener::into_std`].
     pub async fn into_std(self) -> io::Result<(SocketKey, std::net::TcpListener)> {
         let Self { mut socket, registration, key } = self;
         drop(registration);
@@ -132,19 +120,11 @@ impl Listener {
     }
 
     /// Returns the address that the socket is bound to.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`TcpListener::local_addr`].
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.socket.local_addr()
     }
 
     /// Like [`listen::accept`], but waits while this process is on [`Sharing::Standby`]. Cancel safe.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`TcpListener::accept`].
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         loop {
             let accepting = poll_fn(|context| {

@@ -9,10 +9,6 @@ use std::{
 use warren_core::text_file::decode;
 
 /// Reads a file as text.
-///
-/// # Errors
-///
-/// Fails if the file cannot be read, or if its encoding is not supported.
 pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
     decode(fs::read(path)?)
 }

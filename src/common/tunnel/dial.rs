@@ -195,10 +195,6 @@ async fn open_websocket(
 
 /// Sets a tunnel's socket options: `TCP_NODELAY` and keepalive, and on Linux `TCP_NOTSENT_LOWAT` and a 10 s
 /// `TCP_USER_TIMEOUT`.
-///
-/// # Errors
-///
-/// Fails if an option cannot be set.
 pub fn configure_socket(socket: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(socket);
     socket.set_tcp_nodelay(true)?;

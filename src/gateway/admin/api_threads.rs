@@ -30,10 +30,6 @@ struct Executor(Option<Runtime>, Handle);
 
 impl ApiThreads {
     /// Starts the threads.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the operating system refuses.
     pub fn start() -> io::Result<Self> {
         let runtime =
             Builder::new_multi_thread().worker_threads(THREADS).thread_name("warren-api").build()?;

@@ -158,10 +158,6 @@ impl GatewayState {
     }
 
     /// Issues a TLS server certificate for all of the gateway's names. Called on every start.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the certificate cannot be issued or loaded.
     pub fn issue_server_certificate(
         &self,
         public_url: &PublicUrl,

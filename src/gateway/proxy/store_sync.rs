@@ -80,10 +80,6 @@ impl StoreSync {
     }
 
     /// Reloads the cached state if the store has changed.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store cannot be read.
     pub async fn sync_once(&mut self) -> Result<(), StoreError> {
         // Read the counter first, so that changes made during the reload trigger another one.
         let change_counter = self.store.changes().counter_without_group_states().await?;

@@ -83,10 +83,6 @@ impl TokenLookup {
     }
 
     /// Finds the owner of the token with this SHA-256 hash.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store cannot be read.
     pub async fn find(&self, hash: &[u8; 32]) -> Result<Option<TokenOwner>, StoreError> {
         let store = &self.0.store;
         let in_store = async {
@@ -102,10 +98,6 @@ impl TokenLookup {
 
     /// Finds the caller with this name that `is_proven` accepts. Each scope can have a caller of the same
     /// name.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store cannot be read.
     pub async fn find_caller(
         &self,
         name: &Name,

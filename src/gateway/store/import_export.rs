@@ -418,10 +418,6 @@ struct EndMarker {
 
 impl Store {
     /// Reads a consistent snapshot of the whole store without blocking writers.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn export(&self) -> Result<StoreExport> {
         self.export_tables(TABLES.iter().collect()).await
     }

@@ -20,10 +20,6 @@ pub struct ClientExchange {
 
 impl ClientExchange {
     /// Sends `greeting` with a new nonce. If `has_tls` is set, the greeting offers TLS.
-    ///
-    /// # Errors
-    ///
-    /// Fails on an I/O error.
     pub async fn send_greeting(
         stream: &mut (impl AsyncWrite + Unpin),
         greeting: &Greeting,
@@ -126,10 +122,6 @@ impl ClientExchange {
     }
 
     /// Sends one packet with the next sequence ID.
-    ///
-    /// # Errors
-    ///
-    /// Fails on an I/O error.
     pub async fn send_packet(
         &mut self,
         stream: &mut (impl AsyncWrite + Unpin),

@@ -56,19 +56,11 @@ pub fn is_fs_group_dir(metadata: &Metadata) -> bool {
 }
 
 /// Creates a directory and its parents with owner-only access. Existing directories are not changed.
-///
-/// # Errors
-///
-/// Fails if a directory cannot be created.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(PRIVATE_DIR_MODE).create(path)
 }
 
 /// Sets a directory's mode to 0700, unless the process depends on its [`fsGroup`](is_fs_group_dir) for access.
-///
-/// # Errors
-///
-/// Fails if the mode cannot be read or changed.
 pub fn restrict_dir_to_owner(path: &Path) -> io::Result<()> {
     let metadata = fs::metadata(path)?;
     let needs_group = metadata.uid() != geteuid().as_raw() && is_fs_group_dir(&metadata);
@@ -79,19 +71,11 @@ pub fn restrict_dir_to_owner(path: &Path) -> io::Result<()> {
 }
 
 /// Sets a file's mode to 0644.
-///
-/// # Errors
-///
-/// Fails if the mode cannot be changed.
 pub fn make_world_readable(path: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(WORLD_READABLE_MODE))
 }
 
 /// Syncs the parent directory of `path`, so that the file's directory entry survives a power loss.
-///
-/// # Errors
-///
-/// Fails if the directory cannot be opened or synced.
 pub fn sync_dir_entry(path: &Path) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(dir)?.sync_all()

@@ -27,38 +27,22 @@ pub fn is_fs_group_dir(_metadata: &Metadata) -> bool {
 }
 
 /// Creates a directory and its parents, which inherit the ACL of the nearest existing directory.
-///
-/// # Errors
-///
-/// Fails if a directory cannot be created.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)
 }
 
 /// Does nothing: whoever created the directory controls its ACL.
-///
-/// # Errors
-///
-/// Never fails.
 pub fn restrict_dir_to_owner(_path: &Path) -> io::Result<()> {
     Ok(())
 }
 
 /// Does nothing: anyone who can read the directory can read the file.
-///
-/// # Errors
-///
-/// Never fails.
 pub fn make_world_readable(_path: &Path) -> io::Result<()> {
     Ok(())
 }
 
 /// Flushes the file under its new name, because Windows cannot sync a directory. NTFS commits metadata
 /// changes in order, so the flush also commits the rename.
-///
-/// # Errors
-///
-/// Fails if the file cannot be opened or synced.
 pub fn sync_dir_entry(path: &Path) -> io::Result<()> {
     OpenOptions::new().write(true).open(path)?.sync_all()
 }

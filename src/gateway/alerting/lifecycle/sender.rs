@@ -104,10 +104,6 @@ impl WebhookSender {
     }
 
     /// Encrypts a URL for the store. The result is valid only for this webhook.
-    ///
-    /// # Errors
-    ///
-    /// Fails if encryption fails.
     pub fn encrypt_url(&self, webhook: WebhookId, url: &str) -> Result<String, SealError> {
         self.key.seal(&url_purpose(webhook), url.as_bytes())
     }
@@ -123,10 +119,6 @@ impl WebhookSender {
     }
 
     /// Generates a signing secret. Its encrypted form is valid only for this webhook.
-    ///
-    /// # Errors
-    ///
-    /// Fails if encryption fails.
     pub fn generate_secret(&self, webhook: WebhookId) -> Result<SigningSecret, SealError> {
         let plaintext = generate_secret();
         let encrypted = self.key.seal(&secret_purpose(webhook), plaintext.as_bytes())?;

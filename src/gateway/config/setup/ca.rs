@@ -179,10 +179,6 @@ impl Ca {
     }
 
     /// Reloads the CA from the store. Returns whether its generation has changed.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the stored CA cannot be read or decrypted.
     pub async fn reload(&self, store: &Store) -> Result<bool, SetupError> {
         let text =
             store.settings().get(CA_SETTING).await?.ok_or(SetupError::CorruptSetting { key: CA_SETTING })?;

@@ -30,10 +30,6 @@ pub enum FirstJoin {
 
 impl GroupHandle {
     /// Decides what `agent`, which has no Raft log, should do.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store is unavailable.
     pub async fn plan_first_join(&self, agent: &AgentRecord) -> Result<FirstJoin> {
         for _ in 0..MAX_GRANT_ATTEMPTS {
             self.refresh().await?;
@@ -65,10 +61,6 @@ impl GroupHandle {
     }
 
     /// Returns whether the group has had members, and none of them is connected to any gateway.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store cannot be read.
     pub async fn are_members_offline(&self) -> Result<bool> {
         let members: BTreeSet<_> = self.read(|controller| controller.site().membership.agents().collect());
         if members.is_empty()

@@ -35,10 +35,6 @@ struct HeldCapacity {
 
 impl Dispatcher {
     /// Reports this process's sessions to a successor, until it closes `link`.
-    ///
-    /// # Errors
-    ///
-    /// Fails on an I/O error.
     pub async fn report_to_successor(&self, mut link: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
         let mut reported = BTreeMap::new();
         loop {

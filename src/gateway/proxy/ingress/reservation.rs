@@ -151,10 +151,6 @@ impl Ingress {
     }
 
     /// Returns a binder that knows which addresses are in use or retired now.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store cannot be read.
     pub async fn port_binder(&self) -> Result<PortBinder, StoreError> {
         let inner = &self.inner;
         let mut used: Vec<_> =

@@ -101,10 +101,6 @@ impl GatewayHandover {
     }
 
     /// Reports this process's sessions to the successor at the other end of `link`, until it closes.
-    ///
-    /// # Errors
-    ///
-    /// Fails on an I/O error.
     pub async fn report_sessions(&self, link: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
         self.0.components.dispatcher.report_to_successor(link).await
     }

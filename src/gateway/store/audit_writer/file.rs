@@ -11,10 +11,6 @@ use super::{AuditDropReason, count_dropped_entries};
 use crate::{AuditRecord, Store};
 
 /// Starts copying entries to the file at `path`, which an external program rotates.
-///
-/// # Errors
-///
-/// Fails if the file cannot be opened.
 pub fn open_file(store: &Store, path: &Path, gateway: GatewayId) -> io::Result<()> {
     let options =
         AppenderOptions { rotation: LogRotation::External, queue_capacity: 4_096, count, format_gap };

@@ -16,10 +16,6 @@ const MAX_BATCH: usize = 500;
 impl AgentRepository<'_> {
     /// Saves the current process, current certificate and clone flag in `after`. Returns `false` if they are
     /// no longer those in `before`, because another request changed them first.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn swap_identity(self, before: &AgentRecord, after: &AgentRecord) -> Result<bool> {
         let op = "record an agent's current process and certificate";
         let mut tx = self.db.begin(op).await?;
@@ -57,10 +53,6 @@ impl AgentRepository<'_> {
 
     /// Records a certificate that is newer than the newest one in `agent`. Returns `false` if that record is
     /// out of date.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn adopt_certificate(
         self,
         agent: &AgentRecord,
@@ -74,10 +66,6 @@ impl AgentRepository<'_> {
 
     /// Clears an agent's clone flag. The next process that connects holds the identity. Returns `false` if
     /// the flag was not set.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn clear_clone(self, id: AgentId) -> Result<bool> {
         let op = "clear an agent's clone flag";
         let mut tx = self.db.begin(op).await?;
@@ -95,10 +83,6 @@ impl AgentRepository<'_> {
 
     /// Records that an agent has asked for a renewal after the grace period. Returns `false` if that was
     /// already known.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn request_renewal(self, id: AgentId) -> Result<bool> {
         let text = "UPDATE agents SET renewal_approval = 1 WHERE id = $1 AND renewal_approval = 0";
         Ok(sql("record a renewal request", text).bind(id).execute(self.db).await? > 0)
@@ -106,10 +90,6 @@ impl AgentRepository<'_> {
 
     /// Approves one renewal after the grace period. Returns `false` if the agent is revoked, or has neither
     /// asked for one nor an expired certificate.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn approve_renewal(self, id: AgentId, now_s: u64) -> Result<bool> {
         let text = "UPDATE agents SET renewal_approval = 2 WHERE id = $1 AND revoked_s IS NULL \
                     AND (renewal_approval > 0 OR (not_after_s > 0 AND not_after_s < $2))";
@@ -151,10 +131,6 @@ impl AgentRepository<'_> {
 
     /// Revokes an agent without an admin's request. `is_swept` marks an ephemeral agent that stayed offline,
     /// which may enroll again by itself. Returns `false` if the agent is unknown or already revoked.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn revoke_automatically(self, id: AgentId, is_swept: bool, now_s: u64) -> Result<bool> {
         let op = "revoke an agent";
         let mut tx = self.db.begin(op).await?;
@@ -169,10 +145,6 @@ impl AgentRepository<'_> {
     }
 
     /// Deletes the record and the revocation of an agent that was swept. Does nothing for any other agent.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn purge_swept(self, id: AgentId) -> Result<()> {
         const PURGEABLE: &str = "SELECT id FROM agents WHERE id = $1 AND swept = 1";
         let op = "delete a swept agent";
@@ -185,10 +157,6 @@ impl AgentRepository<'_> {
     }
 
     /// Records that these agents had a tunnel at `now_s`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn mark_seen(self, agents: &[AgentId], now_s: u64) -> Result<()> {
         for batch in agents.chunks(MAX_BATCH) {
             let parameters: Vec<_> = (0..batch.len()).map(|index| format!("${}", index + 2)).collect();
@@ -200,10 +168,6 @@ impl AgentRepository<'_> {
     }
 
     /// Tells the other gateways which agents have a tunnel to `gateway`, and the boot ID of each.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn publish_connected(self, gateway: GatewayId, agents: &BTreeMap<AgentId, u64>) -> Result<()> {
         let ids: Vec<_> = agents.iter().map(|(agent, boot_id)| format!("{agent}@{boot_id}")).collect();
         sql("publish the connected agents", "UPDATE gateways SET connected_agents = $2 WHERE id = $1")
@@ -215,19 +179,11 @@ impl AgentRepository<'_> {
     }
 
     /// Returns the agents that have a tunnel to any running gateway of a shared store, as of a second ago.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn connected_to_any_gateway(self) -> Result<BTreeSet<AgentId>> {
         Ok(self.connected_processes().await?.into_iter().map(|(agent, _)| agent).collect())
     }
 
     /// Like [`Self::connected_to_any_gateway`], but with the boot ID of each process.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn connected_processes(self) -> Result<BTreeSet<(AgentId, u64)>> {
         let now = self.db.unix_time_sql();
         let text = format!("SELECT connected_agents FROM gateways WHERE last_seen_s >= {now} - $1");

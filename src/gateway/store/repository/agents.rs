@@ -31,10 +31,6 @@ pub struct AgentRepository<'a> {
 
 impl AgentRepository<'_> {
     /// Returns an agent, even a revoked one. A revocation that only the journal has counts too.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn get(self, id: AgentId) -> Result<Option<AgentRecord>> {
         let query = sql("read an agent record", "SELECT * FROM agents WHERE id = $1").bind(id);
         let Some(mut agent) = query.fetch_optional(self.db, agent_from_row).await? else { return Ok(None) };
@@ -45,20 +41,12 @@ impl AgentRepository<'_> {
     }
 
     /// Lists the agents of all existing groups in order of enrollment, including revoked agents.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Arc<[AgentRecord]>> {
         let query = sql("list agents", format!("{SELECT} ORDER BY a.enrolled_s, a.id"));
         self.cache.get_or_load(self.db, query.fetch_all(self.db, agent_from_row)).await
     }
 
     /// Lists one group's agents in order of enrollment, including revoked agents.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list_in_group(self, group: GroupId) -> Result<Vec<AgentRecord>> {
         let text = format!("{SELECT} WHERE a.group_id = $1 ORDER BY a.enrolled_s, a.id");
         sql("list agents", text).bind(group).fetch_all(self.db, agent_from_row).await
@@ -66,10 +54,6 @@ impl AgentRepository<'_> {
 
     /// Records a certificate issued by the given CA `generation`. Returns `false` if the agent is revoked,
     /// awaiting approval or unknown.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn record_issued_certificate(
         self,
         id: AgentId,
@@ -93,10 +77,6 @@ impl AgentRepository<'_> {
 
     /// Lets an agent that awaits approval continue as if it had never needed one. Unlike [`Self::approve`],
     /// this does not admit it to the gateway's relay, which only an admin may do.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn waive_approval(self, id: AgentId) -> Result<()> {
         sql("admit an agent", "UPDATE agents SET approved_s = NULL WHERE id = $1 AND approved_s = 0")
             .bind(id)
@@ -107,10 +87,6 @@ impl AgentRepository<'_> {
 
     /// Approves an agent, which lets it finish enrolling and join through the gateway's relay. Returns `false`
     /// if it is unknown, revoked or already approved.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn approve(self, id: AgentId, now_s: u64) -> Result<bool> {
         let approved = sql(
             "approve an agent",
@@ -143,10 +119,6 @@ impl AgentRepository<'_> {
     }
 
     /// Sets the name that an agent reports.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn rename(self, id: AgentId, name: &Name) -> Result<()> {
         sql("rename an agent", "UPDATE agents SET name = $2 WHERE id = $1")
             .bind(id)
@@ -157,10 +129,6 @@ impl AgentRepository<'_> {
     }
 
     /// Sets the address at which the other agents of the group reach this one.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn set_peer_address(self, id: AgentId, peer_address: &str) -> Result<()> {
         sql(
             "record a peer address",
@@ -174,20 +142,12 @@ impl AgentRepository<'_> {
     }
 
     /// Records which site key an agent has proven to have.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn set_proven_site_key(self, id: AgentId, key: &str) -> Result<()> {
         let query = sql("record a site key", "UPDATE agents SET proven_site_key = $2 WHERE id = $1");
         query.bind(id).bind(key).execute(self.db).await.map(drop)
     }
 
     /// Sets the Warren version that an agent reported when its tunnel connected.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn set_version(self, id: AgentId, version: &str) -> Result<()> {
         sql("record an agent's version", "UPDATE agents SET version = $2 WHERE id = $1 AND version <> $2")
             .bind(id)
@@ -220,10 +180,6 @@ impl AgentRepository<'_> {
     }
 
     /// Lists the revocations whose sequence number is greater than `after` (0 for all), in order.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn revocations_after(self, after: u64) -> Result<Vec<AgentRevocation>> {
         let read = |row: &DbRow| {
             let (number, group, agent) = (row.number("number")?, row.parse("group_id")?, row.parse("agent")?);

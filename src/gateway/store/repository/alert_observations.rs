@@ -15,10 +15,6 @@ pub struct ObservationRepository<'a> {
 
 impl ObservationRepository<'_> {
     /// Replaces a gateway's observations.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn save(self, gateway: GatewayId, created_ms: u64, observations: &str) -> Result<()> {
         let text = "INSERT INTO gateway_observations (gateway, created_ms, observations) VALUES ($1, $2, $3) \
                     ON CONFLICT (gateway) DO UPDATE SET created_ms = excluded.created_ms, observations = excluded.observations";
@@ -28,10 +24,6 @@ impl ObservationRepository<'_> {
     }
 
     /// Returns a gateway's observations.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn get(self, gateway: GatewayId) -> Result<Option<String>> {
         let read = sql(
             "read a gateway's health report",
@@ -41,10 +33,6 @@ impl ObservationRepository<'_> {
     }
 
     /// Lists the live gateways by ID, with the time of their latest observations.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<ObservationSummary>> {
         let text = format!(
             "SELECT g.id, o.created_ms FROM gateways g LEFT JOIN gateway_observations o ON o.gateway = g.id \

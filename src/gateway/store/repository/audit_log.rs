@@ -31,10 +31,6 @@ pub struct AuditLogRepository<'a> {
 
 impl AuditLogRepository<'_> {
     /// Appends an entry.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn append(self, entry: &AuditRecord) -> Result<()> {
         match split_changes(&entry.changes).as_slice() {
             [changes] => insert_row(self.db, entry, &entry.subject, changes).await.map(drop),
@@ -53,10 +49,6 @@ impl AuditLogRepository<'_> {
     }
 
     /// Returns the entries that match `filter`, newest first.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn query(self, filter: &AuditFilter) -> Result<Vec<AuditRecord>> {
         let (mut conditions, mut values) = (vec!["1 = 1".to_owned()], Vec::<SqlValue>::new());
         let mut add_condition = |condition: &str, value: SqlValue| {
@@ -103,10 +95,6 @@ impl AuditLogRepository<'_> {
 
     /// Deletes a batch of entries older than `before_ms`. Returns the number deleted; call it until that is
     /// 0.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn delete_expired(self, before_ms: u64) -> Result<u64> {
         let oldest = "SELECT number FROM audit WHERE at_ms < $1 ORDER BY at_ms LIMIT $2";
         sql("delete expired audit log entries", format!("DELETE FROM audit WHERE number IN ({oldest})"))
@@ -119,10 +107,6 @@ impl AuditLogRepository<'_> {
     /// If more than `max_entries` have a [source](AuditRecord::source), finds the source with the most and deletes a
     /// batch of its oldest ones. This keeps one source from displacing the others. Returns the number deleted; call it
     /// until that is 0.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn evict_over_limit(self, max_entries: u64) -> Result<u64> {
         let op = "evict audit log entries";
         let count = sql(op, "SELECT count(*) AS entries FROM audit WHERE source > ''")

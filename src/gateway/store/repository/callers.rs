@@ -42,40 +42,24 @@ impl CallerRepository<'_> {
     }
 
     /// Lists callers by scope and name, including recently expired ones.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<CallerRecord>> {
         let order = "ORDER BY coalesce(c.name, o.name, ''), coalesce(g.name, ''), u.name";
         sql("list callers", format!("{SELECT} {order}")).fetch_all(self.db, caller_from_row).await
     }
 
     /// Returns the caller whose token has this hash, even if it has expired.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<CallerRecord>> {
         let query = format!("{SELECT} WHERE u.token_hash = $1");
         sql("find a caller", query).bind(token_hash).fetch_optional(self.db, caller_from_row).await
     }
 
     /// Lists the callers, in all scopes, whose ID or unqualified name is `text`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list_by_id_or_name(self, text: &Name) -> Result<Vec<CallerRecord>> {
         let query = format!("{SELECT} WHERE u.id = $1 OR u.name = $1 ORDER BY u.id");
         sql("find callers", query).bind(text).fetch_all(self.db, caller_from_row).await
     }
 
     /// Lists the callers with this name in all scopes.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list_by_name(self, name: &Name) -> Result<Vec<CallerRecord>> {
         let query = format!("{SELECT} WHERE u.name = $1");
         sql("find callers", query).bind(name).fetch_all(self.db, caller_from_row).await
@@ -134,10 +118,6 @@ impl CallerRepository<'_> {
     }
 
     /// Deletes a caller whose token passes to another caller, and therefore is not revoked.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn delete_for_rename(self, caller: &CallerRecord) -> Result<()> {
         let mut tx = self.db.begin("delete a caller").await?;
         if delete_row(&mut tx, caller.id).await?.is_some() {
@@ -148,10 +128,6 @@ impl CallerRepository<'_> {
     }
 
     /// Deletes the callers without dedicated ports that expired before `before_s`, and returns how many.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn delete_expired(self, before_s: u64) -> Result<u64> {
         sql("delete expired callers", "DELETE FROM callers WHERE expires_s < $1 AND dedicated_port IS NULL")
             .bind(before_s)
@@ -161,10 +137,6 @@ impl CallerRepository<'_> {
 
     /// Returns those of `hashes` that belong to an unexpired token. Each maps to its grants, of which a user has
     /// none, and to its expiration time in Unix seconds.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn filter_valid_tokens(
         self,
         hashes: &[[u8; 32]],

@@ -17,10 +17,6 @@ pub struct ChangeFeed<'a> {
 
 impl ChangeFeed<'_> {
     /// Returns a counter that increases with every change.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn counter(self) -> Result<u64> {
         let number = sql("check the store for changes", "SELECT number FROM change_counter")
             .fetch_optional(self.db, |row| row.number("number"))
@@ -29,10 +25,6 @@ impl ChangeFeed<'_> {
     }
 
     /// Like [`Self::counter`], but ignores the configs and site records of groups, which change most often.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn counter_without_group_states(self) -> Result<u64> {
         let query = sql(
             "check the store for changes",

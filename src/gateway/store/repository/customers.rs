@@ -86,29 +86,17 @@ impl CustomerRepository<'_> {
     }
 
     /// Lists the customers that have quotas of their own.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list_with_quotas(self) -> Result<Vec<CustomerRecord>> {
         let select = "SELECT * FROM customers WHERE deleted_s IS NULL AND quotas <> '{}'";
         sql("list quotas", select).fetch_all(self.db, customer_from_row).await
     }
 
     /// Returns a customer, unless it has been deleted.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn get(self, id: CustomerId) -> Result<Option<CustomerRecord>> {
         fetch(self.db, id).await
     }
 
     /// Lists customers by name.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<CustomerRecord>> {
         sql("list customers", "SELECT * FROM customers WHERE deleted_s IS NULL ORDER BY name")
             .fetch_all(self.db, customer_from_row)

@@ -18,10 +18,6 @@ const MAX_PENDING_APPROVALS: u32 = 1_000;
 
 impl AgentRepository<'_> {
     /// Returns whether an agent with this key has enrolled in the group.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn is_enrolled(self, agent: &NewAgent) -> Result<bool> {
         let query = sql(OPERATION, "SELECT id FROM agents WHERE group_id = $1 AND key_hash = $2");
         Ok(!query.bind(agent.group).bind(&agent.key_hash).fetch_rows(self.db).await?.is_empty())

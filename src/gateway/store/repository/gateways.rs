@@ -22,10 +22,6 @@ pub struct GatewayRepository<'a> {
 impl GatewayRepository<'_> {
     /// Records that a gateway is running. If it is new or has changed, notifies all gateways and deletes
     /// those that have been silent for a day.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn heartbeat(self, gateway: &GatewayRecord) -> Result<()> {
         let op = "record a gateway heartbeat";
         let now = self.db.unix_time_sql();
@@ -64,10 +60,6 @@ impl GatewayRepository<'_> {
     }
 
     /// Deletes a gateway that is shutting down.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn deregister(self, gateway: GatewayId) -> Result<()> {
         let op = "deregister a gateway";
         let mut tx = self.db.begin(op).await?;
@@ -79,10 +71,6 @@ impl GatewayRepository<'_> {
     }
 
     /// Publishes which agents a registered gateway can reach, in a form that the store does not interpret.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn publish_contacts(self, gateway: GatewayId, contacts: Vec<u8>) -> Result<()> {
         let now = self.db.unix_time_sql();
         let text = format!(
@@ -100,10 +88,6 @@ impl GatewayRepository<'_> {
 
     /// Returns the contacts of each live gateway other than `me`. They are empty for a gateway that has not
     /// published any in the last few seconds.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn peer_contacts(self, me: GatewayId) -> Result<Vec<Vec<u8>>> {
         let now = self.db.unix_time_sql();
         let text = format!(
@@ -119,10 +103,6 @@ impl GatewayRepository<'_> {
     }
 
     /// Lists gateways by ID, including those whose heartbeats have stopped.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<GatewayRecord>> {
         let now = self.db.unix_time_sql();
         let text = format!(

@@ -95,10 +95,6 @@ impl GroupStateRepository<'_> {
     }
 
     /// Returns a number for each group that has a row. It is different after every write, even across a restore.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list_changes(self) -> Result<BTreeMap<GroupId, u64>> {
         let query = sql("list the changes of groups", "SELECT group_id, change_id FROM group_states");
         let rows =
@@ -185,10 +181,6 @@ impl GroupStateRepository<'_> {
     }
 
     /// Returns the retained revisions up to `latest`, newest first. Revisions that the store had lost appear as one.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn history(self, group: GroupId, latest: Revision) -> Result<Vec<HistoryRecord>> {
         let read = |row: &DbRow| {
             Ok(HistoryRecord {

@@ -104,38 +104,22 @@ impl GroupRepository<'_> {
     }
 
     /// Returns a group, unless it has been deleted.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn get(self, id: GroupId) -> Result<Option<GroupRecord>> {
         fetch(self.db, id).await
     }
 
     /// Lists groups by customer and name.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<GroupRecord>> {
         let query = sql("list groups", format!("{SELECT} ORDER BY coalesce(c.name, ''), g.name"));
         Ok(self.cache.get_or_load(self.db, query.fetch_all(self.db, group_from_row)).await?.to_vec())
     }
 
     /// Returns the ServiceAccount rules of each group that has some, as a JSON array.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list_service_accounts(self) -> Result<BTreeMap<GroupId, String>> {
         self.list_nonempty("list service accounts", "service_accounts").await
     }
 
     /// Replaces a group's ServiceAccount rules. The store does not interpret them.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn set_service_accounts(self, id: GroupId, rules: &[Value]) -> Result<()> {
         let mut tx = self.db.begin("save service accounts").await?;
         replace_service_accounts(&mut tx, id, rules).await?;

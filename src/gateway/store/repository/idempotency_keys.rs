@@ -18,10 +18,6 @@ pub struct IdempotencyKeyRepository<'a> {
 impl IdempotencyKeyRepository<'_> {
     /// Claims a key, or returns its state if it is already in use. Of several concurrent calls, exactly one
     /// gets [`IdempotencyState::New`].
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn claim(self, request: &IdempotentRequest, now_ms: u64) -> Result<IdempotencyState> {
         let op = "save an idempotency key";
         let user_query = |text: &'static str| sql(op, text).bind(request.user);
@@ -56,10 +52,6 @@ impl IdempotencyKeyRepository<'_> {
     }
 
     /// Saves the response for a claimed key. `None` releases the key instead.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn complete_or_release(
         self,
         request: &IdempotentRequest,

@@ -16,10 +16,6 @@ pub struct LeaseRepository<'a> {
 impl LeaseRepository<'_> {
     /// Acquires or renews the lease for `ttl_s` seconds. Returns `false` while another gateway holds it.
     /// Always succeeds on SQLite, which has only one gateway.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn acquire(self, gateway: GatewayId, ttl_s: u64) -> Result<bool> {
         if self.db.is_sqlite() {
             return Ok(true);
@@ -35,10 +31,6 @@ impl LeaseRepository<'_> {
     }
 
     /// Releases the lease if `gateway` holds it.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn release(self, gateway: GatewayId) -> Result<()> {
         let release = sql("release a lease", "UPDATE leases SET expires_s = 0 WHERE gateway = $1");
         release.bind(gateway).execute(self.db).await.map(drop)

@@ -40,10 +40,6 @@ pub struct PruneCounts {
 
 impl LifecycleEventRepository<'_> {
     /// Returns the state of each group that has one.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn load_states(self) -> Result<BTreeMap<GroupId, LifecycleState>> {
         let read = |row: &DbRow| {
             Ok((
@@ -57,20 +53,12 @@ impl LifecycleEventRepository<'_> {
     }
 
     /// Lists the deleted groups whose last event has not been recorded yet.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list_deleted_groups(self) -> Result<Vec<GroupId>> {
         let text = "SELECT g.id FROM lifecycle_states s JOIN groups g ON g.id = s.group_id WHERE g.deleted_s IS NOT NULL";
         sql("list deleted groups", text).fetch_all(self.db, |row| row.parse("id")).await
     }
 
     /// Returns a group, its customer and those of `agents` that belong to it, even if they were deleted.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn read_subjects(self, group: GroupId, agents: &[AgentId]) -> Result<GroupSubjects> {
         let query = |from: &str| {
             let text = format!("SELECT id, name, display_name, external_id, labels FROM {from}");
@@ -99,10 +87,6 @@ impl LifecycleEventRepository<'_> {
     /// Records events with the states that they lead to, and queues them for the subscribed webhooks.
     /// Returns `false` and writes nothing if `gateway` does not hold the lease, or if a state has
     /// changed since it was read.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn record(
         self,
         gateway: GatewayId,
@@ -138,10 +122,6 @@ impl LifecycleEventRepository<'_> {
     }
 
     /// Lists the lifecycle events that match `filter`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list(self, filter: &EventFilter) -> Result<Vec<EventRecord>> {
         let conditions: [Option<(&str, SqlValue)>; 6] = [
             match &filter.scope {
@@ -173,10 +153,6 @@ impl LifecycleEventRepository<'_> {
 
     /// Deletes one batch of events with their deliveries: events from before `before_ms`, or else the oldest
     /// events of a customer that has more than `max_per_customer`. Repeat it until it deletes nothing.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn prune(self, before_ms: u64, max_per_customer: u32, now_ms: u64) -> Result<PruneCounts> {
         let op = "delete old lifecycle events";
         let Some((customer, last)) = self.find_prunable(before_ms, max_per_customer).await? else {

@@ -17,10 +17,6 @@ pub struct LockRepository<'a> {
 
 impl LockRepository<'_> {
     /// Creates a lock, and notifies all gateways.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn create(self, lock: &LockRecord) -> Result<()> {
         let mut tx = self.db.begin("create a lock").await?;
         insert(&mut tx, lock).await?;
@@ -30,10 +26,6 @@ impl LockRepository<'_> {
     }
 
     /// Removes locks, and notifies all gateways.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn delete(self, ids: &[LockId]) -> Result<()> {
         let mut tx = self.db.begin("remove locks").await?;
         for id in ids {
@@ -45,10 +37,6 @@ impl LockRepository<'_> {
 
     /// Lists the locks that the database has, by ID, including those of deleted targets. With `tenant`, lists only those
     /// whose targets belong to it.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list_stored(self, tenant: Option<Tenant>) -> Result<Vec<LockRecord>> {
         let query = match tenant {
             Some(tenant) => sql("list locks", "SELECT record FROM locks WHERE tenant = $1 ORDER BY id")
@@ -60,10 +48,6 @@ impl LockRepository<'_> {
 
     /// Like [`Self::list_stored`], but in no order, and the journal has the last word. A standby or the local copy of
     /// the store may lack the latest locks.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list_in_effect(self, tenant: Option<Tenant>) -> Result<Vec<LockRecord>> {
         Ok(self.db.journal().correct_locks(self.list_stored(tenant).await?, tenant))
     }

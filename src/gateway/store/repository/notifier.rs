@@ -18,10 +18,6 @@ pub struct NotifierRepository<'a> {
 
 impl NotifierRepository<'_> {
     /// Returns the fired alerts and those that wait to be batched, as opaque key-value pairs.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn load_state(self) -> Result<BTreeMap<String, String>> {
         let read = sql("read notification state", "SELECT key, value FROM notifier_state ORDER BY key");
         let rows = read.fetch_all(self.db, |row| Ok((row.text("key")?, row.text("value")?))).await?;

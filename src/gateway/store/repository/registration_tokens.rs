@@ -55,19 +55,11 @@ impl TokenRepository<'_> {
     }
 
     /// Returns a token in any state.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn get(self, id: TokenId) -> Result<Option<TokenRecord>> {
         fetch(self.db, id).await
     }
 
     /// Lists the tokens of all existing groups, newest first.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<TokenRecord>> {
         sql(
             "list tokens",

@@ -21,10 +21,6 @@ pub struct ResourceMetadataRepository<'a> {
 
 impl ResourceMetadataRepository<'_> {
     /// Returns the metadata of every resource that has any, by group and resource.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list(self) -> Result<BTreeMap<GroupId, BTreeMap<Name, Metadata>>> {
         let mut all = BTreeMap::<GroupId, BTreeMap<_, _>>::new();
         for row in
@@ -36,10 +32,6 @@ impl ResourceMetadataRepository<'_> {
     }
 
     /// Returns the metadata of each of a group's resources that has any.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list_in_group(self, group: GroupId) -> Result<BTreeMap<Name, Metadata>> {
         let query = sql("list resource metadata", "SELECT * FROM resource_metadata WHERE group_id = $1");
         Ok(query.bind(group).fetch_all(self.db, entry_from_row).await?.into_iter().collect())

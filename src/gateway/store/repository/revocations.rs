@@ -56,10 +56,6 @@ impl<'a> RevocationRepository<'a> {
 
     /// Copies new revocations to the journal, and applies some of those that the database lacks. Call this again
     /// while it finds any. Calls must not overlap.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn sync(self) -> Result<ReappliedRevocations> {
         let read = self.read_new_rows().await;
         self.journal().save().await;
@@ -81,10 +77,6 @@ impl<'a> RevocationRepository<'a> {
     }
 
     /// Forgets the revocations of credentials that expired by `before_s`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn delete_expired(self, before_s: u64) -> Result<()> {
         self.journal().forget_expired(before_s);
         // The last row stays, because gateways take its absence for a rollback and read the whole table.
@@ -95,10 +87,6 @@ impl<'a> RevocationRepository<'a> {
 
     /// Records that the sealed value `old` is being replaced with `new` or deleted. Both are SHA-256 hashes. Returns
     /// `false`, and records nothing, if `new` was itself replaced or deleted before.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn retire_sealed_secret(self, old: Option<[u8; 32]>, new: Option<[u8; 32]>) -> Result<bool> {
         if old == new {
             return Ok(true);
@@ -123,10 +111,6 @@ impl<'a> RevocationRepository<'a> {
 
     /// Reads rows for a gateway that cannot reach the database, starting at its [`Self::next_row`]. Each becomes a line
     /// with its number, its nonce and its form in the journal.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn export_rows(self, first: u64) -> Result<String> {
         let format = |(RowPosition { number, nonce }, revocation): (_, Option<Revocation>)| {
             format!("{number} {nonce} {}", revocation.as_ref().map_or_else(|| "\n".to_owned(), format_line))

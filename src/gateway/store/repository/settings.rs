@@ -13,20 +13,12 @@ pub struct SettingRepository<'a> {
 
 impl SettingRepository<'_> {
     /// Returns the value of `key`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn get(self, key: &str) -> Result<Option<String>> {
         fetch(self.db, key).await
     }
 
     /// Stores `value` unless `key` has a value, and returns the stored value. Gateways that start at the
     /// same time therefore all get the same one.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn get_or_insert(self, key: &str, value: &str) -> Result<String> {
         let op = "save a setting";
         let mut tx = self.db.begin(op).await?;
@@ -42,10 +34,6 @@ impl SettingRepository<'_> {
 
     /// Replaces the value `before` with `after` and notifies all gateways. Returns `false` if the current
     /// value is not `before`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn compare_and_swap(self, key: &str, before: &str, after: &str) -> Result<bool> {
         let op = "change a setting";
         let mut tx = self.db.begin(op).await?;

@@ -20,10 +20,6 @@ pub struct UsageRepository<'a> {
 
 impl UsageRepository<'_> {
     /// Returns how much of a quota the tenant uses, or 0 if the quota is not about stored data.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn measure(self, tenant: Tenant, quota: Quota) -> Result<u64> {
         let now_s = now_s();
         let owned = format!("coalesce(group_id, customer, '') IN (SELECT $1 UNION ALL {GROUPS})");

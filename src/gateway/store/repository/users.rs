@@ -87,10 +87,6 @@ impl UserRepository<'_> {
     }
 
     /// Lists users by scope and name.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<UserRecord>> {
         let order = "ORDER BY coalesce(c.name, o.name, ''), coalesce(g.name, ''), u.name";
         sql("list users", format!("SELECT {USER_COLUMNS} FROM {USER_TABLES} {order}"))
@@ -100,10 +96,6 @@ impl UserRepository<'_> {
 
     /// Returns the user whose current token, previous token or console session has this hash, even if it has
     /// expired.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn get_by_token(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
         let query = select("find a user", "u.token_hash = $1 OR u.previous_token_hash = $1");
         let find_user = query.bind(token_hash).fetch_optional(self.db, user_from_row);

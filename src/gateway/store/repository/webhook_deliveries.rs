@@ -30,10 +30,6 @@ pub struct DeliveryRepository<'a> {
 
 impl DeliveryRepository<'_> {
     /// Returns a delivery with its event.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn get(self, destination: &Destination, event: EventId) -> Result<Option<DeliveryRecord>> {
         let query =
             sql("read a delivery", format!("{SELECT} AND d.event = $2")).bind(destination).bind(event);
@@ -41,10 +37,6 @@ impl DeliveryRepository<'_> {
     }
 
     /// Lists up to `limit` of a destination's deliveries, newest first.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list(
         self,
         destination: &Destination,
@@ -65,10 +57,6 @@ impl DeliveryRepository<'_> {
     }
 
     /// Counts the pending deliveries of each webhook that has any.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn count_pending(self) -> Result<BTreeMap<WebhookId, u32>> {
         let text = "SELECT destination, count(*) AS count FROM deliveries WHERE state = 'pending' AND group_id <> '' \
             GROUP BY destination";
@@ -80,10 +68,6 @@ impl DeliveryRepository<'_> {
 
     /// Lists up to `limit` due deliveries, with at most `per_customer` for each destination and customer.
     /// Alerts come first, first attempts come before retries, and customers take turns.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list_due(self, now_ms: u64, per_customer: u32, limit: u32) -> Result<Vec<DueDelivery>> {
         let text = "SELECT destination, event, attempts, nullif(customer, '') AS customer, owner FROM (\
                 SELECT d.destination, d.event, d.group_id, d.attempts, d.next_attempt_ms, e.customer, w.customer AS owner, \
@@ -109,10 +93,6 @@ impl DeliveryRepository<'_> {
 
     /// Saves the results of attempts, and schedules the deliveries that waited for them. Returns `false` and
     /// writes nothing if `gateway` does not hold the lease.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn record_attempts(self, gateway: GatewayId, attempts: &[AttemptRecord]) -> Result<bool> {
         let op = "record delivery attempts";
         let lease = LeaseRepository { db: self.db };
@@ -140,10 +120,6 @@ impl DeliveryRepository<'_> {
     }
 
     /// Makes a delivery pending and due, whatever its state.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn retry(self, destination: &Destination, event: EventId, now_ms: u64) -> Result<()> {
         let op = "retry a delivery";
         let text = "UPDATE deliveries SET state = 'pending', next_attempt_ms = $3, retry_until_ms = $4 \

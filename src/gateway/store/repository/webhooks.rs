@@ -69,29 +69,17 @@ impl WebhookRepository<'_> {
     }
 
     /// Returns a webhook.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn get(self, id: WebhookId) -> Result<Option<WebhookRecord>> {
         let query = sql("read a webhook", format!("{SELECT} WHERE w.id = $1"));
         query.bind(id).fetch_optional(self.db, webhook_from_row).await
     }
 
     /// Lists webhooks by ID.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<WebhookRecord>> {
         sql("list webhooks", format!("{SELECT} ORDER BY w.id")).fetch_all(self.db, webhook_from_row).await
     }
 
     /// Changes a webhook's settings, and makes its scheduled deliveries due at `now_ms`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn update(self, id: WebhookId, change: &WebhookChange, now_ms: u64) -> Result<()> {
         let op = "update a webhook";
         let mut tx = self.db.begin(op).await?;
@@ -114,10 +102,6 @@ impl WebhookRepository<'_> {
     }
 
     /// Replaces the encrypted signing secret, and keeps the current one until `previous_expires_s`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn rotate_secret(self, id: WebhookId, secret: &str, previous_expires_s: u64) -> Result<()> {
         let text = "UPDATE webhooks SET previous_secret = secret, secret = $2, previous_expires_s = $3 WHERE id = $1";
         let rotate = sql("rotate a webhook's secret", text).bind(id).bind(secret).bind(previous_expires_s);
@@ -125,10 +109,6 @@ impl WebhookRepository<'_> {
     }
 
     /// Deletes a webhook with its deliveries.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn delete(self, id: WebhookId) -> Result<()> {
         let mut tx = self.db.begin(DELETE).await?;
         delete_and_revoke(&mut tx, id).await?;

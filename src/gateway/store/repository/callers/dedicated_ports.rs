@@ -73,10 +73,6 @@ impl DedicatedPortRepository<'_> {
     }
 
     /// Releases the ports of expired callers, and deletes the callers that expired `retention_s` ago.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn release_expired(self, retention_s: u64) -> Result<()> {
         let op = "release expired dedicated ports";
         let mut tx = self.db.begin(op).await?;
@@ -88,10 +84,6 @@ impl DedicatedPortRepository<'_> {
     }
 
     /// Lists the ports that one caller has, or that any caller has.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list_held(self, caller: Option<CallerId>) -> Result<Vec<(CallerId, DedicatedPort)>> {
         let select = |condition| {
             let order = "ORDER BY caller, group_id, resource";
@@ -106,10 +98,6 @@ impl DedicatedPortRepository<'_> {
 
     /// Returns the table's activity as of now, or `None` if no port was ever used. A pause of `max_gap_s` since
     /// the last [`Self::save_activity`] counts as a gap.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn read_activity(self, max_gap_s: u64) -> Result<Option<PortActivity>> {
         let query = format!(
             "SELECT {} AS now_s, version, (SELECT value FROM settings WHERE key = $1) AS saved \
@@ -139,10 +127,6 @@ impl DedicatedPortRepository<'_> {
     }
 
     /// Saves a result of [`Self::read_activity`].
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn save_activity(self, activity: PortActivity) -> Result<()> {
         let PortActivity { active_s, resumed_s, version_before_gap } = activity;
         let value = format!("{active_s} {resumed_s} {version_before_gap}");
@@ -153,10 +137,6 @@ impl DedicatedPortRepository<'_> {
     }
 
     /// Lists the ports whose version is at least `version`, oldest change first.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn changes_since(self, version: u64) -> Result<PortChanges> {
         let query = format!(
             "SELECT p.port, p.group_id AS port_group, p.resource, p.tenant, p.version, p.released_s, {} AS now_s, u.*, \

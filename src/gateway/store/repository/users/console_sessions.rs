@@ -55,10 +55,6 @@ impl ConsoleSessionRepository<'_> {
 
     /// Starts a session that is valid only as long as the user's API token with the hash `parent_hash` is.
     /// Returns false if the user has no such API token, so a session cannot be used to start another.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn start_with_token(
         self,
         user: UserId,
@@ -79,30 +75,18 @@ impl ConsoleSessionRepository<'_> {
 
     /// Returns the user of the session with this hash, with the session as its only token. The session may
     /// have expired.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn get(self, token_hash: &[u8; 32]) -> Result<Option<UserRecord>> {
         let query = select("find a console session", "WHERE s.token_hash = $1").bind(token_hash);
         Ok(query.fetch_optional(self.db, session_from_row).await?.flatten())
     }
 
     /// Like [`Self::get`], for all sessions.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn list(self) -> Result<Vec<UserRecord>> {
         let query = select("list console sessions", "ORDER BY s.token_hash");
         Ok(query.fetch_all(self.db, session_from_row).await?.into_iter().flatten().collect())
     }
 
     /// Ends the session with this hash. An SSO user is deleted with its last session.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the database operation fails.
     pub async fn end(self, token_hash: &[u8; 32]) -> Result<()> {
         let op = "sign out a user";
         let mut tx = self.db.begin(op).await?;
