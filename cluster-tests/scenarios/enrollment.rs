@@ -80,9 +80,9 @@ fn agent_with_certificate_from_other_ca_is_rejected() {
     let foreign_agent = original_site.agents.remove(0);
     drop(foreign_agent);
     // Point an agent that enrolled with one gateway at another gateway, whose CA it is told to trust.
-    fs::create_dir(other_site.path("stranger")).unwrap();
-    fs::rename(original_site.path("agent-1").join("data"), other_site.path("stranger").join("data")).unwrap();
-    let agent = other_site.start_agent("stranger", "unused", &[]);
+    fs::create_dir(other_site.path("foreign")).unwrap();
+    fs::rename(original_site.path("agent-1").join("data"), other_site.path("foreign").join("data")).unwrap();
+    let agent = other_site.start_agent("foreign", "unused", &[]);
     eventually("the gateway refuses its certificate", TIMEOUT, || {
         let log = agent.process.log().to_lowercase();
         (log.contains("certificate") || log.contains("unknown ca") || log.contains("unknownca")).then_some(())

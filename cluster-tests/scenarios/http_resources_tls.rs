@@ -51,7 +51,7 @@ fn client_certificate_is_sent_only_where_policy_and_resource_allow() {
     };
     let (with, without) = (resource("with", ",client_certificate=secret:own"), resource("without", ""));
     expect_response(&with, "hello, site");
-    assert!(curl(&site, &[&without]).contains("hello, stranger"));
+    assert!(curl(&site, &[&without]).contains("hello, anonymous"));
     assert!(curl(&site, &[&with]).contains("token required"));
     let misnamed = site.create_resource_with("misnamed", &target, &["--http", "tls=ca:ca,host=other.corp"]);
     expect_response(&format!("https://{misnamed}/"), "does not match the hostname");
@@ -73,7 +73,7 @@ fn client_certificate_is_sent_only_where_policy_and_resource_allow() {
     let bearer = resource("bearer", ",bearer=secret:token");
     expect_response(&bearer, "requires a verified server certificate");
     set_verified("token", "hunter2", &trusted);
-    expect_response(&bearer, "hello, stranger");
+    expect_response(&bearer, "hello, anonymous");
     set_verified("own", &key_pair_pem, &untrusted);
     expect_response(&with, "requires a verified server certificate");
     set_verified("own", &key_pair_pem, &trusted);
@@ -111,7 +111,8 @@ fn serve_connection(mut reader: BufReader<StreamOwned<ServerConnection, TcpStrea
     while reader.read_line(&mut line)? > 0 {
         if std::mem::take(&mut line) == "\r\n" {
             let tls = reader.get_mut();
-            let text = if tls.conn.peer_certificates().is_some() { "hello, site" } else { "hello, stranger" };
+            let text =
+                if tls.conn.peer_certificates().is_some() { "hello, site" } else { "hello, anonymous" };
             write!(tls, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{text}", text.len())?;
         }
     }

@@ -81,7 +81,7 @@ fn check_registration(input: &[u8]) -> bool {
 
 fn registration_seeds() -> Vec<Vec<u8>> {
     let claims = json!({
-        "iss": "warren-gateway", "aud": "warren-enrol", "iat": NOW_S, "nbf": NOW_S, "exp": NOW_S + 60,
+        "iss": "warren-gateway", "aud": "warren-enroll", "iat": NOW_S, "nbf": NOW_S, "exp": NOW_S + 60,
         "jti": TokenId::from_random(1), "sub": GroupId::from_random(2), "cus": CustomerId::from_random(3),
         "org_only": false, "max_uses": 3, "gen": 1,
     });

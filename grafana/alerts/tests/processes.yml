@@ -50,7 +50,7 @@ tests:
       - expr: count by (alertname, certificate) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples: []
-  # An agent's certificate ends within hours; it enrols again.
+  # An agent's certificate expires within hours; it enrolls again.
   - interval: 30s
     input_series:
       - {series: 'warren_agent_info{job="warren-agent", instance="a1", group="site", agent="agent-1", id="1"}', values: '1x120'}

@@ -22,7 +22,7 @@ tests:
   - interval: 30s
     input_series:
       - {series: 'warren_gateway_rejected_total{job="warren-gateway", instance="gw", reason="tunnel_unverified"}', values: '0x9 0+0.5x29 15x60'}
-      - {series: 'warren_gateway_rejected_total{job="warren-gateway", instance="gw", reason="stranger"}', values: '0+9x120'}
+      - {series: 'warren_gateway_rejected_total{job="warren-gateway", instance="gw", reason="invalid_token"}', values: '0+9x120'}
     promql_expr_test:
       - expr: count by (alertname, group, agent, resource) (ALERTS{alertstate="firing"})
         eval_time: 4m30s

@@ -68,7 +68,6 @@ pub struct GroupState {
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub departed: VecDeque<AgentId>,
     /// The health of each resource as seen from each member. A missing entry means up.
-    #[serde(rename = "resource_verdicts")]
     pub resource_health: BTreeMap<AgentId, BTreeMap<Name, HealthRecord>>,
     /// What each member has published about the site's pauses.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -105,7 +104,6 @@ pub struct MemberRecord {
     #[serde(skip)]
     pub settings: MemberSettings,
     /// The member's health as observed by its peers.
-    #[serde(rename = "verdict")]
     pub health: HealthRecord,
     /// The Warren version that the agent runs.
     #[serde(default)]
@@ -147,7 +145,6 @@ pub enum HealthState {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HealthRecord {
-    #[serde(rename = "verdict")]
     pub status: HealthState,
     /// When the status last changed, in Unix milliseconds by the leader's clock.
     pub since_ms: u64,

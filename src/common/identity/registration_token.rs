@@ -27,7 +27,7 @@ use crate::{
 pub const MAX_TOKEN_BYTES: usize = 4096;
 
 const ISSUER: &str = "warren-gateway";
-const AUDIENCE: &str = "warren-enrol";
+const AUDIENCE: &str = "warren-enroll";
 const SEAL_PURPOSE: &str = "registration token key";
 
 /// An error in issuing or verifying a registration token.

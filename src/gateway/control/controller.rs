@@ -614,7 +614,7 @@ impl GroupController {
         };
         self.working_members().next().is_none()
             || evidence.is_orphaned()
-            || evidence.has_rival_log
+            || evidence.has_conflicting_log
             || voters.any(|(_, report)| disagrees(report))
     }
 
@@ -643,7 +643,7 @@ impl GroupController {
             is_complete: have_peers_answered && !self.surroundings.is_draining,
             replacements: self.replacements.clone(),
             has_remote_contacts,
-            has_rival_log: self.has_rival_log(),
+            has_conflicting_log: self.has_conflicting_log(),
         }
     }
 
@@ -912,7 +912,7 @@ impl GroupController {
 
     /// Returns whether a voter is stuck with a log that the store has forgotten. That is another log of the same epoch, if
     /// the store was restored to before the group's first agent, or a learner's copy of a later epoch that has no leader.
-    fn has_rival_log(&self) -> bool {
+    fn has_conflicting_log(&self) -> bool {
         let known = &self.site.membership;
         reports(&self.surroundings.local).filter(|(agent, _)| self.proven_voters.contains(agent)).any(
             |(agent, report)| {

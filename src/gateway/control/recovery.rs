@@ -34,7 +34,7 @@ pub struct Evidence {
     /// The agents that are no members, but may take over a group whose voters have all been revoked.
     pub(crate) replacements: BTreeSet<AgentId>,
     /// An agent has a log that the store has forgotten, which it gives up only for a later epoch.
-    pub(crate) has_rival_log: bool,
+    pub(crate) has_conflicting_log: bool,
 }
 
 /// Why an admin cannot recover a group.
@@ -107,12 +107,12 @@ impl Evidence {
         if remaining.is_empty() {
             return self.newest(|_| self.is_orphaned()).map(|seed| (seed, GrantReason::Replacement));
         }
-        // The agent with the rival log is never the seed, so claiming to have one gains it nothing.
+        // The agent with the conflicting log is never the seed, so claiming to have one gains it nothing.
         let is_current = |agent| {
             self.report(agent).is_some_and(|report| report.epoch == self.epoch() && report.has_quorum)
         };
         if let Some(seed) =
-            self.newest(|agent| self.has_rival_log && remaining.contains(&agent) && is_current(agent))
+            self.newest(|agent| self.has_conflicting_log && remaining.contains(&agent) && is_current(agent))
         {
             return Some((seed, GrantReason::Rollback));
         }
@@ -139,8 +139,8 @@ impl Evidence {
         };
         let lacks_votes = working.len() <= self.site.membership.set.voters.len() / 2
             || working.iter().filter_map(|voter| self.report(*voter)).any(cannot_win);
-        let is_hopeless = unreachable == 0 && lacks_votes;
-        (is_tie || is_hopeless).then_some((seed, GrantReason::QuorumLost))
+        let cannot_regain_quorum = unreachable == 0 && lacks_votes;
+        (is_tie || cannot_regain_quorum).then_some((seed, GrantReason::QuorumLost))
     }
 
     /// Returns whether the group has neither a voter nor a seed that is not revoked.

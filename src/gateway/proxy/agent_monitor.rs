@@ -40,7 +40,7 @@ const MAX_TICK_GAP: Duration = Duration::from_secs(15);
 /// Maximum age of the agent records, for changes that the store does not announce.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval between searches for groups whose voters the store has forgotten.
-const ELECTORATE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval at which the last-seen time of connected agents is refreshed.
 const LAST_SEEN_INTERVAL: Duration = Duration::from_secs(300);
 /// How long status shows that an agent was restored, in seconds.
@@ -159,7 +159,7 @@ impl AgentMonitor {
             self.check_tunnels(&local).await?;
         }
         self.publish_presence(&local, is_due).await?;
-        if take_if_due(&mut self.addresses_checked_at, ELECTORATE_CHECK_INTERVAL) {
+        if take_if_due(&mut self.addresses_checked_at, ADDRESS_CHECK_INTERVAL) {
             self.relearn_peer_addresses().await?;
         }
         self.sweep(&local).await?;

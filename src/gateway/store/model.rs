@@ -182,9 +182,9 @@ pub struct AgentHistory {
     /// The process that held the identity before it.
     pub previous_boot_id: u64,
     /// The last process of another copy of the identity: one that a restore abandoned, or a clone.
-    pub rival_boot_id: u64,
+    pub other_boot_id: u64,
     /// The serial of that copy's certificate, if it differs from the holder's.
-    pub rival_serial: String,
+    pub other_serial: String,
     /// When the agent's data directory was last found to have gone back in time.
     pub restored_s: Option<u64>,
     /// When a gateway last had a tunnel from the agent. Up to five minutes old while the agent is connected.

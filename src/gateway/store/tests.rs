@@ -30,8 +30,8 @@ use dedicated_ports::{
 };
 use group_states::{
     commit, contacts_are_listed_for_each_live_peer, forgotten_deletion_releases_its_row_and_address,
-    listen_address_has_one_resource_and_history_is_bounded, one_of_rival_commits_wins,
-    one_of_rival_site_records_wins,
+    listen_address_has_one_resource_and_history_is_bounded, one_of_concurrent_commits_wins,
+    one_of_concurrent_site_records_wins,
 };
 use metadata::{
     agents_start_with_the_metadata_of_their_token, external_ids_are_unique_per_owner,
@@ -126,7 +126,7 @@ on_each_store![
     same_key_gets_same_agent_with_any_token,
     agent_needs_approval_if_token_requires_it,
     each_invalid_token_has_distinct_rejection,
-    one_of_rival_commits_wins,
+    one_of_concurrent_commits_wins,
     revocations_are_permanent_and_ordered,
     every_revocation_is_applied_again_after_a_restore,
     journal_keeps_agents_out_before_the_store_is_repaired,
@@ -147,7 +147,7 @@ on_each_store![
     audit_log_expires_by_age_then_evicts_largest_source,
     change_counter_tracks_only_cached_data,
     gateways_are_listed_until_deregistered,
-    one_of_rival_site_records_wins,
+    one_of_concurrent_site_records_wins,
     contacts_are_listed_for_each_live_peer,
     notifier_lease_is_exclusive,
     events_reach_only_their_customers_webhooks,

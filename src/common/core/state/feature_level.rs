@@ -248,9 +248,9 @@ mod tests {
         let keys = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
         assert_eq!(
             keys(&written),
-            ["members", "recent_changes", "requests", "resource_verdicts", "signed_config"]
+            ["members", "recent_changes", "requests", "resource_health", "signed_config"]
         );
-        let member = ["declared_at", "name", "peer_address", "verdict", "version"];
+        let member = ["declared_at", "health", "name", "peer_address", "version"];
         assert_eq!(keys(&written["members"]["agt-0000000001"]), member);
         let entry: Value =
             serde_json::from_str(written["signed_config"]["entries"][0].as_str().unwrap()).unwrap();

@@ -44,7 +44,6 @@ pub enum GroupCommand {
     /// Permanently removes an agent, whether or not it is a member. This is idempotent.
     Leave { member: AgentId },
     /// A batch of health changes.
-    #[serde(rename = "verdicts")]
     Health { changes: Vec<HealthChange> },
     /// Raises the group's feature level.
     Level { level: FeatureLevel },
@@ -56,7 +55,6 @@ pub enum GroupCommand {
 pub struct HealthChange {
     pub member: AgentId,
     pub resource: Option<Name>,
-    #[serde(rename = "verdict")]
     pub status: HealthState,
     pub detail: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn readiness_text_round_trips_and_starts_with_the_verdict() {
+    fn readiness_text_round_trips_and_starts_with_the_status() {
         assert_eq!(ConditionSet::default().to_readiness_text(), "ready\n");
         for kind in ConditionKind::ALL.iter().copied() {
             let set = ConditionSet::from_iter([

@@ -57,7 +57,7 @@ fn token_uses_expected_jwt_claim_names() {
     assert_eq!(
         token.claims,
         json!({
-            "iss": "warren-gateway", "aud": "warren-enrol", "jti": "tok-0000000001", "sub": "grp-0000000002",
+            "iss": "warren-gateway", "aud": "warren-enroll", "jti": "tok-0000000001", "sub": "grp-0000000002",
             "cus": "cus-0000000003", "org_only": false, "iat": NOW, "exp": NOW + 3600, "max_uses": 3, "gen": 7,
         })
     );

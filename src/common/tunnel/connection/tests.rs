@@ -420,7 +420,7 @@ async fn malformed_input_closes_tunnel_with_protocol_error() {
 
 #[tokio::test(start_paused = true)]
 async fn missing_hello_times_out() {
-    let (_stranger, gateway, driver) = gateway_with_raw_peer();
+    let (_peer, gateway, driver) = gateway_with_raw_peer();
     let started_at = Instant::now();
     assert!(gateway.ready().await.is_err());
     assert_eq!(started_at.elapsed().as_secs(), 5);

@@ -74,7 +74,7 @@ fn control_frames_may_interleave_fragments() {
 
 #[test]
 fn nonzero_mask_is_removed() {
-    let (key, plain) = ([1u8, 0x80, 0xff, 7], b"masked by a stranger");
+    let (key, plain) = ([1u8, 0x80, 0xff, 7], b"masked by a proxy");
     let mut wire = vec![0x82, 0x80 | plain.len() as u8];
     wire.extend(key);
     wire.extend(plain.iter().zip(key.iter().cycle()).map(|(byte, key)| byte ^ key));

@@ -20,7 +20,7 @@ async fn apply(client: &TestClient, document: &str) -> Result<ApplyResponse, Sta
 async fn caller_can_be_granted_what_a_document_can_grant() {
     let gateway = TestGateway::new().await;
     let admin = gateway.admin();
-    apply(&admin, "{customers: [acme, rival], groups: {rival/site: {}}}").await.unwrap();
+    apply(&admin, "{customers: [acme, globex], groups: {globex/site: {}}}").await.unwrap();
     let site = gateway.start_customer_site("acme", "site", "first").await;
     site.stop().await;
     apply(&admin, "groups: {acme/site: {resources: {db: {target: 'db:1'}}}}").await.unwrap();
@@ -55,8 +55,8 @@ async fn dry_run_reports_what_would_fail_halfway() {
         }],
         ..Default::default()
     };
-    let setup = "{customers: [acme, rival], groups: {acme/site: {}, rival/site: {}}, \
-                 callers: {rival/etl: {allow: ['site/*'], token: {env: TOKEN}}}}";
+    let setup = "{customers: [acme, globex], groups: {acme/site: {}, globex/site: {}}, \
+                 callers: {globex/etl: {allow: ['site/*'], token: {env: TOKEN}}}}";
     admin.config().apply(request(setup)).await.unwrap();
     let user = CreateUserRequest {
         name: "ann".into(),

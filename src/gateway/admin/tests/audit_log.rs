@@ -220,7 +220,7 @@ async fn entry_about_global_caller_is_hidden_from_customers_of_its_groups() {
 async fn failed_request_of_a_global_admin_names_no_other_customer_to_a_tenant() {
     let gateway = TestGateway::new().await;
     let admin = gateway.admin();
-    for name in ["acme", "rival"] {
+    for name in ["acme", "globex"] {
         let customer = CreateCustomerRequest { name: name.into(), ..Default::default() };
         admin.customers().create(customer).await.unwrap();
         add_group(&admin, "site", name).await;
@@ -228,7 +228,7 @@ async fn failed_request_of_a_global_admin_names_no_other_customer_to_a_tenant() 
     let caller = CreateCallerRequest {
         name: "etl".into(),
         customer: "acme".into(),
-        allow: vec!["rival/site/*".into()],
+        allow: vec!["globex/site/*".into()],
         ..Default::default()
     };
     admin.callers().create(caller).await.unwrap_err();
@@ -239,7 +239,7 @@ async fn failed_request_of_a_global_admin_names_no_other_customer_to_a_tenant() 
         ..Default::default()
     };
     let viewer = gateway.client(&admin.users().create(viewer).await.unwrap().into_inner().token);
-    let names_rival = |entries: Vec<AuditEntry>| entries.iter().any(|entry| entry.outcome.contains("rival"));
-    assert!(names_rival(list_entries(&admin, newest_audit_entries(100)).await));
-    assert!(!names_rival(list_entries(&viewer, newest_audit_entries(100)).await));
+    let names_other = |entries: Vec<AuditEntry>| entries.iter().any(|entry| entry.outcome.contains("globex"));
+    assert!(names_other(list_entries(&admin, newest_audit_entries(100)).await));
+    assert!(!names_other(list_entries(&viewer, newest_audit_entries(100)).await));
 }

@@ -85,8 +85,8 @@ fn disconnected_agent_alerts_unless_drained_disabled_or_revoked() {
     assert_eq!(describe_alerts(&expect_connected(fixture.evaluate(1))), ["agent_not_responding a3"]);
     fixture.stopped = vec![3];
     assert!(expect_connected(fixture.evaluate(1))[0].expected, "the agent shut down gracefully");
-    for intent in [MemberAdminState::Draining, MemberAdminState::Disabled] {
-        fixture.view.members.get_mut(&test_agent_id(3)).unwrap().admin_state = intent;
+    for state in [MemberAdminState::Draining, MemberAdminState::Disabled] {
+        fixture.view.members.get_mut(&test_agent_id(3)).unwrap().admin_state = state;
         assert_eq!(expect_connected(fixture.evaluate(1)), []);
     }
     // A revoked agent that the group has not removed yet.

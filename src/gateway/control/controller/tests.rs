@@ -204,7 +204,7 @@ fn members_follow_the_voters_that_a_restored_store_has_learned() {
 }
 
 #[test]
-fn rival_log_of_the_same_epoch_calls_for_a_new_epoch_whichever_is_longer() {
+fn conflicting_log_of_the_same_epoch_calls_for_a_new_epoch_whichever_is_longer() {
     let with_log = |applied, voter| {
         let mut report = report(applied, &[voter]);
         report.raft.log_id = voter;
@@ -213,12 +213,12 @@ fn rival_log_of_the_same_epoch_calls_for_a_new_epoch_whichever_is_longer() {
     };
     for (applied, seed) in [(5, 1), (50, 2)] {
         let mut controller = controller_of(&[1]);
-        let mut rival = with_log(applied, 2);
-        controller.observe(connected(vec![(1, with_log(10, 1)), (2, rival.clone())]), at(0));
+        let mut other = with_log(applied, 2);
+        controller.observe(connected(vec![(1, with_log(10, 1)), (2, other.clone())]), at(0));
         assert_eq!(controller.evidence().automatic_seed(), None, "any agent could claim that");
-        let statement = VoterStatement { group: GROUP, set: Membership::reported(&rival).set };
-        rival.known_voters = Some(Signed::new(statement, &TestKey));
-        controller.observe(connected(vec![(1, with_log(10, 1)), (2, rival)]), at(1));
+        let statement = VoterStatement { group: GROUP, set: Membership::reported(&other).set };
+        other.known_voters = Some(Signed::new(statement, &TestKey));
+        controller.observe(connected(vec![(1, with_log(10, 1)), (2, other)]), at(1));
         assert_eq!(controller.evidence().automatic_seed(), Some((agent(seed), GrantReason::Rollback)));
     }
 }

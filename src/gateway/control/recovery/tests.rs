@@ -26,7 +26,7 @@ fn group(voters: u64, connected: &[u64]) -> Evidence {
         revoked: BTreeSet::new(),
         contacts: connected.iter().map(|number| (id(*number), contact.clone())).collect(),
         is_complete: true,
-        has_rival_log: false,
+        has_conflicting_log: false,
         has_remote_contacts: false,
         replacements: BTreeSet::new(),
     }
@@ -73,7 +73,7 @@ fn voters_that_are_revoked_or_say_that_they_cannot_vote_are_given_up() {
 }
 
 #[test]
-fn stranger_takes_over_only_with_consent_and_when_every_voter_is_revoked() {
+fn new_agent_takes_over_only_with_consent_and_when_every_voter_is_revoked() {
     let orphaned = Evidence { revoked: [id(1)].into(), ..group(1, &[8]) };
     assert_eq!(orphaned.automatic_seed(), None);
     assert_eq!(Evidence { replacements: [id(8)].into(), ..group(1, &[8]) }.automatic_seed(), None);

@@ -74,10 +74,10 @@ pub(super) fn classify_identity(
     // The nearest known ancestor decides which line a process belongs to.
     let known_ancestor = presented.instance.as_ref().and_then(|instance| {
         let mut line = [instance.boot_id].into_iter().chain(instance.ancestors.iter().copied());
-        line.find(|id| *id != 0 && [history.boot_id, history.rival_boot_id].contains(id))
+        line.find(|id| *id != 0 && [history.boot_id, history.other_boot_id].contains(id))
     });
-    let is_rival = known_ancestor.is_some_and(|id| id != history.boot_id)
-        || serial == Some(history.rival_serial.as_str());
+    let is_other_copy = known_ancestor.is_some_and(|id| id != history.boot_id)
+        || serial == Some(history.other_serial.as_str());
     let is_continuation = history.boot_id == 0
         || presented.instance.as_ref().is_none_or(|instance| instance.may_descend_from(history.boot_id));
     let unless_incumbent =
@@ -93,9 +93,9 @@ pub(super) fn classify_identity(
             incumbent == history.boot_id
                 || presented.instance.as_ref().is_some_and(|instance| instance.descends_from(incumbent))
         });
-        let access = if !is_rival && !is_senior_running && (is_continuation || has_outlived_successor) {
+        let access = if !is_other_copy && !is_senior_running && (is_continuation || has_outlived_successor) {
             if has_outlived_successor {
-                record.history.rival_boot_id = history.boot_id;
+                record.history.other_boot_id = history.boot_id;
             }
             set_process(&mut record, boot_id, now_s);
             IdentityAccess::Holder
@@ -111,10 +111,10 @@ pub(super) fn classify_identity(
     if is_delayed && !presented.is_established {
         return unchanged(unless_incumbent(IdentityAccess::Holder));
     }
-    if is_rival || has_outlived_successor {
+    if is_other_copy || has_outlived_successor {
         // This line was there first, so it keeps the identity.
         record.cloned_s = Some(now_s);
-        (record.history.rival_boot_id, record.history.rival_serial) = match is_same_process {
+        (record.history.other_boot_id, record.history.other_serial) = match is_same_process {
             true => (0, agent.last_credential.clone()),
             false => (history.boot_id, String::new()),
         };
@@ -128,7 +128,7 @@ pub(super) fn classify_identity(
     }
     if let Some(incumbent) = presented.incumbent {
         record.cloned_s = Some(now_s);
-        (record.history.rival_boot_id, record.history.rival_serial) = (boot_id, String::new());
+        (record.history.other_boot_id, record.history.other_serial) = (boot_id, String::new());
         set_process(&mut record, incumbent, now_s);
         return IdentityDecision {
             access: IdentityAccess::Refused,
@@ -147,10 +147,10 @@ pub(super) fn classify_identity(
     // If an established process is unknown, it is the store that has missed something.
     let has_older_process = !is_continuation && !presented.is_established;
     if has_older_process {
-        record.history.rival_boot_id = history.boot_id;
+        record.history.other_boot_id = history.boot_id;
     }
     if has_older_certificate {
-        record.history.rival_serial.clone_from(&agent.last_credential);
+        record.history.other_serial.clone_from(&agent.last_credential);
     }
     let anomaly = (has_older_process || has_older_certificate).then_some(IdentityAnomaly::Restored);
     if anomaly.is_some() {

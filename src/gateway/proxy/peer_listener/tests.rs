@@ -151,8 +151,8 @@ async fn healthy_remote_agent_is_preferred_over_unhealthy_local() {
     let member = local.connect_agent(echo_handler).await;
     let mut down = group_at(1, &[1], &["db"]).snapshot;
     down.applied += 1;
-    let verdict = warren_core::state::HealthState::Down;
-    down.resource_health.entry((test_agent_id(1), name("db"))).or_default().status = verdict;
+    let status = warren_core::state::HealthState::Down;
+    down.resource_health.entry((test_agent_id(1), name("db"))).or_default().status = status;
     local.registry.apply_snapshot(&member.tunnel, down);
     let elsewhere = remote.connect_agent(echo_handler).await;
     assert_eq!(round_trip(local.connect_caller().await.0, b"hello").await.unwrap(), b"hello");

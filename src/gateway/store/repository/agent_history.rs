@@ -22,7 +22,7 @@ impl AgentRepository<'_> {
         let swapped = sql(
             op,
             "UPDATE agents SET last_credential = $5, last_credential_s = $6, cloned_s = $7, boot_id = $8, \
-             boot_s = $9, previous_boot_id = $10, rival_boot_id = $11, rival_serial = $12, restored_s = $13, \
+             boot_s = $9, previous_boot_id = $10, other_boot_id = $11, other_serial = $12, restored_s = $13, \
              confirmed_generation = CASE WHEN serial = $5 THEN issued_generation ELSE confirmed_generation END \
              WHERE id = $1 AND last_credential = $2 AND boot_id = $3 AND coalesce(cloned_s, 0) = $4",
         )
@@ -36,8 +36,8 @@ impl AgentRepository<'_> {
         .bind(after.history.boot_id)
         .bind(after.history.boot_s)
         .bind(after.history.previous_boot_id)
-        .bind(after.history.rival_boot_id)
-        .bind(after.history.rival_serial.as_str())
+        .bind(after.history.other_boot_id)
+        .bind(after.history.other_serial.as_str())
         .bind(after.history.restored_s)
         .execute(&mut tx)
         .await?;
@@ -72,7 +72,7 @@ impl AgentRepository<'_> {
         let cleared = sql(
             op,
             "UPDATE agents SET cloned_s = NULL, restored_s = NULL, last_credential = '', boot_id = 0, \
-             previous_boot_id = 0, rival_boot_id = 0, rival_serial = '' WHERE id = $1 AND cloned_s IS NOT NULL",
+             previous_boot_id = 0, other_boot_id = 0, other_serial = '' WHERE id = $1 AND cloned_s IS NOT NULL",
         )
         .bind(id)
         .execute(&mut tx)

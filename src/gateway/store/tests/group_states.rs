@@ -26,19 +26,19 @@ pub(super) async fn commit(
     (next, outcome)
 }
 
-pub(super) async fn one_of_rival_commits_wins(fixture: TestStore) {
+pub(super) async fn one_of_concurrent_commits_wins(fixture: TestStore) {
     let store = &fixture.store;
     let group = create_group(store, 1).await.id;
     let empty = Arc::new(SignedConfig::default());
-    let rivals =
+    let attempts =
         join_all([":1", ":2", ":3", ":4"].map(|listen| commit(store, group, &empty, "db", listen))).await;
     let won: Vec<_> =
-        rivals.iter().filter(|(_, outcome)| matches!(outcome, CommitOutcome::Committed { .. })).collect();
-    let [(winner, _)] = won[..] else { panic!("{rivals:?}") };
+        attempts.iter().filter(|(_, outcome)| matches!(outcome, CommitOutcome::Committed { .. })).collect();
+    let [(winner, _)] = won[..] else { panic!("{attempts:?}") };
     assert_eq!(store.audit_log().query(&AuditFilter::newest(9)).await.unwrap().len(), 1);
     // A gateway may know any of them, or a later one that the store has lost.
     let lost = testing::edited(winner, vec![Setting::Resource(name("db"), None)]);
-    for known in rivals.iter().map(|(config, _)| config).chain([&*empty, &lost]) {
+    for known in attempts.iter().map(|(config, _)| config).chain([&*empty, &lost]) {
         assert_eq!(
             *store.group_states().load(group, &Arc::new(known.clone())).await.unwrap().config,
             *winner
@@ -76,7 +76,7 @@ pub(super) async fn forgotten_deletion_releases_its_row_and_address(fixture: Tes
     assert!(matches!(commit(store, two, &empty, "web", ":5000").await.1, CommitOutcome::Committed { .. }));
 }
 
-pub(super) async fn one_of_rival_site_records_wins(fixture: TestStore) {
+pub(super) async fn one_of_concurrent_site_records_wins(fixture: TestStore) {
     let states = fixture.store.group_states();
     let group = create_group(&fixture.store, 1).await.id;
     let sites = ["a", "b", "c", "d"];

@@ -108,8 +108,8 @@ CREATE TABLE agents (
     boot_s BIGINT NOT NULL DEFAULT 0,
     previous_boot_id BIGINT NOT NULL DEFAULT 0,
     -- The process and certificate of another copy: one that a restore abandoned, or a clone.
-    rival_boot_id BIGINT NOT NULL DEFAULT 0,
-    rival_serial TEXT NOT NULL DEFAULT '',
+    other_boot_id BIGINT NOT NULL DEFAULT 0,
+    other_serial TEXT NOT NULL DEFAULT '',
     restored_s BIGINT,
     last_seen_s BIGINT,
     -- For a renewal after the grace period: 1 if the agent has requested one, 2 if an admin has approved it.

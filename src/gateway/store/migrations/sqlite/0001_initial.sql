@@ -108,8 +108,8 @@ CREATE TABLE agents (
     boot_s INTEGER NOT NULL DEFAULT 0,
     previous_boot_id INTEGER NOT NULL DEFAULT 0,
     -- The process and certificate of another copy: one that a restore abandoned, or a clone.
-    rival_boot_id INTEGER NOT NULL DEFAULT 0,
-    rival_serial TEXT NOT NULL DEFAULT '',
+    other_boot_id INTEGER NOT NULL DEFAULT 0,
+    other_serial TEXT NOT NULL DEFAULT '',
     restored_s INTEGER,
     last_seen_s INTEGER,
     -- For a renewal after the grace period: 1 if the agent has requested one, 2 if an admin has approved it.
