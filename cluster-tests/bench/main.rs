@@ -127,7 +127,8 @@ fn bench(args: BenchArgs) -> Result<()> {
     let groups = select_by_name(GROUPS.iter(), |group| group.name, &args.rows)?;
     let peers = select_by_name(PEERS.iter(), |peer| peer.name, &args.peers)?;
     let tools = ToolFinder::new(&args.bin_dir, !args.no_install)?;
-    let (mut contenders, mut missing) = (Vec::new(), Vec::new());
+    let mut contenders = Vec::new();
+    let mut missing = Vec::new();
     for peer in peers {
         match (peer.find)(&tools) {
             Ok(tool) => {

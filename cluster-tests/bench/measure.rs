@@ -119,13 +119,15 @@ pub(crate) fn single_stream_throughput(testbed: &Testbed<'_>) -> Result<Sample> 
         gigabytes += number_at(&bulk, "/bytes")? / 1e9;
         Ok(bulk)
     };
-    let (up, down) = (run("up")?, run("down")?);
+    let up = run("up")?;
+    let down = run("down")?;
     let values = vec![number_at(&up, "/mb_s")?, number_at(&down, "/mb_s")?, cpu_seconds / gigabytes];
     Ok(Sample { values, detail: json!({"up": up, "down": down, "cpu_s": cpu_seconds}) })
 }
 
 pub(crate) fn multi_stream_throughput(testbed: &Testbed<'_>) -> Result<Sample> {
-    let (up, down) = (testbed.run_bulk("up", 16)?, testbed.run_bulk("down", 16)?);
+    let up = testbed.run_bulk("up", 16)?;
+    let down = testbed.run_bulk("down", 16)?;
     let values = vec![number_at(&up, "/mb_s")?, number_at(&down, "/mb_s")?];
     Ok(Sample { values, detail: json!({"up": up, "down": down}) })
 }
@@ -135,14 +137,16 @@ pub(crate) fn download_throughput(testbed: &Testbed<'_>) -> Result<Sample> {
     let chunks = 16 * (2.0 * testbed.scale.bulk_seconds) as usize;
     let gigabytes = (chunks * CHUNK_SIZE) as f64 / 1e9;
     let fetch = |clients| -> Result<_> {
-        let (before, started_at) = (testbed.cpu_seconds(), Instant::now());
+        let before = testbed.cpu_seconds();
+        let started_at = Instant::now();
         server.fetch(testbed.peer.listen_addr, &testbed.peer.password, clients, chunks / clients)?;
         Ok((
             gigabytes * 1e3 / started_at.elapsed().as_secs_f64(),
             (testbed.cpu_seconds() - before) / gigabytes,
         ))
     };
-    let ((one, cpu), (many, _)) = (fetch(1)?, fetch(16)?);
+    let (one, cpu) = fetch(1)?;
+    let (many, _) = fetch(16)?;
     Ok(Sample { values: vec![one, many, cpu], detail: json!({"gigabytes": gigabytes}) })
 }
 
@@ -177,7 +181,8 @@ pub(crate) fn latency_under_bulk_load(testbed: &Testbed<'_>) -> Result<Sample> {
             ],
         )
     };
-    let (up, down) = (run("up")?, run("down")?);
+    let up = run("up")?;
+    let down = run("down")?;
     Ok(Sample { values: vec![p99_ms(&up)?, p99_ms(&down)?], detail: json!({"up": up, "down": down}) })
 }
 
@@ -199,7 +204,8 @@ pub(crate) fn latency_with_slow_reader(testbed: &Testbed<'_>) -> Result<Sample> 
     let seconds = testbed.scale.interactive_seconds;
     let without = testbed.run_load("interactive", &[&CALLERS, &CALLERS_RATE, &seconds])?;
     let with = testbed.run_load("interactive", &[&CALLERS, &CALLERS_RATE, &seconds, &"--slow-reader"])?;
-    let (baseline, contended) = (p99_ms(&without)?, p99_ms(&with)?);
+    let baseline = p99_ms(&without)?;
+    let contended = p99_ms(&with)?;
     let values = vec![baseline, contended, contended / baseline];
     Ok(Sample { values, detail: json!({"without": without, "with": with}) })
 }
@@ -228,7 +234,8 @@ pub(crate) fn idle_session_memory(testbed: &Testbed<'_>) -> Result<Sample> {
 }
 
 pub(crate) fn high_latency_link(testbed: &Testbed<'_>) -> Result<Sample> {
-    let (up, down) = (testbed.run_bulk("up", 1)?, testbed.run_bulk("down", 1)?);
+    let up = testbed.run_bulk("up", 1)?;
+    let down = testbed.run_bulk("down", 1)?;
     let many =
         testbed.run_load("opens", &[&OPEN_CONCURRENCY, &testbed.scale.opens, &testbed.scale.open_seconds])?;
     let single = testbed.run_load("opens", &[&1, &SINGLE_OPENS, &testbed.scale.open_seconds])?;

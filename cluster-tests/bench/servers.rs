@@ -99,7 +99,8 @@ impl TargetServer {
 
     fn start_nginx(tools: &ToolFinder, env: &BenchEnv) -> Result<Self> {
         let Certificate { key, certificate } = env.create_certificate()?;
-        let (address, dir) = (free_address()?, env.path().display());
+        let address = free_address()?;
+        let dir = env.path().display();
         env.write_file("portion", &"x".repeat(CHUNK_SIZE))?;
         let config = format!(
             "daemon off; master_process off; pid {dir}/nginx.pid; error_log stderr; events {{}}

@@ -84,7 +84,8 @@ pub(crate) fn run(args: &WanArgs) -> Result<()> {
     }
     let setups = args.setups();
     let results = measure_all(&setups, args);
-    let (mut rows, mut direct) = (Vec::new(), &[][..]);
+    let mut rows = Vec::new();
+    let mut direct = &[][..];
     for (setup, figures) in setups.iter().zip(&results) {
         if setup.warren.is_none() {
             println!("\n{}", setup.link);

@@ -91,7 +91,8 @@ pub(crate) async fn send_blocks(socket: &mut TcpStream, duration: Duration, rate
 pub(crate) async fn receive_blocks(socket: &mut TcpStream) -> io::Result<u64> {
     let mut verifier = BlockVerifier { expected_body: incompressible_block(), blocks: 0, ended: false };
     let mut window = vec![0; RECEIVE_BUFFER_BLOCKS * BLOCK_SIZE];
-    let (mut filled, mut checked) = (0, 0);
+    let mut filled = 0;
+    let mut checked = 0;
     while !verifier.ended {
         let read = socket.read(&mut window[filled..]).await?;
         if read == 0 {
@@ -109,7 +110,8 @@ pub(crate) async fn receive_blocks(socket: &mut TcpStream) -> io::Result<u64> {
             return Err(invalid_data(format!("{} bytes come after the last block", filled - checked)));
         }
         if filled == window.len() {
-            (filled, checked) = (0, 0);
+            filled = 0;
+            checked = 0;
         }
     }
     Ok(verifier.blocks * BLOCK_SIZE as u64)

@@ -95,7 +95,8 @@ impl Callers {
             callers.spawn(move |inner, stop| inner.run_interactive_sessions(interactive, stop));
         }
         for _ in 0..load.bulk_sessions {
-            let (bulk_target, bulk) = (cluster.bulk_target.clone(), cluster.bulk);
+            let bulk_target = cluster.bulk_target.clone();
+            let bulk = cluster.bulk;
             callers
                 .spawn(move |inner, stop| inner.run_bulk_sessions(bulk, &bulk_target, load.bulk_rate, stop));
         }
@@ -152,7 +153,8 @@ impl CallersInner {
 
     fn run_session(&self, kind: CallerKind, address: SocketAddr, duration: Duration, stop: &StopFlag) {
         let started = self.start.elapsed();
-        let (mut local_addr, mut opened) = (None, None);
+        let mut local_addr = None;
+        let mut opened = None;
         let mut run = || -> Result<(), ConversationError> {
             let mut conversation = Conversation::connect(address, self.next_seed())?;
             local_addr = Some(conversation.local_addr()?);

@@ -90,7 +90,8 @@ impl ChaosCluster {
         let mut member_relays = Vec::new();
         let mut tokens = Vec::new();
         for number in 1..=members {
-            let (relays, token) = (AgentRelays::new(&site, wan.clone()), site.create_token(&[]));
+            let relays = AgentRelays::new(&site, wan.clone());
+            let token = site.create_token(&[]);
             let name = format!("agent-{number}");
             let mut agent = launch_agent(&site, &name, &name, &relays, &token);
             agent.id = wait_for_id(&mut agent);
@@ -144,7 +145,8 @@ impl ChaosCluster {
 
     /// Starts a copy of a running member, which listens at another address.
     pub(super) fn start_clone(&mut self, index: usize) {
-        let (original, relays) = (&self.site.agents[index], AgentRelays::new(&self.site, self.wan.clone()));
+        let original = &self.site.agents[index];
+        let relays = AgentRelays::new(&self.site, self.wan.clone());
         backups::snapshot(&original.process, &original.data_dir(), &self.site.path("clone").join("data"));
         let agent = launch_agent(&self.site, "clone", &original.name, &relays, &self.tokens[index]);
         self.clone = Some(TemporaryAgent { agent, _relays: relays });

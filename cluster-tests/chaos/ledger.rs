@@ -185,7 +185,8 @@ impl FaultLedger {
             .filter(|(from, until)| from < until)
             .collect();
         spans.sort_unstable();
-        let (mut total, mut covered) = (Duration::ZERO, Duration::ZERO);
+        let mut total = Duration::ZERO;
+        let mut covered = Duration::ZERO;
         for (from, until) in spans {
             total += until.saturating_sub(from.max(covered));
             covered = covered.max(until);

@@ -91,7 +91,8 @@ fn check_group_health(cluster: &mut ChaosCluster, admin: &RpcClient) -> Result<(
         return Err(format!("the group is {status:?}"));
     }
     // Checks the members' own metrics: one leads, and all have applied the same revision.
-    let (mut leaders, mut applied) = (0.0, Vec::new());
+    let mut leaders = 0.0;
+    let mut applied = Vec::new();
     for agent in &mut cluster.site.agents {
         let address = agent.process.address("metrics");
         let (_, text) = http::get(address, "/metrics").map_err(|error| format!("{}: {error}", agent.name))?;

@@ -34,8 +34,10 @@ impl Report {
         results: Vec<InvariantResult>,
         usage: (ClusterUsage, Option<ClusterUsage>),
     ) -> Self {
-        let (seed, seconds) = (options.seed, options.duration.as_secs_f64());
-        let (sessions, calls) = (evidence.sessions.len(), evidence.history.calls.len());
+        let seed = options.seed;
+        let seconds = options.duration.as_secs_f64();
+        let sessions = evidence.sessions.len();
+        let calls = evidence.history.calls.len();
         Self { seed, seconds, counts, sessions, calls, violations, results, usage, cluster }
     }
 

@@ -103,7 +103,8 @@ fn start_reverse_proxy(dir: &Path, application: SocketAddr) -> ([SocketAddr; 2],
     let [certificate, key] = ["cert.pem", "key.pem"].map(|name| dir.join(name));
     fs::write(&certificate, certified.cert.pem()).expect("the temporary file is writable");
     fs::write(&key, certified.signing_key.serialize_pem()).expect("the temporary file is writable");
-    let (certificate, key) = (path_str(&certificate), path_str(&key));
+    let certificate = path_str(&certificate);
+    let key = path_str(&key);
     let common = "foreground = yes\npid =\ndebug = err\nsocket = l:TCP_NODELAY=1\nsocket = r:TCP_NODELAY=1\n\
                   ciphersuites = TLS_AES_128_GCM_SHA256\n[web]\n";
     let stunnel = |name: &str, listen: SocketAddr, more: &str| {
@@ -149,7 +150,8 @@ fn write_file(dir: &Path, name: &str, text: &str) -> PathBuf {
 }
 
 fn run_wrk(address: SocketAddr, HttpWorkload { callers, file, header, .. }: HttpWorkload) -> WrkResult {
-    let (url, seconds) = (format!("https://{address}/{file}"), format!("-d{SECONDS}s"));
+    let url = format!("https://{address}/{file}");
+    let seconds = format!("-d{SECONDS}s");
     let before = cpu_busy_us();
     let output = combined_output(&run_checked(
         "wrk",

@@ -107,7 +107,8 @@ fn repeat_fault(description: &str, inject_fault: impl Fn(SocketAddr)) {
     let bulk = run.site.create_resource("bulk", exchange.address);
     let sizes = TransferSizes { up: BYTES_PER_SESSION, down: BYTES_PER_SESSION };
     let bulks = BulkLoad::start(bulk, (0..BULK_SESSIONS).map(|seed| BulkSession { seed, sizes, rate }));
-    let (start, mut times) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut times = 0;
     while !bulks.is_finished() && start.elapsed() < Duration::from_secs(120) {
         inject_fault(run.site.listen_addr());
         times += 1;

@@ -51,7 +51,8 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
         let bbr = if args.no_bbr { Bbr::Unavailable } else { Bbr::Available };
         options.uplink = Some(LossyUplink { link, bbr });
         // Enough to fill a congestion window, so that bulk connections are in use when faults strike.
-        (options.load.bulk_sessions, options.load.bulk_rate) = (3, 256 << 10);
+        options.load.bulk_sessions = 3;
+        options.load.bulk_rate = 256 << 10;
     }
     let report = chaos::run(&options, |line| println!("{line}"));
     println!("{report}");

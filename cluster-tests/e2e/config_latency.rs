@@ -31,7 +31,8 @@ pub(crate) fn run_benchmark() {
     print_latencies("new resource used through all three members after", usable);
 
     let echo = site.create_resource("echo", target::echo());
-    let (mut opens, mut writes) = (Vec::new(), Vec::new());
+    let mut opens = Vec::new();
+    let mut writes = Vec::new();
     for round in 0..ROUNDS {
         let leader = site.leader_index();
         site.agents[leader].process.kill();
@@ -53,6 +54,7 @@ pub(crate) fn run_benchmark() {
 
 fn print_latencies(label: &str, mut times: Vec<Duration>) {
     times.sort();
-    let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
+    let median = times[times.len() / 2];
+    let worst = times[times.len() - 1];
     println!("{label}: median {median:.1?}, worst {worst:.1?} of {}", times.len());
 }

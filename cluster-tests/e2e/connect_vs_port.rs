@@ -45,7 +45,8 @@ pub(crate) fn run_benchmark() {
         );
         near.process.kill();
 
-        let (to_port, to_gateway) = (Relay::start(ports[0]), Relay::start(site.listen_addr()));
+        let to_port = Relay::start(ports[0]);
+        let to_gateway = Relay::start(site.listen_addr());
         [&to_port, &to_gateway].into_iter().for_each(|relay| relay.set_delay(DELAY));
         let far = ConnectProcess::start(&site, "far", &to_gateway.url(), token);
         for callers in [1, 8] {

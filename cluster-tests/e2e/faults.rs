@@ -132,7 +132,8 @@ impl FaultsArgs {
 
     /// Runs a row `rounds` times and returns the results, ordered by seed.
     fn run_row(&self, row: u8) -> Vec<FaultRun> {
-        let (next, done) = (AtomicU64::new(0), Mutex::new(Vec::new()));
+        let next = AtomicU64::new(0);
+        let done = Mutex::new(Vec::new());
         let work = || {
             loop {
                 let number = next.fetch_add(1, SeqCst);

@@ -68,9 +68,11 @@ struct FleetArgs {
 
 pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
     let args = FleetArgs::parse_from(["e2e fleet".to_owned()].into_iter().chain(args));
-    let ((site, _herds), load) = (setup::start_fleet(&args), SessionGenerator::new(args.brief));
+    let (site, _herds) = setup::start_fleet(&args);
+    let load = SessionGenerator::new(args.brief);
     let port = |number| {
-        let (group, name) = (format!("site-{}", number % args.called), format!("echo-{number}"));
+        let group = format!("site-{}", number % args.called);
+        let name = format!("echo-{number}");
         setup::create_resource(&site, &group, &name, &load.start_echo_server().to_string())
     };
     let ports: Vec<_> = (0..ECHO_RESOURCES).map(port).collect();
@@ -96,7 +98,8 @@ pub(crate) fn run_command(args: impl Iterator<Item = String>) -> ExitCode {
         }
     });
     let slowest = calls.iter_mut().chain(&mut large_lists).map(ApiCall::print_latency).fold(0.0, f64::max);
-    let (open, loss) = (users::count_open_sessions(&site), 1.0 - with_console / baseline);
+    let open = users::count_open_sessions(&site);
+    let loss = 1.0 - with_console / baseline;
     println!("calls: p99 {slowest:.0} ms at most; the gateway counts {open} open sessions");
     println!(
         "opens: {baseline:.0} a second alone, {with_console:.0} beside people; they lose {:.1} %",
@@ -130,7 +133,9 @@ fn compare_open_rates(
 ) -> (f64, f64) {
     let mut wait = || assert_holds("callers open sessions", BASELINE_DURATION, || true);
     rate("to warm up", &mut wait);
-    let (rounds, mut baseline, mut with_console) = (args.times.div_ceil(CALLS_PER_ROUND), 0.0, 0.0);
+    let rounds = args.times.div_ceil(CALLS_PER_ROUND);
+    let mut baseline = 0.0;
+    let mut with_console = 0.0;
     for _ in 0..rounds {
         baseline += rate("alone", &mut wait);
         let mut tabs: Vec<_> =

@@ -128,7 +128,8 @@ impl MonitoredSite {
             Prometheus::start(&workspace_root().join("grafana/alerts/warren.yml"), PENDING_PERIOD);
         let echo = site.create_resource("echo", target::echo());
         let load = BackgroundCallers::start(echo);
-        let (started_at, last_change) = (SystemTime::now(), Instant::now());
+        let started_at = SystemTime::now();
+        let last_change = Instant::now();
         let mut run = Self {
             site,
             second_gateway: None,
@@ -303,7 +304,8 @@ struct BackgroundCallers {
 
 impl BackgroundCallers {
     fn start(echo: SocketAddr) -> Self {
-        let (all, mut callers) = (Arc::new(AtomicU64::new(0)), ThreadGroup::default());
+        let all = Arc::new(AtomicU64::new(0));
+        let mut callers = ThreadGroup::default();
         for _ in 0..CALLERS {
             let opens = all.clone();
             callers.spawn(move |stop| {

@@ -53,8 +53,8 @@ impl Herd {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
         let mut child = command.spawn().expect("a herd starts");
         let counts = Arc::new(Mutex::new(HerdCounts::default()));
-        let (shared_counts, lines) =
-            (counts.clone(), BufReader::new(child.stdout.take().expect("the stream is piped")));
+        let shared_counts = counts.clone();
+        let lines = BufReader::new(child.stdout.take().expect("the stream is piped"));
         thread::spawn(move || {
             for line in lines.lines().map_while(Result::ok) {
                 *shared_counts.lock().unwrap_or_else(PoisonError::into_inner) = HerdCounts::parse(&line);

@@ -38,8 +38,8 @@ type ClosingTimes = [Duration; 4];
 
 pub(crate) fn run_benchmark() {
     let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
-    let (store, key) =
-        (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
     let key = key.display().to_string();
     let shared = ["--operator-key-file", &key, "--dedicated-ports", "15000-15999", "--store"];
     let mut site = Site::builder().gateway_args(&shared).gateway_args(&[&store]).start();
@@ -65,11 +65,13 @@ pub(crate) fn run_benchmark() {
 
 /// Prints the results, and returns the longest time.
 fn run_trials(case: &str, measure: impl Fn(u32) -> ClosingTimes) -> Duration {
-    let (trials, mut longest) = ((0..TRIALS).map(measure).collect::<Vec<_>>(), Duration::ZERO);
+    let trials = (0..TRIALS).map(measure).collect::<Vec<_>>();
+    let mut longest = Duration::ZERO;
     for (column, name) in COLUMNS.into_iter().enumerate() {
         let mut times: Vec<_> = trials.iter().map(|times| times[column]).collect();
         times.sort();
-        let (median, max) = (times[times.len() / 2], times[times.len() - 1]);
+        let median = times[times.len() / 2];
+        let max = times[times.len() - 1];
         println!("{case:<30}{name:<28}  {:>9}  {:>6}", median.as_millis(), max.as_millis());
         longest = longest.max(max);
     }
@@ -103,7 +105,8 @@ fn measure_expiry(api: &RpcClient, trial: u32) -> ClosingTimes {
 
 /// Creates a caller, and opens a session at each gateway.
 fn lease(api: &RpcClient, name: &str, ttl_s: u64) -> [TcpStream; 2] {
-    let (allow, ttl) = (vec!["site/echo".to_owned()], Duration::from_secs(ttl_s).try_into().ok());
+    let allow = vec!["site/echo".to_owned()];
+    let ttl = Duration::from_secs(ttl_s).try_into().ok();
     let create = CreateCallerRequest { name: name.to_owned(), allow, ttl, dedicated_port: true };
     let created: CreateCallerResponse = api.call("Callers/Create", create, TIMEOUT).expect("a caller");
     let port = u16::try_from(created.endpoints[0].port).expect("a port");

@@ -44,7 +44,8 @@ pub(crate) fn run_benchmark() {
     for round in 1..=ROUNDS {
         let times = [run_round(&clients, counts[0], false), run_round(&clients, counts[1], true)];
         totals = [totals[0] + times[0], totals[1] + times[1]];
-        let ([plain, leased], done) = (rates(times, 1), round * counts[1]);
+        let [plain, leased] = rates(times, 1);
+        let done = round * counts[1];
         let mebibytes = site.gateway.anonymous_rss_bytes() as f64 / f64::from(1 << 20);
         let series = http::metrics(site.gateway.address("metrics"))
             .lines()
@@ -66,7 +67,8 @@ pub(crate) fn run_benchmark() {
 /// Creates and deletes `count` callers, and returns how long that took.
 fn run_round(clients: &[RpcClient], count: usize, dedicated_port: bool) -> Duration {
     static NEXT_NAME: AtomicUsize = AtomicUsize::new(0);
-    let (started, begun) = (Instant::now(), AtomicUsize::new(0));
+    let started = Instant::now();
+    let begun = AtomicUsize::new(0);
     thread::scope(|scope| {
         for api in clients {
             scope.spawn(|| {
@@ -80,7 +82,8 @@ fn run_round(clients: &[RpcClient], count: usize, dedicated_port: bool) -> Durat
 }
 
 fn run_execution(api: &RpcClient, name: String, dedicated_port: bool) {
-    let (allow, ttl) = (vec!["site/echo".to_owned()], Some(prost_types::Duration { seconds: 900, nanos: 0 }));
+    let allow = vec!["site/echo".to_owned()];
+    let ttl = Some(prost_types::Duration { seconds: 900, nanos: 0 });
     let create = CreateCallerRequest { name: name.clone(), allow, ttl, dedicated_port };
     let created: CreateCallerResponse = api.call("Callers/Create", create, RPC_TIMEOUT).expect("a caller");
     if dedicated_port {

@@ -70,7 +70,8 @@ pub(crate) fn run_benchmark() {
             let created = site.run_json(&["callers", "create", kind, "--allow", &format!("site/{kind}")]);
             let token = created["token"].as_str().expect("a token").to_owned();
             let endpoint = |name, address, password: &str, ca: &str| {
-                let (password, ca) = (password.to_owned(), ca.to_owned());
+                let password = password.to_owned();
+                let ca = ca.to_owned();
                 DatabaseEndpoint { name, address, user: "app", password, ca }
             };
             [

@@ -88,7 +88,8 @@ impl AgentFleet {
             let token = site.create_token_for(&group, &["--max-uses", &args.per_group.to_string()]);
             writeln!(tokens, "{token}").expect("writing to a string succeeds");
         }
-        let (file, dir) = (site.path("tokens"), site.path("herds"));
+        let file = site.path("tokens");
+        let dir = site.path("herds");
         fs::create_dir_all(&dir).expect("the site's directory can be written");
         fs::write(&file, tokens).expect("the site's directory can be written");
         let started = Instant::now();

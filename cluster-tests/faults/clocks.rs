@@ -28,11 +28,13 @@ pub(super) fn clock_jumps_on_one_member(recorder: &mut Recorder) {
     let echo = site.create_resource("echo", target::echo());
     let mut held = HeldSessions::open(&site, "echo", echo, 30);
     recorder.record_count("faults that affected the leader", usize::from(site.leader_index() == 0));
-    let (metrics, gateway) = (metrics_addresses(&mut site), site.gateway.address("metrics"));
+    let metrics = metrics_addresses(&mut site);
+    let gateway = site.gateway.address("metrics");
     let statuses = || metrics.iter().filter_map(|address| scrape_raft_status(*address)).collect::<Vec<_>>();
     let tunnels_closed =
         || http::sum_samples(&http::metrics(gateway), "warren_tunnel_closed_total", "") as usize;
-    let (before, closed_before) = (statuses(), tunnels_closed());
+    let before = statuses();
+    let closed_before = tunnels_closed();
     for hours in [1, -1, 0] {
         clock.set_offset(hours * SECONDS_PER_HOUR);
         assert_eq!(

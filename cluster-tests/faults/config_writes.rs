@@ -65,7 +65,8 @@ impl ConfigWriter {
     }
 
     pub(super) fn start(mut self) -> BackgroundWriter {
-        let (all, mut worker) = (Arc::new(Mutex::new(Vec::new())), ThreadGroup::default());
+        let all = Arc::new(Mutex::new(Vec::new()));
+        let mut worker = ThreadGroup::default();
         let attempts = all.clone();
         worker.spawn(move |stop| {
             while !stop.is_set() {

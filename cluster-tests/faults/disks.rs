@@ -89,7 +89,8 @@ pub(super) fn fsync_is_slow_then_fails(recorder: &mut Recorder) {
     let before = scrape_raft_status(addresses[leader]).expect("member serves metrics");
     let before_syncs = total_append_time(addresses[follower]);
     let syncs = FsyncFault::delayed(&site.agents[follower].process, FSYNC_DELAY);
-    let (mut slowest_scrape, mut number) = (Duration::ZERO, 0);
+    let mut slowest_scrape = Duration::ZERO;
+    let mut number = 0;
     let mut slowest_write = Duration::ZERO;
     assert_holds("callers are served", Duration::from_secs(4), || {
         if number % 20 == 0 {

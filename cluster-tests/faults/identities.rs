@@ -63,7 +63,8 @@ pub(super) fn certificate_expires(recorder: &mut Recorder) {
     const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(60);
     let builder = Site::builder().gateway_config("certificate_lifetime: 1m\n");
     let (site, relay) = builder.start_behind_relay(2, "");
-    let (enrolled, agent) = (Instant::now(), &site.agents[0].process);
+    let enrolled = Instant::now();
+    let agent = &site.agents[0].process;
     let echo = site.create_resource("echo", target::echo());
     let mut held = HeldSessions::open(&site, "echo", echo, 20);
     // Open tunnels stay up. A renewal needs a new connection, which is refused.

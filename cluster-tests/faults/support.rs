@@ -121,7 +121,9 @@ impl Timestamp {
 pub(super) fn parse_log_time(line: &str) -> Option<Duration> {
     let time = line.get(11..26)?;
     let mut parts = time.splitn(3, ':').map(|part| part.parse::<f64>().ok());
-    let (hours, minutes, seconds) = (parts.next()??, parts.next()??, parts.next()??);
+    let hours = parts.next()??;
+    let minutes = parts.next()??;
+    let seconds = parts.next()??;
     Some(Duration::from_secs_f64(hours * 3_600.0 + minutes * 60.0 + seconds))
 }
 

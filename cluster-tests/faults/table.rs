@@ -76,7 +76,8 @@ impl FaultResults {
         let summaries = all.into_iter().map(worst).collect();
         let failed =
             completed.iter().filter(|run| matches!(run.outcome, RunOutcome::Failed(_))).count() as u64;
-        let (date, build) = (date.to_owned(), build.to_owned());
+        let date = date.to_owned();
+        let build = build.to_owned();
         self.0.insert(number, CaseResults { date, build, runs: completed.len() as u64, failed, summaries });
     }
 
@@ -88,8 +89,8 @@ impl FaultResults {
                 .limit
                 .map_or(String::new(), |most| format!(", promised {}", worst.unit.format_value(most)));
             let missed = if worst.exceeds_limit() { "  MISSED" } else { "" };
-            let (median, most) =
-                (worst.unit.format_value(worst.median), worst.unit.format_value(worst.worst));
+            let median = worst.unit.format_value(worst.median);
+            let most = worst.unit.format_value(worst.worst);
             format!("{}: worst {most}, median {median}{promised}{missed}", worst.name)
         };
         case_results.summaries.iter().map(line).collect()
@@ -256,8 +257,8 @@ mod tests {
     fn results_round_trip_and_keep_worst_value() {
         let run = |millis| {
             let mut recorder = Recorder::new(1, 1);
-            let (took, promised) =
-                (std::time::Duration::from_millis(millis), std::time::Duration::from_millis(20));
+            let took = std::time::Duration::from_millis(millis);
+            let promised = std::time::Duration::from_millis(20);
             recorder.check_duration("open", took, promised, promised * 10);
             recorder.check_count("lost", 0, 0);
             FaultRun { seed: 1, recorder, outcome: RunOutcome::Passed }

@@ -17,8 +17,8 @@ const OPEN_INTERVAL: Duration = Duration::from_millis(20);
 /// Fault 29: a target refuses connections.
 pub(super) fn target_refuses_connections(recorder: &mut Recorder) {
     let site = Site::with_agents(2);
-    let (echo, refusing) =
-        (site.create_resource("echo", target::echo()), site.create_resource("refusing", target::refusing()));
+    let echo = site.create_resource("echo", target::echo());
+    let refusing = site.create_resource("refusing", target::refusing());
     // A member that has not applied the config yet would reject a retry for another reason.
     eventually("both members have the config", WAIT_TIMEOUT, || {
         let status = site.status();
@@ -48,8 +48,8 @@ pub(super) fn target_refuses_connections(recorder: &mut Recorder) {
 /// Fault 30: a target never completes the TCP handshake.
 pub(super) fn target_does_not_respond(recorder: &mut Recorder) {
     let site = Site::with_agents(2);
-    let (echo, hole) =
-        (site.create_resource("echo", target::echo()), site.create_resource("hole", target::black_hole()));
+    let echo = site.create_resource("echo", target::echo());
+    let hole = site.create_resource("hole", target::black_hole());
     let opens = ConnectLoad::start(echo, 2, OPEN_INTERVAL);
     let start = Instant::now();
     assert!(caller::closes_without_data(hole), "expected a close without data");

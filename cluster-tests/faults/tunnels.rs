@@ -144,7 +144,8 @@ pub(super) fn idle_tunnels_send_keepalives(recorder: &mut Recorder) {
         {
             longest = longest.max(now - *since);
             if bytes != *last_bytes {
-                (*last_bytes, *since) = (bytes, now);
+                *last_bytes = bytes;
+                *since = now;
             }
         }
         true
@@ -189,7 +190,8 @@ pub(super) fn packet_loss(recorder: &mut Recorder) {
     const BYTES_PER_DIRECTION: u64 = 16 << 20;
     netns::run_isolated(|| {
         let mut lan = netns::Lan::new();
-        let (gateway_host, agent_host) = (lan.add_host(), lan.add_host());
+        let gateway_host = lan.add_host();
+        let agent_host = lan.add_host();
         let mut site = Site::builder().gateway_in(gateway_host.launch_env()).start();
         site.add_agent_in(&agent_host.launch_env(), "agent-1", &[]);
         site.wait_for_members(1);
@@ -197,8 +199,8 @@ pub(super) fn packet_loss(recorder: &mut Recorder) {
         let bulk = site.create_resource("bulk", exchange.address);
         let seed = recorder.random_below(u64::MAX);
         let run = || {
-            let (start, sizes) =
-                (Instant::now(), TransferSizes { up: BYTES_PER_DIRECTION, down: BYTES_PER_DIRECTION });
+            let start = Instant::now();
+            let sizes = TransferSizes { up: BYTES_PER_DIRECTION, down: BYTES_PER_DIRECTION };
             let lost = BulkLoad::start(bulk, [BulkSession { seed, sizes, rate: u64::MAX }]).finish(&exchange);
             assert!(lost.is_empty(), "SEED={seed}: {lost:?}");
             start.elapsed()

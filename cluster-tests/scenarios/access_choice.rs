@@ -9,7 +9,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[test]
 fn unprotected_port_on_the_network_takes_a_choice() {
     let site = Site::with_agents(1);
-    let (echo, file) = (target::echo().to_string(), site.path("config.yaml"));
+    let echo = target::echo().to_string();
+    let file = site.path("config.yaml");
     let assert_rejected = |args: &[&str]| {
         let output = site.run(args);
         assert!(output.code == 2 && output.stderr.contains("without authentication"), "{args:?}: {output:?}");

@@ -12,8 +12,10 @@ use warren_testkit::{
 /// Starts an agent without `--peer-listen`, and returns the address that it advertises once it has joined.
 fn join(site: &mut Site, host: &Host, extra_args: &[&str]) -> String {
     let name = format!("agent-{}", site.agents.len());
-    let (data, token) = (site.path(&name).join("data").display().to_string(), site.create_token(&[]));
-    let (url, ca) = (site.url(), site.ca_path());
+    let data = site.path(&name).join("data").display().to_string();
+    let token = site.create_token(&[]);
+    let url = site.url();
+    let ca = site.ca_path();
     let args =
         ["agent", "--name", &name, "--data-dir", &data, "--token", &token, "--gateway", &url, "--ca", &ca];
     let args = args.iter().chain(extra_args).map(ToString::to_string).collect();

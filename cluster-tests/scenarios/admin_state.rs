@@ -8,7 +8,8 @@ use warren_testkit::{Site, caller, eventually, target};
 fn draining_agent_gets_no_new_sessions_and_last_agent_cannot_be_disabled() {
     let site = Site::with_agents(2);
     let echo = site.create_resource("echo", target::echo());
-    let (first, second) = (site.agents[0].id.clone(), site.agents[1].id.clone());
+    let first = site.agents[0].id.clone();
+    let second = site.agents[1].id.clone();
     let mut open_sessions: Vec<_> = (0..8).map(|_| caller::open_echo(echo).unwrap().0).collect();
 
     site.run(&["agents", "drain", &first]).assert_success();

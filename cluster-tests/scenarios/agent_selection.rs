@@ -75,8 +75,8 @@ fn quick_start_resource_is_served_only_by_the_agents_that_declare_it() {
 
     // An operator's edits keep the restriction.
     site.run_json(&["resources", "update", "orders", "--policy", "round_robin", "--description", "before"]);
-    let (document, file) =
-        (site.run_text(&["config", "get", "--group", GROUP]).stdout, site.path("site.yaml"));
+    let document = site.run_text(&["config", "get", "--group", GROUP]).stdout;
+    let file = site.path("site.yaml");
     fs::write(&file, document.replace("before", "after")).unwrap();
     site.run_json(&["config", "set", "--group", GROUP, "-f", file.to_str().unwrap()]);
     assert_eq!(show(&site, "orders")["description"], "after");

@@ -35,7 +35,8 @@ impl Transfer {
         socket.write_all(b"x").unwrap();
         let sockets = [socket, target::accept_first_with_data(target).unwrap()];
         let received = sockets.each_ref().map(|socket| {
-            let (mut reader, mut writer) = (socket.try_clone().unwrap(), socket.try_clone().unwrap());
+            let mut reader = socket.try_clone().unwrap();
+            let mut writer = socket.try_clone().unwrap();
             // A limit can keep the send buffer full for longer than any timeout.
             writer.set_write_timeout(None).unwrap();
             let total = Arc::new(AtomicU64::new(0));
@@ -65,7 +66,8 @@ fn wait_for_rates(description: &str, expected: &[(&Transfer, [f64; 2])]) {
     let wanted: Vec<f64> = expected.iter().flat_map(|(_, rates)| *rates).collect();
     let mut samples = Vec::new();
     let settled = wait::poll_until(TIMEOUT, || {
-        let (start, before) = (Instant::now(), counters().collect::<Vec<_>>());
+        let start = Instant::now();
+        let before = counters().collect::<Vec<_>>();
         wait::sleep_until(start + SAMPLE_PERIOD);
         let megabits = counters().zip(before).map(|(after, before)| (after - before) as f64 * 8e-6);
         let rates: Vec<f64> = megabits.map(|megabits| megabits / start.elapsed().as_secs_f64()).collect();

@@ -92,7 +92,9 @@ fn both_ends_select_bbr_and_share_one_bulk_connection() {
 
         let resource = format!("{GROUP}/echo");
         let created = site.run_json(&["callers", "create", "remote", "--allow", &resource]);
-        let (url, ca, token) = (site.url(), site.ca_path(), created["token"].as_str().unwrap());
+        let url = site.url();
+        let ca = site.ca_path();
+        let token = created["token"].as_str().unwrap();
         let args = ["connect", "--api", &url, "--ca", &ca, "--token", token, &resource].map(str::to_owned);
         let mut connect = Process::start("connect", &site.path("connect"), &args, &wan.launch_env());
         let local = connect.wait_ready()["endpoints"][0]["listen"].as_str().unwrap().parse().unwrap();

@@ -14,7 +14,8 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs `warren connect` as a separate process.
 pub(super) fn start_connect(site: &Site, token: &str, extra: &[&str]) -> Process {
-    let (url, ca) = (site.url(), site.ca_path());
+    let url = site.url();
+    let ca = site.ca_path();
     let own = ["connect", "--api", &url, "--ca", &ca, "--token", token];
     let args: Vec<_> = own.iter().chain(extra).map(ToString::to_string).collect();
     let dir = site.path(&format!("connect-{}", &token[token.len() - 8..]));
@@ -28,7 +29,8 @@ pub(super) fn listen_address(ready: &Value, number: usize) -> SocketAddr {
 #[test]
 fn caller_reaches_only_allowed_resources_by_name() {
     let mut site = Site::with_agents(2);
-    let (echo, other) = (target::echo(), target::echo());
+    let echo = target::echo();
+    let other = target::echo();
     site.create_resource("echo", echo);
     site.create_resource("other", other);
     let created = site.run_json(&["callers", "create", "etl", "--allow", "site/echo", "--expires", "1h"]);
@@ -209,7 +211,8 @@ fn local_port_survives_client_resets_and_is_bound_exclusively() {
     caller::round_trip(&mut session, b"still here").unwrap();
     assert!(connected.exit_status().is_none());
 
-    let (url, ca) = (site.url(), site.ca_path());
+    let url = site.url();
+    let ca = site.ca_path();
     for taken in [address, SocketAddr::new(Ipv6Addr::LOCALHOST.into(), address.port())] {
         let listen = taken.to_string();
         let args = ["connect", "--api", &url, "--ca", &ca, "--token", token, "--listen", &listen];

@@ -150,7 +150,8 @@ fn login_saves_a_verified_token_and_logout_removes_it() {
     let site = Site::builder().start();
     let run = |args: &[&str]| run_with_contexts(&site, args, "");
     let file = site.path("xdg/warren/config.yaml");
-    let (url, ca) = (site.url(), site.ca_path());
+    let url = site.url();
+    let ca = site.ca_path();
     for (args, stdin, code, message) in [
         (&["login"][..], "", 2, "missing gateway URL"),
         (&["login", &url, "--ca", &ca], "", 2, "no token provided"),

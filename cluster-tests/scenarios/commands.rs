@@ -43,7 +43,8 @@ impl CommandFixture {
 
     /// Returns a curl command that sends a POST request to `path` with the caller's token.
     pub(super) fn curl(&self, path: &str) -> Command {
-        let (ca, bearer) = (self.site.ca_path(), format!("Authorization: Bearer {}", self.token));
+        let ca = self.site.ca_path();
+        let bearer = format!("Authorization: Bearer {}", self.token);
         let mut curl = Command::new("curl");
         curl.args(["-sS", "--max-time", "20", "--noproxy", "*", "--request", "POST", "--cacert", &ca]);
         curl.args(["-H", &bearer, &format!("https://{}/{path}", self.address)]);
@@ -242,9 +243,11 @@ fn webdav_reads_and_writes_only_inside_folder() {
         ]);
         format!("https://{}", created["listen"].as_str().unwrap())
     };
-    let (drop, read_only) = (create_resource("drop"), create_resource("shown"));
+    let drop = create_resource("drop");
+    let read_only = create_resource("shown");
     let curl = |args: &[&str]| {
-        let (ca, login) = (site.ca_path(), format!("etl:{token}"));
+        let ca = site.ca_path();
+        let login = format!("etl:{token}");
         let common_args = [
             "-sS",
             "--max-time",

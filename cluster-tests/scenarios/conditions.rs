@@ -82,9 +82,10 @@ fn port_held_by_another_process_is_reported_and_retried() {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn port_held_on_a_peer_gateway_is_reported() {
-    let (postgres, hook) = (Postgres::start(&[]), WebhookReceiver::start(&[]));
-    let (store, key) =
-        (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
+    let postgres = Postgres::start(&[]);
+    let hook = WebhookReceiver::start(&[]);
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
     let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap()];
     let mut site = Site::builder().gateway_args(&shared).gateway_config(&notify_config(&hook)).start();
     site.add_agent("agent-1", &[]);
@@ -129,7 +130,8 @@ fn resource_conditions_name_their_cause() {
 fn replacement_that_cannot_join_is_not_ready_and_status_names_its_predecessor() {
     let mut site = Site::with_agents(1);
     let port = site.create_resource("echo", target::echo());
-    let (old, token) = (site.agents[0].id.clone(), site.create_token(&[]));
+    let old = site.agents[0].id.clone();
+    let token = site.create_token(&[]);
     site.agents[0].process.kill();
     site.kill_gateway();
     site.restart_gateway();
@@ -141,8 +143,10 @@ fn replacement_that_cannot_join_is_not_ready_and_status_names_its_predecessor() 
 
     // No other test uses this address, so the port stays free until the agent takes it.
     let metrics = TcpListener::bind("127.0.37.4:0").unwrap().local_addr().unwrap();
-    let (data_dir, address) = (site.path("new/data").display().to_string(), metrics.to_string());
-    let (url, ca) = (site.url(), site.ca_path());
+    let data_dir = site.path("new/data").display().to_string();
+    let address = metrics.to_string();
+    let url = site.url();
+    let ca = site.ca_path();
     let flags = ["--data-dir", &data_dir, "--metrics", &address, "--gateway", &url, "--ca", &ca];
     let own = ["agent", "--name", "agent-1", "--peer-listen", "127.0.0.1:0", "--token", &token];
     let mut new = site.launch_agent("new", own.iter().chain(&flags).map(ToString::to_string).collect(), &[]);

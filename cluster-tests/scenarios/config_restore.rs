@@ -276,7 +276,8 @@ fn rollback_brings_resources_back_on_their_ports() {
 
 /// Copies a running agent's data directory, as a snapshot of its VM would.
 pub(super) fn back_up_agent(site: &Site, index: usize) -> PathBuf {
-    let (agent, backup) = (&site.agents[index], site.path(&format!("backup-{index}")));
+    let agent = &site.agents[index];
+    let backup = site.path(&format!("backup-{index}"));
     agent.process.freeze();
     copy_dir(&agent.data_dir(), &backup);
     agent.process.thaw();

@@ -36,7 +36,8 @@ impl ConnectJob {
         let name = format!("connect-{}", rand::random::<u32>());
         let token_file = site.path(&format!("{name}.token"));
         fs::write(&token_file, token).unwrap();
-        let (ca, source) = (site.ca_path(), format!("@{}", token_file.display()));
+        let ca = site.ca_path();
+        let source = format!("@{}", token_file.display());
         let args = ["connect", "--api", url, "--ca", &ca, "--token", &source, "--proxy", "0"];
         let mut args = args.map(str::to_owned).to_vec();
         for name in resources {
@@ -257,8 +258,8 @@ fn main_port_accepts_direct_tls_without_a_host_name() {
         assert_eq!(stream.conn.alpn_protocol(), Some(&b"postgresql"[..]));
         stream.write_all(&message("", "\0\x03\0\0user\0etl\0database\0site.shop\0\0")).unwrap();
         stream.read_exact(&mut [0; 9]).unwrap();
-        let (password, query) =
-            (format!("{}\0", fixture.token), "SELECT current_database() || '/' || user\0");
+        let password = format!("{}\0", fixture.token);
+        let query = "SELECT current_database() || '/' || user\0";
         stream.write_all(&[message("p", &password), message("Q", query), message("X", "")].concat()).unwrap();
         let mut response = Vec::new();
         // The connection may end without a TLS `close_notify`.

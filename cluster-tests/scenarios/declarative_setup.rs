@@ -110,7 +110,9 @@ fn document_is_applied_before_and_after_the_first_agent_joins() {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn gateways_apply_their_file_and_follow_its_changes() {
-    let (postgres, dir, echo) = (Postgres::start(&[]), tempfile::tempdir().unwrap(), target::echo());
+    let postgres = Postgres::start(&[]);
+    let dir = tempfile::tempdir().unwrap();
+    let echo = target::echo();
     let [file, key] = ["setup.yaml", "operator.key"].map(|name| dir.path().join(name).display().to_string());
     let write = |document: &str| {
         fs::write(dir.path().join("new"), document).unwrap();

@@ -228,7 +228,8 @@ fn database_login_ends_with_its_port_on_a_gateway_without_the_store() {
     let login = ["--postgres", "user=warren,password=secret:db,database=postgres,tls=off"];
     site.create_resource_with("db", &server, &login);
     let caller = site.run_json(&["callers", "create", "run", "--allow", "site/db", "--dedicated-port"]);
-    let (port, token) = (endpoint_address(&caller).port(), caller["token"].as_str().unwrap());
+    let port = endpoint_address(&caller).port();
+    let token = caller["token"].as_str().unwrap();
     let options = format!("host=127.0.0.2 port={port} user=run password={token} dbname=postgres");
     let (mut psql, _) = eventually("the query has started", TIMEOUT, || {
         let mut psql = Command::new(postgres.tool_path("psql"));
@@ -280,7 +281,8 @@ fn running_gateways_notice_that_the_store_went_back_in_time() {
     run_sql("CREATE TABLE old_callers AS TABLE callers; CREATE TABLE old_ports AS TABLE ports");
     site.run_json(&["callers", "delete", "deleted"]);
     let lost = lease(site, "lost", "site/echo", &[]);
-    let (kept_sessions, lost_sessions) = (open_at_both(kept), open_at_both(lost));
+    let kept_sessions = open_at_both(kept);
+    let lost_sessions = open_at_both(lost);
     // No connection breaks, as behind a connection pooler.
     run_sql(
         "DELETE FROM callers; INSERT INTO callers TABLE old_callers; \
@@ -311,9 +313,11 @@ fn restored_lease_does_not_receive_the_clients_of_a_later_one() {
     for name in ["first", "second"] {
         site.create_resource_with(name, target::greeter(name), &["--callers", "token"]);
     }
-    let (data, backup) = (site.path("gateway/data"), site.path("store.jsonl"));
+    let data = site.path("gateway/data");
+    let backup = site.path("store.jsonl");
     let run_store_command = |site: &Site, flag: &str| {
-        let (data, backup) = (data.to_str().unwrap(), backup.to_str().unwrap());
+        let data = data.to_str().unwrap();
+        let backup = backup.to_str().unwrap();
         site.run(&["gateway", "--data-dir", data, flag, backup]).assert_success();
     };
     let address = lease(&site, "first", "site/first", &[]);
@@ -342,8 +346,8 @@ fn restored_lease_does_not_receive_the_clients_of_a_later_one() {
 #[ignore = "needs PostgreSQL"]
 fn peer_checks_access_for_a_gateway_with_an_outdated_config() {
     let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
-    let (store, key) =
-        (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
     let shared =
         ["--operator-key-file", key.to_str().unwrap(), "--dedicated-ports", "16350-16359", "--store"];
     let store_relay = Relay::start(([127, 0, 0, 1], postgres.port()).into());
@@ -366,8 +370,9 @@ fn peer_checks_access_for_a_gateway_with_an_outdated_config() {
     let listen: SocketAddr = created["listen"].as_str().unwrap().parse().unwrap();
     let address = SocketAddr::from(([127, 0, 0, 1], listen.port()));
     let second = ExtraGateway::start(&site, 2, &[&shared[..], &[&store]].concat());
-    let (data, token, ca) =
-        (site.path("agent/data").display().to_string(), site.create_token(&[]), site.ca_path());
+    let data = site.path("agent/data").display().to_string();
+    let token = site.create_token(&[]);
+    let ca = site.ca_path();
     let args = ["agent", "--name", "agent", "--peer-listen", "127.0.0.1:0", "--data-dir", &data];
     let args = args.into_iter().chain(["--gateway", &second.url, "--token", &token, "--ca", &ca]);
     let _agent = site.launch_agent("agent", args.map(String::from).collect(), &[]);
@@ -402,7 +407,8 @@ fn reused_port_never_leads_to_another_customer() {
             ["resources", "create", "db", "--group", group, "--target", &greeter, "--callers", "token"];
         eventually("the resource exists", TIMEOUT, || site.run(&create).resource_exists().then_some(()));
     }
-    let (owners, is_done) = (std::sync::Mutex::new(BTreeMap::new()), AtomicBool::new(false));
+    let owners = std::sync::Mutex::new(BTreeMap::new());
+    let is_done = AtomicBool::new(false);
     let second_address = second.url.trim_start_matches("https://").parse().unwrap();
     let churn = |group: &'static str, worker: usize| {
         let api = match worker % 2 {
@@ -417,7 +423,8 @@ fn reused_port_never_leads_to_another_customer() {
         eventually("the first customer has a head start", TIMEOUT, || {
             (group == GROUP || owners.lock().unwrap().len() >= 6).then_some(())
         });
-        let (name, mut moved) = (format!("run-{worker}"), 0);
+        let name = format!("run-{worker}");
+        let mut moved = 0;
         eventually("ports change hands", TIMEOUT * 3, || {
             let allow = vec![format!("{group}/db")];
             let request = CreateCallerRequest { name: name.clone(), allow, ttl: None, dedicated_port: true };

@@ -28,7 +28,8 @@ fn create_caller(site: &Site, name: &str) -> String {
 /// Checks that the resource's port, a caller's token and an admin read all work.
 fn assert_serves(site: &Site, echo: SocketAddr, token: &str) {
     eventually("the resource's port is served", TIMEOUT, || caller::open_echo(echo).ok());
-    let (url, ca) = (site.url(), site.ca_path());
+    let url = site.url();
+    let ca = site.ca_path();
     let args = ["connect", "--api", &url, "--ca", &ca, "--token", token, "site/echo"].map(String::from);
     let mut connect = Process::start("connect", &site.path("connect"), &args, &LaunchEnv::default());
     let local = connect.wait_ready()["endpoints"][0]["listen"].as_str().unwrap().parse().unwrap();
@@ -142,9 +143,11 @@ fn agent_restarts_on_a_full_or_read_only_disk() {
 #[ignore = "needs PostgreSQL"]
 fn gateway_restarts_while_postgres_is_unreachable() {
     let postgres = Postgres::start(&[]);
-    let (hook, config) = (WebhookReceiver::start(&[]), tempfile::NamedTempFile::new().unwrap());
+    let hook = WebhookReceiver::start(&[]);
+    let config = tempfile::NamedTempFile::new().unwrap();
     fs::write(&config, format!("notify: [{{name: ops, webhook: {{url: '{}'}}}}]", hook.url())).unwrap();
-    let (store, config) = (postgres.create_database("warren"), config.path().to_str().unwrap());
+    let store = postgres.create_database("warren");
+    let config = config.path().to_str().unwrap();
     let (mut site, echo, token) = start_site(&["--store", &store, "--config", config]);
     site.run(&["groups", "create", "other"]).assert_success();
     let mut revoked = site.start_agent("revoked", &site.create_token_for("other", &[]), &[]);

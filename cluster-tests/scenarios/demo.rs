@@ -29,7 +29,8 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 #[test]
 fn demo_fails_over_without_failed_sessions_and_exits() {
     let output = warren().args(["demo", "--json"]).output().unwrap();
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stdout}{stderr}");
     let report: Value = serde_json::from_str(stdout.lines().last().unwrap()).unwrap();
     assert_eq!(report["members"], 3, "{report}");
@@ -90,7 +91,8 @@ fn demo_survives_frozen_gateway_and_output_fits_one_screen() {
     signal(gateway, Signal::CONT);
     demo.wait_for_output("certificate warning");
 
-    let (stdout, stderr) = (demo.read_output("stdout"), demo.read_output("stderr"));
+    let stdout = demo.read_output("stdout");
+    let stderr = demo.read_output("stderr");
     assert!(stderr.lines().any(|line| line.ends_with("...")), "no progress was shown: {stderr}");
     assert!(stdout.contains(" reset when "), "{stdout}");
     // The CLI line contains the test's temporary directory, which can be arbitrarily long.
@@ -148,7 +150,8 @@ fn demo_once_checks_ipv6_target() {
 fn demo_reports_unreachable_target() {
     let address = target::refusing().to_string();
     let mut demo = Demo::start(&["--target", &address]);
-    let (code, stderr) = (demo.wait(), demo.read_output("stderr"));
+    let code = demo.wait();
+    let stderr = demo.read_output("stderr");
     assert_eq!(code, Some(4), "{stderr}");
     assert!(stderr.contains(&format!("cannot reach {address}")) && stderr.contains("refused"), "{stderr}");
 }
@@ -169,7 +172,8 @@ fn demo_prints_log_of_crashed_process() {
     let mut demo = Demo::start(&[]);
     demo.wait_for_output("Started 3 agents");
     signal(demo.child_pid("gateway"), Signal::KILL);
-    let (code, stderr) = (demo.wait(), demo.read_output("stderr"));
+    let code = demo.wait();
+    let stderr = demo.read_output("stderr");
     assert_eq!(code, Some(1), "{stderr}");
     assert!(
         stderr.contains("gateway exited unexpectedly") && stderr.contains("last log lines:\n  "),
@@ -282,7 +286,8 @@ fn signal(id: i32, signal: Signal) {
 /// An echo server, and the number of bytes that it has received on all connections.
 fn start_counting_echo_server() -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, received) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
+    let address = listener.local_addr().unwrap();
+    let received = Arc::new(AtomicUsize::new(0));
     let counter = received.clone();
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {

@@ -42,8 +42,10 @@ fn doctor_passes_without_disturbing_running_agent() {
     let open = caller::open_echo(echo).unwrap();
     // Saving the config changes the list of files.
     wait_for_port_in_agents_file(&site, 0, echo);
-    let (url, ca) = (site.url(), site.ca_path());
-    let (before, log) = (list_files(&site.agents[0].data_dir()), site.agents[0].process.log());
+    let url = site.url();
+    let ca = site.ca_path();
+    let before = list_files(&site.agents[0].data_dir());
+    let log = site.agents[0].process.log();
     // The target is in the report only after the agent has probed the resource.
     let (report, _) = eventually("the report includes the target", Duration::from_secs(20), || {
         let report = parse_report(&run_doctor(&mut site, &[&url], &ca, &["--output", "json"]));
@@ -89,7 +91,8 @@ fn doctor_passes_without_disturbing_running_agent() {
 fn doctor_reports_wrong_ca_certificate() {
     let mut site = Site::with_agents(1);
     let other = Site::builder().start();
-    let (url, ca) = (site.url(), other.ca_path());
+    let url = site.url();
+    let ca = other.ca_path();
     // An enrolled agent also trusts the CA that it received at enrollment. A new agent has only `--ca`.
     let data = site.path("new");
     let new = ["--data-dir", data.to_str().unwrap(), "--token", &site.create_token(&[]), "--output", "json"]
@@ -112,7 +115,8 @@ fn doctor_reports_wrong_ca_certificate() {
 #[test]
 fn doctor_reports_unreachable_gateway_at_tcp_check() {
     let mut site = Site::with_agents(1);
-    let (url, ca) = (site.url(), site.ca_path());
+    let url = site.url();
+    let ca = site.ca_path();
     site.kill_gateway();
     let answer = run_doctor(&mut site, &[&url], &ca, &[]);
     assert_eq!(answer.code, 4, "{answer:?}");
@@ -127,7 +131,8 @@ fn doctor_reports_unreachable_gateway_at_tcp_check() {
 #[test]
 fn doctor_reports_revoked_agent_and_refusing_target() {
     let mut site = Site::with_agents(1);
-    let (url, ca) = (site.url(), site.ca_path());
+    let url = site.url();
+    let ca = site.ca_path();
     site.create_resource("refusing", target::refusing());
     let (answer, _) = eventually("the target is down", Duration::from_secs(40), || {
         let answer = run_doctor(&mut site, &[&url], &ca, &["--output", "json"]);
@@ -140,7 +145,8 @@ fn doctor_reports_revoked_agent_and_refusing_target() {
 
     // Check a target that is given only by the quick start flags.
     let quick = target::refusing();
-    let (host, port) = (quick.ip().to_string(), quick.port().to_string());
+    let host = quick.ip().to_string();
+    let port = quick.port().to_string();
     let answer = run_doctor(&mut site, &[&url], &ca, &["--app-host", &host, "--app-port", &port]);
     assert_eq!(answer.code, 1, "{answer:?}");
     assert!(answer.stdout.contains(&format!("failed   target         {quick} refused")), "{answer:?}");

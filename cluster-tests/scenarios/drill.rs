@@ -54,7 +54,8 @@ fn disconnect_drill_names_the_sessions_it_stalls() {
     site.create_resource("tested", target::echo());
     let (mut session, _) = caller::open_echo(site.create_resource("plc", target::echo())).unwrap();
     let record = site.sessions("plc").remove(0);
-    let (id, agent) = (record["id"].as_str().unwrap(), record["agent_id"].as_str().unwrap());
+    let id = record["id"].as_str().unwrap();
+    let agent = record["agent_id"].as_str().unwrap();
     let drill =
         ["drill", GROUP, "--agent", agent, "--resource", "tested", "--disconnect", "--duration", "1s"];
     let output = site.run(&drill);

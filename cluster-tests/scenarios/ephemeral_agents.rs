@@ -56,7 +56,8 @@ fn only_a_holder_of_the_site_key_replaces_the_group() {
 #[test]
 fn swept_agent_enrolls_again_but_revoked_one_does_not() {
     let (mut site, _) = ephemeral_site(3, "10s");
-    let (swept, revoked) = (site.agents[1].id.clone(), site.agents[2].id.clone());
+    let swept = site.agents[1].id.clone();
+    let revoked = site.agents[2].id.clone();
     site.run(&["agents", "revoke", &revoked]).assert_success();
     site.agents[1].process.kill();
     eventually("the offline agent is removed", TIMEOUT, || site.member(&swept).is_null().then_some(()));

@@ -33,7 +33,8 @@ impl ErrorFixture {
 
     fn with_agent_config(text: &str) -> Self {
         let mut site = Site::builder().gateway_config("agent_wait_timeout: 1s\n").start();
-        let (key, config) = (site.site_key(), site.path("errors.yaml"));
+        let key = site.site_key();
+        let config = site.path("errors.yaml");
         fs::write(&config, text).unwrap();
         site.add_agent("a1", &["--site-key", &key, "--config", config.to_str().unwrap()]);
         site.wait_for_members(1);
@@ -43,7 +44,9 @@ impl ErrorFixture {
 
     /// Returns the main error message of `client`, and nothing from other fields.
     fn message(&self, client: &str, resource: &str, address: SocketAddr, token: &str) -> String {
-        let (ca, port, login) = (self.site.ca_path(), address.port(), format!("etl:{token}"));
+        let ca = self.site.ca_path();
+        let port = address.port();
+        let login = format!("etl:{token}");
         let url = format!("https://{address}/");
         match client {
             "postgres" => {
@@ -85,7 +88,8 @@ impl ErrorFixture {
                 let keys = self.site.run_json(&["s3-keys", "--token", token]);
                 let keys =
                     ["AccessKeyId", "SecretAccessKey"].map(|name| keys[name].as_str().unwrap()).join(":");
-                let (hash, url) = ("x-amz-content-sha256: UNSIGNED-PAYLOAD", format!("{url}{resource}/a"));
+                let hash = "x-amz-content-sha256: UNSIGNED-PAYLOAD";
+                let url = format!("{url}{resource}/a");
                 let response =
                     curl(&self.site, &["--aws-sigv4", "aws:amz:us-east-1:s3", "-H", hash, "-u", &keys, &url]);
                 response.split("Message>").nth(1).unwrap_or(&response).to_owned()
@@ -102,7 +106,8 @@ impl ErrorFixture {
                 "--stdio",
             ])),
             _ => {
-                let (proxy, url) = (self.site.url(), format!("http://site.{resource}/"));
+                let proxy = self.site.url();
+                let url = format!("http://site.{resource}/");
                 let options = ["-sipx", &proxy, "--noproxy", "", "--proxy-cacert", &ca, "-U", &login, &url];
                 run(Command::new("curl").args(options)).lines().next().unwrap_or_default().to_owned()
             }
@@ -169,7 +174,8 @@ fn main_message_has_the_cause_hop_resource_and_session_id() {
     require(&["psql", "ldapsearch", "curl"].map(Requirement::Program));
     let postgres = Postgres::start(&["listen_addresses=127.0.0.1"]);
     postgres.enable_tls("host all all 0.0.0.0/0 scram-sha-256");
-    let (mariadb, sqlserver) = (MariaDb::start(), SqlServer::start("app", "right"));
+    let mariadb = MariaDb::start();
+    let sqlserver = SqlServer::start("app", "right");
     let mut fixture = ErrorFixture::start();
     let expiring =
         fixture.site.run_json(&["callers", "create", "old", "--allow", "site/*", "--expires", "1s"]);
@@ -178,7 +184,8 @@ fn main_message_has_the_cause_hop_resource_and_session_id() {
     fixture.site.set_secret("pw", "wrong", &policy).assert_success();
     fixture.site.set_secret("ca", &other_ca, &ANY_SERVER[..2]).assert_success();
 
-    let (closed, login) = (target::refusing().to_string(), "user=app,password=secret:pw");
+    let closed = target::refusing().to_string();
+    let login = "user=app,password=secret:pw";
     let mut resources = Vec::new();
     for client in CLIENTS {
         let settings = if matches!(client, "http" | "head") { "tls=off" } else { login };
@@ -266,7 +273,8 @@ fn main_message_has_the_cause_hop_resource_and_session_id() {
 fn dns_failures_timeouts_and_limits_are_named() {
     require(&["psql", "mariadb", "ldapsearch", "curl"].map(Requirement::Program));
     let mut fixture = ErrorFixture::with_agent_config("dial_timeout: 200ms\nlimits: {sessions: 4}\n");
-    let (unknown, silent) = ("db.invalid:1234", target::black_hole().to_string());
+    let unknown = "db.invalid:1234";
+    let silent = target::black_hole().to_string();
     fixture.site.set_secret("pw", "any", &[&ANY_SERVER[..], &["--for", unknown]].concat()).assert_success();
     let mut resources = Vec::new();
     for client in CLIENTS {

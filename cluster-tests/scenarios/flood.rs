@@ -79,7 +79,8 @@ fn valid_callers_succeed_during_a_flood_and_rejections_are_listed() {
     // The gateway has never seen this token, and has spent its budget for direct lookups.
     let token = fixture.site.run_json(&["callers", "create", "etl", "--allow", "site/*"])["token"].take();
     let token = token.as_str().unwrap();
-    let (measured, guesses_before) = (Instant::now(), guesses.load(Relaxed));
+    let measured = Instant::now();
+    let guesses_before = guesses.load(Relaxed);
     let failures: Vec<String> = thread::scope(|scope| {
         let clients = [
             scope.spawn(|| repeat(400, &|| fixture.http_get(token))),
@@ -154,8 +155,8 @@ async fn open_idle_connections(fixture: &FloodFixture) -> Arc<Semaphore> {
     let ports = [fixture.site.listen_addr(), fixture.web_port, fixture.postgres_port, fixture.mysql_port];
     let reconnects = Arc::new(Semaphore::new(0));
     for number in 0..IDLE_CONNECTIONS {
-        let (mut socket, reconnects) =
-            (open_idle_connection(ports, number).await.unwrap(), reconnects.clone());
+        let mut socket = open_idle_connection(ports, number).await.unwrap();
+        let reconnects = reconnects.clone();
         tokio::spawn(async move {
             loop {
                 let _closed = copy(&mut socket, &mut sink()).await;
@@ -175,10 +176,13 @@ async fn open_idle_connections(fixture: &FloodFixture) -> Arc<Semaphore> {
 /// Sends wrong tokens until `runtime` is dropped. Returns the number that were answered.
 fn start_token_guessing(fixture: &FloodFixture, runtime: &Runtime) -> Arc<AtomicUsize> {
     let _context = runtime.enter();
-    let (attempts, guesses) = (Arc::new(Mutex::new(interval(GUESS_INTERVAL))), Arc::new(AtomicUsize::new(0)));
+    let attempts = Arc::new(Mutex::new(interval(GUESS_INTERVAL)));
+    let guesses = Arc::new(AtomicUsize::new(0));
     for _ in 0..GUESSERS {
-        let (tls, port) = (TlsConnector::from(fixture.tls.clone()), fixture.web_port);
-        let (attempts, guesses) = (attempts.clone(), guesses.clone());
+        let tls = TlsConnector::from(fixture.tls.clone());
+        let port = fixture.web_port;
+        let attempts = attempts.clone();
+        let guesses = guesses.clone();
         runtime.spawn(async move {
             loop {
                 attempts.lock().await.tick().await;
@@ -193,7 +197,8 @@ fn start_token_guessing(fixture: &FloodFixture, runtime: &Runtime) -> Arc<Atomic
 
 /// Every source uses every port. Half of the connections send one zero byte, which starts a database login.
 async fn open_idle_connection(ports: [SocketAddr; 4], number: usize) -> io::Result<TcpStream> {
-    let (source, round) = ((number % IDLE_SOURCES) as u8, number / IDLE_SOURCES);
+    let source = (number % IDLE_SOURCES) as u8;
+    let round = number / IDLE_SOURCES;
     let socket = TcpSocket::new_v4()?;
     socket.bind(([127, 0, 0, 101 + source], 0).into())?;
     let mut stream = socket.connect(ports[round % ports.len()]).await?;
@@ -243,7 +248,8 @@ impl FloodFixture {
 
     /// One request on a new connection.
     fn http_get(&self, token: &str) -> Result<(), String> {
-        let (port, mut response) = (self.web_port, String::new());
+        let port = self.web_port;
+        let mut response = String::new();
         let session =
             ClientConnection::new(self.tls.clone(), port.ip().into()).map_err(|error| error.to_string())?;
         let socket = caller::connect(port).map_err(|error| error.to_string())?;
@@ -272,7 +278,8 @@ impl FloodFixture {
 }
 
 fn add_agent(site: &mut Site, orders: &str, shop: &str) {
-    let (secret, config) = (site.path("secret"), site.path("agent.yaml"));
+    let secret = site.path("secret");
+    let config = site.path("agent.yaml");
     fs::write(&secret, PASSWORD).unwrap();
     // MySQL requests the cleartext password if the account is not in its cache.
     let policy = if is_mysql() { ", min_tls: require" } else { "" };

@@ -28,7 +28,8 @@ impl FolderFixture {
     fn new(agents: usize) -> Self {
         require(&[Requirement::Program("curl")]);
         let mut site = Site::builder().start();
-        let (folder, file) = (site.path("drop"), site.path("agent.yaml"));
+        let folder = site.path("drop");
+        let file = site.path("agent.yaml");
         fs::create_dir(&folder).unwrap();
         fs::write(&file, format!("folders: {{drop: {{path: '{}', writable: true}}}}", folder.display()))
             .unwrap();
@@ -46,7 +47,8 @@ impl FolderFixture {
 
     /// Sends a request and returns the response, including its headers.
     fn request(&self, method: &str, path: &str, extra: &[&str]) -> String {
-        let (token, url) = (format!("Warren-Token: {}", self.token), format!("{}/{path}", self.url));
+        let token = format!("Warren-Token: {}", self.token);
+        let url = format!("{}/{path}", self.url);
         curl(&self.site, &[&["--http2", "-H", &token, "-X", method, &url], extra].concat())
     }
 }
@@ -60,7 +62,9 @@ fn find_header<'a>(response: &'a str, name: &str) -> Option<&'a str> {
 fn litmus_suite_passes_with_two_agents() {
     require(&[Requirement::Program("litmus")]);
     let share = FolderFixture::new(2);
-    let (api, ca, home) = (share.site.url(), share.site.ca_path(), share.site.path("connect"));
+    let api = share.site.url();
+    let ca = share.site.ca_path();
+    let home = share.site.path("connect");
     let args = [
         "connect",
         "site/drop",
@@ -117,8 +121,9 @@ fn interrupted_upload_leaves_old_file_intact() {
     let tag = find_header(&share.request("PUT", "a", &["-d", "old"]), "etag").unwrap().to_owned();
     let keys = share.site.run_json(&["s3-keys", "--token", &share.token]);
     let keys = ["AccessKeyId", "SecretAccessKey"].map(|name| keys[name].as_str().unwrap()).join(":");
-    let (login, url, key) =
-        (format!("etl:{}", share.token), format!("{}/a", share.url), format!("{}/drop/a", share.url));
+    let login = format!("etl:{}", share.token);
+    let url = format!("{}/a", share.url);
+    let key = format!("{}/drop/a", share.url);
     let s3_args = [
         "--aws-sigv4",
         "aws:amz:us-east-1:s3",

@@ -21,7 +21,8 @@ fn peers_reject_certificate_of_another_group() {
     site.run(&["groups", "create", "other"]).assert_success();
     let mut foreign = site.start_agent("foreign", &site.create_token_for("other", &[]), &[]);
     foreign.process.wait_ready();
-    let (peer, metrics) = (site.agents[0].process.address("peer"), site.agents[0].process.address("metrics"));
+    let peer = site.agents[0].process.address("peer");
+    let metrics = site.agents[0].process.address("metrics");
     let id = site.agents[0].id.clone();
 
     let own = AgentCredentials::load(&site.agents[1].data_dir());

@@ -21,7 +21,8 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 fn single_slot_server() -> (SocketAddr, mpsc::Receiver<()>) {
     // No other test uses this address, so the port stays free while the listener is closed.
     let mut listener = TcpListener::bind("127.0.37.1:0").unwrap();
-    let (address, (freed_tx, freed)) = (listener.local_addr().unwrap(), mpsc::channel());
+    let address = listener.local_addr().unwrap();
+    let (freed_tx, freed) = mpsc::channel();
     thread::spawn(move || {
         loop {
             let (mut socket, _) = listener.accept().unwrap();

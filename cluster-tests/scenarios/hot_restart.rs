@@ -319,7 +319,8 @@ fn two_gateways_are_upgraded_with_forwarded_sessions() {
     let mut cluster = GatewayCluster::new(Postgres::start(&[]), 2, 0);
     cluster.site.add_agent("agent-1", &[]);
     cluster.site.wait_for_members(1);
-    let (site, other) = (&cluster.site, &cluster.others[0].process);
+    let site = &cluster.site;
+    let other = &cluster.others[0].process;
     let direct = site.create_resource("echo", target::echo());
     let forwarded = SocketAddr::from(([127, 0, 0, 2], direct.port()));
     eventually("the second gateway forwards", TIMEOUT, || caller::open_echo(forwarded).ok());

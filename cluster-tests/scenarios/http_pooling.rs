@@ -71,7 +71,8 @@ fn pooled_connections_follow_a_dns_failover() {
             });
         }
         let mut site = Site::builder().start();
-        let (hosts, config) = (site.path("hosts"), site.path("agent.yaml"));
+        let hosts = site.path("hosts");
+        let config = site.path("agent.yaml");
         let point_at = |host: u8| {
             fs::write(&hosts, format!("127.0.0.1 localhost\n127.0.0.{host} erp.corp.internal\n")).unwrap();
         };
@@ -176,8 +177,8 @@ fn pools_and_early_replies_are_invisible() {
         check(path, put_expecting_continue(address, path), "100 200 body");
     }
 
-    let (upload, mut stream) =
-        (WireMessage::request("POST", "/early").with_body("late"), connect(address).unwrap());
+    let upload = WireMessage::request("POST", "/early").with_body("late");
+    let mut stream = connect(address).unwrap();
     upload.write_head(&mut stream).unwrap();
     WireMessage::read_head(&mut stream).unwrap().read_body(&mut stream).unwrap();
     check("a request beside an unfinished upload", get(address, "/").line, "HTTP/1.1 200 OK");

@@ -42,7 +42,8 @@ fn target_gets_its_own_host_header_over_every_http_version() {
     let site = Site::with_agents(1);
     let target = http_app::mirror();
     let address = site.create_resource_with("shop", target, &["--http", "on"]);
-    let (plain, tls) = (format!("http://{address}/a?b"), format!("https://{address}/a?b"));
+    let plain = format!("http://{address}/a?b");
+    let tls = format!("https://{address}/a?b");
     for url in [["--http1.1", &*plain], ["--http1.1", &*tls], ["--http2", &*tls]] {
         let response = curl(&site, &[&["-d", "hello"], &url[..]].concat());
         // Some embedded devices match header names case-sensitively.
@@ -55,7 +56,8 @@ fn target_gets_its_own_host_header_over_every_http_version() {
         curl(&site, &["--http2", "-H", "cookie: a=1", "-H", "cookie: b=2", "-H", "cookie: c=3", &tls]);
     assert!(cookies.contains("\r\nCookie: a=1; b=2; c=3\r\n"), "{cookies}");
     // The application needs `Authorization` for itself, so the token goes in another header.
-    let (token, app_header) = (create_caller_token(&site, "etl", "site/shop"), "Authorization: Key  a=\"B\"");
+    let token = create_caller_token(&site, "etl", "site/shop");
+    let app_header = "Authorization: Key  a=\"B\"";
     for token_header in [format!("Warren-Token: {token}"), format!("Proxy-Authorization: Bearer {token}")] {
         let response = curl(&site, &["-H", &token_header, "-H", app_header, &tls]);
         assert!(
@@ -96,20 +98,22 @@ fn target_gets_its_own_host_header_over_every_http_version() {
 fn agent_injects_site_secret_and_strips_caller_token() {
     require(&REQUIRED_TOOLS);
     let mut site = Site::builder().start();
-    let (key, secret) = (site.path("site.key"), site.path("secret"));
+    let key = site.path("site.key");
+    let secret = site.path("secret");
     fs::write(&key, site.run_json(&["site-key", "new"])["key"].as_str().unwrap()).unwrap();
     fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     fs::write(&secret, "hunter2\n").unwrap();
     site.add_agent("agent-1", &["--site-key", key.to_str().unwrap()]);
     site.wait_for_members(1);
     let target = http_app::mirror();
-    let (file, key) = (secret.to_str().unwrap(), key.to_str().unwrap());
+    let file = secret.to_str().unwrap();
+    let key = key.to_str().unwrap();
     let set = ["secrets", "set", "shop", "--group", "site", "--from-file", file, "--site-key", key];
     site.run(&[&set[..], &["--for", "other.corp:443"]].concat()).assert_success();
     let address = site.create_resource_with("shop", target, &["--http", "user=app,password=secret:shop"]);
     let url = format!("https://{address}/");
-    let (token, other) =
-        (create_caller_token(&site, "etl", "site/shop"), create_caller_token(&site, "other", "site/*"));
+    let token = create_caller_token(&site, "etl", "site/shop");
+    let other = create_caller_token(&site, "other", "site/*");
     let bearer = |token: &str| format!("Authorization: Bearer {token}");
 
     let unknown = curl(&site, &[&url]);
@@ -146,7 +150,8 @@ fn agent_injects_site_secret_and_strips_caller_token() {
 fn agent_fetches_caches_and_refreshes_oauth_token() {
     require(&[Requirement::Program("curl")]);
     let mut site = Site::builder().start();
-    let (secret, file) = (site.path("secret"), site.path("agent.yaml"));
+    let secret = site.path("secret");
+    let file = site.path("agent.yaml");
     fs::write(&secret, "hun ter2\n").unwrap();
     // base64 of `warren:hun%20ter2`
     let login = http_app::oauth_token_server("Basic d2FycmVuOmh1biUyMHRlcjI=");
@@ -193,7 +198,8 @@ fn agent_fetches_caches_and_refreshes_oauth_token() {
 fn requests_reuse_sessions_and_pick_up_config_changes() {
     require(&[Requirement::Program("curl")]);
     let mut site = Site::builder().start();
-    let (secret, file) = (site.path("secret"), site.path("agent.yaml"));
+    let secret = site.path("secret");
+    let file = site.path("agent.yaml");
     fs::write(&secret, "first").unwrap();
     let policy = "for: '127.0.0.1:1024-65535', min_tls: none";
     let settings = format!("secrets: {{erp: {{source: 'file:{}', {policy}}}}}\n", secret.display());
@@ -265,7 +271,8 @@ fn slow_caller_gets_full_response_and_token_deletion_aborts_pending_request() {
     let rebound = curl(&site, &["-H", "Host: evil.example", &format!("http://{local}/")]);
     assert!(rebound.contains("421") && rebound.contains("DNS rebinding"), "{rebound}");
 
-    let (never, bearer) = (format!("https://{address}/never"), format!("Authorization: Bearer {token}"));
+    let never = format!("https://{address}/never");
+    let bearer = format!("Authorization: Bearer {token}");
     thread::scope(|scope| {
         let pending = scope.spawn(|| curl(&site, &["-H", &bearer, &never]));
         eventually("the request is pending", TIMEOUT, || {

@@ -49,7 +49,8 @@ fn client_certificate_is_sent_only_where_policy_and_resource_allow() {
             curl(&site, &["-u", &login, url]).contains(expected).then_some(())
         });
     };
-    let (with, without) = (resource("with", ",client_certificate=secret:own"), resource("without", ""));
+    let with = resource("with", ",client_certificate=secret:own");
+    let without = resource("without", "");
     expect_response(&with, "hello, site");
     assert!(curl(&site, &[&without]).contains("hello, anonymous"));
     assert!(curl(&site, &[&with]).contains("token required"));
@@ -88,7 +89,8 @@ fn client_certificate_is_sent_only_where_policy_and_resource_allow() {
 
 /// Starts an HTTPS server whose response says whether the client presented the site's certificate.
 fn start_mtls_server(certificate: &CertifiedKey<KeyPair>, site: &CertifiedKey<KeyPair>) -> SocketAddr {
-    let (provider, mut roots) = (Arc::new(aws_lc_rs::default_provider()), RootCertStore::empty());
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let mut roots = RootCertStore::empty();
     roots.add(site.cert.der().clone()).unwrap();
     let callers = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
     let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();

@@ -162,7 +162,8 @@ impl WireClient {
     fn try_send(&mut self, request: &WireMessage) -> io::Result<WireMessage> {
         let mut stream = self.stream.take().map_or_else(|| connect(self.address), Ok)?;
         request.write(&mut stream)?;
-        let (mut response, mut interim) = (WireMessage::read_head(&mut stream)?, Vec::new());
+        let mut response = WireMessage::read_head(&mut stream)?;
+        let mut interim = Vec::new();
         while response.status() < 200 {
             interim.push(std::mem::replace(&mut response, WireMessage::read_head(&mut stream)?).line);
         }
@@ -203,7 +204,9 @@ pub(super) fn serve(
 /// Starts `warren connect`, whose local port serves a resource that needs a token over plain HTTP.
 pub(super) fn start_connect(site: &Site, resource: &str) -> (Process, SocketAddr) {
     let created = site.run_json(&["callers", "create", "etl", "--allow", resource]);
-    let (api, ca, token) = (site.url(), site.ca_path(), created["token"].as_str().unwrap());
+    let api = site.url();
+    let ca = site.ca_path();
+    let token = created["token"].as_str().unwrap();
     let args = ["connect", resource, "--api", &api, "--ca", &ca, "--token", token, "--listen", "127.0.0.1:0"];
     let mut process =
         Process::start("connect", &site.path("connect"), &args.map(str::to_owned), &LaunchEnv::default());

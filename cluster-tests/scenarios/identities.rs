@@ -54,7 +54,8 @@ fn restored_store_relearns_agents_groups_and_revocations() {
 
 #[test]
 fn store_that_predates_both_agents_lets_the_survivor_continue() {
-    let (mut site, mut writer) = (Site::with_agents(1), ConfigWriter::default());
+    let mut site = Site::with_agents(1);
+    let mut writer = ConfigWriter::default();
     export_store(&site);
     let [survivor, lost] = ["agent-2", "agent-3"].map(|name| site.add_agent(name, &[]).id.clone());
     site.wait_for_members(3);
@@ -183,7 +184,9 @@ fn expired_certificate_is_renewed_within_grace_period_or_after_approval() {
 #[ignore = "needs libfaketime"]
 fn agent_restored_with_an_expired_certificate_is_not_a_clone() {
     let (mut site, clock, echo) = site_in_the_past(8, "");
-    let (id, data, snapshot) = (site.agents[0].id.clone(), site.agents[0].data_dir(), site.path("snapshot"));
+    let id = site.agents[0].id.clone();
+    let data = site.agents[0].data_dir();
+    let snapshot = site.path("snapshot");
     site.agents[0].process.kill();
     copy_dir(&data, &snapshot);
     for days_ago in [4, 0] {
@@ -202,7 +205,9 @@ fn agent_restored_with_an_expired_certificate_is_not_a_clone() {
 #[ignore = "needs libfaketime"]
 fn flagged_agent_that_is_restored_renews_without_an_admin() {
     let (mut site, clock, echo) = site_in_the_past(8, "");
-    let (id, data, snapshot) = (site.agents[0].id.clone(), site.agents[0].data_dir(), site.path("snapshot"));
+    let id = site.agents[0].id.clone();
+    let data = site.agents[0].data_dir();
+    let snapshot = site.path("snapshot");
     site.agents[0].process.kill();
     copy_dir(&data, &snapshot);
     site.agents[0].restart();
@@ -251,7 +256,8 @@ fn running_copy_is_refused_and_the_flag_can_be_cleared() {
 
 #[test]
 fn displaced_copy_leaves_the_group_to_the_original() {
-    let (mut site, mut writer) = (Site::with_agents(2), ConfigWriter::default());
+    let mut site = Site::with_agents(2);
+    let mut writer = ConfigWriter::default();
     writer.assert_healed(&site, 2);
     let follower = 1 - site.leader_index();
     let mut copy = site.copy_agent(follower, "copy");
@@ -278,7 +284,9 @@ fn displaced_copy_leaves_the_group_to_the_original() {
 #[test]
 fn copies_that_take_turns_are_a_clone() {
     let mut site = Site::with_agents(1);
-    let (data, old, new) = (site.agents[0].data_dir(), site.path("old"), site.path("new"));
+    let data = site.agents[0].data_dir();
+    let old = site.path("old");
+    let new = site.path("new");
     let id = site.agents[0].id.clone();
     let run = |site: &mut Site| {
         site.agents[0].restart();
@@ -344,7 +352,8 @@ fn renew_at(site: &mut Site, clock: &FakeClock, days_ago: i64) {
 }
 
 fn run_store_command(site: &Site, flag: &str) {
-    let (data, file) = (site.path("gateway/data"), site.path("store.jsonl"));
+    let data = site.path("gateway/data");
+    let file = site.path("store.jsonl");
     site.run(&["gateway", "--data-dir", data.to_str().unwrap(), flag, file.to_str().unwrap()])
         .assert_success();
 }

@@ -23,7 +23,9 @@ fn imported_workato_config_serves_a_database_a_folder_and_scripts() {
     database.sql("CREATE DATABASE shop OWNER app");
     database.enable_tls("host all all 0.0.0.0/0 scram-sha-256");
     let mut site = Site::builder().start();
-    let (folder, source, dir) = (site.path("share"), site.path("config.yml"), site.path("new config"));
+    let folder = site.path("share");
+    let source = site.path("config.yml");
+    let dir = site.path("new config");
     fs::create_dir(&folder).unwrap();
     let config = r#"
 database:
@@ -43,7 +45,9 @@ command_line_scripts:
     let config = config.replace("PORT", &database.port().to_string()).replace("PASSWORD", PASSWORD);
     fs::write(&source, config.replace("FOLDER", folder.to_str().unwrap())).unwrap();
 
-    let (key, source_arg, dir_arg) = (site.site_key(), source.to_str().unwrap(), dir.to_str().unwrap());
+    let key = site.site_key();
+    let source_arg = source.to_str().unwrap();
+    let dir_arg = dir.to_str().unwrap();
     let import = ["import", "workato", source_arg, "--dir", dir_arg, "--group", GROUP, "--site-key", &key];
     let offline = [("WARREN_API", "https://127.0.0.1:1")];
     let report = site.run_with_env(&import, &offline).assert_success().try_json().unwrap();
@@ -107,7 +111,9 @@ fn imported_tls_requirement_allows_md5_and_refuses_an_unverified_server() {
     database.sql(&format!("CREATE ROLE legacy LOGIN PASSWORD '{PASSWORD}'; CREATE ROLE trusted LOGIN"));
     database.enable_tls("host all legacy 0.0.0.0/0 md5\nhost all trusted 0.0.0.0/0 trust");
     let mut site = Site::builder().start();
-    let (source, dir, key) = (site.path("config.yml"), site.path("imported"), site.site_key());
+    let source = site.path("config.yml");
+    let dir = site.path("imported");
+    let key = site.site_key();
     let profiles = [("legacy", "require"), ("trusted", "verify-full")].map(|(user, mode)| {
         let url = format!("jdbc:postgresql://127.0.0.1:{}/postgres?sslmode={mode}", database.port());
         format!("  {user}: {{url: '{url}', username: {user}, password: '{PASSWORD}'}}\n")
@@ -115,7 +121,8 @@ fn imported_tls_requirement_allows_md5_and_refuses_an_unverified_server() {
     fs::write(&source, format!("database:\n{}", profiles.concat())).unwrap();
     site.add_agent("agent-1", &["--site-key", &key]);
     site.wait_for_members(1);
-    let (source, dir) = (source.to_str().unwrap(), dir.to_str().unwrap());
+    let source = source.to_str().unwrap();
+    let dir = dir.to_str().unwrap();
     let import = ["import", "workato", source, "--dir", dir, "--group", GROUP, "--site-key", &key];
     let report = site.run_text(&import).assert_success();
     for command in report.stdout.lines().filter(|line| line.starts_with("  warren ")) {

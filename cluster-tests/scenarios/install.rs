@@ -64,7 +64,8 @@ pub(super) struct FakeMachine<'a> {
 
 impl<'a> FakeMachine<'a> {
     pub(super) fn new(site: &'a Site) -> Self {
-        let (root, commands) = (site.path("machine"), site.path("commands"));
+        let root = site.path("machine");
+        let commands = site.path("commands");
         fs::create_dir_all(root.join("run/systemd/system")).unwrap();
         fs::create_dir_all(&commands).unwrap();
         for (name, script) in FAKE_COMMANDS {
@@ -113,7 +114,8 @@ fn install_joins_group_and_uninstall_leaves_it() {
     let site = Site::with_agents(2);
     let machine = FakeMachine::new(&site);
     let token = site.create_token(&[]);
-    let (url, any) = (site.url(), format!("{}:0", site.listen_addr().ip()));
+    let url = site.url();
+    let any = format!("{}:0", site.listen_addr().ip());
     let flags = ["--gateway", &url, "--name", "installed", "--peer-listen", &any];
 
     // A dry run first. It must change nothing.
@@ -205,7 +207,8 @@ fn second_install_command_destroys_neither_the_site_key_nor_the_identity() {
     let site = Site::builder().start();
     site.run(&["groups", "create", "staging"]).assert_success();
     let machine = FakeMachine::new(&site);
-    let (url, any) = (site.url(), format!("{}:0", site.listen_addr().ip()));
+    let url = site.url();
+    let any = format!("{}:0", site.listen_addr().ip());
     let install = |group: &str, key: &str, extra: &[&str]| {
         let token = site.create_token_for(group, &[]);
         let flags = ["--gateway", &url, "--peer-listen", &any, "--token", &token, "--site-key", key];
@@ -251,7 +254,8 @@ fn second_install_command_destroys_neither_the_site_key_nor_the_identity() {
 #[test]
 fn export_never_overwrites_a_file() {
     let site = Site::builder().start();
-    let (data, key) = (site.path("gateway/data"), site.site_key());
+    let data = site.path("gateway/data");
+    let key = site.site_key();
     let before = fs::read(&key).unwrap();
     let refused = site.run(&["gateway", "--data-dir", data.to_str().unwrap(), "--export", &key]);
     assert!(refused.code == 3 && refused.stderr.contains("already exists"), "{refused:?}");

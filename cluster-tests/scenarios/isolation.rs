@@ -20,7 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn add_customer(site: &Site, customer: &str, group: &str) -> AgentProcess {
     site.run(&["customers", "create", customer]).assert_success();
     site.run(&["groups", "create", group, "--customer", customer]).assert_success();
-    let (folder, file) = (site.path("files"), site.path("agent.yaml"));
+    let folder = site.path("files");
+    let file = site.path("agent.yaml");
     fs::create_dir_all(&folder).unwrap();
     fs::write(&file, format!("folders: {{files: {{path: '{}', writable: true}}}}", folder.display()))
         .unwrap();
@@ -38,8 +39,8 @@ fn add_customer(site: &Site, customer: &str, group: &str) -> AgentProcess {
 #[test]
 #[ignore = "needs Node.js and Chromium"]
 fn pages_cannot_use_a_browser_session_of_another_resource() {
-    let (one_customer, two_customers) =
-        (browser_test_command("isolation.mjs"), browser_test_command("isolation.mjs"));
+    let one_customer = browser_test_command("isolation.mjs");
+    let two_customers = browser_test_command("isolation.mjs");
     let site = Site::builder().gateway_args(&["--domain", DOMAIN]).start();
     site.run(&["groups", "delete", "site"]).assert_success();
     let attack = |mut script: std::process::Command, attacker: &str| {
@@ -68,7 +69,8 @@ fn customer_cannot_claim_or_disable_a_host_name() {
     require(&[Requirement::Program("curl")]);
     let site = Site::builder().gateway_args(&["--domain", DOMAIN]).start();
     let _agents = [add_customer(&site, "acme", "plant"), add_customer(&site, "other", "acme")];
-    let (port, target) = (site.listen_addr().port(), http_app::mirror().to_string());
+    let port = site.listen_addr().port();
+    let target = http_app::mirror().to_string();
     let create = |group: &str, name: &str| {
         let create = ["resources", "create", name, "--group", group, "--target", &target, "--http", "on"];
         site.run_json(&create)["host"].as_str().unwrap_or_default().to_owned()
@@ -76,13 +78,12 @@ fn customer_cannot_claim_or_disable_a_host_name() {
     let erp = create("acme/plant", "erp");
     assert_eq!(erp, format!("erp--plant--acme.{DOMAIN}:{port}"));
     let generated = ["erp--plant", "new--plant", "plant.erp"].map(|name| create("other/acme", name));
-    let (acme, other) = (
-        create_caller_token(&site, "ann", "acme/plant/*"),
-        create_caller_token(&site, "eve", "other/acme/*"),
-    );
+    let acme = create_caller_token(&site, "ann", "acme/plant/*");
+    let other = create_caller_token(&site, "eve", "other/acme/*");
     let connect_to = format!("::127.0.0.1:{port}");
     let get = |host: &str, token: &str, extra: &[&str]| {
-        let (login, url) = (format!("user:{token}"), format!("https://{host}/"));
+        let login = format!("user:{token}");
+        let url = format!("https://{host}/");
         curl(&site, &[&["-k", "--connect-to", &connect_to, "-u", &login, &url], extra].concat())
     };
     for label in ["new--plant--acme", "new--plant.acme", "erp--plant", "erp.plant.acme"] {
@@ -122,8 +123,8 @@ fn customer_cannot_claim_or_disable_a_host_name() {
 fn session_cookie_is_bound_to_its_origin_client_and_token_on_every_gateway() {
     require(&[Requirement::Program("curl")]);
     let postgres = Postgres::start(&[]);
-    let (store, key) =
-        (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
     let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--domain", DOMAIN];
     let mut site = Site::builder().gateway_args(&shared).start();
     let port = site.listen_addr().port();

@@ -127,7 +127,8 @@ impl Fixture {
     fn start(agents: usize, password: &str) -> Self {
         let slapd = Slapd::start();
         let mut site = Site::builder().gateway_args(&["--domain", "dir.example.com"]).start();
-        let (secret, config) = (site.path("password"), site.path("agent.yaml"));
+        let secret = site.path("password");
+        let config = site.path("agent.yaml");
         fs::write(&secret, password).unwrap();
         let yaml = format!(
             "secrets: {{dir: {{source: 'file:{}', for: '127.0.0.1:1024-65535', server_ca: '{}'}}}}\n\
@@ -195,7 +196,8 @@ fn assert_result(output: &Output, code: i32, message: &str) {
 fn ldapsearch_binds_with_a_token_that_never_reaches_the_directory() {
     let fixture = Fixture::start(1, PASSWORD);
     let Fixture { site, slapd, address, token } = &fixture;
-    let (cleartext, credentials) = (format!("ldap://{address}"), ["-D", "CORP\\etl", "-w", token]);
+    let cleartext = format!("ldap://{address}");
+    let credentials = ["-D", "CORP\\etl", "-w", token];
     assert_all_users(&fixture.search_with(token));
     assert_all_users(&fixture.ldapsearch(&cleartext, &[&["-ZZ"][..], &credentials].concat()));
     let over_ldaps = create_resource(site, "ldaps", slapd.ldaps, ",implicit_tls=on");
@@ -317,7 +319,8 @@ fn new_binds_succeed_while_an_agent_is_killed() {
 #[ignore = "needs OpenLDAP"]
 fn rejected_site_password_is_sent_once_until_it_changes() {
     let fixture = Fixture::start(1, "outdated");
-    let (url, ca) = (format!("ldaps://{}", fixture.address), fixture.site.ca_path());
+    let url = format!("ldaps://{}", fixture.address);
+    let ca = fixture.site.ca_path();
     thread::scope(|scope| {
         for _ in 0..8 {
             let mut command = Command::new("ldapwhoami");

@@ -227,8 +227,11 @@ fn documented_passthrough_configs_keep_sessions_and_addresses() {
         [("HAProxy", Program::Haproxy), ("nginx", Program::Nginx), ("Traefik", Program::Traefik)]
     {
         let mut replicas = Replicas::start(&["--trusted-proxy", "127.0.0.1"]);
-        let (listen, metrics) = (replicas.addresses("listen"), replicas.addresses("metrics"));
-        let (front, orders, port) = (replicas.front, ports::reserve(), ports::reserve().port());
+        let listen = replicas.addresses("listen");
+        let metrics = replicas.addresses("metrics");
+        let front = replicas.front;
+        let orders = ports::reserve();
+        let port = ports::reserve().port();
         let mut config = documented_config(heading).replace("10.0.2.5:443", &front.to_string());
         config = config.replace("10.0.2.5:20001", &orders.to_string());
         for (number, (listen, metrics)) in (1..).zip(listen.iter().zip(&metrics)) {
@@ -243,7 +246,8 @@ fn documented_passthrough_configs_keep_sessions_and_addresses() {
         let mut clients = replicas.start_clients();
         clients.survive(heading, || balancer.restart());
 
-        let (site, listen) = (&replicas.site, port.to_string());
+        let site = &replicas.site;
+        let listen = port.to_string();
         let create = ["resources", "create", "orders", "--group", "site", "--listen", &listen, "--target"];
         let greeter = target::greeter("hello").to_string();
         site.run_json(&[&create[..], &[greeter.as_str(), "--callers", "127.0.0.77"]].concat());
@@ -267,7 +271,9 @@ fn documented_terminating_configs_keep_sessions_and_addresses() {
         ("Caddy", Program::Caddy),
     ] {
         let mut replicas = Replicas::start(GATEWAY_FLAGS);
-        let (gateways, front, nat) = (replicas.addresses("listen"), replicas.front, ports::reserve());
+        let gateways = replicas.addresses("listen");
+        let front = replicas.front;
+        let nat = ports::reserve();
         let ca = write_certificates(&replicas.site);
         let config = terminating_config(&replicas.site, name, front, &gateways);
         let mut balancer = LoadBalancer::start(program, &replicas.site.path("balancer"), &config, front);

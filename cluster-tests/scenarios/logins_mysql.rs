@@ -64,9 +64,10 @@ impl MysqlFixture {
     }
 
     pub(super) fn client_command(&self, password: &str, extra: &[&str], sql: &str) -> Command {
-        let (ca, password) = (format!("--ssl-ca={}", self.site.ca_path()), format!("--password={password}"));
-        let (host, port) =
-            (format!("--host={}", self.address.ip()), format!("--port={}", self.address.port()));
+        let ca = format!("--ssl-ca={}", self.site.ca_path());
+        let password = format!("--password={password}");
+        let host = format!("--host={}", self.address.ip());
+        let port = format!("--port={}", self.address.port());
         let options = ["--ssl-verify-server-cert", "-u", "etl", "-e", sql, &ca, &password, &host, &port];
         let mut client = mysql_client(&[&options[..], extra].concat());
         client.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -407,7 +407,8 @@ fn agent_crashes_fail_only_logins_in_flight() {
         .into_iter()
         .map(|mut psql| {
             std::thread::spawn(move || {
-                let (mut succeeded, mut failed) = (0, Vec::new());
+                let mut succeeded = 0;
+                let mut failed = Vec::new();
                 while Instant::now() < until || succeeded + failed.len() < 15 {
                     match stdout_or_stderr(&psql.output().unwrap()) {
                         Ok(_) => succeeded += 1,
@@ -422,7 +423,8 @@ fn agent_crashes_fail_only_logins_in_flight() {
         assert_holds("the load runs", Duration::from_secs(2), || true);
         fixture.site.agents[number].process.kill();
     }
-    let (mut succeeded, mut failed) = (0, Vec::new());
+    let mut succeeded = 0;
+    let mut failed = Vec::new();
     for caller in callers {
         let (extra, errors) = caller.join().unwrap();
         succeeded += extra;

@@ -103,7 +103,8 @@ fn run_query(mut tsql: Child, sql: &str) -> Result<String, String> {
     let _ = writeln!(tsql.stdin.take().unwrap(), "{sql}\ngo");
     let output = tsql.wait_with_output().map_err(|error| error.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+    let stdout = text(&output.stdout);
+    let stderr = text(&output.stderr);
     if output.status.success() { Ok(stdout) } else { Err(stdout + &stderr) }
 }
 

@@ -18,8 +18,10 @@ const IDLE_CLIENTS: usize = 200;
 #[test]
 #[ignore = "needs PostgreSQL and MariaDB"]
 fn mysql_is_contacted_only_for_valid_tokens_and_cancellation_works_across_gateways() {
-    let (store, database) = (Postgres::start(&[]), MariaDb::start());
-    let (url, key) = (store.create_database("warren"), store.data_dir().with_file_name("operator.key"));
+    let store = Postgres::start(&[]);
+    let database = MariaDb::start();
+    let url = store.create_database("warren");
+    let key = store.data_dir().with_file_name("operator.key");
     let shared = ["--store", &url, "--operator-key-file", key.to_str().unwrap()];
     let site = Site::builder().gateway_args(&shared).start();
     let _second = ExtraGateway::start(&site, 2, &shared);

@@ -61,7 +61,8 @@ fn malformed_frame_closes_only_its_own_tunnel() {
     donor_agent.process.wait_ready();
     donor_agent.process.kill();
     let credentials = AgentCredentials::load(&donor_agent.data_dir());
-    let (gateway, metrics) = (site.listen_addr(), site.gateway.address("metrics"));
+    let gateway = site.listen_addr();
+    let metrics = site.gateway.address("metrics");
     let count = || http::sum_samples(&http::metrics(metrics), "warren_tunnel_protocol_errors_total", "");
 
     let mut healthy_tunnel =

@@ -21,7 +21,8 @@ fn exported_metrics_match_documentation() {
     caller::open_echo(echo).unwrap();
     let refusing = site.create_resource_with("refusing", target::refusing(), &["--when-down", "accept"]);
     assert!(caller::closes_without_data(refusing));
-    let (gateway, agent) = (site.gateway.address("metrics"), site.agents[0].process.address("metrics"));
+    let gateway = site.gateway.address("metrics");
+    let agent = site.agents[0].process.address("metrics");
     // Gauges are updated within seconds.
     eventually("the metrics are updated", Duration::from_secs(30), || {
         let text = http::metrics(gateway);

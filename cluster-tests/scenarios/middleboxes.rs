@@ -30,7 +30,8 @@ pub(crate) const GATEWAY_FLAGS: &[&str] = &[
 pub(crate) fn write_certificates(site: &Site) -> String {
     let issued =
         rcgen::generate_simple_self_signed(["127.0.0.1", HOST_BEHIND_SQUID].map(String::from)).unwrap();
-    let (certificate, gateway_ca) = (issued.cert.pem(), fs::read_to_string(site.ca_path()).unwrap());
+    let certificate = issued.cert.pem();
+    let gateway_ca = fs::read_to_string(site.ca_path()).unwrap();
     fs::write(site.path("lb.pem"), format!("{certificate}{}", issued.signing_key.serialize_pem())).unwrap();
     fs::write(site.path("lb.crt"), &certificate).unwrap();
     fs::write(site.path("ca.pem"), &gateway_ca).unwrap();
@@ -105,8 +106,11 @@ fn wait_for_log(agent: &AgentProcess, text: &str) {
 #[ignore = "needs HAProxy and Squid"]
 fn clients_work_through_proxies_and_a_balancer_that_terminates_tls() {
     let site = Site::builder().gateway_args(GATEWAY_FLAGS).start();
-    let (ca, squid) = (write_certificates(&site), Proxy::start(ProxyKind::Squid));
-    let (front, nat, tls_proxy) = (ports::reserve(), ports::reserve(), ports::reserve());
+    let ca = write_certificates(&site);
+    let squid = Proxy::start(ProxyKind::Squid);
+    let front = ports::reserve();
+    let nat = ports::reserve();
+    let tls_proxy = ports::reserve();
     let config = format!(
         "{}listen nat\n bind {nat}\n server front {front} source {CLIENT_ADDRESS}\n\
          listen proxy\n bind {tls_proxy} ssl crt {}\n server squid {}\n",
@@ -118,8 +122,8 @@ fn clients_work_through_proxies_and_a_balancer_that_terminates_tls() {
     // Only the proxy can resolve these URLs.
     let websocket_url = format!("wss://{HOST_BEHIND_SQUID}:{}", nat.port());
     let direct_url = format!("https://{HOST_BEHIND_SQUID}:{}", site.listen_addr().port());
-    let (http_proxy, https_proxy) =
-        (squid.authenticated_url(), format!("https://{USER}:{PASSWORD_IN_URL}@{tls_proxy}"));
+    let http_proxy = squid.authenticated_url();
+    let https_proxy = format!("https://{USER}:{PASSWORD_IN_URL}@{tls_proxy}");
 
     // Without a CA file, the agent takes the gateway's CA from the fingerprint in its token.
     let system_roots = site.path("lb.crt").display().to_string();
@@ -192,8 +196,10 @@ fn middlebox_is_never_taken_for_the_gateway() {
     const TERMINATED: &str = "TLS is terminated by a proxy or load balancer";
     const BLOCKED: &str = "responded instead of the gateway: HTTP 403 \"Your access was revoked\"";
     let mut site = Site::builder().gateway_args(&["--alias", "gateway.example.com"]).start();
-    let (ca, front) = (write_certificates(&site), ports::reserve());
-    let (url, dir) = (format!("https://{front}"), site.path("haproxy"));
+    let ca = write_certificates(&site);
+    let front = ports::reserve();
+    let url = format!("https://{front}");
+    let dir = site.path("haproxy");
     let passthrough = format!("listen warren\n bind {front}\n server gw {}\n", site.listen_addr());
     let terminating = terminating_config(&site, "HAProxy", front, &[site.listen_addr()]);
     let page = "<html><title>Your access was revoked</title>";
@@ -204,7 +210,8 @@ fn middlebox_is_never_taken_for_the_gateway() {
 
     // Before enrollment.
     let balancer = start_balancer(&terminating);
-    let (data, token) = (site.path("doctor").display().to_string(), site.create_token(&[]));
+    let data = site.path("doctor").display().to_string();
+    let token = site.create_token(&[]);
     fs::create_dir(&data).unwrap();
     let args =
         ["doctor", "--data-dir", &data, "--gateway", &url, "--ca", &ca, "--token", &token, "--output=json"];

@@ -384,16 +384,18 @@ fn write_at_one_gateway_is_visible_to_next_read_at_another() {
     let postgres = Postgres::start(&[]);
     let cluster = GatewayCluster::new(postgres, 2, 2);
     cluster.wait_for_agents_at_second_gateway(2);
-    let (ca, token) =
-        (cluster.site.ca_path(), format!("authorization: Bearer {}", cluster.site.admin_token()));
+    let ca = cluster.site.ca_path();
+    let token = format!("authorization: Bearer {}", cluster.site.admin_token());
     let status = |url: &str, extra: &[&str]| {
         let mut curl = Command::new("curl");
         curl.args(["-sS", "-o", "/dev/null", "-w", "%{http_code}", "--cacert", &ca, "-H", &token]);
         curl.args(["-H", "content-type: application/json"]).args(extra).arg(url);
         String::from_utf8(curl.output().unwrap().stdout).unwrap()
     };
-    let (first_gateway, second_gateway) = (cluster.site.url(), cluster.others[0].url.clone());
-    let (all, target) = ("v1/groups/site/resources", target::echo());
+    let first_gateway = cluster.site.url();
+    let second_gateway = cluster.others[0].url.clone();
+    let all = "v1/groups/site/resources";
+    let target = target::echo();
     let mut missing = Vec::new();
     for round in 0..ROUNDS {
         let body = format!(r#"{{"name": "r{round}", "target": "{target}"}}"#);
@@ -578,7 +580,8 @@ fn rolling_gateway_restart_fails_no_caller_with_multiple_addresses() {
 fn copy_of_an_agent_at_another_gateway_is_detected() {
     let mut cluster = GatewayCluster::without_agents(Postgres::start(&[]), 2);
     let id = cluster.site.add_agent("agent-1", &[]).id.clone();
-    let (site, data) = (&cluster.site, cluster.site.path("copy/data"));
+    let site = &cluster.site;
+    let data = cluster.site.path("copy/data");
     fs::create_dir_all(site.path("copy")).unwrap();
     // A running agent renames files and writes to its Raft log during the copy.
     site.agents[0].process.freeze();

@@ -31,13 +31,12 @@ fn unresponsive_agent_names(message: &WebhookRequest, list: &str) -> Vec<String>
 
 #[test]
 fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
-    let (ops, flaky, slow) = (
-        WebhookReceiver::start(&[]),
-        WebhookReceiver::start(&[500, 500]),
-        std::net::TcpListener::bind("127.0.0.1:0").unwrap(),
-    );
+    let ops = WebhookReceiver::start(&[]);
+    let flaky = WebhookReceiver::start(&[500, 500]);
+    let slow = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let mailbox = SmtpReceiver::start();
-    let (hanging_address, smtp_url) = (slow.local_addr().unwrap(), mailbox.url());
+    let hanging_address = slow.local_addr().unwrap();
+    let smtp_url = mailbox.url();
     let secret = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&secret, "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\n").unwrap();
     let file = format!(
@@ -129,8 +128,8 @@ fn agent_crash_and_recovery_are_each_notified_once_by_webhook_and_email() {
 fn two_gateways_notify_once_and_fail_over() {
     let postgres = Postgres::start(&[]);
     let hook = WebhookReceiver::start(&[]);
-    let (store, key) =
-        (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
     let file = postgres.data_dir().with_file_name("notify.yaml");
     std::fs::write(&file, format!("notify: [{{name: ops, webhook: {{url: '{}'}}}}]\n", hook.url())).unwrap();
     let shared =

@@ -29,7 +29,8 @@ fn write_script(path: &Path, script: &str) {
 
 /// Creates a token over REST, and returns the response with the site key filled in.
 fn create_token(site: &Site, mut request: Value) -> Value {
-    (request["group"], request["site_key_placeholder"]) = (GROUP.into(), true.into());
+    request["group"] = GROUP.into();
+    request["site_key_placeholder"] = true.into();
     let mut curl = Command::new("curl");
     curl.args([
         "-sSf",
@@ -56,7 +57,8 @@ fn wait_for_reason(site: &Site, reason: &str) -> Value {
 #[ignore = "needs curl and HAProxy"]
 fn linux_command_installs_an_agent_behind_a_balancer_that_terminates_tls() {
     require(&[Requirement::Program("curl")]);
-    let (front, metrics) = (ports::reserve(), ports::reserve());
+    let front = ports::reserve();
+    let metrics = ports::reserve();
     let install =
         json!({ "gateway_url": format!("wss://{front}"), "download_url": DOWNLOAD_URL, "version": "1.2.3" });
     let site = Site::builder()
@@ -71,8 +73,8 @@ fn linux_command_installs_an_agent_behind_a_balancer_that_terminates_tls() {
 
     // The archive's binary adds what a test machine needs: its root, free ports and the balancer's certificate.
     let machine = FakeMachine::new(&site);
-    let (name, settings) =
-        (format!("warren-1.2.3-{}-unknown-linux-musl", std::env::consts::ARCH), site.path("extra.yaml"));
+    let name = format!("warren-1.2.3-{}-unknown-linux-musl", std::env::consts::ARCH);
+    let settings = site.path("extra.yaml");
     let extra = json!({ "peer_listen": "127.0.0.1:0", "metrics": metrics, "extra_ca": [site.path("lb.crt")], "labels": ["zone=lan"] });
     fs::write(&settings, extra.to_string()).unwrap();
     let binary = format!(
@@ -118,7 +120,8 @@ fn linux_command_installs_an_agent_behind_a_balancer_that_terminates_tls() {
     site.run_json(&["groups", "update", GROUP, "--expected-agents", "2"]);
     let status = wait_for_reason(&site, "fewer_agents_than_expected");
     assert_eq!(status["conditions"][0]["message"], "fewer agents are online than expected: 1 of 2");
-    let (config, data) = (machine.root.join("seen.yaml"), machine.root.join("var/lib/warren/agent"));
+    let config = machine.root.join("seen.yaml");
+    let data = machine.root.join("var/lib/warren/agent");
     eventually("doctor reports the missing agent", TIMEOUT, || {
         let doctor =
             site.run(&["doctor", "--config", config.to_str().unwrap(), "--data-dir", data.to_str().unwrap()]);

@@ -10,7 +10,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn admin_recovers_a_group_of_five_without_interrupting_sessions() {
-    let (mut site, mut writer) = (Site::with_agents(5), ConfigWriter::default());
+    let mut site = Site::with_agents(5);
+    let mut writer = ConfigWriter::default();
     let echo = site.create_resource("echo", target::echo());
     writer.assert_healed(&site, 5);
     let unnecessary = site.run(&["groups", "recover", GROUP, "--yes"]);
@@ -42,7 +43,8 @@ fn admin_recovers_a_group_of_five_without_interrupting_sessions() {
 
 #[test]
 fn revoking_the_lost_voters_recovers_the_group() {
-    let (mut site, mut writer) = (Site::with_agents(3), ConfigWriter::default());
+    let mut site = Site::with_agents(3);
+    let mut writer = ConfigWriter::default();
     writer.assert_healed(&site, 3);
     site.agents[..2].iter_mut().for_each(|agent| agent.process.kill());
     for agent in &site.agents[..2] {

@@ -16,7 +16,9 @@ const WRONG_PASSWORD: &str = "close-barley";
 /// Starts an agent that gets its gateways and its token only from these arguments and variables.
 fn launch_agent(site: &Site, name: &str, args: &[&str], env: &[(&str, String)]) -> AgentProcess {
     let data = site.path(name).join("data");
-    let (data, token, ca) = (data.to_str().unwrap(), site.create_token(&[]), site.ca_path());
+    let data = data.to_str().unwrap();
+    let token = site.create_token(&[]);
+    let ca = site.ca_path();
     let own = ["agent", "--name", name, "--data-dir", data, "--token", &token, "--ca", &ca];
     let listening = ["--peer-listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0"];
     let args = own.iter().chain(&listening).chain(args).map(ToString::to_string).collect();
@@ -104,7 +106,8 @@ fn agent_enrolls_and_serves_through_dante() {
     assert_agent_works_through_proxy(
         ProxyKind::Dante,
         |site, proxy| {
-            let (file, password) = (site.path("agent.yaml"), site.path("password"));
+            let file = site.path("agent.yaml");
+            let password = site.path("password");
             fs::write(&password, format!("{PASSWORD}\n")).unwrap();
             let text = format!(
                 "gateways: ['{}']\nproxy: {{url: '{}', password_file: '{}'}}\n",
@@ -148,7 +151,8 @@ fn proxy_authentication_error_names_the_proxy() {
 fn proxy_password_file_is_reread_without_restart() {
     let site = Site::builder().start();
     let mut proxy = Proxy::start(ProxyKind::Squid);
-    let (file, password) = (site.path("agent.yaml"), site.path("password"));
+    let file = site.path("agent.yaml");
+    let password = site.path("password");
     fs::write(&password, PASSWORD).unwrap();
     let text = format!(
         "proxy: {{url: '{}', password_file: '{}'}}\n",
@@ -232,7 +236,9 @@ fn assert_sessions_survive_proxy_restart(kind: ProxyKind) {
         launch_agent(&site, "a", &["--gateway", &site.url(), "--proxy", &proxy.authenticated_url()], &[]);
     agent.process.wait_ready();
     site.wait_for_members(1);
-    let (seed, rate, bytes) = (load::seed_from_env(1), 8 << 20, 16 << 20);
+    let seed = load::seed_from_env(1);
+    let rate = 8 << 20;
+    let bytes = 16 << 20;
     let exchange = BulkTarget::start(rate);
     let bulk = site.create_resource("bulk", exchange.address);
     let answers = site.create_resource("answers", InteractiveTarget::new().address);

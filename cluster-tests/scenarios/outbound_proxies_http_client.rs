@@ -49,7 +49,8 @@ impl ProxiedServer {
             "keys": [],
             "data": { "type": "kv", "password": "from-vault", "ttl": 0 },
         });
-        let (config, body) = (Arc::new(config), body.to_string());
+        let config = Arc::new(config);
+        let body = body.to_string();
         thread::spawn(move || {
             for socket in listener.incoming().flatten() {
                 drop(respond(socket, config.clone(), &body));
@@ -126,7 +127,8 @@ fn lifecycle_webhook_uses_tls_and_a_proxy_only_as_configured() {
         site.run(&["webhooks", "test", created["id"].as_str().unwrap()])
     };
     let assert_fails = |output: CliOutput, text: &str| assert!(output.stderr.contains(text), "{output:?}");
-    let (url, other_name) = (&server.url, server.url.replace(HOST_BEHIND_SQUID, "other.warren.test"));
+    let url = &server.url;
+    let other_name = server.url.replace(HOST_BEHIND_SQUID, "other.warren.test");
 
     let direct = start_gateway("127.0.0.1", "allowed_networks: [127.0.0.0/8]");
     send_test(&direct, url).assert_success();

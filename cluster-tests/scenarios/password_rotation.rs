@@ -41,7 +41,8 @@ fn start_site(secrets: &[(&str, &str, &str)]) -> Site {
             path.display()
         );
     }
-    let (file, key) = (site.path("agent.yaml"), site.site_key());
+    let file = site.path("agent.yaml");
+    let key = site.site_key();
     fs::write(&file, config).unwrap();
     site.add_agent("agent", &["--config", file.to_str().unwrap(), "--site-key", &key]);
     site.wait_for_members(1);
@@ -107,7 +108,8 @@ fn database_with_its_own_authentication_does_not_lock_out_other_callers() {
 
 #[test]
 fn login_health_check_starts_with_a_proxy_header() {
-    let (site, received) = (start_site(&[("pw", "file:", "")]), Arc::new(Mutex::new(Vec::new())));
+    let site = start_site(&[("pw", "file:", "")]);
+    let received = Arc::new(Mutex::new(Vec::new()));
     let options = ["--postgres", "user=app,password=secret:pw", "--proxy-protocol"];
     site.create_resource_with("shop", target::recorder(received.clone()), &options);
     let (header, _) = eventually("the target is checked", TIMEOUT, || {
@@ -119,7 +121,8 @@ fn login_health_check_starts_with_a_proxy_header() {
 #[test]
 fn sql_server_password_rotates_in_either_order_from_every_source() {
     let mut site = start_site(&[("file", "file:", ""), ("exec", "exec:cat ", "")]);
-    let (token, ca) = (create_caller_token(&site, "etl", "site/*"), site.ca_path());
+    let token = create_caller_token(&site, "etl", "site/*");
+    let ca = site.ca_path();
     for source in ["file", "exec", "sealed"] {
         let set_secret = |value: &str| {
             if source != "sealed" {
@@ -187,9 +190,11 @@ struct GuardedApplication {
 
 impl GuardedApplication {
     fn start() -> (Arc<Self>, SocketAddr) {
-        let (application, listener) = (Arc::new(Self::default()), TcpListener::bind("127.0.0.1:0").unwrap());
+        let application = Arc::new(Self::default());
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         application.set_password("first");
-        let (serving, address) = (application.clone(), listener.local_addr().unwrap());
+        let serving = application.clone();
+        let address = listener.local_addr().unwrap();
         thread::spawn(move || {
             for socket in listener.incoming().flatten() {
                 let serving = serving.clone();
@@ -246,8 +251,8 @@ impl GuardedApplication {
                 // The time and the client's nonce follow the proof in the NTLMv2 response (MS-NLMP 2.2.2.7).
                 let message = BASE64_STANDARD.decode(message).unwrap();
                 let response = &message[usize::from(u16::from_le_bytes([message[24], message[25]]))..];
-                let (time, nonce) =
-                    (response[24..32].try_into().unwrap(), response[32..40].try_into().unwrap());
+                let time = response[24..32].try_into().unwrap();
+                let nonce = response[32..40].try_into().unwrap();
                 let login = NtlmLogin {
                     user: "app",
                     password: password.as_bytes(),

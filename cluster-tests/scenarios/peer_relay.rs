@@ -15,7 +15,8 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Starts an agent with the default peer settings, and does not wait for it.
 fn launch(site: &Site, env: &LaunchEnv, name: &str, url: &str, token: &str, extra: &[&str]) -> AgentProcess {
-    let (data, ca) = (site.path(name).join("data").display().to_string(), site.ca_path());
+    let data = site.path(name).join("data").display().to_string();
+    let ca = site.ca_path();
     let metrics = format!("{}:0", env.address);
     let identity = ["agent", "--name", name, "--data-dir", &data, "--token", token];
     let network = ["--gateway", url, "--ca", &ca, "--metrics", &metrics];
@@ -71,7 +72,8 @@ fn agents_that_reach_only_the_gateway_form_a_group_and_survive_the_leader() {
         // 50 ms to the gateway and back makes the relay's round trip 100 ms.
         let uplink = Relay::start(site.listen_addr());
         uplink.set_delay(Duration::from_millis(25));
-        let (url, token) = (uplink.url(), site.create_token(&["--allow-relay"]));
+        let url = uplink.url();
+        let token = site.create_token(&["--allow-relay"]);
         for (number, host) in (1..).zip(&hosts) {
             let agent = launch(&site, &host.launch_env(), &format!("agent-{number}"), &url, &token, &[]);
             add_when_ready(&mut site, agent);
@@ -113,8 +115,10 @@ fn agent_elsewhere_with_a_default_token_gets_nothing_until_approved() {
     netns::run_isolated(|| {
         let mut lan = Lan::new();
         let mut site = Site::builder().start();
-        let (inside, outside) = (lan.add_host(), lan.add_host());
-        let (url, token) = (site.url(), site.create_token(&["--max-uses", "2"]));
+        let inside = lan.add_host();
+        let outside = lan.add_host();
+        let url = site.url();
+        let token = site.create_token(&["--max-uses", "2"]);
         let member = launch(&site, &inside.launch_env(), "member", &url, &token, &[]);
         add_when_ready(&mut site, member);
         site.wait_for_members(1);
@@ -136,7 +140,8 @@ fn agent_elsewhere_with_a_default_token_gets_nothing_until_approved() {
         });
         assert!(!site.sessions_per_member("echo").contains_key(id));
         for file in std::fs::read_dir(thief.data_dir()).unwrap() {
-            let (path, marker) = (file.unwrap().path(), b"\"echo\"");
+            let path = file.unwrap().path();
+            let marker = b"\"echo\"";
             let content = std::fs::read(&path).unwrap_or_default();
             assert!(!content.windows(marker.len()).any(|bytes| bytes == marker), "{}", path.display());
         }
@@ -215,7 +220,9 @@ fn firewall_that_rejects_the_peer_port_is_not_taken_for_an_exit() {
 #[test]
 fn agents_without_a_usable_peer_port_join_through_the_relay() {
     let mut site = Site::builder().start();
-    let (url, token, env) = (site.url(), site.create_token(&["--allow-relay"]), LaunchEnv::default());
+    let url = site.url();
+    let token = site.create_token(&["--allow-relay"]);
+    let env = LaunchEnv::default();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken_address = taken.local_addr().unwrap().to_string();
     let deny = site.path("deny.yaml").display().to_string();
@@ -244,7 +251,8 @@ fn agents_without_a_usable_peer_port_join_through_the_relay() {
 #[test]
 fn agent_that_reaches_only_a_follower_needs_no_approval() {
     let mut site = Site::builder().start();
-    let (url, env) = (site.url(), LaunchEnv::default());
+    let url = site.url();
+    let env = LaunchEnv::default();
     let leader = launch(&site, &env, "leader", &url, &site.create_token(&[]), &["--peer-listen", "off"]);
     add_when_ready(&mut site, leader);
     let token = site.create_token(&["--allow-relay"]);
@@ -259,8 +267,8 @@ fn agent_that_reaches_only_a_follower_needs_no_approval() {
 #[ignore = "needs PostgreSQL"]
 fn relay_connects_agents_on_different_gateways() {
     let postgres = Postgres::start(&[]);
-    let (store, key) =
-        (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
     let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap()];
     let mut site = Site::builder().gateway_args(&shared).start();
     let other = ExtraGateway::start(&site, 2, &shared);

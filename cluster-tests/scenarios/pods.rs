@@ -21,7 +21,8 @@ fn start_replacement(site: &Site, name: &str, data_dir: &Path, command: &str) ->
     let command = format!("{command} --metrics 127.0.0.1:0 --data-dir {}", data_dir.display());
     let mut replacement = site.launch_agent(name, command.split(' ').map(String::from).collect(), &[]);
     eventually("the replacement waits for the lock", TIMEOUT, || {
-        let (status, log) = (replacement.process.exit_status(), replacement.process.log());
+        let status = replacement.process.exit_status();
+        let log = replacement.process.log();
         assert!(status.is_none(), "{log}");
         log.contains("waiting for it to exit").then_some(())
     });
@@ -31,9 +32,11 @@ fn start_replacement(site: &Site, name: &str, data_dir: &Path, command: &str) ->
 #[test]
 fn replacements_take_over_from_the_only_agent_and_the_only_gateway() {
     let mut site = Site::builder().start();
-    let (account, config) = (site.path("account"), site.path("agent.yaml"));
+    let account = site.path("account");
+    let config = site.path("agent.yaml");
     let kubernetes = FakeKubernetesApi::start("warren", 1, &account);
-    let (api, account) = (kubernetes.address(), account.display());
+    let api = kubernetes.address();
+    let account = account.display();
     fs::write(&config, format!("kubernetes: {{api_server: '{api}', service_account_dir: {account}}}\n"))
         .unwrap();
     let config = config.to_str().unwrap();

@@ -34,7 +34,8 @@ fn restored_follower_catches_up_without_harming_the_leader() {
     let mut site = Site::with_agents(3);
     site.create_resource("echo", target::echo());
     let leader = site.leader_index();
-    let (restored, backup) = ((leader + 1) % 3, site.path("backup"));
+    let restored = (leader + 1) % 3;
+    let backup = site.path("backup");
     site.agents[restored].process.freeze();
     copy_files(&site.agents[restored].data_dir(), &backup);
     site.agents[restored].process.thaw();

@@ -33,7 +33,8 @@ fn describe(path: &Path) -> Option<(String, i64)> {
 fn rclone_sync_sees_every_change_in_both_directions() {
     require(&[Requirement::Program("rclone")]);
     let mut site = Site::builder().start();
-    let (folder, config) = (site.path("drop"), site.path("agent.yaml"));
+    let folder = site.path("drop");
+    let config = site.path("agent.yaml");
     fs::create_dir(&folder).unwrap();
     fs::write(&config, format!("folders: {{drop: {{path: '{}', writable: true}}}}", folder.display()))
         .unwrap();
@@ -64,12 +65,15 @@ fn rclone_sync_sees_every_change_in_both_directions() {
     let mut failures = Vec::new();
     // WebDAV has whole seconds. Over S3, the edits are within one second.
     for (remote, bucket, step_ms) in [("webdav", "", 1_000), ("s3", "drop/", 1), ("multipart", "drop/", 1)] {
-        let (local_dir, remote_dir) = (site.path(remote), format!("{remote}:{bucket}{remote}"));
+        let local_dir = site.path(remote);
+        let remote_dir = format!("{remote}:{bucket}{remote}");
         fs::create_dir(&local_dir).unwrap();
-        let (local, at_site) = (local_dir.join(NAME), folder.join(remote).join(NAME));
+        let local = local_dir.join(NAME);
+        let at_site = folder.join(remote).join(NAME);
         let local_dir = local_dir.to_str().unwrap();
         let mut check = |step: &str, content: &str| {
-            let (local, at_site) = (describe(&local), describe(&at_site));
+            let local = describe(&local);
+            let at_site = describe(&at_site);
             if local != at_site || local.as_ref().is_none_or(|(found, _)| found != content) {
                 failures.push(format!("{remote}, {step}: local {local:?}, site {at_site:?}"));
             }

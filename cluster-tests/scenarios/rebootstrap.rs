@@ -50,7 +50,8 @@ fn secret_is_restored_after_all_agents_are_replaced() {
     const PASSWORD: &str = "canary-7be1";
     require(&[Requirement::Program("curl")]);
     let mut site = Site::builder().start();
-    let (key, app) = (site.site_key(), http_app::mirror());
+    let key = site.site_key();
+    let app = http_app::mirror();
     for name in ["old-1", "old-2"] {
         site.add_agent(name, &["--site-key", &key]);
     }

@@ -55,7 +55,8 @@ fn recover_rebuilds_group_from_survivor_and_former_member_rejoins() {
 
     // Anyone with an agent's key could claim a recovery, so an admin confirms it. The former member then
     // discards its log and rejoins with the same ID.
-    let (survivor, lost) = (site.agents[0].id.clone(), site.agents[1].id.clone());
+    let survivor = site.agents[0].id.clone();
+    let lost = site.agents[1].id.clone();
     site.run(&["groups", "recover", GROUP, "--agent", &survivor, "--yes"]).assert_success();
     site.run(&["agents", "revoke", &lost]).assert_success();
     site.agents[2].restart();

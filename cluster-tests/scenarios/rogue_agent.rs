@@ -117,7 +117,8 @@ fn false_reports_from_voter_affect_only_its_own_sessions() {
         victims.assert_sessions_open();
     }
     // An agent's key is not enough to submit a change in an admin's name.
-    let (id, key) = (rogue.id.clone(), AgentCredentials::load(&compromised.data_dir()));
+    let id = rogue.id.clone();
+    let key = AgentCredentials::load(&compromised.data_dir());
     let forged = forged_requests::propose_config(&mut victims.site, (&id, &key)).unwrap();
     assert_eq!(forged["Err"], "bad_gateway_signature", "{forged}");
     let site = &victims.site;

@@ -36,19 +36,23 @@ fn rejections(gateway: SocketAddr, agent: SocketAddr) -> Vec<String> {
 #[test]
 fn load_balancer_checks_leave_no_trace_on_any_listener() {
     let mut site = Site::with_agents(1);
-    let (echo, login) = (target::echo(), "user=app,password=secret:unused");
+    let echo = target::echo();
+    let login = "user=app,password=secret:unused";
     let create = |name: &str, target: SocketAddr, flags: &[&str]| {
         site.create_resource_with(name, target, &[flags, &["--health-check", "off"]].concat())
     };
     let [postgres, mysql, sqlserver, ldap] = ["postgres", "mysql", "sqlserver", "ldap"]
         .map(|name| create(name, echo, &[&format!("--{name}"), login]));
-    let (tcp, web) = (create("echo", echo, &[]), create("web", http_app::mirror(), &["--http", "on"]));
+    let tcp = create("echo", echo, &[]);
+    let web = create("web", http_app::mirror(), &["--http", "on"]);
     let banner = create("banner", target::greeter("hello"), &[]);
     let private = create("private", echo, &["--callers", "192.0.2.0/24"]);
     let unserved = create("unserved", echo, &["--agents", "nobody", "--when-down", "accept"]);
 
     let created = site.run_json(&["callers", "create", "lb", "--allow", "site/*"]);
-    let (url, ca, token) = (site.url(), site.ca_path(), created["token"].as_str().unwrap());
+    let url = site.url();
+    let ca = site.ca_path();
+    let token = created["token"].as_str().unwrap();
     let args = [
         "connect",
         "--api",
@@ -74,12 +78,14 @@ fn load_balancer_checks_leave_no_trace_on_any_listener() {
     let local = ready["endpoints"].as_array().unwrap().iter();
     let local = local.map(|endpoint| endpoint["listen"].as_str().unwrap().parse::<SocketAddr>().unwrap());
 
-    let (main, peer) = (site.listen_addr(), site.agents[0].process.address("peer"));
+    let main = site.listen_addr();
+    let peer = site.agents[0].process.address("peer");
     let metrics = [site.gateway.address("metrics"), site.agents[0].process.address("metrics")];
     let mut ports = vec![main, peer, metrics[0], metrics[1], tcp, web, postgres, mysql, sqlserver, ldap];
     ports.extend(local);
     let logs = || [&site.gateway, &site.agents[0].process, &connect].map(Process::log);
-    let (audit, before) = (site.run_json(&["audit", "list"]), logs());
+    let audit = site.run_json(&["audit", "list"]);
+    let before = logs();
     let settle = || {
         caller::open_echo(tcp).unwrap();
         eventually("every check has ended", TIMEOUT, || {

@@ -22,7 +22,8 @@ fn run_boto3_client(site: &Site, address: &str, token: &str, args: &[&str]) -> S
         .envs([("AWS_REGION", "us-east-1"), ("NO_PROXY", "*"), ("AWS_EC2_METADATA_DISABLED", "true")])
         .output()
         .unwrap();
-    let (out, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{args:?}: {out}{errors}");
     out.into_owned()
 }
@@ -54,12 +55,14 @@ fn boto3_uses_folder_and_multipart_upload_survives_agent_crash() {
         format!("https://{}", site.run_json(&create)["listen"].as_str().unwrap())
     };
     // The bucket may have the name of the resource or of the folder.
-    let (drop, read_only) = (create_resource("other", "drop"), create_resource("drop", "shown"));
+    let drop = create_resource("other", "drop");
+    let read_only = create_resource("drop", "shown");
     for part in ["files", "refusals", "urls", "signed_headers"] {
         run_boto3_client(&site, &drop, token, &[part]);
     }
     run_boto3_client(&site, &drop, token, &["other_port", &read_only]);
-    let (api, ca) = (site.url(), site.ca_path());
+    let api = site.url();
+    let ca = site.ca_path();
     let connect =
         ["connect", "site/other", "--api", &api, "--ca", &ca, "--token", token, "--listen", "127.0.0.1:0"];
     let mut connect =

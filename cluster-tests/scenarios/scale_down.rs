@@ -20,14 +20,16 @@ fn start_stateful_set(replicas: u8) -> (Site, FakeKubernetesApi) {
     let mut site = Site::builder().start();
     let kubernetes = FakeKubernetesApi::start("warren", replicas.into(), &site.path("account"));
     let file = site.path("agent.yaml");
-    let (api, account) = (kubernetes.address(), site.path("account"));
+    let api = kubernetes.address();
+    let account = site.path("account");
     fs::write(
         &file,
         format!("kubernetes: {{api_server: '{api}', service_account_dir: {}}}\n", account.display()),
     )
     .unwrap();
     for ordinal in 0..replicas {
-        let (name, pod) = (format!("warren-{ordinal}"), format!("site/warren-{ordinal}"));
+        let name = format!("warren-{ordinal}");
+        let pod = format!("site/warren-{ordinal}");
         site.add_agent(&name, &["--drain-timeout", "2s", "--pod", &pod, "--config", file.to_str().unwrap()]);
     }
     site.wait_for_members(replicas.into());

@@ -147,7 +147,8 @@ fn plaintext_is_rejected_everywhere(site: &mut Site) {
 
 /// Runs `secrets set` on a pseudoterminal and types `input`. Returns the exit code and the screen's text.
 fn set_in_terminal(site: &Site, name: &str, group: &str, input: &str) -> (i32, String) {
-    let (cli, file) = (site.cli(), site.path("value"));
+    let cli = site.cli();
+    let file = site.path("value");
     let line = format!(
         "'{}' secrets set {name} --group {group} --from-file '{}' {}",
         cli.get_program().display(),
@@ -194,7 +195,8 @@ fn propose_as_gateway(site: &mut Site, group_id: &str) -> String {
     let (answer, _) = eventually("the leader answers", TIMEOUT, || {
         let leader = site.leader_index();
         let address = site.agents[leader].process.address("peer");
-        let (to, from) = (&site.agents[leader], &site.agents[1 - leader]);
+        let to = &site.agents[leader];
+        let from = &site.agents[1 - leader];
         let proposal = peer::ProposeRequest {
             envelope: Some(peer::Envelope {
                 epoch: 1,

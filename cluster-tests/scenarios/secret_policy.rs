@@ -28,11 +28,14 @@ fn secrets_are_used_only_as_their_policies_allow() {
     let (cleartext, cleartext_received) = start_fake_postgres(b"\0\0\0\x03");
     let (md5, md5_received) = start_fake_postgres(b"\0\0\0\x05salt");
     let (scram, scram_received) = start_fake_postgres(b"\0\0\0\x0aSCRAM-SHA-256\0\0");
-    let (value, key, config) = (site.path("value"), site.path("key"), site.path("agent.yaml"));
+    let value = site.path("value");
+    let key = site.path("key");
+    let config = site.path("agent.yaml");
     fs::write(&value, CANARY).unwrap();
     // A key that lost its line breaks, as in an environment variable.
     fs::write(&key, format!("-----BEGIN PRIVATE KEY----- {CANARY} -----END PRIVATE KEY----- x")).unwrap();
-    let (value, key) = (value.display(), key.display());
+    let value = value.display();
+    let key = key.display();
     let write_config = |erp_server: &str| {
         let secrets = format!(
             "secrets:
@@ -111,7 +114,8 @@ fn secrets_are_used_only_as_their_policies_allow() {
 /// each message that is derived from a password.
 fn start_fake_postgres(request: &'static [u8]) -> (SocketAddr, Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, (sender, receiver)) = (listener.local_addr().unwrap(), channel());
+    let address = listener.local_addr().unwrap();
+    let (sender, receiver) = channel();
     thread::spawn(move || {
         for socket in listener.incoming().flatten() {
             let sender = sender.clone();

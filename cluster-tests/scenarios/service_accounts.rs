@@ -42,14 +42,16 @@ impl ClusterKey {
 
 /// Starts an agent that has no CA file.
 fn start_agent(site: &Site, name: &str, token: &str, flags: &[&str]) -> AgentProcess {
-    let (url, data) = (site.url(), site.path(name).join("data").display().to_string());
+    let url = site.url();
+    let data = site.path(name).join("data").display().to_string();
     let own = ["agent", "--name", name, "--gateway", &url, "--data-dir", &data, "--token", token];
     let args = [&own[..], &["--peer-listen", "127.0.0.1:0"], flags].concat();
     site.launch_agent(name, args.into_iter().map(String::from).collect(), &[])
 }
 
 fn declare_account(site: &Site, mut rule: Value) {
-    (rule["namespace"], rule["name"]) = ("site".into(), "agent".into());
+    rule["namespace"] = "site".into();
+    rule["name"] = "agent".into();
     let file = site.path("setup.json");
     fs::write(&file, json!({"groups": {"site": {"service_accounts": [rule]}}}).to_string()).unwrap();
     site.run(&["apply", "-f", file.to_str().unwrap()]).assert_success();
@@ -57,7 +59,8 @@ fn declare_account(site: &Site, mut rule: Value) {
 
 #[test]
 fn only_the_declared_account_enrolls_and_replaces_its_predecessor() {
-    let (site, key) = (Site::builder().start(), ClusterKey::generate());
+    let site = Site::builder().start();
+    let key = ClusterKey::generate();
     let echo = site.create_resource("echo", target::echo());
     declare_account(&site, json!({"issuer": ISSUER, "keys": key.jwks()}));
     let data = site.path("gateway/data").display().to_string();
@@ -75,7 +78,8 @@ fn only_the_declared_account_enrolls_and_replaces_its_predecessor() {
     ];
     for (token, reason) in &refused {
         let mut agent = start_agent(&site, "intruder", token, &pinned);
-        let (code, log) = (agent.process.wait(TIMEOUT).code(), agent.process.log());
+        let code = agent.process.wait(TIMEOUT).code();
+        let log = agent.process.log();
         assert!(code == Some(3) && log.contains(reason), "{reason}: exit code {code:?}, {log}");
     }
     let audit = site.run_json(&["audit", "list", "--action", "agents.enroll", "--failed"]);
@@ -97,7 +101,8 @@ fn only_the_declared_account_enrolls_and_replaces_its_predecessor() {
 
 #[test]
 fn pod_in_the_gateways_cluster_waits_until_it_is_declared() {
-    let (dir, key) = (tempfile::tempdir().unwrap(), ClusterKey::generate());
+    let dir = tempfile::tempdir().unwrap();
+    let key = ClusterKey::generate();
     let api = FakeKubernetesApi::start("agent", 1, dir.path());
     api.put("/.well-known/openid-configuration", &json!({"issuer": ISSUER}).to_string());
     api.put("/openid/v1/jwks", &key.jwks().to_string());
@@ -122,7 +127,8 @@ fn pod_in_the_gateways_cluster_waits_until_it_is_declared() {
 
 #[test]
 fn registration_token_identifies_its_gateway() {
-    let (site, other) = (Site::builder().start(), Site::builder().start());
+    let site = Site::builder().start();
+    let other = Site::builder().start();
     let token = site.create_token(&[]);
     let misdirected = start_agent(&other, "misdirected", &token, &[]);
     start_agent(&site, "agent-1", &token, &[]).process.wait_ready();

@@ -21,7 +21,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[ignore = "needs root and strace"]
 fn hung_disk_does_not_block_a_group_of_two() {
     require(&[Requirement::Root, Requirement::Program("strace")]);
-    let (mut site, mut writer) = (Site::with_agents(2), ConfigWriter::default());
+    let mut site = Site::with_agents(2);
+    let mut writer = ConfigWriter::default();
     let echo = site.create_resource("echo", target::echo());
     for victim_is_leader in [false, true] {
         let victim = if victim_is_leader { site.leader_index() } else { 1 - site.leader_index() };

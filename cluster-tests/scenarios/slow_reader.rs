@@ -32,7 +32,8 @@ fn slow_reader_does_not_delay_other_sessions_on_same_tunnel() {
     let slow = flood.start_slow_reader(flood_port, 10_000);
     let mut last_sent = 0;
     eventually("the slow session's buffers are full", Duration::from_secs(30), || {
-        let (now, before) = (flood.bytes_sent(), last_sent);
+        let now = flood.bytes_sent();
+        let before = last_sent;
         last_sent = now;
         (now > 0 && now == before).then_some(())
     });

@@ -23,7 +23,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[test]
 fn sessions_use_the_first_working_target() {
     let mut site = Site::builder().start();
-    let (denied, file) = (target::greeter("denied"), site.path("agent.yaml"));
+    let denied = target::greeter("denied");
+    let file = site.path("agent.yaml");
     fs::write(&file, format!("egress: {{deny: ['{denied}']}}\n")).unwrap();
     site.add_agent("agent-1", &["--config", file.to_str().unwrap()]);
     site.wait_for_members(1);
@@ -69,10 +70,12 @@ fn sessions_use_the_first_working_target() {
 #[ignore = "needs PostgreSQL"]
 fn login_fails_over_only_to_targets_that_the_secret_allows() {
     let fixture = PostgresFixture::new(&[PASSWORD]);
-    let (site, port) = (&fixture.site, fixture.database.port());
+    let site = &fixture.site;
+    let port = fixture.database.port();
     let query = |sql: &str| fixture.psql(&fixture.token, "", sql).output().unwrap();
-    let (down, allowed, other_name) =
-        (target::refusing().to_string(), format!("127.0.0.1:{port}"), format!("localhost:{port}"));
+    let down = target::refusing().to_string();
+    let allowed = format!("127.0.0.1:{port}");
+    let other_name = format!("localhost:{port}");
 
     site.run_json(&["resources", "update", "shop", "--target", &down, "--target", &other_name]);
     let refused = query("SELECT 1");
@@ -162,9 +165,11 @@ fn sessions_follow_the_writable_server() {
 #[ignore = "needs MariaDB"]
 fn mysql_kill_applies_only_to_the_target_that_runs_the_query() {
     let fixture = MysqlFixture::new(&[crate::logins_mysql::PASSWORD]);
-    let (site, port) = (&fixture.site, fixture.database.port());
-    let (one, other, file) =
-        (format!("127.0.0.1:{port}"), format!("localhost:{port}"), site.path("agent-0.yaml"));
+    let site = &fixture.site;
+    let port = fixture.database.port();
+    let one = format!("127.0.0.1:{port}");
+    let other = format!("localhost:{port}");
+    let file = site.path("agent-0.yaml");
     let config = fs::read_to_string(&file).unwrap();
     fs::write(&file, config.replace(&format!("'{one}'"), &format!("['{one}', '{other}']"))).unwrap();
     site.agents[0].process.send_sighup();

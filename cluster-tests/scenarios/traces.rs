@@ -119,7 +119,8 @@ fn session_produces_one_trace_across_gateway_and_agent() {
 #[test]
 fn collector_outage_does_not_affect_sessions_and_export_resumes() {
     let collector = Collector::start_at(ports::reserve());
-    let (address, url) = (collector.address, collector.url());
+    let address = collector.address;
+    let url = collector.url();
     let mut site = start_site(&["--otlp-endpoint", &url, "--otlp-sample-ratio", "0.5"]);
     let echo = site.create_resource("echo", target::echo());
     let open = |count: usize| (0..count).for_each(|_| caller::verify_echo(echo, 100).unwrap());
@@ -143,7 +144,8 @@ fn collector_outage_does_not_affect_sessions_and_export_resumes() {
         http::sum_samples(&metrics, "warren_otlp_spans_total", &format!("result=\"{result}\""))
     };
     let before = exported(&mut site, "exported");
-    let (failure_message, recovery_message) = ("trace export failed", "trace export recovered");
+    let failure_message = "trace export failed";
+    let recovery_message = "trace export recovered";
     let both_logged = |site: &Site, line: &str| {
         let has_logged = |process: &Process| process.log().contains(line);
         (has_logged(&site.gateway) && has_logged(&site.agents[0].process)).then_some(())
@@ -170,7 +172,8 @@ fn export_uses_configured_ca_and_authorization_header() {
     let collector = Collector::start();
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).display().to_string();
-    let (ca, token) = (path("ca.pem"), path("token"));
+    let ca = path("ca.pem");
+    let token = path("token");
     let url = collector.serve_https(ca.as_ref());
     std::fs::write(&token, "Bearer hush-1\n").unwrap();
     let header = format!("authorization=@{token}");
@@ -247,7 +250,8 @@ fn export_uses_configured_ca_and_authorization_header() {
 #[ignore = "needs PostgreSQL"]
 fn forwarded_session_produces_one_trace() {
     let postgres = Postgres::start(&[]);
-    let (collector, store) = (Collector::start(), postgres.create_database("warren"));
+    let collector = Collector::start();
+    let store = postgres.create_database("warren");
     let key = postgres.data_dir().with_file_name("operator.key");
     let url = collector.url();
     let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap(), "--otlp-endpoint", &url];

@@ -60,7 +60,8 @@ fn metric_totals(gateways: [SocketAddr; 2], open_sessions: f64) -> [f64; 4] {
 /// Returns the area under the chart of bytes to targets, without the step that is still in progress.
 fn charted_bytes(traffic: &Value) -> f64 {
     let seconds = |key: &str| traffic[key].as_str().unwrap().parse::<jiff::Timestamp>().unwrap().as_second();
-    let (start_s, since_s) = (seconds("start_time"), seconds("recorded_since_time"));
+    let start_s = seconds("start_time");
+    let since_s = seconds("recorded_since_time");
     let rates = items(&traffic["total"]["to_target_bytes_per_second"]);
     let steps = (1_i64..).zip(&rates[..rates.len() - 1]);
     steps
@@ -96,8 +97,8 @@ fn add_customer(site: &mut Site) -> String {
 #[ignore = "needs curl and PostgreSQL"]
 fn history_of_two_gateways_agrees_with_their_metrics_and_respects_scopes() {
     let postgres = Postgres::start(&[]);
-    let (store, key) =
-        (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
     let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap()];
     let mut site = Site::builder().gateway_args(&shared).start();
     // No agent connects to the second gateway, so it forwards its sessions to the first.

@@ -74,7 +74,8 @@ fn only_trusted_proxies_name_the_client() {
     let mut site = Site::builder().gateway_args(&["--trusted-proxy", BALANCER]).start();
     site.add_agent("agent", &[]);
     site.wait_for_members(1);
-    let (main, metrics) = (site.listen_addr(), site.gateway.address("metrics"));
+    let main = site.listen_addr();
+    let metrics = site.gateway.address("metrics");
     let echo = site.create_resource_with("echo", target::echo(), &["--callers", "192.0.2.0/24"]);
     let banner = site.create_resource("banner", target::greeter("hello"));
     let web =

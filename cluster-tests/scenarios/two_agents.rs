@@ -81,7 +81,8 @@ impl ConfigWriter {
 /// Fails one of two agents under load. Returns once the config is writable again.
 fn fail_under_load(site: &mut Site, victim: usize, fail: fn(&mut Site, usize)) -> (ConfigWriter, SocketAddr) {
     eventually("two agents are healthy", TIMEOUT, || (site.status()["state"] == "healthy").then_some(()));
-    let (echo, mut writer) = (site.create_resource("echo", target::echo()), ConfigWriter::default());
+    let echo = site.create_resource("echo", target::echo());
+    let mut writer = ConfigWriter::default();
     writer.wait_until_writable(site);
     let load = ConnectLoad::start(echo, CALLERS, Duration::from_millis(100));
     let failed_at = Instant::now();
@@ -142,7 +143,8 @@ fn frozen_leader_is_fenced_and_votes_again() {
 #[test]
 fn agent_that_missed_an_epoch_takes_over_and_loses_nothing() {
     let mut site = Site::with_agents(2);
-    let (echo, mut writer) = (site.create_resource("echo", target::echo()), ConfigWriter::default());
+    let echo = site.create_resource("echo", target::echo());
+    let mut writer = ConfigWriter::default();
     site.agents[1].process.terminate();
     site.agents[1].process.wait(TIMEOUT);
     writer.wait_until_writable(&site);
@@ -159,8 +161,10 @@ fn store_from_before_a_tie_break_adopts_the_grant() {
     let copy = |from: &Path, to: &Path| {
         assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
     };
-    let (mut site, mut writer) = (Site::with_agents(2), ConfigWriter::default());
-    let (data, backup) = (site.path("gateway/data"), site.path("backup"));
+    let mut site = Site::with_agents(2);
+    let mut writer = ConfigWriter::default();
+    let data = site.path("gateway/data");
+    let backup = site.path("backup");
     writer.wait_until_writable(&site);
     site.kill_gateway();
     copy(&data, &backup);
@@ -212,7 +216,8 @@ fn add_linked_agent(site: &mut Site, name: &str, gateway: SocketAddr, extra: &[&
 /// The control plane's simulation has every other combination of cut links.
 #[test]
 fn agent_that_is_cut_off_from_everything_is_fenced_and_votes_again() {
-    let (mut site, mut writer) = (Site::builder().start(), ConfigWriter::default());
+    let mut site = Site::builder().start();
+    let mut writer = ConfigWriter::default();
     let gateway = site.listen_addr();
     let links = ["agent-1", "agent-2"].map(|name| add_linked_agent(&mut site, name, gateway, &[]));
     let echo = site.create_resource("echo", target::echo());
@@ -235,10 +240,11 @@ fn agent_that_is_cut_off_from_everything_is_fenced_and_votes_again() {
 #[ignore = "needs PostgreSQL"]
 fn tie_is_broken_only_when_no_gateway_reaches_the_other_agent() {
     let postgres = Postgres::start(&[]);
-    let (store, key) =
-        (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
     let shared = ["--store", &store, "--operator-key-file", key.to_str().unwrap()];
-    let (mut site, mut writer) = (Site::builder().gateway_args(&shared).start(), ConfigWriter::default());
+    let mut site = Site::builder().gateway_args(&shared).start();
+    let mut writer = ConfigWriter::default();
     let mut second = ExtraGateway::start(&site, 2, &shared);
     // Each agent reaches only one of the gateways.
     let links = [("agent-1", site.listen_addr()), ("agent-2", second.process.address("listen"))]

@@ -91,7 +91,8 @@ fn files_from_windows_are_read_everywhere() {
     let env = [("WARREN_CA", ca.as_str()), ("WARREN_TOKEN", &format!("@{admin}"))];
     site.run_with_env(&["groups", "list"], &env).assert_success();
 
-    let (app, key) = (http_app::mirror(), site.site_key());
+    let app = http_app::mirror();
+    let key = site.site_key();
     convert(&key);
     let secret = write("secret", &to_utf16("two words"));
     let token = write("token", &to_utf16(&site.create_token(&[])));
@@ -150,7 +151,8 @@ fn absolute_host_names_are_resolved_as_written() {
     site.agents.push(agent);
     site.wait_for_members(1);
 
-    let (echo, app) = (target::echo().port(), http_app::mirror().port());
+    let echo = target::echo().port();
+    let app = http_app::mirror().port();
     let absolute = format!("db.corp.example.:{echo}");
     caller::verify_echo(site.create_resource("db", &absolute), 10).unwrap();
     assert_eq!(site.run_json(&["resources", "show", "db"])["target"], absolute);

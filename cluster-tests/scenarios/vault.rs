@@ -106,7 +106,8 @@ fn configure_approle(store: &OpenBao, ttls: [&str; 2]) -> String {
     store.run(&["auth", "enable", "approle"]);
     let role = "auth/approle/role/agent";
     let [first, longest] = ttls;
-    let (first, longest) = (format!("token_ttl={first}"), format!("token_max_ttl={longest}"));
+    let first = format!("token_ttl={first}");
+    let longest = format!("token_max_ttl={longest}");
     store.run(&["write", role, "token_policies=agent", &first, &longest]);
     let secret = store.run(&["write", "-f", "-field=secret_id", &format!("{role}/secret-id")]);
     fs::write(sibling_path("secret-id"), secret).unwrap();

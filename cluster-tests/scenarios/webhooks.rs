@@ -145,9 +145,10 @@ fn agent_that_died_while_the_gateway_was_down_is_reported() {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn two_gateways_report_each_change_once_and_fail_over() {
-    let (postgres, hook) = (Postgres::start(&[]), WebhookReceiver::start(&[]));
-    let (store, key) =
-        (postgres.create_database("warren"), postgres.data_dir().with_file_name("operator.key"));
+    let postgres = Postgres::start(&[]);
+    let hook = WebhookReceiver::start(&[]);
+    let store = postgres.create_database("warren");
+    let key = postgres.data_dir().with_file_name("operator.key");
     let file = postgres.data_dir().with_file_name("gateway.yaml");
     std::fs::write(&file, CONFIG).unwrap();
     let shared =
@@ -158,7 +159,8 @@ fn two_gateways_report_each_change_once_and_fail_over() {
     // The first gateway has the lease, and the first agent has tunnels only to the second.
     let mut other = ExtraGateway::start(&site, 2, &shared);
     let data = site.path("remote").join("data").display().to_string();
-    let (token, ca) = (site.create_token(&[]), site.ca_path());
+    let token = site.create_token(&[]);
+    let ca = site.ca_path();
     let args = ["agent", "--name", "remote", "--peer-listen", "127.0.0.1:0", "--data-dir", &data];
     let args = args.into_iter().chain(["--gateway", &other.url, "--token", &token, "--ca", &ca]);
     let mut agent = site.launch_agent("remote", args.map(String::from).collect(), &[]);

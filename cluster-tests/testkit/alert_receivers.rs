@@ -51,7 +51,8 @@ impl WebhookRequest {
 impl WebhookReceiver {
     /// Starts a server that responds to the first requests with `statuses`, and to later ones with 204.
     pub fn start(statuses: &[u16]) -> Self {
-        let (requests, statuses) = (Arc::default(), Arc::new(Mutex::new(VecDeque::from(statuses.to_vec()))));
+        let requests = Arc::default();
+        let statuses = Arc::new(Mutex::new(VecDeque::from(statuses.to_vec())));
         let received: Arc<Mutex<Vec<WebhookRequest>>> = Arc::clone(&requests);
         let address = serve(move |socket| handle_webhook(socket, &received, &statuses));
         Self { address, requests }

@@ -103,7 +103,8 @@ mod tests {
     /// Checks every build script, so that a new dependency that watches such a variable is caught too.
     #[test]
     fn nested_cargo_inherits_no_variable_that_triggers_rebuild() {
-        let (executable, cargo) = (env::current_exe().unwrap(), cargo());
+        let executable = env::current_exe().unwrap();
+        let cargo = cargo();
         let scripts = fs::read_dir(executable.ancestors().nth(2).unwrap().join("build")).unwrap();
         let outputs =
             scripts.filter_map(|script| fs::read_to_string(script.unwrap().path().join("output")).ok());

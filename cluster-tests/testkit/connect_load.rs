@@ -39,9 +39,11 @@ impl ConnectLoad {
     /// Like [`start`](Self::start), but each caller fails over to the next address, as multi-host database
     /// drivers do. The first address rotates.
     pub fn start_with_failover(addresses: &[SocketAddr], callers: usize, interval: Duration) -> Self {
-        let (all, mut threads) = (Arc::new(Mutex::new(Vec::new())), ThreadGroup::default());
+        let all = Arc::new(Mutex::new(Vec::new()));
+        let mut threads = ThreadGroup::default();
         for number in 0..callers {
-            let (attempts, mut addresses) = (all.clone(), addresses.to_vec());
+            let attempts = all.clone();
+            let mut addresses = addresses.to_vec();
             let first = number % addresses.len();
             addresses.rotate_left(first);
             threads.spawn(move |stop| {
@@ -76,7 +78,9 @@ impl ConnectLoad {
 
 fn open_session(addresses: &[SocketAddr]) -> ConnectAttempt {
     let started = Instant::now();
-    let (mut local_addr, mut addresses_tried, mut outcome) = (None, 0, Ok(()));
+    let mut local_addr = None;
+    let mut addresses_tried = 0;
+    let mut outcome = Ok(());
     for &address in addresses {
         let mut try_address = || -> io::Result<()> {
             let mut socket = caller::connect(address)?;

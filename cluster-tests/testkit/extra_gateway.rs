@@ -18,7 +18,8 @@ impl ExtraGateway {
     pub fn start(site: &Site, number: u8, shared_args: &[&str]) -> Self {
         let name = format!("gateway-{number}");
         let dir = site.path(&name);
-        let (data, host) = (dir.join("data").display().to_string(), format!("127.0.0.{number}"));
+        let data = dir.join("data").display().to_string();
+        let host = format!("127.0.0.{number}");
         // After a restart, agents must find the gateway at the same address.
         let listen = crate::ports::reserve().to_string();
         let own = ["gateway", "--listen", &listen, "--metrics", "127.0.0.1:0", "--ingress-host", &host];

@@ -48,8 +48,8 @@ impl FakeKubernetesApi {
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a free port");
         let address = listener.local_addr().expect("listener has an address");
         let desired = Arc::new(AtomicU32::new(replicas));
-        let (replicas, path) =
-            (desired.clone(), format!("/apis/apps/v1/namespaces/site/statefulsets/{stateful_set}"));
+        let replicas = desired.clone();
+        let path = format!("/apis/apps/v1/namespaces/site/statefulsets/{stateful_set}");
         let objects = Arc::new(ObjectsByPath::default());
         let served = objects.clone();
         thread::spawn(move || {

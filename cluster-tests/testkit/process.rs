@@ -192,7 +192,8 @@ impl Process {
         for line in maps.lines().filter(|line| line.contains(" rw")) {
             let (from, to) = line.split(' ').next().and_then(|range| range.split_once('-')).expect("a range");
             let read = |text| u64::from_str_radix(text, 16).expect("an address");
-            let (from, to) = (read(from), read(to));
+            let from = read(from);
+            let to = read(to);
             let mut part = vec![0; usize::try_from(to - from).expect("mapping size fits in usize")];
             // Some parts, such as the kernel's own, cannot be read.
             if memory.read_exact_at(&mut part, from).is_ok() {

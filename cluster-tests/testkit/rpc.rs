@@ -67,7 +67,8 @@ impl RpcClient {
         let tls = TlsConnector::from(Arc::new(tls));
         let name = ServerName::try_from(name.to_owned()).expect("a server has a name");
         let connector = tower::service_fn(move |_: Uri| {
-            let (tls, name) = (tls.clone(), name.clone());
+            let tls = tls.clone();
+            let name = name.clone();
             async move { timeout(CONNECT_TIMEOUT, dial(tls, name, address)).await? }
         });
         // The connector does TLS itself.

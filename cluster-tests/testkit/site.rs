@@ -126,7 +126,8 @@ impl SiteBuilder {
         let gateway_ready = gateway.wait_ready();
         // After a restart, agents must find the gateway at the same address.
         args[2] = string_field(&gateway_ready, "listen");
-        let (gateway_args, agents) = (args, Vec::new());
+        let gateway_args = args;
+        let agents = Vec::new();
         let site = Site { dir, gateway, gateway_args, gateway_env: launch_env, gateway_ready, agents };
         site.run(&["groups", "create", GROUP]).assert_success();
         site
@@ -217,7 +218,8 @@ impl Site {
         token: &str,
         extra_args: &[&str],
     ) -> AgentProcess {
-        let (dir, listen) = (self.path(name), any_port(launch_env));
+        let dir = self.path(name);
+        let listen = any_port(launch_env);
         let base_args = ["agent", "--peer-listen", &listen, "--metrics", &listen, "--name", name];
         let mut args: Vec<String> = base_args.map(String::from).to_vec();
         args.extend([
@@ -255,7 +257,8 @@ impl Site {
     /// Starts a second process from a copy of an agent's data directory.
     pub fn copy_agent(&self, index: usize, directory: &str) -> AgentProcess {
         let agent = &self.agents[index];
-        let (from, dir) = (agent.data_dir(), self.path(directory));
+        let from = agent.data_dir();
+        let dir = self.path(directory);
         let to = dir.join("data");
         fs::create_dir_all(&to).expect("the site's directory can be written");
         for file in fs::read_dir(&from).expect("read agent data directory") {
@@ -265,7 +268,8 @@ impl Site {
                 assert_eq!(error.kind(), ErrorKind::NotFound, "failed to copy {}: {error}", name.display());
             }
         }
-        let (from, to) = (path_string(&from), path_string(&to));
+        let from = path_string(&from);
+        let to = path_string(&to);
         let args = agent.args.iter().map(|arg| if *arg == from { to.clone() } else { arg.clone() });
         let mut copy = self.launch_agent_in(&agent.launch_env, directory, args.collect());
         copy.id = agent.id.clone();
@@ -292,7 +296,8 @@ impl Site {
 
     /// Like [`Site::create_resource`], with more flags.
     pub fn create_resource_with(&self, name: &str, target: impl ToString, extra_args: &[&str]) -> SocketAddr {
-        let (target, listen) = (target.to_string(), any_port(&self.gateway_env));
+        let target = target.to_string();
+        let listen = any_port(&self.gateway_env);
         let create =
             ["resources", "create", name, "--group", GROUP, "--target", &target, "--listen", &listen];
         let needs_choice = !self.gateway_env.address.is_loopback() && !extra_args.contains(&"--callers");
@@ -429,7 +434,8 @@ impl Site {
 
     /// Runs `secrets set` with [`Self::site_key`], which an agent must have loaded. `policy` holds flags such as `--for`.
     pub fn set_secret(&self, name: &str, value: &str, policy: &[&str]) -> CliOutput {
-        let (file, key) = (self.path("secret-value").display().to_string(), self.site_key());
+        let file = self.path("secret-value").display().to_string();
+        let key = self.site_key();
         fs::write(&file, value).expect("the value is written");
         let set = ["secrets", "set", name, "--group", GROUP, "--from-file", &file, "--site-key", &key];
         self.run(&[&set[..], policy].concat())
@@ -443,7 +449,8 @@ impl Site {
 
     /// The admin API without the CLI, for tests with many calls.
     pub fn admin_client(&self) -> RpcClient {
-        let (token, url) = (self.admin_token(), self.url());
+        let token = self.admin_token();
+        let url = self.url();
         let name = url.trim_start_matches("https://").rsplit_once(':').map_or(&*url, |(host, _)| host);
         RpcClient::to_gateway(self.listen_addr(), name, Path::new(&self.ca_path()), &token)
     }

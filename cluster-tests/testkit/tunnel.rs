@@ -251,7 +251,8 @@ impl RawTunnel {
         let header = self.frame_buffer.first_chunk::<HEADER_LEN>()?;
         let length = u32::from_be_bytes([header[4], header[5], header[6], header[7]]) as usize;
         let session = u64::from_be_bytes(*header.last_chunk()?);
-        let (kind, frame_len) = (header[0], HEADER_LEN + length);
+        let kind = header[0];
+        let frame_len = HEADER_LEN + length;
         (self.frame_buffer.len() >= frame_len).then(|| {
             let payload = self.frame_buffer.drain(..frame_len).skip(HEADER_LEN).collect();
             Frame { kind, session, payload }

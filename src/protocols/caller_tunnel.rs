@@ -72,7 +72,8 @@ pub(crate) fn encode_http_rejection(rejection: &Rejection) -> Vec<u8> {
         RejectionKind::Protocol => 400,
         RejectionKind::Overloaded | RejectionKind::Unavailable => 503,
     };
-    let (phrase, body) = (phrase(rejection), rejection.full_message(MAX_PHRASE_LEN) + "\n");
+    let phrase = phrase(rejection);
+    let body = rejection.full_message(MAX_PHRASE_LEN) + "\n";
     let length = body.len();
     format!(
         "HTTP/1.1 {status} {phrase}\r\ncontent-type: text/plain; charset=utf-8\r\ncontent-length: {length}\r\n\

@@ -57,7 +57,8 @@ impl ProxyProtocol {
                 vec![SOCKS_VERSION, code, 0, 1, 0, 0, 0, 0, 0, 0]
             }
             Self::Http => {
-                let (status, length) = (status_for_open_result(result), reason.len() + 1);
+                let status = status_for_open_result(result);
+                let length = reason.len() + 1;
                 // After `CONNECT`, clients show only the status line.
                 let phrase = reason.replace(|character: char| !matches!(character, ' '..='~'), "?");
                 format!(
@@ -153,7 +154,8 @@ fn parse_head(head: &[u8]) -> Option<(String, Vec<u8>)> {
     let mut headers = vec![httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut request = httparse::Request::new(&mut headers);
     request.parse(head).ok().filter(|status| *status == httparse::Status::Complete(head.len()))?;
-    let (method, target) = (request.method?, request.path?);
+    let method = request.method?;
+    let target = request.path?;
     if method == "CONNECT" {
         return is_printable(target).then(|| (target.to_owned(), Vec::new()));
     }

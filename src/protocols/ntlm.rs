@@ -139,7 +139,8 @@ impl<'a> Challenge<'a> {
         }
         let flags = u32::from_le_bytes(message.get(20..24)?.try_into().ok()?);
         let server_challenge = message.get(24..32)?.try_into().ok()?;
-        let (length, offset) = (read_u16_le(message.get(40..42)?), message.get(44..48)?.try_into().ok()?);
+        let length = read_u16_le(message.get(40..42)?);
+        let offset = message.get(44..48)?.try_into().ok()?;
         let offset = usize::try_from(u32::from_le_bytes(offset)).ok()?;
         let mut rest = message.get(offset..offset.checked_add(length)?)?;
         let mut target_info = Vec::new();

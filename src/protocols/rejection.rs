@@ -73,7 +73,8 @@ impl FailureContext {
         let field = |name: &str, value: &str| {
             if value.is_empty() { String::new() } else { format!(", {name} {value}") }
         };
-        let (resource, session) = (field("resource", &self.resource), field("session", &self.session));
+        let resource = field("resource", &self.resource);
+        let session = field("session", &self.session);
         let context = format!(" (Warren {hop}: {}{resource}{session})", self.reason);
         single_line(cause, max_len.saturating_sub(context.len()).max(MIN_CAUSE_LEN)) + &context
     }
@@ -109,7 +110,8 @@ mod tests {
 
     #[test]
     fn context_is_kept_whatever_the_cause() {
-        let (resource, session) = ("site/orders".to_owned(), "17".to_owned());
+        let resource = "site/orders".to_owned();
+        let session = "17".to_owned();
         let context = FailureContext { hop: FailureHop::Agent, reason: "refused", resource, session };
         let suffix = " (Warren agent: refused, resource site/orders, session 17)";
         assert_eq!(context.compose("a\r\nb\0", 500), format!("a  b {suffix}"));

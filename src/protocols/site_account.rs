@@ -37,7 +37,9 @@ pub struct SiteAccount {
 
 impl SiteAccount {
     pub fn as_account(&self) -> Account<'_> {
-        let (user, database, caller) = (&self.user, self.database.as_deref(), &self.caller);
+        let user = &self.user;
+        let database = self.database.as_deref();
+        let caller = &self.caller;
         Account { user, password: &*self.password, database, caller }
     }
 }

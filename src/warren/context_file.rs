@@ -61,7 +61,8 @@ impl ContextFile {
                 fields.report("api", "must be set to the gateway URL, such as https://gateway.example.com");
             }
             let api = fields.string("api").unwrap_or_default();
-            let (token, ca) = (fields.string("token"), fields.string("ca").map(PathBuf::from));
+            let token = fields.string("token");
+            let ca = fields.string("ca").map(PathBuf::from);
             fields.finish();
             (name, SavedContext { api, token, ca })
         };

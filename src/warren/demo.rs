@@ -186,7 +186,8 @@ async fn restart_killed_agents(demo: &DemoCluster<'_>) -> anyhow::Result<Infalli
                     demo.display.print_event(&exited.to_string());
                     continue;
                 }
-                let (name, seconds) = (exited.name, RESTART_DELAY.as_secs());
+                let name = exited.name;
+                let seconds = RESTART_DELAY.as_secs();
                 demo.display.print_event(&format!("{name} stopped; restarting it in {seconds} seconds"));
                 restarts.push(async move {
                     sleep(RESTART_DELAY).await;

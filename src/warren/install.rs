@@ -108,7 +108,8 @@ async fn install(mut args: AgentInstallArgs, format: OutputFormat) -> anyhow::Re
     if args.selector.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
-    let (wait, agent) = (args.wait, host.agent);
+    let wait = args.wait;
+    let agent = host.agent;
     let executor = PlanExecutor { machine: &machine, paths: &paths, wait, data_dir: &data_dir, agent };
     let ready = executor.apply(&plan).await?;
     print_install_result(&paths, &plan, ready.as_ref(), format)
@@ -157,7 +158,8 @@ async fn uninstall(args: AgentUninstallArgs, format: OutputFormat) -> anyhow::Re
     }
     let agent = host.agent.clone();
     let left = host.has_left || (args.leave && host.enrolled);
-    let (wait, data_dir) = (std::time::Duration::ZERO, data_dir.as_path());
+    let wait = std::time::Duration::ZERO;
+    let data_dir = data_dir.as_path();
     PlanExecutor { machine: &machine, paths: &paths, wait, data_dir, agent: host.agent }.apply(&plan).await?;
     for change in &plan.changes {
         print_stderr(format_args!("  changed: {change}"));

@@ -143,7 +143,8 @@ pub(crate) fn record_dropped_log_lines(count: usize) {
 /// That counter is rendered separately because it is fractional, and the recorder supports only integer
 /// counters.
 pub(crate) fn record_process_metrics(data_dir: &Path) -> String {
-    let (usage, space) = (ProcessUsage::now(), DiskSpace::of(data_dir));
+    let usage = ProcessUsage::now();
+    let space = DiskSpace::of(data_dir);
     gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     let values = [
         (RESIDENT_BYTES, usage.resident_bytes.map(|bytes| bytes as f64)),

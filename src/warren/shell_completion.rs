@@ -124,7 +124,8 @@ impl NameKind {
         typed: &TypedFlags,
         prefix: &str,
     ) -> anyhow::Result<Vec<(String, String)>> {
-        let (group, limit) = (typed.group.clone().unwrap_or_default(), MAX_CANDIDATES);
+        let group = typed.group.clone().unwrap_or_default();
+        let limit = MAX_CANDIDATES;
         let search = prefix.to_owned();
         Ok(match self {
             Self::Contexts => Vec::new(),
@@ -205,7 +206,8 @@ impl TypedFlags {
     fn from_words(words: impl Iterator<Item = String>) -> Self {
         let command = Self::command();
         let flags: Vec<_> = command.get_arguments().filter_map(Arg::get_long).collect();
-        let (mut known, mut words) = (Vec::new(), words.peekable());
+        let mut known = Vec::new();
+        let mut words = words.peekable();
         while let Some(word) = words.next() {
             let Some(flag) = word.strip_prefix("--") else { continue };
             let (name, value) =
@@ -238,7 +240,8 @@ mod tests {
         let named = |line: &str| {
             let mut words: Vec<_> = line.split(' ').collect();
             let arg = words.pop().unwrap();
-            let (mut command, mut above) = (&Cli::command(), "");
+            let mut command = &Cli::command();
+            let mut above = "";
             for word in words {
                 above = command.get_name();
                 command = command.find_subcommand(word).unwrap();

@@ -53,8 +53,10 @@ impl ShutdownSignals {
     }
 
     fn install(has_reload: bool) -> anyhow::Result<Self> {
-        let (shutdowns, reloads) = (ShutdownListener::listen()?, ReloadListener::listen(has_reload)?);
-        let (drain, stop) = (CancellationToken::new(), CancellationToken::new());
+        let shutdowns = ShutdownListener::listen()?;
+        let reloads = ReloadListener::listen(has_reload)?;
+        let drain = CancellationToken::new();
+        let stop = CancellationToken::new();
         let (sender, reload) = mpsc::channel(1);
         tokio::spawn(handle_shutdown(shutdowns, drain.clone(), stop.clone()));
         tokio::spawn(forward_reloads(reloads, sender));
@@ -63,7 +65,8 @@ impl ShutdownSignals {
 
     /// Stops the process immediately when `stdin` closes, which happens when the parent process exits.
     pub(crate) fn stop_with(&self, mut stdin: impl io::Read + Send + 'static) {
-        let (drain, stop) = (self.drain.clone(), self.stop.clone());
+        let drain = self.drain.clone();
+        let stop = self.stop.clone();
         // Use a plain thread, because a blocking read on the runtime would delay its shutdown.
         std::thread::spawn(move || {
             let _ = io::copy(&mut stdin, &mut io::sink());

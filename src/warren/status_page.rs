@@ -106,8 +106,8 @@ mod tests {
 
     #[test]
     fn access_depends_on_setting_peer_and_host_header() {
-        let (local, remote): (IpAddr, IpAddr) =
-            ("::ffff:127.0.0.1".parse().unwrap(), "10.0.0.7".parse().unwrap());
+        let local: IpAddr = "::ffff:127.0.0.1".parse().unwrap();
+        let remote: IpAddr = "10.0.0.7".parse().unwrap();
         let is_allowed = |page, peer, host| denial_reason(page, peer, host).is_none();
         for host in ["localhost:9100", "127.0.0.1:9100", "[::1]:9100"] {
             assert!(is_allowed(StatusPageAccess::Local, local, host), "{host}");

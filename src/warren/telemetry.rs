@@ -82,7 +82,8 @@ impl Telemetry {
             tracing::warn!("WARREN_TEST_SHORT_TIMERS is set, which is only for Warren's own tests");
         }
         let prometheus = gauges.map(install_recorder).transpose()?;
-        let (data_dir, log_writer) = (data_dir.to_owned(), Some(Arc::new(lines)));
+        let data_dir = data_dir.to_owned();
+        let log_writer = Some(Arc::new(lines));
         Ok(Self { filter: handle, buffer_filter, prometheus, data_dir, log_writer })
     }
 

@@ -59,7 +59,9 @@ impl BulkStreams {
                 Ok::<_, io::Error>((transferred.map_err(|_| timed_out())??, start.elapsed()))
             });
         }
-        let (mut bytes, mut seconds, mut min_bytes) = (0, 0_f64, u64::MAX);
+        let mut bytes = 0;
+        let mut seconds = 0_f64;
+        let mut min_bytes = u64::MAX;
         while let Some(joined) = tasks.join_next().await {
             let (transferred, elapsed) = joined.map_err(io::Error::other)??;
             bytes += transferred;

@@ -42,7 +42,8 @@ fn module_version(program: &Path) -> Result<String> {
 }
 
 fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
-    let (listen, entry) = (free_address()?, free_address()?);
+    let listen = free_address()?;
+    let entry = free_address()?;
     let spawn = |role: &str, args: &[&str]| {
         let mut command = Command::new(&tool.programs[0]);
         command.arg(role).args(args);

@@ -34,7 +34,8 @@ fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
 
 fn start(tool: &PeerBinaries, env: &BenchEnv, mux: bool) -> Result<RunningPeer> {
     let tls = env.create_certificate()?;
-    let (listen, entry) = (free_address()?, free_address()?);
+    let listen = free_address()?;
+    let entry = free_address()?;
     let server = env.write_file(
         "frps.toml",
         &format!(

@@ -40,7 +40,8 @@ fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
     tools::run(openssl, &export.split(' ').collect::<Vec<_>>(), env.path())?;
     let identity = env.path().join("identity.pfx");
 
-    let (listen, entry) = (free_address()?, free_address()?);
+    let listen = free_address()?;
+    let entry = free_address()?;
     let server = env.write_file(
         "server.toml",
         &format!(

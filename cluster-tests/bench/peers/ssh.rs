@@ -26,7 +26,8 @@ fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
 
 fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
     let [ssh, sshd, keygen] = &tool.programs[..] else { unreachable!("all three binaries were found") };
-    let (listen, entry) = (free_address()?, free_address()?);
+    let listen = free_address()?;
+    let entry = free_address()?;
     for key in ["host", "user"] {
         tools::run(keygen, &["-q", "-t", "ed25519", "-N", "", "-f", key], env.path())?;
     }

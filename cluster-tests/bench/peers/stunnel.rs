@@ -27,7 +27,8 @@ fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
 
 fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
     let tls = env.create_certificate()?;
-    let (listen, entry) = (free_address()?, free_address()?);
+    let listen = free_address()?;
+    let entry = free_address()?;
     let common = "foreground = yes\npid =\ndebug = err\nsocket = l:TCP_NODELAY=1\nsocket = r:TCP_NODELAY=1\n\
                   ciphersuites = TLS_AES_128_GCM_SHA256\n[bench]\n";
     let target_side = env.write_file(

@@ -22,7 +22,8 @@ fn find(tools: &ToolFinder) -> Result<PeerBinaries> {
 
 fn start(tool: &PeerBinaries, env: &BenchEnv) -> Result<RunningPeer> {
     let cert = env.create_certificate()?;
-    let (listen, entry) = (free_address()?, free_address()?);
+    let listen = free_address()?;
+    let entry = free_address()?;
     let spawn = |role: &str, args: &[&str]| {
         let mut command = Command::new(&tool.programs[0]);
         command.args(["--log-lvl", "WARN", role]).args(args);

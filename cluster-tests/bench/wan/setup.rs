@@ -93,7 +93,9 @@ impl WanSetup {
 }
 
 fn start_connect(site: &Site, wan: &Wan) -> Process {
-    let (url, ca, resource) = (site.url(), site.ca_path(), format!("{GROUP}/bench"));
+    let url = site.url();
+    let ca = site.ca_path();
+    let resource = format!("{GROUP}/bench");
     let caller = site.run_json(&["callers", "create", "bench", "--allow", &resource]);
     let token = caller["token"].as_str().expect("a new caller has a token");
     let args = ["connect", "--api", &url, "--ca", &ca, "--token", token, &resource];

@@ -87,7 +87,8 @@ impl CountingTarget {
         let is_upload = direction == Direction::Up;
         let request = [&[if is_upload { UPLOAD } else { DOWNLOAD }][..], &id.to_be_bytes()].concat();
         for _ in 0..streams {
-            let (state, request) = (state.clone(), request.clone());
+            let state = state.clone();
+            let request = request.clone();
             thread::spawn(move || state.run_stream(open_session(address, &request), is_upload));
         }
         Transfer(state)
@@ -96,7 +97,8 @@ impl CountingTarget {
 
 fn serve(mut socket: TcpStream, transfers: &Mutex<Vec<Arc<TransferState>>>) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    let (mut kind, mut id) = ([0], [0; 8]);
+    let mut kind = [0];
+    let mut id = [0; 8];
     socket.read_exact(&mut kind)?;
     if kind == [ECHO] {
         return io::copy(&mut &socket, &mut &socket).map(drop);
@@ -126,7 +128,8 @@ impl TransferState {
     fn move_data(&self, mut socket: TcpStream, is_sender: bool) -> io::Result<()> {
         SockRef::from(&socket).set_linger(Some(Duration::ZERO))?;
         self.sockets.lock().unwrap_or_else(PoisonError::into_inner).push(socket.try_clone()?);
-        let (mut buffer, mut offset) = (vec![0; PATTERN_PERIOD], 0);
+        let mut buffer = vec![0; PATTERN_PERIOD];
+        let mut offset = 0;
         loop {
             if is_sender {
                 socket.write_all(&PATTERN[..PATTERN_PERIOD])?;
@@ -176,7 +179,9 @@ pub(super) fn time_requests(socket: TcpStream, start: Instant, end: Instant) -> 
         (0..).map(move |number| start + REQUEST_INTERVAL * number).take_while(move |due| *due < end);
     thread::spawn(move || {
         thread::scope(|scope| {
-            let (mut writer, mut reader, sends) = (&socket, &socket, schedule.clone());
+            let mut writer = &socket;
+            let mut reader = &socket;
+            let sends = schedule.clone();
             scope.spawn(move || {
                 for due in sends {
                     sleep_until(due);

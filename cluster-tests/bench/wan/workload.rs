@@ -101,7 +101,8 @@ impl MeasurementWindow {
     /// Waits until the window has passed, and returns each transfer's rate during it, in MB/s.
     fn rates<const N: usize>(self, transfers: [&Transfer; N]) -> [f64; N] {
         sleep_until(Instant::now() + self.warm_up);
-        let (start, before) = (Instant::now(), transfers.map(Transfer::received_bytes));
+        let start = Instant::now();
+        let before = transfers.map(Transfer::received_bytes);
         sleep_until(start + self.length);
         let seconds = start.elapsed().as_secs_f64();
         std::array::from_fn(|index| {

@@ -18,7 +18,8 @@ impl FaultInjector<'_> {
         let ids = active.victims.iter().map(|&index| self.cluster.site.agents[index].id.clone()).collect();
         active.entry = Some(self.ledger.record_start(active.fault, ids, self.now()));
         for &index in &active.victims {
-            let (agent, relays) = (&mut self.cluster.site.agents[index], &self.cluster.relays[index]);
+            let agent = &mut self.cluster.site.agents[index];
+            let relays = &self.cluster.relays[index];
             match active.fault {
                 fault if fault.kills_members() => agent.process.kill(),
                 Fault::Terminate(_) => agent.process.terminate(),
@@ -56,7 +57,8 @@ impl FaultInjector<'_> {
     /// Reverts an expired fault.
     pub(super) fn revert_fault(&mut self, active: &mut ActiveFault) {
         for &index in &active.victims {
-            let (agent, relays) = (&self.cluster.site.agents[index], &self.cluster.relays[index]);
+            let agent = &self.cluster.site.agents[index];
+            let relays = &self.cluster.relays[index];
             match active.fault {
                 Fault::Freeze(_) => agent.process.thaw(),
                 Fault::BlackHole(..) | Fault::Refuse(_) | Fault::Isolate(_) => relays.heal_tunnels(),

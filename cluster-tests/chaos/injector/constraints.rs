@@ -60,7 +60,9 @@ mod tests {
 
     #[test]
     fn concurrent_faults_keep_quorum_and_one_serving_member() {
-        let (first, second, third) = (Victim::Member(0), Victim::Member(1), Victim::Member(2));
+        let first = Victim::Member(0);
+        let second = Victim::Member(1);
+        let third = Victim::Member(2);
         let allowed = |fault: Fault, active: &[(Fault, &[usize])]| {
             can_start(fault, &select_victims(fault, 2, 3), active, 3)
         };

@@ -31,7 +31,8 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
                 && !evidence.gateway_recently_restarted(record.attempted)
         });
         violations.extend(routed.map(|record| {
-            let (from, end) = (entry.from, entry.end_time());
+            let from = entry.from;
+            let end = entry.end_time();
             format!(
                 "{}, out from {from:.1?} to {end:.1?}, was given a session at {:.1?}",
                 record.member, record.attempted

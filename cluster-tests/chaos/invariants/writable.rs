@@ -17,7 +17,8 @@ pub(super) fn check(evidence: &Evidence) -> InvariantResult {
         matches!(entry.fault, Fault::Expire(_) | Fault::PeerPartition)
             && entry.end_time() - entry.from >= MIN_FAULT_DURATION
     });
-    let (mut delays, mut violations) = (Vec::new(), Vec::new());
+    let mut delays = Vec::new();
+    let mut violations = Vec::new();
     for entry in faults {
         let edits = evidence.history.calls.iter().filter(|call| {
             matches!(call.outcome, CallOutcome::Written { .. })

@@ -31,8 +31,10 @@ impl SessionHolder {
         let mut child = command.spawn().expect("the holder process starts");
         let mut stdout = BufReader::new(child.stdout.take().expect("the stream is piped")).lines();
         setup::create_resource(site, group, "quiet", &read_line(&mut stdout));
-        let (url, ca, token, resource) =
-            (site.url(), site.ca_path(), site.admin_token(), format!("{group}/quiet"));
+        let url = site.url();
+        let ca = site.ca_path();
+        let token = site.admin_token();
+        let resource = format!("{group}/quiet");
         let args =
             ["connect", "--api", &url, "--ca", &ca, "--token", &token, "--listen", "127.0.0.1:0", &resource];
         let mut connect =

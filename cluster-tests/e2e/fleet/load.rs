@@ -58,7 +58,8 @@ impl SessionGenerator {
         opens: u32,
         work: impl FnOnce(),
     ) -> f64 {
-        let (started, stop) = (Instant::now(), Arc::new(AtomicBool::new(false)));
+        let started = Instant::now();
+        let stop = Arc::new(AtomicBool::new(false));
         let count = (OPEN_INTERVAL * opens).as_secs().max(1) as u32;
         let start = |(number, port): (u32, &SocketAddr)| {
             self.runtime.spawn(run_caller(
@@ -80,7 +81,8 @@ impl SessionGenerator {
         latencies.sort();
         let percentile =
             |percent: usize| latencies.get(latencies.len() * percent / 100).copied().unwrap_or_default();
-        let (rate, failed) = (latencies.len() as f64 / elapsed.as_secs_f64(), all.len() - latencies.len());
+        let rate = latencies.len() as f64 / elapsed.as_secs_f64();
+        let failed = all.len() - latencies.len();
         println!(
             "opens {name}: {rate:.0} a second for {elapsed:.0?}, p50 {:.1?}, p99 {:.1?}, {failed} failed",
             percentile(50),

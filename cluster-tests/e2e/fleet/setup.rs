@@ -29,9 +29,12 @@ const LIMITS: &str = "limits: {enrollments_per_second: 1000}\n";
 /// Starts a gateway, creates the groups and enrolls their agents.
 pub(super) fn start_fleet(args: &FleetArgs) -> (Site, Vec<Herd>) {
     let site = Site::builder().gateway_config(LIMITS).start();
-    let (started, admin, mut tokens) = (Instant::now(), site.admin_client(), String::new());
+    let started = Instant::now();
+    let admin = site.admin_client();
+    let mut tokens = String::new();
     // Agents are numbered by group, so the first ones belong to the groups that serve sessions.
-    let (members, serving) = (args.agents / args.groups, args.called + args.holding);
+    let members = args.agents / args.groups;
+    let serving = args.called + args.holding;
     assert!(serving <= args.groups, "--called and --holding are more than --groups");
     for number in 0..args.groups {
         let group = format!("site-{number}");
@@ -44,13 +47,16 @@ pub(super) fn start_fleet(args: &FleetArgs) -> (Site, Vec<Herd>) {
             call_admin_api(&admin, "Tokens/Create", CreateTokenRequest { group, org_only: true });
         tokens += &format!("{}\n", created.token).repeat(members);
     }
-    let (file, dir) = (site.path("tokens"), site.path("herds"));
+    let file = site.path("tokens");
+    let dir = site.path("herds");
     fs::create_dir_all(&dir).expect("the site's directory can be written");
     fs::write(&file, tokens).expect("the site's directory can be written");
     println!("{} groups made after {:.0?}", args.groups, started.elapsed());
     // One machine cannot run thousands of agents, so those that serve no sessions are frozen once they have
     // reported.
-    let (mut herds, all, mut first) = (Vec::new(), members * args.groups, 0);
+    let mut herds = Vec::new();
+    let all = members * args.groups;
+    let mut first = 0;
     while first < all {
         let serves = first < serving * members;
         let count = match first {

@@ -119,7 +119,8 @@ pub(super) fn measure_calls(site: &Site, calls: &mut [ApiCall], times: usize, pa
             String::from_utf8_lossy(&output.stderr)
         );
         for (line, number) in stdout.lines().zip((0..calls.len()).cycle()) {
-            let (call, parts) = (&mut calls[number], line.split(' ').collect::<Vec<_>>());
+            let call = &mut calls[number];
+            let parts = line.split(' ').collect::<Vec<_>>();
             let ["200", seconds, bytes] = parts[..] else { panic!("{}: curl says {line}", call.path) };
             call.latencies_ms.push(seconds.parse::<f64>().expect("seconds") * 1_000.0);
             call.bytes = bytes.parse().expect("bytes");

@@ -85,7 +85,8 @@ impl Prometheus {
             .map(|(name, address)| json!({"targets": [address.to_string()], "labels": {"instance": name}}))
             .collect();
         // Written to another file and renamed, so that Prometheus never reads half a file.
-        let (file, temp_path) = (self.dir.path().join(format!("{job}.json")), self.dir.path().join("new"));
+        let file = self.dir.path().join(format!("{job}.json"));
+        let temp_path = self.dir.path().join("new");
         fs::write(&temp_path, Value::from(targets).to_string())
             .expect("a temporary directory can be written");
         fs::rename(&temp_path, &file).expect("a temporary directory can be written");
@@ -100,7 +101,8 @@ impl Prometheus {
     /// Runs a range query from `from` until now, with a step of one second.
     pub(crate) fn query_range(&self, from: SystemTime, expr: &str) -> Result<Vec<Series>, String> {
         let seconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        let (start, end) = (seconds(from), seconds(SystemTime::now()));
+        let start = seconds(from);
+        let end = seconds(SystemTime::now());
         let data = self.call_api(&format!(
             "/api/v1/query_range?query={}&start={start}&end={end}&step=1",
             percent_encode(expr)

@@ -27,12 +27,14 @@ pub(super) fn compare_session_costs(site: &mut Site, [plain, login]: [&DatabaseE
         ("memory of gateway and agent", "KB a session", measure_session_memory),
     ];
     for (label, unit, measure) in measures {
-        let (mut plains, mut logins) = (Vec::new(), Vec::new());
+        let mut plains = Vec::new();
+        let mut logins = Vec::new();
         for _ in 0..ROUNDS {
             plains.push(measure(site, plain));
             logins.push(measure(site, login));
         }
-        let (plain, login) = (median(plains), median(logins));
+        let plain = median(plains);
+        let login = median(logins);
         println!("{label}: plain resource {plain:.0}, login {login:.0} {unit}: {:.2} x", login / plain);
     }
 }
@@ -79,7 +81,8 @@ fn measure_session_memory(site: &mut Site, endpoint: &DatabaseEndpoint) -> f64 {
     let sleep = format!("SELECT pg_sleep({SECONDS})");
     let script = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(&script, sleep).expect("the temporary file is writable");
-    let (count, file) = (SESSIONS.to_string(), crate::process::path_str(script.path()));
+    let count = SESSIONS.to_string();
+    let file = crate::process::path_str(script.path());
     let args = ["-n", "-f", file, "-t", "1", "-c", &count];
     let mut sleepers = postgres_command("pgbench", endpoint, &args).spawn().expect("pgbench is installed");
     assert_holds("all of them sleep", Duration::from_secs(4), || true);

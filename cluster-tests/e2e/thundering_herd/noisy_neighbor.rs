@@ -78,15 +78,18 @@ pub(super) fn measure_isolation(
     }
     set_scheduling("chrt", &["--idle", "--all-tasks", "--pid", "0"], herd.pid());
     let port = create_max_resources(site, GREEDY_GROUP);
-    let (mut baseline, mut contended) = (OpenLatencies::default(), OpenLatencies::default());
+    let mut baseline = OpenLatencies::default();
+    let mut contended = OpenLatencies::default();
     // Also report the median round, because brief stalls on a shared machine dominate the overall p99.
-    let (mut rates, mut p99s) = (Vec::new(), Vec::new());
+    let mut rates = Vec::new();
+    let mut p99s = Vec::new();
     for round in 1..=rounds {
         let before = measure_opens(targets);
-        let (held, writes) = (hold_sessions(port), start_config_churn(site, GREEDY_GROUP));
+        let held = hold_sessions(port);
+        let writes = start_config_churn(site, GREEDY_GROUP);
         let with = measure_opens(targets);
-        let (count, edits) =
-            (held.len(), writes.stop_and_join().into_iter().filter_map(Result::ok).sum::<usize>());
+        let count = held.len();
+        let edits = writes.stop_and_join().into_iter().filter_map(Result::ok).sum::<usize>();
         drop(held);
         println!(
             "round {round}, {count} sessions, {RESOURCES} resources, {edits} edits: {}",
@@ -135,7 +138,8 @@ fn set_scheduling(program: &str, args: &[&str], process: u32) {
 /// Starts the greedy group in a separate process.
 fn start_greedy_group(site: &Site, first: usize, members: usize) -> Herd {
     site.run(&["groups", "create", GREEDY_GROUP]).assert_success();
-    let (tokens, dir) = (site.path("greedy-token"), site.path("herds"));
+    let tokens = site.path("greedy-token");
+    let dir = site.path("herds");
     let token = site.create_token_for(GREEDY_GROUP, &["--max-uses", &members.to_string()]);
     fs::write(&tokens, token).expect("the site's directory can be written");
     let mut herd = Herd::start(&site.url(), &site.ca_path(), &tokens, &dir, first, members);

@@ -28,10 +28,12 @@ fn check(input: &[u8]) -> bool {
 }
 
 fn seeds() -> Vec<Vec<u8>> {
-    let (now, lifetime) = (UNIX_EPOCH + NOW, Duration::from_secs(3600));
+    let now = UNIX_EPOCH + NOW;
+    let lifetime = Duration::from_secs(3600);
     let ca = CertificateAuthority::generate(now).expect("create a CA");
     let key = PrivateKey::generate().expect("create a key");
-    let (der, pem) = (key.csr_der().expect("create a request"), key.csr_pem().expect("create a request"));
+    let der = key.csr_der().expect("create a request");
+    let pem = key.csr_pem().expect("create a request");
     let request = AgentCsr::parse(&der).expect("a valid request");
     let agent = ca.issue_agent(&request, GroupId::from_random(1), AgentId::from_random(2), now, lifetime);
     let gateway = ca.issue_gateway(GatewayId::from_random(3), &["localhost".to_owned()], now, lifetime);

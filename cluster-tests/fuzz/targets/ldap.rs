@@ -88,7 +88,8 @@ fn client_seeds() -> Vec<Vec<u8>> {
 
 fn check_server(input: &[u8]) -> bool {
     let mut input = Input(input);
-    let (write_size, policy) = (input.read_size(), Policy::from_flags(input.byte()));
+    let write_size = input.read_size();
+    let policy = Policy::from_flags(input.byte());
     let result = policy.log_in_whole_and_split(input.0, write_size, async |mut socket| {
         simple_bind(&mut socket, policy.account(), None, 1).await.map_err(|error| error.to_string())?;
         let mut responses = Vec::new();
@@ -102,7 +103,8 @@ fn check_server(input: &[u8]) -> bool {
 
 fn server_seeds() -> Vec<Vec<u8>> {
     let success = message(0x61, b"\x0a\x01\0\x04\0\x04\x0b, data 52e,");
-    let (entry, reference) = (message(0x64, b"\x04\x04cn=a\x30\0"), message(0x73, b"\x04\x08ldap://a"));
+    let entry = message(0x64, b"\x04\x04cn=a\x30\0");
+    let reference = message(0x73, b"\x04\x08ldap://a");
     vec![[&[2, 1][..], &success, &entry, &reference, &entry].concat()]
 }
 

@@ -23,7 +23,8 @@ const CLIENT_SSL: u32 = 1 << 11;
 
 fn check_client(input: &[u8]) -> bool {
     let mut input = Input(input);
-    let (read_size, is_authenticated) = (input.read_size(), input.byte() & 1 == 1);
+    let read_size = input.read_size();
+    let is_authenticated = input.byte() & 1 == 1;
     let greeting = Greeting::parse(&greeting("mysql_native_password")).expect("a valid greeting");
     let result = parse_whole_and_split(input.0, read_size, async |peer| {
         let mut front = ClientExchange::send_greeting(peer, &greeting, true).await.ok()?;
@@ -47,7 +48,8 @@ fn check_client(input: &[u8]) -> bool {
 
 fn client_seeds() -> Vec<Vec<u8>> {
     let tls_request = mysql::encode(1, &[&(CAPABILITIES | CLIENT_SSL).to_le_bytes()[..], &[0; 28]].concat());
-    let (scramble, token) = (mysql::encode(4, &[9; 32]), mysql::encode(6, b"wrn_token\0"));
+    let scramble = mysql::encode(4, &[9; 32]);
+    let token = mysql::encode(6, b"wrn_token\0");
     let seed = |is_authenticated: u8, plugin: &str, client: &str| {
         let response = mysql::encode(2, &response(plugin, client));
         [&[0, is_authenticated][..], &tls_request, &response, &scramble, &token].concat()
@@ -62,7 +64,8 @@ fn client_seeds() -> Vec<Vec<u8>> {
 
 fn check_server(input: &[u8]) -> bool {
     let mut input = Input(input);
-    let (write_size, policy) = (input.read_size(), Policy::from_flags(input.byte()));
+    let write_size = input.read_size();
+    let policy = Policy::from_flags(input.byte());
     // The gateway reads the first packet too.
     if let Some(payload) = mysql::take_first_payload(&mut input.0.into()) {
         let _ = mysql::parse_greeting_error(&payload);

@@ -76,7 +76,8 @@ fn check_scram(input: &[u8]) -> bool {
         LazyLock::new(|| ScramVerifier::from_token("wrn_unknown-to-the-fuzzer"));
     let mut input = Input(input);
     let binding = (input.byte() & 1 == 1).then_some(CHANNEL_BINDING);
-    let (first, last) = (input.part(), input.text());
+    let first = input.part();
+    let last = input.text();
     let (mut client, mut gateway) = duplex(1 << 20);
     let gateway = async move { request_scram_proof(&mut gateway, binding).await };
     let client = async {
@@ -108,9 +109,10 @@ fn scram_seeds() -> Vec<Vec<u8>> {
 
 fn check_server(input: &[u8]) -> bool {
     let mut input = Input(input);
-    let (write_size, flags) = (input.read_size(), input.byte());
-    let (policy, rules) =
-        (Policy::from_flags(flags), ServerRequirements { requires_channel_binding: flags & 2 != 0 });
+    let write_size = input.read_size();
+    let flags = input.byte();
+    let policy = Policy::from_flags(flags);
+    let rules = ServerRequirements { requires_channel_binding: flags & 2 != 0 };
     // The gateway scans the same bytes.
     let _ = (StartupStatus::parse(input.0), find_cancel_key(input.0));
     let result = policy.log_in_whole_and_split(input.0, write_size, async |socket| {
@@ -126,7 +128,8 @@ fn check_server(input: &[u8]) -> bool {
 
 fn server_seeds() -> Vec<Vec<u8>> {
     let ready = [encode(b'R', &[0; 4]), encode(b'K', &[1; 8]), encode(b'Z', b"I")].concat();
-    let (notice, error) = (encode(b'N', b"SNOTICE\0Mhello\0\0"), encode(b'E', b"C28P01\0Mwrong\0\0"));
+    let notice = encode(b'N', b"SNOTICE\0Mhello\0\0");
+    let error = encode(b'E', b"C28P01\0Mwrong\0\0");
     vec![
         [&[0, 0][..], &notice, &ready].concat(),
         [&[3, 1][..], &encode(b'R', &[0, 0, 0, 3]), &ready, &error].concat(),
@@ -138,7 +141,9 @@ fn server_seeds() -> Vec<Vec<u8>> {
 fn check_scram_server(input: &[u8]) -> bool {
     let mut input = Input(input);
     let policy = Policy::from_flags(input.byte());
-    let (mechanisms, challenge, signature) = (input.part(), input.text(), input.part());
+    let mechanisms = input.part();
+    let challenge = input.text();
+    let signature = input.part();
     let digits = challenge.rsplit_once(",i=").map(|(_, count)| count);
     let iterations = digits.and_then(|digits| digits.parse::<u32>().ok());
     if matches!(iterations, Some(4_097..=100_000)) {

@@ -63,7 +63,8 @@ fn client_seeds() -> Vec<Vec<u8>> {
 
 fn check_server(input: &[u8]) -> bool {
     let mut input = Input(input);
-    let (write_size, url) = (input.read_size(), PROXY_URLS[usize::from(input.byte()) % PROXY_URLS.len()]);
+    let write_size = input.read_size();
+    let url = PROXY_URLS[usize::from(input.byte()) % PROXY_URLS.len()];
     let started = Instant::now();
     let [whole, split] = [usize::MAX, write_size].map(|size| block_on(connect(url, input.0, size)));
     if started.elapsed() >= CONNECT_TIMEOUT {

@@ -80,8 +80,9 @@ fn check_chunks(input: &[u8]) -> bool {
     let mut input = Input(input);
     let read_size = input.read_size();
     let [whole, split] = [usize::MAX, read_size].map(|size| {
-        let (mut decoder, mut buffer, mut content) =
-            (AwsChunkedDecoder::default(), BytesMut::new(), Vec::new());
+        let mut decoder = AwsChunkedDecoder::default();
+        let mut buffer = BytesMut::new();
+        let mut content = Vec::new();
         for piece in input.0.chunks(size) {
             buffer.extend_from_slice(piece);
             while let Some(bytes) = decoder.decode(&mut buffer)? {

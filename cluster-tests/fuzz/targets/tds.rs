@@ -50,8 +50,10 @@ fn client_seeds() -> Vec<Vec<u8>> {
 
 fn check_server(input: &[u8]) -> bool {
     let mut input = Input(input);
-    let (write_size, policy) = (input.read_size(), Policy::from_flags(input.byte()));
-    let (bytes, request) = (frame(input, [RESPONSE; 2]), LoginRequest::for_application("fuzz"));
+    let write_size = input.read_size();
+    let policy = Policy::from_flags(input.byte());
+    let bytes = frame(input, [RESPONSE; 2]);
+    let request = LoginRequest::for_application("fuzz");
     let result = policy.log_in_whole_and_split(&bytes, write_size, async |socket| {
         match log_in(socket, &request, policy.account(), "db", None, TlsMode::AfterPrelogin).await {
             Ok(AttemptOutcome::LoggedIn { response, .. }) => Ok((Some(response), None)),
@@ -110,7 +112,8 @@ fn packets(kind: u8, body: &[u8], size: usize) -> Vec<u8> {
 fn login7() -> Vec<u8> {
     const DATA_OFFSET: usize = 94;
     const EXTENSION: usize = 5;
-    let (mut body, mut data) = (vec![0; 36], Vec::new());
+    let mut body = vec![0; 36];
+    let mut data = Vec::new();
     body[4..8].copy_from_slice(&0x7400_0004_u32.to_le_bytes());
     // fExtension
     body[27] = 0x10;

@@ -67,7 +67,8 @@ fn seeds() -> Vec<Vec<u8>> {
     let seed = |max_fragment_size| {
         let mut config =
             ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
-        (config.max_fragment_size, config.alpn_protocols) = (max_fragment_size, vec![b"h2".to_vec()]);
+        config.max_fragment_size = max_fragment_size;
+        config.alpn_protocols = vec![b"h2".to_vec()];
         let name = "localhost".try_into().expect("a valid name");
         let mut client = ClientConnection::new(config.into(), name).expect("a valid configuration");
         let mut seed = vec![30];

@@ -93,7 +93,9 @@ enum FileOutcome {
 #[test]
 fn file_operations_match_a_local_directory() {
     let mut site = Site::builder().start();
-    let (folder, model, config) = (site.path("drop"), site.path("model"), site.path("agent.yaml"));
+    let folder = site.path("drop");
+    let model = site.path("model");
+    let config = site.path("agent.yaml");
     fs::create_dir(&folder).unwrap();
     fs::write(&config, format!("folders: {{drop: {{path: '{}', writable: true}}}}", folder.display()))
         .unwrap();
@@ -132,7 +134,8 @@ fn file_operations_match_a_local_directory() {
                 let etag = client.etag(&path);
                 etag != old_etag && (access == Access::Local || etag == client.written_etag)
             };
-            let (expected_tree, tree) = (read_tree(&model, "case"), read_tree(&folder, "case"));
+            let expected_tree = read_tree(&model, "case");
+            let tree = read_tree(&folder, "case");
             run.compare(description, &(expected, true, &expected_tree), &(outcome, has_new_etag, &tree));
             if expected_tree != tree {
                 break;
@@ -212,7 +215,8 @@ fn apply_locally(
     path: &str,
     operation: &FileOperation,
 ) -> FileOutcome {
-    let (path, is_s3) = (root.join(path), matches!(access, Access::S3 | Access::S3Multipart));
+    let path = root.join(path);
+    let is_s3 = matches!(access, Access::S3 | Access::S3Multipart);
     let mut create_parents = |path: &Path| {
         let parent = path.parent().unwrap();
         if is_s3 && !parent.exists() && fs::create_dir_all(parent).is_ok() {

@@ -66,7 +66,8 @@ fn http_exchanges_match_a_direct_connection() {
         Ok(!response.closes_connection())
     });
     let mut site = Site::builder().start();
-    let (secret, config) = (site.path("secret"), site.path("agent.yaml"));
+    let secret = site.path("secret");
+    let config = site.path("agent.yaml");
     fs::write(&secret, "hunter2").unwrap();
     let policy = format!("for: '{application}', use: ['header:X-Api-Key'], min_tls: none");
     fs::write(&config, format!("secrets: {{key: {{source: 'file:{}', {policy}}}}}", secret.display()))

@@ -48,7 +48,8 @@ fn has_decoy(case: &Case) -> bool {
 
 fn build_resource(plan: &Plan, servers: &Servers, index: usize) -> Value {
     let case = &plan.cases[index];
-    let (user, secret) = (label(index), json!({"secret": secret_name(plan.secret_index(case))}));
+    let user = label(index);
+    let secret = json!({"secret": secret_name(plan.secret_index(case))});
     let is_http = case.server.protocol == Protocol::Http;
     let mut settings = match case.method {
         Method::Basic => json!({"auth": {"basic": {"user": user, "password": secret}}}),
@@ -174,7 +175,8 @@ pub(super) async fn run_stale_session_cases(
         without_credentials["resources"][label(index)]["http"].as_object_mut().unwrap().remove("auth");
     }
     gateway.replace_config(without_credentials.to_string()).await;
-    let (preface, mut pending) = (HTTP1.to_bytes(), Vec::new());
+    let preface = HTTP1.to_bytes();
+    let mut pending = Vec::new();
     for &index in cases {
         pending.push((index, gateway.open(&label(index), preface.len()).await));
     }

@@ -31,7 +31,8 @@ pub(super) struct Canary {
 impl Canary {
     /// `ca_pem` is the content of a CA bundle.
     pub(super) fn new(content: Content, ca_pem: &str) -> Self {
-        let (password, access_token) = (random_password(), random_password());
+        let password = random_password();
+        let access_token = random_password();
         if matches!(content, Content::Password | Content::Certificates) {
             let value =
                 if content == Content::Password { password.clone() } else { format!("{password}\n{ca_pem}") };

@@ -96,7 +96,8 @@ async fn run_tunnel(upgrading: accept_websocket::PendingUpgrade, tunnels: mpsc::
     else {
         return;
     };
-    let (hello, budget) = (Hello::new(1, 0, 0), Budget::default());
+    let hello = Hello::new(1, 0, 0);
+    let budget = Budget::default();
     let (tunnel, driver) =
         warren_tunnel::run(stream, read_buf, TunnelRole::Gateway, Config::default(), hello, &budget);
     tokio::spawn(driver);

@@ -31,7 +31,8 @@ pub(super) struct LocalSecrets {
 
 /// Writes the files and Vault entries of all local secrets.
 pub(super) fn store_local(plan: &Plan, servers: &Servers, site: &Site, vault: &OpenBao) -> LocalSecrets {
-    let (mut secrets, mut vault_fields) = (Map::new(), Map::new());
+    let mut secrets = Map::new();
+    let mut vault_fields = Map::new();
     let mut environment =
         vec![("TEST_VAULT_TOKEN".to_owned(), vault.run(&["token", "create", "-field=token"]))];
     for (index, (secret, canary)) in plan.secrets.iter().zip(&plan.canaries).enumerate() {
@@ -68,7 +69,8 @@ pub(super) fn store_sealed(plan: &Plan, servers: &Servers, site: &Site) {
             site.set_secret(&secret_name(index), &canary.value, &flags).assert_success();
         }
     }
-    let (everywhere, bundle) = ("127.0.0.0/8:1024-65535", plan.pki.all_cas());
+    let everywhere = "127.0.0.0/8:1024-65535";
+    let bundle = plan.pki.all_cas();
     site.set_secret(GATEWAY_BUNDLE, &bundle, &["--for", everywhere]).assert_success();
     let bundle = write_site_file(site, "gateway-bundle.pem", &bundle);
     let policy = ["--for", everywhere, "--min-tls", "none", "--server-ca", &bundle];
@@ -88,7 +90,8 @@ pub(super) fn seal_with_forged_policy(
     let mut original = forged.clone();
     original["for"] = json!(["db.corp.test:5432"]);
     let key = SiteKey::from_text(&fs::read_to_string(site.site_key()).unwrap()).unwrap();
-    let (place, value) = (format!("{group_id}/{}", secret_name(index)), &plan.canaries[index].value);
+    let place = format!("{group_id}/{}", secret_name(index));
+    let value = &plan.canaries[index].value;
     let sealed =
         key.public().seal(&place, value.as_bytes(), &serde_json::from_value(original).unwrap()).unwrap();
     let mut fields: Vec<_> = sealed.split('.').map(str::to_owned).collect();

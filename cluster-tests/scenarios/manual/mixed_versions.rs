@@ -35,7 +35,8 @@ fn restart_agent_with_version(site: &mut Site, index: usize, place: &LaunchEnv, 
 #[ignore = "needs an earlier binary; run `just test-mixed-versions COMMIT`"]
 fn rolling_upgrade_and_downgrade_lose_no_session_or_config() {
     let old = env::var_os("WARREN_OLD_BIN").expect("WARREN_OLD_BIN must name an earlier binary");
-    let (old, new) = (LaunchEnv::with_binary(old), LaunchEnv::default());
+    let old = LaunchEnv::with_binary(old);
+    let new = LaunchEnv::default();
     let mut site = Site::builder().gateway_in(old.clone()).start();
     for name in ["agent-1", "agent-2", "agent-3"] {
         site.add_agent_in(&old, name, &[]);

@@ -75,12 +75,14 @@ impl RogueAgent {
         let roots = TrustStore::from_pem(&std::fs::read_to_string(site.ca_path()).unwrap()).unwrap();
         let key = SwappableKey::new(&identity.certificate, identity.key).unwrap();
         let tls = tls::agent_client_config(roots, Some(key), &["http/1.1"]).unwrap();
-        let (url, count) = (site.url(), sessions.clone());
+        let url = site.url();
+        let count = sessions.clone();
         let group = super::forged_requests::group_id(site);
         let handle = runtime.block_on(async move {
             let dialed = dial(&url, tls, &Direct).await.unwrap();
             // Higher than any real boot number, so the gateway prefers this tunnel to the real agent's.
-            let (hello, budget) = (Hello::new(u64::MAX, 1, 0), Budget::new(64 << 20));
+            let hello = Hello::new(u64::MAX, 1, 0);
+            let budget = Budget::new(64 << 20);
             let (handle, driver) = warren_tunnel::run(
                 dialed.stream,
                 dialed.read_buf,
@@ -186,7 +188,8 @@ impl Control for FakeControlService {
     }
 
     async fn probe(&self, _: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>, Status> {
-        let (result, detail) = ("\u{1b}[2Jok".to_owned(), "x".repeat(1 << 20));
+        let result = "\u{1b}[2Jok".to_owned();
+        let detail = "x".repeat(1 << 20);
         Ok(Response::new(v1::ProbeResponse { result, detail, duration_us: u64::MAX }))
     }
 }

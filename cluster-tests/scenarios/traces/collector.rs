@@ -66,7 +66,8 @@ impl Collector {
     }
 
     pub(super) fn start_at(address: SocketAddr) -> Self {
-        let (store, runtime) = (SpanStore::default(), Runtime::new().unwrap());
+        let store = SpanStore::default();
+        let runtime = Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind(address)).unwrap();
         let address = listener.local_addr().unwrap();
         let service = TraceServiceServer::new(store.clone());
@@ -83,7 +84,8 @@ impl Collector {
     pub(super) fn serve_https(&self, root: &Path) -> String {
         let acceptor = TlsAcceptor::from(Arc::new(server_config(root)));
         let listener = self.runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
-        let (https, plain) = (listener.local_addr().unwrap(), self.address);
+        let https = listener.local_addr().unwrap();
+        let plain = self.address;
         self.runtime.spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
                 let acceptor = acceptor.clone();
@@ -166,7 +168,8 @@ fn server_config(root: &Path) -> ServerConfig {
     // Each CA needs a distinct name. Otherwise clients report a bad signature instead of an unknown issuer.
     params.distinguished_name.push(DnType::CommonName, format!("root in {}", root.display()));
     fs::write(root, params.self_signed(&root_key).unwrap().pem()).unwrap();
-    let (issuer, key) = (Issuer::new(params, root_key), KeyPair::generate().unwrap());
+    let issuer = Issuer::new(params, root_key);
+    let key = KeyPair::generate().unwrap();
     let leaf = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap().signed_by(&key, &issuer).unwrap();
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let mut config = ServerConfig::builder()

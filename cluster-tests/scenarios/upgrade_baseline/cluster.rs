@@ -31,7 +31,8 @@ pub(super) struct FixedCluster {
 impl FixedCluster {
     /// Creates an empty directory, and a clock that starts at `unix_seconds`.
     pub(super) fn new(unix_seconds: i64) -> Self {
-        let (clock, now) = (FakeClock::new(), SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs());
+        let clock = FakeClock::new();
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
         clock.set_offset(unix_seconds - i64::try_from(now).unwrap());
         let dir = tempfile::Builder::new().prefix("warren-upgrade-").tempdir().unwrap();
         Self { processes: Vec::new(), clock, dir }
@@ -58,8 +59,11 @@ impl FixedCluster {
 
     /// Starts `agent-NUMBER` without waiting for it.
     pub(super) fn start_agent(&mut self, number: u16, flags: &[&str]) -> &mut Process {
-        let (name, peer) = (format!("agent-{number}"), address(PEER_PORT_BASE + number));
-        let (url, ca, key) = (gateway_url(), self.ca(), self.path("site.key"));
+        let name = format!("agent-{number}");
+        let peer = address(PEER_PORT_BASE + number);
+        let url = gateway_url();
+        let ca = self.ca();
+        let key = self.path("site.key");
         let identity = ["agent", "--name", &name, "--peer-listen", &peer, "--site-key", &key];
         self.start(&name, &[&identity[..], &["--gateway", &url, "--ca", &ca], flags].concat())
     }
@@ -71,7 +75,8 @@ impl FixedCluster {
     }
 
     fn start(&mut self, name: &str, args: &[&str]) -> &mut Process {
-        let (data, metrics) = (self.path(&format!("{name}/data")), address(0));
+        let data = self.path(&format!("{name}/data"));
+        let metrics = address(0);
         let args = [args, &["--data-dir", &data, "--metrics", &metrics]].concat();
         let args: Vec<_> = args.into_iter().map(String::from).collect();
         self.processes.push(Process::start(

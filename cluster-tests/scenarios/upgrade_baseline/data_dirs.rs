@@ -68,7 +68,8 @@ fn cluster_resumes_from_sqlite_store() {
 #[ignore = "needs libfaketime, curl and PostgreSQL"]
 fn cluster_resumes_from_postgres_store() {
     let _exclusive = prepare();
-    let (mut cluster, postgres) = (restore(), Postgres::start(&[]));
+    let mut cluster = restore();
+    let postgres = Postgres::start(&[]);
     fs::remove_file(cluster.path("gateway/data/gateway.db")).unwrap();
     postgres.sql(&fs::read_to_string(cluster.path("postgres.sql")).unwrap());
     let key = cluster.path("gateway/data/operator.key");
@@ -109,7 +110,8 @@ fn verify(mut cluster: FixedCluster) {
     cluster.wait_for_members(3);
 
     for view in VIEWS {
-        let (stored, mut current) = (&expected["views"][view.command], Value::Null);
+        let stored = &expected["views"][view.command];
+        let mut current = Value::Null;
         assert!(!stored.is_null(), "the baseline lacks `{}`; {ADVICE}", view.command);
         let unchanged = poll_until(TIMEOUT, || {
             current = view.read(&cluster);
@@ -152,8 +154,10 @@ fn record() {
     cluster.run("agents revoke agent-4");
     cluster.wait_for_members(3);
 
-    let (echo, http) = (address(ECHO_TARGET_PORT), address(HTTP_TARGET_PORT));
-    let (secret, login) = (cluster.write("secret", "hunter2"), "user=app,password=secret:shop");
+    let echo = address(ECHO_TARGET_PORT);
+    let http = address(HTTP_TARGET_PORT);
+    let secret = cluster.write("secret", "hunter2");
+    let login = "user=app,password=secret:shop";
     cluster.run(&format!(
         "secrets set shop --group site --from-file {secret} --site-key {key} --for {http} --min-tls none"
     ));
@@ -196,8 +200,10 @@ fn record() {
 /// Copies the stopped gateway's store to PostgreSQL, and returns a dump of that database.
 fn dump_as_postgres(cluster: &FixedCluster) -> String {
     let postgres = Postgres::start(&[]);
-    let (url, export) = (postgres.url("postgres"), cluster.path("export.jsonl"));
-    let (data, key) = (cluster.path("gateway/data"), cluster.path("gateway/data/operator.key"));
+    let url = postgres.url("postgres");
+    let export = cluster.path("export.jsonl");
+    let data = cluster.path("gateway/data");
+    let key = cluster.path("gateway/data/operator.key");
     let gateway = ["gateway", "--data-dir", &data, "--operator-key-file", &key];
     run(cluster.warren().args(gateway).args(["--export", &export]));
     run(cluster.warren().args(gateway).args(["--store", &url, "--import", &export]));

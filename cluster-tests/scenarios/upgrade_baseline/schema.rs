@@ -39,7 +39,8 @@ fn declarations_have_their_scope_and_no_comments_or_options() {
 /// Lists a file's fields, enum values and methods as `SCOPE: DECLARATION`.
 fn declarations(source: &str) -> Vec<String> {
     let code: Vec<_> = source.lines().map(|line| line.split("//").next().unwrap_or_default()).collect();
-    let (mut scopes, mut found) = (Vec::new(), Vec::new());
+    let mut scopes = Vec::new();
+    let mut found = Vec::new();
     for part in code.join(" ").split_inclusive(['{', '}', ';']) {
         let text = part.split(['[', '{', '}', ';']).next().unwrap_or_default();
         let words: Vec<_> = text.split_whitespace().collect();

@@ -29,18 +29,21 @@ fn main() {
     println!("listens at {}", server.address());
     let _site =
         has_flag("site").then(|| start_site(&server, if has_flag("clear") { "off" } else { "prefer" }));
-    let (mut logins, mut protocol_errors) = (0, 0);
+    let mut logins = 0;
+    let mut protocol_errors = 0;
     loop {
         server.logins().iter().skip(logins).for_each(|login| println!("{login:?}"));
         server.protocol_errors().iter().skip(protocol_errors).for_each(|fault| println!("hung up: {fault}"));
-        (logins, protocol_errors) = (server.logins().len(), server.protocol_errors().len());
+        logins = server.logins().len();
+        protocol_errors = server.protocol_errors().len();
         sleep(Duration::from_millis(200));
     }
 }
 
 fn start_site(server: &SqlServer, tls: &str) -> Site {
     let mut site = Site::builder().gateway_args(&["--domain", "db.example.com"]).start();
-    let (secret, file) = (site.path("secret"), site.path("agent.yaml"));
+    let secret = site.path("secret");
+    let file = site.path("agent.yaml");
     fs::write(&secret, "secret").expect("write temporary file");
     let settings = format!(
         "secrets: {{shop: {{source: 'file:{}', for: '{}', min_tls: none}}}}\n",

@@ -88,7 +88,9 @@ impl ConfigEditors {
         };
         let mut clients = ThreadGroup::default();
         for number in 0..load.clients {
-            let (mut client, admin, template) = (client(number), site.admin_client(), template.clone());
+            let mut client = client(number);
+            let admin = site.admin_client();
+            let template = template.clone();
             clients.spawn(move |stop| {
                 load.run_at_interval(number, stop, || client.call_gateway(&admin, &template));
             });
@@ -151,7 +153,8 @@ impl EditorClient {
             None => self.history.record(self.number, Op::Read, || read_config(admin)),
             Some(expected) => {
                 let document = self.next_document.fetch_add(1, SeqCst);
-                let (op, text) = (Op::Write { expected, document }, template.render(document));
+                let op = Op::Write { expected, document };
+                let text = template.render(document);
                 self.history.record(self.number, op, || set_config(admin, text, expected))
             }
         };

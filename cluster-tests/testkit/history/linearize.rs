@@ -45,7 +45,8 @@ pub(super) fn linearize<S: Clone + Eq + Hash, O>(
     let mut timeline = Timeline::new(calls);
     let fingerprints = call_fingerprints(calls.len());
     let mut remaining = calls.iter().filter(|call| call.returned.is_some()).count();
-    let (mut state, mut fingerprint) = (initial, 0_u128);
+    let mut state = initial;
+    let mut fingerprint = 0_u128;
     let mut visited = HashSet::new();
     let mut order: Vec<(usize, S)> = Vec::new();
     let mut best_failure: Option<NoLinearization<S>> = None;
@@ -144,7 +145,8 @@ impl Timeline {
         // On a tie, invocations sort before responses, so that the calls count as concurrent.
         timed.sort_unstable();
         let mut events = vec![TimelineEvent { call: usize::MAX, is_return: false }];
-        let (mut invocation, mut completion) = (vec![0; calls.len()], vec![None; calls.len()]);
+        let mut invocation = vec![0; calls.len()];
+        let mut completion = vec![None; calls.len()];
         for (_, is_return, call) in timed {
             if is_return {
                 completion[call] = Some(events.len());
@@ -172,7 +174,8 @@ impl Timeline {
 
     fn unlink(&mut self, call: usize) {
         for position in [Some(self.invocation[call]), self.completion[call]].into_iter().flatten() {
-            let (before, after) = (self.previous[position], self.next[position]);
+            let before = self.previous[position];
+            let after = self.next[position];
             self.next[before] = after;
             self.previous[after] = before;
         }
@@ -181,7 +184,8 @@ impl Timeline {
     /// Undoes `unlink`. Calls must be relinked in reverse order.
     fn relink(&mut self, call: usize) {
         for position in [self.completion[call], Some(self.invocation[call])].into_iter().flatten() {
-            let (before, after) = (self.previous[position], self.next[position]);
+            let before = self.previous[position];
+            let after = self.next[position];
             self.next[before] = position;
             self.previous[after] = position;
         }

@@ -41,7 +41,8 @@ pub(super) fn check(
     let order = linearize((revision, document), &calls, |state, entry| apply(&documents, *state, entry));
     let order = order.map_err(|failure| {
         let (at, holds) = failure.state;
-        let (placed, call) = (failure.order.len(), calls[failure.call].op);
+        let placed = failure.order.len();
+        let call = calls[failure.call].op;
         let summary = if failure.gave_up { "search limit reached before finding an order that explains" } else { "no order of all calls explains" };
         Inconsistency(format!(
             "{summary} this response: {call:?}; the longest prefix has {placed} calls and then is at revision {at} with \

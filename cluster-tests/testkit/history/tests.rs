@@ -5,7 +5,8 @@ use crate::load::SeededRng;
 
 /// `invoked ..= returned` in milliseconds.
 fn entry(invoked: u64, returned: u64, op: Op, outcome: CallOutcome) -> CallRecord {
-    let (invoked, returned) = (Duration::from_millis(invoked), Duration::from_millis(returned));
+    let invoked = Duration::from_millis(invoked);
+    let returned = Duration::from_millis(returned);
     CallRecord { client: 0, op, outcome, invoked, returned }
 }
 

@@ -71,8 +71,10 @@ impl BulkTarget {
             let mut words =
                 header.chunks_exact(8).map(|word| u64::from_be_bytes(word.try_into().unwrap_or_default()));
             let mut next = || words.next().unwrap_or_default();
-            let (seed, sizes) = (next(), TransferSizes { up: next(), down: next() });
-            let (stop, total_received) = (StopFlag::default(), AtomicU64::new(0));
+            let seed = next();
+            let sizes = TransferSizes { up: next(), down: next() };
+            let stop = StopFlag::default();
+            let total_received = AtomicU64::new(0);
             let result = transfer(&socket, down(seed, sizes), up(seed, sizes), rate, &stop, &total_received);
             shared_results.lock().unwrap_or_else(PoisonError::into_inner).insert(seed, result);
             Ok(())
@@ -91,10 +93,13 @@ impl BulkTarget {
 impl BulkLoad {
     /// Opens the sessions at `address`, and waits until all of them have started or failed.
     pub fn start(address: SocketAddr, sessions: impl IntoIterator<Item = BulkSession>) -> Self {
-        let (total_received, total_started) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-        let (sessions, mut callers): (Vec<_>, _) = (sessions.into_iter().collect(), ThreadGroup::default());
+        let total_received = Arc::new(AtomicU64::new(0));
+        let total_started = Arc::new(AtomicU64::new(0));
+        let sessions: Vec<_> = sessions.into_iter().collect();
+        let mut callers = ThreadGroup::default();
         for &bulk in &sessions {
-            let (received, started) = (total_received.clone(), total_started.clone());
+            let received = total_received.clone();
+            let started = total_started.clone();
             callers.spawn(move |stop| bulk.run(address, stop, &started, &received));
         }
         let count = sessions.len() as u64;
@@ -210,8 +215,10 @@ fn send(
     rate: u64,
     stop: &StopFlag,
 ) -> Result<(), TransferError> {
-    let (mut random, mut buffer) = (SeededRng::new(length), vec![0; MAX_CHUNK_LEN as usize]);
-    let (start, mut sent) = (Instant::now(), 0);
+    let mut random = SeededRng::new(length);
+    let mut buffer = vec![0; MAX_CHUNK_LEN as usize];
+    let start = Instant::now();
+    let mut sent = 0;
     while sent < length {
         if stop.is_set() {
             return Err(TransferError::new(format!("stopped after {sent} of {length} bytes sent")));
@@ -236,7 +243,8 @@ fn receive(
     (bytes, length): (BytePattern, u64),
     total_received: &AtomicU64,
 ) -> Result<(), TransferError> {
-    let (mut buffer, mut received) = (vec![0; MAX_CHUNK_LEN as usize], 0);
+    let mut buffer = vec![0; MAX_CHUNK_LEN as usize];
+    let mut received = 0;
     loop {
         let count = uninterrupted(|| socket.read(&mut buffer)).map_err(|error| {
             TransferError::from_io(&error, format_args!("after {received} of {length} bytes received"))

@@ -78,7 +78,8 @@ impl Conversation {
         let mut received = [0; MESSAGE_LEN];
         self.socket.read_exact(&mut received)?;
         if received != encode_response(self.seed, self.sequence) {
-            let (other, number) = (read_u64(&received, 0), read_u64(&received, 8));
+            let other = read_u64(&received, 0);
+            let number = read_u64(&received, 8);
             return Err(ConversationError::Corrupted(format!(
                 "received response {number} of the session with seed {other}"
             )));

@@ -48,7 +48,8 @@ impl InteractiveTarget {
     pub fn new() -> Self {
         let address = target::serve(|mut socket| {
             socket.set_nodelay(true)?;
-            let (mut received, mut expected) = ([0; MESSAGE_LEN], 0);
+            let mut received = [0; MESSAGE_LEN];
+            let mut expected = 0;
             loop {
                 match uninterrupted(|| socket.read(&mut received[..1]))? {
                     0 => return socket.shutdown(Shutdown::Write),
@@ -71,10 +72,12 @@ impl InteractiveLoad {
     /// Opens `count` sessions that each send one request per `interval`. Waits until each has received a
     /// response or failed.
     pub fn start(address: SocketAddr, count: usize, interval: Duration, seed: u64) -> Self {
-        let (total_responses, total_started) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+        let total_responses = Arc::new(AtomicU64::new(0));
+        let total_started = Arc::new(AtomicU64::new(0));
         let mut callers = ThreadGroup::default();
         for number in 0..count as u64 {
-            let (responses, started) = (total_responses.clone(), total_started.clone());
+            let responses = total_responses.clone();
+            let started = total_started.clone();
             callers.spawn(move |stop| {
                 let seed = splitmix64(seed.wrapping_add(number));
                 let start = Instant::now();

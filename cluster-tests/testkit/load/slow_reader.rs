@@ -37,7 +37,8 @@ impl FloodTarget {
         let count = bytes_sent.clone();
         let address = target::serve(move |mut socket| {
             socket.set_write_timeout(Some(IO_TIMEOUT))?;
-            let (mut offset, mut chunk) = (0, vec![0; 64 << 10]);
+            let mut offset = 0;
+            let mut chunk = vec![0; 64 << 10];
             loop {
                 BytePattern::new(seed).fill(offset, &mut chunk);
                 socket.write_all(&chunk)?;
@@ -55,8 +56,10 @@ impl FloodTarget {
 
     /// Starts a caller that connects to this target through `address` and reads `rate` bytes per second.
     pub fn start_slow_reader(&self, address: SocketAddr, rate: u64) -> SlowReader {
-        let (read, mut reader) = (Arc::new(AtomicU64::new(0)), ThreadGroup::default());
-        let (progress, seed) = (read.clone(), self.seed);
+        let read = Arc::new(AtomicU64::new(0));
+        let mut reader = ThreadGroup::default();
+        let progress = read.clone();
+        let seed = self.seed;
         reader.spawn(move |stop| read_slowly(address, seed, rate, stop, &progress));
         SlowReader { read, reader }
     }
@@ -94,7 +97,9 @@ fn read_slowly(
     read: &AtomicU64,
 ) -> Result<(), String> {
     let mut socket = connect(address).map_err(|error| format!("not opened: {error}"))?;
-    let (start, mut received, mut chunk) = (Instant::now(), 0, [0; READ_LEN]);
+    let start = Instant::now();
+    let mut received = 0;
+    let mut chunk = [0; READ_LEN];
     while !stop.is_set() {
         match uninterrupted(|| socket.read(&mut chunk)) {
             Ok(0) => return Err(format!("ended after {received} bytes")),

@@ -53,7 +53,8 @@ impl Lan {
         let [a, b, c, _] = BRIDGE_IP.octets();
         let address = Ipv4Addr::new(a, b, c, self.hosts + 10);
         let namespaces = Namespaces::new(&["--net"], "ip link set lo up");
-        let (port, id) = (format!("port{}", self.hosts), namespaces.pid().to_string());
+        let port = format!("port{}", self.hosts);
+        let id = namespaces.pid().to_string();
         run_command("ip", &["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &id]);
         run_command("ip", &["link", "set", &port, "master", "bridge", "up"]);
         let host = Host { namespaces, port, address, delay: None };
@@ -84,7 +85,8 @@ impl Host {
     /// Changes the last octet of the host's address, which breaks its existing connections.
     pub fn change_address(&mut self, last_octet: u8) {
         let [a, b, c, _] = self.address.octets();
-        let (old, new) = (self.address, Ipv4Addr::new(a, b, c, last_octet));
+        let old = self.address;
+        let new = Ipv4Addr::new(a, b, c, last_octet);
         self.run_script(&format!("ip addr del {old}/24 dev eth0 && ip addr add {new}/24 dev eth0"));
         self.address = new;
     }
@@ -149,7 +151,8 @@ impl Host {
 
     /// Refuses connections from this host to the address, as if nothing listened there.
     pub fn refuse_connections_to(&self, address: SocketAddr) {
-        let (ip, port) = (address.ip(), address.port());
+        let ip = address.ip();
+        let port = address.port();
         self.add_rule(&format!("out ip daddr {ip} tcp dport {port} reject with tcp reset"));
     }
 

@@ -120,7 +120,8 @@ fn forward_packets(devices: &[OwnedFd; 2], profile: LinkProfile, controls: &Link
         [0, 1].map(|side| PacketQueue::new(profile, RandomState::new().hash_one(side), Instant::now()));
     let mut buffer = [0; MTU];
     while !controls.stopped.load(Relaxed) {
-        let (now, path_mtu) = (Instant::now(), controls.path_mtu.load(Relaxed));
+        let now = Instant::now();
+        let path_mtu = controls.path_mtu.load(Relaxed);
         for (side, queue) in queues.iter_mut().enumerate() {
             while let Ok(length) = read(&devices[side], &mut buffer[..]) {
                 if length <= path_mtu {

@@ -78,7 +78,8 @@ impl RelayConnection {
         }));
         let sockets = Arc::new([agent, gateway]);
         for direction in Direction::BOTH {
-            let (sockets, connection) = (sockets.clone(), connection.clone());
+            let sockets = sockets.clone();
+            let connection = connection.clone();
             thread::spawn(move || {
                 pump::run(&sockets, &connection, direction);
                 // Close the sockets before the connection counts as closed. With a zero linger time, the

@@ -35,7 +35,8 @@ impl Cutter {
         let inner = Arc::new(CutterInner::default());
         let counts = inner.clone();
         let worker = thread::spawn(move || {
-            let (mut random, mut due) = (SeededRng::new(seed), Instant::now());
+            let mut random = SeededRng::new(seed);
+            let mut due = Instant::now();
             while !counts.stopped.load(SeqCst) {
                 let mut victims = open_connections(&relay);
                 if scope == CutScope::One && !victims.is_empty() {

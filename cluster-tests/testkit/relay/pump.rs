@@ -132,7 +132,8 @@ fn wait_writable(socket: &TcpStream) -> io::Result<()> {
 /// Sends a FIN and drains the source socket, because closing it with unread data would send a reset.
 fn close_gracefully(mut from: &TcpStream, to: &TcpStream) {
     let _ = to.shutdown(Shutdown::Write);
-    let (start, mut discarded) = (Instant::now(), [0; 4096]);
+    let start = Instant::now();
+    let mut discarded = [0; 4096];
     while start.elapsed() < LINGER_TIMEOUT {
         match from.read(&mut discarded) {
             Ok(0) => break,

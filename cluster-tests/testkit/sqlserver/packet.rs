@@ -84,11 +84,14 @@ impl PacketStream {
         loop {
             let record = self.read_record()?;
             let Some(tls) = &mut self.tls else { return protocol_error("no TLS") };
-            let (mut rest, mut count, mut has_ended) = (&*record, 0, false);
+            let mut rest = &*record;
+            let mut count = 0;
+            let mut has_ended = false;
             while !rest.is_empty() {
                 tls.read_tls(&mut rest)?;
                 let state = tls.process_new_packets().map_err(io::Error::other)?;
-                (count, has_ended) = (state.plaintext_bytes_to_read(), state.peer_has_closed());
+                count = state.plaintext_bytes_to_read();
+                has_ended = state.peer_has_closed();
             }
             let mut packet = vec![0; count];
             tls.reader().read_exact(&mut packet)?;

@@ -67,7 +67,8 @@ fn handle_login(
 ) -> io::Result<Option<SqlLogin>> {
     let field = |offset: usize| {
         let mut value = TdsReader(login.get(offset..).unwrap_or_default());
-        let (from, length) = (value.read_uint(2), value.read_uint(2));
+        let from = value.read_uint(2);
+        let length = value.read_uint(2);
         login.get(from..from + length * 2).unwrap_or_default()
     };
     let text_at = |offset| super::codec::decode_utf16(field(offset));

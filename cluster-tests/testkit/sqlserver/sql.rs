@@ -79,7 +79,8 @@ impl<'a> Statement<'a> {
 
 fn encode_result_set(columns: &[(String, SqlValue)], count: usize) -> Vec<u8> {
     let width = u16::try_from(columns.len()).unwrap_or(u16::MAX);
-    let (mut table, mut row) = ([&[0x81][..], &width.to_le_bytes()].concat(), vec![0xd1]);
+    let mut table = [&[0x81][..], &width.to_le_bytes()].concat();
+    let mut row = vec![0xd1];
     for (name, value) in columns {
         // No user type; nullable.
         table.extend([0, 0, 0, 0, 1, 0]);

@@ -21,7 +21,9 @@ pub(crate) struct DoubledBraces(pub(crate) String);
 
 impl ArgumentTemplate {
     pub(crate) fn parse(argument: &str, is_declared: impl Fn(&str) -> bool) -> Result<Self, DoubledBraces> {
-        let (mut parts, mut text, mut rest) = (Vec::new(), String::new(), argument);
+        let mut parts = Vec::new();
+        let mut text = String::new();
+        let mut rest = argument;
         while let Some((before, after)) = rest.split_once('{') {
             text.push_str(before);
             rest = after;

@@ -190,7 +190,8 @@ mod tests {
 
     #[tokio::test]
     async fn call_that_times_out_frees_its_place() {
-        let (queues, queue_timeout) = (CallQueues::default(), Duration::from_millis(1));
+        let queues = CallQueues::default();
+        let queue_timeout = Duration::from_millis(1);
         let limits =
             CommandLimits { max_concurrency: 1, max_queued: 1, queue_timeout, ..CommandLimits::default() };
         let _running = queues.acquire("a", &limits).await.unwrap();

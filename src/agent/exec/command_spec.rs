@@ -241,7 +241,8 @@ impl CommandSpec {
         values: &BTreeMap<String, String>,
     ) -> Result<Vec<String>, ParameterError> {
         let is_empty = |name: &str| values.get(name).is_none_or(String::is_empty);
-        let (mut arguments, mut length) = (Vec::new(), 0);
+        let mut arguments = Vec::new();
+        let mut length = 0;
         for (argument, template) in self.argv[1..].iter().zip(&self.templates) {
             if argument.condition.as_deref().is_some_and(is_empty) {
                 continue;

@@ -93,7 +93,8 @@ pub(crate) async fn handle_request(
     let caller = caller.unwrap_or_default().to_owned();
     let wants_stream = request.headers().get(header::ACCEPT).and_then(|accepted| accepted.to_str().ok());
     let wants_stream = wants_stream.is_some_and(|accepted| accepted.contains(NDJSON));
-    let (method, path) = (request.method().clone(), request.uri().path().trim_matches('/').to_owned());
+    let method = request.method().clone();
+    let path = request.uri().path().trim_matches('/').to_owned();
     match (method, path.as_str()) {
         (Method::GET | Method::HEAD, "") => {
             let payload = commands.iter().map(|(name, command)| {
@@ -272,7 +273,8 @@ impl Call<'_> {
 }
 
 async fn collect_output(mut running: RunningCommand) -> CommandOutput {
-    let (mut stdout, mut stderr) = (OutputBuffer::default(), OutputBuffer::default());
+    let mut stdout = OutputBuffer::default();
+    let mut stderr = OutputBuffer::default();
     let termination = loop {
         match running.next_event().await {
             ProcessEvent::Stdout(chunk) => stdout.append(&chunk),

@@ -140,7 +140,8 @@ async fn supervise(
     let mut group = ProcessGroupGuard(child.id());
     let exited = CancellationToken::new();
     let output_limit = Arc::new(OutputLimit::new(limits.max_output));
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     let forwarder = Forwarder { events: events.clone(), exited: exited.clone(), limit: output_limit.clone() };
     let stdout_task = tokio::spawn(forwarder.clone().run(stdout, ProcessEvent::Stdout));
     let stderr_task = tokio::spawn(forwarder.run(stderr, ProcessEvent::Stderr));
@@ -202,7 +203,8 @@ impl Forwarder {
     async fn run(self, pipe: Option<impl AsyncRead + Unpin>, event: fn(Bytes) -> ProcessEvent) {
         let Self { events, exited, limit } = self;
         let Some(mut pipe) = pipe else { return };
-        let (mut time_left, mut bytes_left) = (DRAIN_TIMEOUT, MAX_DRAIN_BYTES);
+        let mut time_left = DRAIN_TIMEOUT;
+        let mut bytes_left = MAX_DRAIN_BYTES;
         loop {
             let mut chunk = BytesMut::with_capacity(CHUNK_SIZE);
             let read = tokio::select! {

@@ -27,7 +27,9 @@ pub enum UserError {
 pub fn find_user(name: &str) -> Result<UnixUser, UserError> {
     use uzers::os::unix::UserExt;
     let entry = uzers::get_user_by_name(name).ok_or_else(|| UserError::NotFound(name.to_owned()))?;
-    let (uid, gid, home) = (entry.uid(), entry.primary_group_id(), entry.home_dir().to_owned());
+    let uid = entry.uid();
+    let gid = entry.primary_group_id();
+    let home = entry.home_dir().to_owned();
     Ok(UnixUser { name: name.to_owned(), uid, gid, home })
 }
 

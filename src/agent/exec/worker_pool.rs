@@ -112,7 +112,8 @@ async fn run_worker(mut child: Child, mut calls: mpsc::Receiver<WorkerCall>, nam
     let (Some(mut stdin), Some(mut stdout)) = (child.stdin.take(), child.stdout.take()) else { return };
     tokio::spawn(log_stderr(child.stderr.take(), name.clone()));
     let mut pending: BTreeMap<u64, oneshot::Sender<Result<Box<RawValue>, WorkerError>>> = BTreeMap::new();
-    let (mut last_id, mut buffer) = (0, BytesMut::new());
+    let mut last_id = 0;
+    let mut buffer = BytesMut::new();
     let reason = loop {
         tokio::select! {
             call = calls.recv() => {
@@ -180,7 +181,8 @@ fn complete_pending_call(
 /// Copies the worker's stderr to the agent's log.
 async fn log_stderr(stderr: Option<impl AsyncRead + Unpin>, name: String) {
     let Some(stderr) = stderr else { return };
-    let (mut stderr, mut line) = (BufReader::new(stderr), Vec::new());
+    let mut stderr = BufReader::new(stderr);
+    let mut line = Vec::new();
     while let Ok(1..) = (&mut stderr).take(MAX_STDERR_LINE_LEN).read_until(b'\n', &mut line).await {
         tracing::info!(command = name, line = %String::from_utf8_lossy(line.trim_ascii()), "persistent command wrote to stderr");
         line.clear();

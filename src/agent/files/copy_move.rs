@@ -76,7 +76,8 @@ impl CopyMoveFs {
     }
 
     async fn run(&self, destination: &DavPath, overwrite: bool) -> Result<(), CopyMoveError> {
-        let (operation, limits) = (self.operation, self.folder.limits);
+        let operation = self.operation;
+        let limits = self.folder.limits;
         let destination = relative_path(destination).map_err(CopyMoveError::Disk)?;
         // A copy continues after its caller disconnects, so the number of copies is limited.
         let permit = match operation {
@@ -288,7 +289,8 @@ fn copy_tree(dir: &Dir, from: &Path, to: &Path, recursive: bool, limits: WriteLi
             }
             for entry in dir.read_dir(&from)? {
                 let entry = entry?;
-                let (name, kind) = (entry.file_name(), entry.metadata()?);
+                let name = entry.file_name();
+                let kind = entry.metadata()?;
                 if (kind.is_dir() || kind.is_file()) && !is_reserved_temp_name(name.as_encoded_bytes()) {
                     pending.push((from.join(&name), to.join(&name)));
                 }

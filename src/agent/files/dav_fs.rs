@@ -37,9 +37,11 @@ impl FolderFs {
         temp_file: Option<TempFile>,
         size: Option<u64>,
     ) -> Box<dyn DavFile> {
-        let (file, meter, locks) = (File::from_std(file), self.upload_meter(), self.locks.clone());
-        let (checksums, upload_error) =
-            (ChecksumVerifier::new(&self.upload_checksums), self.upload_error.clone());
+        let file = File::from_std(file);
+        let meter = self.upload_meter();
+        let locks = self.locks.clone();
+        let checksums = ChecksumVerifier::new(&self.upload_checksums);
+        let upload_error = self.upload_error.clone();
         Box::new(OpenFile {
             file,
             temp_file,
@@ -57,7 +59,8 @@ impl FolderFs {
     pub(crate) async fn list_dir(&self, path: &DavPath) -> FsResult<Vec<ListedEntry>> {
         let should_clean = self.writable;
         let list = move |dir: &Dir, path: &Path| -> io::Result<Vec<ListedEntry>> {
-            let (dir, mut entries) = (dir.open_dir(path)?, Vec::new());
+            let dir = dir.open_dir(path)?;
+            let mut entries = Vec::new();
             for entry in dir.entries()? {
                 let entry = entry?;
                 if should_clean && entry.file_name().as_encoded_bytes().starts_with(TEMP_PREFIX.as_bytes()) {
@@ -92,7 +95,9 @@ impl DavFileSystem for FolderFs {
                 let file = self.run_blocking_write(path, create).await?;
                 return Ok(self.wrap_file(file.into_std(), None, None));
             }
-            let (is_new, size, dir) = (options.create_new, options.size, self.dir.clone());
+            let is_new = options.create_new;
+            let size = options.size;
+            let dir = self.dir.clone();
             let upload_error = self.upload_error.clone();
             let created = self.run_blocking_write(path, move |_, path| {
                 if is_new && dir.metadata(path).is_ok() {
@@ -137,7 +142,8 @@ impl DavFileSystem for FolderFs {
     fn symlink_metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
         Box::pin(self.run_blocking(path, |dir, path| {
             let entry = dir.symlink_metadata(path)?;
-            let (is_dir, is_link) = (entry.is_dir(), entry.is_symlink());
+            let is_dir = entry.is_dir();
+            let is_link = entry.is_symlink();
             // A broken link can be deleted too.
             let target = file_or_dir_metadata(dir, path);
             let info = FileInfo::from_metadata(&if is_link { target.unwrap_or(entry) } else { target? });
@@ -192,7 +198,8 @@ fn remove_dir_with_hidden_entries(dir: &Dir, path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty && path != Path::new(".") => {}
         result => return result,
     }
-    let (inner, mut hidden) = (dir.open_dir(path)?, Vec::new());
+    let inner = dir.open_dir(path)?;
+    let mut hidden = Vec::new();
     for entry in inner.entries()? {
         let entry = entry?;
         if ListedEntry::from_dir_entry(&entry)?.is_some() {

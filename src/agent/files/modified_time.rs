@@ -69,7 +69,8 @@ fn set(dir: &Dir, path: &Path, time: SystemTime) -> io::Result<()> {
 
 /// Returns a `PROPPATCH` body with its modification times in the private namespace, or `None` if it sets none.
 pub(crate) fn to_private_namespace(body: &[u8]) -> Option<Vec<u8>> {
-    let (mut update, mut has_time) = (Element::parse(body).ok()?, false);
+    let mut update = Element::parse(body).ok()?;
+    let mut has_time = false;
     let lists = child_elements(&mut update).filter(|change| change.name == "set").flat_map(child_elements);
     for property in lists.flat_map(child_elements) {
         let namespace = property.namespace.as_deref().unwrap_or_default();
@@ -79,7 +80,8 @@ pub(crate) fn to_private_namespace(body: &[u8]) -> Option<Vec<u8>> {
                 .namespaces
                 .get_or_insert_with(Namespace::empty)
                 .force_put(PRIVATE_PREFIX, private.clone());
-            (property.prefix, property.namespace) = (Some(PRIVATE_PREFIX.to_owned()), Some(private));
+            property.prefix = Some(PRIVATE_PREFIX.to_owned());
+            property.namespace = Some(private);
             has_time = true;
         }
     }

@@ -187,7 +187,9 @@ fn copy_extended_attributes(dir: &Dir, path: &Path, new: &File) -> io::Result<Ve
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         old => old?,
     };
-    let (mut names, mut value, mut acl) = (vec![0; MAX_SIZE], vec![0; MAX_SIZE], Vec::new());
+    let mut names = vec![0; MAX_SIZE];
+    let mut value = vec![0; MAX_SIZE];
+    let mut acl = Vec::new();
     let length = match flistxattr(&old, &mut names) {
         Err(Errno::NOTSUP | Errno::NOSYS | Errno::NODATA | Errno::INVAL) => 0,
         length => length?,

@@ -171,7 +171,8 @@ async fn route_bucket_request(folder: &FolderHandler, request: S3Request, body: 
 }
 
 async fn route_object_request(folder: &FolderHandler, request: S3Request, body: S3Body) -> S3Result {
-    let (fs, upload) = (&folder.fs, request.query.get("uploadId").cloned());
+    let fs = &folder.fs;
+    let upload = request.query.get("uploadId").cloned();
     let is_copy = request.headers.contains_key("x-amz-copy-source");
     match (request.method.as_str(), upload) {
         ("GET", Some(id)) => multipart::list_parts(fs, &request, &id).await,
@@ -308,7 +309,8 @@ async fn list_objects(fs: &FolderFs, request: &S3Request) -> S3Result {
             key.ok_or_else(|| S3Error::invalid_argument("invalid continuation token"))?
         }
     };
-    let (max, prefix) = (request.page_size("max-keys")?, request.parameter("prefix").to_owned());
+    let max = request.page_size("max-keys")?;
+    let prefix = request.parameter("prefix").to_owned();
     // Stop the blocking directory walk if the caller disconnects.
     let canceled = CancellationToken::new();
     let _cancel_on_drop = canceled.clone().drop_guard();

@@ -53,7 +53,8 @@ impl TempFile {
 
     /// Renames the file into place, and syncs the directory.
     pub(crate) fn persist(self) -> io::Result<()> {
-        let (dir, destination) = (self.dir.clone(), self.destination.clone());
+        let dir = self.dir.clone();
+        let destination = self.destination.clone();
         self.rename()?;
         sync_parent_dir(&dir, &destination)
     }
@@ -118,7 +119,8 @@ impl Drop for TempFile {
         if self.is_renamed {
             return;
         }
-        let (dir, name) = (self.dir.clone(), std::mem::take(&mut self.temp_path));
+        let dir = self.dir.clone();
+        let name = std::mem::take(&mut self.temp_path);
         // Closing a file can block too.
         let replaced = self.replaced.take();
         let remove = move || {

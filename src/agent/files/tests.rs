@@ -44,7 +44,8 @@ pub(crate) async fn send_request_to(
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     let request = request.body(Full::new(Bytes::from(body.to_owned()))).unwrap();
     let response = sender.send_request(request).await.unwrap();
-    let (status, text) = (response.status(), response.into_body().collect().await.unwrap().to_bytes());
+    let status = response.status();
+    let text = response.into_body().collect().await.unwrap().to_bytes();
     drop(sender);
     connection.await.unwrap().unwrap();
     (status, String::from_utf8(text.to_vec()).unwrap())
@@ -74,16 +75,19 @@ pub(crate) fn text_after<'a>(text: &'a str, marker: &str) -> &'a str {
 #[tokio::test]
 async fn lock_blocks_other_callers_unicode_variants_and_s3() {
     let temp = tempfile::tempdir().unwrap();
-    let (folder, path) = (folder_config(temp.path(), true), "/%C3%9C");
+    let folder = folder_config(temp.path(), true);
+    let path = "/%C3%9C";
     let (lock_status, text) = send_request(&folder, "LOCK", path, LOCK_BODY).await;
     assert!(
         lock_status == StatusCode::CREATED && text.contains(">Ann<") && text.contains("Second-"),
         "{text}"
     );
     let token = format!("<opaquelocktoken:{}>", text_after(&text, "opaquelocktoken:"));
-    let (condition, key) = (format!("({token})"), format!("{PATH_PREFIX}/drop{path}"));
-    let (if_header, token_header, bob) =
-        (("if", &*condition), ("lock-token", &*token), ("warren-caller", "bob"));
+    let condition = format!("({token})");
+    let key = format!("{PATH_PREFIX}/drop{path}");
+    let if_header = ("if", &*condition);
+    let token_header = ("lock-token", &*token);
+    let bob = ("warren-caller", "bob");
     for (method, path, headers, expected) in [
         ("PUT", "/U%CC%88", &[][..], 423),
         ("PUT", path, &[if_header, bob], 423),
@@ -137,7 +141,8 @@ async fn lock_blocks_upload_already_in_progress() {
 #[tokio::test]
 async fn all_write_methods_enforce_limits() {
     let temp = tempfile::tempdir().unwrap();
-    let (unlimited, key) = (folder_config(temp.path(), true), format!("{PATH_PREFIX}/drop/new"));
+    let unlimited = folder_config(temp.path(), true);
+    let key = format!("{PATH_PREFIX}/drop/new");
     fs::write(temp.path().join("old"), "123456").unwrap();
     let (_, initiated) = send_request(&unlimited, "POST", &format!("{key}?uploads"), "").await;
     let upload = format!("{key}?uploadId={}", text_after(&initiated, "<UploadId>"));
@@ -230,7 +235,8 @@ async fn listing_keeps_an_upload_that_has_just_been_given_an_old_time() {
 #[tokio::test]
 async fn upload_with_a_wrong_checksum_keeps_the_old_file() {
     let temp = tempfile::tempdir().unwrap();
-    let (folder, file) = (folder_config(temp.path(), true), temp.path().join("a"));
+    let folder = folder_config(temp.path(), true);
+    let file = temp.path().join("a");
     for header in [
         ("content-md5", "kAFQmDzST7DWlj99KOF/cg=="),
         ("oc-checksum", "MD5:900150983cd24fb0d6963f7d28e17f72"),
@@ -260,7 +266,8 @@ async fn download_fails_if_the_file_is_truncated() {
 async fn unreadable_directory_is_not_listed_as_empty() {
     use std::os::unix::fs::PermissionsExt;
     let temp = tempfile::tempdir().unwrap();
-    let (folder, closed) = (folder_config(temp.path(), false), temp.path().join("closed"));
+    let folder = folder_config(temp.path(), false);
+    let closed = temp.path().join("closed");
     write_files(temp.path(), &[("closed/a", "1")]);
     fs::set_permissions(&closed, fs::Permissions::from_mode(0o100)).unwrap();
     // Root can read the directory regardless of its mode.
@@ -303,7 +310,8 @@ async fn proppatch_sets_the_modification_time_or_changes_nothing() {
 #[tokio::test]
 async fn nfc_and_nfd_names_match_unless_both_exist() {
     let temp = tempfile::tempdir().unwrap();
-    let (folder, inner) = (folder_config(temp.path(), true), temp.path().join("\u{dc}"));
+    let folder = folder_config(temp.path(), true);
+    let inner = temp.path().join("\u{dc}");
     fs::create_dir(&inner).unwrap();
     fs::write(inner.join("\u{dc}"), "old").unwrap();
     assert_eq!(request_status(&folder, "PROPFIND", "/U%CC%88/U%CC%88", &[("depth", "0")], "").await, 207);
@@ -319,7 +327,8 @@ async fn nfc_and_nfd_names_match_unless_both_exist() {
 async fn written_files_lose_setuid_bit() {
     use std::os::unix::fs::PermissionsExt;
     let temp = tempfile::tempdir().unwrap();
-    let (folder, files) = (folder_config(temp.path(), true), ["a", "b"].map(|name| temp.path().join(name)));
+    let folder = folder_config(temp.path(), true);
+    let files = ["a", "b"].map(|name| temp.path().join(name));
     fs::write(&files[0], "").unwrap();
     fs::set_permissions(&files[0], fs::Permissions::from_mode(0o4750)).unwrap();
     assert_eq!(request_status(&folder, "COPY", "/a", &[("destination", "/b")], "").await, 201);
@@ -329,10 +338,12 @@ async fn written_files_lose_setuid_bit() {
 
 /// Every entry below `root` as `PATH=CONTENT`, sorted. Directories and symbolic links have no content.
 pub(crate) fn snapshot_tree(root: &Path) -> Vec<String> {
-    let (mut entries, mut pending) = (Vec::new(), vec![root.to_owned()]);
+    let mut entries = Vec::new();
+    let mut pending = vec![root.to_owned()];
     while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
-            let (path, kind) = (entry.path(), entry.file_type().unwrap());
+            let path = entry.path();
+            let kind = entry.file_type().unwrap();
             let content = if kind.is_file() { fs::read_to_string(&path).unwrap() } else { String::new() };
             entries.push(format!("{}={content}", path.strip_prefix(root).unwrap().display()));
             if kind.is_dir() {
@@ -360,7 +371,8 @@ async fn copy_and_move_refuse_overlapping_paths() {
     for (link, target) in [("to-k", "k"), ("to-d", "k/d"), ("to-f", "k/f"), ("k/out", "../other")] {
         std::os::unix::fs::symlink(target, root.path().join(link)).unwrap();
     }
-    let (folder, before) = (folder_config(root.path(), true), snapshot_tree(root.path()));
+    let folder = folder_config(root.path(), true);
+    let before = snapshot_tree(root.path());
     for (source, destination) in [
         ("/k/f", "/k"),
         ("/k/f", "/"),
@@ -395,7 +407,8 @@ async fn copy_and_move_refuse_overlapping_paths() {
 async fn deleting_a_symbolic_link_keeps_its_target() {
     let root = tempfile::tempdir().unwrap();
     write_files(root.path(), &[("data/file", "1")]);
-    let (folder, before) = (folder_config(root.path(), true), snapshot_tree(root.path()));
+    let folder = folder_config(root.path(), true);
+    let before = snapshot_tree(root.path());
     for (target, path) in
         [("data", "/link"), ("data", "/link/"), ("data/file", "/link"), ("missing", "/link")]
     {
@@ -410,7 +423,8 @@ async fn deleting_a_symbolic_link_keeps_its_target() {
 async fn deleting_a_directory_removes_its_hidden_entries_but_not_their_targets() {
     let root = tempfile::tempdir().unwrap();
     write_files(root.path(), &[("outside/f", "1"), ("folder/kept/f", "2")]);
-    let (folder, before) = (folder_config(&root.path().join("folder"), true), snapshot_tree(root.path()));
+    let folder = folder_config(&root.path().join("folder"), true);
+    let before = snapshot_tree(root.path());
     write_files(&folder.path, &[("d/e/f", "3"), ("d/.warren-part-1", "4"), ("d/.warren-part-2/new", "5")]);
     for (link, target) in [("d/e/near", "f"), ("d/inside", "../kept"), ("d/outside", "../../outside")] {
         std::os::unix::fs::symlink(target, folder.path.join(link)).unwrap();

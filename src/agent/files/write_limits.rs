@@ -62,7 +62,8 @@ impl UploadMeter {
             return Ok(());
         }
         self.next_check_at = self.written + FREE_SPACE_CHECK_BYTES;
-        let (dir, limits) = (self.dir.clone(), self.limits);
+        let dir = self.dir.clone();
+        let limits = self.limits;
         spawn_blocking(move || limits.check_write(&dir, count as u64)).await?
     }
 }

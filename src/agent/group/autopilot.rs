@@ -161,11 +161,13 @@ fn health_changes(
 pub(crate) async fn run(member: Arc<LocalMember>) {
     let mut tick = interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut caught_up, mut dead) = (ConditionTimer::default(), ConditionTimer::default());
+    let mut caught_up = ConditionTimer::default();
+    let mut dead = ConditionTimer::default();
     let mut health_committed_at = Instant::now();
     while member.stop.run_until_cancelled(tick.tick()).await.is_some() {
         if !member.is_leader() || member.is_transferring_leadership() {
-            (caught_up, dead) = (ConditionTimer::default(), ConditionTimer::default());
+            caught_up = ConditionTimer::default();
+            dead = ConditionTimer::default();
             continue;
         }
         let now = Instant::now();
@@ -314,7 +316,8 @@ mod tests {
 
     #[test]
     fn feature_level_is_minimum_of_all_members() {
-        let (two, newest) = (membership_of(&[1, 2], &[1, 2]), FeatureLevel::NEWEST);
+        let two = membership_of(&[1, 2], &[1, 2]);
+        let newest = FeatureLevel::NEWEST;
         let level = |others: &[(u64, FeatureLevel)]| {
             common_feature_level(
                 &two,
@@ -370,7 +373,8 @@ mod tests {
         let three = membership_of(&[1, 2, 3], &[1, 2]);
         assert_eq!(task_for(&three, &state, &[], &[]), Some(MaintenanceTask::WriteRecord(id(3))));
         let request = RequestId(10);
-        let (name, peer_address) = ("a3".to_owned(), "h:1".to_owned());
+        let name = "a3".to_owned();
+        let peer_address = "h:1".to_owned();
         let join = GroupCommand::Join { member: id(3), name, peer_address, version: String::new() };
         state.apply(&Proposal { request, at_ms: 3, command: join }).unwrap();
         assert_eq!(task_for(&three, &state, &[id(3)], &[]), Some(MaintenanceTask::Promote(id(3))));
@@ -421,8 +425,9 @@ mod tests {
 
     #[test]
     fn interruption_resets_condition_timer() {
-        let (mut caught_up, start, min_duration) =
-            (ConditionTimer::default(), Instant::now(), Duration::from_secs(2));
+        let mut caught_up = ConditionTimer::default();
+        let start = Instant::now();
+        let min_duration = Duration::from_secs(2);
         let at = |ms| start + Duration::from_millis(ms);
         assert_eq!(caught_up.update_and_list_sustained(&[id(2)], at(0), min_duration), []);
         assert_eq!(caught_up.update_and_list_sustained(&[id(2)], at(1_900), min_duration), []);

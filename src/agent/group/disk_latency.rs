@@ -23,7 +23,8 @@ impl DiskLatency {
             *self = Self::default();
         }
         self.samples[self.next] = elapsed.min(MAX_LATENCY);
-        (self.next, self.last) = ((self.next + 1) % SAMPLE_COUNT, Some(now));
+        self.next = (self.next + 1) % SAMPLE_COUNT;
+        self.last = Some(now);
     }
 
     /// Returns the second highest recent latency, which ignores a single outlier. Returns zero without recent
@@ -56,7 +57,8 @@ mod tests {
 
     #[test]
     fn estimate_ignores_one_outlier_and_old_samples() {
-        let (mut latency, start) = (DiskLatency::default(), Instant::now());
+        let mut latency = DiskLatency::default();
+        let start = Instant::now();
         latency.record_write(ms(800), start);
         latency.record_write(ms(10), start);
         assert_eq!(latency.estimate(start), ms(10), "a single outlier is ignored");

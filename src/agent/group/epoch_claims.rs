@@ -47,7 +47,8 @@ mod tests {
     #[test]
     fn epoch_is_confirmed_only_by_peer_and_gateway() {
         const LATER: u64 = 1_000_007;
-        let (peer, revoked) = (AgentId::from_random(1), AgentId::from_random(2));
+        let peer = AgentId::from_random(1);
+        let revoked = AgentId::from_random(2);
         type Claimed<'a> = &'a [(AgentId, u64)];
         // Claims, the gateway's epoch, expected result.
         let table: &[(Claimed<'_>, u64, Option<u64>)] = &[

@@ -109,7 +109,8 @@ impl Group {
         dialer: Arc<dyn PeerDialer>,
         tuning: Tuning,
     ) -> BoxFuture<'static, Result<Self, OpenLogError>> {
-        let (id, me) = (options.group, options.me);
+        let id = options.group;
+        let me = options.me;
         let context = Arc::new(MemberContext::new(options.peer_address.clone()));
         let directory = match &location {
             LogLocation::Directory(directory) => Some(directory.clone()),
@@ -135,8 +136,10 @@ impl Group {
             }
             let configs = context.config.subscribe();
             let started = supervisor.start().await?;
-            let (current, view) = (supervisor.current.subscribe(), supervisor.view.subscribe());
-            let (shutdown, tasks) = (supervisor.shutdown.clone(), TaskTracker::new());
+            let current = supervisor.current.subscribe();
+            let view = supervisor.view.subscribe();
+            let shutdown = supervisor.shutdown.clone();
+            let tasks = TaskTracker::new();
             tasks.spawn(supervisor.run(started));
             if let Some(directory) = directory {
                 let trust = context.trust.clone();
@@ -312,7 +315,8 @@ impl Group {
     /// Returns [`ProposeError::Stopped`] if the log cannot be written. The update is in effect all the same,
     /// and is saved once the disk recovers.
     pub async fn update_trust(&self, update: &TrustUpdate) -> Result<(), ProposeError> {
-        let (trust, view) = (&self.context.trust, self.view.borrow().clone());
+        let trust = &self.context.trust;
+        let view = self.view.borrow().clone();
         let is_member =
             |agent: &AgentId| view.roles.contains_key(agent) || view.state.members.contains_key(agent);
         self.set_gateway_keys(&update.signers);
@@ -403,7 +407,8 @@ impl Group {
 
     /// Waits until the published view lists this member.
     async fn wait_until_in_view(&self) -> Result<(), JoinError> {
-        let (me, mut view) = (self.me, self.view.clone());
+        let me = self.me;
+        let mut view = self.view.clone();
         let listed =
             view.wait_for(|view| view.roles.contains_key(&me) && view.state.members.contains_key(&me));
         match timeout(VIEW_TIMEOUT, listed).await {

@@ -74,7 +74,8 @@ pub(crate) async fn join(
         }
     }
     let me = member.me();
-    let (log_id, resync_term) = (member.log.identity().log_id, member.log.resync_term());
+    let log_id = member.log.identity().log_id;
+    let resync_term = member.log.resync_term();
     let mut current = member.applied_state.clone();
     let joined = current.wait_for(|current| {
         current.has_caught_up(me, log_id, resync_term) && current.state.members.contains_key(&me)
@@ -157,7 +158,9 @@ async fn try_all_peers(
     // A peer that rejects the request may be lying or stale. Its rejection counts only if no other peer
     // accepts.
     let mut rejection = None;
-    let (mut requests, mut redirected_by, mut unreachable_leader) = (0, None, false);
+    let mut requests = 0;
+    let mut redirected_by = None;
+    let mut unreachable_leader = false;
     while let Some((peer, address)) = queue.pop_front() {
         requests += 1;
         if requests > MAX_REQUESTS_PER_ROUND || Instant::now() >= deadline {
@@ -192,7 +195,8 @@ async fn try_all_peers(
 }
 
 async fn add_self_as_leader(member: &Arc<LocalMember>, deadline: Instant) -> JoinRoundOutcome {
-    let (version, level) = (member.options.version.clone(), member.tuning.level);
+    let version = member.options.version.clone();
+    let level = member.tuning.level;
     let joining = JoiningMember { agent: member.me(), node: member.raft_node(), version, level };
     match membership::add_member(member, &joining, deadline).await {
         Ok(Ok(_)) => JoinRoundOutcome::Joined,

@@ -57,7 +57,8 @@ impl From<&LeaderError> for ProposalFailure {
 
 impl From<ProposalFailure> for LeaderError {
     fn from(failure: ProposalFailure) -> Self {
-        let (voters, reachable) = (failure.voters as usize, failure.reachable_voters as usize);
+        let voters = failure.voters as usize;
+        let reachable = failure.reachable_voters as usize;
         Self::Failed(match failure.reason() {
             Reason::NoQuorum => ProposeError::NoQuorum { voters, reachable, sent: failure.maybe_applied },
             Reason::WouldLoseQuorum => ProposeError::WouldLoseQuorum { voters, reachable },

@@ -196,7 +196,8 @@ impl LocalMember {
     /// Returns whether the applied state includes everything that was committed before the log was created or
     /// emptied.
     pub(crate) fn has_caught_up(&self) -> bool {
-        let (log_id, resync_term) = (self.log.identity().log_id, self.log.resync_term());
+        let log_id = self.log.identity().log_id;
+        let resync_term = self.log.resync_term();
         self.applied_state.borrow().has_caught_up(self.me(), log_id, resync_term)
     }
 
@@ -402,7 +403,8 @@ mod tests {
 
     #[test]
     fn status_depends_on_recent_leader_and_quorum_contact() {
-        let (timeout, now) = (RaftProfile::Lan.timing().contact_timeout(), Instant::now());
+        let timeout = RaftProfile::Lan.timing().contact_timeout();
+        let now = Instant::now();
         let mut metrics = RaftMetrics::new_initial(1);
         assert_eq!(status_from_metrics(&metrics, None, now, timeout), RaftStatus::Uninitialized);
 

@@ -63,7 +63,8 @@ pub(crate) async fn add_member(
         return Ok(Err(ProposalRejection::Outdated { known: *known, level }));
     }
     let mut nodes = member.membership().nodes;
-    let (count, existing) = (nodes.len(), nodes.remove(agent));
+    let count = nodes.len();
+    let existing = nodes.remove(agent);
     if existing.is_none() && count >= MAX_GROUP_MEMBERS {
         return Ok(Err(ProposalRejection::TooManyMembers(count)));
     }
@@ -102,7 +103,8 @@ async fn demote_voter_without_log(
     deadline: Instant,
 ) -> Result<(), LeaderError> {
     let mut membership = member.membership();
-    let (voters, majority) = (membership.voters.len(), membership.majority());
+    let voters = membership.voters.len();
+    let majority = membership.majority();
     if !membership.voters.remove(&agent) {
         return Ok(());
     }

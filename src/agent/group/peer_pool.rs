@@ -113,7 +113,8 @@ impl PeerPool {
         if announced.or(pooled.listed_address.as_deref()) != Some(address) {
             tracing::info!(%peer, address, "peer address changed");
             pooled.announced_address = Some(address.to_owned());
-            (pooled.prefers_listed, pooled.failures) = (false, 0);
+            pooled.prefers_listed = false;
+            pooled.failures = 0;
             pooled.channel = None;
         }
     }

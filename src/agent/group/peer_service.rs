@@ -83,7 +83,8 @@ impl PeerService {
         envelope: Option<&v1::Envelope>,
         is_join: bool,
     ) -> Result<AgentId, Status> {
-        let (member, me) = (&self.member, self.member.me());
+        let member = &self.member;
+        let me = self.member.me();
         let caller = check_envelope(caller, envelope, &member.options.group.to_string(), me)
             .inspect_err(|_| count_rejection("misaddressed"))?;
         if member.trust.is_revoked(caller) {
@@ -138,7 +139,8 @@ impl PeerService {
             let message = format!("agent {caller} sent a Raft request on behalf of another agent");
             return Err(reject_and_count("term", message));
         }
-        let (claimed, own) = (term_check::vote_term(vote), self.member.raft.metrics().borrow().current_term);
+        let claimed = term_check::vote_term(vote);
+        let own = self.member.raft.metrics().borrow().current_term;
         if term_check::is_plausible_term(claimed, own) {
             return Ok(());
         }
@@ -422,7 +424,8 @@ impl Peer for PeerService {
         let caller = match request.forwarded_for.take() {
             Some(original) => {
                 let joiner = self.check_forwarded_join(caller, &request.certificate)?;
-                (request.envelope, request.forward) = (Some(original), false);
+                request.envelope = Some(original);
+                request.forward = false;
                 joiner
             }
             None => caller,
@@ -625,10 +628,15 @@ mod tests {
 
     #[test]
     fn envelope_must_match_certificate_group_and_recipient() {
-        let (ours, theirs) = (GroupId::from_random(1), GroupId::from_random(2));
-        let (me, peer, other) = (AgentId::from_random(1), AgentId::from_random(2), AgentId::from_random(3));
+        let ours = GroupId::from_random(1);
+        let theirs = GroupId::from_random(2);
+        let me = AgentId::from_random(1);
+        let peer = AgentId::from_random(2);
+        let other = AgentId::from_random(3);
         let check_call = |caller: Option<(GroupId, AgentId)>, group: GroupId, from: AgentId, to: AgentId| {
-            let (group, from, to) = (group.to_string(), from.to_string(), to.to_string());
+            let group = group.to_string();
+            let from = from.to_string();
+            let to = to.to_string();
             let envelope = v1::Envelope { group, from, to, ..Default::default() };
             let caller = caller.map(|(group, agent)| PeerCaller { group, agent });
             check_envelope(caller, Some(&envelope), &ours.to_string(), me).map_err(|status| status.code())

@@ -87,7 +87,8 @@ impl PeerTable {
             record.detector.record_response(now);
             record.last_contact = Some(now);
             record.report = report;
-            (record.refused, record.ping_in_flight) = (false, false);
+            record.refused = false;
+            record.ping_in_flight = false;
         }
     }
 
@@ -110,7 +111,8 @@ impl PeerTable {
     /// Records a ping from the peer.
     pub(crate) fn record_incoming_ping(&self, peer: AgentId, now: Instant) {
         if let Some(record) = self.0.lock().get_mut(&peer) {
-            (record.last_contact, record.last_incoming) = (Some(now), Some(now));
+            record.last_contact = Some(now);
+            record.last_incoming = Some(now);
             record.refused = false;
         }
     }
@@ -217,7 +219,8 @@ mod tests {
 
     #[test]
     fn silent_peer_with_refused_port_counts_as_exited() {
-        let (table, start) = (PeerTable::default(), Instant::now());
+        let table = PeerTable::default();
+        let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let [b, c] = [2, 3].map(AgentId::from_random);
         table.claim_peers_to_ping(&agents(&[2, 3]), start);
@@ -245,7 +248,8 @@ mod tests {
 
     #[test]
     fn peer_reachable_only_by_others_is_suspect() {
-        let (table, mut now) = (PeerTable::default(), Instant::now());
+        let table = PeerTable::default();
+        let mut now = Instant::now();
         let [b, c] = [2, 3].map(AgentId::from_random);
         assert_eq!(table.claim_peers_to_ping(&agents(&[2, 3]), now).len(), 2);
         assert_eq!(table.claim_peers_to_ping(&agents(&[2, 3]), now), [], "each peer has a ping in flight");

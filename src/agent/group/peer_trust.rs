@@ -101,7 +101,8 @@ impl PeerTrust {
         state.pending_grant =
             update.grant.clone().filter(|grant| grant.seed == me && grant.is_valid(group, &keys));
         state.claims.set_gateway_epoch(update.epoch);
-        let (epoch, index) = (update.epoch, update.committed_index);
+        let epoch = update.epoch;
+        let index = update.committed_index;
         if state.commit_floor.is_none_or(|floor| (floor.epoch, floor.index) < (epoch, index)) {
             state.commit_floor = Some(CommitFloor { epoch, index, received_at: Instant::now() });
         }

@@ -106,7 +106,8 @@ fn leader_progress(member: &LocalMember, peer: AgentId) -> Option<v1::LeaderProg
     }
     let recipient_applied = member.peers.applied_by(peer);
     let AppliedDigest { index: applied, digest: request_digest } = applied_digest(member);
-    let (term, last_index) = (member.log.term(), member.log.last_log_id()?.index);
+    let term = member.log.term();
+    let last_index = member.log.last_log_id()?.index;
     Some(v1::LeaderProgress { term, last_index, applied, request_digest, recipient_applied })
 }
 

@@ -120,7 +120,8 @@ impl ElectionBackoff {
         if has_leader || self.term == 0 {
             *self = Self { term, ..Self::default() };
         } else if term != self.term {
-            (self.term, self.term_changes) = (term, self.term_changes.saturating_add(1));
+            self.term = term;
+            self.term_changes = self.term_changes.saturating_add(1);
         }
     }
 
@@ -146,7 +147,8 @@ fn election_rank(voters: &BTreeSet<AgentId>, me: AgentId, leader: Option<AgentId
 /// Runs the election timer until the member stops.
 pub(crate) async fn run(member: Arc<LocalMember>) {
     let mut wait = ElectionDelay::Staggered;
-    let (mut last_leader, mut last_attempt) = (None, None);
+    let mut last_leader = None;
+    let mut last_attempt = None;
     let mut backoff = ElectionBackoff::default();
     // Since when a majority has been reachable without a leader.
     let mut idle_since = Instant::now();
@@ -196,8 +198,8 @@ pub(crate) async fn run(member: Arc<LocalMember>) {
                 } else {
                     member.election_timer.reset(Instant::now());
                 }
-                (wait, last_attempt) =
-                    (ElectionDelay::random(member.timing, &mut rand::rng()), Some(Instant::now()));
+                wait = ElectionDelay::random(member.timing, &mut rand::rng());
+                last_attempt = Some(Instant::now());
                 Duration::from_millis(10)
             }
         };
@@ -284,7 +286,8 @@ async fn run_pre_vote(
             (*voter, response.await)
         })
         .collect();
-    let (mut responses, mut awaited) = (Vec::new(), leader);
+    let mut responses = Vec::new();
+    let mut awaited = leader;
     let agreed = |responses: &[Option<PreVoteResponse>]| {
         is_pre_vote_granted(responses, membership.voters.len(), member.log.last_log_id())
     };
@@ -344,7 +347,8 @@ mod tests {
 
     #[test]
     fn pre_vote_needs_majority_without_leader() {
-        let (free, led) = (pre_vote_response(false, log_id(1, 5)), pre_vote_response(true, log_id(1, 5)));
+        let free = pre_vote_response(false, log_id(1, 5));
+        let led = pre_vote_response(true, log_id(1, 5));
         let is_pre_vote_granted = |responses: &[Option<PreVoteResponse>]| {
             is_pre_vote_granted(responses, responses.len() + 1, log_id(1, 5))
         };

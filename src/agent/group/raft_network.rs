@@ -86,7 +86,8 @@ impl RaftNetwork<Types> for RaftConnection {
             return Err(PayloadTooLarge::new_entries_hint(rpc.entries.len() as u64 / 2).into());
         }
         // openraft allows one heartbeat interval, which is enough only for a fast disk.
-        let (peer, has_entries) = (agent_id(self.id), !rpc.entries.is_empty());
+        let peer = agent_id(self.id);
+        let has_entries = !rpc.entries.is_empty();
         let rpc_timeout =
             peer.map_or(Duration::ZERO, |peer| self.pool.append_timeout(peer)).max(option.hard_ttl());
         let started = Instant::now();
@@ -224,7 +225,8 @@ impl RaftConnection {
         });
         let Ok(result) = result.await else {
             self.pool.record_rpc_result(peer, false);
-            let (id, target) = (self.me.number(), self.id);
+            let id = self.me.number();
+            let target = self.id;
             return Err(Timeout { action, id, target, timeout: rpc_timeout }.into());
         };
         self.pool.record_rpc_result(peer, result.is_ok());

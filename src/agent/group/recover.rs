@@ -142,7 +142,8 @@ impl Survivor {
             // The agent announces its current address when it starts.
             let node =
                 RaftNode { log_id: log.stored.identity.log_id, ..nodes.remove(&plan.me).unwrap_or_default() };
-            let (fallback, trust) = (log.stored.fallback.clone(), log.stored.trust.clone());
+            let fallback = log.stored.fallback.clone();
+            let trust = log.stored.trust.clone();
             continue_alone(log, plan.next_epoch, (plan.me, node), fallback, &trust)?;
         }
         Ok(plan)
@@ -195,7 +196,8 @@ fn plan_recovery(
     let all_agents: BTreeSet<AgentId> =
         membership.nodes.keys().chain(state.members.keys()).chain([&me]).copied().collect();
     let members = all_agents.into_iter().map(|agent| {
-        let (node, record) = (membership.nodes.get(&agent), state.members.get(&agent));
+        let node = membership.nodes.get(&agent);
+        let record = state.members.get(&agent);
         let name = record.map(|record| &record.name).or(node.map(|node| &node.name));
         let address = node.map(|node| &node.address).or(record.map(|record| &record.peer_address));
         RecoveryMember {

@@ -43,7 +43,8 @@ pub(crate) async fn submit(
 ) -> Result<ProposalResult, ProposeError> {
     let Ok(_permit) = member.proposal_permits.try_acquire() else { return Err(ProposeError::Busy) };
     let started = Instant::now();
-    let (mut sent, mut transport_error) = (false, None);
+    let mut sent = false;
+    let mut transport_error = None;
     loop {
         let result = match member.status() {
             RaftStatus::Uninitialized => Err(LeaderError::Failed(ProposeError::NotReady)),

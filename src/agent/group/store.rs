@@ -128,7 +128,8 @@ impl LogLocation {
             }
             #[cfg(test)]
             Self::Memory(file) => {
-                let (path, disk) = (PathBuf::from("memory"), RaftDatabase::with_backend(file.clone()));
+                let path = PathBuf::from("memory");
+                let disk = RaftDatabase::with_backend(file.clone());
                 Ok((disk.map_err(|error| database::to_open_error(&path, error))?, path))
             }
         }
@@ -165,7 +166,8 @@ fn load_store(
     let unreadable = |error| database::to_open_error(&path, error);
     let header = disk.init_or_check_header(&path, group, me)?;
     let mut loaded = disk.load().map_err(unreadable)?;
-    let (snapshot, fallback) = (loaded.snapshot.take(), loaded.fallback.clone());
+    let snapshot = loaded.snapshot.take();
+    let fallback = loaded.fallback.clone();
     let snapshot_index = snapshot.as_ref().and_then(snapshot::VerifiedSnapshot::last_index);
     let writer =
         start(disk, snapshot_index).map_err(|source| OpenLogError::Start { source: Box::new(source) })?;

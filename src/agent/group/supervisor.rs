@@ -129,7 +129,8 @@ impl Supervisor {
             Err(error) if error.is_permanent() => return Err(error),
             Err(error) => format_error_chain(&error),
         };
-        let (group, me) = (self.options.group, self.options.me);
+        let group = self.options.group;
+        let me = self.options.me;
         match self.location.run_blocking(move |location| location.read_only(group, me)).await {
             Ok(stored) => {
                 self.context.trust.restore(&stored.trust);
@@ -146,7 +147,8 @@ impl Supervisor {
     /// Keeps a member running until shutdown. `started` is the result of [`Self::start`].
     pub(crate) async fn run(mut self, mut started: Result<RunningMember, String>) {
         let mut backoff = Backoff::STANDARD;
-        let (mut logged_failure, mut crashes) = (None, 0_u32);
+        let mut logged_failure = None;
+        let mut crashes = 0_u32;
         let log_lock = self.context.log_lock.clone();
         let mut log_guard = log_lock.lock().await;
         loop {
@@ -228,7 +230,8 @@ impl Supervisor {
     /// Publishes the member's view until the member must stop, then stops it.
     async fn supervise(&mut self, mut running: RunningMember) -> StopReason {
         let member = running.member.clone();
-        let (mut metrics, mut applied) = (member.raft.metrics(), member.applied_state.clone());
+        let mut metrics = member.raft.metrics();
+        let mut applied = member.applied_state.clone();
         let reason = loop {
             metrics.mark_unchanged();
             applied.mark_unchanged();
@@ -275,7 +278,8 @@ impl Supervisor {
     }
 
     fn needed_rewrite(&self, member: &LocalMember) -> Option<StopReason> {
-        let (trust, epoch) = (&self.context.trust, member.log.identity().epoch);
+        let trust = &self.context.trust;
+        let epoch = member.log.identity().epoch;
         if let Some(grant) = trust.take_pending_grant(epoch) {
             // The quorum may have returned while the grant was on its way.
             let is_working = member.has_quorum() && member.membership().voters.len() > 1;
@@ -292,8 +296,10 @@ impl Supervisor {
     }
 
     async fn rewrite_log(&self, rewrite: LogRewrite) -> Result<(), OpenLogError> {
-        let (group, me) = (self.options.group, self.options.me);
-        let (served, trust) = (self.view.current().state.clone(), self.context.trust.persisted());
+        let group = self.options.group;
+        let me = self.options.me;
+        let served = self.view.current().state.clone();
+        let trust = self.context.trust.persisted();
         let location = &self.location;
         match rewrite {
             LogRewrite::StartEpoch(signed) => return self.start_epoch(signed, trust).await,
@@ -322,7 +328,8 @@ impl Supervisor {
     async fn start_epoch(&self, grant: SignedGrant, trust: PersistedTrust) -> Result<(), OpenLogError> {
         let Options { group, me, .. } = self.options;
         let epoch = grant.epoch;
-        let (name, address) = (self.options.name.clone(), self.context.address.lock().clone());
+        let name = self.options.name.clone();
+        let address = self.context.address.lock().clone();
         let fallback = self.context.fallback.lock().clone();
         let trust = PersistedTrust { started_grant: Some(grant.clone()), ..trust };
         let start = move |disk: &LogLocation| {
@@ -337,7 +344,8 @@ impl Supervisor {
     }
 
     async fn start_member(&mut self) -> Result<RunningMember, OpenLogError> {
-        let (group, me) = (self.options.group, self.options.me);
+        let group = self.options.group;
+        let me = self.options.me;
         let opened = self.location.run_blocking(move |disk| disk.open_or_replace(group, me)).await?;
         let RaftStore { log, state_machine, writer, fallback } = opened;
         let trust = self.context.trust.clone();
@@ -347,7 +355,8 @@ impl Supervisor {
         let served =
             (served.applied > 0 || self.context.fallback.lock().is_some()).then(|| served.state.clone());
         *self.context.fallback.lock() = fallback.or(served);
-        let (applied_state, timing) = (state_machine.watch(), self.options.profile.timing());
+        let applied_state = state_machine.watch();
+        let timing = self.options.profile.timing();
         let network = PeerNetwork { pool: self.pool.clone(), log: log.clone(), trust: trust.clone(), me };
         log.renounce_leadership();
         let start_raft = async {

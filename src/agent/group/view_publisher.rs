@@ -69,7 +69,8 @@ impl ViewPublisher {
 
     /// Publishes the committed state of a log on which Raft cannot start.
     pub(crate) fn publish_stored(&self, stored: &StoredRaftState) {
-        let (me, log_id) = (self.current().me, stored.identity.log_id);
+        let me = self.current().me;
+        let log_id = stored.identity.log_id;
         let committed = stored.replay(stored.committed);
         let has_caught_up = committed.has_caught_up(me, log_id, stored.resync_term);
         let membership = stored.replay(u64::MAX).membership;
@@ -90,7 +91,8 @@ impl ViewPublisher {
     /// restart.
     pub(crate) fn publish_stopped(&self, failure: Option<&str>) {
         let mut next = GroupView::clone(&self.current());
-        (next.leader, next.quorum) = (None, false);
+        next.leader = None;
+        next.quorum = false;
         next.reachable_peers.clear();
         next.exited_peers.clear();
         set_failure(&mut next, failure);
@@ -141,7 +143,8 @@ impl ViewPublisher {
 }
 
 fn build_view(member: &LocalMember) -> GroupView {
-    let (metrics, current) = (member.metrics(), member.applied_state.borrow().clone());
+    let metrics = member.metrics();
+    let current = member.applied_state.borrow().clone();
     let status = member.status();
     let leader = match status {
         RaftStatus::Leader | RaftStatus::LeaderWithoutQuorum => Some(member.me()),

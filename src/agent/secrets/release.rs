@@ -424,7 +424,8 @@ mod tests {
 
     #[test]
     fn fallback_requires_the_same_policy_and_origin() {
-        let (new, old) = (Secret::for_test("new"), Secret::for_test("old"));
+        let new = Secret::for_test("new");
+        let old = Secret::for_test("old");
         assert!(new.may_fall_back_to(&old));
         assert!(!Secret { policy: Arc::default(), ..new.clone() }.may_fall_back_to(&old));
         let seal = |secret: &Secret| {

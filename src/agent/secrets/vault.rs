@@ -73,7 +73,9 @@ struct VaultPathEntry {
 impl VaultClient {
     /// Creates a client that calls `config` for the current settings.
     pub fn new(config: impl Fn() -> Arc<SecretsConfig> + Send + Sync + 'static) -> Self {
-        let (entries, entry_added, tokens) = (Mutex::default(), Notify::new(), tokio::sync::Mutex::default());
+        let entries = Mutex::default();
+        let entry_added = Notify::new();
+        let tokens = tokio::sync::Mutex::default();
         Self(Arc::new(VaultClientInner { config: Arc::new(config), entries, entry_added, tokens }))
     }
 
@@ -259,7 +261,9 @@ impl VaultClient {
         if let Some(entry) = entries.get(&reference.path).filter(|entry| entry.config == config) {
             return Ok(entry.clone());
         }
-        let (path, cache, request_lock) = (reference.path.clone(), Mutex::default(), Arc::default());
+        let path = reference.path.clone();
+        let cache = Mutex::default();
+        let request_lock = Arc::default();
         let entry = Arc::new(VaultPathEntry { config, path, cache, request_lock });
         entries.insert(reference.path.clone(), entry.clone());
         self.0.entry_added.notify_one();

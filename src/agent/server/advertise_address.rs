@@ -204,7 +204,8 @@ mod tests {
                 bound: "[::]:7400".parse().unwrap(),
             }
         };
-        let (unresolvable, loopback) = ("https://no-such-host.invalid", "https://127.0.0.1");
+        let unresolvable = "https://no-such-host.invalid";
+        let loopback = "https://127.0.0.1";
         let previous: IpAddr = "127.0.0.9".parse().unwrap();
         data_dir.store_peer_address(previous).unwrap();
         let retained = detect_ip_with_fallback(&detector_for(&[unresolvable]), &data_dir).await;

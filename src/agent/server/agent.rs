@@ -145,7 +145,8 @@ impl Agent {
 
     /// Resolves once a tunnel is verified and the agent is a member of its group.
     pub fn wait_until_ready(&self) -> impl Future<Output = AgentInfo> + Send + 'static {
-        let (info, mut conditions) = (self.info.clone(), self.conditions.subscribe());
+        let info = self.info.clone();
+        let mut conditions = self.conditions.subscribe();
         let is_ready = |now: &ConditionSet| {
             !now.contains(ConditionKind::NotJoined) && !now.contains(ConditionKind::NoTunnel)
         };
@@ -298,7 +299,8 @@ impl Agent {
         conditions.raise(ConditionKind::ShuttingDown, "draining");
         dialing.cancel();
         sessions.start_draining();
-        let (mut terminated, mut cut_short) = (0, 0);
+        let mut terminated = 0;
+        let mut cut_short = 0;
         if !stop.is_cancelled() {
             tracing::info!(timeout = %message_formatting::display_duration(deadline), sessions = *sessions.watch_open_count().borrow(), "draining");
             let finish = async {

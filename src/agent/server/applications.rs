@@ -92,7 +92,8 @@ impl fmt::Display for Upstream {
 
 impl ApplicationClient {
     pub(crate) fn new(targets: TargetDialer, secrets: SecretStore, services: LocalServices) -> Self {
-        let (pool, tokens) = (ConnectionPool::default(), AccessTokenCache::default());
+        let pool = ConnectionPool::default();
+        let tokens = AccessTokenCache::default();
         Self { targets, secrets, services, pool, tokens, rotations: CredentialRotations::default() }
     }
 
@@ -272,7 +273,8 @@ impl ApplicationClient {
         secrets: &ResourceSecrets,
         time_limit: Duration,
     ) -> Result<TargetStream, LoginFailure> {
-        let (key, certificate) = (&application.key, secrets.tls.certificate.as_ref());
+        let key = &application.key;
+        let certificate = secrets.tls.certificate.as_ref();
         let verification = application.cert_verification(secrets)?;
         self.connect_with_optional_tls(
             &key.target,

@@ -104,8 +104,10 @@ struct ActiveLimit {
 impl BandwidthTask {
     /// Runs until `stop` is canceled. It has no timer while there is no limit.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let (mut limits, mut peers) = (ActiveLimits::new(), self.group.watch_bandwidth_demands());
-        let (mut measured_at, mut reported_at) = (Instant::now(), Instant::now());
+        let mut limits = ActiveLimits::new();
+        let mut peers = self.group.watch_bandwidth_demands();
+        let mut measured_at = Instant::now();
+        let mut reported_at = Instant::now();
         self.apply_config(&mut limits);
         loop {
             apply_shares(&limits, &peers.borrow_and_update());
@@ -131,7 +133,8 @@ impl BandwidthTask {
     }
 
     fn apply_config(&self, limits: &mut ActiveLimits) {
-        let (view, local) = (self.view.borrow().clone(), self.config.borrow().bandwidth);
+        let view = self.view.borrow().clone();
+        let local = self.config.borrow().bandwidth;
         let config = &view.state.config;
         let resources =
             config.resources.iter().map(|(name, one)| (Some(name), one.bandwidth, BandwidthLimit::default()));
@@ -212,7 +215,8 @@ impl ActiveLimit {
     }
 
     fn measure(&mut self, period: Duration) {
-        let (usage, ConfiguredRates { shared, local }) = (self.shaper.take_usage(), self.rates);
+        let usage = self.shaper.take_usage();
+        let ConfiguredRates { shared, local } = self.rates;
         self.bytes.increment(usage.wire_bytes);
         self.waiting.set(usage.waited.div_duration_f64(period));
         let demand =

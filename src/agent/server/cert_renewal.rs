@@ -134,7 +134,8 @@ impl RenewalTask {
         mut is_rejected: bool,
         rejections: &mut watch::Receiver<()>,
     ) -> bool {
-        let (mut backoff, mut urgent_backoff) = (schedule.retry_backoff(), Backoff::SLOW);
+        let mut backoff = schedule.retry_backoff();
+        let mut urgent_backoff = Backoff::SLOW;
         if schedule.urgency(SystemTime::now()) == RenewalUrgency::Expired {
             self.late.conditions.raise(ConditionKind::CertificateExpired, "renewing it");
         }
@@ -150,7 +151,8 @@ impl RenewalTask {
             if refusal == Some(SWEPT) {
                 self.prepare_to_enroll_again();
             }
-            let (error, now) = (error_chain(&error), SystemTime::now());
+            let error = error_chain(&error);
+            let now = SystemTime::now();
             let remaining = schedule.validity.remaining(now);
             let wait = match is_late {
                 true => urgent_backoff.next_delay(rand::random()),
@@ -223,7 +225,8 @@ impl RenewalTask {
 
     /// Renews without presenting the certificate in the handshake. After the grace period, tries the token.
     async fn renew_late(&self) -> Result<(), RenewalError> {
-        let (certificate, name) = (self.identity.certificate.leaf().to_vec().into(), self.late.name.clone());
+        let certificate = self.identity.certificate.leaf().to_vec().into();
+        let name = self.late.name.clone();
         let request = v1::RenewRequest { certificate, name, ..Default::default() };
         let result = self.request_renewal(&self.late.client, request).await;
         if let (Err(RenewalError::Gateway(GatewayRequestError::AwaitingApproval { .. })), Some(token)) =

@@ -324,8 +324,8 @@ impl Control for ControlService {
         }
         let updated = self.context.group.update_trust(&parse_trust_update(request.get_ref())).await;
         updated.map_err(|error| Status::unavailable(error.to_string()))?;
-        let (path, received) =
-            (self.context.identity.revocations_path(), request.into_inner().revocation_proofs);
+        let path = self.context.identity.revocations_path();
+        let received = request.into_inner().revocation_proofs;
         let exchanged =
             tokio::task::spawn_blocking(move || revocation_proofs::exchange(&path, &received)).await;
         Ok(Response::new(v1::UpdateTrustResponse { revocation_proofs: exchanged.unwrap_or_default() }))

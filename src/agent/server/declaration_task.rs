@@ -41,7 +41,8 @@ impl DeclarationTask {
     }
 
     async fn declare_whenever_needed(&self) {
-        let (mut views, mut backoff) = (self.group.watch_view(), Backoff::STANDARD);
+        let mut views = self.group.watch_view();
+        let mut backoff = Backoff::STANDARD;
         let mut tracker = DeclarationTracker::default();
         loop {
             let view = views.borrow_and_update().clone();

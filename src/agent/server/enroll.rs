@@ -71,8 +71,9 @@ pub(crate) async fn enroll(
     let token = config.token.as_ref().ok_or(EnrollError::NoToken)?;
     let csr = data_dir.load_or_create_key()?.csr_der().map_err(StoredIdentityError::from)?;
     let waits_for_token = config.kubernetes_api.is_some() && token.file().is_some();
-    let (mut backoff, mut proxy_backoff, mut approval) =
-        (Backoff::default(), Backoff::REJECTED, Backoff::SLOW);
+    let mut backoff = Backoff::default();
+    let mut proxy_backoff = Backoff::REJECTED;
+    let mut approval = Backoff::SLOW;
     let mut pending_approval = None;
     conditions.raise(ConditionKind::NotEnrolled, "");
     let response = loop {
@@ -109,7 +110,8 @@ pub(crate) async fn enroll(
                 if !waits_for_token || matches!(error, EnrollError::Tls(_)) {
                     return Err(error);
                 }
-                let (error, wait) = (error_chain(&error), approval.next_delay(rand::random()));
+                let error = error_chain(&error);
+                let wait = approval.next_delay(rand::random());
                 conditions.raise(ConditionKind::NotEnrolled, &error);
                 tracing::error!(error, retry_in = %message_formatting::display_duration(wait), "token not accepted, retrying");
                 sleep(wait).await;
@@ -169,8 +171,9 @@ pub(crate) fn build_enroll_request(
     csr: Vec<u8>,
     name: &str,
 ) -> Result<v1::EnrollRequest, EnrollError> {
-    let (token, name, version) =
-        (read_registration_token(token)?, name.to_owned(), crate::VERSION.to_owned());
+    let token = read_registration_token(token)?;
+    let name = name.to_owned();
+    let version = crate::VERSION.to_owned();
     Ok(v1::EnrollRequest { token, csr: csr.into(), name, version })
 }
 

@@ -109,7 +109,8 @@ impl FailoverClient {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let (mut first_rejection, mut last_error) = (None, None);
+        let mut first_rejection = None;
+        let mut last_error = None;
         let learned = self.learned.as_ref().map(GatewayList::proven_urls);
         for gateway in learned.as_ref().unwrap_or(&self.gateways) {
             let error = match self.call_gateway(gateway, &call).await {
@@ -315,8 +316,8 @@ mod tests {
     #[tokio::test]
     async fn request_fails_over_to_next_gateway() {
         let site = Arc::new(TestSite::new());
-        let (refusing, good) =
-            (FakeGateway::start(site.clone(), 1).await, FakeGateway::start(site.clone(), 1).await);
+        let refusing = FakeGateway::start(site.clone(), 1).await;
+        let good = FakeGateway::start(site.clone(), 1).await;
         refusing.reject_tokens();
         // This gateway accepts connections and never answers.
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();

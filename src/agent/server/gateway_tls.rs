@@ -128,7 +128,8 @@ impl HandshakeObserver {
     /// Describes the TLS termination and its remedy, if the connection was terminated.
     pub(crate) fn describe_termination(&self, gateway: &GatewayUrl) -> Option<String> {
         self.is_terminated().then(|| {
-            let (issuer, hint) = (self.issuer(), termination_hint(gateway));
+            let issuer = self.issuer();
+            let hint = termination_hint(gateway);
             format!("{TLS_TERMINATED_MESSAGE} (certificate issued by {issuer}); {hint}")
         })
     }

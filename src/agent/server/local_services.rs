@@ -74,10 +74,11 @@ impl LocalServices {
     ) -> Result<DuplexStream, LocalServiceError> {
         match service {
             LocalService::Commands(name) => {
-                let (executor, set) =
-                    (self.executor.clone(), Arc::new(self.find_runnable_command_set(name)?));
+                let executor = self.executor.clone();
+                let set = Arc::new(self.find_runnable_command_set(name)?);
                 Ok(serve_in_memory(move |request| {
-                    let (executor, set) = (executor.clone(), set.clone());
+                    let executor = executor.clone();
+                    let set = set.clone();
                     async move { executor.handle(&set.0, &set.1, request).await }
                 }))
             }
@@ -87,7 +88,8 @@ impl LocalServices {
                     self.folders.open(FolderRequest { resource, name, config, limit: timeout }).await?;
                 let name: Arc<str> = name.as_str().into();
                 Ok(serve_in_memory(move |request| {
-                    let (handler, name) = (handler.clone(), name.clone());
+                    let handler = handler.clone();
+                    let name = name.clone();
                     async move { handler.handle(&name, request).await }
                 }))
             }

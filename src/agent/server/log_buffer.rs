@@ -119,7 +119,8 @@ impl io::Write for LogBuffer {
         let text = String::from_utf8_lossy(&text[..text.len().min(MAX_LINE_LEN)]);
         let text = text[..text.floor_char_boundary(MAX_LINE_LEN)].to_owned();
         let mut ring = self.ring.lock();
-        (ring.bytes, ring.last_seq) = (ring.bytes + text.len(), ring.last_seq + 1);
+        ring.bytes += text.len();
+        ring.last_seq += 1;
         ring.lines.push_back(text);
         while ring.bytes > MAX_BUFFER_SIZE
             && let Some(oldest) = ring.lines.pop_front()
@@ -142,7 +143,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn verbose_logging_expires_after_last_request() {
-        let (buffer, calls) = (LogBuffer::default(), Arc::new(Mutex::new(Vec::new())));
+        let buffer = LogBuffer::default();
+        let calls = Arc::new(Mutex::new(Vec::new()));
         let recorded = calls.clone();
         buffer.on_verbose_change(move |is_enabled| recorded.lock().push(is_enabled));
         for _ in 0..5 {

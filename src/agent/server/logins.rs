@@ -308,8 +308,8 @@ async fn log_in_with_password_retry(
     mut context: LoginContext,
     time_limit: Duration,
 ) -> Result<TargetLogin, LoginFailure> {
-    let (backend, target) =
-        (backend_for(context.configured_target().protocol), context.configured_target().target.to_string());
+    let backend = backend_for(context.configured_target().protocol);
+    let target = context.configured_target().target.to_string();
     let attempts = async move {
         loop {
             let result = match operation {

@@ -229,7 +229,8 @@ impl MembershipTask {
     }
 
     async fn discover_peers(&self, has_log: bool) -> Result<Discovery, GatewayRequestError> {
-        let (peer_address, name) = (self.address.clone(), self.name.clone());
+        let peer_address = self.address.clone();
+        let name = self.name.clone();
         let site_key = self.config.borrow().secrets.site_key.clone();
         let site_key_proof = site_key.map(|key| key.prove_possession(self.me)).unwrap_or_default().into();
         let request = v1::DiscoverRequest { peer_address, has_log, name, site_key_proof };

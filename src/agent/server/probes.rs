@@ -105,9 +105,10 @@ impl HealthChecker {
     ) -> (Self, HealthCheckerChannels) {
         // A check must see the same config as the scheduler that started it.
         let view = targets.watch_view();
-        let ((outcomes_tx, dial_outcomes), (report, report_rx)) =
-            (mpsc::channel(DIAL_OUTCOME_QUEUE_LEN), watch::channel(HealthReport::default()));
-        let (scheduler, in_flight) = (ProbeScheduler::default(), JoinSet::new());
+        let (outcomes_tx, dial_outcomes) = mpsc::channel(DIAL_OUTCOME_QUEUE_LEN);
+        let (report, report_rx) = watch::channel(HealthReport::default());
+        let scheduler = ProbeScheduler::default();
+        let in_flight = JoinSet::new();
         let prober =
             Prober { targets, logins, applications, config: config.clone(), results: scheduler.subscribe() };
         let checker = Self {
@@ -139,7 +140,9 @@ impl HealthChecker {
         reporting.spawn(resolve_unchecked_targets(self.prober.clone()));
         let mut samples = interval(SESSION_SAMPLE_INTERVAL);
         samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut applied, mut due, mut is_idle) = (None, None, false);
+        let mut applied = None;
+        let mut due = None;
+        let mut is_idle = false;
         loop {
             if !is_idle {
                 let view = self.view.borrow_and_update().clone();
@@ -250,7 +253,8 @@ impl HealthChecker {
 
     /// Reports each busy target for every resource that has it, since they all lead to the same device.
     fn publish_busy_targets(&self) {
-        let (view, mut busy) = (self.view.borrow().clone(), BusyTargets::new());
+        let view = self.view.borrow().clone();
+        let mut busy = BusyTargets::new();
         for (name, resource) in &view.state.config.resources {
             for target in resource.targets() {
                 if let Some(Some(occupancy)) = self.in_use.get(target) {
@@ -340,7 +344,8 @@ impl HealthChecker {
 /// After each config change, looks up the new targets that have no health checks. Otherwise gateways would not
 /// know their addresses before the first session.
 async fn resolve_unchecked_targets(prober: Prober) {
-    let (mut views, mut revision) = (prober.targets.watch_view(), None);
+    let mut views = prober.targets.watch_view();
+    let mut revision = None;
     loop {
         let view = views.borrow_and_update().clone();
         if revision.replace(view.state.revision) != Some(view.state.revision) {

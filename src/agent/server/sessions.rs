@@ -382,7 +382,8 @@ impl SessionHandler {
         let time_limit = request.deadline.min(self.0.config.borrow().dial_timeout);
         let name: Name =
             request.name.parse().map_err(|_| DialFailure::UnknownResource(request.name.clone()))?;
-        let (name, resource) = (&name, &self.0.targets.selected_resource(&name)?);
+        let resource = &self.0.targets.selected_resource(&name)?;
+        let name = &name;
         if let Some(resume_timeout) = resource.resume_timeout {
             incoming.set_resume_timeout(resume_timeout).map_err(|error| busy(&error.to_string()))?;
         }
@@ -456,7 +457,8 @@ impl SessionHandler {
         if let Some(target) = one.login_target() {
             self.0.logins.check_before_connecting(target).await?;
         }
-        let (start, started) = (SystemTime::now(), Instant::now());
+        let start = SystemTime::now();
+        let started = Instant::now();
         let dial_result = self
             .0
             .targets
@@ -527,12 +529,15 @@ impl SessionHandler {
         preface: HttpPreface,
         time_limit: Duration,
     ) -> Result<HttpSessionProxy, LoginFailure> {
-        let (applications, name) = (&self.0.applications, request.name.as_str());
+        let applications = &self.0.applications;
+        let name = request.name.as_str();
         let upstream = applications
             .upstream_for_resource(request.name, &one.kind, preface.is_http2)
             .ok_or_else(|| DialFailure::UnknownResource(name.to_owned()))?;
-        let (targets, key) = (self.0.targets.clone(), request.name.clone());
-        let (original, target) = (request.resource.clone(), one.target().cloned());
+        let targets = self.0.targets.clone();
+        let key = request.name.clone();
+        let original = request.resource.clone();
+        let target = one.target().cloned();
         let is_current = Box::new(move || {
             targets.selected_resource(&key).is_ok_and(|resource| resource == original)
                 && targets.states.current(&key, &original) == target.as_ref()

@@ -117,7 +117,8 @@ async fn fetch_desired_pods(config: &KubernetesConfig) -> Result<DesiredPods, Ku
     // Read the files on every call, because Kubernetes rotates the token.
     let token = read_service_account_file(config, "token").await?;
     let roots = read_service_account_file(config, "ca.crt").await?;
-    let (api, pod) = (&config.api_server, &config.pod);
+    let api = &config.api_server;
+    let pod = &config.pod;
     let tls = tls::agent_client_config(TrustStore::from_pem(&roots)?, None, &["http/1.1"])?;
     let url =
         format!("https://{api}/apis/apps/v1/namespaces/{}/statefulsets/{}", pod.namespace, pod.stateful_set);

@@ -151,7 +151,8 @@ impl StatusReader {
     /// Returns the status of the group, its resources and this agent's sessions.
     pub fn group_status(&self) -> LocalGroupStatus {
         let view = self.view.borrow().clone();
-        let (state, conditions) = (&view.state, self.conditions.borrow().clone());
+        let state = &view.state;
+        let conditions = self.conditions.borrow().clone();
         let name = |id| state.members.get(id).map(|member| member.name.clone());
         let agents = state.members.iter().map(|(id, member)| {
             let (status, message) = member_status(&view, &conditions, *id, member);
@@ -302,7 +303,8 @@ mod tests {
         let status = |number, admin_state, health| {
             member_status(&view, &ConditionSet::default(), id(number), &member(admin_state, health)).0
         };
-        let (on, up) = (MemberAdminState::Enabled, HealthState::Up);
+        let on = MemberAdminState::Enabled;
+        let up = HealthState::Up;
         assert_eq!(
             status(1, on, HealthState::Down),
             MemberStatus::Active,

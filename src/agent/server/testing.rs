@@ -49,7 +49,8 @@ impl TestSite {
     /// Creates the identity of an enrolled agent.
     pub(crate) fn create_identity(&self, agent: u64, group: u64) -> Arc<AgentIdentity> {
         let data_dir = DataDir::open(&self.path(&format!("agent-{agent}-{group}"))).unwrap();
-        let (agent, group) = (AgentId::from_random(agent), GroupId::from_random(group));
+        let agent = AgentId::from_random(agent);
+        let group = GroupId::from_random(group);
         let csr = data_dir.load_or_create_key().unwrap().csr_der().unwrap();
         let ids = AgentIds { agent, group, group_name: "site".into() };
         data_dir.store_identity(&ids, &self.issue_certificate(&csr, group, agent)).unwrap();
@@ -94,7 +95,8 @@ impl TestSite {
         group.set_gateway_keys(&[*GATEWAY_KEY.verifier().public_key()]);
         let stop = CancellationToken::new();
         let mut listener = PeerListener::new(Some(socket), None, &identity).unwrap();
-        let (served, stop_serving) = (group.clone(), stop.clone());
+        let served = group.clone();
+        let stop_serving = stop.clone();
         tokio::spawn(async move { listener.run(served, stop_serving).await });
         TestMember { id: identity.ids.agent, group, identity, address, stop }
     }
@@ -138,7 +140,8 @@ impl TestMember {
         let edited = with_signed_resource(&config, self.identity.ids.group, name, resource);
         let update = edited.update_since(0).unwrap();
         let command = GroupCommand::Install { update };
-        let (request, deadline) = (RequestId(rand::random()), Instant::now() + TEST_TIMEOUT);
+        let request = RequestId(rand::random());
+        let deadline = Instant::now() + TEST_TIMEOUT;
         let result = loop {
             match self.group.propose(request, command.clone(), TEST_TIMEOUT).await {
                 // One slow fsync looks like a lost quorum. The group applies each request ID once.

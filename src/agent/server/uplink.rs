@@ -255,7 +255,8 @@ impl Uplink {
 
     fn handle_event(&mut self, update: TunnelUpdate) {
         let TunnelUpdate { slot, connection_seq, event } = update;
-        let (now, random) = (Instant::now(), rand::random());
+        let now = Instant::now();
+        let random = rand::random();
         match event {
             TunnelEvent::Connected => {
                 self.refusal = None;

@@ -157,13 +157,16 @@ impl GroupConfig {
             lines.push(format!("+ resource {name} {new}"));
         }
         let rules = |config: &Self| {
-            let (rules, bandwidth) = (&config.destinations, config.bandwidth.to_optional_string());
+            let rules = &config.destinations;
+            let bandwidth = config.bandwidth.to_optional_string();
             let allow = rules.allow.iter().map(|pattern| format!("allow {pattern}"));
             let deny = rules.deny.iter().map(|pattern| format!("deny {pattern}"));
             allow.chain(deny).chain(bandwidth.map(|limit| format!("bandwidth {limit}"))).collect::<Vec<_>>()
         };
-        let (old, new) = (rules(self), rules(newer));
-        let (old_set, new_set) = (BTreeSet::from_iter(&old), BTreeSet::from_iter(&new));
+        let old = rules(self);
+        let new = rules(newer);
+        let old_set = BTreeSet::from_iter(&old);
+        let new_set = BTreeSet::from_iter(&new);
         lines.extend(old.iter().filter(|line| !new_set.contains(line)).map(|line| format!("- {line}")));
         lines.extend(new.iter().filter(|line| !old_set.contains(line)).map(|line| format!("+ {line}")));
         lines
@@ -357,7 +360,8 @@ fn read_resource(
     read_extra_keys: &mut dyn FnMut(&str, &mut SectionReader<'_>),
     group: &SectionReader<'_>,
 ) -> Option<(Name, Resource)> {
-    let (path, problems) = (group.path_of(&format!("resources.{name}")), group.problems());
+    let path = group.path_of(&format!("resources.{name}"));
+    let problems = group.problems();
     let mut fields = SectionReader::at_path(path.clone(), value, problems);
     read_extra_keys(name, &mut fields);
     let name = name.parse::<Name>().map_err(|error| problems.report(path, error)).ok();

@@ -65,7 +65,8 @@ pub struct ConfigError {
 impl ConfigError {
     /// A single error that concerns the whole document.
     pub fn for_document(origin: &str, message: impl fmt::Display) -> Self {
-        let (path, message) = (String::new(), message.to_string());
+        let path = String::new();
+        let message = message.to_string();
         let problem = ConfigProblem { path, message, location: ProblemLocation::Unknown };
         Self { origin: origin.to_owned(), problems: vec![problem] }
     }
@@ -181,7 +182,8 @@ impl ProblemCollector {
     /// The first 1,000 errors in the order of reading, without line numbers: see [`ConfigError::with_line_numbers`].
     pub fn into_result<T>(self, origin: &str, value: T) -> Result<T, ConfigError> {
         let mut problems = self.found.into_inner();
-        let (unknown, sections) = (self.unknown.into_inner(), self.sections.into_inner());
+        let unknown = self.unknown.into_inner();
+        let sections = self.sections.into_inner();
         for (index, hint) in suggest::hints_for_unknown_keys(&unknown, &sections) {
             problems[index].message += &hint;
         }

@@ -58,7 +58,8 @@ pub enum DestinationError {
 impl DestinationError {
     /// Explains why `text` is not a target.
     fn for_target(text: &str) -> Self {
-        let (shown, text) = (crate::message_formatting::redact_address(text), text.to_ascii_lowercase());
+        let shown = crate::message_formatting::redact_address(text);
+        let text = text.to_ascii_lowercase();
         let has_udp_scheme = ["udp:", "udp4:", "udp6:"].iter().any(|scheme| text.starts_with(scheme));
         if has_udp_scheme || text.ends_with("/udp") || text.ends_with(":udp") {
             Self::Udp(shown)
@@ -178,7 +179,8 @@ impl DestinationPattern {
         if !self.covers_port(port) {
             return false;
         }
-        let (literal, host) = (host.parse::<IpAddr>().ok(), without_final_dot(host));
+        let literal = host.parse::<IpAddr>().ok();
+        let host = without_final_dot(host);
         match &self.host {
             HostPattern::Any => true,
             HostPattern::Net(net) => address
@@ -466,7 +468,8 @@ fn split_ports(text: &str) -> Option<(&str, (u16, u16))> {
 
 fn parse_ports(text: &str) -> Option<(u16, u16)> {
     let (low, high) = text.split_once('-').unwrap_or((text, text));
-    let (low, high) = (low.parse().ok()?, high.parse().ok()?);
+    let low = low.parse().ok()?;
+    let high = high.parse().ok()?;
     (low > 0 && low <= high).then_some((low, high))
 }
 
@@ -593,7 +596,8 @@ mod tests {
         for name in ["db.corp", "*.corp"] {
             for (pattern_dot, target_dot, is_allowed) in [("", ".", true), (".", ".", true), (".", "", false)]
             {
-                let (pattern, target) = (format!("{name}{pattern_dot}"), format!("db.corp{target_dot}:80"));
+                let pattern = format!("{name}{pattern_dot}");
+                let target = format!("db.corp{target_dot}:80");
                 assert!(!site_allows(&rules(&[], &[&pattern]), &target, "10.0.0.1"), "{pattern} {target}");
                 assert_eq!(
                     site_allows(&rules(&[&pattern], &[]), &target, "10.0.0.1"),
@@ -662,7 +666,8 @@ mod tests {
     #[test]
     fn denied_name_is_also_denied_by_address_and_alias() {
         let rules = rules(&[], &["db.corp:5432"]);
-        let (mut cache, now) = (DeniedNameCache::default(), std::time::Instant::now());
+        let mut cache = DeniedNameCache::default();
+        let now = std::time::Instant::now();
         cache.sync_with_rules(&rules, now);
         cache.record_addresses("db.corp", ["10.0.0.5".parse().unwrap()], now);
         let names = cache.snapshot();
@@ -717,7 +722,8 @@ mod tests {
                 .check_site_policy(&target, address, &ResolvedNames::default())
                 .is_ok()
         };
-        let (none, closed) = (rules(&[], &[]), rules(&[], &["*"]));
+        let none = rules(&[], &[]);
+        let closed = rules(&[], &["*"]);
         assert!(check(&none, &[], "10.0.0.1:9000"));
         assert!(!check(&none, &[], "169.254.169.254:80"));
         assert!(!check(&closed, &[], "10.0.0.1:7400"));

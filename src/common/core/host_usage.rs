@@ -83,7 +83,8 @@ impl HostUsage {
     pub fn record(&mut self, metric: UsageMetric, used: u64, limit: u64, now_ms: u64) -> Option<HealthState> {
         let sample = self.get_mut(metric);
         let before = sample.status;
-        (sample.used, sample.limit) = (used, limit);
+        sample.used = used;
+        sample.limit = limit;
         if limit > 0 {
             sample.status = status_for(metric, sample.permille(), before);
         }

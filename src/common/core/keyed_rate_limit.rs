@@ -75,7 +75,8 @@ mod tests {
 
     #[test]
     fn allows_a_burst_and_then_the_rate() {
-        let (mut limit, start) = (RateLimit::per_second(5), Instant::now());
+        let mut limit = RateLimit::per_second(5);
+        let start = Instant::now();
         assert_eq!((0..20).filter(|_| limit.admit('a', start)).count(), 10);
         assert!(limit.admit('b', start), "other keys are not affected");
         let later = start + Duration::from_secs(1);
@@ -95,14 +96,16 @@ mod tests {
 
     #[test]
     fn reports_suppressed_events_once() {
-        let (mut limit, start) = (RateLimit::new(Duration::from_secs(1), 1), Instant::now());
+        let mut limit = RateLimit::new(Duration::from_secs(1), 1);
+        let start = Instant::now();
         let samples = [0, 0, 0, 1, 2].map(|seconds| limit.sample((), start + Duration::from_secs(seconds)));
         assert_eq!(samples, [Some(0), None, None, Some(2), Some(0)]);
     }
 
     #[test]
     fn a_flood_of_keys_is_bounded_and_refuses_no_new_key() {
-        let (mut limit, now) = (RateLimit::per_second(1), Instant::now());
+        let mut limit = RateLimit::per_second(1);
+        let now = Instant::now();
         assert!((0..3 * MAX_KEYS).all(|key| limit.admit(key, now)));
         assert!(limit.buckets.len() <= MAX_KEYS);
     }

@@ -96,7 +96,8 @@ impl Metadata {
 
     /// Returns one line for each old and each new value, such as `+ label plan=gold`.
     pub fn diff(&self, new: &Self) -> Vec<String> {
-        let (old, new) = (self.describe(), new.describe());
+        let old = self.describe();
+        let new = new.describe();
         let removed = old.iter().filter(|line| !new.contains(line)).map(|line| format!("- {line}"));
         removed.chain(new.iter().filter(|line| !old.contains(line)).map(|line| format!("+ {line}"))).collect()
     }
@@ -210,7 +211,8 @@ mod tests {
     }
 
     fn acme() -> Metadata {
-        let (display_name, external_id) = (Some("Äcme Corp".into()), Some("Org:1".into()));
+        let display_name = Some("Äcme Corp".into());
+        let external_id = Some("Org:1".into());
         let labels = with_labels(&[("plan", "gold"), ("a.io/query", "x=1")]).labels;
         MetadataUpdate { display_name, external_id, labels }.to_metadata().unwrap()
     }

@@ -65,7 +65,8 @@ impl<T> Admission<T> {
     pub fn admit(&mut self, source: IpAddr, value: T) -> (EntryId, Option<T>) {
         let victim = if self.entries.len() >= self.capacity { self.choose_victim() } else { None };
         let evicted = victim.and_then(|victim| self.remove(victim));
-        let (id, networks) = (EntryId(self.next_id), enclosing_networks(source));
+        let id = EntryId(self.next_id);
+        let networks = enclosing_networks(source);
         self.next_id += 1;
         self.entries.insert(id, (networks, value));
         self.update_ranking(networks, |ids| ids.insert(id));
@@ -80,7 +81,8 @@ impl<T> Admission<T> {
     }
 
     fn choose_victim(&self) -> Option<EntryId> {
-        let (mut parent, mut victim) = (None, None);
+        let mut parent = None;
+        let mut victim = None;
         for level in 0..LEVELS {
             let (_, _, oldest) = self.ranking.range((parent, Reverse(usize::MAX), EntryId(0))..).next()?;
             parent = Some(self.entries.get(oldest)?.0[level]);

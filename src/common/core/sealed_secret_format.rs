@@ -70,7 +70,8 @@ impl<'a> SealedSecret<'a> {
             return Err(SealedFormatError::Fingerprint);
         }
         let decode = |field: &str| URL_SAFE_NO_PAD.decode(field).map_err(|_| SealedFormatError::Encoding);
-        let (policy, body) = (SecretPolicy::from_json(&decode(policy)?)?, decode(body)?);
+        let policy = SecretPolicy::from_json(&decode(policy)?)?;
+        let body = decode(body)?;
         let value_bytes = body.len().saturating_sub(ENCAPSULATED_KEY_BYTES + TAG_BYTES);
         if !(1..=MAX_SEALED_VALUE_LEN).contains(&value_bytes) {
             return Err(SealedFormatError::BodyLength);
@@ -103,7 +104,8 @@ mod tests {
     const POLICY: &str = r#"{"for":["db.corp:5432"],"use":["database"]}"#;
 
     fn sealed_text(key: &str, policy: &str, body_bytes: usize) -> String {
-        let (policy, body) = (URL_SAFE_NO_PAD.encode(policy), URL_SAFE_NO_PAD.encode(vec![0_u8; body_bytes]));
+        let policy = URL_SAFE_NO_PAD.encode(policy);
+        let body = URL_SAFE_NO_PAD.encode(vec![0_u8; body_bytes]);
         format!("{FORMAT}.{key}.{policy}.{body}")
     }
 

@@ -77,7 +77,8 @@ impl HealthTracker {
         let before = std::mem::replace(&mut self.status, next);
         match (before, next) {
             (HealthState::Up, HealthState::Up) if self.consecutive_passes >= STABLE_THRESHOLD => {
-                (self.healthy_threshold, self.recently_recovered) = (HEALTHY_THRESHOLD, false);
+                self.healthy_threshold = HEALTHY_THRESHOLD;
+                self.recently_recovered = false;
             }
             (HealthState::Up, HealthState::Suspect | HealthState::Down) if self.recently_recovered => {
                 self.healthy_threshold = (self.healthy_threshold * 2).min(MAX_HEALTHY_THRESHOLD);
@@ -135,8 +136,9 @@ mod tests {
         let mut tracker = HealthTracker::default();
         let changes: Vec<_> =
             [Pass, Fail, Fail, Fail, Fail, Pass, Pass].map(|result| tracker.record_check(result)).into();
-        let (suspect, down, up) =
-            (Some(HealthState::Suspect), Some(HealthState::Down), Some(HealthState::Up));
+        let suspect = Some(HealthState::Suspect);
+        let down = Some(HealthState::Down);
+        let up = Some(HealthState::Up);
         assert_eq!(changes, [None, suspect, None, down, None, None, up]);
     }
 

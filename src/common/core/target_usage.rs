@@ -101,7 +101,9 @@ impl TargetUsage {
 
     /// Records that the target has accepted a session's connection.
     pub const fn record_open(&mut self, now: Instant) {
-        (self.sessions, self.opened, self.last_open) = (self.sessions + 1, self.opened + 1, Some(now));
+        self.sessions += 1;
+        self.opened += 1;
+        self.last_open = Some(now);
     }
 
     /// Records that bytes have arrived from the target.
@@ -190,7 +192,8 @@ mod tests {
 
     #[test]
     fn device_is_not_checked_while_any_agent_uses_it() {
-        let (mut holder, other) = (TargetUsage::new(502), TargetUsage::new(502));
+        let mut holder = TargetUsage::new(502);
+        let other = TargetUsage::new(502);
         holder.record_open(Instant::now());
         assert_eq!([holder.begin_check(None), other.begin_check(holder.occupancy())], [None; 2]);
         holder.record_close();
@@ -199,7 +202,9 @@ mod tests {
 
     #[test]
     fn single_slot_target_stays_up_for_the_whole_group() {
-        let (mut holder, mut other, now) = (TargetUsage::new(7), TargetUsage::new(7), Instant::now());
+        let mut holder = TargetUsage::new(7);
+        let mut other = TargetUsage::new(7);
+        let now = Instant::now();
         holder.record_open(now);
         assert_eq!(fail(&mut other, holder.occupancy(), now), Inconclusive);
         let idle = now + RECENT_DATA_WINDOW * 100;
@@ -214,7 +219,9 @@ mod tests {
 
     #[test]
     fn session_to_an_ordinary_server_does_not_hide_failures() {
-        let (mut holder, mut other, now) = (TargetUsage::new(5432), TargetUsage::new(5432), Instant::now());
+        let mut holder = TargetUsage::new(5432);
+        let mut other = TargetUsage::new(5432);
+        let now = Instant::now();
         holder.record_open(now);
         holder.record_pass(holder.begin_check(None).unwrap());
         assert_eq!(
@@ -232,7 +239,8 @@ mod tests {
 
     #[test]
     fn session_that_overlaps_only_part_of_a_check_proves_nothing() {
-        let (mut usage, now) = (TargetUsage::new(7), Instant::now());
+        let mut usage = TargetUsage::new(7);
+        let now = Instant::now();
         let start = usage.begin_check(None).unwrap();
         usage.record_open(now);
         usage.record_pass(start);
@@ -244,7 +252,8 @@ mod tests {
 
     #[test]
     fn server_counts_as_full_only_while_it_responds_on_more_sessions_than_ever_fit() {
-        let (mut usage, now) = (TargetUsage::new(80), Instant::now());
+        let mut usage = TargetUsage::new(80);
+        let now = Instant::now();
         usage.record_open(now);
         assert!(!usage.record_protocol_failure(Some(Occupancy::InUse), now), "nothing has arrived yet");
         usage.record_data(now);

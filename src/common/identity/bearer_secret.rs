@@ -31,7 +31,8 @@ mod tests {
 
     #[test]
     fn secret_matches_only_its_own_hash() {
-        let (one, other) = (generate_secret(), generate_secret());
+        let one = generate_secret();
+        let other = generate_secret();
         assert_ne!(one, other);
         assert_eq!(one.len(), 47);
         assert!(one.starts_with(PREFIX));

@@ -188,8 +188,8 @@ impl UnverifiedCertificate {
     pub fn parse(der: &[u8]) -> Result<Self, IdentityError> {
         let certificate = parse_certificate(der)?;
         let (group, agent) = read_group_and_agent(&certificate)?;
-        let (serial, validity) =
-            (hex_serial(certificate.raw_serial()), Validity::from_certificate(&certificate)?);
+        let serial = hex_serial(certificate.raw_serial());
+        let validity = Validity::from_certificate(&certificate)?;
         let key_hash = digest::digest(&digest::SHA256, &certificate.public_key().subject_public_key.data);
         let unit = certificate.subject().iter_organizational_unit().next();
         let attributes = unit.and_then(|unit| unit.as_str().ok()).unwrap_or_default().to_owned();

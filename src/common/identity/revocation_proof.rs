@@ -43,8 +43,9 @@ mod tests {
 
     #[test]
     fn proof_is_bound_to_key_group_and_agent() {
-        let (key, group, agent) =
-            (TokenKey::generate().unwrap(), GroupId::from_random(1), AgentId::from_random(1));
+        let key = TokenKey::generate().unwrap();
+        let group = GroupId::from_random(1);
+        let agent = AgentId::from_random(1);
         let proof = key.sign_revocation(group, agent);
         assert_eq!(key.verify_revocation(group, &proof), Some(agent));
         assert_eq!(key.verify_revocation(GroupId::from_random(2), &proof), None);

@@ -154,7 +154,8 @@ impl SiteKey {
         }
         let (key, ciphertext) =
             body.split_at_checked(ENCAPSULATED_KEY_BYTES).ok_or(SiteKeyError::AuthenticationFailed)?;
-        let (key, aad) = (EncapsulatedSecret(key.to_vec()), associated_data(header, secret_path));
+        let key = EncapsulatedSecret(key.to_vec());
+        let aad = associated_data(header, secret_path);
         let value = hpke_suite().open(&key, HPKE_INFO, &aad, ciphertext, &self.private);
         let value = Zeroizing::new(value.map_err(|_| SiteKeyError::AuthenticationFailed)?);
         Ok(OpenedSecret { value, policy })
@@ -271,7 +272,8 @@ mod tests {
 
     #[test]
     fn secret_opens_only_with_its_key_and_path() {
-        let (site, policy) = (new_key(), policy("db.corp:5432"));
+        let site = new_key();
+        let policy = policy("db.corp:5432");
         let public: SitePublicKey = site.public().to_string().parse().unwrap();
         let sealed = public.seal("site-1/db", b"hunter2", &policy).unwrap();
         assert_ne!(sealed, public.seal("site-1/db", b"hunter2", &policy).unwrap());

@@ -26,7 +26,8 @@ impl ProcessConditions {
             was_raised = conditions.contains(kind);
             conditions.set(kind, detail)
         });
-        let (condition, advice) = (kind.code(), kind.advice());
+        let condition = kind.code();
+        let advice = kind.advice();
         match (was_raised, detail) {
             (false, Some(detail)) if kind.severity() == Severity::Warning => {
                 tracing::warn!(condition, detail, advice, "condition raised");

@@ -167,7 +167,8 @@ mod tests {
     #[test]
     fn released_permits_are_redistributed() {
         let limiter = KeyedLimiter::fair_share(120, 1);
-        let (mut first, second) = (acquire_all(&limiter, 1), acquire_all(&limiter, 2));
+        let mut first = acquire_all(&limiter, 1);
+        let second = acquire_all(&limiter, 2);
         first.truncate(10);
         assert_eq!(second.len() + acquire_all(&limiter, 2).len(), 55);
         drop((first, second));

@@ -132,8 +132,10 @@ mod tests {
 
     #[test]
     fn eviction_notifies_the_holder_and_drop_frees_the_slot() {
-        let (pool, source) = (Pool::new(2), IpAddr::from([192, 0, 2, 1]));
-        let (mut first, mut second) = (pool.admit(source), pool.admit(source));
+        let pool = Pool::new(2);
+        let source = IpAddr::from([192, 0, 2, 1]);
+        let mut first = pool.admit(source);
+        let mut second = pool.admit(source);
         assert!(!is_evicted(&mut first));
         drop(pool.admit(source));
         assert!(is_evicted(&mut first));

@@ -65,7 +65,8 @@ pub async fn measure_throughput(
 ) -> io::Result<LinkThroughput> {
     let test = async {
         send_zeros(&mut stream).await?;
-        let (bytes, micros) = (stream.read_u64().await?, stream.read_u64().await?);
+        let bytes = stream.read_u64().await?;
+        let micros = stream.read_u64().await?;
         let outbound = TransferMeasurement { bytes, elapsed: Duration::from_micros(micros) };
         Ok::<_, io::Error>(LinkThroughput { outbound, inbound: receive_zeros(&mut stream).await? })
     };
@@ -92,7 +93,9 @@ pub async fn serve_throughput(
 }
 
 async fn send_zeros(stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-    let (start, chunk, mut sent) = (Instant::now(), vec![0; CHUNK_SIZE], 0);
+    let start = Instant::now();
+    let chunk = vec![0; CHUNK_SIZE];
+    let mut sent = 0;
     while sent < MAX_BYTES && start.elapsed() < SEND_DURATION {
         stream.write_all(&chunk).await?;
         sent += CHUNK_SIZE as u64;
@@ -102,7 +105,9 @@ async fn send_zeros(stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
 }
 
 async fn receive_zeros(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<TransferMeasurement> {
-    let (mut start, mut buffer, mut bytes) = (None, vec![0; CHUNK_SIZE], 0);
+    let mut start = None;
+    let mut buffer = vec![0; CHUNK_SIZE];
+    let mut bytes = 0;
     while bytes <= MAX_BYTES {
         let length = stream.read(&mut buffer).await?;
         let last = *buffer[..length].last().ok_or(io::ErrorKind::UnexpectedEof)?;

@@ -111,7 +111,8 @@ mod tests {
     #[test]
     fn children_count_against_the_parent() {
         let process = Budget::new(100);
-        let (a, b) = (process.child(80), process.child(80));
+        let a = process.child(80);
+        let b = process.child(80);
         a.charge(60);
         assert!(!a.is_exhausted() && !b.is_exhausted());
         b.charge(40);
@@ -124,7 +125,8 @@ mod tests {
     #[test]
     fn window_growth_is_capped_at_half_the_limit() {
         let process = Budget::new(100);
-        let (a, b) = (process.child(80), process.child(80));
+        let a = process.child(80);
+        let b = process.child(80);
         assert!(a.try_reserve_growth(40));
         assert!(!a.try_reserve_growth(1), "half of the tunnel's limit");
         assert!(!b.try_reserve_growth(20), "half of the process's limit");

@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn selector_survives_its_header_and_decides_the_route() {
-        let (own, other) = (GatewayId::from_random(1 << 40), GatewayId::from_random(2 << 40));
+        let own = GatewayId::from_random(1 << 40);
+        let other = GatewayId::from_random(2 << 40);
         for (selector, route) in [
             (GatewaySelector::Any, TunnelRoute::Accept),
             (GatewaySelector::Prefer(own.number()), TunnelRoute::Accept),

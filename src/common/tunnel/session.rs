@@ -59,7 +59,8 @@ impl SessionBuffers {
 
     /// Transfers the session's memory accounting to the budget of its new tunnel.
     pub(crate) fn move_to_budget(&mut self, budget: Budget) {
-        let (held, grown) = (self.send.held_bytes() + self.recv.held_bytes(), self.recv.window_growth());
+        let held = self.send.held_bytes() + self.recv.held_bytes();
+        let grown = self.recv.window_growth();
         budget.charge(held);
         budget.transfer_growth(grown);
         let old = std::mem::replace(&mut self.budget, budget);

@@ -135,7 +135,8 @@ const fn is_remote_socket_failure(reason: ResetReason) -> bool {
 /// Runs both directions until they have closed or one side fails. Futures that are needed only at the end of
 /// a session are boxed, to keep idle sessions small.
 async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> SpliceOutcome {
-    let (eof, write_failed) = (Notify::new(), AtomicBool::new(false));
+    let eof = Notify::new();
+    let write_failed = AtomicBool::new(false);
     let (read, write) = socket.split();
     let mut from = pin!(copy_from_socket(session, read, &eof, &write_failed));
     let mut to = pin!(copy_to_socket(session, write.as_ref()));
@@ -145,7 +146,8 @@ async fn copy_bidirectional(session: &SessionStream, socket: &mut TcpStream) -> 
         Box::pin(wait_for_socket_error(write.as_ref())).await
     });
     let mut reset = pin!(session.wait_for_reset());
-    let (mut read_all, mut written_all) = (false, false);
+    let mut read_all = false;
+    let mut written_all = false;
     while !(read_all && written_all) {
         let reset = tokio::select! {
             read = &mut from, if !read_all => match read {
@@ -206,7 +208,8 @@ async fn copy_from_socket(
         eof.notify_one();
         Ok(())
     };
-    let (mut read_size, mut short_read) = (MIN_READ_SIZE, ShortReadGuard::new());
+    let mut read_size = MIN_READ_SIZE;
+    let mut short_read = ShortReadGuard::new();
     loop {
         match short_read.readable(socket.as_ref()).await.map_err(SpliceOutcome::Socket)? {
             ReadWakeup::Readable => {}

@@ -153,7 +153,8 @@ async fn check_revocation_quota(
 /// Serves a method that needs no API token. A registration token is in the body, so the body must be read
 /// before the client is known.
 async fn serve_anonymous(state: &ApiState, from: IpAddr, mut request: Request, next: Next) -> Response {
-    let (ticket, received) = (state.anonymous_requests.admit(from), BodyReceived::default());
+    let ticket = state.anonymous_requests.admit(from);
+    let received = BodyReceived::default();
     request.extensions_mut().insert(received.clone());
     tokio::select! {
         response = respond_with_timeout(UNAUTHENTICATED_TIMEOUT, next.run(request)) => response,

@@ -77,7 +77,8 @@ mod tests {
         let workers = DocumentWorkers::new();
         let (release, released) = mpsc::channel::<()>();
         let released = Arc::new(Mutex::new(released));
-        let (slow, other) = (customer(1), customer(2));
+        let slow = customer(1);
+        let other = customer(2);
         let blocked = (0..2 * WORKERS).map(|_| {
             let released = released.clone();
             workers.run(&slow, move || released.lock().recv().is_err())

@@ -219,7 +219,8 @@ impl EnrollmentService {
         let record =
             self.store.agents().get(enrolled.agent).await?.ok_or_else(|| revoked_error(enrolled.agent))?;
         let (issued, bundle) = self.issue_certificate(request, &record).await?;
-        let (agent, group) = (enrolled.agent, enrolled.group);
+        let agent = enrolled.agent;
+        let group = enrolled.group;
         info!(%agent, group = group.label(), %name, remote_addr = %from, repeated = enrolled.already_enrolled, "agent enrolled");
         audit_writer::write(&self.store, actor, "agents.enroll", &format!("{agent} {name}"), "ok").await;
         Ok(EnrollResponse {
@@ -456,7 +457,8 @@ impl EnrollmentService {
                 .map_err(certificate_error)
         };
         let mut issued = issue(&request)?;
-        let (expires_s, generation) = (unix_seconds(issued.validity.not_after), authority.generation());
+        let expires_s = unix_seconds(issued.validity.not_after);
+        let generation = authority.generation();
         match self
             .store
             .agents()

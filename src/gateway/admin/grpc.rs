@@ -98,9 +98,11 @@ impl AdminServices {
         T: Send + 'static,
         F: Future<Output = Result<T, Problem>> + Send + 'static,
     {
-        let (api, actor) = (self.scoped_api(&request)?, Actor::from_request(&request)?);
+        let api = self.scoped_api(&request)?;
+        let actor = Actor::from_request(&request)?;
         let params = request.into_inner();
-        let (recorder, subject) = (api.audit.clone(), subject(&params));
+        let recorder = api.audit.clone();
+        let subject = subject(&params);
         let (sender, response) = oneshot::channel();
         let change = apply(api, actor.clone(), params).map_ok(move |response| drop(sender.send(response)));
         self.spawn_and_audit(Box::pin(change), actor, recorder, action, subject).await?;

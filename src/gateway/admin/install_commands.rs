@@ -94,7 +94,8 @@ impl CommandBuilder<'_> {
     }
 
     fn docker(&self) -> (String, String) {
-        let (name, version) = (self.deployment_name(), self.version);
+        let name = self.deployment_name();
+        let version = self.version;
         let mut command = format!(
             "docker run --detach --name {name} --restart unless-stopped --stop-timeout 45 --read-only --cap-drop ALL \
              --volume {name}:/var/lib/warren --env \"NAME=$(uname -n)\" --env \"WARREN_EGRESS_ALLOW={EGRESS_CHOICE}\""

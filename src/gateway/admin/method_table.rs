@@ -188,7 +188,8 @@ impl MethodSpec {
     /// Returns the reason why `user` may not call this method, or `None` if the user may.
     pub(super) fn denial_reason(&self, user: &UserRecord) -> Option<String> {
         let Self { min_role, min_scope, .. } = self;
-        let (action, name) = (self.audit_action(), user.label());
+        let action = self.audit_action();
+        let name = user.label();
         if user.role < *min_role {
             return Some(format!(
                 "permission denied: `{action}` requires the {min_role} role, but user `{name}` has the {} role",
@@ -229,7 +230,8 @@ mod tests {
     #[test]
     fn table_lists_every_proto_method() {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../proto/admin.proto");
-        let (mut service, mut declared) = (String::new(), BTreeSet::new());
+        let mut service = String::new();
+        let mut declared = BTreeSet::new();
         for line in fs::read_to_string(file).unwrap().lines().map(str::trim) {
             if let Some(rest) = line.strip_prefix("service ") {
                 service = rest.trim_end_matches([' ', '{']).to_owned();

@@ -159,7 +159,8 @@ async fn handle_callback(
 }
 
 fn sign_in_error_page(client: &ClientInfo, error: &SignInError, page: &str) -> Response {
-    let (from, status) = (client.address, error.http_status());
+    let from = client.address;
+    let status = error.http_status();
     // Unauthenticated clients must not be able to flood the log.
     match status.is_server_error() {
         true => sampled!(warn, remote_addr = %from, %error, "SSO sign-in failed"),
@@ -201,7 +202,8 @@ impl SsoService {
         if !self.api_state.admit_sign_in(identity.id) {
             return Err(SignInError::Overloaded);
         }
-        let (token, created_s) = (bearer_secret::generate_secret(), now_s());
+        let token = bearer_secret::generate_secret();
+        let created_s = now_s();
         let expires_s = Some(created_s + config.session_ttl.as_secs());
         let hash = bearer_secret::hash_secret(&token);
         let scope = match self.resolve_scope(rule).await {

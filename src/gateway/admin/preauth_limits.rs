@@ -76,7 +76,8 @@ impl ApiState {
     /// Counts a failed sign-in. Returns `None` if the rate limit suppresses its audit entry, and otherwise
     /// the number of entries suppressed before it.
     pub(super) fn rate_limit_sign_in_audit(&self, from: IpAddr) -> Option<u64> {
-        let (mut limits, now) = (self.audit_limits.lock(), Instant::now());
+        let mut limits = self.audit_limits.lock();
+        let now = Instant::now();
         let suppressed = limits.sign_in_failures.sample(client_source_address(from), now)?;
         Some(suppressed + limits.all_sign_in_failures.sample((), now)?)
     }

@@ -76,7 +76,9 @@ pub(super) fn router(grpc: &Router, state: &ApiState) -> Router {
     for operation in operations {
         // A test checks that this conversion succeeds for every operation.
         let Ok(filter) = MethodFilter::try_from(operation.http_method.clone()) else { continue };
-        let (grpc, path, operation) = (grpc.clone(), operation.path.clone(), Arc::new(operation));
+        let grpc = grpc.clone();
+        let path = operation.path.clone();
+        let operation = Arc::new(operation);
         let idempotency_layer =
             from_fn_with_state((state.clone(), operation.clone()), idempotency::idempotency_middleware);
         let handler = async move |path_params: Result<RawPathParams, RawPathParamsRejection>,
@@ -109,7 +111,8 @@ fn invalid_path_error(operation: &RestOperation, path: &str) -> Problem {
 }
 
 async fn method_not_allowed(request: Request) -> Response {
-    let (method, path) = (request.method(), request.uri().path());
+    let method = request.method();
+    let path = request.uri().path();
     let message = format!("method {method} is not allowed for `{path}`; see /v1/openapi.json");
     Problem::new(Code::Unimplemented, problem::METHOD_NOT_ALLOWED, message).into_response()
 }
@@ -134,11 +137,14 @@ async fn transcode(
         body,
     };
     head.headers = grpc_headers(&head);
-    (head.method, head.uri, head.version) = (Method::POST, operation.grpc_path.clone(), Version::HTTP_2);
+    head.method = Method::POST;
+    head.uri = operation.grpc_path.clone();
+    head.version = Version::HTTP_2;
     // The auth middleware rejects unauthenticated clients before this future is polled.
     let request_error = Arc::new(OnceLock::new());
     let message = {
-        let (operation, request_error) = (operation.clone(), request_error.clone());
+        let operation = operation.clone();
+        let request_error = request_error.clone();
         async move {
             rest_request.into_grpc_frame(&operation).await.map_err(|problem| {
                 let _ = request_error.set(problem);
@@ -175,7 +181,8 @@ struct RestRequest {
 impl RestRequest {
     /// Reads the request and encodes it as a gRPC frame with the operation's input message.
     async fn into_grpc_frame(self, operation: &RestOperation) -> Result<Bytes, Problem> {
-        let (body, query) = (read_json_body(self.body).await?, &*self.query);
+        let body = read_json_body(self.body).await?;
+        let query = &*self.query;
         // Fields in the wrong place must not be silently ignored.
         let mut fields = if operation.takes_body {
             if let Some((name, _)) = form_urlencoded::parse(query.as_bytes()).next() {
@@ -276,7 +283,8 @@ async fn read_json_body(body: Body) -> Result<Map<String, Value>, Problem> {
         ))),
         Err(error) => {
             let cause = if error.is_eof() { "unexpected end of input" } else { "syntax error" };
-            let (line, column) = (error.line(), error.column());
+            let line = error.line();
+            let column = error.column();
             Err(Problem::invalid(format!(
                 "request body is not valid JSON: {cause} at line {line}, column {column}"
             )))
@@ -299,7 +307,8 @@ async fn to_json_response(operation: &RestOperation, response: Response) -> Resu
     if operation.output.fields().len() == 0 {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
-    let (descriptor, body) = (operation.output.clone(), body.to_bytes());
+    let descriptor = operation.output.clone();
+    let body = body.to_bytes();
     let json = match body.len() {
         // Converting a long list would stall the other requests on this thread.
         LARGE_RESPONSE_BYTES.. => run_blocking(move || frame_to_json(descriptor, &body)).await,

@@ -36,7 +36,8 @@ async fn start_session(State(state): State<ApiState>, head: Parts) -> Result<Res
         let message = "too many sign-ins for this user; try again in a minute";
         return Err(Problem::new(Code::ResourceExhausted, "rate_limited", message));
     }
-    let (token, created_s) = (bearer_secret::generate_secret(), now_s());
+    let token = bearer_secret::generate_secret();
+    let created_s = now_s();
     let parent_hash = bearer_secret::hash_secret(&api_token);
     let limit_s = user.matching_token_expiry(|hash| *hash == parent_hash).unwrap_or_default();
     let expires_s = Some(limit_s.min(created_s + SESSION_LIFETIME.as_secs()));

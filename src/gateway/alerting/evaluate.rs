@@ -176,8 +176,9 @@ impl GroupRules<'_> {
 }
 
 fn new_alert(kind: AlertKind, id: String, name: &str, cause: &Condition, reason: &str) -> Alert {
-    let (name, reason, condition) =
-        (sanitize_line(name), sanitize_line(reason), cause.kind.code().to_owned());
+    let name = sanitize_line(name);
+    let reason = sanitize_line(reason);
+    let condition = cause.kind.code().to_owned();
     Alert { kind, id, name, reason, condition, expected: false }
 }
 

@@ -303,8 +303,8 @@ impl IngressConfig {
 
     /// Returns whether users other than global admins may have a resource listen on `address`.
     pub fn permits_listen_address(&self, address: IpAddr) -> bool {
-        let (address, mut allowed) =
-            (address.to_canonical(), self.allowed_addresses.iter().chain([&self.host]));
+        let address = address.to_canonical();
+        let mut allowed = self.allowed_addresses.iter().chain([&self.host]);
         // The unspecified address covers every address.
         allowed.any(|allowed| {
             allowed.to_canonical() == address

@@ -134,7 +134,9 @@ async fn send_trust_updates(
 ) {
     let group = registry.get_or_create_group(tunnel.group);
     let mut changes = group.watch();
-    let (mut revocations_read, mut agents, mut last_sent) = (None, Vec::new(), None);
+    let mut revocations_read = None;
+    let mut agents = Vec::new();
+    let mut last_sent = None;
     let mut proofs = Vec::new();
     loop {
         changes.mark_unchanged();
@@ -142,7 +144,8 @@ async fn send_trust_updates(
         if revocations_read != Some(revocations) {
             match with_cached_reads(store.agents().list_in_group(tunnel.group)).await {
                 Ok(found) => {
-                    (revocations_read, agents) = (Some(revocations), found);
+                    revocations_read = Some(revocations);
+                    agents = found;
                     agents.retain(|agent| agent.is_revoked());
                     proofs = revocation_proofs::sign(registry, &agents, &proofs);
                 }

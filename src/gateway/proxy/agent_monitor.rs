@@ -131,7 +131,8 @@ impl AgentMonitor {
     /// Runs until the future is dropped.
     pub async fn run(mut self) {
         IdentityEvent::register_metrics();
-        let (mut ticks, mut last_tick) = (interval(TICK), Instant::now());
+        let mut ticks = interval(TICK);
+        let mut last_tick = Instant::now();
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
@@ -347,7 +348,8 @@ impl AgentMonitor {
             })
             .collect();
         let gone = candidates.iter().filter_map(|&agent| {
-            let (id, presence) = (agent.id, self.presence.get(&agent.id)?);
+            let id = agent.id;
+            let presence = self.presence.get(&agent.id)?;
             // An outsider must neither hasten nor prevent a removal.
             let trusted = online.iter().filter(|other| other.is_trusted_about(agent));
             let members = trusted.filter_map(|other| observed.members.get(&other.agent.id));
@@ -391,8 +393,10 @@ mod tests {
 
     #[tokio::test]
     async fn short_connection_is_remembered_until_it_is_saved() {
-        let (dir, registry) = (tempfile::tempdir().unwrap(), Registry::default());
-        let (store, gateway) = (open_test_store(&dir).await, GatewayId::from_random(1));
+        let dir = tempfile::tempdir().unwrap();
+        let registry = Registry::default();
+        let store = open_test_store(&dir).await;
+        let gateway = GatewayId::from_random(1);
         let mut monitor = AgentMonitor::new(registry.clone(), store.clone(), gateway, TICK);
         let _agent = connect_agent(&registry, 1, echo_handler).await;
         store.close().await;
@@ -407,8 +411,10 @@ mod tests {
 
     #[tokio::test]
     async fn short_connection_restarts_the_offline_time() {
-        let (dir, registry) = (tempfile::tempdir().unwrap(), Registry::default());
-        let (store, gateway) = (open_test_store(&dir).await, GatewayId::from_random(1));
+        let dir = tempfile::tempdir().unwrap();
+        let registry = Registry::default();
+        let store = open_test_store(&dir).await;
+        let gateway = GatewayId::from_random(1);
         let mut monitor = AgentMonitor::new(registry.clone(), store, gateway, TICK);
         let agent = AgentRecord { ephemeral: true, ..test_agent_record(test_agent_id(1)) };
         monitor.groups.entry(agent.group).or_default().insert(agent.id, agent);

@@ -120,7 +120,8 @@ async fn read_trusted_header(
     sender: SocketAddr,
     silence: Duration,
 ) -> Result<Option<SocketAddr>, ProxyHeaderError> {
-    let (started, mut first) = (Instant::now(), [0; MAX_PARSED_LEN]);
+    let started = Instant::now();
+    let mut first = [0; MAX_PARSED_LEN];
     let deadline = started + HEADER_TIMEOUT;
     let (len, source) = loop {
         let count = match timeout(silence, socket.peek(&mut first)).await {

@@ -133,7 +133,9 @@ impl IdentityTracker {
         let unrecorded =
             certificate.filter(|it| serial_sequence(&it.serial) > serial_sequence(&agent.serial));
         if decision.record != *agent || unrecorded.is_some() {
-            let (tracker, agent, unrecorded) = (self.clone(), agent.clone(), unrecorded.cloned());
+            let tracker = self.clone();
+            let agent = agent.clone();
+            let unrecorded = unrecorded.cloned();
             let address = audit_writer::client_address();
             let saving = tokio::spawn(async move {
                 let save = Box::pin(tracker.save(&agent, &presented, unrecorded.as_ref()));

@@ -228,8 +228,10 @@ impl Dispatcher {
         shutdown: ShutdownPhases,
     ) -> Self {
         let limiter = SessionLimiter::new(limits.max_sessions);
-        let (tasks, opening) = (TaskTracker::new(), TaskTracker::new());
-        let (meters, cancel_keys) = (Mutex::default(), CancelKeys::new());
+        let tasks = TaskTracker::new();
+        let opening = TaskTracker::new();
+        let meters = Mutex::default();
+        let cancel_keys = CancelKeys::new();
         let inner = DispatcherInner {
             registry,
             peers,

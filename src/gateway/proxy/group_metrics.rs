@@ -88,7 +88,8 @@ fn changing_series(
     report: &GroupHealthReport,
     names: &BTreeMap<AgentId, Name>,
 ) -> BTreeMap<GaugeSeries, bool> {
-    let (evaluation, mut all) = (&report.evaluation, BTreeMap::new());
+    let evaluation = &report.evaluation;
+    let mut all = BTreeMap::new();
     let group = || ("group", observed.label.to_string());
     let agent =
         |id: &AgentId, name: &Name| vec![group(), ("agent", name.to_string()), ("id", id.to_string())];
@@ -161,7 +162,8 @@ mod tests {
         if let Some(member) = view.members.get_mut(&test_agent_id(3)) {
             member.admin_state = MemberAdminState::Disabled;
         }
-        let (liveness, draining) = (Liveness::Alive, false);
+        let liveness = Liveness::Alive;
+        let draining = false;
         let tunnel = TunnelObservation { slot: 0, since: Instant::now(), liveness, rtt: None, draining };
         let members = [(1, vec![tunnel]), (2, Vec::new())].map(|(number, tunnels)| {
             (test_agent_id(number), AgentObservation { tunnels, ..Default::default() })

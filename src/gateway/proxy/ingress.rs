@@ -266,7 +266,9 @@ impl IngressInner {
         let Some(callers) = self.logins.get().filter(|callers| !callers.trusted_proxies().is_empty()) else {
             return self.dispatch_caller(socket, from, port, meters);
         };
-        let (inner, callers, ticket) = (self.clone(), callers.clone(), callers.admit_unauthenticated(from));
+        let ticket = callers.admit_unauthenticated(from);
+        let callers = callers.clone();
+        let inner = self.clone();
         self.tasks.spawn(async move {
             let trusted = callers.trusted_proxies();
             let silence = if trusted.contains(from.ip()) { TRUSTED_SILENCE } else { UNTRUSTED_SILENCE };
@@ -308,7 +310,8 @@ impl IngressInner {
 
     /// Tells the registry which ports are not listening, and forgets the errors of deleted resources.
     fn publish_port_errors(&self) {
-        let (errors, mut published) = (self.port_errors.lock().clone(), PortErrors::new());
+        let errors = self.port_errors.lock().clone();
+        let mut published = PortErrors::new();
         for (key, error) in errors {
             match self.registry.routing_table(key.group).resources.get(&key.resource) {
                 Some(known) if known.resource.is_port_closed() => {}

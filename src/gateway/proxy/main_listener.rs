@@ -160,7 +160,8 @@ impl MainListener {
         stop: CancellationToken,
     ) -> Arc<Self> {
         let connection_permits = ConnectionPermits::new(limits.max_connections);
-        let (gateway, peers) = (peer_listener.own_id(), peer_listener.peer_gateways());
+        let gateway = peer_listener.own_id();
+        let peers = peer_listener.peer_gateways();
         Arc::new(Self {
             tls,
             router,
@@ -199,7 +200,8 @@ impl MainListener {
         if trusted.contains(from.ip()) {
             let reading = read_client_address(&mut socket, from, trusted, HEADER_TIMEOUT, ticket);
             let Some(client) = self.stop.run_until_cancelled(reading).await.flatten() else { return };
-            (from, ticket) = (client, self.callers.admit_unauthenticated(client));
+            from = client;
+            ticket = self.callers.admit_unauthenticated(client);
         }
         self.serve_connection(socket, from, ticket).await;
     }
@@ -292,10 +294,12 @@ impl MainListener {
             .max_header_list_size(MAX_HEADER_BYTES as u32)
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
         let builder = if is_h2 { builder.http2_only() } else { builder.http1_only() };
-        let (server, service_client) = (self.clone(), client.clone());
+        let server = self.clone();
+        let service_client = client.clone();
         let service = service_fn(move |request| {
             service_client.has_sent_request.store(true, Relaxed);
-            let (server, client) = (server.clone(), service_client.clone());
+            let server = server.clone();
+            let client = service_client.clone();
             async move { Ok::<_, Infallible>(server.route_request(request, &client).await) }
         });
         let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
@@ -332,7 +336,8 @@ impl MainListener {
 
     /// Returns an error response if the request is not meant for one of the gateway's own endpoints.
     fn reject_misdirected(&self, request: &Request<Incoming>) -> Option<Response<Body>> {
-        let (uri, is_gateway_path) = (request.uri(), is_gateway_path(request.uri().path()));
+        let uri = request.uri();
+        let is_gateway_path = is_gateway_path(request.uri().path());
         if is_grpc_path(uri.path()) {
             return None;
         }
@@ -359,7 +364,8 @@ impl MainListener {
             true => client.info.address,
             false => request_address(self.callers.trusted_proxies(), client.info.address, request.headers()),
         };
-        let (path, info) = (request.uri().path(), ClientInfo { address, ..client.info.clone() });
+        let path = request.uri().path();
+        let info = ClientInfo { address, ..client.info.clone() };
         let kind = match request.method() {
             &Method::CONNECT => Some(CallerRequestKind::Connect),
             _ if path == ENDPOINTS_PATH => Some(CallerRequestKind::Endpoints),

@@ -151,7 +151,8 @@ impl PeerListener {
         let permit = self.inner.tunnel_permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| PeerTunnelRejection::TunnelLimit)?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
-        let (inner, gateway) = (self.inner.clone(), identity.gateway);
+        let inner = self.inner.clone();
+        let gateway = identity.gateway;
         self.inner.tasks.spawn(async move {
             inner.serve_tunnel(upgrading, gateway, &api).await;
             drop(permit);

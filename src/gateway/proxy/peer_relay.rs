@@ -109,7 +109,8 @@ impl PeerRelay {
         if !peer_relay::is_supported(&tunnel.hello) {
             return std::future::pending().await;
         }
-        let (group, source) = (tunnel.group, tunnel.agent);
+        let group = tunnel.group;
+        let source = tunnel.agent;
         loop {
             let Some((stream, peer)) = wait_for_request(tunnel).await else {
                 sleep(OFFER_RETRY_INTERVAL).await;
@@ -206,7 +207,8 @@ impl PeerRelay {
         &self,
         request: RelayRequest,
     ) -> Result<(StreamPermit, SessionStream), RelayRejection> {
-        let (permit, mut rejection) = (self.acquire_permit(&request)?, RelayRejection::PeerNotConnected);
+        let permit = self.acquire_permit(&request)?;
+        let mut rejection = RelayRejection::PeerNotConnected;
         for gateway in self.gateways.reachable() {
             let open = OpenRequest { deadline: OPEN_TIMEOUT, ..peer_relay::stream(request.to_string()) };
             match gateway.tunnel.open(open).await {
@@ -291,7 +293,8 @@ async fn wait_for_request(tunnel: &AgentTunnel) -> Option<(SessionStream, AgentI
 }
 
 fn reject_offer(offer: &SessionStream, request: &RelayRequest, rejection: &RelayRejection) {
-    let (RelayRequest { group, source, peer, .. }, reason) = (request, rejection.metric_label());
+    let RelayRequest { group, source, peer, .. } = request;
+    let reason = rejection.metric_label();
     counter!(RELAY_REQUESTS_TOTAL, "result" => reason).increment(1);
     if *rejection == RelayRejection::PeerNotConnected {
         // Members keep asking for a peer that is down.

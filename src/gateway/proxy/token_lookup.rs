@@ -174,7 +174,8 @@ impl TokenLookup {
     /// The read has its own task, because the client that requested it could otherwise cancel it by
     /// disconnecting.
     fn spawn_reload(&self) -> Reload {
-        let (inner, (done, reload)) = (self.0.clone(), watch::channel(None));
+        let inner = self.0.clone();
+        let (done, reload) = watch::channel(None);
         tokio::spawn(async move {
             let mut not_before = inner.not_before.lock().await;
             sleep_until(*not_before).await;

@@ -244,7 +244,8 @@ impl AgentTunnels {
         let permit = self.inner.limiter.try_acquire(self.inner.registry.directory().tenant(identity.group));
         let permit = permit.map_err(|held| AgentTunnelRejection::TunnelLimit { held })?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
-        let (inner, identity) = (self.inner.clone(), identity.clone());
+        let inner = self.inner.clone();
+        let identity = identity.clone();
         let remote_ip = request.extensions().get::<ClientInfo>().map(|client| client.address.ip());
         self.inner.tasks.spawn(inner.handshake_and_run(upgrading, identity, remote_ip, permit));
         Ok(response)

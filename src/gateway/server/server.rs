@@ -342,13 +342,16 @@ impl Gateway {
         } = self;
         let shutdown = components.shutdown.clone();
         let listener_task = tokio::spawn(server.run(listener));
-        let (ingress, callers) = (components.ingress.clone(), components.callers.clone());
+        let ingress = components.ingress.clone();
+        let callers = components.callers.clone();
         let ingress_task = tokio::spawn(async move { ingress.run().await });
         // These are separate tasks so that one waiting for the store does not block the others.
         let heartbeat_task = tokio::spawn(background::send_heartbeats(components.clone()));
         let notifier_task = tokio::spawn(alerts::run_notifier(components.clone()));
-        let (registry, store) = (&components.registry, &components.state.store);
-        let (admin, (applying, first_apply)) = (components.admin_context(&config), oneshot::channel());
+        let registry = &components.registry;
+        let store = &components.state.store;
+        let admin = components.admin_context(&config);
+        let (applying, first_apply) = oneshot::channel();
         // After a hot restart, these are left to the successor.
         let owner_tasks = [
             apply_file::run(admin.clone(), applying).boxed(),
@@ -525,10 +528,12 @@ impl GatewayComponents {
         }
         let phases = ShutdownPhases { drain: shutdown.drain.clone(), stop: shutdown.terminate.clone() };
         let dispatcher = Dispatcher::new(registry.clone(), peers.clone(), sessions.clone(), limits, phases);
-        let (store, drain) = (&state.store, &shutdown.drain);
+        let store = &state.store;
+        let drain = &shutdown.drain;
         let ingress =
             Ingress::new(&config.ingress, store.clone(), registry.clone(), dispatcher.clone(), drain.clone());
-        let (tunnel, budget) = (tunnel_config(config), Budget::new(TUNNEL_BUDGET_BYTES));
+        let tunnel = tunnel_config(config);
+        let budget = Budget::new(TUNNEL_BUDGET_BYTES);
         let inbound_peers = PeerListener::new(
             store.clone(),
             registry.clone(),
@@ -599,7 +604,8 @@ impl GatewayComponents {
     }
 
     fn build_peer_connector(&self, config: &GatewayConfig) -> Result<PeerConnector, TlsError> {
-        let (key, trust) = (self.certificate.key.clone(), self.state.trust.clone());
+        let key = self.certificate.key.clone();
+        let trust = self.state.trust.clone();
         let tls = tls::peer_gateway_client_config(key, trust, &["http/1.1"])?;
         Ok(PeerConnector::new(
             self.peers.clone(),

@@ -71,7 +71,8 @@ impl StoreCacheConfig {
         saved: SavedCopy,
         now_s: u64,
     ) -> Result<SavedCopy, CacheFileError> {
-        let (text, mut hasher) = (export.to_text(now_s), DefaultHasher::new());
+        let text = export.to_text(now_s);
+        let mut hasher = DefaultHasher::new();
         text.split_once('\n').map(|(_, rows)| rows).hash(&mut hasher);
         let copy = SavedCopy { rows_hash: hasher.finish(), created_s: now_s };
         let is_unchanged = copy.rows_hash == saved.rows_hash;

@@ -235,7 +235,8 @@ impl Database {
                 return Err(error);
             };
             replica.fetch_rows(statement).await.map_err(|cause| {
-                let (operation, cause) = (statement.operation(), &cause as &dyn Error);
+                let operation = statement.operation();
+                let cause = &cause as &dyn Error;
                 debug!(operation, error = cause, "failed to read the local copy of the store");
                 error
             })
@@ -358,7 +359,8 @@ impl Transaction {
     }
 
     pub(crate) async fn commit(mut self) -> Result<()> {
-        let (database, operation) = (self.database.clone(), self.operation);
+        let database = self.database.clone();
+        let operation = self.operation;
         let revocations = std::mem::take(&mut self.revocations);
         // Release the connection first, so that others can write while this change waits for the disk.
         self.finish("COMMIT").await?;
@@ -429,7 +431,8 @@ impl ConnectionGuard {
     /// Returns the number of affected rows.
     pub(crate) fn execute<'a>(&'a mut self, statement: &'a Statement) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            let (operation, limit) = (statement.operation(), self.timeout);
+            let operation = statement.operation();
+            let limit = self.timeout;
             let result = match self.start_statement(operation)? {
                 Either::Left(conn) => with_timeout(limit, statement.to_sqlx_query().execute(&mut **conn))
                     .await
@@ -447,7 +450,8 @@ impl ConnectionGuard {
         statement: &'a Statement,
     ) -> BoxFuture<'a, Result<Vec<DbRow>>> {
         Box::pin(async move {
-            let (operation, limit) = (statement.operation(), self.timeout);
+            let operation = statement.operation();
+            let limit = self.timeout;
             let result = match self.start_statement(operation)? {
                 Either::Left(conn) => with_timeout(limit, statement.to_sqlx_query().fetch_all(&mut **conn))
                     .await
@@ -463,7 +467,8 @@ impl ConnectionGuard {
     /// Runs SQL without parameters and without preparing it.
     fn execute_raw<'a>(&'a mut self, operation: &'static str, text: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let (limit, command) = (self.timeout, sqlx::raw_sql(AssertSqlSafe(text)));
+            let limit = self.timeout;
+            let command = sqlx::raw_sql(AssertSqlSafe(text));
             let result = match self.start_statement(operation)? {
                 Either::Left(conn) => with_timeout(limit, command.execute(&mut **conn)).await.map(drop),
                 Either::Right(conn) => with_timeout(limit, command.execute(&mut **conn)).await.map(drop),
@@ -552,7 +557,8 @@ fn is_read_only(error: &sqlx::Error) -> bool {
 }
 
 fn open_error(location: &StoreLocation, error: sqlx::Error) -> StoreError {
-    let (path, error) = (location.to_string(), reword_tls_error(error));
+    let path = location.to_string();
+    let error = reword_tls_error(error);
     match is_unavailable(&error) {
         true => StoreError::OpenUnavailable { path, source: error },
         false => StoreError::Open { path, source: error.into() },

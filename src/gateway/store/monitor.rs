@@ -186,7 +186,8 @@ impl StoreMonitor {
                 // There is usually no such file.
                 drop(fs::remove_file(&cache.path));
             }
-            let (is_down, changes) = (store.database.is_down(), store.changes().subscribe());
+            let is_down = store.database.is_down();
+            let changes = store.changes().subscribe();
             let mut prober = StoreProber {
                 store: store.clone(),
                 location,
@@ -301,7 +302,9 @@ impl ReplicaRefresher {
         self.changes.mark_unchanged();
         let created_s = now_s();
         let export = timeout(REFRESH_TIMEOUT, self.store.export_for_cache()).await??;
-        let (cache, saved, database) = (self.cache.clone(), self.saved, self.store.database.clone());
+        let cache = self.cache.clone();
+        let saved = self.saved;
+        let database = self.store.database.clone();
         let saving = spawn_blocking(move || {
             let expires_s = created_s + cache.max_age.as_secs();
             database.set_replica(Some(Replica::new(export.to_inserts(), expires_s)));

@@ -228,7 +228,8 @@ fn user_record(number: u8, role: UserRole) -> UserRecord {
 
 fn audit_entry(at_ms: u64) -> AuditRecord {
     let text = |text: &str| text.to_owned();
-    let (actor, action) = (text("ann"), text("groups.create"));
+    let actor = text("ann");
+    let action = text("groups.create");
     AuditRecord { at_ms, actor, action, subject: text("site"), outcome: text("ok"), ..Default::default() }
 }
 
@@ -255,7 +256,8 @@ async fn setting_keeps_first_value_until_swapped(fixture: TestStore) {
 
 async fn names_are_unique_per_owner_and_reusable_after_deletion(fixture: TestStore) {
     let store = &fixture.store;
-    let (acme, other) = (create_customer(store, 1, "acme").await, create_customer(store, 2, "other").await);
+    let acme = create_customer(store, 1, "acme").await;
+    let other = create_customer(store, 2, "other").await;
     store.groups().create(&group_record(1, "prod", Some(&acme))).await.unwrap();
     store.groups().create(&group_record(2, "prod", Some(&other))).await.unwrap();
     store.groups().create(&group_record(3, "prod", None)).await.unwrap();
@@ -282,7 +284,8 @@ async fn concurrent_enrollments_respect_max_uses(fixture: TestStore) {
     let site = create_group(store, 1).await;
     let token_id = create_token(store, 1, &site, Some(3)).await;
     let attempts = (1..=12_u8).map(|number| {
-        let (store, agent) = (store.clone(), new_agent(number, &site));
+        let store = store.clone();
+        let agent = new_agent(number, &site);
         tokio::spawn(async move { store.agents().enroll(&agent, token_id, NOW).await.unwrap() })
     });
     let mut admitted = 0;
@@ -349,7 +352,8 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
     };
     let first = enroll(1, token_id, NOW).await.unwrap();
     assert!(first.awaits_approval && !first.already_enrolled);
-    let (one, late) = (first.agent, NOW + 3_600);
+    let one = first.agent;
+    let late = NOW + 3_600;
     let request = enroll(1, token_id, late).await.unwrap();
     assert!(
         request.awaits_approval && request.already_enrolled,
@@ -391,8 +395,8 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
     assert_eq!(enroll(1, token_id, late).await, Err(EnrollRejection::Revoked));
 
     let [token_id, rotated] = [approving(3, NOW + 60).await, approving(4, NOW + 60).await];
-    let (two, three) =
-        (enroll(2, token_id, NOW).await.unwrap().agent, enroll(3, rotated, NOW).await.unwrap().agent);
+    let two = enroll(2, token_id, NOW).await.unwrap().agent;
+    let three = enroll(3, rotated, NOW).await.unwrap().agent;
     store.tokens().revoke(token_id, NOW).await.unwrap();
     let waits = async |id| store.agents().get(id).await.unwrap().unwrap().awaits_approval();
     assert!(!waits(two).await && waits(three).await, "a pending agent is revoked with its token");
@@ -403,7 +407,8 @@ async fn agent_needs_approval_if_token_requires_it(fixture: TestStore) {
 
 async fn each_invalid_token_has_distinct_rejection(fixture: TestStore) {
     let store = &fixture.store;
-    let (site, other) = (create_group(store, 1).await, create_group(store, 2).await);
+    let site = create_group(store, 1).await;
+    let other = create_group(store, 2).await;
     let token_id = create_token(store, 1, &site, None).await;
     let rejection = async |agent: NewAgent, token, now_s| {
         store.agents().enroll(&agent, token, now_s).await.unwrap().unwrap_err()
@@ -428,8 +433,8 @@ async fn revocations_are_permanent_and_ordered(fixture: TestStore) {
     let store = &fixture.store;
     let site = create_group(store, 1).await;
     let token_id = create_token(store, 1, &site, None).await;
-    let (one, two) =
-        (enroll_agent(store, 1, &site, token_id).await, enroll_agent(store, 2, &site, token_id).await);
+    let one = enroll_agent(store, 1, &site, token_id).await;
+    let two = enroll_agent(store, 2, &site, token_id).await;
     assert!(store.agents().record_issued_certificate(one, "ab", NOW + 9, 1).await.unwrap());
     assert!(store.agents().revoke(one, NOW).await.unwrap());
     assert!(!store.agents().revoke(one, NOW + 1).await.unwrap());
@@ -469,7 +474,8 @@ async fn only_swept_agents_are_purged(fixture: TestStore) {
 
 async fn last_admin_cannot_be_deleted(fixture: TestStore) {
     let store = &fixture.store;
-    let (admin, viewer) = (user_record(1, UserRole::Admin), user_record(2, UserRole::Viewer));
+    let admin = user_record(1, UserRole::Admin);
+    let viewer = user_record(2, UserRole::Viewer);
     store.users().create(&admin).await.unwrap();
     store.users().create(&viewer).await.unwrap();
     assert!(matches!(
@@ -488,7 +494,8 @@ async fn last_admin_cannot_be_deleted(fixture: TestStore) {
 async fn user_names_are_per_scope_and_deleted_with_scope(fixture: TestStore) {
     let store = &fixture.store;
     let acme = create_customer(store, 1, "acme").await;
-    let (site, own) = (group_record(1, "site", Some(&acme)), group_record(2, "site", None));
+    let site = group_record(1, "site", Some(&acme));
+    let own = group_record(2, "site", None);
     store.groups().create(&site).await.unwrap();
     store.groups().create(&own).await.unwrap();
     let of = CustomerRef { id: acme.id, name: acme.name.clone() };
@@ -543,7 +550,8 @@ async fn caller_token_is_valid_until_expired_or_rotated(fixture: TestStore) {
         creator: Some(Creator { id: UserId::from_random(7), name: "ann".to_owned() }),
         dedicated_port: None,
     };
-    let (lease, lasting) = (caller(1, "run", Some(NOW + 60)), caller(2, "etl", None));
+    let lease = caller(1, "run", Some(NOW + 60));
+    let lasting = caller(2, "etl", None);
     for caller in [&lease, &lasting] {
         store.callers().create(caller).await.unwrap();
         assert_eq!(store.callers().get_by_token(&caller.token_hash).await.unwrap().as_ref(), Some(caller));
@@ -627,7 +635,8 @@ async fn previous_token_is_found_after_renewal(fixture: TestStore) {
 }
 
 async fn sso_user_has_bounded_sessions_and_expires_with_them(fixture: TestStore) {
-    let (store, sessions) = (&fixture.store, fixture.store.console_sessions());
+    let store = &fixture.store;
+    let sessions = fixture.store.console_sessions();
     let admin = user_record(1, UserRole::Admin);
     store.users().create(&admin).await.unwrap();
     let ann = |byte: u8, created_s: u64| UserRecord {
@@ -661,7 +670,8 @@ async fn sso_user_has_bounded_sessions_and_expires_with_them(fixture: TestStore)
 }
 
 async fn console_session_ends_with_its_api_token(fixture: TestStore) {
-    let (store, sessions) = (&fixture.store, fixture.store.console_sessions());
+    let store = &fixture.store;
+    let sessions = fixture.store.console_sessions();
     let mut user = user_record(1, UserRole::Viewer);
     store.users().create(&user).await.unwrap();
     let token = |byte: u8| UserToken { hash: [byte; 32], created_s: NOW, expires_s: Some(NOW + 60) };
@@ -693,7 +703,8 @@ async fn audit_log_is_paginated_and_filtered(fixture: TestStore) {
     let store = &fixture.store;
     let acme = CustomerRef { id: CustomerId::from_random(1), name: name("acme") };
     let site = GroupRef { id: GroupId::from_random(1), name: name("site"), customer: Some(acme.clone()) };
-    let (customer, group) = (Some(acme.id), Some(site.id));
+    let customer = Some(acme.id);
+    let group = Some(site.id);
     let text = |text: &str| text.to_owned();
     let changes = vec![text("- weight 1"), text("+ weight 2")];
     let all = [
@@ -875,7 +886,8 @@ async fn observations_are_deleted_with_their_gateway(fixture: TestStore) {
         version: String::new(),
         heartbeat_age_s: 0,
     };
-    let (one, two) = (gateway(1), gateway(2));
+    let one = gateway(1);
+    let two = gateway(2);
     store.gateways().heartbeat(&one).await.unwrap();
     store.gateways().heartbeat(&two).await.unwrap();
     store.observations().save(one.id, 1, "old").await.unwrap();
@@ -906,7 +918,8 @@ async fn change_by_other_gateway_triggers_notification() {
 }
 
 async fn cached_lists_reflect_changes_by_other_process(fixture: TestStore) {
-    let (store, other) = (&fixture.store, Store::open(&fixture.location).await.unwrap());
+    let store = &fixture.store;
+    let other = Store::open(&fixture.location).await.unwrap();
     let id = GroupId::from_random(1);
     let group = GroupRecord::new(id, "site".parse().unwrap(), None, NOW);
     assert!(store.groups().list().await.unwrap().is_empty());

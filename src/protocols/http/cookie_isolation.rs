@@ -155,7 +155,8 @@ mod tests {
 
     #[test]
     fn semicolon_in_a_quoted_value_is_unchanged() {
-        let (scope, cookie) = (CookieScope::HttpOnly("erp".into()), "a=\"b;c\";d=e");
+        let scope = CookieScope::HttpOnly("erp".into());
+        let cookie = "a=\"b;c\";d=e";
         assert_eq!(forwarded_cookies(&scope, cookie).as_deref(), Some(cookie));
         assert_eq!(
             rewritten_set_cookies(&scope, cookie.as_bytes()),
@@ -180,7 +181,8 @@ mod tests {
 
     #[test]
     fn renamed_cookie_returns_only_to_its_resource() {
-        let (erp, wiki) = (CookieScope::HttpOnly("erp".into()), CookieScope::All("wiki".into()));
+        let erp = CookieScope::HttpOnly("erp".into());
+        let wiki = CookieScope::All("wiki".into());
         assert_eq!(
             rewritten_set_cookies(&erp, b"sid=1; HttpOnly"),
             ["__Secure-warren-erp~sid=1; HttpOnly; Secure"]

@@ -200,7 +200,8 @@ mod tests {
             assert_eq!(rewriter.to_relative_url(url).as_deref(), expected, "{url}");
         }
         let is_trusted = |host: &str| {
-            let (target, public) = ("erp.corp:80".parse().unwrap(), Origin::new(false, host));
+            let target = "erp.corp:80".parse().unwrap();
+            let public = Origin::new(false, host);
             OriginRewriter::new(&target, &HttpConfig::default(), public).is_trusted_host(&["site-1.erp"])
         };
         for host in ["127.0.0.1:19500", "[::1]:1", "localhost:1", "erp.corp", "site-1.erp:80"] {

@@ -33,7 +33,8 @@ impl OriginRewriter {
     pub fn rewrite_request(&self, head: &mut request::Parts, caller: ForwardedCaller<'_>) {
         let upgrade =
             head.headers.get(header::UPGRADE).filter(|_| is_upgrade_request(&head.headers)).cloned();
-        let (is_http2, is_waiting) = (requires_http2(head), expects_continue(head));
+        let is_http2 = requires_http2(head);
+        let is_waiting = expects_continue(head);
         let accepts_trailers = contains_token(&head.headers, &header::TE, "trailers");
         remove_hop_by_hop(&mut head.headers);
         // Only the trailer fields that this header announces are forwarded.
@@ -82,7 +83,8 @@ impl OriginRewriter {
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         // An absolute URL can have a query without a path.
         let root = if path.starts_with('?') { "/" } else { "" };
-        let (scheme, authority) = (self.upstream.scheme(), self.authority());
+        let scheme = self.upstream.scheme();
+        let authority = self.authority();
         let target = if is_http2 { format!("{scheme}://{authority}{path}") } else { format!("{root}{path}") };
         // This cannot fail, because the path comes from a valid URI.
         head.uri = target.parse().unwrap_or_else(|_| Uri::from_static("/"));

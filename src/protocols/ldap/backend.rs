@@ -115,7 +115,8 @@ async fn negotiate_tls(
     mut socket: TcpStream,
     agent: &dyn BackendContext,
 ) -> Result<TargetStream, LoginError> {
-    let (settings, resource) = (agent.tls().await?, agent.resource());
+    let settings = agent.tls().await?;
+    let resource = agent.resource();
     let Some(verification) = &settings.verification else { return Ok(TargetStream::Plain(socket)) };
     if !resource.uses_implicit_tls() {
         let response = exchange(&mut socket, &codec::encode_start_tls(START_TLS_ID)).await?;

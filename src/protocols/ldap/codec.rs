@@ -276,7 +276,8 @@ pub(super) fn decode_request(message: &[u8]) -> Result<(u32, LdapRequest<'_>), C
     }
     let request = match number {
         operation::BIND_REQUEST => {
-            let (version, name) = (fields.read_number(INTEGER)?, fields.read(OCTET_STRING)?);
+            let version = fields.read_number(INTEGER)?;
+            let name = fields.read(OCTET_STRING)?;
             let (method, credentials) = fields.read_any()?;
             let password = (method == SIMPLE_AUTHENTICATION).then_some(credentials);
             let has_critical_control = has_critical_control(trailer)?;
@@ -344,7 +345,8 @@ fn encode_message(id: u32, operation: u8, fields: &[&[u8]]) -> Zeroizing<Vec<u8>
 
 /// Encodes a simple bind. With an empty name and password, it is an anonymous bind.
 pub(super) fn encode_bind(id: u32, name: &[u8], password: &[u8]) -> Zeroizing<Vec<u8>> {
-    let (name, password) = (element(OCTET_STRING, &[name]), element(SIMPLE_AUTHENTICATION, &[password]));
+    let name = element(OCTET_STRING, &[name]);
+    let password = element(SIMPLE_AUTHENTICATION, &[password]);
     encode_message(id, operation::BIND_REQUEST, &[&number_element(INTEGER, 3), &name, &password])
 }
 
@@ -365,8 +367,8 @@ pub(super) fn encode_extended_request(id: u32, oid: &[u8]) -> Vec<u8> {
 }
 
 fn result_fields(code: u32, diagnostic: &str) -> Vec<u8> {
-    let (matched_dn, diagnostic) =
-        (element(OCTET_STRING, &[]), element(OCTET_STRING, &[diagnostic.as_bytes()]));
+    let matched_dn = element(OCTET_STRING, &[]);
+    let diagnostic = element(OCTET_STRING, &[diagnostic.as_bytes()]);
     [&number_element(ENUMERATED, code)[..], &matched_dn[..], &diagnostic[..]].concat()
 }
 
@@ -380,7 +382,8 @@ pub(super) fn encode_bind_result(id: u32, code: u32, diagnostic: &str) -> Vec<u8
 }
 
 fn encode_extended_result(id: u32, oid: &[u8], code: u32, diagnostic: &str) -> Vec<u8> {
-    let (result, name) = (result_fields(code, diagnostic), element(RESPONSE_NAME, &[oid]));
+    let result = result_fields(code, diagnostic);
+    let name = element(RESPONSE_NAME, &[oid]);
     encode_message(id, operation::EXTENDED_RESPONSE, &[&result, &name]).to_vec()
 }
 

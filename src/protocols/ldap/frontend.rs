@@ -107,7 +107,8 @@ impl Frontend for LdapFrontend {
     async fn prepare_rejection(&self, mut client: &mut DynStream, rejection: &Rejection) -> Option<Bytes> {
         let message = codec::read_message(&mut client).await.ok()??;
         let (id, request) = codec::decode_request(&message).ok()?;
-        let (code, text) = (rejection_code(rejection), rejection.full_message(MAX_MESSAGE_LEN));
+        let code = rejection_code(rejection);
+        let text = rejection.full_message(MAX_MESSAGE_LEN);
         Some(Bytes::from(match request {
             LdapRequest::Bind(_) => codec::encode_bind_result(id, code, &text),
             LdapRequest::StartTls => codec::encode_start_tls_result(id, code, &text),

@@ -71,7 +71,8 @@ fn encoding_matches_the_specification() {
 
 #[tokio::test]
 async fn bind_accepts_any_name_and_leaves_pipelined_requests_unread() {
-    let (token, pipelined) = ("t".repeat(255), search(8, "dc=corp", b"\x87\x02cn"));
+    let token = "t".repeat(255);
+    let pipelined = search(8, "dc=corp", b"\x87\x02cn");
     for name in ["cn=etl,dc=corp", "etl@corp.internal", "CORP\\etl", ""] {
         let input = [bind(7, name, &token), pipelined.clone()].concat();
         let (outcome, responses, unread) = serve(&input, ClientTransport::Tls).await;
@@ -196,7 +197,9 @@ async fn bind_errors_keep_the_directorys_codes_but_not_its_text() {
 
 /// Sends `requests` through both filters. Returns what the agent, the directory and the client receive.
 async fn proxy(requests: &[u8], responses: &[u8]) -> [Vec<u8>; 3] {
-    let (mut to_agent, mut to_directory, mut to_client) = (Vec::new(), Vec::new(), Vec::new());
+    let mut to_agent = Vec::new();
+    let mut to_directory = Vec::new();
+    let mut to_client = Vec::new();
     RebindFilter::new(requests, TOKEN).read_to_end(&mut to_agent).await.unwrap();
     let mut agent = DirectoryFilter::new(join(responses, &mut to_directory));
     for byte in &to_agent {
@@ -210,7 +213,8 @@ async fn proxy(requests: &[u8], responses: &[u8]) -> [Vec<u8>; 3] {
 
 #[tokio::test]
 async fn large_messages_pass_and_search_references_are_dropped() {
-    let (add, entry) = (message(2, 0x68, &[0x60; 100_000]), message(3, 0x64, &[0x73; 100_000]));
+    let add = message(2, 0x68, &[0x60; 100_000]);
+    let entry = message(3, 0x64, &[0x73; 100_000]);
     let reference = message(3, 0x73, &element(4, b"ldap://dc2.corp/"));
     let responses = [&reference[..], &entry, &reference, &entry].concat();
     let [_, to_directory, to_client] = proxy(&add, &responses).await;
@@ -309,8 +313,8 @@ fn flag_accepts_a_dn_and_the_port_selects_ldaps() {
     for (port, settings, is_ldaps) in
         [(389, "", false), (636, "", true), (3269, "", true), (1636, ",implicit_tls=on", true)]
     {
-        let (target, login) =
-            (format!("dc:{port}").parse().unwrap(), parse(&format!("user=a{settings}")).unwrap());
+        let target = format!("dc:{port}").parse().unwrap();
+        let login = parse(&format!("user=a{settings}")).unwrap();
         assert_eq!(
             LoginTarget { protocol: LoginProtocol::Ldap, target, login }.uses_implicit_tls(),
             is_ldaps,

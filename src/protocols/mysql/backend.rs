@@ -87,7 +87,8 @@ impl PendingLogin for GreetedConnection {
         session: &mut SessionStream,
         agent: &mut dyn BackendContext,
     ) -> Result<LoginOutcome, LoginError> {
-        let (mut connection, target) = (*self, agent.resource().target.to_string());
+        let mut connection = *self;
+        let target = agent.resource().target.to_string();
         let greeting = packet::encode(0, &connection.greeting.for_gateway(&target).to_payload());
         let request = async {
             session.write_all(&greeting).await.ok()?;

@@ -31,7 +31,8 @@ impl HandshakeResponse {
         if flags & required != required {
             return None;
         }
-        let (fixed_fields, user) = (reader.read_array()?, reader.read_cstr().to_vec());
+        let fixed_fields = reader.read_array()?;
+        let user = reader.read_cstr().to_vec();
         // Both encodings of this field's length are identical for short values.
         let auth_response = reader.read_lenenc_string()?.to_vec();
         let database = if flags & capability::CONNECT_WITH_DB == 0 { &[] } else { reader.read_cstr() };
@@ -46,7 +47,8 @@ impl HandshakeResponse {
                 attributes.push((pairs.read_lenenc_string()?.to_vec(), pairs.read_lenenc_string()?.to_vec()));
             }
         }
-        let (database, plugin) = (database.to_vec(), String::from_utf8_lossy(plugin).into_owned());
+        let database = database.to_vec();
+        let plugin = String::from_utf8_lossy(plugin).into_owned();
         let trailing = reader.0.to_vec();
         Some(Self { flags, fixed_fields, user, auth_response, database, plugin, attributes, trailing })
     }
@@ -60,7 +62,8 @@ impl HandshakeResponse {
             | capability::PLUGIN_AUTH;
         let mut fixed_fields = [0; 28];
         // A maximum packet size of 16 MiB, and utf8mb4.
-        (fixed_fields[3], fixed_fields[4]) = (1, 45);
+        fixed_fields[3] = 1;
+        fixed_fields[4] = 45;
         let (user, auth_response, database, plugin, attributes, trailing) = Default::default();
         Self { flags, fixed_fields, user, auth_response, database, plugin, attributes, trailing }
     }

@@ -138,8 +138,8 @@ mod tests {
     #[tokio::test]
     async fn only_known_aliases_change_and_no_byte_is_lost() {
         let stream = |first: &[u8]| {
-            let (unknown, truncated) =
-                (encode(0, b"\x03KILL 1999999999"), encode(0, b"\x03SELECT").slice(..6));
+            let unknown = encode(0, b"\x03KILL 1999999999");
+            let truncated = encode(0, b"\x03SELECT").slice(..6);
             [encode(0, first), encode(0, &[3; 500]), unknown, encode(0, first), truncated].concat()
         };
         for (write_len, read_len) in [(1, 1), (3, 4_096), (4_096, 5), (4_096, 4_096)] {
@@ -154,7 +154,8 @@ mod tests {
             let mut rewriter = KillRewriter::new(gateway, resolve);
             let send = async move { client.write_all(&stream(b"\x03KILL QUERY 1234567890")).await.unwrap() };
             let receive = async {
-                let (mut received, mut buffer) = (Vec::new(), vec![0; read_len]);
+                let mut received = Vec::new();
+                let mut buffer = vec![0; read_len];
                 while let length @ 1.. = rewriter.read(&mut buffer).await.unwrap() {
                     received.extend_from_slice(&buffer[..length]);
                 }

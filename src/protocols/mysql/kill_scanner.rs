@@ -113,7 +113,8 @@ mod tests {
     /// Feeds `input` to a scanner in chunks, and replaces every alias with 42.
     fn rewrite(input: &[u8], chunk_len: usize) -> Vec<u8> {
         let mut scanner = KillScanner::default();
-        let (mut buffer, mut output) = (Vec::new(), Vec::new());
+        let mut buffer = Vec::new();
+        let mut output = Vec::new();
         for chunk in input.chunks(chunk_len) {
             buffer.extend_from_slice(chunk);
             loop {

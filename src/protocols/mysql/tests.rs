@@ -59,7 +59,8 @@ fn alias_has_ten_digits_and_is_far_from_the_servers_connection_ids() {
 #[test]
 fn response_is_limited_to_offered_capabilities() {
     const DEPRECATE_EOF: u32 = 1 << 24;
-    let (fallback, mut response) = (Greeting::fallback(), HandshakeResponse::for_probe());
+    let fallback = Greeting::fallback();
+    let mut response = HandshakeResponse::for_probe();
     assert_eq!(Greeting::parse(&fallback.to_payload()).as_ref(), Some(&fallback));
     response.flags |= DEPRECATE_EOF | capability::SSL;
     response.fixed_fields[24] = 0x1d;

@@ -193,7 +193,9 @@ pub async fn log_in(
     let peer = stream.tls_peer();
     stream.write_all(&apply_account(startup, account).to_packet()).await?;
     stream.flush().await?;
-    let (mut forwarded, mut is_channel_bound, mut sent_cleartext) = (BytesMut::new(), false, false);
+    let mut forwarded = BytesMut::new();
+    let mut is_channel_bound = false;
+    let mut sent_cleartext = false;
     let mut was_challenged = false;
     loop {
         if forwarded.len() > MAX_MESSAGE_LEN {

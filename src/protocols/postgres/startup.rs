@@ -51,7 +51,8 @@ impl FirstPacket {
         let Some(([a, b, c, d, e, f, g, h], rest)) = packet.split_first_chunk() else {
             return Err(StartupError::NotPostgres);
         };
-        let (length, code) = (u32::from_be_bytes([*a, *b, *c, *d]), u32::from_be_bytes([*e, *f, *g, *h]));
+        let length = u32::from_be_bytes([*a, *b, *c, *d]);
+        let code = u32::from_be_bytes([*e, *f, *g, *h]);
         if usize::try_from(length) != Ok(packet.len()) || packet.len() > MAX_PACKET_LEN {
             return Err(StartupError::NotPostgres);
         }

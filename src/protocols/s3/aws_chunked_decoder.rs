@@ -102,8 +102,9 @@ mod tests {
 
     /// Reads a body that arrives in pieces of `size` bytes.
     fn decode_in_pieces(body: &[u8], size: usize) -> Result<DecodedBody, &'static str> {
-        let (mut chunks, mut buffer, mut content) =
-            (AwsChunkedDecoder::default(), BytesMut::new(), Vec::new());
+        let mut chunks = AwsChunkedDecoder::default();
+        let mut buffer = BytesMut::new();
+        let mut content = Vec::new();
         for piece in body.chunks(size) {
             buffer.extend_from_slice(piece);
             while let Some(bytes) = chunks.decode(&mut buffer)? {

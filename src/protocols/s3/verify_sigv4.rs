@@ -296,7 +296,8 @@ mod tests {
                 )
                 .header("x-amz-date", "20130524T000000Z")
         };
-        let (within_skew, beyond_skew) = ("2013-05-24T00:14:00Z", "2013-05-24T00:16:00Z");
+        let within_skew = "2013-05-24T00:14:00Z";
+        let beyond_skew = "2013-05-24T00:16:00Z";
         assert_eq!(check(get("bytes=0-9"), SECRET, within_skew).as_deref(), Ok("AKIAIOSFODNN7EXAMPLE"));
         assert_eq!(check(get("bytes=0-99"), SECRET, within_skew), Err(SignatureError::Mismatch));
         assert_eq!(check(get("bytes=0-9"), "other", within_skew), Err(SignatureError::Mismatch));

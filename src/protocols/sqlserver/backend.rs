@@ -78,7 +78,8 @@ async fn start_session(
     // A contained database has its own users and passwords.
     agent.record_requested_database(request.login.database().as_bytes());
     let mut server = agent.resource().target.server_name().to_owned();
-    let (mut tls_mode, mut is_redirected) = (TlsMode::AfterPrelogin, false);
+    let mut tls_mode = TlsMode::AfterPrelogin;
+    let mut is_redirected = false;
     loop {
         let account = agent.account().await?;
         let verification = agent.tls().await?.verification;
@@ -101,7 +102,9 @@ async fn start_session(
                 let origin = &agent.resource().target;
                 tracing::debug!(target = %origin, redirect = %target, "following a redirect from SQL Server");
                 request = request.with_redirect(&redirect);
-                (server, tls_mode, is_redirected) = (redirect.server, TlsMode::AfterPrelogin, true);
+                server = redirect.server;
+                tls_mode = TlsMode::AfterPrelogin;
+                is_redirected = true;
                 target
             }
         };
@@ -160,7 +163,8 @@ impl LoginRequest {
         let login = TdsMessage::read(&mut preface, max_len).await.ok()?;
         let is_well_formed =
             (prelogin.packet_type, login.packet_type, preface) == (packet::PRELOGIN, packet::LOGIN7, &[]);
-        let (prelogin, login) = (Prelogin::parse(&prelogin.body())?, Login7::parse(&login.body())?);
+        let prelogin = Prelogin::parse(&prelogin.body())?;
+        let login = Login7::parse(&login.body())?;
         (is_well_formed && login.is_safe_for_site_password()).then_some(Self { prelogin, login })
     }
 

@@ -19,7 +19,8 @@ pub(super) fn encode_rejection(rejection: &Rejection, is_tds72: bool) -> Bytes {
     };
     let text = rejection.full_message(MAX_MESSAGE_LEN);
     let encode_with_length = |text: &str| (text.encode_utf16().count(), encode_utf16(text));
-    let ((length, text), (name_length, name)) = (encode_with_length(&text), encode_with_length("warren"));
+    let (length, text) = encode_with_length(&text);
+    let (name_length, name) = encode_with_length("warren");
     let mut error = Vec::from(number.to_le_bytes());
     // The state is arbitrary.
     error.extend([1, class]);

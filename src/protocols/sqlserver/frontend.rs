@@ -136,7 +136,9 @@ async fn authenticate(
     login: &mut Login7,
     gateway: &dyn FrontendContext,
 ) -> Result<Box<dyn AuthorizedCaller>, Rejection> {
-    let (token, host, database) = (login.take_password(), parse_host(&login.server()), login.database());
+    let token = login.take_password();
+    let host = parse_host(&login.server());
+    let database = login.database();
     let user = login.user();
     let hint = ResourceHint { user: &user, host: &host, database: &database };
     if token.is_empty() {

@@ -81,14 +81,17 @@ impl Login7 {
             offset if offset >= DATA_OFFSETS[0] => false,
             _ => return None,
         };
-        let (mut fields, mut client_id, mut total_len) = ([const { Bytes::new() }; FIELD_COUNT], [0; 6], 0);
+        let mut fields = [const { Bytes::new() }; FIELD_COUNT];
+        let mut client_id = [0; 6];
+        let mut total_len = 0;
         let field_count = if is_tds72 { FIELD_COUNT } else { NEW_PASSWORD };
         let has_extension = is_tds72 && header[OPTION_FLAGS_3] & HAS_EXTENSION != 0;
         for (index, field) in fields.iter_mut().enumerate().take(field_count) {
             if index == CLIENT_ID_INDEX {
                 client_id = reader.read_array()?;
             }
-            let (offset, length) = (reader.read_u16_le()?, reader.read_u16_le()?);
+            let offset = reader.read_u16_le()?;
+            let length = reader.read_u16_le()?;
             let length = if index == EXTENSION { length } else { length * 2 };
             // SSPI data is not forwarded, and can be longer than its length field allows.
             if length > 0 && index != SSPI && (index != EXTENSION || has_extension) {
@@ -121,7 +124,8 @@ impl Login7 {
 
     pub(super) fn to_body(&self) -> Vec<u8> {
         let mut offset = DATA_OFFSETS[usize::from(self.is_tds72)];
-        let (mut encoded, mut data) = (self.header.to_vec(), Vec::new());
+        let mut encoded = self.header.to_vec();
+        let mut data = Vec::new();
         let encode_u16 = |number: usize| u16::try_from(number).unwrap_or(u16::MAX).to_le_bytes();
         let mut extension = None;
         for (number, field) in self.fields.iter().enumerate() {

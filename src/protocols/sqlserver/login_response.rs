@@ -45,7 +45,8 @@ pub struct Redirect {
 impl LoginResponse {
     /// Parses a message body. `is_tds72` is whether the login used TDS 7.2 or later.
     pub(super) fn parse(body: &[u8], is_tds72: bool) -> Option<Self> {
-        let (mut reader, mut response) = (ByteReader(body), Self::default());
+        let mut reader = ByteReader(body);
+        let mut response = Self::default();
         while let Some(token) = reader.read_u8() {
             match token {
                 DONE => {

@@ -39,7 +39,8 @@ pub struct Prelogin(Vec<(u8, Bytes)>);
 
 impl Prelogin {
     pub(super) fn parse(body: &[u8]) -> Option<Self> {
-        let (mut reader, mut options) = (ByteReader(body), Vec::new());
+        let mut reader = ByteReader(body);
+        let mut options = Vec::new();
         // Options may point at the same bytes, so their total length needs its own limit.
         let mut remaining = body.len();
         loop {
@@ -59,7 +60,8 @@ impl Prelogin {
 
     pub(super) fn to_body(&self) -> Vec<u8> {
         let mut offset = self.0.len() * 5 + 1;
-        let (mut head, mut data) = (Vec::new(), Vec::new());
+        let mut head = Vec::new();
+        let mut data = Vec::new();
         for (token, value) in &self.0 {
             head.push(*token);
             head.extend(u16::try_from(offset).unwrap_or(u16::MAX).to_be_bytes());

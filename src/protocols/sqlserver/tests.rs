@@ -134,7 +134,8 @@ async fn corrupted_messages_never_panic_the_parsers() {
     let good = login("wrn_token", [0xe0, 3, 0, 0x10], &[0x0a, 1, 0, 0, 0, 1, 0xff]);
     let prelogin = [&[0, 0, 11, 0, 6, 1, 0, 17, 0, 1, 255][..], &[11, 0, 0, 0, 0, 0, 1]].concat();
     let response = encode_rejection(&Rejection::new(RejectionKind::InvalidToken, "no"), true)[8..].to_vec();
-    let (mut seed, mut parsed_count) = (7, 0);
+    let mut seed = 7;
+    let mut parsed_count = 0;
     for _ in 0..20_000 {
         let mut bytes = [&good, &prelogin, &response][usize::from(next_random_byte(&mut seed) % 3)].clone();
         for _ in 0..=next_random_byte(&mut seed) % 6 {
@@ -307,7 +308,9 @@ async fn backend_logs_in_and_writes_one_tls_record_per_packet() {
     let packet = |length: u8, fill: u8| {
         [&[1, 1, 0, length, 0, 0, 1, 0][..], &vec![fill; usize::from(length) - 8]].concat()
     };
-    let (first, second, third) = (packet(20, 1), packet(30, 2), packet(40, 3));
+    let first = packet(20, 1);
+    let second = packet(30, 2);
+    let third = packet(40, 3);
     stream.write_all(&[&first[..], &second, &third[..5]].concat()).await.unwrap();
     stream.write_all(&third[5..11]).await.unwrap();
     stream.write_all(&third[11..]).await.unwrap();
@@ -315,7 +318,8 @@ async fn backend_logs_in_and_writes_one_tls_record_per_packet() {
     stream.shutdown().await.unwrap();
     drop(stream);
     // Measure the raw TLS records, each of which has the same overhead.
-    let (mut records, mut sizes) = (Vec::new(), Vec::new());
+    let mut records = Vec::new();
+    let mut sizes = Vec::new();
     loop {
         server.socket().readable().await.unwrap();
         match server.socket().try_read_buf(&mut records) {

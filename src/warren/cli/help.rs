@@ -18,7 +18,8 @@ const SECTIONS: &[(&str, &[&str])] = &[
 
 /// Replaces the flat command list in the help of `root` with [`SECTIONS`].
 pub(crate) fn with_sections(root: Command) -> Command {
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (heading, names) in SECTIONS {

@@ -239,7 +239,8 @@ pub(crate) async fn run(command: ApiCommand<AgentsCommand>, format: OutputFormat
                 if !follow {
                     return Ok(());
                 }
-                (request.after_line, request.limit) = (log.last_line, MAX_LOG_LINES);
+                request.after_line = log.last_line;
+                request.limit = MAX_LOG_LINES;
                 log = loop {
                     sleep(LOG_POLL_INTERVAL).await;
                     match with_deadline(api.agents().get_log(request.clone())).await {

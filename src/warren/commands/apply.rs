@@ -61,7 +61,8 @@ struct ChangeView {
 }
 
 pub(crate) async fn run(args: ApplyArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let (document, origin) = (document::read(&args.file)?, document::display_name(&args.file));
+    let document = document::read(&args.file)?;
+    let origin = document::display_name(&args.file);
     parse_yaml(&origin, &document)?;
     let directory = args.file.parent().unwrap_or(&args.file);
     let values = read_external_values(&list_external_sources(&document), directory);
@@ -97,7 +98,8 @@ fn to_problem(v1::DocumentError { line, path, message }: v1::DocumentError, file
 
 impl From<v1::AppliedChange> for ChangeView {
     fn from(change: v1::AppliedChange) -> Self {
-        let (action, kind) = (change.action().json_name(), change.kind().json_name());
+        let action = change.action().json_name();
+        let kind = change.kind().json_name();
         let v1::AppliedChange { name, diff, pending, token, .. } = change;
         Self { action, kind, name, diff, pending, token: non_empty(token) }
     }

@@ -18,7 +18,9 @@ pub(crate) struct CompletionArgs {
 
 /// Prints a script that calls back into this binary, so that it can complete group and agent names.
 pub(crate) fn run(args: &CompletionArgs) -> anyhow::Result<()> {
-    let (mut script, shell, shells) = (Vec::new(), args.shell.to_string(), Shells::builtins());
+    let mut script = Vec::new();
+    let shell = args.shell.to_string();
+    let shells = Shells::builtins();
     shells
         .completer(&shell)
         .with_context(|| format!("completion is not supported for {shell}"))?

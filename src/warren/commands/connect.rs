@@ -117,7 +117,8 @@ async fn serve(args: &ConnectArgs, format: OutputFormat, tunnel: &ClientTunnel) 
     let mut endpoints = Vec::new();
     for (index, endpoint) in selected.into_iter().enumerate() {
         let listen = forward::listen_and_forward(tunnel, endpoint, args.listen.get(index).copied()).await?;
-        let (resource, protocol) = (endpoint.resource.clone(), endpoint.parsed_protocol());
+        let resource = endpoint.resource.clone();
+        let protocol = endpoint.parsed_protocol();
         endpoints.push(LocalEndpoint { resource, listen, target_port: endpoint.port, protocol });
     }
     let proxy = match args.proxy {

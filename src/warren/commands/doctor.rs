@@ -54,7 +54,8 @@ pub(crate) struct DoctorArgs {
 }
 
 pub(crate) async fn run(args: DoctorArgs, format: OutputFormat) -> anyhow::Result<()> {
-    let (mut print_error, mut layout) = (None, CheckLayout::default());
+    let mut print_error = None;
+    let mut layout = CheckLayout::default();
     // Keep checking if stdout is closed, because the exit code still reports the result.
     let mut print_check = |check: &CheckResult| {
         if format.is_table() && print_error.is_none() {
@@ -231,8 +232,11 @@ mod tests {
 
     fn check(name: CheckKind, subject: Option<&str>, status: CheckStatus, message: &str) -> CheckResult {
         let mut check = report().checks.remove(0);
-        (check.name, check.subject, check.status) = (name, subject.map(str::to_owned), status);
-        (check.message, check.hint) = (message.to_owned(), Some("fix it".to_owned()));
+        check.name = name;
+        check.subject = subject.map(str::to_owned);
+        check.status = status;
+        check.message = message.to_owned();
+        check.hint = Some("fix it".to_owned());
         check
     }
 

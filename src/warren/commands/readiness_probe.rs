@@ -106,7 +106,8 @@ async fn check(args: &ProbeArgs) -> anyhow::Result<String> {
 
 /// Returns the metrics of every process behind `names`, each of which may be a headless Service.
 async fn fetch_metrics(names: &[String]) -> anyhow::Result<Vec<String>> {
-    let (mut pages, mut failure) = (Vec::new(), None);
+    let mut pages = Vec::new();
+    let mut failure = None;
     for name in names {
         for address in
             lookup_host(name.as_str()).await.with_context(|| format!("failed to resolve {name}"))?

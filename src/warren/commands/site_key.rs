@@ -48,7 +48,8 @@ pub(crate) fn run(args: &SiteKeyArgs, format: OutputFormat) -> anyhow::Result<()
         }
         SiteKeyCommand::Show { file } => (parse_site_key(file, &read_key_file(file)?)?, None),
     };
-    let (public, fingerprint) = (key.public().to_string(), key.public().fingerprint());
+    let public = key.public().to_string();
+    let fingerprint = key.public().fingerprint();
     if !format.is_table() {
         return format.show_result(&SiteKeyOutput { key: text, public_key: public, fingerprint }, "");
     }

@@ -68,7 +68,8 @@ pub(crate) async fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Resul
         None => list_groups_unhealthy_first(&api, MAX_GROUPS).await?,
     };
     let groups = try_join_all(list.groups.iter().map(|group| summarize_group(&api, group))).await?;
-    let (total_groups, unhealthy_groups) = (list.total_size, list.unhealthy_size);
+    let total_groups = list.total_size;
+    let unhealthy_groups = list.unhealthy_size;
     format.show(&StatusOverview { gateway, total_groups, unhealthy_groups, groups })
 }
 
@@ -102,7 +103,8 @@ async fn summarize_group(api: &AdminClient, group: &v1::Group) -> anyhow::Result
 async fn refresh_from_other_gateways(api: &AdminClient, member: &mut v1::GroupMember) -> anyhow::Result<()> {
     let agent = with_deadline(api.agents().get(v1::GetAgentRequest { agent: member.id.clone() })).await?;
     if agent.tunnels > 0 {
-        (member.tunnels, member.status) = (agent.tunnels, agent.status);
+        member.tunnels = agent.tunnels;
+        member.status = agent.status;
         let messages: Vec<_> = agent.conditions.into_iter().map(|condition| condition.message).collect();
         member.message = messages.join(", ");
     }

@@ -107,7 +107,8 @@ pub(crate) async fn run(command: ApiCommand<WebhooksCommand>, format: OutputForm
     let mut webhooks = command.api.connect().await?.webhooks();
     match command.subcommand {
         WebhooksCommand::Create { url, customer, event_types, description } => {
-            let (customer, description) = (customer.unwrap_or_default(), description.unwrap_or_default());
+            let customer = customer.unwrap_or_default();
+            let description = description.unwrap_or_default();
             let request = v1::CreateWebhookRequest { url, customer, event_types, description };
             print_secret(with_deadline(webhooks.create(request)).await?, format)
         }
@@ -118,8 +119,8 @@ pub(crate) async fn run(command: ApiCommand<WebhooksCommand>, format: OutputForm
             format.show(&response.webhooks.into_iter().map(WebhookView::from).collect::<RowList<_>>())
         }
         WebhooksCommand::Update { webhook, url, event_types, description, pause, resume } => {
-            let (message, paused) =
-                (format!("Updated webhook {webhook}."), (pause || resume).then_some(pause));
+            let message = format!("Updated webhook {webhook}.");
+            let paused = (pause || resume).then_some(pause);
             let request = v1::UpdateWebhookRequest { webhook, url, event_types, description, paused };
             format.show_result(&WebhookView::from(with_deadline(webhooks.update(request)).await?), message)
         }
@@ -144,7 +145,9 @@ pub(crate) async fn run(command: ApiCommand<WebhooksCommand>, format: OutputForm
                 Some(DeliveryStateArg::Delivered) => v1::DeliveryState::Delivered,
                 Some(DeliveryStateArg::Failed) => v1::DeliveryState::Failed,
             };
-            let (state, page_size, page_token) = (state.into(), page.limit, page.page_token);
+            let state = state.into();
+            let page_size = page.limit;
+            let page_token = page.page_token;
             let request = v1::ListDeliveriesRequest { webhook, state, page_size, page_token };
             let response = with_deadline(webhooks.list_deliveries(request)).await?;
             PaginationArgs::print_next_page_hint(&response.next_page_token);

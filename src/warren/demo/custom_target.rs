@@ -38,7 +38,8 @@ pub(super) async fn publish(
     check_reachable(demo, target).await?;
     let status = demo.wait_until(has_leader).await?;
     demo.display.print_event(&format!("{target} is now reachable at {}", endpoint.listen));
-    let (leader, target) = (demo.agent_name(&status.leader), target.to_string());
+    let leader = demo.agent_name(&status.leader);
+    let target = target.to_string();
     Ok((endpoint, PublishReport { members: AGENTS.len(), leader, revision: status.revision, target }))
 }
 

@@ -52,7 +52,8 @@ impl DemoGuide {
     /// Returns the instructions. `target` is the user's own service, if any.
     pub(super) fn lines(&self, target: Option<&Target>) -> Vec<String> {
         let curl = if has_proxy() { "curl --noproxy '*'" } else { "curl" };
-        let (listen, agent) = (&self.endpoints[0].listen, &self.agents[0]);
+        let listen = &self.endpoints[0].listen;
+        let agent = &self.agents[0];
         let mut lines =
             vec![String::new(), "The demo runs until you press Ctrl-C. In another terminal, try:".into()];
         let mut add = |label: &str, text: String| lines.push(format!("  {label:<10}{text}"));
@@ -65,7 +66,8 @@ impl DemoGuide {
         }
         let env_file = shell_quote(&self.env_file.display().to_string());
         add("CLI", format!("source {env_file} && warren groups status {GROUP}"));
-        let (kill, seconds) = (kill_command(agent.pid), RESTART_DELAY.as_secs());
+        let kill = kill_command(agent.pid);
+        let seconds = RESTART_DELAY.as_secs();
         add("Failover", format!("{kill}  # kills {}, which restarts after {seconds} seconds", agent.name));
         if target.is_some() {
             add(

@@ -50,7 +50,8 @@ pub(super) async fn run_sessions(client: &LoadClient, count: u32) {
     let next = Arc::new(AtomicU32::new(0));
     let mut tasks = JoinSet::new();
     for _ in 0..CONCURRENT_CLIENTS {
-        let (client, next) = (client.clone(), next.clone());
+        let client = client.clone();
+        let next = next.clone();
         tasks.spawn(async move {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);

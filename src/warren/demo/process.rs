@@ -57,7 +57,8 @@ impl ChildProcesses {
 
     /// Starts `warren ROLE ARGUMENTS` and returns its process ID.
     pub(super) fn spawn(&self, name: &str, role: &str, arguments: &[String]) -> anyhow::Result<u32> {
-        let (log, ready_file) = (self.file_path(name, "log"), self.file_path(name, "ready"));
+        let log = self.file_path(name, "log");
+        let ready_file = self.file_path(name, "ready");
         ready_file::remove(&ready_file)?;
         let log = (OpenOptions::new().create(true).append(true).open(&log))
             .with_context(|| format!("failed to open log file {}", log.display()))?;

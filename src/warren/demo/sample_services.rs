@@ -23,7 +23,8 @@ pub(super) struct SampleServices {
 
 impl SampleServices {
     pub(super) async fn start() -> anyhow::Result<Self> {
-        let (echo, web) = (bind().await?, bind().await?);
+        let echo = bind().await?;
+        let web = bind().await?;
         let addresses = (echo.local_addr()?, web.local_addr()?);
         let tasks = [tokio::spawn(serve_echo(echo)), tokio::spawn(serve_web(web))];
         Ok(Self { echo: addresses.0, web: addresses.1, tasks })

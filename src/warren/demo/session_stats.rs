@@ -186,7 +186,8 @@ mod tests {
 
     #[test]
     fn only_sessions_on_killed_agent_count_as_cut() {
-        let (stats, started) = (SessionStats::default(), Instant::now());
+        let stats = SessionStats::default();
+        let started = Instant::now();
         let now = unix_now_ms();
         // The first client's address was previously used by another client.
         stats.add_gateway_records(vec![session(9, 10, "b", now - 60_000), session(1, 10, "a", now)]);
@@ -208,7 +209,8 @@ mod tests {
 
     #[test]
     fn attempt_on_killed_agent_counts_as_cut_but_not_served() {
-        let (stats, started) = (SessionStats::default(), Instant::now());
+        let stats = SessionStats::default();
+        let started = Instant::now();
         let mut last_tried = session(1, 10, "a", 5);
         last_tried.attempts = vec![attempt("b", "refused"), attempt("a", "tunnel_lost")];
         stats.add_gateway_records(vec![last_tried]);

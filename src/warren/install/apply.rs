@@ -55,7 +55,8 @@ impl PlanExecutor<'_> {
         let count = plan.steps.len();
         let mut ready = None;
         for (index, step) in plan.steps.iter().enumerate() {
-            let (number, line) = (index + 1, describe::describe_step(step));
+            let number = index + 1;
+            let line = describe::describe_step(step);
             print_stderr(format_args!("[{number}/{count}] {line}"));
             match step {
                 InstallStep::AwaitReady => ready = Some(self.await_ready().await?),
@@ -112,7 +113,8 @@ impl PlanExecutor<'_> {
         let unit = self.paths.unit();
         let path = self.machine.resolve_path(&self.paths.ready_file());
         let deadline = Instant::now() + self.wait;
-        let (mut message, mut next_progress) = (String::new(), Instant::now() + PROGRESS_INTERVAL);
+        let mut message = String::new();
+        let mut next_progress = Instant::now() + PROGRESS_INTERVAL;
         loop {
             if let Some(ready) = read_ready_file(&path)? {
                 return Ok(ready);

@@ -126,7 +126,8 @@ impl HostState {
             let unit = paths.unit();
             host.enabled = machine.command_succeeds(&["systemctl", "is-enabled", "--quiet", &unit]).await;
             let state = machine.unit_state(&unit).await?;
-            (host.active, host.failed) = (state.is_active(), state.is_failed());
+            host.active = state.is_active();
+            host.failed = state.is_failed();
             let read_at_start = [paths.config(), paths.ca(), paths.unit_file(), paths.drop_in_file()];
             let read_at_start = read_at_start.map(|path| machine.resolve_path(&path));
             host.needs_daemon_reload = state.needs_daemon_reload;
@@ -212,9 +213,11 @@ fn files_are_equal(one: &Path, other: &Path) -> io::Result<bool> {
     if size(other).is_none() || size(one) != size(other) {
         return Ok(false);
     }
-    let (mut one, mut other) = (BufReader::new(fs::File::open(one)?), BufReader::new(fs::File::open(other)?));
+    let mut one = BufReader::new(fs::File::open(one)?);
+    let mut other = BufReader::new(fs::File::open(other)?);
     loop {
-        let (left, right) = (one.fill_buf()?, other.fill_buf()?);
+        let left = one.fill_buf()?;
+        let right = other.fill_buf()?;
         let length = left.len().min(right.len());
         if length == 0 {
             return Ok(left.len() == right.len());

@@ -134,7 +134,8 @@ async fn install(args: GatewayInstallArgs, format: OutputFormat) -> anyhow::Resu
         merge_settings(&paths, &gateway_overrides(&args.settings)?, file.as_ref(), existing.as_deref())?;
     let data_dir = settings.data_dir.clone();
     let host = HostState::detect(&machine, &paths, &data_dir).await?;
-    let (start, force) = (!args.no_start, args.force);
+    let start = !args.no_start;
+    let force = args.force;
     let options = plan::InstallOptions { settings, token: None, start, force, re_enroll: false };
     let plan = plan::plan_install(&paths, &options, &host)?;
     if args.mode.dry_run {
@@ -155,8 +156,9 @@ fn print_install_result(
     let unit = paths.unit();
     print_changes(changes);
     let ready_field = |read: fn(&ServiceReadyFile) -> &str| ready.map(read);
-    let (url, ca, token) =
-        (ready_field(|ready| &ready.url), ready_field(|ready| &ready.ca), ready_field(|ready| &ready.token));
+    let url = ready_field(|ready| &ready.url);
+    let ca = ready_field(|ready| &ready.ca);
+    let token = ready_field(|ready| &ready.token);
     let text = match (url, ca, token) {
         (Some(url), Some(ca), Some(token)) => format!(
             "The gateway is running at {url}\n  Config file: {}\n  Logs: journalctl -u {unit}\nTo administer it, run as root:\n  export WARREN_API={url} WARREN_CA={ca} WARREN_TOKEN=@{token}",
@@ -182,7 +184,8 @@ async fn uninstall(args: GatewayUninstallArgs, format: OutputFormat) -> anyhow::
     if args.mode.dry_run {
         return output::print(&describe::describe_plan(&plan));
     }
-    let (wait, data_dir) = (Duration::ZERO, data_dir.as_path());
+    let wait = Duration::ZERO;
+    let data_dir = data_dir.as_path();
     PlanExecutor { machine: &machine, paths: &paths, wait, data_dir, agent: None }.apply(&plan).await?;
     for change in &plan.changes {
         print_stderr(format_args!("  changed: {change}"));

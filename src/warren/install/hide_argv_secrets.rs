@@ -36,7 +36,8 @@ pub(crate) fn hide_secrets() -> anyhow::Result<()> {
 
 /// Splits `arguments` into those that may stay visible, and environment variables for the secrets.
 fn extract_secrets(arguments: &[OsString]) -> (Vec<OsString>, Vec<(&'static str, OsString)>) {
-    let (mut visible, mut secrets) = (Vec::new(), Vec::new());
+    let mut visible = Vec::new();
+    let mut secrets = Vec::new();
     let mut rest = arguments.iter();
     // `connect` reads its token from a different variable, and its --proxy is only a listen address.
     let is_connect =

@@ -9,10 +9,14 @@ use super::{
 
 /// Returns the commands to run and the files to write, in order.
 pub(super) fn instructions(paths: &InstallPaths, settings: &str) -> String {
-    let (label, config) = (job_label(paths), paths.config());
-    let (config, plist) = (config.display(), format!("/Library/LaunchDaemons/{label}.plist"));
-    let (data, log) = (paths.data_dir(), log_path(paths));
-    let (data, user) = (data.display(), service_user(paths));
+    let label = job_label(paths);
+    let config = paths.config();
+    let config = config.display();
+    let plist = format!("/Library/LaunchDaemons/{label}.plist");
+    let data = paths.data_dir();
+    let log = log_path(paths);
+    let data = data.display();
+    let user = service_user(paths);
     // macOS reserves UIDs 200 to 400 for role accounts.
     let uid = if paths.instance.is_none() { "350" } else { "<unused UID from 200 to 400>" };
     let mut text = format!(

@@ -111,7 +111,8 @@ pub(super) fn plan_install(
     // An agent that is ready is already enrolled and needs no token.
     let token = options.token.as_ref().filter(|_| !host.ready);
     if let Some(token) = token {
-        let (path, content) = (paths.token(), FileContent::Secret(format!("{token}\n")));
+        let path = paths.token();
+        let content = FileContent::Secret(format!("{token}\n"));
         plan.steps.push(InstallStep::Write { path, mode: 0o600, owner: FileOwner::Service, content });
     }
     if options.start {
@@ -155,7 +156,10 @@ fn plan_discard_identity(
     plan.steps.push(InstallStep::RemoveDirAll(dir.clone()));
     let mut host = host.clone();
     host.dirs.remove(dir);
-    (host.active, host.ready, host.enrolled, host.agent) = (false, false, false, None);
+    host.active = false;
+    host.ready = false;
+    host.enrolled = false;
+    host.agent = None;
     host
 }
 
@@ -350,7 +354,8 @@ fn plan_units(
             plan.changes.push(format!("wrote unit {}", unit.display()));
         }
     }
-    let (drop_in, data_dir) = (paths.drop_in_file(), &options.settings.data_dir);
+    let drop_in = paths.drop_in_file();
+    let data_dir = &options.settings.data_dir;
     if data_dir.starts_with(paths.state_dir()) {
         if host.files.contains_key(&drop_in) {
             plan.steps.push(InstallStep::Remove(drop_in));

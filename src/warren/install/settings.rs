@@ -242,7 +242,8 @@ pub(super) fn diff_settings(
         Some(value) => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
     };
     let differing = new.iter().filter(|(key, value)| *key != "token" && old.get(*key) != Some(*value));
-    let (mut changes, mut conflicts) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut conflicts = Vec::new();
     for (key, value) in differing {
         let change =
             format!("{key}: {} -> {}", display_value(key, old.get(key)), display_value(key, Some(value)));

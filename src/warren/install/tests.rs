@@ -99,7 +99,10 @@ fn simulate(plan: &InstallPlan, mut host: HostState) -> HostState {
             InstallStep::AwaitReady => (host.active, host.ready, host.enrolled) = (true, true, true),
         }
     }
-    (host.enabled, host.needs_daemon_reload, host.stale, host.has_left) = (true, false, false, false);
+    host.enabled = true;
+    host.needs_daemon_reload = false;
+    host.stale = false;
+    host.has_left = false;
     host.agent = host.enrolled.then(|| "agt-1".to_owned());
     host
 }

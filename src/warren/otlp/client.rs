@@ -124,7 +124,8 @@ impl CollectorClient {
             tracing::debug!(rejected, reason = partial.error_message, "collector rejected spans");
         }
         if let Some(OutageEvent::Ended { duration, dropped }) = self.outage.record_success(Instant::now()) {
-            let (collector, seconds) = (&self.collector, duration.as_secs());
+            let collector = &self.collector;
+            let seconds = duration.as_secs();
             tracing::info!(%collector, outage_seconds = seconds, dropped_spans = dropped, "trace export recovered");
         }
     }

@@ -71,7 +71,8 @@ mod tests {
 
     #[test]
     fn outage_start_and_end_are_reported_once() {
-        let (mut tracker, start) = (OutageTracker::default(), Instant::now());
+        let mut tracker = OutageTracker::default();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         assert_eq!(tracker.record_success(at(0)), None);
         assert_eq!(tracker.record_failure(at(1)), Some(OutageEvent::Started));

@@ -75,10 +75,11 @@ impl FakeCollector {
     /// Serves TLS on 127.0.0.1 with a certificate issued by `authority`.
     async fn serve_https(&self, authority: &CertificateAuthority) -> SocketAddr {
         let (plain, _) = self.serve("127.0.0.1:0".parse().unwrap()).await;
-        let (names, id) = (["127.0.0.1".to_owned()], GatewayId::from_random(1));
+        let names = ["127.0.0.1".to_owned()];
+        let id = GatewayId::from_random(1);
         let (issued, key) = authority.issue_gateway(id, &names, SystemTime::now(), GATEWAY_LIFETIME).unwrap();
-        let (key, trust) =
-            (SwappableKey::new(&issued.pem, key.to_rustls()), TrustStore::from_pem(&authority.bundle_pem()));
+        let key = SwappableKey::new(&issued.pem, key.to_rustls());
+        let trust = TrustStore::from_pem(&authority.bundle_pem());
         let acceptor =
             TlsAcceptor::from(gateway_server_config(key.unwrap(), trust.unwrap(), &["h2"]).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -124,7 +125,8 @@ fn otlp_config(address: SocketAddr) -> OtlpConfig {
 }
 
 fn emit_spans(tracer: &Tracer, count: usize) {
-    let (trace, now) = (TraceId([7; 16]), SystemTime::now());
+    let trace = TraceId([7; 16]);
+    let now = SystemTime::now();
     for number in 0..count as u64 {
         tracer.emit(Span {
             trace,
@@ -206,7 +208,8 @@ impl io::Write for CapturedLog {
 
 /// Generates a CA and writes its certificate to a file.
 fn authority(dir: &Path, name: &str) -> (CertificateAuthority, std::path::PathBuf) {
-    let (authority, file) = (CertificateAuthority::generate(SystemTime::now()).unwrap(), dir.join(name));
+    let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
+    let file = dir.join(name);
     fs::write(&file, authority.bundle_pem()).unwrap();
     (authority, file)
 }
@@ -232,7 +235,8 @@ async fn spans_are_batched_and_flushed_at_shutdown() {
 #[tokio::test]
 async fn queued_spans_reach_late_collector() {
     let (log, _logging) = CapturedLog::capture();
-    let (collector, address) = (FakeCollector::default(), unused_address());
+    let collector = FakeCollector::default();
+    let address = unused_address();
     let (tracer, handle) = start_exporter(address);
     emit_spans(&tracer, 3);
     log.wait_for("trace export failed").await;

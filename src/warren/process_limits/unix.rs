@@ -7,7 +7,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// Raises the soft limit on open files to the hard limit, and logs the result.
 pub(crate) fn raise_open_files() {
     let Rlimit { current: before, maximum } = getrlimit(Resource::Nofile);
-    let (previous, limit) = (DisplayLimit(before), DisplayLimit(maximum));
+    let previous = DisplayLimit(before);
+    let limit = DisplayLimit(maximum);
     if before == maximum {
         tracing::info!(%limit, "open file limit");
     } else if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {

@@ -112,14 +112,16 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig, swept: CancellationTok
     restart.notify_started();
 
     let (tracer, exporter) = otlp::init(&config.otlp)?;
-    let (agent_name, stop) = (config.name.clone(), signals.stop.clone());
+    let agent_name = config.name.clone();
+    let stop = signals.stop.clone();
     let takeover = restart.wait_for_release().await?;
     let agent = tokio::select! {
         built = Agent::build_with_hooks(config, tracer, logs, conditions, takeover) => built?,
         // The agent is still waiting for a gateway or for approval, so there is nothing to drain.
         () = signals.drain.cancelled() => return Ok(()),
     };
-    let (until_swept, stop_agent) = (agent.wait_until_swept(), stop.clone());
+    let until_swept = agent.wait_until_swept();
+    let stop_agent = stop.clone();
     let _swept_task = AbortOnDropHandle::new(tokio::spawn(async move {
         until_swept.await;
         swept.cancel();
@@ -129,7 +131,8 @@ async fn serve(args: &AgentArgs, mut config: AgentConfig, swept: CancellationTok
     let _ = site.set(agent.status_reader());
     let exporter = exporter.map(|exporter| exporter.start(otlp_resource(agent.info(), &agent_name)));
     let _filter_task = reload_log_filter_on_change(agent.watch_reloadable_config(), telemetry.clone());
-    let (ready, state) = (agent.wait_until_ready(), agent.watch_uplink());
+    let ready = agent.wait_until_ready();
+    let state = agent.watch_uplink();
     let server = Server::Agent(agent.handover());
     let mut running = agent.run(signals.drain.clone(), signals.stop, signals.reload);
     tokio::select! {
@@ -205,7 +208,8 @@ fn otlp_resource(info: &AgentInfo, agent_name: &str) -> OtlpResource {
 impl AgentReadyFile {
     fn new(ready: AgentInfo, metrics: Option<SocketAddr>) -> Self {
         let AgentInfo { id, group, group_name, peer_address } = ready;
-        let (id, group_id) = (id.to_string(), group.to_string());
+        let id = id.to_string();
+        let group_id = group.to_string();
         Self { id, group: group_name, group_id, peer: peer_address, metrics }
     }
 }

@@ -59,7 +59,8 @@ impl DataDirLock {
             _ => LockError::Io { path: data_dir.to_owned(), source },
         };
         let file = open_lock_file(data_dir).map_err(failed)?;
-        let (started, timeout) = (Instant::now(), drain_timeout + EXIT_ALLOWANCE);
+        let started = Instant::now();
+        let timeout = drain_timeout + EXIT_ALLOWANCE;
         let mut report = Some(report);
         loop {
             match file.try_lock() {

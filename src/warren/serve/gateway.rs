@@ -166,7 +166,8 @@ async fn forward_conditions(mut from: watch::Receiver<ConditionSet>, to: watch::
 impl GatewayReadyFile {
     fn new(gateway: &Gateway, metrics: Option<SocketAddr>) -> Self {
         let GatewayInfo { id, listen, url, ca_path, token_path } = gateway.info().clone();
-        let (id, url) = (id.to_string(), url.to_string());
+        let id = id.to_string();
+        let url = url.to_string();
         Self { id, listen, metrics, url, ca: absolute(ca_path), token: absolute(token_path) }
     }
 }

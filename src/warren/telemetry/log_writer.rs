@@ -96,8 +96,8 @@ mod tests {
 
     #[test]
     fn blocked_output_drops_and_counts_lines() {
-        let ((release_tx, release), (written, written_rx)) =
-            (sync_channel(0), sync_channel(8 * MAX_QUEUED_LINES));
+        let (release_tx, release) = sync_channel(0);
+        let (written, written_rx) = sync_channel(8 * MAX_QUEUED_LINES);
         let mut lines = LogWriter::start(BlockedWriter { release, written });
         let extra = 100;
         for _ in 0..MAX_QUEUED_LINES + extra {

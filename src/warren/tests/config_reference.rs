@@ -158,7 +158,8 @@ fn load_error(kind: &str, text: &str, dir: &Path) -> ConfigError {
 
 /// Replaces the example's paths with real files, for those that the loader reads.
 fn with_real_files(example: String, dir: &Path) -> String {
-    let (ca, secret) = (dir.join("ca.pem"), dir.join("secret"));
+    let ca = dir.join("ca.pem");
+    let secret = dir.join("secret");
     let authority = warren_identity::CertificateAuthority::generate(std::time::SystemTime::now()).unwrap();
     fs::write(&ca, authority.bundle_pem()).unwrap();
     fs::write(&secret, "secret").unwrap();

@@ -51,7 +51,8 @@ fn condition_table(scope: ConditionScope) -> String {
         let command = kind.command().map(|command| format!("`{command}`")).unwrap_or_default();
         let command =
             command.replace("{group}", "GROUP").replace("{agent}", "ID").replace("{resource}", "RESOURCE");
-        let (code, severity) = (kind.code(), kind.severity().into_str());
+        let code = kind.code();
+        let severity = kind.severity().into_str();
         table.push_str(&format!(
             "| `{code}` | {severity} | {} | {} | {command} |\n",
             kind.summary(),
@@ -111,7 +112,8 @@ pub(super) fn section_text(text: &str, name: &str) -> String {
 fn split_at_markers<'a>(text: &'a str, name: &str) -> (&'a str, &'a str, &'a str) {
     let offset = |comment: &str| text.find(comment).unwrap_or_else(|| panic!("the page has no `{comment}`"));
     let begin = format!("<!-- begin: {name} -->\n");
-    let (begin, end) = (offset(&begin) + begin.len(), offset(&format!("<!-- end: {name} -->")));
+    let begin = offset(&begin) + begin.len();
+    let end = offset(&format!("<!-- end: {name} -->"));
     (&text[..begin], &text[begin..end], &text[end..])
 }
 

@@ -78,7 +78,9 @@ impl RecoveryView {
             lines.push(format!("  Pending log entries that recovery will commit: {uncommitted}"));
         }
         for member in self.members.iter().filter(|member| !member.retained) {
-            let (id, name, address) = (&member.id, &member.name, &member.address);
+            let id = &member.id;
+            let name = &member.name;
+            let address = &member.address;
             let reachable_note = if member.reachable { " is STILL REACHABLE and" } else { "" };
             lines.push(format!(
                 "  Agent {name} ({id}) at {address}{reachable_note} will lose its vote. When it returns, it discards its Raft log and rejoins."

@@ -198,7 +198,8 @@ fn describe_target_auth(auth: &AuthSpec) -> Option<String> {
     let AuthSpec { basic, ntlm, bearer, header, oauth } = auth;
     if let Some(account) = basic.as_ref().or(ntlm.as_ref()) {
         let scheme = if basic.is_some() { "Basic" } else { "NTLM" };
-        let (user, password) = (or_empty(&account.user), describe_secret(&account.password));
+        let user = or_empty(&account.user);
+        let password = describe_secret(&account.password);
         Some(format!("{scheme}, user {user}, password {password}"))
     } else if let Some(bearer) = bearer {
         Some(format!("bearer token {}", describe_secret(&bearer.token)))
@@ -206,7 +207,8 @@ fn describe_target_auth(auth: &AuthSpec) -> Option<String> {
         Some(format!("header {} {}", or_empty(&header.name), describe_secret(&header.value)))
     } else {
         let oauth = oauth.as_ref()?;
-        let (client, url) = (or_empty(&oauth.client_id), or_empty(&oauth.token_url));
+        let client = or_empty(&oauth.client_id);
+        let url = or_empty(&oauth.token_url);
         Some(format!("OAuth client {client} at {url}, credentials {}", describe_secret(&oauth.client_secret)))
     }
 }

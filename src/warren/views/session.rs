@@ -167,7 +167,8 @@ impl AttemptView {
         };
         let mut rows = Vec::new();
         for candidate in &self.candidates {
-            let (score, sessions) = (format!("{:.2}", candidate.score), candidate.sessions.to_string());
+            let score = format!("{:.2}", candidate.score);
+            let sessions = candidate.sessions.to_string();
             if Some(&candidate.agent_id) == self.agent_id.as_ref() {
                 rows.push(chosen_row(score, sessions));
                 continue;

@@ -110,7 +110,8 @@ fn customer_renders_as_table_and_json() {
 fn group_renders_as_table_and_json() {
     let group = |customer: &str| {
         let state = v1::GroupState::Healthy.into();
-        let (id, name) = ("grp-1".into(), "site".into());
+        let id = "grp-1".into();
+        let name = "site".into();
         let customer = customer.into();
         GroupView::from(v1::Group { id, name, customer, state, agents: 3, ..Default::default() })
     };
@@ -154,7 +155,9 @@ fn resource_renders_as_table_and_json() {
 #[test]
 fn token_renders_as_table_and_json() {
     let token = |max_uses| {
-        let (id, group, state) = ("tok-1".into(), "site".into(), v1::TokenState::Active.into());
+        let id = "tok-1".into();
+        let group = "site".into();
+        let state = v1::TokenState::Active.into();
         RegistrationTokenView::from(v1::Token {
             id,
             group,
@@ -190,7 +193,9 @@ fn token_renders_as_table_and_json() {
 #[test]
 fn user_and_audit_entry_render_as_table_and_json() {
     let user = || {
-        let (id, name, role) = ("usr-1".into(), "ann".into(), v1::UserRole::Viewer.into());
+        let id = "usr-1".into();
+        let name = "ann".into();
+        let role = v1::UserRole::Viewer.into();
         UserView::from(v1::User { id, name, role, group: "acme/site".into(), ..Default::default() })
     };
     assert_eq!(
@@ -204,7 +209,8 @@ fn user_and_audit_entry_render_as_table_and_json() {
     );
     let new = NewUserView { token: "wrn_x".into(), user: user() };
     assert_eq!((&to_json(&new)["token"], &to_json(&new)["role"]), (&json!("wrn_x"), &json!("viewer")));
-    let (actor, action) = ("ann".into(), "groups.create".into());
+    let actor = "ann".into();
+    let action = "groups.create".into();
     let entry = AuditEntryView::from(v1::AuditEntry {
         create_time: None,
         actor,

@@ -13,7 +13,8 @@ pub(crate) fn split_into_chunks(input: &[u8]) -> (&[u8], Vec<&[u8]>) {
     if lengths.iter().all(|length| *length == 0) {
         return (stream, vec![stream]);
     }
-    let (mut chunks, mut rest) = (Vec::new(), stream);
+    let mut chunks = Vec::new();
+    let mut rest = stream;
     for length in lengths.iter().cycle() {
         if rest.is_empty() {
             break;

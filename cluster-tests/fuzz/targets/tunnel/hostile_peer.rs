@@ -88,7 +88,8 @@ impl Simulation {
             }
             16..18 => self.open(script),
             18..20 => {
-                let (id, ok) = (script.pick(&IDS), script.byte() % 4 < 3);
+                let id = script.pick(&IDS);
+                let ok = script.byte() % 4 < 3;
                 if !self.endpoint.incoming_sessions.remove(&id) {
                 } else if ok {
                     self.endpoint.bundle.accept(id);
@@ -98,12 +99,14 @@ impl Simulation {
                 }
             }
             20..22 => {
-                let (id, len) = (script.pick(&IDS), script.pick(&LENGTHS));
+                let id = script.pick(&IDS);
+                let len = script.pick(&LENGTHS);
                 // The `tunnel_machine` target checks the result of sending.
                 let _ = self.endpoint.bundle.send(id, &mut payload_pattern(0, 0, len));
             }
             22..24 => {
-                let (id, max) = (script.pick(&IDS), script.pick(&LENGTHS));
+                let id = script.pick(&IDS);
+                let max = script.pick(&LENGTHS);
                 self.endpoint.bundle.recv(id, max, self.now);
             }
             24 => self.endpoint.bundle.finish(script.pick(&IDS)),
@@ -170,7 +173,8 @@ impl Simulation {
 
     /// Generates a frame, which is usually valid.
     fn generate_frame(&mut self, script: &mut Script<'_>) -> Frame {
-        let (session, detail) = (script.pick(&IDS), "said the peer".to_owned());
+        let session = script.pick(&IDS);
+        let detail = "said the peer".to_owned();
         match script.pick(FrameType::ALL) {
             FrameType::Hello => self.endpoint.new_tunnel(1, self.now).1,
             FrameType::Open => {
@@ -188,7 +192,8 @@ impl Simulation {
                 preface: 0,
             },
             FrameType::Data => {
-                let (offset, len) = (self.generate_send_offset(script, session), script.pick(&LENGTHS));
+                let offset = self.generate_send_offset(script, session);
+                let len = script.pick(&LENGTHS);
                 let sent = self.peer_sent.entry(session).or_default();
                 *sent = sent.wrapping_add(len as u64);
                 Frame::Data { session, offset, bytes: payload_pattern(0, 0, len) }
@@ -232,7 +237,8 @@ impl Simulation {
     fn generate_resume_point(&self, script: &mut Script<'_>, session: u64) -> ResumePoint {
         let received = self.generate_receive_offset(script, session);
         let consumed = if script.flag() { self.generate_receive_offset(script, session) } else { received };
-        let (window, finished) = (script.pick(&[4096, 0, u32::MAX]), script.byte() % 4 == 3);
+        let window = script.pick(&[4096, 0, u32::MAX]);
+        let finished = script.byte() % 4 == 3;
         ResumePoint { received, consumed, window, finished }
     }
 

@@ -34,7 +34,8 @@ impl Pipe {
     /// Drops the bytes in flight and all that are sent later.
     pub(crate) fn sever(&mut self) {
         self.chunks.clear();
-        (self.in_flight, self.broken) = (0, true);
+        self.in_flight = 0;
+        self.broken = true;
     }
 
     /// Collects the output of `from`, and delivers up to `max` bytes to `to`. Returns whether anything was

@@ -127,7 +127,9 @@ impl Simulation {
                 }
             }
             17..20 => {
-                let (link, side, max) = (script.pick(&[0, 1, 2]), script.pick(&SIDES), script.pick(&LENGTHS));
+                let link = script.pick(&[0, 1, 2]);
+                let side = script.pick(&SIDES);
+                let max = script.pick(&LENGTHS);
                 self.deliver(link, side, max);
             }
             20..22 => self.deliver_all(),
@@ -140,11 +142,13 @@ impl Simulation {
                 }
             }
             26 => {
-                let (link, side) = (script.pick(&[0, 1, 2]), script.pick(&SIDES));
+                let link = script.pick(&[0, 1, 2]);
+                let side = script.pick(&SIDES);
                 self.lose_connection(link, side);
             }
             27 | 28 => {
-                let (link, agent_first) = (script.pick(&[1, 2, 0]), script.flag());
+                let link = script.pick(&[1, 2, 0]);
+                let agent_first = script.flag();
                 self.connect(link, agent_first);
             }
             29 => self.close(script),
@@ -184,7 +188,8 @@ impl Simulation {
     }
 
     fn open(&mut self, script: &mut Script<'_>) {
-        let (link, step) = (script.pick(&[0, 1, 2]), script.pick(&[1, 2, 3]));
+        let link = script.pick(&[0, 1, 2]);
+        let step = script.pick(&[1, 2, 3]);
         let Some(key) = self.pipe_to(link, Side::Gateway).map(|pipe| pipe.key) else { return };
         let id = self.next_id;
         if id > MAX_SESSIONS {
@@ -265,7 +270,9 @@ impl Simulation {
 
     /// Makes one side close a tunnel.
     fn close(&mut self, script: &mut Script<'_>) {
-        let (link, side, now) = (script.pick(&[0, 1, 2]), script.pick(&SIDES), self.now);
+        let link = script.pick(&[0, 1, 2]);
+        let side = script.pick(&SIDES);
+        let now = self.now;
         let reason = script.pick(&[CloseReason::Recycled, CloseReason::Fenced, CloseReason::Shutdown]);
         let Some(key) = self.pipe_to(link, side).map(|pipe| pipe.key) else { return };
         self.all_may_fail |= !reason.allows_resume();
@@ -347,7 +354,8 @@ impl Simulation {
                 self.gateway.open_sessions.remove(&session);
             }
             TunnelEvent::Reset { session, reason, detail, .. } => {
-                let (is_complete, all_may_fail) = (self.is_complete(side, session), self.all_may_fail);
+                let is_complete = self.is_complete(side, session);
+                let all_may_fail = self.all_may_fail;
                 let state = self.session(session);
                 let may_fail = all_may_fail || state.may_fail || !state.opened || is_complete;
                 assert!(may_fail, "session {session} at {side:?}: {reason}: {detail}");

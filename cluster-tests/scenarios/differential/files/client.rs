@@ -110,7 +110,8 @@ impl FolderClient {
             "?list-type=2&delimiter=/&encoding-type=url&max-keys={PAGE_SIZE}&prefix={}/",
             encode(path)
         );
-        let (mut listing, mut token) = (Listing::new(), Some(String::new()));
+        let mut listing = Listing::new();
+        let mut token = Some(String::new());
         while let Some(after) = token {
             let response = self.http.send(&s3("GET", "", &format!("{query}&continuation-token={after}")));
             if response.status() != 200 {

@@ -35,7 +35,8 @@ impl DavLockSystem for RequestLocks {
             expires_s: lock_expiry_seconds(lifetime),
         };
         let dav_lock = to_dav_lock(&lock, path);
-        let (dir, name) = (self.dir.clone(), path.as_rel_ospath().to_owned());
+        let dir = self.dir.clone();
+        let name = path.as_rel_ospath().to_owned();
         let grant = move |table: &mut LockTable| match &lock.owner {
             Some(owner) if owner.len() > MAX_OWNER_SIZE => Err(LockError::OwnerTooLarge),
             // Locking an unmapped URL creates a file, which a lock on the parent directory forbids.
@@ -48,8 +49,9 @@ impl DavLockSystem for RequestLocks {
     }
 
     fn unlock(&self, path: &DavPath, token: &str) -> LsFuture<'_, Result<(), ()>> {
-        let (components, request, token) =
-            (normalized_components(path.as_rel_ospath()), self.request.clone(), token.to_owned());
+        let components = normalized_components(path.as_rel_ospath());
+        let request = self.request.clone();
+        let token = token.to_owned();
         Box::pin(
             self.update_table(move |table| table.remove_lock(&components, &request.caller, &token).map(drop)),
         )
@@ -61,7 +63,9 @@ impl DavLockSystem for RequestLocks {
         token: &str,
         lifetime: Option<Duration>,
     ) -> LsFuture<'_, Result<DavLock, ()>> {
-        let (path, request, token) = (path.clone(), self.request.clone(), token.to_owned());
+        let path = path.clone();
+        let request = self.request.clone();
+        let token = token.to_owned();
         Box::pin(self.update_table(move |table| {
             let mut lock =
                 table.remove_lock(&normalized_components(path.as_rel_ospath()), &request.caller, &token)?;
@@ -82,7 +86,8 @@ impl DavLockSystem for RequestLocks {
         is_deep: bool,
         tokens: &[String],
     ) -> LsFuture<'_, Result<(), DavLock>> {
-        let (path, tokens) = (path.clone(), tokens.to_vec());
+        let path = path.clone();
+        let tokens = tokens.to_vec();
         Box::pin(async move {
             let is_ok = if is_condition {
                 let has_token =
@@ -99,7 +104,8 @@ impl DavLockSystem for RequestLocks {
     }
 
     fn discover(&self, path: &DavPath) -> LsFuture<'_, Vec<DavLock>> {
-        let (components, path) = (normalized_components(path.as_rel_ospath()), path.clone());
+        let components = normalized_components(path.as_rel_ospath());
+        let path = path.clone();
         Box::pin(async move {
             let Some(table) = self.load_table_once().await else { return Vec::new() };
             let locks = table.locks.iter().filter(|lock| lock.covers(&components));

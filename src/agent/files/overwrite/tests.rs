@@ -44,7 +44,8 @@ fn set_mode(path: &Path, mode: u32) {
 
 /// Writes `new` to the file `name`.
 async fn overwrite(root: &Path, method: &str, name: &str) -> (StatusCode, String) {
-    let (folder, path) = (folder_config(root, true), format!("/{name}"));
+    let folder = folder_config(root, true);
+    let path = format!("/{name}");
     let key = format!("{PATH_PREFIX}/drop{path}");
     let handler = folder.create_handler(Arc::default()).unwrap();
     match method {
@@ -177,7 +178,8 @@ fn unprivileged_overwrite_keeps_the_groups_permissions_or_is_refused() {
             }
             let (status, text) = overwrite_unprivileged(root.path(), method, "a");
             let case = format!("{method} {mode:o} {acl_group:?}: {status} {text}");
-            let (info, content) = (file.metadata().unwrap(), fs::read_to_string(&file).unwrap());
+            let info = file.metadata().unwrap();
+            let content = fs::read_to_string(&file).unwrap();
             let expected = (new_group.unwrap_or(group), mode, new_group.map_or("old", |_| "new"));
             assert_eq!((info.gid(), info.mode() & 0o777, content.as_str()), expected, "{case}");
             assert_eq!(status == 403 && text.contains("changing its group"), new_group.is_none(), "{case}");
@@ -205,7 +207,8 @@ async fn overwrite_follows_a_symbolic_link_unless_its_target_is_locked() {
 
 #[tokio::test]
 async fn overwrite_changes_nothing_outside_the_folder_or_hidden() {
-    let (root, outside) = (create_folder(), create_folder());
+    let root = create_folder();
+    let outside = create_folder();
     write_files(outside.path(), &[("secret", "old")]);
     write_files(root.path(), &[(".warren-part-1", "old")]);
     let relative = Path::new("..").join(outside.path().file_name().unwrap());

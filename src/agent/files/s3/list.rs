@@ -182,7 +182,8 @@ mod tests {
 
     /// Collects all keys, using pages of `max` entries.
     fn collect_keys(dir: &Dir, query: &ListQuery, max: usize) -> Vec<String> {
-        let (mut keys, mut query) = (Vec::new(), ListQuery { max, ..query.clone() });
+        let mut keys = Vec::new();
+        let mut query = ListQuery { max, ..query.clone() };
         loop {
             let page = list_page(dir, &query).unwrap();
             assert!(page.entries.len() <= max);

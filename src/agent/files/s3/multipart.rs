@@ -82,7 +82,9 @@ pub(super) async fn create_upload(fs: &FolderFs, request: &S3Request) -> S3Resul
     let id = format!("{:032x}", rand::random::<u128>());
     let upload =
         UploadManifest { key: request.key.clone(), metadata: ObjectMetadata::from_headers(&request.headers) };
-    let (dir, limits, path) = (fs.dir.clone(), fs.limits, upload_dir(&id)?);
+    let dir = fs.dir.clone();
+    let limits = fs.limits;
+    let path = upload_dir(&id)?;
     run_blocking(move || {
         limits.check_write(&dir, 0)?;
         dir.create_dir(&path)?;
@@ -109,7 +111,9 @@ async fn create_part_file(
         .ok_or_else(|| S3Error::invalid_argument(format!("part number must be between 1 and {MAX_PARTS}")))?;
     let etag = format!("{:016x}-{number}", rand::random::<u64>());
     let path = upload_dir(id)?.join(format!("{number:05}-{etag}"));
-    let (dir, id, key) = (fs.dir.clone(), id.to_owned(), request.key.clone());
+    let dir = fs.dir.clone();
+    let id = id.to_owned();
+    let key = request.key.clone();
     let created = run_blocking(move || {
         UploadManifest::read(&dir, &id, &key)?;
         Ok(TempFile::create(dir, &path)?)
@@ -140,7 +144,9 @@ pub(super) async fn upload_part_copy(fs: &FolderFs, request: &S3Request, id: &st
         ));
     };
     let (mut file, part, etag) = create_part_file(fs, request, id).await?;
-    let (dir, limits, headers) = (fs.dir.clone(), fs.limits, request.headers.clone());
+    let dir = fs.dir.clone();
+    let limits = fs.limits;
+    let headers = request.headers.clone();
     let copied = run_blocking(move || {
         let mut from = objects::open_copy_source(
             &dir,
@@ -205,7 +211,8 @@ pub(super) async fn complete_upload(fs: &FolderFs, request: S3Request, id: Strin
 /// Waits until no agent is assembling this upload, and locks it. A client that times out may retry
 /// concurrently.
 async fn lock_upload(dir: &Arc<Dir>, path: &Path) -> Result<std::fs::File, S3Error> {
-    let (dir, path) = (dir.clone(), path.join(LOCK_FILE));
+    let dir = dir.clone();
+    let path = path.join(LOCK_FILE);
     let open = move || match dir.open_with(path, OpenOptions::new().write(true).create(true)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(S3Error::no_such_upload()),
         opened => Ok(opened?.into_std()),
@@ -225,10 +232,13 @@ async fn assemble_parts(
     parts: Vec<(u32, String)>,
     conditions: Preconditions,
 ) -> Result<String, S3Error> {
-    let (dir, path) = (fs.dir.clone(), upload_dir(id)?);
+    let dir = fs.dir.clone();
+    let path = upload_dir(id)?;
     let upload_lock = lock_upload(&dir, &path).await?;
     let upload = {
-        let (dir, id, key) = (dir.clone(), id.to_owned(), key.to_owned());
+        let dir = dir.clone();
+        let id = id.to_owned();
+        let key = key.to_owned();
         run_blocking(move || UploadManifest::read(&dir, &id, &key)).await?
     };
     let (mut file, part) = objects::create_upload_temp_file(fs, key, &conditions).await?;
@@ -272,7 +282,9 @@ async fn etag_if_already_completed(fs: &FolderFs, key: &str, id: &str) -> Result
 pub(super) async fn abort_upload(fs: &FolderFs, request: &S3Request, id: &str) -> S3Result {
     request.allow_only_parameters(&["uploadId"])?;
     fs.check_writable()?;
-    let (dir, id, key) = (fs.dir.clone(), id.to_owned(), request.key.clone());
+    let dir = fs.dir.clone();
+    let id = id.to_owned();
+    let key = request.key.clone();
     run_blocking(move || {
         UploadManifest::read(&dir, &id, &key)?;
         remove_upload_dir(&dir, &upload_dir(&id)?);
@@ -291,7 +303,9 @@ fn remove_upload_dir(dir: &Arc<Dir>, path: &Path) {
 
 pub(super) async fn list_parts(fs: &FolderFs, request: &S3Request, id: &str) -> S3Result {
     request.allow_only_parameters(&["uploadId", "max-parts", "part-number-marker"])?;
-    let (dir, upload_id, key) = (fs.dir.clone(), id.to_owned(), request.key.clone());
+    let dir = fs.dir.clone();
+    let upload_id = id.to_owned();
+    let key = request.key.clone();
     let parts = run_blocking(move || {
         UploadManifest::read(&dir, &upload_id, &key)?;
         let mut parts = std::collections::BTreeMap::<u32, (String, Metadata)>::new();
@@ -371,7 +385,8 @@ pub(super) async fn list_uploads(fs: &FolderFs, request: &S3Request) -> S3Result
         Ok(uploads)
     };
     let mut uploads = fs.run_blocking_at(".".into(), read).await?;
-    let (last_key, last_id) = (request.parameter("key-marker"), request.parameter("upload-id-marker"));
+    let last_key = request.parameter("key-marker");
+    let last_id = request.parameter("upload-id-marker");
     uploads.retain(|(key, id, _)| {
         key.as_str() > last_key || key == last_key && !last_id.is_empty() && id.as_str() > last_id
     });

@@ -165,7 +165,8 @@ pub(super) fn commit_upload(
     conditions: &Preconditions,
 ) -> Result<FileInfo, S3Error> {
     metadata.write(&temp_file.dir, &temp_file.temp_path)?;
-    let (dir, destination) = (temp_file.dir.clone(), temp_file.destination.clone());
+    let dir = temp_file.dir.clone();
+    let destination = temp_file.destination.clone();
     let info = {
         let _guard = fs.shared.rename_lock.lock();
         conditions.check(&dir, &destination)?;
@@ -188,7 +189,9 @@ pub(super) async fn create_upload_temp_file(
     if is_dir {
         return Err(S3Error::directory_with_content());
     }
-    let (fs, conditions, key) = (fs.clone(), conditions.clone(), key.to_owned());
+    let fs = fs.clone();
+    let conditions = conditions.clone();
+    let key = key.to_owned();
     run_blocking(move || {
         let path = unicode_names::match_unicode_form_on_disk(&fs.dir, &path);
         fs.locks.check_write(&path, WriteKind::Content)?;
@@ -217,7 +220,8 @@ pub(super) async fn write_body(
     file: std::fs::File,
     mut body: S3Body,
 ) -> Result<HeaderMap, S3Error> {
-    let (mut file, mut meter) = (File::from_std(file), fs.upload_meter());
+    let mut file = File::from_std(file);
+    let mut meter = fs.upload_meter();
     while let Some(bytes) = body.next_chunk().await? {
         meter.add_bytes(bytes.len()).await?;
         file.write_all(&bytes).await?;
@@ -231,8 +235,8 @@ pub(super) async fn write_body(
 
 pub(super) async fn put_object(fs: &FolderFs, request: &S3Request, body: S3Body) -> S3Result {
     request.allow_only_parameters(&[])?;
-    let (conditions, KeyPath { path, is_dir }) =
-        (Preconditions::from_headers(&request.headers)?, key_to_path(&request.key)?);
+    let conditions = Preconditions::from_headers(&request.headers)?;
+    let KeyPath { path, is_dir } = key_to_path(&request.key)?;
     if is_dir {
         fs.check_writable()?;
         if !body.read_to_end(0).await?.is_empty() {
@@ -258,7 +262,8 @@ pub(super) async fn put_object(fs: &FolderFs, request: &S3Request, body: S3Body)
 
 /// Fails if a WebDAV lock prevents the change.
 async fn check_locks(fs: &FolderFs, path: &Path, change: WriteKind) -> Result<(), S3Error> {
-    let (locks, path) = (fs.locks.clone(), path.to_owned());
+    let locks = fs.locks.clone();
+    let path = path.to_owned();
     run_blocking(move || Ok(locks.check_write(&path, change)?)).await
 }
 
@@ -303,7 +308,8 @@ pub(super) fn open_copy_source(
 
 pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result {
     request.allow_only_parameters(&[])?;
-    let (source, conditions) = (parse_copy_source(request)?, Preconditions::from_headers(&request.headers)?);
+    let source = parse_copy_source(request)?;
+    let conditions = Preconditions::from_headers(&request.headers)?;
     fs.check_writable()?;
     // The source is opened first, so that a failed copy creates no directories.
     let headers = request.headers.clone();
@@ -315,7 +321,8 @@ pub(super) async fn copy_object(fs: &FolderFs, request: &S3Request) -> S3Result 
     if request.header("x-amz-metadata-directive") == Some("REPLACE") {
         metadata = ObjectMetadata::from_headers(&request.headers);
     }
-    let (dir, owned_fs) = (fs.dir.clone(), fs.clone());
+    let dir = fs.dir.clone();
+    let owned_fs = fs.clone();
     let copied = run_blocking(move || {
         owned_fs.limits.check_write(&dir, from.metadata()?.len())?;
         io::copy(&mut from, &mut file)?;

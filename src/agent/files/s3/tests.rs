@@ -43,7 +43,8 @@ async fn webdav_rejects_doctype_and_oversized_xml() {
 async fn concurrent_copies_are_limited() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("a"), "x").unwrap();
-    let (config, shared) = (folder_config(folder.path(), true), Arc::<FolderShared>::default());
+    let config = folder_config(folder.path(), true);
+    let shared = Arc::<FolderShared>::default();
     let copy = async || {
         let handler = config.create_handler(shared.clone()).unwrap();
         send_request_to(
@@ -73,7 +74,8 @@ async fn multipart_uploads_are_listed_in_pages() {
             StatusCode::OK
         );
     }
-    let (mut keys, mut markers) = (Vec::new(), String::new());
+    let mut keys = Vec::new();
+    let mut markers = String::new();
     loop {
         let path = format!("{PATH_PREFIX}/drop?uploads&max-uploads=1{markers}");
         let (_, text) = send_request(&config, "GET", &path, "").await;
@@ -116,8 +118,8 @@ async fn conditions_ranges_and_directory_keys_are_honored_or_refused() {
         ("PUT", "b", ("x-amz-copy-source", "/drop/a/"), 404),
         ("DELETE", "a", ("x-amz-if-match-size", "3"), 501),
     ] {
-        let (handler, path) =
-            (config.create_handler(Arc::default()).unwrap(), format!("{PATH_PREFIX}/drop/{key}"));
+        let handler = config.create_handler(Arc::default()).unwrap();
+        let path = format!("{PATH_PREFIX}/drop/{key}");
         let (status, text) = send_request_to(handler, method, &path, &[header], "").await;
         assert!(
             status == expected && status.is_success() == (text == "content"),
@@ -135,7 +137,8 @@ async fn conditions_ranges_and_directory_keys_are_honored_or_refused() {
 #[tokio::test]
 async fn concurrent_if_match_puts_have_one_winner() {
     let folder = tempfile::tempdir().unwrap();
-    let (config, shared) = (folder_config(folder.path(), true), Arc::<FolderShared>::default());
+    let config = folder_config(folder.path(), true);
+    let shared = Arc::<FolderShared>::default();
     let path = format!("{PATH_PREFIX}/drop/a");
     for round in 0..20 {
         fs::write(folder.path().join("a"), "x".repeat(round + 10)).unwrap();

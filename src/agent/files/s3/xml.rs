@@ -82,7 +82,8 @@ fn parse_records(text: &[u8], name: &str) -> Result<(Vec<XmlRecord>, XmlRecord),
     if may_have_doctype(text) {
         return Err(malformed("the XML body must be UTF-8 and must not contain a DOCTYPE".into()));
     }
-    let (mut records, mut top_level) = (Vec::new(), XmlRecord::new());
+    let mut records = Vec::new();
+    let mut top_level = XmlRecord::new();
     let (mut path, mut value): (Vec<String>, String) = Default::default();
     for event in EventReader::new(text) {
         match event.map_err(|error| malformed(error.to_string()))? {

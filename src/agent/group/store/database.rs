@@ -192,7 +192,8 @@ impl RaftDatabase {
         let dir_error = |source| OpenLogError::Directory { path: dir.to_owned(), source };
         fs::create_dir_all(dir).map_err(dir_error)?;
         let lock_file = acquire_lock_file(dir, path)?;
-        let (sync_failed, file) = (SyncFailedFlag::default(), path.to_owned());
+        let sync_failed = SyncFailedFlag::default();
+        let file = path.to_owned();
         let flag = sync_failed.clone();
         let open = Box::new(move || open_database(FileBackend::new(open_private_file(&file)?)?, &flag));
         let opened = Self::open_and_create_tables(open, sync_failed);
@@ -249,11 +250,13 @@ impl RaftDatabase {
         let open_error = |error| to_open_error(path, error);
         if let Some(header) = self.read_json::<LogHeader>(HEADER_KEY).map_err(open_error)? {
             if !(BASE_FORMAT..=MAX_FORMAT).contains(&header.format) {
-                let (path, found) = (path.to_owned(), header.format);
+                let path = path.to_owned();
+                let found = header.format;
                 return Err(OpenLogError::UnsupportedFormat { path, found, supported: MAX_FORMAT });
             }
             if (header.group, header.agent) != (my_group, me) {
-                let (agent, group) = (header.agent, header.group);
+                let agent = header.agent;
+                let group = header.group;
                 return Err(OpenLogError::WrongOwner { path: path.to_owned(), agent, group, me, my_group });
             }
             return Ok(header);
@@ -270,7 +273,8 @@ impl RaftDatabase {
         let mut log = BTreeMap::new();
         for item in table.iter().map_err(redb::Error::from)? {
             let (index, bytes) = item.map_err(redb::Error::from)?;
-            let (index, bytes) = (index.value(), bytes.value());
+            let index = index.value();
+            let bytes = bytes.value();
             let entry: LogEntry = from_json(&format!("entry {index}"), bytes)?;
             log.insert(index, (entry, bytes.len()));
         }
@@ -291,7 +295,8 @@ impl RaftDatabase {
                 return Err(DiskError::Gap { expected });
             }
         }
-        let (vote, committed) = (self.read_json(VOTE_KEY)?, self.read_json(COMMITTED_KEY)?);
+        let vote = self.read_json(VOTE_KEY)?;
+        let committed = self.read_json(COMMITTED_KEY)?;
         let trust = self.read_json(TRUST_KEY)?.unwrap_or_default();
         let fallback = self.read_json::<GroupState>(FALLBACK_KEY)?.map(Arc::new);
         Ok(DatabaseContents { vote, purged, committed, log, snapshot, trust, fallback })

@@ -241,7 +241,8 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, StorageError> {
-        let (mut bytes, mut entries) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut entries = Vec::new();
         for (_, (entry, length)) in self.cache.lock().entries.range(start..end) {
             bytes += length;
             if bytes > MAX_APPEND_BYTES && !entries.is_empty() {

@@ -99,7 +99,8 @@ impl OfflineLog {
         nodes: BTreeMap<u64, RaftNode>,
         trust: &PersistedTrust,
     ) -> Result<(), OpenLogError> {
-        let (me, term) = (self.header.agent.number(), self.stored.term().saturating_add(1));
+        let me = self.header.agent.number();
+        let term = self.stored.term().saturating_add(1);
         let index = self.stored.last.map_or(1, |last| last.index + 1);
         let last = LogId::new(CommittedLeaderId::new(term, me), index);
         let membership = StoredMembership::new(Some(last), Membership::new(vec![[me].into()], nodes));
@@ -145,7 +146,8 @@ impl OfflineLog {
         contents: impl FnOnce() -> Result<Vec<WriteOp>, DiskError>,
     ) -> Result<(), OpenLogError> {
         let written = contents().and_then(|contents| {
-            let (header, trust) = (header.to_json()?, to_json("trust", trust)?);
+            let header = header.to_json()?;
+            let trust = to_json("trust", trust)?;
             let first = [WriteOp::Clear, WriteOp::Header(header), WriteOp::Trust(trust)];
             self.disk.write(first.iter().chain(&contents))
         });

@@ -266,7 +266,9 @@ impl WriterThread {
     /// Writes a batch of jobs. If the batch contains a request to close the file, drops the jobs after that
     /// request and returns the channel on which to answer it.
     fn process_batch(&mut self, batch: Vec<WriteJob>) -> Option<oneshot::Sender<WriteResult>> {
-        let (mut ops, mut waiting, mut closing) = (Vec::new(), Vec::new(), None);
+        let mut ops = Vec::new();
+        let mut waiting = Vec::new();
+        let mut closing = None;
         let snapshot = self.progress.borrow().clone().ok().flatten();
         for job in batch {
             match (job.work, job.done) {

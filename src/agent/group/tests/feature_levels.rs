@@ -73,7 +73,8 @@ async fn features_wait_until_all_members_support_them() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_stops_with_error_on_unknown_entry() {
     let cluster = TestCluster::with_voters(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let address = cluster.running[&follower].address.to_string();
     let channel = PlaintextDialer(agent(leader).to_string()).channel(agent(follower), &address);
     let envelope = envelope(cluster.id, agent(leader), agent(follower));

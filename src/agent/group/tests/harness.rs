@@ -133,7 +133,9 @@ impl TestCluster {
         if self.has_gateway {
             group.set_gateway_keys(&[*self.key.verifier().public_key()]);
         }
-        let (cut, cut_ways, id) = (self.isolated.clone(), self.blocked_links.clone(), self.id);
+        let cut = self.isolated.clone();
+        let cut_ways = self.blocked_links.clone();
+        let id = self.id;
         let admit = move |mut request: Request<()>| {
             let caller =
                 caller_from_user_agent(&request, id).ok_or_else(|| Status::unauthenticated("nobody"))?;

@@ -19,7 +19,8 @@ async fn begin_demotion(cluster: &TestCluster, leader: u64, voter: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_demotion_keeps_member() {
     let cluster = TestCluster::with_voters(3).await;
-    let (leader, voter) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let voter = cluster.follower().await;
     begin_demotion(&cluster, leader, voter).await;
     let view = cluster.wait_for_view(leader, "past the demotion", |view| voter_count(view) == 2).await;
     assert_eq!(view.roles.get(&agent(voter)), Some(&MembershipRole::Learner));
@@ -33,7 +34,8 @@ async fn interrupted_demotion_keeps_member_when_another_is_removed() {
     let cluster = TestCluster::with_voters(4).await;
     let leader = cluster.leader().await;
     let mut others = cluster.running.keys().filter(|number| **number != leader);
-    let (voter, leaver) = (*others.next().unwrap(), *others.next().unwrap());
+    let voter = *others.next().unwrap();
+    let leaver = *others.next().unwrap();
     begin_demotion(&cluster, leader, voter).await;
     assert!(cluster.remove(leader, agent(leaver)).await.unwrap().is_ok());
     let gone = |roles: &std::collections::BTreeMap<_, _>| !roles.contains_key(&agent(leaver));

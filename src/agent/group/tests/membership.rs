@@ -172,7 +172,9 @@ async fn group_reforms_after_all_addresses_change() {
         cluster.start(number).await;
     }
     let peers = cluster.peers();
-    let (one, two, three) = (cluster.group(1), cluster.group(2), cluster.group(3));
+    let one = cluster.group(1);
+    let two = cluster.group(2);
+    let three = cluster.group(3);
     let joined = tokio::join!(
         one.join(&peers, TEST_TIMEOUT),
         two.join(&peers, TEST_TIMEOUT),

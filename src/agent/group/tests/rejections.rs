@@ -9,7 +9,9 @@ use super::harness::{PlaintextDialer, TEST_TIMEOUT, TestCluster, agent};
 use crate::{JoinError, PeerDialer};
 
 pub(super) fn envelope(group: GroupId, from: AgentId, to: AgentId) -> Option<v1::Envelope> {
-    let (group, from, to) = (group.to_string(), from.to_string(), to.to_string());
+    let group = group.to_string();
+    let from = from.to_string();
+    let to = to.to_string();
     Some(v1::Envelope { group, from, to, ..Default::default() })
 }
 

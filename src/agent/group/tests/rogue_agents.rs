@@ -36,7 +36,8 @@ fn client(cluster: &TestCluster, caller: u64, to: u64) -> PeerClient<Channel> {
 
 /// Requests a vote with a higher term and a longer log than any real member has.
 async fn request_forged_vote(cluster: &TestCluster, caller: u64, to: u64) -> Result<(), Status> {
-    let (term, candidate) = (cluster.group(to).watch_view().borrow().term + 50, agent(caller).number());
+    let term = cluster.group(to).watch_view().borrow().term + 50;
+    let candidate = agent(caller).number();
     let last_log_id = Some(LogId::new(CommittedLeaderId::new(term, candidate), 1_000_000));
     let request: VoteRequest<u64> = VoteRequest { vote: Vote::new(term, candidate), last_log_id };
     let payload = serde_json::to_vec(&request).unwrap().into();

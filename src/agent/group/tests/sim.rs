@@ -158,7 +158,8 @@ fn run_seed(seed: u64) -> bool {
 
 #[test]
 fn random_faults_preserve_safety_and_liveness() {
-    let (from, seeds) = (env_number("WARREN_SIM_FROM", 1), env_number("WARREN_SIM_SEEDS", SEEDS));
+    let from = env_number("WARREN_SIM_FROM", 1);
+    let seeds = env_number("WARREN_SIM_SEEDS", SEEDS);
     let threads = env_number("WARREN_SIM_THREADS", 2);
     let run_share = move |share: u64| {
         (from..from + seeds).filter(|seed| seed % threads == share && !run_seed(*seed)).collect::<Vec<_>>()

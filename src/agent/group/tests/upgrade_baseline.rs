@@ -61,9 +61,11 @@ fn raft_messages_are_unchanged() {
 }
 
 fn samples() -> Vec<Sample> {
-    let (id, proposals) = (MEMBER.number(), proposals());
+    let id = MEMBER.number();
+    let proposals = proposals();
     let log_id = |index| LogId::new(CommittedLeaderId::new(1, id), index);
-    let (vote, last_log_id) = (Vote::new_committed(1, id), Some(log_id(1)));
+    let vote = Vote::new_committed(1, id);
+    let last_log_id = Some(log_id(1));
     let node = RaftNode { address: "10.0.0.1:7000".into(), name: "agent-1".into(), log_id: 3 };
     let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)]));
 
@@ -109,7 +111,8 @@ fn samples() -> Vec<Sample> {
 
 /// One proposal for each kind of command.
 fn proposals() -> Vec<Proposal> {
-    let (member, departed) = (MEMBER, AgentId::from_random(3));
+    let member = MEMBER;
+    let departed = AgentId::from_random(3);
     let join = |member| GroupCommand::Join {
         member,
         name: format!("host-{member}"),

@@ -111,7 +111,8 @@ impl PathCache {
         self.forced_refreshes =
             if trigger == (RefreshTrigger::Login { refresh: true }) { self.forced_refreshes + 1 } else { 0 };
         self.cached = Some(CachedSecret { fields: extract_fields(data.unwrap_or_default()), lease });
-        (self.failed_at, self.read_at) = (None, Some(now));
+        self.failed_at = None;
+        self.read_at = Some(now);
         self.last_error.take().is_some()
     }
 
@@ -125,7 +126,9 @@ impl PathCache {
     pub(super) fn record_renewal(&mut self, seconds: u64, now: Instant) {
         if let Some(lease) = self.cached.as_mut().and_then(|cached| cached.lease.as_mut()) {
             lease.ttl.record_renewal(seconds, now);
-            (self.last_error, self.failed_at, self.forced_refreshes) = (None, None, 0);
+            self.last_error = None;
+            self.failed_at = None;
+            self.forced_refreshes = 0;
         }
     }
 

@@ -157,7 +157,8 @@ impl TokenManager {
                     // Some Vault versions report reaching the maximum TTL as a server error.
                     Ok(_)
                     | Err(VaultError::Forbidden | VaultError::BadRequest(_) | VaultError::Failed(_)) => {
-                        (self.token, self.last_error) = (None, None);
+                        self.token = None;
+                        self.last_error = None;
                     }
                     // Retry until the token expires.
                     Err(error) => {

@@ -50,7 +50,8 @@ impl ConditionTask {
         uplink: watch::Receiver<UplinkStatus>,
         outage: watch::Receiver<Option<GatewayOutage>>,
     ) -> Self {
-        let (raised, catch_up_deadline) = (ConditionSet::default(), Some(Instant::now() + CATCH_UP_TIMEOUT));
+        let raised = ConditionSet::default();
+        let catch_up_deadline = Some(Instant::now() + CATCH_UP_TIMEOUT);
         let expected_agents = watch::channel(0).1;
         let mut task = Self {
             conditions,
@@ -89,10 +90,11 @@ impl ConditionTask {
     }
 
     fn update(&mut self) {
-        let (view, uplink) = (self.views.borrow_and_update().clone(), *self.uplink.borrow_and_update());
+        let view = self.views.borrow_and_update().clone();
+        let uplink = *self.uplink.borrow_and_update();
         let error = self.outage.borrow_and_update().as_ref().map(|outage| outage.error.clone());
-        let (mut current, now) =
-            (derive_conditions(&view, uplink, &error.unwrap_or_default()), Instant::now());
+        let mut current = derive_conditions(&view, uplink, &error.unwrap_or_default());
+        let now = Instant::now();
         let due = self.no_quorum_at.unwrap_or(now + NO_QUORUM_DELAY);
         self.no_quorum_at = current.contains(ConditionKind::NoQuorum).then_some(due);
         if now < due {
@@ -105,7 +107,8 @@ impl ConditionTask {
         }
         let online =
             view.state.members.keys().filter(|id| **id == view.me || view.reachable_peers.contains(*id));
-        let (online, expected) = (online.count(), *self.expected_agents.borrow_and_update());
+        let online = online.count();
+        let expected = *self.expected_agents.borrow_and_update();
         if (1..expected as usize).contains(&online) {
             current.raise(ConditionKind::FewerAgentsThanExpected, &format!("{online} of {expected}"));
         }
@@ -182,7 +185,8 @@ mod tests {
                 ..GroupView::new(ids[0], Arc::new(state_with(ids[0])))
             })
         };
-        let (views, conditions) = (watch::Sender::new(view(1, false, 9)), ProcessConditions::default());
+        let views = watch::Sender::new(view(1, false, 9));
+        let conditions = ProcessConditions::default();
         let uplink = watch::Sender::new(UplinkStatus { verified: 1, ..Default::default() });
         let outage = watch::Sender::new(None);
         let mut task =
@@ -204,11 +208,13 @@ mod tests {
     #[test]
     fn agent_is_ready_only_with_a_tunnel_and_membership() {
         let member = AgentId::from_random(1);
-        let (enrolled, mut state) = (GroupView::new(member, Arc::default()), state_with(member));
+        let enrolled = GroupView::new(member, Arc::default());
+        let mut state = state_with(member);
         let joined = GroupView::new(member, Arc::new(state.clone()));
         state.members.get_mut(&member).unwrap().settings.admin_state = MemberAdminState::Disabled;
         let disabled = GroupView::new(member, Arc::new(state));
-        let (offline, online) = (UplinkStatus::default(), UplinkStatus { verified: 1, ..Default::default() });
+        let offline = UplinkStatus::default();
+        let online = UplinkStatus { verified: 1, ..Default::default() };
         let refused = |kind| UplinkStatus { refusal: Some(kind), ..offline };
         let table = [
             (&enrolled, online, "not_joined", false),

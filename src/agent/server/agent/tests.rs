@@ -47,9 +47,11 @@ struct RunningAgent {
 
 async fn start_agent(overrides: ConfigOverrides) -> RunningAgent {
     let agent = Agent::build(AgentConfig::load(None, overrides).unwrap(), Tracer::default()).await.unwrap();
-    let (drain, stop) = (CancellationToken::new(), CancellationToken::new());
+    let drain = CancellationToken::new();
+    let stop = CancellationToken::new();
     let (reload, reloads) = mpsc::channel(1);
-    let (ready, readiness) = (agent.wait_until_ready(), agent.watch_conditions());
+    let ready = agent.wait_until_ready();
+    let readiness = agent.watch_conditions();
     let task = tokio::spawn(agent.run(drain.clone(), stop.clone(), reloads));
     let ready = timeout(TEST_TIMEOUT, ready).await.unwrap();
     RunningAgent { ready, readiness, drain, stop, task, _reload: reload }
@@ -178,7 +180,8 @@ async fn enrollment_waits_for_approval_and_reports_it() {
     let gateway = FakeGateway::start(site.clone(), 1).await;
     gateway.require_approval(u32::MAX);
     let config = AgentConfig::load(None, overrides(&gateway, &site, "a", Some(VALID_TOKEN))).unwrap();
-    let (conditions, kind) = (ProcessConditions::default(), ConditionKind::AwaitingApproval);
+    let conditions = ProcessConditions::default();
+    let kind = ConditionKind::AwaitingApproval;
     let mut raised = conditions.subscribe();
     let building = tokio::spawn(Agent::build_with_hooks(
         config.clone(),

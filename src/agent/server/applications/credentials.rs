@@ -74,7 +74,8 @@ impl ApplicationClient {
         application: &Application,
     ) -> Result<ResourceSecrets, LoginFailure> {
         let Application { http, key } = application;
-        let (hosts, is_tls) = (application.virtual_hosts(None), key.tls != HttpTls::Off);
+        let hosts = application.virtual_hosts(None);
+        let is_tls = key.tls != HttpTls::Off;
         let mut secrets = ResourceSecrets::default();
         if let HttpTls::Ca(name) = &key.tls {
             secrets.tls.ca = Some(self.secrets.get(name, false).await?);
@@ -112,8 +113,8 @@ impl ApplicationClient {
         time_limit: Duration,
     ) -> Result<Option<RequestCredential>, LoginFailure> {
         let Application { http, key } = application;
-        let (hosts, channel) =
-            (application.virtual_hosts(authority), SecretChannel::for_connection(peer, key.host()));
+        let hosts = application.virtual_hosts(authority);
+        let channel = SecretChannel::for_connection(peer, key.host());
         if let Some(certificate) = &secrets.tls.certificate {
             // The handshake has presented it, and it authenticates every request on the connection.
             certificate.release(&SecretPurpose::client_certificate(&key.target, &hosts), channel)?;
@@ -214,7 +215,8 @@ impl ApplicationClient {
         secret: Secret,
         time_limit: Duration,
     ) -> Result<oauth::CachedToken, LoginFailure> {
-        let (target, purpose) = (&account.token_url.target, client_secret_purpose(account));
+        let target = &account.token_url.target;
+        let purpose = client_secret_purpose(account);
         let verification = match &secrets.tls.ca {
             _ if !account.token_url.is_tls => None,
             _ if secret.verifies_with_own_anchors(purpose.method) => Some(CertVerification::None),

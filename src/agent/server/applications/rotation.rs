@@ -84,7 +84,8 @@ impl CredentialRotations {
         current: &Secret,
         change: impl FnOnce(&mut CredentialRotation) -> T,
     ) -> T {
-        let (mut rotations, key) = (self.0.lock(), (target.to_string(), current.name().clone()));
+        let mut rotations = self.0.lock();
+        let key = (target.to_string(), current.name().clone());
         if rotations.len() >= 2 * MAX_RESOURCES && !rotations.contains_key(&key) {
             rotations.pop_first();
         }
@@ -99,7 +100,8 @@ impl CredentialRotations {
 
 impl CredentialRotation {
     fn new(current: Secret) -> Self {
-        let (trial, known_urls) = (TrialState::Untried, VecDeque::new());
+        let trial = TrialState::Untried;
+        let known_urls = VecDeque::new();
         Self {
             current,
             previous: None,
@@ -122,7 +124,9 @@ impl CredentialRotation {
         let previous = self.previous.take().filter(|_| !has_worked).unwrap_or(replaced);
         self.previous =
             Some(previous).filter(|previous| previous != latest && latest.may_fall_back_to(previous));
-        (self.trial, self.challenges, self.paused_until) = (TrialState::Untried, 0, None);
+        self.trial = TrialState::Untried;
+        self.challenges = 0;
+        self.paused_until = None;
         self.accepted_at = None;
     }
 
@@ -149,7 +153,8 @@ impl CredentialRotation {
                 false
             }
         };
-        let (current, probed_pause) = (self.current.clone(), self.paused_until);
+        let current = self.current.clone();
+        let probed_pause = self.paused_until;
         Some(match self.previous.clone() {
             Some(first) if starts_with_previous => {
                 CredentialPlan { first, second: Some(current), starts_with_previous, probed_pause }
@@ -182,7 +187,8 @@ impl CredentialRotation {
             }
             (false, PlanOutcome::BothRejected) if is_accepted => self.previous = None,
             (true, PlanOutcome::SecondAccepted) => {
-                (self.trial, self.previous) = (TrialState::Accepted, None);
+                self.trial = TrialState::Accepted;
+                self.previous = None;
                 self.accepted_at = self.accepted_at.or(Some(now));
             }
             (false, PlanOutcome::NoResponse) | (true, PlanOutcome::FirstRejected) if !is_accepted => {
@@ -196,7 +202,8 @@ impl CredentialRotation {
     pub(super) fn record_success(&mut self, url: u64, now: Instant) {
         // A request that began before the pause proves nothing, because its URL may need no password.
         if self.paused_until.is_none_or(|until| until <= now) {
-            (self.challenges, self.paused_until) = (0, None);
+            self.challenges = 0;
+            self.paused_until = None;
         }
         if !self.known_urls.contains(&url) {
             self.known_urls.truncate(MAX_KNOWN_URLS - 1);
@@ -265,7 +272,8 @@ mod tests {
 
     #[test]
     fn only_urls_that_used_to_work_can_pause_a_password() {
-        let (now, mut state) = (Instant::now(), CredentialRotation::new(Secret::for_test("a")));
+        let now = Instant::now();
+        let mut state = CredentialRotation::new(Secret::for_test("a"));
         state.record_success(1, now);
         assert!((0..9).all(|_| !state.record_challenge(2, now)));
         assert_eq!([state.record_challenge(1, now), state.record_challenge(1, now)], [false, true]);
@@ -289,9 +297,11 @@ mod tests {
 
     #[test]
     fn deleted_secret_is_no_fallback_for_a_recreated_one() {
-        let (rotations, now) = (CredentialRotations::default(), Instant::now());
+        let rotations = CredentialRotations::default();
+        let now = Instant::now();
         let target: Target = "erp.corp:443".parse().unwrap();
-        let (old, new) = (Secret::for_test("a"), Secret::for_test("b"));
+        let old = Secret::for_test("a");
+        let new = Secret::for_test("b");
         rotations.update(&target, &old, |state| state.observe(&old, now));
         for exists in [true, false] {
             rotations.retain_secrets(|_| exists);
@@ -302,7 +312,8 @@ mod tests {
 
     #[test]
     fn only_a_probe_that_is_not_rejected_lets_the_next_request_probe() {
-        let (now, mut state) = (Instant::now(), CredentialRotation::new(Secret::for_test("a")));
+        let now = Instant::now();
+        let mut state = CredentialRotation::new(Secret::for_test("a"));
         state.record_success(1, now);
         let slow = state.plan(true, now).unwrap();
         assert_eq!([state.record_challenge(1, now), state.record_challenge(1, now)], [false, true]);

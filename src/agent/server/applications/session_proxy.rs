@@ -123,10 +123,12 @@ impl HttpSessionProxy {
 
     /// Serves the session's requests until it ends. `public_id` is the session ID of the first one.
     pub(crate) async fn serve(self, session: SessionStream, public_id: Arc<str>) -> SpliceReport {
-        let (proxy, meter) = (Arc::new(self), session.meter());
+        let proxy = Arc::new(self);
+        let meter = session.meter();
         let service_proxy = proxy.clone();
         let service = service_fn(move |request| {
-            let (proxy, public_id) = (service_proxy.clone(), public_id.clone());
+            let proxy = service_proxy.clone();
+            let public_id = public_id.clone();
             Box::pin(async move { proxy.handle_request(request, &public_id).await })
         });
         let end = if proxy.is_http2 {

@@ -31,7 +31,8 @@ pub(super) fn protect_agent_files(
     for folder in config.reloadable.folders.values_mut() {
         folder.protected.clone_from(&protected);
     }
-    let (folders, (sender, overlaps)) = (config.reloadable.folders.clone(), mpsc::channel());
+    let folders = config.reloadable.folders.clone();
+    let (sender, overlaps) = mpsc::channel();
     // A folder that is not checked in time is still checked whenever it is opened.
     let _ = thread::Builder::new().spawn(move || {
         // A relative path has been reported already.
@@ -49,7 +50,8 @@ pub(super) fn protect_agent_files(
 /// Lists the files that hold credentials, and those whose replacement would give a caller control of the
 /// agent.
 fn protected_paths(config: &AgentConfig) -> Vec<ProtectedPath> {
-    let (live, mut paths) = (&config.reloadable, Vec::new());
+    let live = &config.reloadable;
+    let mut paths = Vec::new();
     let mut add = |description: &str, path: Option<&Path>, is_public| {
         let description = description.to_owned();
         paths.extend(path.map(|path| ProtectedPath { description, path: path.to_owned(), is_public }));
@@ -104,7 +106,8 @@ mod tests {
     #[test]
     fn folders_that_expose_the_agents_files_are_rejected() {
         let root = tempfile::tempdir().unwrap();
-        let (file, share) = (root.path().join("agent.yaml"), root.path().join("share"));
+        let file = root.path().join("agent.yaml");
+        let share = root.path().join("share");
         fs::create_dir(&share).unwrap();
         let write = |folder: &Path, extra_yaml: &str| {
             let folders = format!("folders: {{f: {{path: '{}', writable: true}}}}", folder.display());

@@ -118,7 +118,8 @@ async fn config_is_installed_once_and_exported_whole() {
 #[tokio::test]
 async fn agent_revoked_by_trust_update_cannot_join() {
     let site = TestSite::new();
-    let (member, revoked_member) = (bootstrap_member(&site).await, site.start_member(2, 1).await);
+    let member = bootstrap_member(&site).await;
+    let revoked_member = site.start_member(2, 1).await;
     let mut client = connect_client(&member, &TunnelVerification::default()).await;
     let revoked = vec!["??".to_owned(), revoked_member.id.to_string()];
     client.update_trust(v1::UpdateTrustRequest { revoked, ..Default::default() }).await.unwrap();

@@ -221,7 +221,8 @@ mod tests {
 
     #[test]
     fn outcome_depends_on_failures_not_warnings() {
-        let (ok, warn) = (CheckKind::DataDir.passed(""), CheckKind::DiskLatency.warning(""));
+        let ok = CheckKind::DataDir.passed("");
+        let warn = CheckKind::DiskLatency.warning("");
         let failed = |kind: CheckKind| kind.failed("", "");
         let skipped = CheckKind::Tls.skipped("");
         assert_eq!(outcome(vec![ok.clone(), warn, skipped]), (true, DoctorOutcome::Passed));

@@ -82,7 +82,8 @@ fn inspect_dir(path: &Path) -> DataDirState {
 fn owner_and_own_uid_if_different(metadata: &fs::Metadata) -> Option<(u32, u32)> {
     use std::os::unix::fs::MetadataExt;
 
-    let (owner, current_uid) = (metadata.uid(), rustix::process::geteuid().as_raw());
+    let owner = metadata.uid();
+    let current_uid = rustix::process::geteuid().as_raw();
     (owner != current_uid && !permissions::is_fs_group_dir(metadata)).then_some((owner, current_uid))
 }
 

@@ -85,7 +85,8 @@ impl GatewayChecker<'_, '_> {
 
     fn check_proxy_settings(&mut self) {
         let settings = &self.config.proxy;
-        let (proxy, source) = (settings.proxy_for(self.gateway), settings.source.as_deref());
+        let proxy = settings.proxy_for(self.gateway);
+        let source = settings.source.as_deref();
         self.record(evaluate::proxy_settings_check(proxy, source, &settings.ignored));
     }
 
@@ -163,7 +164,8 @@ impl GatewayChecker<'_, '_> {
     }
 
     async fn check_auth(&mut self, stream: TlsStream) {
-        let (url, start) = (self.gateway.to_string(), SystemTime::now());
+        let url = self.gateway.to_string();
+        let start = SystemTime::now();
         let step = self.run_step(CheckKind::Auth, BACKSTOP_TIMEOUT, probe_authorization(&url, stream));
         let Some(Timed { result, elapsed }) = step.await else { return };
         let end = SystemTime::now();

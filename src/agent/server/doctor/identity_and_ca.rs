@@ -67,7 +67,8 @@ impl AgentCredentials {
 
     /// Returns the description of the first CA set that verifies `chain`.
     pub(super) fn find_verifying_ca(&self, chain: &[CertificateDer<'_>], host: &str) -> Option<&str> {
-        let ((leaf, intermediates), name) = (chain.split_first()?, ServerName::try_from(host).ok()?);
+        let (leaf, intermediates) = chain.split_first()?;
+        let name = ServerName::try_from(host).ok()?;
         let verifies = |ca: &&CaSource| {
             let verifier = ca.store.server_verifier();
             verifier.verify_server_cert(leaf, intermediates, &name, &[], UnixTime::now()).is_ok()
@@ -164,7 +165,8 @@ fn load_identity(config: &AgentConfig, ca: Option<&str>) -> (EnrollmentState, Op
         let text =
             config.token.as_ref().ok_or(EnrollError::NoToken).and_then(enroll::read_registration_token);
         if let Some(token) = text.as_deref().ok().and_then(ServiceAccountToken::parse) {
-            let (account, lifetime) = (token.account().to_owned(), token.check_lifetime(SystemTime::now()));
+            let account = token.account().to_owned();
+            let lifetime = token.check_lifetime(SystemTime::now());
             return EnrollmentState::HasServiceAccount { account, lifetime };
         }
         EnrollmentState::NotEnrolled { left, token: text.map(|text| read_token_claims(&text)) }

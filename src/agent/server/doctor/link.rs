@@ -132,7 +132,8 @@ impl<'a> LinkTester<'a> {
     ) -> Result<DialedStream, DialError> {
         let value = HeaderValue::try_from("1".repeat(length)).unwrap_or(HeaderValue::from_static("1"));
         let headers = HeaderMap::from_iter([(HeaderName::from_static(header), value)]);
-        let (url, (tls, _)) = (self.gateway.to_string(), self.tls.client_config(self.gateway));
+        let url = self.gateway.to_string();
+        let (tls, _) = self.tls.client_config(self.gateway);
         Box::pin(dial_with_headers(&url, tls, connector, headers)).await
     }
 }

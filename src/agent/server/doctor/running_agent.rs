@@ -173,7 +173,9 @@ fn evaluate_peers(samples: MetricsText<'_>) -> CheckResult {
             samples.samples_by_label(group::GROUP_MEMBERS, "health").find(|(name, _)| *name == health);
         found.map_or(0.0, |(_, count)| count)
     };
-    let (up, suspect, down) = (count_of("up"), count_of("suspect"), count_of("down"));
+    let up = count_of("up");
+    let suspect = count_of("suspect");
+    let down = count_of("down");
     let message = format!("{up} up, {suspect} suspect, {down} down");
     // The counts are replicated state, which is stale without Raft or a quorum.
     if samples.first_value(group::RAFT_STOPPED) == Some(1.0) {

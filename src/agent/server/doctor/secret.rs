@@ -54,7 +54,8 @@ mod tests {
 
     #[test]
     fn unreadable_secret_fails_with_its_name() {
-        let (name, source) = ("orders-db".parse().unwrap(), "vault:kv/data/orders#password".parse().unwrap());
+        let name = "orders-db".parse().unwrap();
+        let source = "vault:kv/data/orders#password".parse().unwrap();
         let check = evaluate_read(&name, &source, Err(SourceError::VaultRequest("Vault is sealed".into())));
         assert_eq!((check.status, check.subject.as_deref()), (CheckStatus::Failed, Some("orders-db")));
         assert_eq!(check.message, "failed to read from Vault: Vault is sealed");

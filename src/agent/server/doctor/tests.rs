@@ -138,7 +138,8 @@ async fn first_failing_hop_is_reported() {
 
 #[tokio::test]
 async fn wrong_ca_failure_names_the_issuer() {
-    let (site, other) = (Arc::new(TestSite::new()), TestSite::new());
+    let site = Arc::new(TestSite::new());
+    let other = TestSite::new();
     let gateway = FakeGateway::start(site.clone(), 1).await;
     let ca = site.path("other.pem");
     fs::write(&ca, other.authority.bundle_pem()).unwrap();
@@ -151,7 +152,8 @@ async fn wrong_ca_failure_names_the_issuer() {
 
 #[tokio::test]
 async fn tls_inspection_fails_even_with_trusted_ca() {
-    let (site, proxy) = (Arc::new(TestSite::new()), TestSite::new());
+    let site = Arc::new(TestSite::new());
+    let proxy = TestSite::new();
     let gateway = FakeGateway::start(site.clone(), 1).await;
     let data = enrolled_data_dir(&site);
     let inspector_url =
@@ -178,7 +180,8 @@ async fn unresponsive_gateway_hits_overall_timeout() {
     let data = enrolled_data_dir(&site);
     let mut config = test_config(&site, &data, &url, &gateway.ca, "");
     config.gateways.push(gateway.url.parse().unwrap());
-    let (total_timeout, mut on_check) = (Duration::from_millis(700), |_: &CheckResult| {});
+    let total_timeout = Duration::from_millis(700);
+    let mut on_check = |_: &CheckResult| {};
     let mut doctor = run_doctor(&config, DoctorOptions::with_timeout(total_timeout), &mut on_check);
     let client_hello = async {
         loop {

@@ -52,7 +52,9 @@ async fn run(args: HerdArgs) -> Result<(), Box<dyn std::error::Error>> {
     let (started_tx, mut started_rx) = mpsc::channel(args.count);
     let mut agents = JoinSet::new();
     for number in args.first..args.first + args.count {
-        let (config, started_tx, stop) = (args.agent_config(number)?, started_tx.clone(), stop.clone());
+        let config = args.agent_config(number)?;
+        let started_tx = started_tx.clone();
+        let stop = stop.clone();
         agents.spawn(async move {
             let built = Box::pin(stop.run_until_cancelled(Agent::build(config, Default::default()))).await;
             let Some(agent) = built.transpose().map_err(|error| format!("agent {number}: {error}"))? else {
@@ -64,8 +66,11 @@ async fn run(args: HerdArgs) -> Result<(), Box<dyn std::error::Error>> {
             Ok::<(), String>(())
         });
     }
-    let (mut stdin, mut byte) = (tokio::io::stdin(), [0]);
-    let (mut ticker, mut watched, mut last) = (time::interval(REPORT_INTERVAL), Vec::new(), (0, 0, 0));
+    let mut stdin = tokio::io::stdin();
+    let mut byte = [0];
+    let mut ticker = time::interval(REPORT_INTERVAL);
+    let mut watched = Vec::new();
+    let mut last = (0, 0, 0);
     loop {
         tokio::select! {
             _ = ticker.tick() => {}
@@ -97,7 +102,8 @@ impl HerdArgs {
         };
         let tokens: Vec<String> = fs::read_to_string(tokens)?.lines().map(String::from).collect();
         let number = |text: String| text.parse().map_err(|_| usage_error());
-        let (first, count) = (number(first)?, number(count)?);
+        let first = number(first)?;
+        let count = number(count)?;
         if tokens.is_empty() {
             return Err(usage_error());
         }

@@ -23,7 +23,8 @@ pub(crate) async fn start_inspecting_proxy(
     gateway: &FakeGateway,
     gateways: Arc<TrustStore>,
 ) -> GatewayUrl {
-    let (now, day) = (SystemTime::now(), Duration::from_secs(86_400));
+    let now = SystemTime::now();
+    let day = Duration::from_secs(86_400);
     let names = ["127.0.0.1".to_owned()];
     let issued = authority.authority.issue_gateway(GatewayId::from_random(9), &names, now, day).unwrap();
     let certificate = SwappableKey::new(&issued.0.pem, issued.1.to_rustls()).unwrap();
@@ -32,7 +33,9 @@ pub(crate) async fn start_inspecting_proxy(
     let upstream: GatewayUrl = gateway.url.parse().unwrap();
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
-            let (certificate, gateways, upstream) = (certificate.clone(), gateways.clone(), upstream.clone());
+            let certificate = certificate.clone();
+            let gateways = gateways.clone();
+            let upstream = upstream.clone();
             tokio::spawn(async move {
                 let mut config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
                     .with_protocol_versions(&[&TLS13])
@@ -58,7 +61,8 @@ pub(crate) async fn start_inspecting_proxy(
 
 #[tokio::test]
 async fn inspection_is_detected_only_with_proxy_ca() {
-    let (site, proxy) = (Arc::new(TestSite::new()), TestSite::new());
+    let site = Arc::new(TestSite::new());
+    let proxy = TestSite::new();
     let gateway = FakeGateway::start(site.clone(), 1).await;
     let identity = site.create_identity(1, 1);
     let proxy_url = start_inspecting_proxy(&proxy, &gateway, identity.gateway_cas.clone()).await;
@@ -84,7 +88,8 @@ async fn inspection_is_detected_only_with_proxy_ca() {
 
 #[tokio::test]
 async fn inspected_request_error_suggests_exemption() {
-    let (site, proxy) = (Arc::new(TestSite::new()), TestSite::new());
+    let site = Arc::new(TestSite::new());
+    let proxy = TestSite::new();
     let gateway = FakeGateway::start(site.clone(), 1).await;
     let identity = site.create_identity(1, 1);
     let proxy_url = start_inspecting_proxy(&proxy, &gateway, identity.gateway_cas.clone()).await;
@@ -102,7 +107,8 @@ async fn inspected_request_error_suggests_exemption() {
 
 #[tokio::test]
 async fn token_is_not_sent_to_a_trusted_server_that_terminates_tls() {
-    let (site, proxy) = (Arc::new(TestSite::new()), TestSite::new());
+    let site = Arc::new(TestSite::new());
+    let proxy = TestSite::new();
     let gateway = FakeGateway::start(site.clone(), 1).await;
     let gateway_ca = TrustStore::from_pem(&site.authority.bundle_pem()).unwrap();
     let proxy_url = start_inspecting_proxy(&proxy, &gateway, gateway_ca).await;

@@ -36,7 +36,8 @@ impl GreetingCache {
 
     /// Returns the server's latest greeting without connecting to it. It is empty after a failed first check.
     pub(crate) async fn get(&self, target: &Target, has_health_checks: bool) -> Option<Bytes> {
-        let (mut greetings, key) = (self.0.subscribe(), target.to_string());
+        let mut greetings = self.0.subscribe();
+        let key = target.to_string();
         let cached = greetings.wait_for(|greetings| !has_health_checks || greetings.contains_key(&key));
         let greetings = timeout(FIRST_CHECK_TIMEOUT, cached).await.ok()?.ok()?;
         greetings.get(&key).cloned()
@@ -51,7 +52,8 @@ mod tests {
 
     #[tokio::test]
     async fn request_waits_only_for_a_first_health_check() {
-        let (cache, target) = (GreetingCache::default(), "db:3306".parse::<Target>().unwrap());
+        let cache = GreetingCache::default();
+        let target = "db:3306".parse::<Target>().unwrap();
         assert_eq!(cache.get(&target, false).now_or_never(), Some(None));
         assert_eq!(cache.get(&target, true).now_or_never(), None);
         cache.record_failed_check(&target);

@@ -306,7 +306,8 @@ mod tests {
         server: &str,
     ) -> (bool, usize) {
         let scope = LoginScope { tls: None, database };
-        let (account, mut rejections) = (account("dc:636"), 0);
+        let account = account("dc:636");
+        let mut rejections = 0;
         while let Ok(choice) = history.choose(&account, &scope, &Secret::for_test(secret), Instant::now()) {
             if choice.password == Secret::for_test(server) {
                 history.record_accepted(account, choice.password);
@@ -343,7 +344,9 @@ mod tests {
         for (mut sequence, databases) in
             (0..4_usize.pow(6)).flat_map(|index| patterns.map(|one| (index, one)))
         {
-            let (mut history, mut secret, mut server) = (PasswordHistory::default(), "a", "a");
+            let mut history = PasswordHistory::default();
+            let mut secret = "a";
+            let mut server = "a";
             for database in databases.into_iter().cycle().take(7) {
                 let (is_logged_in, rejections) = log_in_to(&mut history, database, secret, server);
                 assert!(is_logged_in && rejections <= 1, "{history:?}");
@@ -378,7 +381,8 @@ mod tests {
     #[test]
     fn only_the_rejected_password_is_blocked_until_the_delay_expires() {
         let secret = Secret::for_test;
-        let (mut history, now) = (PasswordHistory::default(), Instant::now());
+        let mut history = PasswordHistory::default();
+        let now = Instant::now();
         history.record_rejected(account("db:5432"), DEFAULT, secret("old"), error(), Some(now + RETRY_DELAY));
         let mut rejection =
             |target, value, now| history.choose(&account(target), &DEFAULT, &secret(value), now).err();
@@ -390,8 +394,9 @@ mod tests {
 
     #[test]
     fn permanent_rejection_outlasts_the_delay_and_other_passwords() {
-        let (mut history, account, secret) =
-            (PasswordHistory::default(), account("dc:636"), Secret::for_test);
+        let mut history = PasswordHistory::default();
+        let account = account("dc:636");
+        let secret = Secret::for_test;
         history.record_rejected(account.clone(), DEFAULT, secret("old"), error(), None);
         history.record_rejected(account.clone(), DEFAULT, secret("typo"), error(), None);
         let later = Instant::now() + RETRY_DELAY * 10_000;

@@ -181,7 +181,8 @@ impl LoginContext {
         let PasswordChoice { password, status } = self.choose_password(true).await?;
         self.current.target = self.configured.target.clone();
         if status == PasswordStatus::Previous {
-            let (secret, target) = (password.name(), &self.current.target);
+            let secret = password.name();
+            let target = &self.current.target;
             tracing::warn!(%secret, %target, "new secret rejected, using its previous value");
         }
         self.dial(&self.current.target).await

@@ -40,7 +40,8 @@ impl PeerBackoffs {
     pub(super) fn record_success(&mut self, member: AgentId, address: &str) {
         let state = self.peer_state(member);
         state.verified_address = Some(address.to_owned());
-        (state.next_dial_at, state.logged_denial) = (None, None);
+        state.next_dial_at = None;
+        state.logged_denial = None;
         // The backoff is not reset, because the peer could claim another address immediately.
         state.backoff.record_uptime(Duration::ZERO);
     }
@@ -100,7 +101,8 @@ mod tests {
 
     #[test]
     fn unverified_address_is_dialed_with_backoff() {
-        let (mut backoffs, member) = (PeerBackoffs::default(), AgentId::from_random(1));
+        let mut backoffs = PeerBackoffs::default();
+        let member = AgentId::from_random(1);
         assert!(count_dials(&mut backoffs, member, "10.0.0.1:22") <= 20);
         backoffs.record_success(member, "10.0.0.1:7400");
         assert_eq!(
@@ -116,7 +118,8 @@ mod tests {
 
     #[test]
     fn failures_at_the_previous_address_do_not_block_a_new_one() {
-        let (mut backoffs, member) = (PeerBackoffs::default(), AgentId::from_random(1));
+        let mut backoffs = PeerBackoffs::default();
+        let member = AgentId::from_random(1);
         let now = Instant::now();
         backoffs.record_success(member, "10.0.0.1:7400");
         backoffs.record_failure(member, "10.0.0.1:7400", "refused", now);
@@ -125,7 +128,8 @@ mod tests {
 
     #[test]
     fn denied_peer_is_logged_once_per_address() {
-        let (mut backoffs, member) = (PeerBackoffs::default(), AgentId::from_random(1));
+        let mut backoffs = PeerBackoffs::default();
+        let member = AgentId::from_random(1);
         let mut should_log = |address| backoffs.record_denial_if_new(member, address);
         assert_eq!([should_log("a:1"), should_log("a:1"), should_log("b:1")], [true, false, true]);
     }

@@ -70,7 +70,8 @@ impl TlsPeerDialer {
         egress: EgressPolicy,
         own_address: &str,
     ) -> Result<Self, TlsError> {
-        let (certificate, roots) = (identity.certificate.clone(), identity.peer_cas.clone());
+        let certificate = identity.certificate.clone();
+        let roots = identity.peer_cas.clone();
         let own_address = own_address.parse::<Target>().ok().filter(|_| own_address != RELAY_ONLY_ADDRESS);
         let inner = Arc::new(TlsPeerDialerInner {
             tls: tls::peer_client_config(certificate.clone(), roots.clone(), identity.ids.group, ALPN)?,
@@ -90,7 +91,8 @@ impl TlsPeerDialer {
 
 impl PeerDialer for TlsPeerDialer {
     fn channel(&self, peer: AgentId, address: &str) -> Channel {
-        let (inner, address) = (self.inner.clone(), address.to_owned());
+        let inner = self.inner.clone();
+        let address = address.to_owned();
         // The URL only sets `:authority`. The connector supplies the real address.
         Endpoint::from_static("http://peer.warren.internal")
             .connect_timeout(CONNECT_TIMEOUT)
@@ -98,7 +100,8 @@ impl PeerDialer for TlsPeerDialer {
             .keep_alive_timeout(KEEPALIVE_INTERVAL)
             .keep_alive_while_idle(true)
             .connect_with_connector_lazy(service_fn(move |_| {
-                let (inner, address) = (inner.clone(), address.clone());
+                let inner = inner.clone();
+                let address = address.clone();
                 async move { inner.connect_with_backoff(peer, &address).await.map(TokioIo::new) }
             }))
     }
@@ -165,7 +168,8 @@ impl TlsPeerDialerInner {
         addresses.truncate(MAX_ADDRESSES);
         let (config, names) = self.egress.config_with_resolved_denied_names().await;
         let rules = config.egress.for_peers(&config.allowed_peers, self.port);
-        let (mut allowed, mut first_denial) = (Vec::with_capacity(addresses.len()), None);
+        let mut allowed = Vec::with_capacity(addresses.len());
+        let mut first_denial = None;
         for address in addresses {
             match rules.check_site_policy(target, address, &names) {
                 Ok(()) => allowed.push(SocketAddr::new(address, target.port())),

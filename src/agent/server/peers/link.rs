@@ -117,14 +117,16 @@ impl PeerLink {
             relay_error: None,
             needs_approval: false,
         };
-        let (address, relay) = (address.to_owned(), watch::Sender::new(None));
+        let address = address.to_owned();
+        let relay = watch::Sender::new(None);
         Self { peer, address, state: Mutex::new(state), relay, changed: Notify::new() }
     }
 
     /// Returns a channel that prefers `direct`, and keeps this link from closing.
     pub(super) fn channel(self: &Arc<Self>, direct: PeerChannel) -> PeerChannel {
         let mut state = self.state.lock();
-        (state.direct, state.last_used) = (direct.clone(), Instant::now());
+        state.direct = direct.clone();
+        state.last_used = Instant::now();
         let link = self.clone();
         PeerChannel::new(move |request| Box::pin(link.clone().send(direct.clone(), request)))
     }
@@ -206,7 +208,8 @@ impl PeerLink {
     }
 
     async fn send_direct(&self, direct: &PeerChannel, request: Request<Body>) -> PeerResult {
-        let (started, is_hedgeable) = (Instant::now(), IDEMPOTENT_METHODS.contains(&request.uri().path()));
+        let started = Instant::now();
+        let is_hedgeable = IDEMPOTENT_METHODS.contains(&request.uri().path());
         let status = match direct.send(request).await {
             Ok(response) => {
                 let rtt = is_hedgeable.then(|| started.elapsed());
@@ -333,7 +336,8 @@ impl PeerLink {
         self.relay.send_replace(Some(sender));
         let mut state = self.state.lock();
         state.selector.record_relay_up(rtt);
-        (state.relay_error, state.needs_approval) = (None, false);
+        state.relay_error = None;
+        state.needs_approval = false;
         drop(state);
         self.changed.notify_waiters();
         let peer = self.peer;
@@ -377,13 +381,16 @@ impl PeerLink {
         let mut request = Request::new(Body::empty());
         *request.method_mut() = Method::POST;
         *request.uri_mut() = Uri::from_static(PROBE_METHOD);
-        let (direct, started) = (self.state.lock().direct.clone(), Instant::now());
+        let direct = self.state.lock().direct.clone();
+        let started = Instant::now();
         let error = match timeout(PROBE_TIMEOUT, direct.send(request)).await {
             Ok(Ok(_)) => None,
             Ok(Err(status)) => Some(status.message().to_owned()),
             Err(_) => Some(format!("no response from {}", self.address)),
         };
-        let (peer, address, mut state) = (self.peer, self.address.as_str(), self.state.lock());
+        let peer = self.peer;
+        let address = self.address.as_str();
+        let mut state = self.state.lock();
         let before = state.selector.active_path();
         state.selector.record_probe(error.is_none().then(|| started.elapsed()), Instant::now());
         if let Some(error) = error {

@@ -155,8 +155,11 @@ impl PeerListener {
         ready: &mpsc::Sender<io::Result<PeerStream>>,
         stop: &CancellationToken,
     ) {
-        let (acceptor, ready) = (TlsAcceptor::from(self.tls.clone()), ready.clone());
-        let (group, limiter, stop) = (self.group_id, self.limiter.clone(), stop.clone());
+        let acceptor = TlsAcceptor::from(self.tls.clone());
+        let ready = ready.clone();
+        let group = self.group_id;
+        let limiter = self.limiter.clone();
+        let stop = stop.clone();
         tokio::spawn(async move {
             let handshake = tokio::select! {
                 result = timeout(HANDSHAKE_TIMEOUT, authenticate_peer(acceptor, socket, group, limiter, stop)) => result,

@@ -134,7 +134,8 @@ impl PathSelector {
 
     /// Records that the relay is connected, after a handshake of one round trip.
     pub(super) fn record_relay_up(&mut self, rtt: Duration) {
-        (self.is_relay_up, self.relay_rtt) = (true, rtt);
+        self.is_relay_up = true;
+        self.relay_rtt = rtt;
     }
 
     pub(super) fn record_relay_down(&mut self) {
@@ -167,7 +168,9 @@ impl PathSelector {
         if self.path == PeerPath::Relay {
             self.returned_at = Some(now);
         }
-        (self.path, self.is_suspect, self.is_port_trusted) = (PeerPath::Direct, false, true);
+        self.path = PeerPath::Direct;
+        self.is_suspect = false;
+        self.is_port_trusted = true;
     }
 }
 
@@ -191,7 +194,9 @@ mod tests {
     /// fails (`-`), and the relay coming up (`u`), responding (`r`) or going down (`x`). Also returns one
     /// letter for the active path after each event.
     fn run_script(script: &str) -> (PathSelector, String, Instant) {
-        let (mut selector, mut paths, mut now) = (PathSelector::default(), String::new(), Instant::now());
+        let mut selector = PathSelector::default();
+        let mut paths = String::new();
+        let mut now = Instant::now();
         for event in script.chars() {
             now += Duration::from_secs(1);
             match event {

@@ -47,7 +47,8 @@ impl PeerPaths {
         tls: &Arc<ClientConfig>,
     ) -> PeerChannel {
         let Some(endpoint) = &self.endpoint else { return direct };
-        let (key, mut links) = ((peer, address.to_owned()), self.links.lock());
+        let key = (peer, address.to_owned());
+        let mut links = self.links.lock();
         if let Some(link) = links.get(&key) {
             return link.channel(direct);
         }
@@ -57,7 +58,9 @@ impl PeerPaths {
         let link = Arc::new(PeerLink::new(peer, address, direct.clone()));
         links.insert(key.clone(), link.clone());
         let channel = link.channel(direct);
-        let (all, endpoint, tls) = (self.links.clone(), endpoint.clone(), tls.clone());
+        let all = self.links.clone();
+        let endpoint = endpoint.clone();
+        let tls = tls.clone();
         tokio::spawn(async move {
             Box::pin(link.run(&endpoint, &tls)).await;
             all.lock().remove(&key);
@@ -95,7 +98,8 @@ impl PeerPaths {
     }
 
     fn publish(&self, view: &GroupView, conditions: &ProcessConditions) {
-        let (mut relayed, mut unapproved) = (BTreeMap::new(), None);
+        let mut relayed = BTreeMap::new();
+        let mut unapproved = None;
         for ((peer, _), link) in self.links.lock().iter() {
             let status = link.status();
             if let Some(member) = view.state.members.get(peer).filter(|_| status.is_relayed) {

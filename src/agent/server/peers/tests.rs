@@ -23,7 +23,8 @@ use crate::{
 #[tokio::test]
 async fn members_replicate_over_mutual_tls() {
     let site = TestSite::new();
-    let (first, second) = (site.start_member(1, 1).await, site.start_member(2, 1).await);
+    let first = site.start_member(1, 1).await;
+    let second = site.start_member(2, 1).await;
     first.group.bootstrap().await.unwrap();
     wait_until_member(first.group.watch_view(), first.id).await;
     second.group.join(&[(first.id, first.address.clone())], TEST_TIMEOUT).await.unwrap();
@@ -62,7 +63,8 @@ async fn certificates_of_other_groups_or_cas_are_rejected() {
 #[tokio::test]
 async fn wrong_agent_at_peer_address_is_rejected() {
     let site = TestSite::new();
-    let (member, caller) = (site.start_member(1, 1).await, site.create_identity(2, 1));
+    let member = site.start_member(1, 1).await;
+    let caller = site.create_identity(2, 1);
     let dialer =
         TlsPeerDialer::new(&caller, fixed_egress_policy(permissive_config()), "127.0.0.1:1").unwrap();
     let expected_peer = AgentId::from_random(3);
@@ -77,7 +79,8 @@ async fn wrong_agent_at_peer_address_is_rejected() {
 
 #[tokio::test]
 async fn forwarded_certificate_must_be_from_a_trusted_ca() {
-    let (site, other_site) = (TestSite::new(), TestSite::new());
+    let site = TestSite::new();
+    let other_site = TestSite::new();
     let dialer = |site: &TestSite, number| {
         let identity = site.create_identity(number, 1);
         TlsPeerDialer::new(&identity, fixed_egress_policy(permissive_config()), "127.0.0.1:1").unwrap()
@@ -92,7 +95,8 @@ async fn forwarded_certificate_must_be_from_a_trusted_ca() {
 #[tokio::test]
 async fn egress_policy_applies_to_peer_addresses() {
     let site = TestSite::new();
-    let (caller, expected_peer) = (site.create_identity(2, 1), AgentId::from_random(3));
+    let caller = site.create_identity(2, 1);
+    let expected_peer = AgentId::from_random(3);
     let claimed = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = claimed.local_addr().unwrap().to_string();
     let call = async |live: ReloadableConfig| {
@@ -121,14 +125,16 @@ async fn egress_policy_applies_to_peer_addresses() {
 #[tokio::test]
 async fn idle_handshakes_do_not_block_peers() {
     let site = TestSite::new();
-    let (first, second) = (site.start_member(1, 1).await, site.start_member(2, 1).await);
+    let first = site.start_member(1, 1).await;
+    let second = site.start_member(2, 1).await;
     first.group.bootstrap().await.unwrap();
     let mut silent = Vec::new();
     for _ in 0..300 {
         silent.push(TcpStream::connect(&first.address).await.unwrap());
     }
     // A join also waits for the disk, so it may outlast the silent connections.
-    let (roots, certificate) = (second.identity.peer_cas.clone(), second.identity.certificate.clone());
+    let roots = second.identity.peer_cas.clone();
+    let certificate = second.identity.certificate.clone();
     let tls = tls::agent_client_config(roots, Some(certificate), ALPN).unwrap();
     let socket = TcpStream::connect(&first.address).await.unwrap();
     TlsConnector::from(tls).connect(agent_server_name(first.id), socket).await.unwrap();

@@ -82,7 +82,8 @@ impl ProbeScheduler {
     /// Applies the group's config. New and changed resources become due immediately. Returns the names of
     /// resources that were removed or no longer select this agent.
     pub(super) fn apply_config(&mut self, view: &GroupView, now: Instant) -> Vec<Name> {
-        let (resources, rules) = (&view.state.config.resources, &view.state.config.destinations);
+        let resources = &view.state.config.resources;
+        let rules = &view.state.config.destinations;
         if self.rules != *rules {
             self.rules = rules.clone();
             self.make_all_due(now);
@@ -274,7 +275,8 @@ impl ProbeScheduler {
 impl ResourceProbeState {
     /// Sets the health directly, without a probe.
     fn set_health(&mut self, name: &Name, status: HealthState, detail: &str, results: &mut HealthResults) {
-        (self.tracker, self.is_evaluated) = (HealthTracker::from_status(status), true);
+        self.tracker = HealthTracker::from_status(status);
+        self.is_evaluated = true;
         results.health.insert(name.clone(), (status, detail.to_owned()));
     }
 }
@@ -298,7 +300,8 @@ pub(super) fn unreported_health_changes(results: &HealthResults, view: &GroupVie
         let is_replicated = state.resource_status(view.me, name) == *status
             && state.password_result(view.me, name) == password;
         if state.selects(view.me, name) && !is_replicated {
-            let (resource, detail) = (Some(name.clone()), detail.clone());
+            let resource = Some(name.clone());
+            let detail = detail.clone();
             changes.push(HealthChange { member: view.me, resource, status: *status, detail, password });
         }
     }
@@ -333,7 +336,8 @@ mod tests {
     impl GroupFixture {
         fn new() -> Self {
             let mut group = Self { state: GroupState::default(), requests: 0 };
-            let (name, peer_address) = ("a".to_owned(), "127.0.0.1:1".to_owned());
+            let name = "a".to_owned();
+            let peer_address = "127.0.0.1:1".to_owned();
             group.apply(GroupCommand::Join { member: me(), name, peer_address, version: "1".into() });
             group
         }
@@ -383,8 +387,9 @@ mod tests {
 
     #[test]
     fn new_resource_is_probed_immediately_and_suspect_one_faster() {
-        let (mut scheduler, mut group, now) =
-            (ProbeScheduler::default(), GroupFixture::new(), Instant::now());
+        let mut scheduler = ProbeScheduler::default();
+        let mut group = GroupFixture::new();
+        let now = Instant::now();
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
         assert_eq!(scheduler.next_due(), Some(now));
@@ -399,8 +404,9 @@ mod tests {
 
     #[test]
     fn health_change_is_reported_until_replicated() {
-        let (mut scheduler, mut group, now) =
-            (ProbeScheduler::default(), GroupFixture::new(), Instant::now());
+        let mut scheduler = ProbeScheduler::default();
+        let mut group = GroupFixture::new();
+        let now = Instant::now();
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
         assert_eq!(run_due_probe(&mut scheduler, CheckResult::PermanentFail, now), Some(HealthState::Down));
@@ -430,12 +436,14 @@ mod tests {
 
     #[test]
     fn changed_target_resets_health() {
-        let (mut scheduler, mut group, now) =
-            (ProbeScheduler::default(), GroupFixture::new(), Instant::now());
+        let mut scheduler = ProbeScheduler::default();
+        let mut group = GroupFixture::new();
+        let now = Instant::now();
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
         run_due_probe(&mut scheduler, CheckResult::PermanentFail, now);
-        let (name, old) = (db(), ResourceKind::Tcp("db:1".parse().unwrap()));
+        let name = db();
+        let old = ResourceKind::Tcp("db:1".parse().unwrap());
         group.put("db:2");
         assert_eq!(
             scheduler.apply_config(&group.view(), now),
@@ -451,8 +459,9 @@ mod tests {
 
     #[test]
     fn restarted_agent_resumes_from_reported_health() {
-        let (mut scheduler, mut group, now) =
-            (ProbeScheduler::default(), GroupFixture::new(), Instant::now());
+        let mut scheduler = ProbeScheduler::default();
+        let mut group = GroupFixture::new();
+        let now = Instant::now();
         group.put("db:1");
         let down = HealthChange {
             member: me(),
@@ -473,8 +482,9 @@ mod tests {
 
     #[test]
     fn deleted_resource_is_no_longer_probed() {
-        let (mut scheduler, mut group, now) =
-            (ProbeScheduler::default(), GroupFixture::new(), Instant::now());
+        let mut scheduler = ProbeScheduler::default();
+        let mut group = GroupFixture::new();
+        let now = Instant::now();
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
         run_due_probe(&mut scheduler, CheckResult::PermanentFail, now);
@@ -485,8 +495,9 @@ mod tests {
 
     #[test]
     fn destination_rule_change_triggers_probe() {
-        let (mut scheduler, mut group, now) =
-            (ProbeScheduler::default(), GroupFixture::new(), Instant::now());
+        let mut scheduler = ProbeScheduler::default();
+        let mut group = GroupFixture::new();
+        let now = Instant::now();
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
         run_due_probe(&mut scheduler, CheckResult::Pass, now);
@@ -500,8 +511,9 @@ mod tests {
 
     #[test]
     fn resource_can_override_probe_interval() {
-        let (mut scheduler, mut group, now) =
-            (ProbeScheduler::default(), GroupFixture::new(), Instant::now());
+        let mut scheduler = ProbeScheduler::default();
+        let mut group = GroupFixture::new();
+        let now = Instant::now();
         group.put_with_probe("db:1", HealthCheckMode::Interval(Duration::from_secs(100)));
         scheduler.apply_config(&group.view(), now);
         run_due_probe(&mut scheduler, CheckResult::Pass, now);
@@ -514,8 +526,9 @@ mod tests {
 
     #[test]
     fn session_failures_set_health_when_probes_are_off() {
-        let (mut scheduler, mut group, now) =
-            (ProbeScheduler::default(), GroupFixture::new(), Instant::now());
+        let mut scheduler = ProbeScheduler::default();
+        let mut group = GroupFixture::new();
+        let now = Instant::now();
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
         run_due_probe(&mut scheduler, CheckResult::PermanentFail, now);
@@ -546,8 +559,9 @@ mod tests {
 
     #[test]
     fn probed_revision_advances_after_all_resources_are_probed() {
-        let (mut scheduler, mut group, now) =
-            (ProbeScheduler::default(), GroupFixture::new(), Instant::now());
+        let mut scheduler = ProbeScheduler::default();
+        let mut group = GroupFixture::new();
+        let now = Instant::now();
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
         let progress = |scheduler: &ProbeScheduler| scheduler.subscribe().borrow().progress.revision;
@@ -564,8 +578,9 @@ mod tests {
 
     #[test]
     fn non_member_reports_no_health() {
-        let (mut scheduler, mut group, now) =
-            (ProbeScheduler::default(), GroupFixture::new(), Instant::now());
+        let mut scheduler = ProbeScheduler::default();
+        let mut group = GroupFixture::new();
+        let now = Instant::now();
         group.put("db:1");
         scheduler.apply_config(&group.view(), now);
         run_due_probe(&mut scheduler, CheckResult::PermanentFail, now);

@@ -80,14 +80,16 @@ fn serve_sessions(
     );
     let (gateway_io, agent_io) = tokio::io::duplex(256 * 1024);
     let budget = Budget::default();
-    let (config, hello) = (Config::default(), Hello::new(1, 1, 0));
+    let config = Config::default();
+    let hello = Hello::new(1, 1, 0);
     let (gateway, driver) =
         run(gateway_io, Default::default(), TunnelRole::Gateway, config.clone(), hello, &budget);
     tokio::spawn(driver);
     let (handle, driver) = run(agent_io, Default::default(), TunnelRole::Agent, config, hello, &budget);
     tokio::spawn(driver);
     let verification = TunnelVerification::default();
-    let (serving, agent_verification) = (sessions.clone(), verification.clone());
+    let serving = sessions.clone();
+    let agent_verification = verification.clone();
     tokio::spawn(async move {
         while let Some(incoming) = handle.accept().await {
             serving.serve(incoming, GATEWAY, &control, &agent_verification);
@@ -237,7 +239,8 @@ impl SpanSink for RecordingSink {
 
 #[tokio::test]
 async fn dial_span_is_exported_before_session_span() {
-    let (site, sink) = (TestSite::new(), RecordingSink::default());
+    let site = TestSite::new();
+    let sink = RecordingSink::default();
     let agent = start_traced_agent(&site, HIGH_LIMITS, Tracer::new(SampleRatio::ALL, sink.clone())).await;
     let target = start_echo_server().await;
     agent.member.put_tcp_resource("echo", &target.to_string()).await;

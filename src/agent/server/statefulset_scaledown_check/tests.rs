@@ -78,7 +78,8 @@ fn missing_fields_use_kubernetes_defaults() {
 /// Starts a fake API server that sends `response` to every valid request, or never responds if it is `None`.
 async fn start_fake_api(site: &TestSite, response: Option<&'static str>) -> KubernetesConfig {
     let names = ["127.0.0.1".to_owned()];
-    let (now, hour) = (SystemTime::now(), Duration::from_secs(3_600));
+    let now = SystemTime::now();
+    let hour = Duration::from_secs(3_600);
     let (issued, key) = site.authority.issue_gateway(GatewayId::from_random(1), &names, now, hour).unwrap();
     let certificate = SwappableKey::new(&issued.pem, key.to_rustls()).unwrap();
     let trust = TrustStore::from_pem(&site.authority.bundle_pem()).unwrap();

@@ -44,7 +44,8 @@ fn parse_meminfo(meminfo: &str) -> Option<(u64, u64)> {
         let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
         line.trim().trim_end_matches("kB").trim_end().parse::<u64>().ok().map(|kib| kib << 10)
     };
-    let (total, available) = (bytes("MemTotal:")?, bytes("MemAvailable:")?);
+    let total = bytes("MemTotal:")?;
+    let available = bytes("MemAvailable:")?;
     Some((total.saturating_sub(available), total))
 }
 
@@ -53,7 +54,8 @@ fn read_cgroup(root: &Path) -> Option<(u64, u64)> {
     let text = |name: &str| fs::read_to_string(root.join(name)).ok();
     let number = |name: &str| text(name)?.trim().parse::<u64>().ok();
     CGROUP_LAYOUTS.iter().find_map(|layout| {
-        let (used, limit) = (number(layout.used)?, number(layout.limit)?);
+        let used = number(layout.used)?;
+        let limit = number(layout.limit)?;
         Some((used.saturating_sub(parse_stat_value(&text(layout.stat)?, layout.inactive_key)), limit))
     })
 }

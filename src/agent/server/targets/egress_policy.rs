@@ -64,8 +64,9 @@ async fn resolve_denied_names(
     mut config: watch::Receiver<Arc<ReloadableConfig>>,
     names_tx: watch::Sender<Arc<ResolvedNames>>,
 ) {
-    let (resolver, mut cache, mut lookups) =
-        (CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS), DeniedNameCache::default(), JoinSet::new());
+    let resolver = CanonicalResolver::new(MAX_CONCURRENT_LOOKUPS);
+    let mut cache = DeniedNameCache::default();
+    let mut lookups = JoinSet::new();
     loop {
         let now = std::time::Instant::now();
         cache.sync_with_rules(&config.borrow_and_update().egress, now);

@@ -83,7 +83,8 @@ impl OpenConnections {
         target: &Target,
         decide: impl FnOnce(&mut TargetUsage, Option<Occupancy>) -> T,
     ) -> T {
-        let (mut table, key) = (self.0.lock(), (resource.clone(), target.clone()));
+        let mut table = self.0.lock();
+        let key = (resource.clone(), target.clone());
         let others = table.remote.values().filter_map(|busy| busy.get(&key).copied()).max();
         let local = table.entry(target);
         local.sample(usize::MAX, Instant::now());
@@ -92,7 +93,8 @@ impl OpenConnections {
 
     /// Samples the sessions. Returns the targets that have any, with what the other agents need to know.
     pub(crate) fn sample(&self) -> BTreeMap<Target, Option<Occupancy>> {
-        let (mut table, now) = (self.0.lock(), Instant::now());
+        let mut table = self.0.lock();
+        let now = Instant::now();
         let in_use = table.local.iter_mut().filter_map(|(target, local)| {
             local.sample(MAX_SAMPLED_SESSIONS, now);
             (!local.sessions.is_empty()).then(|| (target.clone(), local.usage.occupancy()))
@@ -162,7 +164,8 @@ mod tests {
     #[test]
     fn sessions_and_reports_count_until_dropped() {
         let connections = OpenConnections::default();
-        let (name, target): (Name, Target) = ("plc".parse().unwrap(), "plc:502".parse().unwrap());
+        let name: Name = "plc".parse().unwrap();
+        let target: Target = "plc:502".parse().unwrap();
         let is_checked =
             || connections.with_usage(&name, &target, |usage, others| usage.begin_check(others).is_some());
         let session = connections.track(target.clone(), Arc::default());

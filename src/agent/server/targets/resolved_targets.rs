@@ -71,7 +71,8 @@ mod tests {
         let [named, literal, other] =
             ["db:1", "10.0.0.1:1", "other:1"].map(|text| text.parse::<Target>().unwrap());
         let [a, b] = ["10.0.0.1", "10.0.0.2"].map(|text| text.parse::<IpAddr>().unwrap());
-        let (resolved, configured) = (ResolvedTargets::default(), || [named.clone(), literal.clone()].into());
+        let resolved = ResolvedTargets::default();
+        let configured = || [named.clone(), literal.clone()].into();
         for target in [&named, &literal, &other] {
             resolved.record(target, &[a, b]);
         }

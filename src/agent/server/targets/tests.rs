@@ -52,7 +52,8 @@ async fn connect(fixture: &TargetFixture) -> Result<TcpStream, DialFailure> {
 }
 
 async fn connect_within(fixture: &TargetFixture, time_limit: Duration) -> Result<TcpStream, DialFailure> {
-    let (name, view): (Name, _) = ("db".parse().unwrap(), fixture.targets.view.borrow().clone());
+    let name: Name = "db".parse().unwrap();
+    let view = fixture.targets.view.borrow().clone();
     fixture.targets.connect_resource(&name, view.state.config.resources.get(&name), CALLER, time_limit).await
 }
 
@@ -188,7 +189,8 @@ fn unspecified_and_mapped_addresses_do_not_bypass_rules() {
 
 #[test]
 fn denied_addresses_of_a_hostname_are_skipped() {
-    let (inside, outside) = ("10.0.0.1".parse().unwrap(), "169.254.1.1".parse().unwrap());
+    let inside = "10.0.0.1".parse().unwrap();
+    let outside = "169.254.1.1".parse().unwrap();
     let target = "db.corp:80".parse().unwrap();
     let deny = rules(&[], &["169.254.0.0/16"]);
     let allowed = filter_allowed_addresses(
@@ -221,9 +223,12 @@ async fn next_address_is_tried_when_first_fails() {
 async fn probe_is_invisible_to_target_application() {
     let (listener, address) = listener().await;
     let fixture = fixture(&address.to_string(), EgressRules::default(), EgressRules::default());
-    let (target, time_limit) = (address.to_string().parse().unwrap(), TEST_TIMEOUT);
+    let target = address.to_string().parse().unwrap();
+    let time_limit = TEST_TIMEOUT;
     // The kernel sends the final ACK if this thread is descheduled until the delayed ACK timer fires.
-    let (min_ack_delay, mut stalled, mut noticed) = (Duration::from_millis(40), 0, 0);
+    let min_ack_delay = Duration::from_millis(40);
+    let mut stalled = 0;
+    let mut noticed = 0;
     for _ in 0..300 {
         let start = Instant::now();
         fixture.targets.probe(&target, time_limit).await.unwrap();

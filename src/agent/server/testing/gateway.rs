@@ -74,7 +74,8 @@ impl FakeGateway {
         let ca = site.path("ca.pem");
         std::fs::write(&ca, site.authority.bundle_pem()).unwrap();
         let names = ["127.0.0.1".to_owned()];
-        let (now, day) = (SystemTime::now(), Duration::from_secs(86_400));
+        let now = SystemTime::now();
+        let day = Duration::from_secs(86_400);
         let (issued, key) =
             site.authority.issue_gateway(GatewayId::from_random(1), &names, now, day).unwrap();
         let certificate = SwappableKey::new(&issued.pem, key.to_rustls()).unwrap();
@@ -134,7 +135,8 @@ impl FakeGateway {
 
 async fn accept_loop(listener: TcpListener, acceptor: TlsAcceptor, app: Router) {
     while let Ok((socket, _)) = listener.accept().await {
-        let (acceptor, app) = (acceptor.clone(), app.clone());
+        let acceptor = acceptor.clone();
+        let app = app.clone();
         tokio::spawn(async move {
             let Ok(stream) = acceptor.accept(socket).await else { return };
             let peer = PeerIdentity::from_chain(stream.get_ref().1.peer_certificates(), SystemTime::now());
@@ -168,7 +170,8 @@ async fn handle_tunnel_upgrade(State(inner): State<Arc<FakeGatewayInner>>, mut r
     };
     tokio::spawn(async move {
         let upgraded = upgrading.into_stream::<tokio_rustls::server::TlsStream<TcpStream>>().await.unwrap();
-        let (hello, budget) = (Hello::new(1, 0, 0), Budget::default());
+        let hello = Hello::new(1, 0, 0);
+        let budget = Budget::default();
         let (handle, driver) = warren_tunnel::run(
             upgraded.stream,
             upgraded.read_buf,

@@ -163,7 +163,8 @@ impl TunnelTask {
         {
             tracing::warn!(error = error_chain(&error), "failed to read the agent's current certificate");
         }
-        let (url, mut headers) = (self.gateway.to_string(), HeaderMap::new());
+        let url = self.gateway.to_string();
+        let mut headers = HeaderMap::new();
         selectors.iter().for_each(|selector| selector.append_to(&mut headers));
         // Digits and commas are always a valid header value.
         let value = HeaderValue::try_from(instance.to_string()).unwrap_or(HeaderValue::from_static(""));
@@ -216,8 +217,11 @@ impl TunnelTask {
 
     /// Accepts sessions until the tunnel closes. `gateway` is the gateway's numeric ID.
     async fn serve(&self, handle: &TunnelHandle, gateway: u64, usage: &mut TunnelUsage) {
-        let (verification, mut status) = (TunnelVerification::default(), handle.status());
-        let (mut verified, mut draining, mut handed_over) = (false, false, false);
+        let verification = TunnelVerification::default();
+        let mut status = handle.status();
+        let mut verified = false;
+        let mut draining = false;
+        let mut handed_over = false;
         loop {
             tokio::select! {
                 incoming = handle.accept() => match incoming {

@@ -175,7 +175,8 @@ pub fn snapshot_from_proto(snapshot: &v1::GroupSnapshot) -> Result<Snapshot, Con
         snapshot.health.iter().partition(|entry| entry.agent_id == snapshot.member);
     let mut resource_health = BTreeMap::new();
     for entry in own.into_iter().chain(others).take(MAX_HEALTH_ENTRIES) {
-        let (member, resource) = (entry.agent_id.parse()?, entry.resource.parse()?);
+        let member = entry.agent_id.parse()?;
+        let resource = entry.resource.parse()?;
         if members.contains_key(&member) {
             resource_health.insert((member, resource), truncated_health_from_proto(entry.health.as_ref())?);
         }
@@ -311,7 +312,8 @@ mod tests {
     fn sample_state() -> GroupState {
         let mut state = GroupState::default();
         let member = AgentId::from_random(7);
-        let (name, resource) = ("db".parse::<Name>().unwrap(), "db.corp:5432".parse().unwrap());
+        let name = "db".parse::<Name>().unwrap();
+        let resource = "db.corp:5432".parse().unwrap();
         let resource = Resource { description: "main".into(), ..Resource::new(resource) };
         testing::install(&mut state, vec![testing::resource(name.clone(), resource)]);
         let commands = [
@@ -403,7 +405,8 @@ mod tests {
     /// A malicious agent can invent health entries for other members, but they must not displace its own.
     #[test]
     fn health_entries_are_capped_and_the_senders_own_come_first() {
-        let (me, other) = (AgentId::from_random(7), AgentId::from_random(8));
+        let me = AgentId::from_random(7);
+        let other = AgentId::from_random(8);
         let view = GroupView::new(me, Arc::new(sample_state()));
         let mut wire = snapshot_to_proto(&view, Default::default());
         let mut peer = wire.members[0].clone();
@@ -429,7 +432,8 @@ mod tests {
     #[test]
     fn long_messages_are_truncated() {
         let view = GroupView::new(AgentId::from_random(7), Arc::new(sample_state()));
-        let (mut wire, long) = (snapshot_to_proto(&view, Default::default()), "é".repeat(MAX_MESSAGE_LEN));
+        let mut wire = snapshot_to_proto(&view, Default::default());
+        let long = "é".repeat(MAX_MESSAGE_LEN);
         wire.error.clone_from(&long);
         wire.health[0].health.as_mut().unwrap().message.clone_from(&long);
         wire.members[0].health.as_mut().unwrap().message = long;

@@ -8,8 +8,10 @@ use crate::{time, v1};
 /// Sets the usage fields of `report`.
 pub fn set_usage(report: &mut v1::SelfReport, usage: &HostUsage) {
     let encode = |one: &UsageSample| Some(usage_to_proto(one));
-    (report.cpu, report.memory) = (encode(&usage.cpu), encode(&usage.memory));
-    (report.files, report.disk) = (encode(&usage.files), encode(&usage.disk));
+    report.cpu = encode(&usage.cpu);
+    report.memory = encode(&usage.memory);
+    report.files = encode(&usage.files);
+    report.disk = encode(&usage.disk);
 }
 
 pub fn usage_to_proto(reading: &UsageSample) -> v1::Usage {

@@ -47,7 +47,8 @@ impl CircuitBreaker {
 
     /// Records a success. Returns whether it closed the breaker.
     pub(super) fn record_success(&mut self, now: Instant) -> bool {
-        (self.failures, self.trial_started) = (0, None);
+        self.failures = 0;
+        self.trial_started = None;
         // A success during the open period comes from a session that started earlier.
         let passed = self.tripped && self.open_until(now).is_none();
         self.tripped &= !passed;

@@ -39,7 +39,8 @@ struct Fixture {
 
 impl Fixture {
     fn with_members(members: u64) -> Self {
-        let (mut balancer, now) = (Balancer::default(), Instant::now());
+        let mut balancer = Balancer::default();
+        let now = Instant::now();
         (1..=members).for_each(|number| balancer.on_connect(agent(number), now));
         Self { balancer, now, db: "db".parse().unwrap(), random: 0, caller: 0 }
     }
@@ -98,7 +99,8 @@ fn active_standby_uses_the_first_usable_candidate() {
         (Candidate { admin_state: MemberAdminState::Draining, ..candidate(3) }, 1),
     ];
     for (preferred, expected) in table {
-        let (mut fixture, members) = (Fixture::with_members(3), [preferred, candidate(1), candidate(2)]);
+        let mut fixture = Fixture::with_members(3);
+        let members = [preferred, candidate(1), candidate(2)];
         for _ in 0..20 {
             assert_eq!(fixture.rank(Policy::ActiveStandby, &members, &[]).choices, [agent(expected)]);
         }

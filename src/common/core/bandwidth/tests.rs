@@ -146,7 +146,8 @@ proptest! {
     #[test]
     fn new_flows_cannot_starve_a_bulk_flow(rate in rates(), chunk in 1_000u64..100_000) {
         let mut sim = Simulation::new(rate, &[u64::MAX]);
-        let (start, mut is_served) = (sim.now, true);
+        let start = sim.now;
+        let mut is_served = true;
         for _ in 0..3_000 {
             if is_served {
                 sim.queue.enqueue(&mut FlowTag::default(), chunk, NEW_FLOW, sim.now);
@@ -164,7 +165,8 @@ proptest! {
             let others = demands.iter().enumerate().filter(|(other, _)| *other != index);
             fair_share(limit, *own, others.map(|(_, demand)| *demand)).min(own.rate)
         });
-        let (used, wanted) = (used.sum::<u64>(), demands.iter().map(|demand| demand.rate).sum::<u64>());
+        let used = used.sum::<u64>();
+        let wanted = demands.iter().map(|demand| demand.rate).sum::<u64>();
         prop_assert!(used <= limit && used + 8 >= wanted.min(limit), "{} of {}", used, limit);
     }
 }

@@ -186,7 +186,8 @@ mod tests {
 
     #[test]
     fn agent_must_match_every_part_of_the_selector() {
-        let (id, db) = (AgentId::from_random(1), "db".parse::<Name>().unwrap());
+        let id = AgentId::from_random(1);
+        let db = "db".parse::<Name>().unwrap();
         let attributes = AgentAttributes {
             labels: ["zone=dmz", "os=linux"].map(|label| label.parse().unwrap()).into(),
             quick_start: Some(QuickStartDeclaration { resource: db.clone(), target: "a:1".parse().unwrap() }),

@@ -95,7 +95,8 @@ impl GroupDocument {
         let resources = self.config.resources.iter().map(|(name, resource)| {
             (name, SerializedResource { resource, listen: self.listen.get(name).map(ToString::to_string) })
         });
-        let (destinations, bandwidth) = (&self.config.destinations, self.config.bandwidth);
+        let destinations = &self.config.destinations;
+        let bandwidth = self.config.bandwidth;
         serde_saphyr::to_string(&SerializedDocument {
             resources: resources.collect(),
             destinations,

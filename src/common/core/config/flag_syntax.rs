@@ -54,7 +54,8 @@ impl LoginConfig {
     /// Fails if the syntax is wrong, or a setting is missing, unknown or invalid for `protocol`.
     pub fn parse_flag(protocol: LoginProtocol, text: &str) -> Result<Self, SettingsError> {
         let mut spec = LoginSpec::default();
-        let (mut segments, mut seen) = (text.split(',').peekable(), Vec::new());
+        let mut segments = text.split(',').peekable();
+        let mut seen = Vec::new();
         while let Some(pair) = segments.next() {
             let pair = KeyValue::parse(pair)?;
             pair.reject_duplicate(&mut seen)?;
@@ -99,7 +100,9 @@ impl FromStr for HttpConfig {
 
     /// Parses `on`, or settings such as `tls=ca:corp-ca,bearer=secret:erp`.
     fn from_str(text: &str) -> Result<Self, SettingsError> {
-        let (mut spec, mut auth, mut is_ntlm) = (HttpSpec::default(), AuthSpec::default(), false);
+        let mut spec = HttpSpec::default();
+        let mut auth = AuthSpec::default();
+        let mut is_ntlm = false;
         let mut seen = Vec::new();
         for pair in text.split(',').filter(|_| text != "on") {
             let pair = KeyValue::parse(pair)?;

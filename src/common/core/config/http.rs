@@ -157,7 +157,8 @@ mod tests {
     #[test]
     fn tls_and_authority_default_from_the_target() {
         let of = |text: &str, target: &str| {
-            let (http, target): (HttpConfig, Target) = (text.parse().unwrap(), target.parse().unwrap());
+            let http: HttpConfig = text.parse().unwrap();
+            let target: Target = target.parse().unwrap();
             (http.tls_for(&target), http.authority_for(&target))
         };
         assert_eq!(of("on", "erp.corp:443"), (HttpTls::On, "erp.corp".to_owned()));

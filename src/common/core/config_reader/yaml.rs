@@ -43,7 +43,8 @@ impl<'de> DeserializeSeed<'de> for AsWritten<'_> {
             Value::Null => Value::deserialize(node),
             Value::String(_) => String::deserialize(node).map(Value::String),
             Value::Bool(_) | Value::Number(_) => {
-                let (written, printed) = (String::deserialize(node)?, self.0.to_string());
+                let written = String::deserialize(node)?;
+                let printed = self.0.to_string();
                 Ok(if written == printed { self.0.clone() } else { Value::String(written) })
             }
         }

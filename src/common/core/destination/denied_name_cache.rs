@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn last_addresses_are_kept_while_lookups_fail() {
-        let (mut cache, mut now) = (DeniedNameCache::default(), Instant::now());
+        let mut cache = DeniedNameCache::default();
+        let mut now = Instant::now();
         let rules = deny_rules(&["db.corp", "10.0.0.0/8", "*.corp"]);
         cache.sync_with_rules(&rules, now);
         assert!(!cache.snapshot().has_all_denied_names(&rules), "nobody has looked yet");
@@ -134,7 +135,8 @@ mod tests {
 
     #[test]
     fn unresolvable_name_matches_no_address_and_does_not_block() {
-        let (mut cache, now) = (DeniedNameCache::default(), Instant::now());
+        let mut cache = DeniedNameCache::default();
+        let now = Instant::now();
         let rules = deny_rules(&["gone.corp"]);
         cache.sync_with_rules(&rules, now);
         cache.take_due_name(now);

@@ -16,7 +16,8 @@ pub fn reaches_listener(
     if destination.port() != listener.port() {
         return false;
     }
-    let (ip, bound) = (unwrap_ipv4(destination.ip()), unwrap_ipv4(listener.ip()));
+    let ip = unwrap_ipv4(destination.ip());
+    let bound = unwrap_ipv4(listener.ip());
     // A connection to the unspecified address goes to this host.
     ip == bound || ip.is_unspecified() || bound.is_unspecified() && (ip.is_loopback() || is_local(ip))
 }

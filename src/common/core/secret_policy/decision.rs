@@ -161,7 +161,8 @@ mod tests {
     /// Checks a cleartext use over verified TLS.
     #[allow(clippy::unwrap_in_result, reason = "a malformed test input should panic")]
     fn check(policy: &SecretPolicy, to: &str, usage: &str, hosts: &[&str]) -> Result<(), PolicyRefusal> {
-        let (target, url) = (to.parse::<Target>(), to.parse::<TokenUrl>());
+        let target = to.parse::<Target>();
+        let url = to.parse::<TokenUrl>();
         let recipient = match &url {
             Ok(url) => Recipient::TokenEndpoint(url),
             Err(_) => Recipient::Server(target.as_ref().unwrap()),
@@ -248,7 +249,8 @@ mod tests {
         let decide = |extra: &str, method, value| {
             let policy = policy(&format!(r#""use":["database"]{extra}"#));
             [Transport::Plain, Transport::UnverifiedTls, Transport::VerifiedTls].map(|transport| {
-                let (recipient, usage) = (Recipient::Server(&target), &SecretUse::Database);
+                let recipient = Recipient::Server(&target);
+                let usage = &SecretUse::Database;
                 policy
                     .check(&IntendedUse { recipient, usage, virtual_hosts: &[], method, transport }, value)
                     .err()

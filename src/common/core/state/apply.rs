@@ -55,8 +55,9 @@ impl GroupState {
                     declared_at: 0,
                 };
                 let existing = self.members.entry(*member).or_insert_with(|| joined.clone());
-                (existing.name, existing.peer_address, existing.version) =
-                    (joined.name, joined.peer_address, joined.version);
+                existing.name = joined.name;
+                existing.peer_address = joined.peer_address;
+                existing.version = joined.version;
                 self.clear_unselected_health(*member);
             }
             GroupCommand::Declare { member, attributes } => {

@@ -218,7 +218,8 @@ mod tests {
 
     #[test]
     fn data_from_a_newer_version_is_rejected() {
-        let (newest, next) = (FeatureLevel::NEWEST, FeatureLevel::NEWEST.0 + 1);
+        let newest = FeatureLevel::NEWEST;
+        let next = FeatureLevel::NEWEST.0 + 1;
         let newer = command(json!({ "level": { "level": next } })).unwrap_err().to_string();
         let expected = format!(
             "level {next} requires a newer version of Warren; this version supports up to level {newest}"

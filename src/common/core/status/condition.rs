@@ -413,7 +413,8 @@ impl ConditionSet {
         let mut conditions: Vec<_> = self.iter().collect();
         conditions.sort_by_key(|condition| std::cmp::Reverse(condition.kind.severity()));
         let lines = conditions.into_iter().map(|condition| {
-            let (kind, severity) = (condition.kind, condition.kind.severity());
+            let kind = condition.kind;
+            let severity = condition.kind.severity();
             let prefix = if severity == Severity::Critical { "not ready" } else { severity.into_str() };
             format!("{prefix}: {condition} [{}]\n  fix: {}\n", kind.code(), kind.advice())
         });
@@ -501,7 +502,8 @@ mod tests {
 
     #[test]
     fn set_reports_changes_and_sanitizes_details() {
-        let (mut set, kind) = (ConditionSet::default(), ConditionKind::DiskUnwritable);
+        let mut set = ConditionSet::default();
+        let kind = ConditionKind::DiskUnwritable;
         assert!(set.raise(kind, "disk\nfull") && !set.raise(kind, "disk\nfull"));
         assert_eq!(set.get(kind).unwrap().to_string(), "cannot write to its data directory: disk full");
         assert!(set.raise(ConditionKind::NoTunnel, &"x".repeat(10_000)));

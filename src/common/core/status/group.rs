@@ -172,7 +172,8 @@ impl GroupObservations {
 /// Returns the conditions of a group as a whole. `assessment` is the result of [`assess_group`].
 pub fn group_conditions(observed: &GroupObservations, assessment: GroupAssessment) -> ConditionSet {
     let mut conditions = observed.raised.clone();
-    let (online, expected) = (observed.online_agents(), observed.expected_agents);
+    let online = observed.online_agents();
+    let expected = observed.expected_agents;
     // A group that serves nothing has a worse condition.
     if online < expected && !matches!(assessment.status, GroupHealth::AwaitingSetup | GroupHealth::Down) {
         conditions.raise(ConditionKind::FewerAgentsThanExpected, &format!("{online} of {expected}"));
@@ -217,7 +218,8 @@ fn worst_reason(observed: &GroupObservations) -> GroupHealthReason {
     let serving = count(joined().filter(|(_, status)| status.is_serving()));
     let voters = count(joined().filter(|(member, _)| member.voter));
     let reachable = count(joined().filter(|(member, _)| member.voter && member.counts_toward_quorum()));
-    let (online, expected) = (observed.online_agents(), observed.expected_agents);
+    let online = observed.online_agents();
+    let expected = observed.expected_agents;
     let needs_failover = expected != 1;
     match serving {
         0 => GroupHealthReason::NoAgentsServing { members },
@@ -364,7 +366,8 @@ mod tests {
 
     #[test]
     fn expected_size_decides_whether_a_group_is_at_risk() {
-        let (up, down) = (serving_member, disconnected_member);
+        let up = serving_member;
+        let down = disconnected_member;
         let elsewhere = || MemberObservations { reachability: reachability(2, 2), ..down() };
         let drained = || MemberObservations { admin_state: Some(MemberAdminState::Draining), ..up() };
         for (expected_agents, members, reason, has_too_few) in [

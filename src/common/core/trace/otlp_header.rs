@@ -128,7 +128,8 @@ impl OtlpHeader {
         match &self.value {
             HeaderSource::Text(text) => Ok(text.clone()),
             HeaderSource::File(path) => {
-                let (name, path) = (self.name.clone(), path.clone());
+                let name = self.name.clone();
+                let path = path.clone();
                 match read(&path) {
                     Ok(text) => validate_value(&self.name, &text),
                     Err(source) => Err(OtlpHeaderError::Unreadable { name, path, source }),

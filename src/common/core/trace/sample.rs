@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn lower_ratio_samples_a_subset() {
-        let (few, many): (SampleRatio, SampleRatio) = ("0.1".parse().unwrap(), "0.3".parse().unwrap());
+        let few: SampleRatio = "0.1".parse().unwrap();
+        let many: SampleRatio = "0.3".parse().unwrap();
         assert!(traces().all(|trace| many.is_sampled(trace) || !few.is_sampled(trace)));
     }
 

@@ -87,7 +87,9 @@ impl TunnelSlot {
                 is_lingering: false,
             });
         }
-        (self.phase, self.gateway, self.epoch) = (SlotPhase::Dialing, gateway, epoch);
+        self.phase = SlotPhase::Dialing;
+        self.gateway = gateway;
+        self.epoch = epoch;
         self.replica = None;
     }
 
@@ -156,7 +158,9 @@ impl TunnelSlot {
         }
         let spare = self.spare.take().filter(|spare| !spare.is_lingering);
         if let Some(SpareConnection { gateway, replica, epoch, has_alternate_number, since, .. }) = spare {
-            (self.phase, self.gateway, self.epoch) = (SlotPhase::Verified { since }, gateway, epoch);
+            self.phase = SlotPhase::Verified { since };
+            self.gateway = gateway;
+            self.epoch = epoch;
             self.replica = replica;
             self.has_alternate_number = has_alternate_number;
             return;

@@ -21,7 +21,8 @@ fn request() -> AgentCsr {
 }
 
 fn issue(authority: &CertificateAuthority, lifetime: Duration) -> Result<IssuedCertificate, CaError> {
-    let (group, agent) = (GroupId::from_random(1), AgentId::from_random(2));
+    let group = GroupId::from_random(1);
+    let agent = AgentId::from_random(2);
     authority.issue_agent(&request(), group, agent, fixed_now(), lifetime)
 }
 
@@ -89,7 +90,8 @@ fn names_and_usages_in_csr_are_ignored() {
     malicious.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let csr = malicious.serialize_request(&pair).unwrap();
     let authority = CertificateAuthority::generate(fixed_now()).unwrap();
-    let (group, agent) = (GroupId::from_random(1), AgentId::from_random(2));
+    let group = GroupId::from_random(1);
+    let agent = AgentId::from_random(2);
     let request = AgentCsr::parse(csr.der()).unwrap();
     let issued = authority.issue_agent(&request, group, agent, fixed_now(), AGENT_LIFETIME).unwrap();
 
@@ -110,8 +112,8 @@ fn names_and_usages_in_csr_are_ignored() {
 #[test]
 fn serials_are_random_and_long() {
     let authority = CertificateAuthority::generate(fixed_now()).unwrap();
-    let (one, other) =
-        (issue(&authority, AGENT_LIFETIME).unwrap(), issue(&authority, AGENT_LIFETIME).unwrap());
+    let one = issue(&authority, AGENT_LIFETIME).unwrap();
+    let other = issue(&authority, AGENT_LIFETIME).unwrap();
     assert_ne!(one.serial, other.serial);
     assert_eq!(one.serial.len(), 32);
     assert_eq!(PeerIdentity::from_leaf(&one.der, fixed_now()).unwrap().serial, one.serial);
@@ -146,7 +148,8 @@ fn leaf_never_outlives_root() {
     assert_eq!(issued.validity.not_after, authority.validity().not_after);
     assert!(matches!(issue(&authority, Duration::from_secs(59)), Err(CaError::LifetimeTooShort)));
     let after_expiry = fixed_now() + ROOT_LIFETIME;
-    let (group, agent) = (GroupId::from_random(1), AgentId::from_random(2));
+    let group = GroupId::from_random(1);
+    let agent = AgentId::from_random(2);
     let result = authority.issue_agent(&request(), group, agent, after_expiry, AGENT_LIFETIME);
     assert!(matches!(result, Err(CaError::Expired)));
 }

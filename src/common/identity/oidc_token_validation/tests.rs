@@ -20,7 +20,8 @@ struct TestProvider {
 
 fn provider(kid: &str) -> TestProvider {
     let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap();
-    let (public, pkcs8) = (pair.public_key().as_ref().to_vec(), pair.to_pkcs8v1().unwrap());
+    let public = pair.public_key().as_ref().to_vec();
+    let pkcs8 = pair.to_pkcs8v1().unwrap();
     let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
     let jwk = json!({ "kty": "EC", "crv": "P-256", "kid": kid, "x": encode(&public[1..33]), "y": encode(&public[33..]) });
     TestProvider { key: EncodingKey::from_ec_der(pkcs8.as_ref()), jwk }
@@ -71,7 +72,8 @@ fn invalid_claims_are_rejected() {
 
 #[test]
 fn signature_must_match_a_provider_key() {
-    let (ours, theirs) = (provider("a"), provider("b"));
+    let ours = provider("a");
+    let theirs = provider("b");
     let good = token(&ours, "a", &claims());
     assert!(validate(&[&theirs, &ours], &good, NOW).is_ok());
     assert_eq!(validate(&[&theirs], &good, NOW), Err(IdTokenError::UnknownKey));

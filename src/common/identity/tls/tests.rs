@@ -87,7 +87,8 @@ fn public() -> PublicPki {
     let mut root = rcgen::CertificateParams::default();
     root.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     root.distinguished_name.push(rcgen::DnType::CommonName, "Public authority");
-    let (root_key, key) = (rcgen::KeyPair::generate().unwrap(), rcgen::KeyPair::generate().unwrap());
+    let root_key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate().unwrap();
     let trust = TrustStore::from_pem(&root.self_signed(&root_key).unwrap().pem()).unwrap();
     let leaf = rcgen::CertificateParams::new(["gw.example".to_owned()]).unwrap();
     let leaf = leaf.signed_by(&key, &rcgen::Issuer::new(root, root_key)).unwrap();
@@ -171,7 +172,8 @@ async fn client_without_certificate_connects_without_identity() {
 
 #[tokio::test]
 async fn server_certificate_is_selected_by_ca_hint() {
-    let (pki, public) = (TestPki::new(), public());
+    let pki = TestPki::new();
+    let public = public();
     let certificates = GatewayCertResolver { internal: pki.gateway.clone(), public: Some(public.gateway) };
     let server = gateway_server_config(certificates.clone(), pki.trust.clone(), ALPN).unwrap();
     let agent = pki.client(Some(pki.agent(test_group(), 7)));
@@ -184,7 +186,8 @@ async fn server_certificate_is_selected_by_ca_hint() {
 
 #[tokio::test]
 async fn certificate_from_other_ca_is_rejected() {
-    let (pki, other) = (TestPki::new(), TestPki::new());
+    let pki = TestPki::new();
+    let other = TestPki::new();
     let foreign = pki.client(Some(other.agent(test_group(), 7)));
     let (server, client) = connect_to_gateway(&pki.gateway_server(), &foreign).await;
     assert_eq!(reason(&server), "unknown_issuer");
@@ -283,10 +286,12 @@ async fn unexpected_peer_fails_hostname_check() {
 #[tokio::test]
 async fn certificate_swap_affects_only_new_connections() {
     let pki = TestPki::new();
-    let (server_config, agent) = (pki.gateway_server(), pki.agent(test_group(), 7));
+    let server_config = pki.gateway_server();
+    let agent = pki.agent(test_group(), 7);
     let client_config = pki.client(Some(agent.clone()));
     let (server, client) = connect_to_gateway(&server_config, &client_config).await;
-    let (mut server, mut client) = (server.unwrap(), client.unwrap());
+    let mut server = server.unwrap();
+    let mut client = client.unwrap();
     let before = identity(&server).unwrap();
     let gateway_before = pki.gateway.leaf();
 
@@ -299,7 +304,8 @@ async fn certificate_swap_affects_only_new_connections() {
 
     assert!(is_still_open(&mut server, &mut client).await, "existing connections stay open");
     let (again, client) = connect_to_gateway(&server_config, &client_config).await;
-    let (again, client) = (again.unwrap(), client.unwrap());
+    let again = again.unwrap();
+    let client = client.unwrap();
     assert_ne!(identity(&again).unwrap().serial, before.serial, "the gateway sees the new one");
     let presented = client.get_ref().1.peer_certificates().unwrap();
     assert_eq!(presented[0], issued.der);
@@ -340,7 +346,8 @@ async fn only_resumable_config_resumes_sessions() {
         let mut kind = None;
         for _ in 0..2 {
             let (accepted, connected) = connect_to_gateway(server, &client).await;
-            let (mut accepted, mut connected) = (accepted.unwrap(), connected.unwrap());
+            let mut accepted = accepted.unwrap();
+            let mut connected = connected.unwrap();
             // The client receives its session tickets on the first read.
             assert!(is_still_open(&mut accepted, &mut connected).await);
             kind = accepted.get_ref().1.handshake_kind();
@@ -351,13 +358,16 @@ async fn only_resumable_config_resumes_sessions() {
 
 #[tokio::test]
 async fn root_rotation_keeps_connections_open() {
-    let (old, new) = (TestPki::new(), TestPki::new());
+    let old = TestPki::new();
+    let new = TestPki::new();
     let server = old.gateway_server();
-    let (old_agent, new_agent) = (old.agent(test_group(), 7), new.agent(test_group(), 8));
+    let old_agent = old.agent(test_group(), 7);
+    let new_agent = new.agent(test_group(), 8);
     let both = old.authority.bundle_pem() + &new.authority.bundle_pem();
 
     let (server_stream, client) = connect_to_gateway(&server, &old.client(Some(old_agent.clone()))).await;
-    let (mut server_stream, mut client) = (server_stream.unwrap(), client.unwrap());
+    let mut server_stream = server_stream.unwrap();
+    let mut client = client.unwrap();
     assert!(connect_to_gateway(&server, &old.client(Some(new_agent.clone()))).await.0.is_err());
 
     old.trust.swap(roots_from_pem(&both).unwrap()).unwrap();
@@ -396,7 +406,8 @@ fn failed_swap_keeps_previous_certificate() {
 
 #[test]
 fn gateway_roots_combine_configured_and_enrollment_cas() {
-    let (one, other) = (TestPki::new().authority.bundle_pem(), TestPki::new().authority.bundle_pem());
+    let one = TestPki::new().authority.bundle_pem();
+    let other = TestPki::new().authority.bundle_pem();
     assert_eq!(gateway_roots(Some(&one), None).unwrap().len(), 1);
     assert_eq!(gateway_roots(Some(&one), Some(&other)).unwrap().len(), 2);
     assert!(!gateway_roots(None, Some(&other)).unwrap().is_empty());

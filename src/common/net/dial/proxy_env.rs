@@ -20,7 +20,8 @@ pub fn no_proxy() -> Option<String> {
 
 /// Parses a list separated by commas or spaces. Returns the patterns and the unsupported entries.
 pub fn parse_no_proxy(list: &str) -> (Vec<DestinationPattern>, Vec<String>) {
-    let (mut patterns, mut ignored) = (Vec::new(), Vec::new());
+    let mut patterns = Vec::new();
+    let mut ignored = Vec::new();
     for entry in list.split([',', ' ']).filter(|entry| !entry.is_empty()) {
         if add_no_proxy_entry(&mut patterns, entry).is_err() {
             ignored.push(entry.to_owned());

@@ -24,7 +24,9 @@ fn address_families_are_interleaved() {
         let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
         happy_eyeballs::interleave_families(addresses).iter().map(ToString::to_string).collect::<Vec<_>>()
     };
-    let (a, b, c) = ("[fd00::1]:1", "[fd00::2]:1", "[fd00::3]:1");
+    let a = "[fd00::1]:1";
+    let b = "[fd00::2]:1";
+    let c = "[fd00::3]:1";
     assert_eq!(interleave(&[a, b, c, "10.0.0.1:1", "10.0.0.2:1"]), [a, "10.0.0.1:1", b, "10.0.0.2:1", c]);
     assert_eq!(interleave(&["10.0.0.1:1", "10.0.0.2:1", a]), ["10.0.0.1:1", a, "10.0.0.2:1"]);
     assert_eq!(interleave(&[b, a]), [b, a]);

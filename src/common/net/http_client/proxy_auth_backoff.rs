@@ -68,7 +68,8 @@ mod tests {
 
     #[test]
     fn one_request_is_admitted_per_doubling_pause_until_reset() {
-        let (backoff, start) = (ProxyBackoff::new(), Instant::now());
+        let backoff = ProxyBackoff::new();
+        let start = Instant::now();
         let route = ProxyRoute::new("vault:443", "http://user:wrong@proxy:3128");
         let mut admitted = Vec::new();
         for second in (0..1_000).flat_map(|second| [second; 3]) {

@@ -43,7 +43,9 @@ fn encode_request(TcpEndpoints { local, peer }: &TcpEndpoints) -> Vec<u8> {
         SocketAddr::V6(peer) => (AF_INET6, peer.scope_id()),
     };
     let extensions = (1_u8 << (INET_DIAG_INFO - 1)) | (1_u8 << (INET_DIAG_CONG - 1));
-    let (sequence_and_port, all_states, no_cookie) = ([0; 8], [0xff; 4], [0xff; 8]);
+    let sequence_and_port = [0; 8];
+    let all_states = [0xff; 4];
+    let no_cookie = [0xff; 8];
     let fields: [&[u8]; 12] = [
         &REQUEST_SIZE.to_ne_bytes(),
         &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),

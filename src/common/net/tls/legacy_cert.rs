@@ -42,7 +42,8 @@ pub(super) fn is_legacy_issued_by(
     // The algorithm is followed by a bit string, whose first byte counts unused bits (RFC 5280, section 4.1).
     let bits = Any::from_der(&anchor.subject_public_key_info).ok().and_then(|(rest, _)| contents(rest));
     let Some([0, key @ ..]) = bits else { return false };
-    let (message, signature) = (leaf.tbs_certificate.as_ref(), &*leaf.signature_value.data);
+    let message = leaf.tbs_certificate.as_ref();
+    let signature = &*leaf.signature_value.data;
     algorithms.all.iter().any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
@@ -57,7 +58,8 @@ pub(super) fn check_properties(
     let unix = |time: ASN1Time| {
         UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().try_into().unwrap_or(0)))
     };
-    let (not_before, not_after) = (unix(leaf.validity().not_before), unix(leaf.validity().not_after));
+    let not_before = unix(leaf.validity().not_before);
+    let not_after = unix(leaf.validity().not_after);
     if time < not_before {
         return Err(CertificateError::NotValidYetContext { time, not_before }.into());
     }
@@ -152,7 +154,8 @@ wKZ/sRDf6xZMukskDfQLsfSXxuU542wFzghshvFs\n\
         let algorithms = default_provider().signature_verification_algorithms;
         // Use the certificate's self-signature as test data.
         let (_, parsed) = X509Certificate::from_der(&leaf).unwrap();
-        let (message, signature) = (parsed.tbs_certificate.as_ref(), &*parsed.signature_value.data);
+        let message = parsed.tbs_certificate.as_ref();
+        let signature = &*parsed.signature_value.data;
         let is_valid =
             |scheme, message| is_signature_valid(&leaf, scheme, signature, message, &algorithms, true);
         assert!(!is_signature_valid(

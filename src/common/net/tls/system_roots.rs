@@ -68,7 +68,8 @@ mod tests {
             roots.add_parsable_certificates(vec![certified.cert.der().clone(); count]);
             roots
         };
-        let (cache, start) = (RootCache::new(MIN_RELOAD_INTERVAL), Instant::now());
+        let cache = RootCache::new(MIN_RELOAD_INTERVAL);
+        let start = Instant::now();
         assert_eq!(cache.get(start, || store(0)).len(), 0);
         assert_eq!(cache.get(start, || store(1)).len(), 1);
         assert_eq!(cache.get(start, || store(2)).len(), 1);

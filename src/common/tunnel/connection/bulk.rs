@@ -101,7 +101,8 @@ where
     /// Keeps one connection open while more than `index` are wanted. The first slot tries alone, so that a
     /// proxy that rejects this client sees one failed login.
     async fn run_slot(&self, index: usize, mut counts: watch::Receiver<BulkCounts>) {
-        let (mut backoff, mut failures) = (BACKOFF, 0);
+        let mut backoff = BACKOFF;
+        let mut failures = 0;
         let is_wanted = move |counts: &BulkCounts| {
             index < counts.wanted && counts.open < counts.wanted && (index == 0 || counts.open > 0)
         };
@@ -201,9 +202,12 @@ mod tests {
 
     #[tokio::test]
     async fn rejecting_proxy_sees_one_login_per_pause() {
-        let (rejection, attempts) = (RefCell::new(Some(proxy_rejection().await)), Cell::new(0));
+        let rejection = RefCell::new(Some(proxy_rejection().await));
+        let attempts = Cell::new(0);
         tokio::time::pause();
-        let (hello, budget, role) = (Hello::new(1, 1, 0), Budget::default(), TunnelRole::Agent);
+        let hello = Hello::new(1, 1, 0);
+        let budget = Budget::default();
+        let role = TunnelRole::Agent;
         let (tunnel, _driver) =
             crate::connection::run(duplex(1).0, Bytes::new(), role, Config::default(), hello, &budget);
         let dial = || {

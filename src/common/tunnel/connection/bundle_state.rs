@@ -196,7 +196,9 @@ impl BundleState {
     ) -> Option<Instant> {
         let next = self.bundle.tunnel(key).and_then(Tunnel::poll_timeout);
         let state = self.tunnels.entry(key).or_default();
-        (state.bytes_in, state.bytes_out, state.timer_deadline) = (bytes_in, bytes_out, next);
+        state.bytes_in = bytes_in;
+        state.bytes_out = bytes_out;
+        state.timer_deadline = next;
         next
     }
 

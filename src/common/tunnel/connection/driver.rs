@@ -166,7 +166,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
 
     /// Passes the decoded frames to the state machine. Returns the number of bytes read.
     fn handle_received(&mut self, read_result: Result<ReadOutcome, ProtocolError>) -> usize {
-        let (now, role, key) = (now(), self.role, self.signals.key);
+        let now = now();
+        let role = self.role;
+        let key = self.signals.key;
         let mut violation = None;
         let count = self.with_state(|state, frames| {
             for frame in frames.drain(..) {
@@ -256,7 +258,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
         let frames =
             |state: &BundleState| state.bundle.tunnel(key).map_or(0, |tunnel| tunnel.frame_counts().1);
-        let (before, mut bytes) = (frames(&state), 0);
+        let before = frames(&state);
+        let mut bytes = 0;
         let filled = self.wire.fill_batch(|batch| {
             bytes = state.bundle.poll_transmit(key, now(), MAX_BATCH_SIZE, batch);
             bytes

@@ -283,7 +283,8 @@ impl TunnelHandle {
     /// Returns the tunnel's current counters.
     pub fn stats(&self) -> TunnelStats {
         let state = self.shared.state.lock();
-        let (key, parked) = (self.signals.key, state.bundle.parked_count());
+        let key = self.signals.key;
+        let parked = state.bundle.parked_count();
         let (bytes_in, bytes_out) =
             state.tunnels.get(&key).map_or((0, 0), |tunnel| (tunnel.bytes_in, tunnel.bytes_out));
         let tunnel = state.bundle.tunnel(key);

@@ -173,7 +173,8 @@ impl IncomingSession {
     pub fn accept(mut self) -> SessionStream {
         self.answered = true;
         metrics::record_open(OpenResult::Ok);
-        let (shared, session) = (self.shared.clone(), self.session);
+        let shared = self.shared.clone();
+        let session = self.session;
         let meter = shared.with_session(session, |state| {
             state.bundle.accept(session);
             state.slots.entry(session).or_default().meter.clone()

@@ -90,8 +90,8 @@ impl SessionStream {
     /// inner for one session must not be outer for another.
     #[must_use]
     pub fn with_shapers(mut self, inner: ShaperPair, outer: ShaperPair) -> Self {
-        let (send, recv) =
-            (ShapedFlow::new([inner.send, outer.send]), ShapedFlow::new([inner.recv, outer.recv]));
+        let send = ShapedFlow::new([inner.send, outer.send]);
+        let recv = ShapedFlow::new([inner.recv, outer.recv]);
         self.flows = Some(Box::new(SessionFlows { send, recv }));
         self
     }
@@ -231,7 +231,8 @@ impl SessionStream {
     ) -> Poll<Result<bool, SessionError>> {
         self.shared.with_session(self.session, |state| {
             let max = ready!(self.poll_recv_turn(state, cx, max));
-            let (mut count, now) = (0, now());
+            let mut count = 0;
+            let now = now();
             let last = loop {
                 match state.bundle.recv(self.session, max - count, now) {
                     RecvOutcome::Bytes(bytes) => {

@@ -493,7 +493,8 @@ impl AsyncWrite for SilentlyClosedStream {
 #[tokio::test(start_paused = true)]
 async fn open_is_not_sent_on_connection_closed_by_peer() {
     let (left, right) = duplex(64 * 1024);
-    let (ended, budget) = (Arc::new(AtomicBool::new(false)), Budget::default());
+    let ended = Arc::new(AtomicBool::new(false));
+    let budget = Budget::default();
     let (agent, driver) = start_tunnel(right, TunnelRole::Agent, &budget);
     tokio::spawn(driver);
     let bundles = Bundles::new(TunnelRole::Gateway, Config::default(), budget);
@@ -573,7 +574,8 @@ async fn shaper_paces_each_direction_until_its_limit_is_lifted() {
     const RATE: u64 = 1_000_000;
     let pair = tunnel_pair(64 * 1024);
     let (gateway_stream, agent_stream) = pair.open().await;
-    let (limits, meter) = (crate::shaper::ShaperPair::default(), gateway_stream.meter());
+    let limits = crate::shaper::ShaperPair::default();
+    let meter = gateway_stream.meter();
     let agent_stream = agent_stream.with_shapers(Default::default(), limits.clone());
     [&limits.send, &limits.recv].into_iter().for_each(|shaper| shaper.set_rate(Some(RATE)));
     let bytes = test_bytes(3 << 20);
@@ -587,7 +589,8 @@ async fn shaper_paces_each_direction_until_its_limit_is_lifted() {
     let observe = async {
         sleep(SECOND).await;
         assert!((RATE * 90 / 100..RATE * 96 / 100).contains(&meter.received()), "{meter:?}");
-        let (mut previous, start) = (pair.gateway.stats().bytes_out, pair.gateway.stats().bytes_out);
+        let mut previous = pair.gateway.stats().bytes_out;
+        let start = pair.gateway.stats().bytes_out;
         for _ in 0..100 {
             sleep(SECOND / 100).await;
             let sent = pair.gateway.stats().bytes_out;

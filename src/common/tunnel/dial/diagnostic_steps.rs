@@ -87,7 +87,8 @@ async fn send_probe_request(gateway: &TunnelUrl, stream: TlsStream) -> Result<Ga
 
 async fn read_probe_response(response: Response<Incoming>) -> GatewayResponse {
     let header = |name: &str| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
-    let (reason, date) = (header(REASON_HEADER), header(header::DATE.as_str()));
+    let reason = header(REASON_HEADER);
+    let date = header(header::DATE.as_str());
     let status = response.status().as_u16();
     GatewayResponse { status, reason, text: read_body_text(response.into_body()).await, date }
 }

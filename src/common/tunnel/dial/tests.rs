@@ -162,7 +162,8 @@ fn assert_tls_failure(result: Result<DialedStream, DialError>, expected: impl Fn
 
 #[tokio::test]
 async fn tls_failures_are_classified() {
-    let (authority, other) = (TestCa::new(), TestCa::new());
+    let authority = TestCa::new();
+    let other = TestCa::new();
     let good = || authority.issue("agent", default_params);
     let past = |params: &mut CertificateParams| params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     let future = |params: &mut CertificateParams| {

@@ -162,7 +162,8 @@ fn skippable_len(head: &[u8]) -> Result<Option<usize>, DecodeError> {
     if code & SKIPPABLE == 0 || FrameType::from_code(code).is_some() {
         return Ok(None);
     }
-    let (length, max) = ((&head[4..]).get_u32(), MAX_DATA_LEN as u32);
+    let length = (&head[4..]).get_u32();
+    let max = MAX_DATA_LEN as u32;
     if length > max {
         return Err(DecodeError::Oversize { frame: "unknown", length, max });
     }
@@ -180,8 +181,10 @@ impl FrameHeader {
         let code = bytes.get_u8();
         let kind = FrameType::from_code(code).ok_or(DecodeError::UnknownType(code))?;
         let frame = kind.as_str();
-        let (flags, reserved, length, session) =
-            (bytes.get_u8(), bytes.get_u16(), bytes.get_u32(), bytes.get_u64());
+        let flags = bytes.get_u8();
+        let reserved = bytes.get_u16();
+        let length = bytes.get_u32();
+        let session = bytes.get_u64();
         if flags != 0 {
             return Err(DecodeError::Flags { frame, flags });
         }

@@ -85,7 +85,8 @@ impl Hello {
 
     /// Describes both sides' versions and says which one to upgrade. `agent` may be a peer gateway.
     pub(crate) fn version_mismatch_message(gateway: &Self, agent: &Self) -> String {
-        let (ours, theirs) = (VersionRange(gateway), VersionRange(agent));
+        let ours = VersionRange(gateway);
+        let theirs = VersionRange(agent);
         if agent.gateway_id != 0 {
             return format!(
                 "one gateway supports protocol {ours} and the other supports {theirs}; upgrade the older one"

@@ -269,7 +269,8 @@ fn unknown_fields_and_skippable_frames_are_ignored() {
     let reset = Frame::Reset { session: 1, reason: ResetReason::Other(200), detail: "why".into() };
     let hello = Frame::Hello(Hello { generation: 4, ..Hello::new(1, 2, 3) });
     let mut request = OpenRequest::resource("db");
-    (request.caller_name, request.preface) = ("ann".into(), 5);
+    request.caller_name = "ann".into();
+    request.preface = 5;
     let open = Frame::Open { session: 1, request };
     for frame in [hello.clone(), open, reset, Frame::Fin { session: 1, offset: 2 }] {
         for more in [&[7][..], &[0, 99, 0, 2, 1, 2], &[0, 99, 0xff, 0xff, 1], &[0, 99, 0, 0, 7]] {
@@ -296,7 +297,8 @@ fn unknown_fields_and_skippable_frames_are_ignored() {
             );
         }
     }
-    let (length, max) = (65_537, 65_536);
+    let length = 65_537;
+    let max = 65_536;
     assert_eq!(decode(&skipped(length), 5000), Err(DecodeError::Oversize { frame: "unknown", length, max }));
 }
 
@@ -314,7 +316,9 @@ fn unsupported_hello_decodes_only_stable_fields() {
 #[test]
 fn readme_frame_table_matches_encoder() {
     let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/README.md")).unwrap();
-    let (session, detail, preface) = (1, String::new(), 0);
+    let session = 1;
+    let detail = String::new();
+    let preface = 0;
     let point = ResumePoint::default();
     let frames = [
         Frame::Hello(Hello { generation: 1, ..Hello::new(1, 1, 1) }),

@@ -350,7 +350,9 @@ mod tests {
 
     #[test]
     fn acknowledgments_are_spaced_and_the_last_one_is_not_lost() {
-        let (start, rtt, mut link) = (Instant::now(), Duration::from_millis(160), BulkLink::default());
+        let start = Instant::now();
+        let rtt = Duration::from_millis(160);
+        let mut link = BulkLink::default();
         let data = Frame::Data { session: 1, offset: 0, bytes: Bytes::from_static(b"data") };
         for expected in [Some(4), None, None] {
             link.handle_frame(&data).unwrap();

@@ -79,7 +79,8 @@ impl InFlightLimit {
         self.is_enabled = min_rtt >= MIN_WAN_RTT;
         let mut delivered = 0;
         while let Some(ping) = self.pings.pop_front_if(|ping| ping.nonce <= nonce) {
-            (self.confirmed, delivered) = (ping.sent, ping.in_flight);
+            self.confirmed = ping.sent;
+            delivered = ping.in_flight;
         }
         let horizon = (min_rtt * 2 + MAX_QUEUE_DELAY).min(MAX_HORIZON);
         let measured = (delivered as f64 * horizon.div_duration_f64(rtt.max(MIN_WAN_RTT))) as u64;

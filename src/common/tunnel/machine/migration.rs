@@ -194,7 +194,8 @@ impl Tunnel {
                 };
                 self.set_phase(session, next);
                 if next == SessionPhase::Open && opening.is_some() {
-                    let (result, detail) = (OpenResult::Ok, String::new());
+                    let result = OpenResult::Ok;
+                    let detail = String::new();
                     self.events.push_back(TunnelEvent::Opened { session, result, detail });
                 }
                 self.events.push_back(TunnelEvent::Resumed { session });

@@ -44,7 +44,8 @@ mod tests {
 
     #[test]
     fn only_the_sending_direction_counts_and_clock_drift_does_not() {
-        let (start, mut meter) = (Instant::now(), QueueDelayMeter::default());
+        let start = Instant::now();
+        let mut meter = QueueDelayMeter::default();
         for (seconds, outbound_ms, inbound_ms, expected_ms) in
             [(0, 25, 25, 0), (1, 25, 125, 0), (2, 55, 25, 29), (1000, 25, 25, 0)]
         {

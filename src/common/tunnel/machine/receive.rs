@@ -227,7 +227,8 @@ impl Tunnel {
         let Some(entry) = self.sessions.get(&session) else {
             return self.check_was_opened(session, "reset");
         };
-        let (premature, released) = (entry.phase != SessionPhase::Open, entry.released);
+        let premature = entry.phase != SessionPhase::Open;
+        let released = entry.released;
         self.remove_session(session);
         if !released {
             let detail = reason.explain(detail);
@@ -242,7 +243,8 @@ impl Tunnel {
         let window = self.config.premature_resets_window;
         let (since, count) = &mut self.premature_resets;
         if now.saturating_duration_since(*since) >= window {
-            (*since, *count) = (now, 0);
+            *since = now;
+            *count = 0;
         }
         *count += 1;
         match *count {

@@ -116,7 +116,9 @@ impl SessionEntry {
             SessionPhase::Resuming { opening: None } => SessionPhase::Open,
             phase => phase,
         };
-        (self.credit_scheduled, self.lane, self.batch) = (CreditDue::No, Lane::None, (0, 0));
+        self.credit_scheduled = CreditDue::No;
+        self.lane = Lane::None;
+        self.batch = (0, 0);
     }
 
     /// Whether the local application has closed its direction and read to EOF. The peer may not know yet.

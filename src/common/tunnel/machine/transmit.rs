@@ -97,7 +97,8 @@ impl SendQueues {
             _ => false,
         };
         let control = queued.into_iter().filter(is_termination).take(max_kept).collect();
-        let (batch, frames) = (self.batch, self.frames);
+        let batch = self.batch;
+        let frames = self.frames;
         *self = Self { hello: self.hello.take(), control, batch, frames, ..Self::default() };
     }
 
@@ -242,8 +243,8 @@ impl Tunnel {
     fn transmit_credits(&mut self, now: Instant, max_bytes: usize) {
         // Data on a bulk connection also waits in its queue, and for the retransmission of lost packets.
         let delay_factor = if self.bulk_senders.has_connections() { 2 } else { 1 };
-        let (rtt, max_window) =
-            (self.keepalive.min_rtt().map(|rtt| rtt * delay_factor), self.config.max_window);
+        let rtt = self.keepalive.min_rtt().map(|rtt| rtt * delay_factor);
+        let max_window = self.config.max_window;
         while self.lanes.scratch.len() < max_bytes {
             let Some(id) = self.lanes.credits.pop_front() else { return };
             let Some(entry) = self.sessions.get_mut(&id) else { continue };
@@ -255,7 +256,8 @@ impl Tunnel {
     }
 
     fn transmit_sparse(&mut self, max_bytes: usize, out: &mut Vec<Bytes>) -> usize {
-        let (mut bytes, mut frames) = (0, 0);
+        let mut bytes = 0;
+        let mut frames = 0;
         while bytes < max_bytes && frames < MAX_BATCH_FRAMES / 2 {
             let Some(id) = self.lanes.sparse.pop_front() else { break };
             bytes += self.transmit_session(id, MAX_SPARSE_BYTES, out);
@@ -267,7 +269,9 @@ impl Tunnel {
 
     /// Returns the number of payload bytes.
     fn transmit_bulk(&mut self, max_bytes: usize, max_frames: usize, out: &mut Vec<Bytes>) -> usize {
-        let (mut bytes, mut frames, mut skipped) = (0, 0, 0);
+        let mut bytes = 0;
+        let mut frames = 0;
+        let mut skipped = 0;
         let shares = self.lanes.bulk.len().max(2);
         let share = max_bytes.div_ceil(shares).max(MIN_QUANTUM).min(max_bytes);
         // Stop early rather than make a session spend its turn on less than half a share.

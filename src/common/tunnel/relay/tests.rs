@@ -35,7 +35,8 @@ async fn session_pair() -> (SessionStream, SessionStream) {
         tokio::spawn(driver);
         handle
     };
-    let (gateway, agent) = (start(left, TunnelRole::Gateway), start(right, TunnelRole::Agent));
+    let gateway = start(left, TunnelRole::Gateway);
+    let agent = start(right, TunnelRole::Agent);
     let accept = async { agent.accept().await.unwrap().accept() };
     let (opened, accepted) = tokio::join!(gateway.open(OpenRequest::resource("db")), accept);
     (opened.unwrap(), accepted)
@@ -52,8 +53,10 @@ async fn wait_for_outcome(relay: JoinHandle<RelayOutcome>) -> RelayOutcome {
 #[tokio::test]
 async fn relays_both_directions_with_half_close() {
     let RelayFixture { mut near, mut far, relay } = start_relay().await;
-    let (up, down) = (test_bytes(3_000_001), test_bytes(2_000_003));
-    let (mut got_up, mut got_down) = (Vec::new(), Vec::new());
+    let up = test_bytes(3_000_001);
+    let down = test_bytes(2_000_003);
+    let mut got_up = Vec::new();
+    let mut got_down = Vec::new();
     let client = async {
         near.write_all(&up).await.unwrap();
         near.shutdown().await.unwrap();

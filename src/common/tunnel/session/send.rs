@@ -80,7 +80,8 @@ impl SendSide {
 
     /// Appends chunks totaling at most `max` bytes to `out`. Returns their offset and length.
     pub(super) fn next_data(&mut self, max: usize, out: &mut Vec<Bytes>) -> (u64, usize) {
-        let (offset, count) = (self.sent, max.min(self.sendable_len()));
+        let offset = self.sent;
+        let count = max.min(self.sendable_len());
         let mut left = count;
         while let Some(chunk) = self.queued.pop(left) {
             left -= chunk.len();

@@ -29,7 +29,8 @@ pub async fn splice_stream(
     stream: impl SocketStream,
     on_socket_loss: ResetReason,
 ) -> SpliceReport {
-    let (meter, id) = (session.meter(), session.id());
+    let meter = session.meter();
+    let id = session.id();
     if RESETS_WHEN_KILLED {
         reset_on_close(stream.socket(), id);
     }
@@ -62,7 +63,8 @@ async fn copy_bidirectional<S: SocketStream>(
     let mut from = pin!(copy_from_stream(session, read));
     let mut to = pin!(copy_to_stream(session, write));
     let mut reset = pin!(session.wait_for_reset());
-    let (mut read_all, mut written_all) = (false, false);
+    let mut read_all = false;
+    let mut written_all = false;
     while !(read_all && written_all) {
         tokio::select! {
             read = &mut from, if !read_all => match read {
@@ -90,7 +92,8 @@ async fn copy_from_stream(
     session: &SessionStream,
     read: &mut (impl AsyncRead + Unpin),
 ) -> Result<(), SpliceOutcome> {
-    let (mut read_size, mut is_busy) = (MIN_READ_SIZE, false);
+    let mut read_size = MIN_READ_SIZE;
+    let mut is_busy = false;
     loop {
         let buffer = read_chunk(read, read_size, is_busy).await.map_err(SpliceOutcome::Socket)?;
         let count = buffer.len();
@@ -133,7 +136,8 @@ async fn copy_to_stream(
     session: &SessionStream,
     write: &mut (impl AsyncWrite + Unpin),
 ) -> Result<(), SpliceOutcome> {
-    let (mut since_yield, mut chunks) = (0, std::collections::VecDeque::new());
+    let mut since_yield = 0;
+    let mut chunks = std::collections::VecDeque::new();
     while session.recv_many(MAX_WRITE_SIZE, &mut chunks).await.map_err(SpliceOutcome::Session)? {
         let write_once = |cx: &mut Context<'_>, slices: &[IoSlice<'_>]| {
             Pin::new(&mut *write).poll_write_vectored(cx, slices)

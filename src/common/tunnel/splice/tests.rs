@@ -73,7 +73,8 @@ async fn copies_both_directions_and_closes_cleanly() {
     let SpliceFixture { mut caller, mut target, near, far, .. } = start_splices().await;
     let up = test_bytes(3_000_001);
     let down = test_bytes(2_000_003);
-    let (mut got_up, mut got_down) = (Vec::new(), Vec::new());
+    let mut got_up = Vec::new();
+    let mut got_down = Vec::new();
     let client = async {
         caller.write_all(&up).await.unwrap();
         caller.shutdown().await.unwrap();
@@ -86,7 +87,8 @@ async fn copies_both_directions_and_closes_cleanly() {
     };
     tokio::join!(client, answer);
     assert!(got_up == up && got_down == down);
-    let (near, far) = (wait_for_report(near).await, wait_for_report(far).await);
+    let near = wait_for_report(near).await;
+    let far = wait_for_report(far).await;
     assert!(matches!((&near.end, &far.end), (SpliceOutcome::Finished, SpliceOutcome::Finished)));
     assert_eq!((near.from_socket, near.to_socket), (3_000_001, 2_000_003));
     assert_eq!((far.from_socket, far.to_socket), (2_000_003, 3_000_001));
@@ -225,7 +227,8 @@ async fn early_response_reaches_caller_during_upload() {
 /// A caller that has filled its socket, because the session's peer never reads.
 async fn stalled_splice() -> (TcpStream, Arc<SessionMeter>, impl Sized) {
     let (near, far, agent) = session().await;
-    let ((mut caller, ingress), meter) = (socket_pair().await, near.meter());
+    let (mut caller, ingress) = socket_pair().await;
+    let meter = near.meter();
     tokio::spawn(splice(near, ingress, ResetReason::CallerDisconnected));
     let block = test_bytes(1 << 20);
     let fill = async {

@@ -117,8 +117,10 @@ impl WebSocketDecoder {
         if !self.buffer_up_to(2) {
             return Ok(None);
         }
-        let (first, second) = (self.partial[0], self.partial[1]);
-        let (fin, masked) = (first & 0x80 != 0, second & 0x80 != 0);
+        let first = self.partial[0];
+        let second = self.partial[1];
+        let fin = first & 0x80 != 0;
+        let masked = second & 0x80 != 0;
         if first & 0x70 != 0 {
             return Err(WebSocketError::Reserved(first & 0x70));
         }

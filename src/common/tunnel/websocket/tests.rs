@@ -11,7 +11,8 @@ fn decode(
     step: usize,
 ) -> Result<(Vec<u8>, Vec<WebSocketItem>), WebSocketError> {
     let mut decoder = WebSocketDecoder::new(side);
-    let (mut payload, mut items) = (Vec::new(), Vec::new());
+    let mut payload = Vec::new();
+    let mut items = Vec::new();
     for chunk in bytes.chunks(step.max(1)) {
         decoder.push(BytesMut::from(chunk));
         while let Some(item) = decoder.next_item()? {
@@ -74,7 +75,8 @@ fn control_frames_may_interleave_fragments() {
 
 #[test]
 fn nonzero_mask_is_removed() {
-    let (key, plain) = ([1u8, 0x80, 0xff, 7], b"masked by a proxy");
+    let key = [1u8, 0x80, 0xff, 7];
+    let plain = b"masked by a proxy";
     let mut wire = vec![0x82, 0x80 | plain.len() as u8];
     wire.extend(key);
     wire.extend(plain.iter().zip(key.iter().cycle()).map(|(byte, key)| byte ^ key));

@@ -71,8 +71,8 @@ impl ScopedStore {
     /// Returns the metadata of the resources of those `groups` that are in the scope.
     pub(crate) async fn resource_metadata(&self, groups: &[GroupRecord]) -> Result<ResourceMetadata> {
         let visible = groups.iter().filter(|group| self.scope.contains_group(group));
-        let (ids, rows) =
-            (visible.map(|group| group.id).collect::<BTreeSet<_>>(), self.store.resource_metadata());
+        let ids = visible.map(|group| group.id).collect::<BTreeSet<_>>();
+        let rows = self.store.resource_metadata();
         let mut all = match ids.first() {
             Some(&id) if ids.len() == 1 => [(id, rows.list_in_group(id).await?)].into(),
             _ => rows.list().await?,

@@ -17,7 +17,8 @@ pub(super) struct CertificateAttributes {
 
 impl CertificateAttributes {
     pub(super) fn new(group: &GroupRecord, agent: &AgentRecord) -> Self {
-        let (group_name, customer) = (group.name.clone(), group.customer.clone());
+        let group_name = group.name.clone();
+        let customer = group.customer.clone();
         Self { group_name, customer, ephemeral: agent.ephemeral, allow_relay: agent.allow_relay }
     }
 

@@ -37,7 +37,8 @@ impl EnrollmentService {
         instance: Option<AgentInstance>,
     ) -> Result<(AgentRecord, AgentCsr), Problem> {
         let certificate = UnverifiedCertificate::parse(&params.certificate).map_err(identity_error)?;
-        let (claimed, is_genuine) = (&certificate.identity, self.ca.trust().has_issued(&params.certificate));
+        let claimed = &certificate.identity;
+        let is_genuine = self.ca.trust().has_issued(&params.certificate);
         // Anyone can forge a certificate for any ID, so those share one limit per source address.
         self.check_rate_limit(if is_genuine { claimed.agent.to_string() } else { String::new() }, from)?;
         let request = AgentCsr::parse(&params.csr).map_err(certificate_error)?;
@@ -93,7 +94,8 @@ impl EnrollmentService {
     /// Records that an agent needs approval to renew, and returns the error that makes it retry.
     async fn request_approval(&self, agent: &AgentRecord) -> Result<Problem, StoreError> {
         if self.store.agents().request_renewal(agent.id).await? {
-            let (actor, subject) = (format!("agent {}", agent.id), format!("{} {}", agent.id, agent.name));
+            let actor = format!("agent {}", agent.id);
+            let subject = format!("{} {}", agent.id, agent.name);
             audit_writer::write(&self.store, &actor, "agents.renew", &subject, "awaiting approval").await;
         }
         let message = format!(

@@ -212,7 +212,8 @@ impl ServiceAccountVerifier {
         rejection: &PodRejection,
         from: SocketAddr,
     ) {
-        let (is_verified, now) = (*rejection != PodRejection::UnknownCluster, Instant::now());
+        let is_verified = *rejection != PodRejection::UnknownCluster;
+        let now = Instant::now();
         {
             let key = (hash_secret(text), rejection.reason());
             let mut limits = self.audit_limits.lock();
@@ -307,7 +308,8 @@ mod tests {
         let text = format!("header.{claims}.signature");
         let token = ServiceAccountToken::parse(&text).unwrap();
         let [first, second] = [1, 2].map(|number| {
-            let (account, audience) = ("a/b".to_owned(), format!("site-{number}"));
+            let account = "a/b".to_owned();
+            let audience = format!("site-{number}");
             let rule = ServiceAccountRule { account, audience, cluster: None, allow_relay: false };
             (GroupId::from_random(number), rule)
         });

@@ -58,7 +58,8 @@ async fn enrollment_issues_week_long_certificate_for_group() {
 #[tokio::test]
 async fn enrollment_with_same_key_is_idempotent() {
     let gateway = gateway_with_group().await;
-    let (token, key) = (gateway.create_registration_token("site", 1).await, generate_key());
+    let token = gateway.create_registration_token("site", 1).await;
+    let key = generate_key();
     let first = gateway.enroll_with_token(&token, "a", &key).await.unwrap();
     let again = gateway.enroll_with_token(&token, "a", &key).await.unwrap();
     assert_eq!(first.agent_id, again.agent_id);
@@ -87,7 +88,8 @@ async fn each_invalid_token_has_distinct_reason() {
         generation: 1,
         ca_fingerprint: None,
     };
-    let (id, group) = (TokenId::from_random(5), GroupId::from_random(5));
+    let id = TokenId::from_random(5);
+    let group = GroupId::from_random(5);
     let forged = TokenKey::generate().unwrap().issue(&claims(id, group, now_s() + 60)).unwrap();
     assert_eq!(rejected(&forged).await, (Code::PermissionDenied, "token_bad_signature".into()));
     let expired = gateway.context.token_key.issue(&claims(id, group, now_s())).unwrap();
@@ -152,7 +154,8 @@ async fn renewal_requires_valid_unrevoked_certificate() {
 #[tokio::test]
 async fn copy_of_cloned_identity_renews_alone_but_cannot_revoke_it() {
     let gateway = gateway_with_group().await;
-    let (token, own) = (gateway.create_registration_token("site", 0).await, generate_key());
+    let token = gateway.create_registration_token("site", 0).await;
+    let own = generate_key();
     let identity = enrolled_identity(&gateway.enroll_with_token(&token, "a", &own).await.unwrap());
     let renew = async |instance: &str| {
         let mut request =
@@ -196,7 +199,8 @@ async fn copy_of_cloned_identity_renews_alone_but_cannot_revoke_it() {
 #[tokio::test]
 async fn late_renewal_needs_the_key_and_then_approval() {
     let gateway = gateway_with_group().await;
-    let (token, own) = (gateway.create_registration_token("site", 0).await, generate_key());
+    let token = gateway.create_registration_token("site", 0).await;
+    let own = generate_key();
     let identity = enrolled_identity(&gateway.enroll_with_token(&token, "a", &own).await.unwrap());
     let PeerIdentity { group, agent, .. } = identity;
     let day = Duration::from_secs(86_400);
@@ -207,7 +211,8 @@ async fn late_renewal_needs_the_key_and_then_approval() {
     };
     let service = EnrollmentService::new(&gateway.context);
     let renew = async |certificate: IssuedCertificate, key: &PrivateKey| {
-        let (csr, certificate) = (key.csr_der().unwrap().into(), certificate.der.to_vec().into());
+        let csr = key.csr_der().unwrap().into();
+        let certificate = certificate.der.to_vec().into();
         let request = RenewRequest { csr, certificate, name: "a".into() };
         let authorized =
             Box::pin(service.authorize_late_renewal(&request, ([192, 0, 2, 1], 9).into(), None)).await;
@@ -241,7 +246,8 @@ async fn agent_of_a_forgotten_group_needs_approval_whenever_its_certificate_was_
     // The clock may have been restored along with the store.
     let issue_times = [SystemTime::now() - minute, SystemTime::now(), SystemTime::now() + minute];
     for (number, issued_at) in (1..).zip(issue_times) {
-        let (group, agent) = (GroupId::from_random(number), AgentId::from_random(number));
+        let group = GroupId::from_random(number);
+        let agent = AgentId::from_random(number);
         let csr = generate_key().csr_der().unwrap();
         let request = AgentCsr::parse(&csr).unwrap().with_attributes(format!("group=site-{number}"));
         let authority = gateway.context.ca.current();
@@ -263,7 +269,8 @@ async fn agent_gets_no_certificate_until_approved() {
     let request = CreateTokenRequest { group: "site".into(), require_approval: true, ..Default::default() };
     let created = gateway.admin().tokens().create(request).await.unwrap().into_inner();
     assert!(created.info.unwrap().require_approval);
-    let (one, two) = (generate_key(), generate_key());
+    let one = generate_key();
+    let two = generate_key();
     for key in [&one, &one, &two] {
         let waits = gateway.enroll_with_token(&created.token, "a", key).await.unwrap_err();
         assert_eq!(code_and_reason(&waits), (Code::Unavailable, "awaiting_approval"));
@@ -322,7 +329,8 @@ async fn agent_gets_no_certificate_until_approved() {
 #[tokio::test]
 async fn leaving_revokes_agent_and_reenrollment_needs_new_key() {
     let gateway = gateway_with_group().await;
-    let (token, own) = (gateway.create_registration_token("site", 0).await, generate_key());
+    let token = gateway.create_registration_token("site", 0).await;
+    let own = generate_key();
     let gone = enrolled_identity(&gateway.enroll_with_token(&token, "a", &own).await.unwrap());
     gateway.agent(gone.clone()).leave(LeaveRequest {}).await.unwrap();
     let record = gateway.context.store.agents().get(gone.agent).await.unwrap().unwrap();
@@ -366,7 +374,8 @@ async fn first_agent_bootstraps_and_others_discover_it() {
 #[tokio::test]
 async fn invalid_tokens_do_not_block_enrollment_from_the_same_address() {
     let gateway = gateway_with_group().await;
-    let (token, key) = (gateway.create_registration_token("site", 1).await, generate_key());
+    let token = gateway.create_registration_token("site", 1).await;
+    let key = generate_key();
     for _ in 0..200 {
         let status = gateway.enroll_with_token("rubbish", "a", &key).await.unwrap_err();
         assert_eq!(code_and_reason(&status).1, "token_malformed");

@@ -136,7 +136,8 @@ impl Agents for AdminServices {
     }
 
     async fn drill(&self, request: Request<DrillAgentRequest>) -> RpcResult<DrillAgentResponse> {
-        let (fanout, is_forwarded) = (FanoutContext::from_request(&request), forward::is_forwarded(&request));
+        let fanout = FanoutContext::from_request(&request);
+        let is_forwarded = forward::is_forwarded(&request);
         let apply =
             |api: ScopedApi, _, params| async move { run_drill(&api, fanout, is_forwarded, params).await };
         let subject =

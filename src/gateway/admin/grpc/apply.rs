@@ -219,7 +219,8 @@ fn list_pending_groups(registry: &Registry, groups: BTreeMap<GroupId, String>) -
 
 /// Lists the changes of `steps`. A resource's config and metadata are separate steps, but one change to users.
 fn merge_changes(steps: Vec<Step>) -> Vec<AppliedChange> {
-    let (mut merged, mut positions) = (Vec::<AppliedChange>::new(), BTreeMap::new());
+    let mut merged = Vec::<AppliedChange>::new();
+    let mut positions = BTreeMap::new();
     for Step { operation, changes } in steps {
         let is_metadata = matches!(operation, Operation::UpdateResourceMetadata(..));
         for change in changes {

@@ -60,7 +60,8 @@ impl Callers for AdminServices {
             };
             let allow = parse_grants(&api, &params.allow, &scope).await?;
             api.check_quota(Quota::Callers, 1).await?;
-            let (token, created_s) = (bearer_secret::generate_secret(), now_s());
+            let token = bearer_secret::generate_secret();
+            let created_s = now_s();
             let scram_verifier = Some(derive_scram_verifier(&token).await?);
             let caller = CallerRecord {
                 id: CallerId::from_random(rand::rng().random()),
@@ -101,7 +102,8 @@ impl Callers for AdminServices {
     async fn update(&self, request: Request<UpdateCallerRequest>) -> RpcResult<Caller> {
         let apply = |api: ScopedApi, _, params: UpdateCallerRequest| async move {
             let previous = api.find_caller(&params.caller).await?;
-            let (mut caller, groups) = (previous.clone(), api.store.groups().await?);
+            let mut caller = previous.clone();
+            let groups = api.store.groups().await?;
             caller_to_proto(&api, &caller, &groups, &[])
                 .allow
                 .iter()
@@ -128,11 +130,13 @@ impl Callers for AdminServices {
             api.check_quota(Quota::Callers, previous.is_expired(now_s()).into()).await?;
             let mut caller = previous.clone();
             api.audit.record_old_value(describe_expiry(caller.expires_s));
-            let (token, now_s) = (bearer_secret::generate_secret(), now_s());
+            let token = bearer_secret::generate_secret();
+            let now_s = now_s();
             let previous_ttl_s = caller.expires_s.map(|expires_s| expires_s.saturating_sub(caller.created_s));
             caller.expires_s = caller_token_expiry(&api, params.ttl, previous_ttl_s, now_s)?;
             caller.creator = Some(Creator::from(&actor.0));
-            (caller.token_hash, caller.created_s) = (bearer_secret::hash_secret(&token), now_s);
+            caller.token_hash = bearer_secret::hash_secret(&token);
+            caller.created_s = now_s;
             caller.is_token_declared = false;
             caller.scram_verifier = Some(derive_scram_verifier(&token).await?);
             let ports = save_caller(&api, Some(&previous), &caller).await?;
@@ -145,7 +149,8 @@ impl Callers for AdminServices {
     async fn list(&self, request: Request<ListCallersRequest>) -> RpcResult<ListCallersResponse> {
         let api = self.scoped_api(&request)?;
         let groups = api.store.groups().await.map_err(Problem::from)?;
-        let (params, mut callers) = (request.get_ref(), api.store.callers().await.map_err(Problem::from)?);
+        let params = request.get_ref();
+        let mut callers = api.store.callers().await.map_err(Problem::from)?;
         callers.retain(|caller| caller.label().contains(&params.search));
         let total = pagination::count_u32(&callers);
         let next = pagination::paginate(&mut callers, params.page_size, &params.page_token, |caller| {

@@ -91,7 +91,8 @@ impl Config for AdminServices {
         let api = self.scoped_api(&request)?;
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
-        let (workers, scope) = (&self.state.documents, api.store.scope());
+        let workers = &self.state.documents;
+        let scope = api.store.scope();
         let text = params.document.clone();
         let error = match workers.run(scope, move || GroupDocument::parse("config", &text)).await? {
             Ok(document) => {

@@ -68,7 +68,8 @@ impl Customers for AdminServices {
 
     async fn update(&self, request: Request<UpdateCustomerRequest>) -> RpcResult<Customer> {
         let apply = |api: ScopedApi, _, params: UpdateCustomerRequest| async move {
-            let (id, groups) = (api.find_customer(&params.customer).await?.id, api.store.groups().await?);
+            let id = api.find_customer(&params.customer).await?.id;
+            let groups = api.store.groups().await?;
             let update = MetadataUpdate::new(
                 params.display_name.as_deref(),
                 params.external_id.as_deref(),

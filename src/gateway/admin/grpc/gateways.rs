@@ -19,7 +19,8 @@ use crate::{
 #[tonic::async_trait]
 impl Gateways for AdminServices {
     async fn list(&self, request: Request<ListGatewaysRequest>) -> RpcResult<ListGatewaysResponse> {
-        let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
+        let api = self.scoped_api(&request)?;
+        let fanout = FanoutContext::from_request(&request);
         let mut gateways = BTreeMap::from([(api.context.gateway, describe_own_gateway(&api))]);
         if let Some(fanout) = fanout {
             let on_response = |id, response: ListGatewaysResponse| {

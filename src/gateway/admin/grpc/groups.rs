@@ -42,10 +42,8 @@ impl Groups for AdminServices {
                 ("", _) => None,
                 (text, _) => Some(api.find_customer(text).await?.into()),
             };
-            let (id, name) = (
-                GroupId::from_random(rand::rng().random()),
-                validate::parse_new_name::<GroupId>(&params.name)?,
-            );
+            let id = GroupId::from_random(rand::rng().random());
+            let name = validate::parse_new_name::<GroupId>(&params.name)?;
             let metadata =
                 MetadataUpdate::new(Some(&params.display_name), Some(&params.external_id), &params.labels)
                     .to_metadata()?;
@@ -64,7 +62,8 @@ impl Groups for AdminServices {
     }
 
     async fn list(&self, request: Request<ListGroupsRequest>) -> RpcResult<ListGroupsResponse> {
-        let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
+        let api = self.scoped_api(&request)?;
+        let fanout = FanoutContext::from_request(&request);
         Ok(Response::new(list_groups(&api, fanout, request.into_inner()).await?))
     }
 
@@ -193,7 +192,8 @@ fn check_expected_agents(count: u32) -> Result<u32, Problem> {
 /// Describes the changes to a group's metadata and expected size. `old` is `None` for a new group.
 pub(super) fn diff_settings(old: Option<&GroupRecord>, new: &GroupRecord) -> Vec<String> {
     let mut lines = old.map_or(&Metadata::default(), |old| &old.metadata).diff(&new.metadata);
-    let (old, new) = (old.map_or(0, |old| old.expected_agents), new.expected_agents);
+    let old = old.map_or(0, |old| old.expected_agents);
+    let new = new.expected_agents;
     let counts = [('-', old), ('+', new)].into_iter().filter(|(_, count)| old != new && *count > 0);
     lines.extend(counts.map(|(sign, count)| format!("{sign} expected_agents {count}")));
     lines

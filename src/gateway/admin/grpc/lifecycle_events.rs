@@ -25,7 +25,8 @@ impl LifecycleEvents for AdminServices {
         &self,
         request: Request<ListLifecycleEventsRequest>,
     ) -> RpcResult<ListLifecycleEventsResponse> {
-        let (api, params) = (self.scoped_api(&request)?, request.into_inner());
+        let api = self.scoped_api(&request)?;
+        let params = request.into_inner();
         let page = EventPage::parse(params.page_size, &params.page_token)?;
         let mut filter =
             EventFilter { newest_first: params.newest_first, ..EventFilter::oldest(page.fetch_limit()) };

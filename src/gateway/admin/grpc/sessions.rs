@@ -50,7 +50,8 @@ const RECORDS_PER_YIELD: usize = 200;
 #[tonic::async_trait]
 impl Sessions for AdminServices {
     async fn list(&self, request: Request<ListSessionsRequest>) -> RpcResult<ListSessionsResponse> {
-        let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
+        let api = self.scoped_api(&request)?;
+        let fanout = FanoutContext::from_request(&request);
         let params = request.into_inner();
         let mut cursor: SessionCursor = params.page_token.parse()?;
         let names = group_names(&api).await?;
@@ -98,7 +99,8 @@ impl Sessions for AdminServices {
     }
 
     async fn get(&self, request: Request<GetSessionRequest>) -> RpcResult<Session> {
-        let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
+        let api = self.scoped_api(&request)?;
+        let fanout = FanoutContext::from_request(&request);
         let params = request.into_inner();
         let own_id = api.context.gateway;
         let (local, remote) = match params.id.parse()? {
@@ -162,7 +164,8 @@ impl Sessions for AdminServices {
             }
             // The gateway that has the agent's tunnel knows a forwarded session by its trace ID.
             let id = local.as_ref().map(|local| TraceId(local.trace).to_string());
-            let (mut terminated, mut failures) = (false, PeerFailures::new());
+            let mut terminated = false;
+            let mut failures = PeerFailures::new();
             if let Some(fanout) = fanout {
                 let request = TerminateSessionRequest { id: id.clone().unwrap_or_else(|| params.id.clone()) };
                 let on_response = |_, TerminateSessionResponse {}| terminated = true;

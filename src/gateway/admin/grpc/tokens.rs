@@ -53,7 +53,8 @@ impl Tokens for AdminServices {
         let state = request.get_ref().state();
         let mut tokens: Vec<_> =
             tokens.filter(|token| state == TokenState::Unspecified || token.state() == state).collect();
-        let (params, total) = (request.get_ref(), pagination::count_u32(&tokens));
+        let params = request.get_ref();
+        let total = pagination::count_u32(&tokens);
         // Sort the newest first.
         let key =
             |token: &Token| format!("{:016x},{}", u64::MAX - time::to_millis(token.create_time), token.id);

@@ -36,12 +36,14 @@ const MAX_EDGES: usize = 10_000;
 #[tonic::async_trait]
 impl Traffic for AdminServices {
     async fn get_overview(&self, request: Request<GetOverviewRequest>) -> RpcResult<Overview> {
-        let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
+        let api = self.scoped_api(&request)?;
+        let fanout = FanoutContext::from_request(&request);
         Ok(Response::new(load_traffic_overview(&api, fanout, request.into_inner()).await?))
     }
 
     async fn get_group(&self, request: Request<GetGroupTrafficRequest>) -> RpcResult<GroupTraffic> {
-        let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
+        let api = self.scoped_api(&request)?;
+        let fanout = FanoutContext::from_request(&request);
         let params = request.into_inner();
         let group = api.find_group(&params.group).await?;
         let names = agent_names_in(&api, &group).await?;
@@ -57,12 +59,14 @@ impl Traffic for AdminServices {
     }
 
     async fn get_topology(&self, request: Request<GetTopologyRequest>) -> RpcResult<Topology> {
-        let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
+        let api = self.scoped_api(&request)?;
+        let fanout = FanoutContext::from_request(&request);
         Ok(Response::new(load_topology(&api, fanout, request.into_inner()).await?))
     }
 
     async fn get_current(&self, request: Request<GetCurrentTrafficRequest>) -> RpcResult<CurrentTraffic> {
-        let (api, fanout) = (self.scoped_api(&request)?, FanoutContext::from_request(&request));
+        let api = self.scoped_api(&request)?;
+        let fanout = FanoutContext::from_request(&request);
         let groups = api.store.groups().await.map_err(Problem::from)?;
         let names = AgentNames::new(&api.store.agents().await.map_err(Problem::from)?);
         let mut current = local_current_traffic(&api, &groups, &names);

@@ -78,7 +78,9 @@ impl Users for AdminServices {
     async fn list(&self, request: Request<ListUsersRequest>) -> RpcResult<ListUsersResponse> {
         let mut users = self.scoped_api(&request)?.store.users().await.map_err(Problem::from)?;
         users.retain(|user| user.label().contains(&request.get_ref().search));
-        let (params, total, now_s) = (request.get_ref(), pagination::count_u32(&users), now_s());
+        let params = request.get_ref();
+        let total = pagination::count_u32(&users);
+        let now_s = now_s();
         let next = pagination::paginate(&mut users, params.page_size, &params.page_token, |user| {
             pagination::scoped_name_sort_key(&user.scope, &user.name)
         })?;

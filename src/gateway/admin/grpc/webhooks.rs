@@ -73,7 +73,8 @@ impl Webhooks for AdminServices {
     }
 
     async fn list(&self, request: Request<ListWebhooksRequest>) -> RpcResult<ListWebhooksResponse> {
-        let (api, params) = (self.scoped_api(&request)?, request.into_inner());
+        let api = self.scoped_api(&request)?;
+        let params = request.into_inner();
         let mut webhooks = api.store.webhooks().await.map_err(Problem::from)?;
         if !params.customer.is_empty() {
             let scope = Scope::Customer(api.find_customer(&params.customer).await?.into());
@@ -128,14 +129,15 @@ impl Webhooks for AdminServices {
         let apply = |api: ScopedApi, _, params: RotateWebhookRequest| async move {
             let overlap_s = validate::duration_seconds("overlap", params.overlap, MAX_OVERLAP)?;
             let mut webhook = api.find_webhook(&params.webhook).await?;
-            let (store, secret) =
-                (api.store.checked_for_scope(&webhook.scope())?, generate_secret(&api, webhook.id)?);
+            let store = api.store.checked_for_scope(&webhook.scope())?;
+            let secret = generate_secret(&api, webhook.id)?;
             webhook.previous_expires_s = match overlap_s.unwrap_or(DEFAULT_OVERLAP_S) {
                 // Another gateway's clock may be behind.
                 0 => 0,
                 overlap_s => now_s() + overlap_s,
             };
-            let (id, expires_s) = (webhook.id, webhook.previous_expires_s);
+            let id = webhook.id;
+            let expires_s = webhook.previous_expires_s;
             // Read first, so that no failure can hide the new secret from the user.
             let described = describe(&api, webhook).await?;
             store.webhooks().rotate_secret(id, &secret.encrypted, expires_s).await?;
@@ -164,7 +166,8 @@ impl Webhooks for AdminServices {
         &self,
         request: Request<ListDeliveriesRequest>,
     ) -> RpcResult<ListDeliveriesResponse> {
-        let (api, params) = (self.scoped_api(&request)?, request.into_inner());
+        let api = self.scoped_api(&request)?;
+        let params = request.into_inner();
         let page = EventPage::parse(params.page_size, &params.page_token)?;
         let state = match params.state() {
             v1::DeliveryState::Unspecified => None,

@@ -66,7 +66,8 @@ impl SignInAttempt {
     }
 
     pub(super) fn set_cookie_value(&self) -> String {
-        let (max_age, page) = (ATTEMPT_LIFETIME.as_secs(), URL_SAFE_NO_PAD.encode(&self.page));
+        let max_age = ATTEMPT_LIFETIME.as_secs();
+        let page = URL_SAFE_NO_PAD.encode(&self.page);
         format!("{}={}.{page}; Max-Age={max_age}; {COOKIE_ATTRIBUTES}", self.cookie_name(), self.seed)
     }
 
@@ -143,7 +144,8 @@ mod tests {
         let longest = "x".repeat(MAX_PAGE_BYTES);
         let attempts: Vec<_> =
             (0..MAX_ATTEMPTS).map(|_| SignInAttempt::new().returning_to(&longest)).collect();
-        let (next, headers) = (SignInAttempt::new(), cookie_header(&attempts));
+        let next = SignInAttempt::new();
+        let headers = cookie_header(&attempts);
         assert!(headers[COOKIE].len() < 8_000);
         assert_eq!(
             next.start_cookie_values(&headers),

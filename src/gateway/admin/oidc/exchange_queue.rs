@@ -113,7 +113,8 @@ mod tests {
     ) -> Arc<AtomicUsize> {
         let exchanges = Arc::new(AtomicUsize::new(0));
         for remote_addr in clients {
-            let (queue, exchanges) = (queue.clone(), exchanges.clone());
+            let queue = queue.clone();
+            let exchanges = exchanges.clone();
             tokio::spawn(async move {
                 if queue.acquire(&SignInAttempt::new(), remote_addr).await.is_ok() {
                     exchanges.fetch_add(1, SeqCst);
@@ -151,7 +152,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn interrupted_wait_does_not_use_the_attempt() {
-        let (queue, attempt) = (ExchangeQueue::new(), SignInAttempt::new());
+        let queue = ExchangeQueue::new();
+        let attempt = SignInAttempt::new();
         let running = queue.acquire(&SignInAttempt::new(), client(1, 1)).await.unwrap();
         assert!(timeout(WAIT_TIMEOUT / 2, queue.acquire(&attempt, client(1, 1))).await.is_err());
         assert!(matches!(queue.acquire(&attempt, client(1, 1)).await, Err(SignInError::Overloaded)));
@@ -161,7 +163,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn attempt_gets_only_one_exchange() {
-        let (queue, attempt) = (ExchangeQueue::new(), SignInAttempt::new());
+        let queue = ExchangeQueue::new();
+        let attempt = SignInAttempt::new();
         queue.acquire(&attempt, client(1, 1)).await.unwrap();
         assert!(matches!(queue.acquire(&attempt, client(1, 2)).await, Err(SignInError::InvalidState)));
     }

@@ -51,7 +51,8 @@ fn callback_request(attempt: &SignInAttempt, state: &str, port: u16) -> Request<
 #[tokio::test]
 async fn only_callback_with_matching_state_clears_cookie() {
     let gateway = TestGateway::new().await;
-    let (router, attempt) = (test_router(&gateway), SignInAttempt::new());
+    let router = test_router(&gateway);
+    let attempt = SignInAttempt::new();
     let forged = router.clone().oneshot(callback_request(&attempt, "guess", 1)).await.unwrap();
     assert_eq!(forged.status(), StatusCode::BAD_REQUEST);
     assert!(!forged.headers().contains_key(SET_COOKIE));
@@ -74,7 +75,8 @@ async fn invalid_codes_do_not_stop_exchanges_from_the_same_address() {
 
 #[test]
 fn proxy_address_is_logged_but_not_shown() {
-    let (server, proxy) = (|| "login.example:443".to_owned(), || "http://proxy.corp:3128".to_owned());
+    let server = || "login.example:443".to_owned();
+    let proxy = || "http://proxy.corp:3128".to_owned();
     for error in [
         HttpError::ConnectViaProxy { server: server(), proxy: proxy(), cause: "refused".to_owned() },
         HttpError::ProxyAuth { server: server(), proxy: proxy() },

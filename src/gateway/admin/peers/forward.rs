@@ -229,8 +229,8 @@ fn build_forwarded_request(head: &Parts, body: Bytes) -> hyper::Request<Full<Byt
     *request.headers_mut() = head.headers.clone();
     request.headers_mut().insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
     let mut uri = uri::Parts::default();
-    (uri.scheme, uri.authority) =
-        (Some(Scheme::HTTP), Some(Authority::from_static("gateway.warren.internal")));
+    uri.scheme = Some(Scheme::HTTP);
+    uri.authority = Some(Authority::from_static("gateway.warren.internal"));
     uri.path_and_query = head.uri.path_and_query().cloned();
     // The fallback has no path, so the peer rejects it.
     *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();

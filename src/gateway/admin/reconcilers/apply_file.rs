@@ -46,9 +46,12 @@ enum ApplyFileError {
 /// Runs until it is dropped. Drops `first_attempt` after the first attempt, or at once if no file is configured.
 pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
     let (Some(path), prune) = (context.config.apply.file.clone(), context.config.apply.prune) else { return };
-    let (state, mut first_attempt) = (ApiState::new(context), Some(first_attempt));
+    let state = ApiState::new(context);
+    let mut first_attempt = Some(first_attempt);
     let mut latest = ApplyRequest { prune, ..ApplyRequest::default() };
-    let (mut backoff, mut retry_at, mut last_error) = (Backoff::SLOW, Some(Instant::now()), None);
+    let mut backoff = Backoff::SLOW;
+    let mut retry_at = Some(Instant::now());
+    let mut last_error = None;
     loop {
         let result = match read_request(path.clone(), latest.clone()).await {
             Ok(request) if request == latest && retry_at.is_none_or(|at| Instant::now() < at) => None,
@@ -70,7 +73,8 @@ pub async fn run(context: AdminContext, first_attempt: oneshot::Sender<()>) {
         match result {
             None => {}
             Some(Ok(())) => {
-                (retry_at, last_error) = (None, None);
+                retry_at = None;
+                last_error = None;
                 conditions.clear(ConditionKind::ApplyFailed);
             }
             Some(Err(error)) => {

@@ -70,9 +70,11 @@ async fn open_stream(
     let (user, _) = auth::authorize_request(state, &head, AUTH_METHOD).await?;
     let watches = parse_watches(head.uri.query().unwrap_or_default())?;
     let mut cursor = LifecycleCursor::from_request(&watches, &head.headers)?;
-    let (permit, drain) = (Arc::new(limiter.try_acquire(user.id, &user.scope)?), state.context.drain.clone());
+    let permit = Arc::new(limiter.try_acquire(user.id, &user.scope)?);
+    let drain = state.context.drain.clone();
     let (events, mut receiver) = mpsc::channel(1);
-    let (token, client) = (head.headers.remove(AUTHORIZATION), head.extensions.remove());
+    let token = head.headers.remove(AUTHORIZATION);
+    let client = head.extensions.remove();
     let poller = StreamPoller { operations, token, client, permit: permit.clone(), events };
     if let Some(cursor) = &mut cursor {
         poller.start_lifecycle_watch(cursor).await?;
@@ -182,7 +184,9 @@ impl StreamPoller {
         uri: &Uri,
         mut cursor: Option<LifecycleCursor>,
     ) -> WatchEnd {
-        let (name, hasher, mut last) = (Value::from(name), RandomState::new(), None);
+        let name = Value::from(name);
+        let hasher = RandomState::new();
+        let mut last = None;
         loop {
             let uri = cursor.as_ref().and_then(LifecycleCursor::next_uri).unwrap_or_else(|| uri.clone());
             let (status, body) = self.permit.run_throttled(self.fetch_watched_path(&uri)).await;
@@ -191,7 +195,8 @@ impl StreamPoller {
             };
             let hash = hasher.hash_one(&body);
             let has_changed = last.replace(hash) != Some(hash);
-            let (mut events, mut has_more) = (Vec::new(), false);
+            let mut events = Vec::new();
+            let mut has_more = false;
             if let Some(cursor) = cursor.as_mut().filter(|_| status == StatusCode::OK) {
                 let page = cursor.advance(&body);
                 has_more = !page.next_page_token.is_empty();

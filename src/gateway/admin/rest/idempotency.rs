@@ -74,11 +74,13 @@ async fn run_or_replay(
         .map_err(|_| auth::timeout_error())?;
     let body = body.map_err(|_| unreadable_body_error())?;
     let revision = head.headers.get(IF_MATCH).map(|tag| STANDARD.encode(tag)).unwrap_or_default();
-    let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
+    let path = head.uri.path();
+    let query = head.uri.query().unwrap_or_default();
     let fingerprint = [&*token, &operation.name, path, query, &revision, &STANDARD.encode(&body)].join("\n");
     let keyed = IdempotentRequest { user: user.id, key, request: hash_secret(&fingerprint) };
     let seal_key = OperatorKey::from_text(&format!("{SEAL_CONTEXT} {token}")).map_err(internal_error)?;
-    let (store, request) = (state.context.store.clone(), Request::from_parts(head, body.into()));
+    let store = state.context.store.clone();
+    let request = Request::from_parts(head, body.into());
     // Use a separate task, so that the response is saved even if the client disconnects.
     let task = state.context.threads.spawn(async move {
         match store.idempotency_keys().claim(&keyed, now_ms()).await? {

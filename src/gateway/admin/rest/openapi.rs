@@ -39,7 +39,8 @@ const ALWAYS_SET: [(&str, &[&str]); 14] = [
 type Schemas = BTreeMap<String, Value>;
 
 pub(crate) fn build_document(ops: &[RestOperation]) -> Value {
-    let (mut paths, mut schemas) = (BTreeMap::<_, Map<_, _>>::new(), Schemas::new());
+    let mut paths = BTreeMap::<_, Map<_, _>>::new();
+    let mut schemas = Schemas::new();
     // Requests come first, so a message that is used in both directions gets the schema for requests.
     for op in ops {
         op.input.fields().for_each(|field| define_schemas(&field.kind(), true, &mut schemas));
@@ -205,7 +206,8 @@ fn define_schemas(kind: &Kind, is_request: bool, schemas: &mut Schemas) {
 }
 
 fn enum_schema(kind: &EnumDescriptor) -> Value {
-    let (file, names) = (kind.parent_file(), enum_names(kind));
+    let file = kind.parent_file();
+    let names = enum_names(kind);
     let values = names.iter().zip(kind.values().skip(1)).map(|(name, value)| {
         match leading_comment(&file, value.path()) {
             text if text.is_empty() => format!("\n- `{name}`"),
@@ -337,8 +339,8 @@ mod tests {
         let ops = operations::list_all();
         let document = build_document(&ops);
         for op in &ops {
-            let (name, operation) =
-                (&op.name, &document["paths"][&op.path][op.http_method.as_str().to_lowercase()]);
+            let name = &op.name;
+            let operation = &document["paths"][&op.path][op.http_method.as_str().to_lowercase()];
             assert!((1..=60).contains(&op.summary.len()) && operation["summary"] == op.summary, "{name}");
             assert!(op.description.ends_with('.') && !op.service_description.is_empty(), "{name}");
             for parameter in operation["parameters"].as_array().unwrap() {

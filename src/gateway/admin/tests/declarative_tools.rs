@@ -7,7 +7,8 @@ use super::{gateway::TestGateway, rest::send_rest};
 #[tokio::test]
 async fn created_record_is_immediately_readable_by_name_on_any_gateway() {
     let remote = TestGateway::new().await;
-    let (local, _site) = (remote.start_peer().await, remote.start_site("site").await);
+    let local = remote.start_peer().await;
+    let _site = remote.start_site("site").await;
     for (kind, fields) in [
         ("customers", json!({ "name": "it" })),
         ("groups", json!({ "name": "it" })),

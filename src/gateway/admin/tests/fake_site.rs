@@ -70,10 +70,12 @@ impl FakeSite {
     pub(super) async fn connect(fixture: &TestGateway, enrolled: &EnrollResponse) -> Self {
         let leaf = CertificateDer::from_pem_slice(enrolled.certificate.as_bytes()).unwrap();
         let identity = PeerIdentity::from_leaf(&leaf, SystemTime::now()).unwrap();
-        let (group, agent) = (identity.group, identity.agent);
+        let group = identity.group;
+        let agent = identity.agent;
         let member = FakeAgent::new(agent);
         let (ours, theirs) = duplex(256 << 10);
-        let (config, budget) = (warren_tunnel::Config::default(), Budget::new(64 << 20));
+        let config = warren_tunnel::Config::default();
+        let budget = Budget::new(64 << 20);
         let (handle, driver) = warren_tunnel::run(
             ours,
             Default::default(),
@@ -93,7 +95,8 @@ impl FakeSite {
         );
         tokio::spawn(driver);
         tokio::spawn(serve_sessions(handle.clone(), member.clone()));
-        let (tunnels, known) = (fixture.tunnels.clone(), identity.clone());
+        let tunnels = fixture.tunnels.clone();
+        let known = identity.clone();
         tokio::spawn(async move { tunnels.run_tunnel(gateway, known).await });
         let seen = async {
             while fixture.context.registry.group(group).and_then(|group| group.view.clone()).is_none() {

@@ -76,8 +76,9 @@ impl TestGateway {
         let overrides = GatewayOverrides::default().with(serde_json::json!({"data_dir": dir.path()}));
         let config = Arc::new(GatewayConfig::parse("test", "", &overrides).unwrap());
         let foundation = GatewayState::open(&config, SystemTime::now()).await.unwrap();
-        let (registry, sessions, stop) =
-            (Registry::default(), SessionLog::default(), CancellationToken::new());
+        let registry = Registry::default();
+        let sessions = SessionLog::default();
+        let stop = CancellationToken::new();
         // An unoptimized build needs many times the CPU time.
         registry.quotas().set_defaults(Quotas([(Quota::ApiCpuMsPerSecond, 10_000)].into()), 100_000);
         let dispatcher = Dispatcher::new(
@@ -231,7 +232,8 @@ impl TestGateway {
         let response = self.handle_http(request).await;
         let header =
             |name| response.headers().get(name).map_or("", |value| value.to_str().unwrap()).to_owned();
-        let (reason, message) = (header(REASON_HEADER), header("grpc-message"));
+        let reason = header(REASON_HEADER);
+        let message = header("grpc-message");
         let body = to_bytes(response.into_body(), usize::MAX).await.unwrap();
         RawResponse { reason, text: format!("{message}{}", String::from_utf8_lossy(&body)) }
     }

@@ -21,7 +21,8 @@ async fn create_token_with_key(gateway: &TestGateway, user: &str, group: &str) -
 #[tokio::test]
 async fn retry_replays_first_response_on_any_gateway() {
     let gateway = TestGateway::new().await;
-    let (other, admin) = (gateway.start_peer().await, gateway.admin_token());
+    let other = gateway.start_peer().await;
+    let admin = gateway.admin_token();
     assert_eq!(
         create_token_with_key(&gateway, admin, "site").await.0,
         404,

@@ -81,7 +81,8 @@ fn message_cases(
 ) -> Vec<InvalidInput> {
     let mut cases = vec![case(json!({ "zzzzzz": 1 }), &format!("{prefix}zzzzzz"), "unknown ")];
     for field in kind.fields().filter(|field| is_tested(field.name())) {
-        let (name, path) = (field.name(), format!("{prefix}{}", field.name()));
+        let name = field.name();
+        let path = format!("{prefix}{}", field.name());
         let values =
             field_cases(&field, &path).into_iter().chain([case(Value::Null, &path, "must not be null")]);
         cases.extend(values.map(|inner| InvalidInput { value: json!({ name: inner.value }), ..inner }));
@@ -90,7 +91,8 @@ fn message_cases(
     }
     for oneof in kind.oneofs() {
         if let [first, second, ..] = &oneof.fields().collect::<Vec<_>>()[..] {
-            let (first, second) = (first.name(), second.name());
+            let first = first.name();
+            let second = second.name();
             let text = format!("cannot be combined with `{prefix}{first}`");
             cases.push(case(json!({ first: {}, second: {} }), &format!("{prefix}{second}"), &text));
         }

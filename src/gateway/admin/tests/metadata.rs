@@ -13,7 +13,8 @@ async fn send(gateway: &TestGateway, request: &str, body: Value) -> Value {
 
 /// Returns the names in a list, read with one entry per page.
 async fn list_names(gateway: &TestGateway, token: &str, list: &str, query: &str) -> Vec<String> {
-    let (mut names, mut page_token) = (Vec::new(), String::new());
+    let mut names = Vec::new();
+    let mut page_token = String::new();
     loop {
         let request = format!("GET /v1/{list}?{query}&page_size=1&page_token={page_token}");
         let (_, _, page) = send_rest(gateway, token, &request, Value::Null).await;
@@ -31,7 +32,8 @@ async fn list_names(gateway: &TestGateway, token: &str, list: &str, query: &str)
 async fn every_list_filters_by_metadata_across_pages() {
     let gateway = TestGateway::new().await;
     for (name, plan) in [("a", "gold"), ("b", "free"), ("c", "gold")] {
-        let (display_name, external_id) = (format!("Corp {name}!"), format!("id/{name}"));
+        let display_name = format!("Corp {name}!");
+        let external_id = format!("id/{name}");
         let metadata =
             json!({ "display_name": display_name, "external_id": external_id, "labels": { "plan": plan } });
         let with = |mut fields: Value| {
@@ -95,7 +97,8 @@ async fn external_ids_of_other_customers_neither_collide_nor_show() {
 async fn resource_metadata_needs_no_quorum_and_is_deleted_with_its_resource() {
     let gateway = TestGateway::new().await;
     let site = gateway.start_site("site").await;
-    let (create, db) = ("POST /v1/groups/site/resources", "/v1/groups/site/resources/db");
+    let create = "POST /v1/groups/site/resources";
+    let db = "/v1/groups/site/resources/db";
     let labels = json!({ "a": "1", "b": "2" });
     let created = send(
         &gateway,

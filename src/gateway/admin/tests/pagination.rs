@@ -18,7 +18,8 @@ async fn assert_pages_match_full_list(gateway: &TestGateway, path: &str, count: 
     let full = get(gateway, path).await;
     assert_eq!(full[list].as_array().unwrap().len(), count, "{path}");
     for limit in [count.div_ceil(12), count.div_ceil(4), count.div_ceil(2), count] {
-        let (mut entries, mut after) = (Vec::new(), String::new());
+        let mut entries = Vec::new();
+        let mut after = String::new();
         loop {
             let page = get(gateway, &format!("{path}&page_size={limit}&page_token={after}")).await;
             assert_eq!(page["total_size"], full["total_size"]);
@@ -75,11 +76,10 @@ async fn long_group_list_reflects_new_agent_immediately() {
 #[tokio::test]
 async fn session_pages_span_two_gateways() {
     let remote = TestGateway::new().await;
-    let (local, site) = (remote.start_peer().await, remote.start_site("site").await);
-    let (wanted, meters) = (
-        ResourceKey { group: site.group, resource: "db".parse().unwrap() },
-        SessionMeters::for_group("site".into()),
-    );
+    let local = remote.start_peer().await;
+    let site = remote.start_site("site").await;
+    let wanted = ResourceKey { group: site.group, resource: "db".parse().unwrap() };
+    let meters = SessionMeters::for_group("site".into());
     let begin = |gateway: &TestGateway| {
         gateway.context.sessions.begin(&wanted, &meters, "127.0.0.1:9".parse().unwrap(), [1; 16])
     };

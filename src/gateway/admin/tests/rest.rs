@@ -67,7 +67,9 @@ async fn resource_lifecycle_honors_etags() {
 
     let db = "/v1/groups/site/resources/db";
     let change = |policy| Body::from(json!({ "policy": policy }).to_string());
-    let (get, patch, delete) = (format!("GET {db}"), format!("PATCH {db}"), format!("DELETE {db}"));
+    let get = format!("GET {db}");
+    let patch = format!("PATCH {db}");
+    let delete = format!("DELETE {db}");
     assert_eq!(
         send_rest_if_match(&gateway, gateway.admin_token(), &patch, change("sticky"), &tag).await.0,
         412
@@ -149,7 +151,8 @@ async fn lists_are_paginated_and_searchable() {
     }
     // Returns the names and the total size on each page of a list.
     let pages = async |list: &str, query: &str| {
-        let (mut pages, mut after) = (Vec::new(), String::new());
+        let mut pages = Vec::new();
+        let mut after = String::new();
         loop {
             let page =
                 send(&format!("GET /v1/{list}?page_size=2&page_token={after}{query}"), json!(null)).await;
@@ -200,7 +203,8 @@ async fn resource_settings_are_typed_and_can_change_type() {
     let gateway = TestGateway::new().await;
     let _site = gateway.start_site("site").await;
     let send = async |request, body| send_rest(&gateway, gateway.admin_token(), request, body).await;
-    let (create, update) = ("POST /v1/groups/site/resources", "PATCH /v1/groups/site/resources/it");
+    let create = "POST /v1/groups/site/resources";
+    let update = "PATCH /v1/groups/site/resources/it";
     let postgres = json!({ "user": "app", "password": { "secret": "db" }, "tls": { "mode": "require" } });
     let body = json!({
         "name": "it",

@@ -43,8 +43,9 @@ struct Tenant {
 impl Tenant {
     async fn new(gateway: &TestGateway, customer: &str, group: &str) -> Self {
         let admin = gateway.admin();
-        let (agent, resource, user) =
-            (format!("{group}-agent"), format!("{group}-db"), format!("{group}-ann"));
+        let agent = format!("{group}-agent");
+        let resource = format!("{group}-db");
+        let user = format!("{group}-ann");
         let site = gateway.start_customer_site(customer, group, &agent).await;
         let id = site.group.to_string();
         let request = CreateResourceRequest {
@@ -270,7 +271,8 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         "Locks/List" => ListLocksRequest::default().encode_to_vec(),
         "Locks/Delete" => DeleteLockRequest { kind: LockKind::Caller.into(), target: caller }.encode_to_vec(),
         "Users/Create" => {
-            let (name, role) = ("eve".into(), v1::UserRole::Admin.into());
+            let name = "eve".into();
+            let role = v1::UserRole::Admin.into();
             CreateUserRequest { name, role, group: non_empty_or(group, "-"), ..Default::default() }
                 .encode_to_vec()
         }
@@ -302,7 +304,8 @@ fn build_request(method: &str, names: &TenantNames) -> Vec<u8> {
         "Notifications/List" => ListReceiversRequest {}.encode_to_vec(),
         "Notifications/Test" => TestReceiverRequest { receiver: "ops".into() }.encode_to_vec(),
         "Webhooks/Create" => {
-            let (url, customer) = ("https://localhost:9/".into(), non_empty_or(customer, "-"));
+            let url = "https://localhost:9/".into();
+            let customer = non_empty_or(customer, "-");
             CreateWebhookRequest { url, customer, ..Default::default() }.encode_to_vec()
         }
         "Webhooks/List" => ListWebhooksRequest { customer, ..Default::default() }.encode_to_vec(),
@@ -367,8 +370,8 @@ async fn assert_other_tenants_are_invisible(transport: Transport) {
             .unwrap();
     }
     let _own = Tenant::new(&remote, "acme", "site").await;
-    let (sibling, other_customer) =
-        (Tenant::new(&remote, "acme", "annex").await, Tenant::new(&remote, "zulu", "vault").await);
+    let sibling = Tenant::new(&remote, "acme", "annex").await;
+    let other_customer = Tenant::new(&remote, "zulu", "vault").await;
     let mut users =
         vec![(create_user(&remote, UserRole::Admin, "", "acme/site").await, vec![&sibling, &other_customer])];
     for role in UserRole::ALL {

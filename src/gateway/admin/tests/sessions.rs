@@ -24,7 +24,8 @@ async fn any_gateway_lists_and_gets_sessions_of_its_peers() {
     let begin = |gateway: &TestGateway, trace: u8| {
         gateway.context.sessions.begin(&key, &meters, "127.0.0.1:9".parse().unwrap(), [trace; 16])
     };
-    let (theirs, ours) = (begin(&remote, 1), begin(&local, 2));
+    let theirs = begin(&remote, 1);
+    let ours = begin(&local, 2);
     begin(&remote, 3).end(SessionOutcome::Closed, String::new());
     let sessions = local.admin().sessions();
     let list = |include_closed, page_size| ListSessionsRequest {
@@ -34,7 +35,8 @@ async fn any_gateway_lists_and_gets_sessions_of_its_peers() {
         ..Default::default()
     };
     let listed = sessions.clone().list(list(true, 0)).await.unwrap().into_inner();
-    let (near, far) = (local.context.gateway.to_string(), remote.context.gateway.to_string());
+    let near = local.context.gateway.to_string();
+    let far = remote.context.gateway.to_string();
     let gateways: Vec<_> = listed.sessions.iter().map(|session| &*session.gateway).collect();
     assert_eq!(gateways, [&near, &far, &far], "newest first, and the closed session last");
     assert_eq!((listed.total_open, listed.unreachable.len()), (2, 0));

@@ -29,7 +29,8 @@ async fn create_user(client: &TestClient, request: CreateUserRequest) -> Result<
 }
 
 fn admin_user_request(name: &str, customer: &str, group: &str) -> CreateUserRequest {
-    let (name, role) = (name.into(), v1::UserRole::Admin.into());
+    let name = name.into();
+    let role = v1::UserRole::Admin.into();
     CreateUserRequest { name, role, customer: customer.into(), group: group.into(), ttl: None }
 }
 
@@ -174,7 +175,8 @@ async fn sso_session_expires_and_cannot_be_renewed() {
     let gateway = TestGateway::new().await;
     let now_s = warren_store::clock::now_s();
     let sign_in = async |number: u64, expiry_s: u64| {
-        let (token, id) = (bearer_secret::generate_secret(), UserId::from_random(number));
+        let token = bearer_secret::generate_secret();
+        let id = UserId::from_random(number);
         let sso_user = UserRecord {
             id,
             name: id.to_string().parse().unwrap(),
@@ -193,7 +195,8 @@ async fn sso_session_expires_and_cannot_be_renewed() {
         gateway.context.store.console_sessions().start_with_sso(&sso_user).await.unwrap();
         gateway.client(&token)
     };
-    let (inside, ended) = (sign_in(1, now_s + 3_600).await, sign_in(2, now_s).await);
+    let inside = sign_in(1, now_s + 3_600).await;
+    let ended = sign_in(2, now_s).await;
     inside.groups().list(ListGroupsRequest::default()).await.unwrap();
     let rejected = create_user(&inside, admin_user_request("eve", "", "")).await;
     assert_eq!(rejected, Err((Code::PermissionDenied, "permission_denied".into())));

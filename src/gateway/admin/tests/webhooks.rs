@@ -28,7 +28,8 @@ async fn create_tenant(gateway: &TestGateway, customer: &str) -> GroupId {
 #[tokio::test]
 async fn stream_has_only_new_events_in_scope_and_resumes_without_loss() {
     let gateway = TestGateway::new().await;
-    let (own, other) = (create_tenant(&gateway, "acme").await, create_tenant(&gateway, "zulu").await);
+    let own = create_tenant(&gateway, "acme").await;
+    let other = create_tenant(&gateway, "zulu").await;
     let ann =
         call(&gateway, "POST /v1/users", json!({ "name": "ann", "role": "viewer", "customer": "acme" }))
             .await;

@@ -169,7 +169,8 @@ fn merge_agents_and_state(reports: &[&GroupReport]) -> ObservedGroup {
         *group.agents.entry(*id).or_default() |= *has_joined;
     }
     if let Some(best) = reports.iter().max_by_key(|report| report.rank()) {
-        (group.state, group.cause) = (best.state.clone(), best.cause.clone());
+        group.state = best.state.clone();
+        group.cause = best.cause.clone();
     }
     group
 }

@@ -94,7 +94,8 @@ impl WebhookSender {
         if url.as_str().len() > MAX_URL_BYTES || url.as_str().parse::<WebhookUrl>().is_err() {
             return Err(WebhookUrlError::Invalid);
         }
-        let (egress, uses_tls) = (&self.config.egress, url.scheme() == "https");
+        let egress = &self.config.egress;
+        let uses_tls = url.scheme() == "https";
         match host_of(&url).parse::<IpAddr>() {
             Ok(address) if !egress.permits(address, true) => Err(WebhookUrlError::Forbidden),
             Ok(address) if !egress.permits(address, uses_tls) => Err(WebhookUrlError::Plaintext),
@@ -156,7 +157,8 @@ impl WebhookSender {
         let text = self.decrypt_url(webhook).map_err(internal)?;
         let addresses = self.resolve(&Url::parse(&text).map_err(internal)?, owner_of(webhook)).await?;
         let url: WebhookUrl = text.parse().map_err(internal)?;
-        let (body, now_s) = (render_body(event), now_s());
+        let body = render_body(event);
+        let now_s = now_s();
         let request = signed_post(&url, &event.id.to_string(), now_s, &body, &self.signers(webhook, now_s)?);
         let request = request.header(CONTENT_TYPE, CLOUD_EVENT_CONTENT_TYPE);
         let trust = ServerTrust::CaFile(self.config.ca.as_deref());
@@ -186,7 +188,8 @@ impl WebhookSender {
             .map_err(internal)?
             .map_err(|source| DeliveryError::Dns { host: host.clone(), source })?;
         // A connection to the gateway's own public address would bypass its firewall.
-        let (egress, uses_tls) = (&self.config.egress, url.scheme() == "https");
+        let egress = &self.config.egress;
+        let uses_tls = url.scheme() == "https";
         let is_permitted = |address: &IpAddr| {
             egress.permits(*address, false) || egress.permits(*address, uses_tls) && !is_own_address(*address)
         };

@@ -62,7 +62,8 @@ fn end_of_first_outage_survives_any_number_of_later_ones() {
     let mut outbox = Outbox::default();
     for outage in 0..9 {
         let [mut firing, mut resolved] = firing_and_resolved("site");
-        (firing.changes.firing[0].since_ms, resolved.changes.resolved[0].since_ms) = (outage, outage);
+        firing.changes.firing[0].since_ms = outage;
+        resolved.changes.resolved[0].since_ms = outage;
         // The receiver already knows that the first outage began, and the last one has not ended.
         if outage > 0 {
             outbox.enqueue(firing, 0);

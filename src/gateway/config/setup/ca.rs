@@ -209,8 +209,8 @@ impl Ca {
 
 impl CaSnapshot {
     fn from_stored(stored: StoredCa, operator_key: &OperatorKey) -> Result<Self, SetupError> {
-        let (mut agent_issuer, mut gateway_issuer) =
-            (stored.root.decrypt(operator_key)?, stored.root.decrypt(operator_key)?);
+        let mut agent_issuer = stored.root.decrypt(operator_key)?;
+        let mut gateway_issuer = stored.root.decrypt(operator_key)?;
         if let Some(NextRoot { root, signs }) = &stored.next {
             if *signs {
                 agent_issuer = root.decrypt(operator_key)?;
@@ -220,7 +220,8 @@ impl CaSnapshot {
             }
             gateway_issuer.add_trusted_root(&root.certificate_pem)?;
         }
-        let (cross_chain, former_roots) = (stored.cross_certificates.concat(), stored.former_roots.concat());
+        let cross_chain = stored.cross_certificates.concat();
+        let former_roots = stored.former_roots.concat();
         let distributing = stored.next.is_some_and(|next| !next.signs);
         Ok(Self {
             generation: stored.generation,

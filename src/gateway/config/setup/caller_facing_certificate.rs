@@ -79,8 +79,8 @@ mod tests {
     use super::*;
 
     fn write_certificate(dir: &Path, with_key: bool) {
-        let (authority, gateway) =
-            (CertificateAuthority::generate(SystemTime::now()).unwrap(), GatewayId::from_random(1));
+        let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
+        let gateway = GatewayId::from_random(1);
         let names = ["gateway.example.com".to_owned()];
         let lifetime = warren_identity::ca::GATEWAY_LIFETIME;
         let (issued, key) = authority.issue_gateway(gateway, &names, SystemTime::now(), lifetime).unwrap();

@@ -84,7 +84,8 @@ async fn update_secrets(
         let text = store.settings().get(name).await?;
         text.ok_or_else(|| SetupError::NotInitialized { path: config.data_dir.clone() })
     };
-    let (authority, token_key) = (read(CA_SETTING).await?, read(TOKEN_KEY_SETTING).await?);
+    let authority = read(CA_SETTING).await?;
+    let token_key = read(TOKEN_KEY_SETTING).await?;
     let mut stored = StoredCa::from_json(&authority)?;
     stored.root = change_root(stored.root)?;
     if let Some(next) = &mut stored.next {

@@ -85,7 +85,8 @@ async fn admin_token_can_be_reset_while_gateway_runs() {
     let user_for_token = async |token: &str| {
         running.store.users().get_by_token(&bearer_secret::hash_secret(token)).await.unwrap()
     };
-    let (old_token, users_before) = (read(), running.store.users().list().await.unwrap());
+    let old_token = read();
+    let users_before = running.store.users().list().await.unwrap();
     fs::remove_file(&running.token_path).unwrap();
     assert_eq!(reset_admin_token(&config).await.unwrap(), running.token_path);
     assert_eq!(file_mode(&running.token_path), 0o600);
@@ -121,10 +122,12 @@ async fn wrong_or_missing_operator_key_fails_startup() {
 
 /// Issues a certificate to `agent` and records it as in use. Returns the issuer's name.
 async fn renew_agent_certificate(state: &GatewayState, agent: AgentId) -> String {
-    let (store, authority) = (&state.store, state.ca.current());
+    let store = &state.store;
+    let authority = state.ca.current();
     let record = store.agents().get(agent).await.unwrap().unwrap();
     let request = AgentCsr::parse(&PrivateKey::generate().unwrap().csr_der().unwrap()).unwrap();
-    let (now, day) = (SystemTime::now(), Duration::from_secs(86_400));
+    let now = SystemTime::now();
+    let day = Duration::from_secs(86_400);
     let issued = authority.issue_agent(&request, record.group, agent, now, day).unwrap();
     let expires_s = now_s() + day.as_secs();
     assert!(

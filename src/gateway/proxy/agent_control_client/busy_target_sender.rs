@@ -28,7 +28,8 @@ pub(super) async fn send_busy_targets(
     tunnel: &AgentTunnel,
     mut client: ControlClient<Channel>,
 ) {
-    let (mut changes, mut sent) = (registry.watch_group(tunnel.group), Some(Vec::new()));
+    let mut changes = registry.watch_group(tunnel.group);
+    let mut sent = Some(Vec::new());
     loop {
         changes.mark_unchanged();
         let group = registry.group(tunnel.group);

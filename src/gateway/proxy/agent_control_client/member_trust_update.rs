@@ -31,7 +31,8 @@ pub(super) fn build_trust_update(
     now_s: u64,
 ) -> (UpdateTrustRequest, Option<Duration>) {
     let has_quorum = view.is_some_and(|view| view.quorum);
-    let (mut revoked, mut recheck_after) = (Vec::new(), None::<u64>);
+    let mut revoked = Vec::new();
+    let mut recheck_after = None::<u64>;
     for agent in agents {
         let Some(revoked_s) = agent.revoked_s() else { continue };
         let announce_s = if has_quorum { revoked_s + REVOCATION_DELAY_S } else { revoked_s };

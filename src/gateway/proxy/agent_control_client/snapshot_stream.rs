@@ -162,14 +162,16 @@ mod tests {
 
     #[test]
     fn cpu_budget_allows_burst_then_a_tenth() {
-        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let start = Instant::now();
+        let ms = Duration::from_millis;
         let mut budget = CpuBudget { remaining: CPU_BURST, updated_at: start };
         assert_eq!([ms(100), ms(100)].map(|spent| budget.charge(spent, start)), [ms(0), ms(0)]);
         assert_eq!(budget.charge(ms(30), start), ms(300));
         assert_eq!(budget.charge(ms(30), start + ms(300)), ms(300));
         assert_eq!(budget.charge(ms(300), start + ms(3_600_000)), ms(1_000));
         // The limit holds in the long run.
-        let (mut now, mut busy) = (start, Duration::ZERO);
+        let mut now = start;
+        let mut busy = Duration::ZERO;
         for _ in 0..1_000 {
             now += ms(7) + budget.charge(ms(7), now + ms(7));
             busy += ms(7);
@@ -180,7 +182,8 @@ mod tests {
     #[tokio::test]
     async fn flapping_agent_version_is_written_once() {
         let dir = tempfile::tempdir().unwrap();
-        let (registry, store) = (Registry::default(), open_test_store(&dir).await);
+        let registry = Registry::default();
+        let store = open_test_store(&dir).await;
         enroll_agents(&store, &[test_agent_id(1)]).await;
         let member = connect_agent(&registry, 1, echo_handler).await;
         let group = registry.get_or_create_group(member.tunnel.group);

@@ -112,8 +112,11 @@ mod tests {
             ephemeral,
             ..test_agent_record(test_agent_id(number))
         };
-        let (elder, old) = (record(1, "a", true), record(2, "a", true));
-        let (namesake, other, durable) = (record(3, "a", true), record(3, "b", true), record(3, "a", false));
+        let elder = record(1, "a", true);
+        let old = record(2, "a", true);
+        let namesake = record(3, "a", true);
+        let other = record(3, "b", true);
+        let durable = record(3, "a", false);
         let lost = |offline_s| OfflineAgent {
             agent: &old,
             offline_for: seconds(offline_s),

@@ -207,7 +207,8 @@ impl CallerTunnels {
             return Box::pin(self.serve_bulk_connection(handshake, &principal)).await;
         }
         let (client, handle, driver) = {
-            let (mut tunnels, process_id) = (self.tunnels.lock(), handshake.peer.gateway_id);
+            let mut tunnels = self.tunnels.lock();
+            let process_id = handshake.peer.gateway_id;
             let mut clients = tunnels.values().map(|tunnel| &tunnel.client);
             let known = clients.find(|client| client.owns_tunnel(process_id, &principal.token_hash)).cloned();
             let client = known.unwrap_or_else(|| {
@@ -284,7 +285,8 @@ impl CallerTunnels {
                     continue;
                 }
             };
-            let (tunnels, client) = (self.clone(), client.clone());
+            let tunnels = self.clone();
+            let client = client.clone();
             self.services.tasks.spawn(async move {
                 if incoming.request().kind == SessionKind::Control {
                     tunnels.serve_control(incoming, &client, remote_addr).await;
@@ -324,7 +326,8 @@ impl CallerTunnels {
         client: &TunnelClient,
         remote_addr: SocketAddr,
     ) -> Result<(), CallerError> {
-        let (mut request, mut token) = (session.take(MAX_TOKEN_LEN as u64 + 1), String::new());
+        let mut request = session.take(MAX_TOKEN_LEN as u64 + 1);
+        let mut token = String::new();
         let received = timeout(CONTROL_READ_TIMEOUT, request.read_to_string(&mut token)).await;
         if !matches!(received, Ok(Ok(_))) {
             return Err(CallerError::MissingToken);

@@ -38,7 +38,8 @@ impl Callers {
             remote_addr,
             services.authenticator.revocations.track(principal),
         );
-        let (dispatcher, tasks) = (&services.dispatcher, &services.tasks);
+        let dispatcher = &services.dispatcher;
+        let tasks = &services.tasks;
         match access.request.protocol {
             Some(Protocol::Login(protocol)) => {
                 let upgrading = PendingUpgrade::from_request(request);

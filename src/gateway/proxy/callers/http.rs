@@ -359,7 +359,8 @@ impl HttpConnection {
             .max_header_list_size(MAX_HEAD_LEN as u32)
             .max_send_buf_size(MAX_HEAD_LEN)
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS);
-        let (state, monitor) = (self.clone(), downstream.monitor());
+        let state = self.clone();
+        let monitor = downstream.monitor();
         let service = service_fn(move |request: Request<Incoming>| {
             let state = state.for_request(request.headers());
             async move {
@@ -408,7 +409,8 @@ impl HttpConnection {
     /// closed, or the gateway or the caller's tunnel is draining.
     async fn wait_until_idle_or_draining(&self) {
         let idle = async {
-            let (mut idle_checks, mut last) = (0, 0);
+            let mut idle_checks = 0;
+            let mut last = 0;
             while idle_checks < 3 {
                 sleep(IDLE_TIMEOUT / 3).await;
                 let request_count = self.request_count.load(Relaxed);

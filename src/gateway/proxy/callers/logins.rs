@@ -73,7 +73,8 @@ struct ProtocolHandler {
 impl LoginServer {
     pub(super) fn new(services: CallerServices, tls: &ServerConfig) -> Self {
         let protocols = LoginProtocol::ALL.map(|protocol| {
-            let (frontend, mut tls) = (frontend_for(protocol), tls.clone());
+            let frontend = frontend_for(protocol);
+            let mut tls = tls.clone();
             tls.alpn_protocols = frontend.alpn().iter().map(|id| id.as_bytes().to_vec()).collect();
             (protocol, ProtocolHandler { frontend, tls: Arc::new(tls) })
         });

@@ -38,7 +38,8 @@ impl RejectionReporter {
             return (*failure.context).clone();
         }
         let (key, caller) = attribute_rejection(error, key);
-        let (key, detail) = (key.as_ref(), customer_visible_detail(error));
+        let key = key.as_ref();
+        let detail = customer_visible_detail(error);
         let session = self.sessions.record_caller_rejection(key, remote_addr, caller, reason, &detail);
         let is_authenticated = error.is_after_authentication();
         let sampler = if is_authenticated { failed_session_sampler(true) } else { &UNAUTHENTICATED };
@@ -141,7 +142,8 @@ mod tests {
             caller: "etl".to_owned(),
             grants: Box::new([ResourceGrant { group: test_group_id(), resource: resource.map(name) }]),
         };
-        let (one, all) = (expired(Some("db")), expired(None));
+        let one = expired(Some("db"));
+        let all = expired(None);
         assert_eq!(attribute_rejection(&one, Some(&key("db"))), (Some(key("db")), Some("etl")));
         assert_eq!(attribute_rejection(&one, Some(&key("wiki"))), (Some(key("wiki")), None));
         assert_eq!(attribute_rejection(&one, None), (Some(key("db")), Some("etl")));

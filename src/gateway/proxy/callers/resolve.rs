@@ -179,7 +179,8 @@ impl ResourceResolver {
 
     /// Returns the resource that has this host name.
     pub(super) fn resolve_host(&self, host: &str) -> Option<ResourceKey> {
-        let (domain, host) = (self.domain.as_ref()?, without_final_dot(host).to_ascii_lowercase());
+        let domain = self.domain.as_ref()?;
+        let host = without_final_dot(host).to_ascii_lowercase();
         let mut groups = self.registry.directory().stored_group_ids().into_iter();
         let (group, candidates) = match domain.parse_host(&host)? {
             HostLabel::Readable { group, resource } => {
@@ -252,7 +253,8 @@ impl ResourceResolver {
         principal: &Principal,
         predicate: impl Fn(&Resource) -> bool,
     ) -> Vec<CallerEndpoint> {
-        let (mut endpoints, permissions) = (Vec::new(), self.current_permissions(principal));
+        let mut endpoints = Vec::new();
+        let permissions = self.current_permissions(principal);
         for group in self.accessible_groups(principal) {
             let Some(view) = self.registry.get_or_create_group(group).view() else { continue };
             let label = self.registry.directory().group_label(group);
@@ -334,7 +336,8 @@ fn match_name(text: &str, group: GroupId, label: &str) -> Option<(NameMatch, Nam
     let resource_after = |prefix: &str, separator: char| {
         text.strip_prefix(prefix)?.strip_prefix(separator)?.parse::<Name>().ok()
     };
-    let (id, short) = (group.to_string(), label.rsplit('/').next().unwrap_or_default());
+    let id = group.to_string();
+    let short = label.rsplit('/').next().unwrap_or_default();
     let unique =
         resource_after(label, '/').or_else(|| resource_after(&id, '/')).or_else(|| resource_after(&id, '.'));
     if let Some(resource) = unique {

@@ -79,7 +79,8 @@ impl RevocationTracker {
 
     /// Revalidates tokens and deletes expired callers and revocations from the store. Never returns.
     pub(super) async fn run(&self, store: &Store) {
-        let (mut revalidations, mut purges) = (interval(REVALIDATE_INTERVAL), interval(PURGE_INTERVAL));
+        let mut revalidations = interval(REVALIDATE_INTERVAL);
+        let mut purges = interval(PURGE_INTERVAL);
         revalidations.set_missed_tick_behavior(MissedTickBehavior::Delay);
         purges.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

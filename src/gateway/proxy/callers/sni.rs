@@ -127,7 +127,8 @@ impl Callers {
         let tasks = &self.services.tasks;
         match destination {
             SniDestination::Login(protocol, key) => {
-                let (logins, client) = (self.logins.clone(), ClientConnection::Tls(Box::new(stream)));
+                let logins = self.logins.clone();
+                let client = ClientConnection::Tls(Box::new(stream));
                 let route = LoginRoute { resource: key, server_name: Some(host), ..LoginRoute::default() };
                 tasks.spawn(logins.serve(protocol, client, remote_addr, route, ticket));
             }

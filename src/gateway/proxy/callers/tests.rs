@@ -23,7 +23,8 @@ struct Fixture {
 }
 
 async fn fixture(folder: &tempfile::TempDir) -> Fixture {
-    let (registry, store) = (Registry::default(), open_test_store(folder).await);
+    let registry = Registry::default();
+    let store = open_test_store(folder).await;
     let record = store.groups().get(test_group_id()).await.unwrap().unwrap();
     registry.directory().set_group_record(&record);
     enroll_agents(&store, &[crate::testing::test_agent_id(1)]).await;

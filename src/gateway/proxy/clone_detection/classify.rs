@@ -128,7 +128,8 @@ pub(super) fn classify_identity(
     }
     if let Some(incumbent) = presented.incumbent {
         record.cloned_s = Some(now_s);
-        (record.history.other_boot_id, record.history.other_serial) = (boot_id, String::new());
+        record.history.other_boot_id = boot_id;
+        record.history.other_serial = String::new();
         set_process(&mut record, incumbent, now_s);
         return IdentityDecision {
             access: IdentityAccess::Refused,
@@ -164,13 +165,16 @@ pub(super) fn classify_identity(
 fn set_process(record: &mut AgentRecord, boot_id: u64, now_s: u64) {
     let history = &mut record.history;
     if history.boot_id != boot_id {
-        (history.previous_boot_id, history.boot_id, history.boot_s) = (history.boot_id, boot_id, now_s);
+        history.previous_boot_id = history.boot_id;
+        history.boot_id = boot_id;
+        history.boot_s = now_s;
     }
 }
 
 fn set_certificate(record: &mut AgentRecord, serial: Option<&str>, now_s: u64) {
     if let Some(serial) = serial.filter(|serial| *serial != record.last_credential) {
-        (record.last_credential, record.last_credential_s) = (serial.to_owned(), now_s);
+        record.last_credential = serial.to_owned();
+        record.last_credential_s = now_s;
     }
 }
 
@@ -311,9 +315,12 @@ mod tests {
         for (sequence, interval_s) in (0..EVENTS.pow(5)).flat_map(|it| [(it, 1), (it, HOUR_S)]) {
             let mut agent = test_agent_record(test_agent_id(1));
             agent = classify_identity(&agent, &request(&[1], 1), 0).record;
-            let (mut line, mut backup, mut store_backup) = (vec![1], vec![1], agent.clone());
+            let mut line = vec![1];
+            let mut backup = vec![1];
+            let mut store_backup = agent.clone();
             for step in 0..5 {
-                let (boot_id, now_s) = (u64::from(step) + 2, HOUR_S + u64::from(step) * interval_s);
+                let boot_id = u64::from(step) + 2;
+                let now_s = HOUR_S + u64::from(step) * interval_s;
                 let start = |directory: &[u64]| [&[boot_id], directory].concat();
                 match sequence / EVENTS.pow(step) % EVENTS {
                     0 => (line, backup) = (start(&line), line.clone()),

@@ -126,7 +126,8 @@ impl Dispatcher {
         purpose: SessionPurpose,
     ) -> Result<CallerSession, OpenFailure> {
         let inner = &self.inner;
-        let (task, opening) = (inner.tasks.token(), inner.opening.token());
+        let task = inner.tasks.token();
+        let opening = inner.opening.token();
         let (recorder, opened) = inner.open_and_record(source, &access, purpose).await;
         drop(opening);
         match opened {
@@ -206,7 +207,8 @@ impl Dispatcher {
 
     /// Spawns a task that opens and relays a session requested over a caller's own tunnel.
     pub(crate) fn spawn_tunneled_session(&self, incoming: IncomingSession, access: Access) {
-        let (dispatcher, opening) = (self.clone(), self.inner.opening.token());
+        let dispatcher = self.clone();
+        let opening = self.inner.opening.token();
         self.inner.tasks.spawn(async move {
             let source = EarlyDataSource::CallerTunnel(&incoming);
             let opened = dispatcher.open_with_permit(source, access, SessionPurpose::Plain).await;

@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn key_resolves_only_while_exactly_one_session_has_it() {
-        let (keys, key) = (CancelKeys::new(), Bytes::from_static(b"key"));
+        let keys = CancelKeys::new();
+        let key = Bytes::from_static(b"key");
         let first = keys.insert(key.clone(), target(1));
         assert_eq!(keys.get(&key), Some(target(1)));
         assert_eq!(keys.get(&key.slice(..2)), None);

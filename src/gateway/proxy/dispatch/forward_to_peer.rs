@@ -98,7 +98,8 @@ impl SessionForwarder<'_> {
             if left.is_zero() {
                 break;
             }
-            let (start, started) = (SystemTime::now(), Instant::now());
+            let start = SystemTime::now();
+            let started = Instant::now();
             let mut session_id = None;
             let opened = self.open_on_peer(&peer, left.min(PEER_OPEN_TIMEOUT), &mut session_id).await;
             let result = opened.as_ref().map_or_else(AttemptError::as_str, |_| OpenResult::Ok.as_str());

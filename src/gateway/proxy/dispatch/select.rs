@@ -41,7 +41,8 @@ impl DispatcherInner {
         forwarder: &SessionForwarder<'_>,
     ) -> Result<SelectedRoute, DispatchError> {
         let until = tokio::time::Instant::now() + options.agent_wait_timeout;
-        let (mut changes, mut peer_connected) = (group.watch(), self.peers.watch_connections());
+        let mut changes = group.watch();
+        let mut peer_connected = self.peers.watch_connections();
         let may_forward = request.may_forward;
         let mut may_try_peers = may_forward;
         let mut declined = None;

@@ -27,7 +27,8 @@ impl DispatchFixture {
     }
 
     fn with_agent_wait_timeout(agent_wait_timeout: Duration) -> Self {
-        let (registry, sessions) = (Registry::default(), SessionLog::default());
+        let registry = Registry::default();
+        let sessions = SessionLog::default();
         let limits = DispatchLimits { agent_wait_timeout, ..Default::default() };
         let dispatcher = Dispatcher::new(
             registry.clone(),

@@ -74,7 +74,8 @@ async fn check_groups(
     all: bool,
 ) -> BTreeMap<GroupId, GroupPortCheck> {
     let keys: Vec<ResourceKey> = ingress.listeners.lock().keys().cloned().collect();
-    let (mut after, mut checked) = (BTreeMap::new(), 0);
+    let mut after = BTreeMap::new();
+    let mut checked = 0;
     for keys in keys.chunk_by(|one, next| one.group == next.group) {
         let id = keys[0].group;
         let group = ingress.registry.get_or_create_group(id);

@@ -153,7 +153,8 @@ impl DedicatedState {
 impl IngressInner {
     /// Binds the ports of valid leases that are not listening.
     fn bind_leased_ports(self: &Arc<Self>, state: &mut DedicatedState) {
-        let (now_s, now) = (now_s(), Instant::now());
+        let now_s = now_s();
+        let now = Instant::now();
         let Some(suspension) = self.dedicated.suspension.get() else { return };
         for (port, leased) in &mut state.leased {
             let address = SocketAddr::new(self.host, *port);
@@ -176,7 +177,9 @@ impl IngressInner {
     }
 
     fn listen_for_lease(self: &Arc<Self>, leased: &mut LeasedPort, listener: Listener) {
-        let (inner, lease, stop) = (self.clone(), leased.lease.clone(), self.stop.child_token());
+        let inner = self.clone();
+        let lease = leased.lease.clone();
+        let stop = self.stop.child_token();
         leased.listening = Some(stop.clone().drop_guard());
         leased.may_have_sessions = true;
         *lease.protocol.lock() = self.dispatcher.protocol(&lease.key);
@@ -197,7 +200,9 @@ impl IngressInner {
         }
         let max_age = if is_same_protocol { MAX_STALENESS } else { Duration::ZERO };
         let Some(callers) = self.logins.get() else { return };
-        let (inner, lease, mut ticket) = (self.clone(), lease.clone(), callers.admit_unauthenticated(from));
+        let inner = self.clone();
+        let lease = lease.clone();
+        let mut ticket = callers.admit_unauthenticated(from);
         self.tasks.spawn(async move {
             let is_fresh = tokio::select! {
                 is_fresh = inner.dispatcher.peers().port_sync().wait_until_fresh(max_age) => is_fresh,

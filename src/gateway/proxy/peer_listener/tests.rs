@@ -54,8 +54,10 @@ impl TestGateway {
         let dir = tempfile::tempdir().unwrap();
         let store = open_test_store(&dir).await;
         let id = GatewayId::from_random(number);
-        let (registry, sessions) = (Registry::default(), SessionLog::default());
-        let (peers, shutdown) = (PeerGateways::default(), ShutdownPhases::default());
+        let registry = Registry::default();
+        let sessions = SessionLog::default();
+        let peers = PeerGateways::default();
+        let shutdown = ShutdownPhases::default();
         let limits = DispatchLimits { agent_wait_timeout, ..Default::default() };
         let dispatcher =
             Dispatcher::new(registry.clone(), peers.clone(), sessions.clone(), limits, shutdown.clone());
@@ -121,13 +123,15 @@ async fn round_trip(mut caller: TcpStream, text: &[u8]) -> std::io::Result<Vec<u
 
 #[tokio::test]
 async fn session_is_forwarded_to_peer_with_agent() {
-    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     let _member = remote.connect_agent(echo_handler).await;
     let (caller, from) = local.connect_caller().await;
     let text: Vec<u8> = (0..50_000_u32).flat_map(u32::to_be_bytes).take(60_000).collect();
     assert!(round_trip(caller, &text).await.unwrap() == text, "each byte once, in order");
-    let (near, far) = (local.ended_record(1).await, remote.ended_record(1).await);
+    let near = local.ended_record(1).await;
+    let far = remote.ended_record(1).await;
     assert_eq!((near.member, near.member_name), (None, format!("via {}", remote.id)));
     assert_eq!((near.outcome.as_str(), near.bytes_up, near.bytes_down), ("closed", 60_000, 60_000));
     assert_eq!((far.member, far.caller, far.trace), (Some(test_agent_id(1)), from, near.trace));
@@ -136,7 +140,8 @@ async fn session_is_forwarded_to_peer_with_agent() {
 
 #[tokio::test]
 async fn local_agent_is_preferred_over_peer() {
-    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     let _members = (local.connect_agent(echo_handler).await, remote.connect_agent(echo_handler).await);
     assert_eq!(round_trip(local.connect_caller().await.0, b"hello").await.unwrap(), b"hello");
@@ -146,7 +151,8 @@ async fn local_agent_is_preferred_over_peer() {
 
 #[tokio::test]
 async fn healthy_remote_agent_is_preferred_over_unhealthy_local() {
-    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     let member = local.connect_agent(echo_handler).await;
     let mut down = group_at(1, &[1], &["db"]).snapshot;
@@ -166,7 +172,8 @@ async fn healthy_remote_agent_is_preferred_over_unhealthy_local() {
 
 #[tokio::test]
 async fn target_refusal_is_not_forwarded() {
-    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     let _members =
         (local.connect_agent(reject_as_refused).await, remote.connect_agent(reject_as_refused).await);
@@ -177,7 +184,8 @@ async fn target_refusal_is_not_forwarded() {
 
 #[tokio::test]
 async fn waiting_caller_uses_agent_that_connects_to_peer() {
-    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     let (caller, _) = local.connect_caller().await;
     let response = tokio::spawn(round_trip(caller, b"hello"));
@@ -193,8 +201,10 @@ async fn waiting_callers_are_throttled_until_peer_accepts() {
     near.ready().await.unwrap();
     local.peers.enable_peering();
     local.peers.add_tunnel(GatewayId::from_random(2), near);
-    let (asked, takes) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-    let (counts, may) = (asked.clone(), takes.clone());
+    let asked = Arc::new(AtomicU64::new(0));
+    let takes = Arc::new(AtomicBool::new(false));
+    let counts = asked.clone();
+    let may = takes.clone();
     tokio::spawn(async move {
         while let Some(incoming) = far.accept().await {
             counts.fetch_add(1, Relaxed);
@@ -222,7 +232,8 @@ fn never_respond(incoming: IncomingSession) {
 
 #[tokio::test]
 async fn new_local_agent_preempts_slow_peer() {
-    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     let _silent = remote.connect_agent(never_respond).await;
     let (caller, _) = local.connect_caller().await;
@@ -255,7 +266,8 @@ async fn session_without_agents_is_forwarded_only_one_hop() {
 
 #[tokio::test]
 async fn draining_gateway_forwards_but_does_not_wait() {
-    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     let (caller, _) = local.connect_caller().await;
     wait_until("it waits", || local.sessions.open_session_count() == 1).await;
@@ -274,8 +286,9 @@ fn reject_as_refused(incoming: IncomingSession) {
 
 #[tokio::test]
 async fn target_refusal_at_peer_is_final() {
-    let (local, second, third) =
-        (TestGateway::new(1).await, TestGateway::new(2).await, TestGateway::new(3).await);
+    let local = TestGateway::new(1).await;
+    let second = TestGateway::new(2).await;
+    let third = TestGateway::new(3).await;
     local.connect_to(&second).await;
     local.connect_to(&third).await;
     local.peers.set_preferred_peer(test_group_id(), second.id);
@@ -287,8 +300,9 @@ async fn target_refusal_at_peer_is_final() {
 
 #[tokio::test]
 async fn last_accepting_peer_is_tried_first_unless_closed() {
-    let (local, second, third) =
-        (TestGateway::new(1).await, TestGateway::new(2).await, TestGateway::new(3).await);
+    let local = TestGateway::new(1).await;
+    let second = TestGateway::new(2).await;
+    let third = TestGateway::new(3).await;
     local.connect_to(&second).await;
     let link = local.connect_to(&third).await;
     let order = || {
@@ -304,7 +318,8 @@ async fn last_accepting_peer_is_tried_first_unless_closed() {
 
 #[tokio::test]
 async fn resource_missing_from_stale_view_is_forwarded() {
-    let (local, remote) = (TestGateway::new(1).await, TestGateway::new(2).await);
+    let local = TestGateway::new(1).await;
+    let remote = TestGateway::new(2).await;
     local.connect_to(&remote).await;
     let former = connect_agent(&local.registry, 1, echo_handler).await;
     group_at(1, &[1], &[]).report(&local.registry, &former.tunnel);
@@ -372,7 +387,8 @@ async fn suspended_resource_is_neither_served_nor_forwarded() {
 async fn unregistered_or_expired_peer_is_rejected() {
     let local = TestGateway::new(1).await;
     let identity = |number, left_s: i64| {
-        let (now, off) = (SystemTime::now(), Duration::from_secs(left_s.unsigned_abs()));
+        let now = SystemTime::now();
+        let off = Duration::from_secs(left_s.unsigned_abs());
         let not_after = if left_s < 0 { now - off } else { now + off };
         let validity = Validity { not_before: now - Duration::from_secs(600), not_after };
         GatewayIdentity { gateway: GatewayId::from_random(number), validity }

@@ -215,7 +215,8 @@ impl PeerGatewayDialer {
             closed = handle.closed() => Some(closed),
             () = handle.peer_handed_over() => None,
         };
-        let (dialer, address) = (self.clone(), address.to_owned());
+        let dialer = self.clone();
+        let address = address.to_owned();
         tokio::spawn(async move {
             dialer.keep_until_idle(&handle).await;
             dialer.peers.remove_tunnel(gateway, number);

@@ -21,7 +21,8 @@ impl ForwardThrottle {
     /// Allows one attempt per interval to forward a resource's sessions to peer gateways. If the attempt is
     /// throttled, the error is the time at which the next one is allowed.
     pub(crate) fn try_acquire(&self, group: GroupId, resource: &Name, now: Instant) -> Result<(), Instant> {
-        let (key, mut last_attempts) = ((group, resource.clone()), self.0.lock());
+        let key = (group, resource.clone());
+        let mut last_attempts = self.0.lock();
         if let Some(next) = last_attempts.get(&key).map(|at| *at + RETRY_INTERVAL).filter(|next| *next > now)
         {
             return Err(next);
@@ -62,7 +63,9 @@ mod tests {
 
     #[test]
     fn one_attempt_per_interval_until_lifted() {
-        let (throttle, now, db) = (ForwardThrottle::default(), Instant::now(), name("db"));
+        let throttle = ForwardThrottle::default();
+        let now = Instant::now();
+        let db = name("db");
         let take = |resource: &str, after| {
             throttle.try_acquire(test_group_id(), &name(resource), now + after).is_ok()
         };
@@ -77,12 +80,15 @@ mod tests {
 
     #[test]
     fn throttle_returns_next_attempt_time() {
-        let (throttle, now, db) = (ForwardThrottle::default(), Instant::now(), name("db"));
+        let throttle = ForwardThrottle::default();
+        let now = Instant::now();
+        let db = name("db");
         throttle.try_acquire(test_group_id(), &db, now).unwrap();
         assert_eq!(throttle.try_acquire(test_group_id(), &db, now), Err(now + RETRY_INTERVAL));
         assert!(!throttle.lift(test_group_id(), &name("other")));
         // A late rejection restarts the interval.
-        let (late, next) = (now + RETRY_INTERVAL, now + 2 * RETRY_INTERVAL);
+        let late = now + RETRY_INTERVAL;
+        let next = now + 2 * RETRY_INTERVAL;
         assert_eq!(throttle.record_declined(test_group_id(), &db, late), next);
         assert_eq!(throttle.try_acquire(test_group_id(), &db, late), Err(next));
         throttle.lift_all();

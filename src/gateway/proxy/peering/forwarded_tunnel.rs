@@ -146,7 +146,8 @@ async fn copy_tunnel(
     if bbr && !socket.peer_addr()?.ip().to_canonical().is_loopback() {
         let _ = select_bbr(socket);
     }
-    let ((from_client, to_client), (from_peer, to_peer)) = (split(client.stream), split(peer.stream));
+    let (from_client, to_client) = split(client.stream);
+    let (from_peer, to_peer) = split(peer.stream);
     let mut inbound = pin!(copy_direction(client.read_buf, from_client, to_peer));
     let mut outbound = pin!(copy_direction(peer.read_buf, from_peer, to_client));
     let (copied, other) = tokio::select! {
@@ -163,7 +164,8 @@ async fn copy_direction(
     from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
-    let (mut from, mut buffer) = (AsyncReadExt::chain(&already_read[..], from), vec![0; BUFFER_SIZE]);
+    let mut from = AsyncReadExt::chain(&already_read[..], from);
+    let mut buffer = vec![0; BUFFER_SIZE];
     let ended = loop {
         match from.read(&mut buffer).await {
             Ok(count @ 1..) => to.write_all(&buffer[..count]).await?,

@@ -129,7 +129,8 @@ impl PeerGateways {
 
     /// Answers a peer gateway's request for the leases. Concurrent requests share a read of the store.
     pub(crate) async fn serve_lease_list(self, incoming: IncomingSession) {
-        let (session, sync) = (incoming.accept(), self.port_sync());
+        let session = incoming.accept();
+        let sync = self.port_sync();
         if sync.read_for_peer().await
             && let Some(table) = sync.table.get().and_then(Weak::upgrade)
         {
@@ -146,7 +147,8 @@ impl PeerGateways {
 
 async fn request_leases(tunnel: TunnelHandle) -> Option<LeaseHolders> {
     let request = OpenRequest { name: LEASE_LIST.to_owned(), ..OpenRequest::control() };
-    let (mut session, mut response) = (tunnel.open(request).await.ok()?, Vec::new());
+    let mut session = tunnel.open(request).await.ok()?;
+    let mut response = Vec::new();
     session.finish();
     AsyncReadExt::take(&mut session, MAX_LEASE_LIST_BYTES).read_to_end(&mut response).await.ok()?;
     let leases = response.strip_prefix(&[1])?.chunks(LEASE_BYTES).map(|lease| {

@@ -383,7 +383,8 @@ impl GroupEntry {
         let Some(view) = state.view() else { return false };
         let Some(known) = view.resources.get(resource) else { return false };
         let targets = known.resource.targets().filter(|target| target.port() == address.port());
-        let (targets, ip) = (targets.map(ToString::to_string).collect::<Vec<_>>(), address.ip().to_string());
+        let targets = targets.map(ToString::to_string).collect::<Vec<_>>();
+        let ip = address.ip().to_string();
         let serving = state.members.iter().filter(|(id, _)| view.selects(**id, resource));
         serving
             .filter_map(|(_, member)| member.snapshot())

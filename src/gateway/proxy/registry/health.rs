@@ -422,7 +422,8 @@ fn evaluate_resources(
     facts: &GroupFacts,
     serving: &BTreeSet<AgentId>,
 ) -> ResourceEvaluation {
-    let (mut result, down_by_resource) = (ResourceEvaluation::default(), agents_down_by_resource(view));
+    let mut result = ResourceEvaluation::default();
+    let down_by_resource = agents_down_by_resource(view);
     result.failing_targets = collect_failing_targets(view, seen, &facts.remote_agents, serving);
     for (name, known) in view.resources.iter() {
         let mut conditions = facts.raised_for(&ConditionSubject::Resource(name.clone()));
@@ -735,7 +736,8 @@ mod tests {
                 ephemeral,
                 ..EnrolledAgent::named(name("a"))
             };
-            let (old, new) = (agent(1, old_is_ephemeral), agent(2, new_is_ephemeral));
+            let old = agent(1, old_is_ephemeral);
+            let new = agent(2, new_is_ephemeral);
             let mut facts = GroupFacts {
                 enrolled: [(test_agent_id(1), old), (test_agent_id(2), new)].into(),
                 ..Default::default()

@@ -114,8 +114,9 @@ impl<'a> HealthRegistry<'a> {
             facts.locked_resources = policy.locks.resources_of(group.id).cloned().collect();
             // Agents renew when half of the lifetime is left.
             facts.renewal_overdue_s = self.facts().certificate_lifetime_s.load(Relaxed) / 4;
-            (facts.port_errors, facts.remote_agents, facts.now_s) =
-                (port_errors, remote_agents, now_ms / 1_000);
+            facts.port_errors = port_errors;
+            facts.remote_agents = remote_agents;
+            facts.now_s = now_ms / 1_000;
             let evaluation = evaluate_group(Some(&observed), facts);
             tracker.record(evaluation, now_ms)
         })

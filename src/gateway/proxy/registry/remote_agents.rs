@@ -131,7 +131,8 @@ impl Registry {
     /// can forward sessions.
     pub fn set_remote_agents(&self, mut agents: RemoteAgents) {
         for entry in self.all_groups() {
-            let (new, now) = (agents.remove(&entry.id).unwrap_or_default(), Instant::now());
+            let new = agents.remove(&entry.id).unwrap_or_default();
+            let now = Instant::now();
             let mut state = entry.state.lock();
             let was_empty = state.remote_agents.as_ref().is_none_or(|(_, old)| old.is_empty());
             let has_changed = !state.recent_remote_agents(now).eq(&new) || was_empty != new.is_empty();

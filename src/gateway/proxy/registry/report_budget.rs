@@ -178,7 +178,9 @@ mod tests {
 
     #[test]
     fn store_writes_are_limited_to_one_per_minute_per_agent() {
-        let (budget, now, agent) = (ReportBudget::default(), Instant::now(), AgentId::from_random);
+        let budget = ReportBudget::default();
+        let now = Instant::now();
+        let agent = AgentId::from_random;
         let at = |seconds| now + Duration::from_secs(seconds);
         assert_eq!(
             (budget.throttle_store_write(agent(1), now), budget.throttle_store_write(agent(2), now)),

@@ -24,7 +24,8 @@ impl Registry {
     /// Returns whether no agent of the group has more than its share of any resource that can be rebalanced.
     pub fn is_balanced(&self, group: GroupId) -> bool {
         let Some(group) = self.get_group(group) else { return true };
-        let (state, now) = (group.state.lock(), Instant::now());
+        let state = group.state.lock();
+        let now = Instant::now();
         let usage = state.total_usage(now);
         let has_excess = |resource: &Name, known: &Resource| {
             let mut agents = state.table.selected_agents(resource, known).into_iter();

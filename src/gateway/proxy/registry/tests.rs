@@ -96,11 +96,10 @@ async fn revoked_agent_is_disconnected_and_rejected() {
 #[tokio::test]
 async fn revocation_notifies_only_its_group() {
     let registry = Registry::default();
-    let (one, two) = (
-        registry.get_or_create_group(test_group_id()),
-        registry.get_or_create_group(GroupId::from_random(2)),
-    );
-    let (near, far) = (one.watch(), two.watch());
+    let one = registry.get_or_create_group(test_group_id());
+    let two = registry.get_or_create_group(GroupId::from_random(2));
+    let near = one.watch();
+    let far = two.watch();
     registry.disconnect_agent(test_group_id(), test_agent_id(1), CloseReason::Revoked);
     assert_eq!((one.revocation_count(), two.revocation_count()), (1, 0));
     assert!(near.has_changed().unwrap() && !far.has_changed().unwrap());
@@ -117,7 +116,8 @@ async fn revoked_agent_does_not_raise_ejection_limit() {
         members.push(connect_agent(&registry, number, echo_handler).await);
     }
     registry.disconnect_agent(test_group_id(), test_agent_id(4), CloseReason::Revoked);
-    let (group, now) = (registry.get_or_create_group(test_group_id()), Instant::now());
+    let group = registry.get_or_create_group(test_group_id());
+    let now = Instant::now();
     for number in [1, 2] {
         for _ in 0..20 {
             group.record_open_outcome(test_agent_id(number), OpenOutcome::Failed, now);
@@ -205,8 +205,8 @@ async fn one_voter_cannot_mark_others_down() {
 #[tokio::test]
 async fn routing_picks_healthy_agent_and_counts_session() {
     let registry = Registry::default();
-    let (one, two) =
-        (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
+    let one = connect_agent(&registry, 1, echo_handler).await;
+    let two = connect_agent(&registry, 2, echo_handler).await;
     let mut view = group_at(1, &[1, 2], &["db"]);
     let down = warren_core::state::HealthRecord { status: HealthState::Down, ..Default::default() };
     view.snapshot.resource_health.insert((test_agent_id(1), name("db")), down);
@@ -225,8 +225,8 @@ async fn routing_picks_healthy_agent_and_counts_session() {
 #[tokio::test]
 async fn draining_agent_gets_no_sessions() {
     let registry = Registry::default();
-    let (one, two) =
-        (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
+    let one = connect_agent(&registry, 1, echo_handler).await;
+    let two = connect_agent(&registry, 2, echo_handler).await;
     group_at(1, &[1, 2], &["db"]).report(&registry, &one.tunnel);
     group_at(2, &[1, 2], &["db"]).report(&registry, &two.tunnel);
     let far = one.agent_end.clone();
@@ -247,8 +247,8 @@ async fn draining_agent_gets_no_sessions() {
 #[tokio::test]
 async fn disconnect_drill_rejects_tunnels_until_it_ends() {
     let registry = Registry::default();
-    let (cut, _stays) =
-        (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
+    let cut = connect_agent(&registry, 1, echo_handler).await;
+    let _stays = connect_agent(&registry, 2, echo_handler).await;
     registry
         .drills()
         .begin_drill(test_group_id(), test_agent_id(1), DrillMode::Disconnect, TEST_TIMEOUT)
@@ -275,8 +275,8 @@ async fn disconnect_drill_rejects_tunnels_until_it_ends() {
 #[tokio::test]
 async fn drain_drill_stops_new_sessions() {
     let registry = Registry::default();
-    let (one, two) =
-        (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
+    let one = connect_agent(&registry, 1, echo_handler).await;
+    let two = connect_agent(&registry, 2, echo_handler).await;
     group_at(1, &[1, 2], &["db"]).report(&registry, &one.tunnel);
     group_at(2, &[1, 2], &["db"]).report(&registry, &two.tunnel);
     let chosen_agents = || {
@@ -297,8 +297,8 @@ async fn drain_drill_stops_new_sessions() {
 #[tokio::test]
 async fn drill_aborts_when_last_other_agent_disconnects() {
     let registry = Registry::default();
-    let (one, two) =
-        (connect_agent(&registry, 1, echo_handler).await, connect_agent(&registry, 2, echo_handler).await);
+    let one = connect_agent(&registry, 1, echo_handler).await;
+    let two = connect_agent(&registry, 2, echo_handler).await;
     group_at(1, &[1, 2], &["db"]).report(&registry, &one.tunnel);
     group_at(2, &[1, 2], &["db"]).report(&registry, &two.tunnel);
     registry.drills().begin_drill(test_group_id(), test_agent_id(1), DrillMode::Drain, TEST_TIMEOUT).unwrap();

@@ -197,7 +197,8 @@ mod tests {
     #[tokio::test]
     async fn access_log_follows_external_rotation() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, former) = (dir.path().join("sessions.jsonl"), dir.path().join("sessions.jsonl.1"));
+        let path = dir.path().join("sessions.jsonl");
+        let former = dir.path().join("sessions.jsonl.1");
         let gateway = GatewayId::from_random(3);
         let access_log = AccessLog::open(&AccessLogTarget::File(path.clone()), gateway).unwrap();
         let log = SessionLog::default().with_access_log(access_log);

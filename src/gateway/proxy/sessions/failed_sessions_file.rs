@@ -59,7 +59,8 @@ pub(super) fn load_and_open(
 pub(super) fn truncate_candidates(record: &SessionRecord) -> Box<SessionRecord> {
     let mut record = Box::new(record.clone());
     for attempt in &mut record.attempts {
-        let (chosen, mut number) = (attempt.chosen, 0);
+        let chosen = attempt.chosen;
+        let mut number = 0;
         attempt.candidates.retain(|candidate| {
             number += 1;
             number <= MAX_CANDIDATES || candidate.member == chosen
@@ -137,7 +138,8 @@ mod tests {
             SessionOutcome::NotOpened(SessionFailure::NoAgent),
         ];
         for (rule, outcome) in rules.flat_map(|rule| outcomes.map(|outcome| (rule, outcome))) {
-            let (record, mut line) = (record(7, outcome, rule), Vec::new());
+            let record = record(7, outcome, rule);
+            let mut line = Vec::new();
             format_line(&record, &mut line);
             assert_eq!(line.iter().filter(|byte| **byte == b'\n').count(), 1);
             assert_eq!(format!("{:?}", parse_line(&line, SystemTime::now()).unwrap()), format!("{record:?}"));

@@ -84,8 +84,10 @@ impl ActiveSession {
 
     /// Adds the bytes transferred since the last call to the metrics, and returns them.
     pub(super) fn update_byte_metrics(&mut self) -> (u64, u64) {
-        let (now, before) = (self.bytes_transferred(), self.bytes_in_metrics);
-        let (up, down) = (now.0.saturating_sub(before.0), now.1.saturating_sub(before.1));
+        let now = self.bytes_transferred();
+        let before = self.bytes_in_metrics;
+        let up = now.0.saturating_sub(before.0);
+        let down = now.1.saturating_sub(before.1);
         if let Some(meters) = &self.meters {
             meters.add_bytes(up, down);
         }

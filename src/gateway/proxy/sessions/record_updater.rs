@@ -125,7 +125,8 @@ impl SessionRecorder {
     /// Records that a peer gateway accepted the session. The peer records which agent carries it.
     pub(crate) fn record_forwarded(&self, gateway: GatewayId, meter: Arc<SessionMeter>) {
         self.update_and_emit_attempt_spans(|active| {
-            (active.record.member, active.record.member_name) = (None, format!("via {gateway}"));
+            active.record.member = None;
+            active.record.member_name = format!("via {gateway}");
             active.meter = Some(meter);
         });
     }
@@ -181,7 +182,9 @@ impl SessionRecorder {
         (active.record.bytes_up, active.record.bytes_down) = active.bytes_transferred();
         let request = &active.record.detail;
         let detail = if detail.starts_with(request) { detail } else { format!("{request}: {detail}") };
-        (active.record.closed, active.record.outcome, active.record.detail) = (closed, outcome, detail);
+        active.record.closed = closed;
+        active.record.outcome = outcome;
+        active.record.detail = detail;
         active.record.is_counted_by_peer = active.is_counted_by_peer();
         let is_rejection = outcome.is_rejection();
         let is_listed = !is_rejection || log.rejections.admit(&mut active.record, Instant::now());

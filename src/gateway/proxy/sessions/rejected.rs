@@ -41,7 +41,8 @@ impl Default for RejectionLimits {
 impl RejectionLimits {
     /// Returns whether to keep the record. If so, adds the number of suppressed records to its detail.
     pub(super) fn admit(&mut self, record: &mut SessionRecord, now: Instant) -> bool {
-        let (source, reason) = (client_source_address(record.caller.ip()), record.outcome.as_str());
+        let source = client_source_address(record.caller.ip());
+        let reason = record.outcome.as_str();
         let key = (record.group, record.resource.clone(), source, reason);
         let Some(similar) = self.per_source.sample(key, now) else { return false };
         let Some(others) = self.per_resource.sample((record.group, record.resource.clone()), now) else {
@@ -120,7 +121,8 @@ mod tests {
         let log = SessionLog::default();
         log.record_rejection(Some(&resource_key("db")), source(1), "invalid_token", "invalid token");
         let record = failed_records(&log, SessionFilter::default()).remove(0);
-        let (mut limits, now) = (RejectionLimits::default(), Instant::now());
+        let mut limits = RejectionLimits::default();
+        let now = Instant::now();
         assert_eq!((0..1_000).filter(|_| limits.admit(&mut record.clone(), now)).count(), 5);
         let mut admit =
             |host| limits.admit(&mut SessionRecord { caller: source(host), ..record.clone() }, now);
@@ -132,7 +134,8 @@ mod tests {
 
     #[test]
     fn rejections_do_not_displace_failed_sessions() {
-        let (log, meters) = (SessionLog::default(), SessionMeters::for_group("site".into()));
+        let log = SessionLog::default();
+        let meters = SessionMeters::for_group("site".into());
         let end = |resource_key: &ResourceKey, failure| {
             log.begin(resource_key, &meters, source(1), [1; 16])
                 .end(SessionOutcome::NotOpened(failure), String::new());

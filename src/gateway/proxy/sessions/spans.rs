@@ -120,7 +120,8 @@ impl TracedSession {
 
     /// Builds the span of the attempt at `index` in the record.
     fn attempt_span(&self, attempt: &SessionAttempt, index: usize, gateway: Option<GatewayId>) -> Span {
-        let (trace, gateway) = (self.trace_id(), gateway_number(gateway));
+        let trace = self.trace_id();
+        let gateway = gateway_number(gateway);
         let id = match attempt.number {
             Some(number) => SpanId::for_attempt(trace, gateway, number),
             None => SpanId::for_unsent_attempt(trace, gateway, self.record.id, index as u64),

@@ -11,7 +11,8 @@ fn begin(log: &SessionLog) -> SessionRecorder {
 }
 
 fn begin_forwarded(log: &SessionLog) -> SessionRecorder {
-    let (trace, caller) = (TraceId([7; 16]), "127.0.0.1:9".parse().unwrap());
+    let trace = TraceId([7; 16]);
+    let caller = "127.0.0.1:9".parse().unwrap();
     log.begin_forwarded(&resource_key(), "g".into(), caller, trace.0, SpanId::root(trace))
 }
 
@@ -20,7 +21,8 @@ fn resource_key() -> ResourceKey {
 }
 
 fn attempt() -> SessionAttempt {
-    let (candidates, chosen) = (Vec::new(), AgentId::from_random(2));
+    let candidates = Vec::new();
+    let chosen = AgentId::from_random(2);
     SessionAttempt {
         candidates,
         chosen,
@@ -59,7 +61,8 @@ fn forwarded_session_is_listed_once_agent_is_tried() {
     }
     let everything = SessionFilter { ended: true, limit: 10, ..Default::default() };
     assert_eq!((log.list(&everything).0.len(), log.open_session_count()), (0, 0));
-    let (own, forwarded) = (begin(&log), forwarded());
+    let own = begin(&log);
+    let forwarded = forwarded();
     forwarded.record_attempt_started(AgentId::from_random(2), "a".into(), Default::default());
     assert_eq!(log.open_sessions_by_group()[&resource_key().group], OpenSessions { local: 1, forwarded: 1 });
     forwarded.end(SessionOutcome::Closed, String::new());
@@ -72,7 +75,8 @@ fn forwarded_session_is_listed_once_agent_is_tried() {
 
 #[test]
 fn forwarded_session_is_counted_by_one_of_its_two_gateways() {
-    let (first, second) = (SessionLog::default(), SessionLog::default());
+    let first = SessionLog::default();
+    let second = SessionLog::default();
     let filter = SessionFilter { ended: true, count_interval_s: 60.try_into().ok(), ..Default::default() };
     let totals = || [&first, &second].map(|log| log.search(&filter).into_counts().values().sum::<u32>());
     let forward = || {
@@ -120,7 +124,8 @@ fn search_finds_each_session_once_despite_changes() {
     let mut search = log.search(&filter);
     assert!(search.step());
     // One session that was already scanned ends, one that was not ends, and a new one starts.
-    let (newest, oldest) = (open.pop().unwrap(), open.remove(0));
+    let newest = open.pop().unwrap();
+    let oldest = open.remove(0);
     let ids = [newest.id(), oldest.id()];
     newest.end(SessionOutcome::Closed, String::new());
     oldest.end(SessionOutcome::NotOpened(SessionFailure::NoAgent), String::new());

@@ -65,7 +65,8 @@ impl FailureTable {
         };
         if let Some(index) = self.entries.iter().position(is_same) {
             let known = &mut self.entries[index];
-            let (count, session) = (known.count + failure.count, failure.session.or(known.session));
+            let count = known.count + failure.count;
+            let session = failure.session.or(known.session);
             *known = RecentFailure { count, session, ..failure };
             self.last_ms = self.last_ms.max(known.last_ms);
             return;

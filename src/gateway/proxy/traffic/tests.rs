@@ -90,7 +90,8 @@ fn agent_churn_is_bounded_and_keeps_the_total() {
 #[test]
 fn deleted_group_is_dropped_even_if_its_sessions_are_still_ending() {
     let mut history = TrafficHistory::default();
-    let (kept, mut both) = (GroupId::from_random(77), sample([1]));
+    let kept = GroupId::from_random(77);
+    let mut both = sample([1]);
     both.edge(kept, EdgeKey { agent: None, resource: name("db") }).counts.traffic.opened = 5;
     let opened_in_all_groups = |history: &TrafficHistory| {
         HistoryRange::ALL.map(|range| {
@@ -149,7 +150,8 @@ fn markers_record_changes_but_not_the_state_at_startup() {
     use GroupChange::*;
     use MemberStatus::{Active, Degraded, Draining, NoResponse};
     let [a, b, c] = [1, 2, 3].map(test_agent_id);
-    let (mut history, mut now_ms) = (TrafficHistory::default(), 0);
+    let mut history = TrafficHistory::default();
+    let mut now_ms = 0;
     let mut observe = |statuses: &[MemberStatus], revision, leader, quorum| {
         let agents = [a, b, c].into_iter().zip(statuses.iter().copied()).collect();
         now_ms += 1_000;

@@ -56,7 +56,8 @@ impl ThroughputTests {
         let permit = self.limiter.try_acquire_up_to(identity.group, MAX_TESTS_PER_GROUP);
         let permit = permit.map_err(|_| AgentTunnelRejection::ThroughputTestLimit)?;
         let (response, upgrading) = accept_websocket::upgrade(request)?;
-        let (agent, use_bbr) = (identity.agent, self.use_bbr);
+        let agent = identity.agent;
+        let use_bbr = self.use_bbr;
         info!(group = %identity.group, %agent, "throughput test started");
         tokio::spawn(async move {
             if let Err(error) = run_test(upgrading, use_bbr).await {

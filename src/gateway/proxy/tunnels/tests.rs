@@ -14,7 +14,8 @@ async fn new_tunnels(dir: &tempfile::TempDir) -> AgentTunnels {
         max_tunnels: 10,
         budget: Budget::new(1 << 30),
     };
-    let (registry, store) = (Registry::default(), open_test_store(dir).await);
+    let registry = Registry::default();
+    let store = open_test_store(dir).await;
     let relay = PeerRelay::new(registry.clone(), store.clone(), Default::default());
     AgentTunnels::new(registry, store, relay, limits, CancellationToken::new())
 }

@@ -33,10 +33,12 @@ fn gateway_alerts(components: &GatewayComponents) -> Vec<Alert> {
 }
 
 fn certificate_alerts(components: &GatewayComponents) -> Vec<Alert> {
-    let (now, gateway) = (SystemTime::now(), components.record.id);
+    let now = SystemTime::now();
+    let gateway = components.record.id;
     let root = components.state.ca.current().gateway_root().validity();
     // All gateways share the CA, so its alert has a fixed ID and is sent only once.
-    let (id, name) = ("ca".to_owned(), "the gateway CA".to_owned());
+    let id = "ca".to_owned();
+    let name = "the gateway CA".to_owned();
     let root = Alert::for_expiring_certificate(id, name, root, CA_EXPIRY_THRESHOLD, now);
     let expiry_alert = |id: String, name: String, validity| {
         Alert::for_expiring_certificate(id, name, validity, CERTIFICATE_EXPIRY_THRESHOLD, now)

@@ -107,9 +107,11 @@ pub(super) async fn sample_traffic(components: GatewayComponents) {
 
 /// Reloads the CA when it changes in the store, and advances a CA rotation. Runs until aborted.
 pub(super) async fn watch_ca(components: GatewayComponents) {
-    let (store, authority) = (&components.state.store, &components.state.ca);
-    let (mut changes, mut ticker, mut failed) =
-        (store.changes().subscribe(), new_ticker(Timing::current().ca_reload_interval), false);
+    let store = &components.state.store;
+    let authority = &components.state.ca;
+    let mut changes = store.changes().subscribe();
+    let mut ticker = new_ticker(Timing::current().ca_reload_interval);
+    let mut failed = false;
     loop {
         tokio::select! {
             // This fails only when the store is being closed during shutdown.
@@ -137,7 +139,8 @@ pub(super) async fn watch_ca(components: GatewayComponents) {
 /// Reloads the caller-facing certificate when its files change. Runs until aborted.
 pub(super) async fn watch_caller_certificate(certificate: Option<CallerCertificate>) {
     let Some(certificate) = certificate else { return std::future::pending().await };
-    let (mut ticker, mut failed) = (new_ticker(CALLER_CERTIFICATE_RELOAD_INTERVAL), false);
+    let mut ticker = new_ticker(CALLER_CERTIFICATE_RELOAD_INTERVAL);
+    let mut failed = false;
     loop {
         ticker.tick().await;
         let reloaded = certificate.reload();
@@ -180,7 +183,8 @@ pub(super) async fn send_heartbeats(components: GatewayComponents) {
 
 /// Periodically loads the enrolled agents into the registry. Runs until aborted.
 pub(super) async fn poll_enrolled_agents(components: GatewayComponents) {
-    let (mut ticker, mut cloned) = (new_ticker(ENROLLED_AGENTS_INTERVAL), Vec::new());
+    let mut ticker = new_ticker(ENROLLED_AGENTS_INTERVAL);
+    let mut cloned = Vec::new();
     loop {
         ticker.tick().await;
         match with_cached_reads(load_enrolled_agents(&components)).await {
@@ -221,7 +225,8 @@ async fn update_group_statuses(components: &GatewayComponents) {
         if index % GROUPS_PER_YIELD == 0 {
             yield_now().await;
         }
-        let (max_age_ms, now_ms) = (GROUP_STATUS_INTERVAL.as_millis() as u64, now_ms());
+        let max_age_ms = GROUP_STATUS_INTERVAL.as_millis() as u64;
+        let now_ms = now_ms();
         if let Some(state) = components.registry.health().refresh_health(group, max_age_ms, now_ms) {
             components.sessions.traffic().write().observe_group(group, &state, now_ms);
         }

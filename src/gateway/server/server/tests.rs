@@ -51,9 +51,11 @@ impl TestGateway {
         );
         let config = GatewayConfig::parse("test", &text, &GatewayOverrides::default()).unwrap();
         let gateway = Gateway::build(config, Tracer::default(), None).await.unwrap();
-        let (components, ready) = (gateway.components.clone(), gateway.info().clone());
+        let components = gateway.components.clone();
+        let ready = gateway.info().clone();
         let mut readiness = gateway.readiness();
-        let (drain, stop) = (CancellationToken::new(), CancellationToken::new());
+        let drain = CancellationToken::new();
+        let stop = CancellationToken::new();
         let task = tokio::spawn(gateway.run(drain.clone(), stop.clone()));
         readiness.wait_for(|ready| *ready).await.unwrap();
         let ca = std::fs::read_to_string(&ready.ca_path).unwrap();
@@ -65,7 +67,8 @@ impl TestGateway {
     }
 
     async fn channel(&self) -> Channel {
-        let (address, config) = (self.ready.listen, self.tls(None, "h2"));
+        let address = self.ready.listen;
+        let config = self.tls(None, "h2");
         let connector = tower::service_fn(move |_| {
             let config = config.clone();
             async move {
@@ -113,7 +116,8 @@ impl TestGateway {
     async fn dial(&self, tls: Arc<rustls::ClientConfig>) -> Result<TunnelHandle, DialError> {
         let url = format!("https://127.0.0.1:{}", self.ready.listen.port());
         let dialed = dial(&url, tls, &Direct).await?;
-        let (config, hello) = (warren_tunnel::Config::default(), Hello::new(5, 1, 0));
+        let config = warren_tunnel::Config::default();
+        let hello = Hello::new(5, 1, 0);
         let budget = Budget::new(1 << 30);
         let (handle, driver) =
             warren_tunnel::run(dialed.stream, dialed.read_buf, TunnelRole::Agent, config, hello, &budget);
@@ -280,7 +284,8 @@ async fn drain_waits_for_sessions_then_terminates_the_rest() {
     let handle = gateway.dial(enrolled.tls.clone()).await.unwrap();
     gateway.wait_for_tunnel(enrolled.group).await;
     let address = gateway.add_resource(&enrolled, "db").await;
-    let (mut finishing, mut lingering) = (open_echo_session(address).await, open_echo_session(address).await);
+    let mut finishing = open_echo_session(address).await;
+    let mut lingering = open_echo_session(address).await;
     gateway.drain.cancel();
     finishing.write_all(b"y").await.unwrap();
     assert_eq!(finishing.read_u8().await.unwrap(), b'y');
@@ -304,7 +309,8 @@ async fn restart_preserves_identities_and_resource_addresses() {
     gateway.wait_for_tunnel(enrolled.group).await;
     let address = gateway.add_resource(&enrolled, "db").await;
     open_echo_session(address).await;
-    let (id, port) = (gateway.ready.id, gateway.ready.listen.port());
+    let id = gateway.ready.id;
+    let port = gateway.ready.listen.port();
     gateway.stop.cancel();
     gateway.task.await.unwrap();
     let restarted = TestGateway::start(&dir, "").await;

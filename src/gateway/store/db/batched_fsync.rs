@@ -57,7 +57,8 @@ impl Wal {
             return Ok(());
         }
         let committed = self.0.written.load(SeqCst);
-        let (log, known_inode) = (self.0.path.clone(), synced.log_inode);
+        let log = self.0.path.clone();
+        let known_inode = synced.log_inode;
         let log_inode =
             spawn_blocking(move || sync_log_file(&log, known_inode)).await.map_err(io::Error::other)??;
         *synced = SyncProgress { changes: committed, log_inode };

@@ -118,7 +118,8 @@ mod tests {
     /// Starts a TCP relay. Once `frozen` is set, its first connection stops transferring data.
     async fn start_freezable_relay(to: u16, frozen: watch::Receiver<bool>) -> (u16, Arc<AtomicUsize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (port, count) = (listener.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
+        let port = listener.local_addr().unwrap().port();
+        let count = Arc::new(AtomicUsize::new(0));
         let counts = count.clone();
         tokio::spawn(async move {
             while let Ok((mut near, _)) = listener.accept().await {

@@ -126,7 +126,8 @@ impl FromStr for PostgresUrl {
         if database.is_empty() {
             return Err(invalid("missing database name"));
         }
-        let (mut has_sslmode, mut socket) = (false, false);
+        let mut has_sslmode = false;
+        let mut socket = false;
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             let (key, value) = parameter.split_once('=').unwrap_or((parameter, ""));
             if !SUPPORTED_PARAMETERS.contains(&key) {

@@ -118,7 +118,8 @@ mod tests {
 
     #[test]
     fn scope_contains_itself_and_narrower_scopes() {
-        let (acme, other) = (customer(1, "acme"), customer(2, "other"));
+        let acme = customer(1, "acme");
+        let other = customer(2, "other");
         let scopes = [
             Scope::All,
             Scope::Customer(acme.clone()),

@@ -182,7 +182,9 @@ impl AgentRepository<'_> {
     /// Lists the revocations whose sequence number is greater than `after` (0 for all), in order.
     pub async fn revocations_after(self, after: u64) -> Result<Vec<AgentRevocation>> {
         let read = |row: &DbRow| {
-            let (number, group, agent) = (row.number("number")?, row.parse("group_id")?, row.parse("agent")?);
+            let number = row.number("number")?;
+            let group = row.parse("group_id")?;
+            let agent = row.parse("agent")?;
             Ok(AgentRevocation { number, group, agent })
         };
         sql(

@@ -50,7 +50,8 @@ impl AuditLogRepository<'_> {
 
     /// Returns the entries that match `filter`, newest first.
     pub async fn query(self, filter: &AuditFilter) -> Result<Vec<AuditRecord>> {
-        let (mut conditions, mut values) = (vec!["1 = 1".to_owned()], Vec::<SqlValue>::new());
+        let mut conditions = vec!["1 = 1".to_owned()];
+        let mut values = Vec::<SqlValue>::new();
         let mut add_condition = |condition: &str, value: SqlValue| {
             values.push(value);
             conditions.push(condition.replace('?', &format!("${}", values.len())));

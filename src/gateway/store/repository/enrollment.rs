@@ -61,8 +61,8 @@ impl AgentRepository<'_> {
         now_s: u64,
     ) -> Result<Result<EnrollmentResult, EnrollRejection>> {
         let mut tx = self.db.begin(OPERATION).await?;
-        let (group, existing) =
-            (groups::fetch(&mut tx, agent.group).await?, find_by_key(&mut tx, agent).await?);
+        let group = groups::fetch(&mut tx, agent.group).await?;
+        let existing = find_by_key(&mut tx, agent).await?;
         let enrolled = match (group, existing) {
             (None, _) => Err(EnrollRejection::GroupDeleted),
             (Some(group), Some(existing)) => reenroll(&mut tx, existing, group, account, now_s).await?,

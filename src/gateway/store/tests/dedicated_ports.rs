@@ -33,8 +33,10 @@ async fn held_ports(store: &Store) -> Vec<u16> {
 }
 
 pub(super) async fn dedicated_port_has_one_caller_and_is_quarantined(fixture: TestStore) {
-    let (store, ports) = (&fixture.store, fixture.store.dedicated_ports());
-    let (acme, other) = (group_record(1, "acme", None), group_record(2, "other", None));
+    let store = &fixture.store;
+    let ports = fixture.store.dedicated_ports();
+    let acme = group_record(1, "acme", None);
+    let other = group_record(2, "other", None);
     let claim = async |number, group: &GroupRecord, quarantine_s| {
         let claims = [port(1, group, "db")];
         ports.save_caller(None, &caller(number, group, &["db"]), &claims, quarantine_s).await.unwrap()
@@ -61,7 +63,8 @@ pub(super) async fn dedicated_port_has_one_caller_and_is_quarantined(fixture: Te
 }
 
 pub(super) async fn dedicated_ports_follow_their_caller(fixture: TestStore) {
-    let (store, ports) = (&fixture.store, fixture.store.dedicated_ports());
+    let store = &fixture.store;
+    let ports = fixture.store.dedicated_ports();
     let site = group_record(1, "site", None);
     store.groups().create(&site).await.unwrap();
     let save = async |previous: Option<&CallerRecord>, caller: &CallerRecord, claims: &[(u16, &str)]| {

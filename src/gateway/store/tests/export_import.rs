@@ -12,8 +12,8 @@ async fn populate(store: &Store) {
     store.groups().create(&site).await.unwrap();
     let gone = create_group(store, 2).await;
     let token_id = create_token(store, 1, &site, Some(9)).await;
-    let (one, two) =
-        (enroll_agent(store, 1, &site, token_id).await, enroll_agent(store, 2, &site, token_id).await);
+    let one = enroll_agent(store, 1, &site, token_id).await;
+    let two = enroll_agent(store, 2, &site, token_id).await;
     store.agents().record_issued_certificate(one, "ab", NOW + 9, 1).await.unwrap();
     store.agents().revoke(two, NOW).await.unwrap();
     store.groups().delete(gone.id, NOW).await.unwrap();

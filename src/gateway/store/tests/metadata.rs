@@ -17,8 +17,10 @@ fn holder<T: std::fmt::Debug>(result: Result<T>) -> String {
 }
 
 pub(super) async fn external_ids_are_unique_per_owner(test: TestStore) {
-    let (store, update) = (&test.store, identified("x"));
-    let (acme, zulu) = (create_customer(store, 1, "acme").await, create_customer(store, 2, "zulu").await);
+    let store = &test.store;
+    let update = identified("x");
+    let acme = create_customer(store, 1, "acme").await;
+    let zulu = create_customer(store, 2, "zulu").await;
     let updated = store.customers().update(acme.id, &update).await.unwrap();
     assert_eq!((&updated.old, &updated.new.metadata), (&acme, &update.to_metadata().unwrap()));
     assert_eq!(store.customers().get(acme.id).await.unwrap(), Some(updated.new));
@@ -51,8 +53,8 @@ pub(super) async fn agents_start_with_the_metadata_of_their_token(test: TestStor
     let agent_metadata = identified("x").to_metadata().unwrap();
     let token = TokenRecord { id: TokenId::from_random(2), agent_metadata, ..plain };
     store.tokens().create(&token).await.unwrap();
-    let (one, two) =
-        (enroll_agent(store, 1, &site, token.id).await, enroll_agent(store, 2, &site, token.id).await);
+    let one = enroll_agent(store, 1, &site, token.id).await;
+    let two = enroll_agent(store, 2, &site, token.id).await;
     let updated = store.agents().update_metadata(one, &identified("y")).await.unwrap();
     assert_eq!(updated.old, token.agent_metadata);
     assert_eq!(store.agents().get(one).await.unwrap().unwrap().metadata.external_id, "y");
@@ -60,9 +62,13 @@ pub(super) async fn agents_start_with_the_metadata_of_their_token(test: TestStor
 }
 
 pub(super) async fn resource_metadata_is_per_group(test: TestStore) {
-    let (store, update, db, web) = (&test.store, identified("x"), name("db"), name("web"));
-    let (one, two, rows) =
-        (create_group(store, 1).await.id, create_group(store, 2).await.id, store.resource_metadata());
+    let store = &test.store;
+    let update = identified("x");
+    let db = name("db");
+    let web = name("web");
+    let one = create_group(store, 1).await.id;
+    let two = create_group(store, 2).await.id;
+    let rows = store.resource_metadata();
     let saved = rows.update(one, &db, &update, |_| true).await.unwrap().new;
     rows.update(two, &web, &update, |_| true).await.unwrap();
     assert_eq!(holder(rows.update(one, &web, &update, |_| true).await), "db");

@@ -63,8 +63,10 @@ fn cache_in(dir: &tempfile::TempDir) -> StoreCacheConfig {
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
 async fn cached_copy_answers_only_permitted_reads() {
-    let (server, dir) = (Postgres::start(&[]), tempfile::tempdir().unwrap());
-    let (location, cache) = (create_database(&server), cache_in(&dir));
+    let server = Postgres::start(&[]);
+    let dir = tempfile::tempdir().unwrap();
+    let location = create_database(&server);
+    let cache = cache_in(&dir);
     let first = Store::open_with_cache(&location, &cache).await.unwrap();
     first.settings().get_or_insert("k", "one").await.unwrap();
     drop(StoreMonitor::start(first, location.clone(), cache.clone()).await);
@@ -95,8 +97,10 @@ async fn cached_copy_answers_only_permitted_reads() {
 
 #[tokio::test]
 async fn cache_file_expires_unless_it_is_renewed() {
-    let (fixture, dir) = (TestStore::sqlite().await, tempfile::tempdir().unwrap());
-    let (cache, export) = (cache_in(&dir), fixture.store.export_for_cache().await.unwrap());
+    let fixture = TestStore::sqlite().await;
+    let dir = tempfile::tempdir().unwrap();
+    let cache = cache_in(&dir);
+    let export = fixture.store.export_for_cache().await.unwrap();
     let saved = cache.save(&export, Default::default(), NOW).unwrap();
     let saved = cache.save(&export, saved, NOW + 1).unwrap();
     assert_eq!(cache.load(NOW + 999).unwrap(), (export.clone(), NOW + 1_000), "it was not rewritten");

@@ -15,8 +15,8 @@ use super::*;
 async fn connection_verifies_tls_and_hides_password() {
     let server = Postgres::start(&["listen_addresses=127.0.0.1", "password_encryption=scram-sha-256"]);
     let dir = tempfile::tempdir().unwrap();
-    let (authority, root) =
-        (CertificateAuthority::generate(SystemTime::now()).unwrap(), dir.path().join("root.pem"));
+    let authority = CertificateAuthority::generate(SystemTime::now()).unwrap();
+    let root = dir.path().join("root.pem");
     fs::write(&root, authority.bundle_pem()).unwrap();
     let names = ["localhost".to_owned()];
     let lifetime = Duration::from_secs(3_600);

@@ -82,14 +82,15 @@ async fn due(store: &Store, now_ms: u64) -> Vec<String> {
 
 pub(super) async fn events_reach_only_their_customers_webhooks(fixture: TestStore) {
     let store = &fixture.store;
-    let (acme, zulu) = (create_customer(store, 1, "acme").await, create_customer(store, 2, "zulu").await);
-    let (of_acme, of_zulu) =
-        (create_site(store, 1, Some(&acme)).await, create_site(store, 2, Some(&zulu)).await);
+    let acme = create_customer(store, 1, "acme").await;
+    let zulu = create_customer(store, 2, "zulu").await;
+    let of_acme = create_site(store, 1, Some(&acme)).await;
+    let of_zulu = create_site(store, 2, Some(&zulu)).await;
     let unowned = create_site(store, 3, None).await;
-    let (global, filtered) =
-        (create_webhook(store, 1, None, &[]).await, create_webhook(store, 2, None, &["a", "zz"]).await);
-    let (to_acme, to_zulu) =
-        (create_webhook(store, 3, Some(&acme), &[]).await, create_webhook(store, 4, Some(&zulu), &[]).await);
+    let global = create_webhook(store, 1, None, &[]).await;
+    let filtered = create_webhook(store, 2, None, &["a", "zz"]).await;
+    let to_acme = create_webhook(store, 3, Some(&acme), &[]).await;
+    let to_zulu = create_webhook(store, 4, Some(&zulu), &[]).await;
     for (group, kind) in [(of_acme, "a"), (of_zulu, "z"), (unowned, "u")] {
         assert!(record(store, group, 0, &[kind]).await);
     }
@@ -117,7 +118,8 @@ pub(super) async fn events_reach_only_their_customers_webhooks(fixture: TestStor
 
 pub(super) async fn event_is_recorded_once_and_only_by_the_lease_holder(fixture: TestStore) {
     let store = &fixture.store;
-    let (group, events) = (create_site(store, 1, None).await, store.lifecycle_events());
+    let group = create_site(store, 1, None).await;
+    let events = store.lifecycle_events();
     assert!(record(store, group, 0, &["a"]).await);
     assert!(!record(store, group, 0, &["a"]).await, "the state has changed");
     if store.is_shared() {
@@ -136,7 +138,8 @@ pub(super) async fn event_is_recorded_once_and_only_by_the_lease_holder(fixture:
 pub(super) async fn deliveries_are_ordered_per_group_and_pruned(fixture: TestStore) {
     let store = &fixture.store;
     let acme = create_customer(store, 1, "acme").await;
-    let (one, two) = (create_site(store, 1, Some(&acme)).await, create_site(store, 2, None).await);
+    let one = create_site(store, 1, Some(&acme)).await;
+    let two = create_site(store, 2, None).await;
     let webhook = create_webhook(store, 1, None, &[]).await;
     assert!(record(store, one, 0, &["a1", "a2", "a3", "a4"]).await && record(store, two, 0, &["b1"]).await);
     let ids: Vec<_> = store

@@ -83,7 +83,8 @@ fn collect_env_vars(endpoints: &[LocalEndpoint], proxy: Option<SocketAddr>) -> E
 /// `WARREN_ADDR_<GROUP>_<NAME>`, and standard ones such as `PGHOST`. These are chosen by protocol or, for a TCP
 /// resource, by the target's port. With `is_only_resource`, all of them are set.
 fn env_vars(endpoint: &LocalEndpoint, is_only_resource: bool) -> Vec<(String, String)> {
-    let (host, port) = (endpoint.listen.ip().to_string(), endpoint.listen.port().to_string());
+    let host = endpoint.listen.ip().to_string();
+    let port = endpoint.listen.port().to_string();
     let names = [endpoint.resource.rsplit('/').next().unwrap_or_default(), &endpoint.resource];
     let addresses = names.map(|name| {
         let name = name.to_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");

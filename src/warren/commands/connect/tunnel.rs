@@ -144,7 +144,8 @@ impl ClientTunnel {
     pub(super) async fn connect_with_bbr(config: &ConnectionConfig, bbr: bool) -> Result<Self, CliError> {
         let drivers = TaskTracker::new();
         let draining = CancellationToken::new();
-        let (config, generation) = (Arc::new(config.clone()), Arc::new(AtomicU64::new(0)));
+        let config = Arc::new(config.clone());
+        let generation = Arc::new(AtomicU64::new(0));
         let dialer = ClientTunnelDialer {
             config: config.clone(),
             gateway: GatewayDialer::new(&config)?,
@@ -347,7 +348,8 @@ impl ClientTunnelDialer {
         self.keep_until_idle(&old).await;
         let Some(gateway) = &gateway else { return };
         // Each attempt needs the token to which the previous one has switched.
-        let (bundles, dialer) = (self.bundles.clone(), Mutex::new(self));
+        let bundles = self.bundles.clone();
+        let dialer = Mutex::new(self);
         let dialer = &dialer;
         let run_tunnel = move || async move { dialer.lock().await.run_tunnel_until_idle(gateway).await };
         resume_sessions(&bundles, gateway, false, run_tunnel).await;

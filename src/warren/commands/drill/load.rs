@@ -50,7 +50,8 @@ impl DrillLoad {
     pub(super) fn start(tunnel: &ClientTunnel, targets: &DrillTargets, rate: u32) -> Self {
         let impact = Arc::new(Mutex::new(ClientImpact::new(Instant::now())));
         let client = DrillClient { tunnel: tunnel.clone(), targets: targets.used.clone(), impact };
-        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let stop = CancellationToken::new();
+        let tasks = TaskTracker::new();
         tasks.spawn(stop.clone().run_until_cancelled_owned(client.clone().open_at_rate(rate, tasks.clone())));
         Self { client, stop, tasks }
     }
@@ -60,7 +61,8 @@ impl DrillLoad {
         let tcp_targets: Vec<_> = self.client.targets.iter().filter(|target| !target.is_http).collect();
         for target in tcp_targets.iter().cycle().take(LONG_LIVED_SESSIONS) {
             let Ok(session) = self.client.open(target).await else { continue };
-            let (stop, impact) = (self.stop.clone(), self.client.impact.clone());
+            let stop = self.stop.clone();
+            let impact = self.client.impact.clone();
             self.tasks.spawn(async move {
                 tokio::select! {
                     cut = session.wait_for_reset() => {
@@ -102,7 +104,8 @@ impl DrillClient {
     }
 
     async fn run_session(&self, target: usize) {
-        let (target, started) = (&self.targets[target], Instant::now());
+        let target = &self.targets[target];
+        let started = Instant::now();
         let attempt = async {
             let mut session = self.open(target).await?;
             if target.is_http {

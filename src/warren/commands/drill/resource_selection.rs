@@ -34,7 +34,8 @@ impl DrillTargets {
             let message = format!("resource `{name}` not found in group {}", status.group);
             return Err(CliError::not_found(message));
         }
-        let (mut used, mut skipped) = (Vec::new(), Vec::new());
+        let mut used = Vec::new();
+        let mut skipped = Vec::new();
         for resource in all.iter().filter(|view| requested.is_empty() || requested.contains(&view.name)) {
             match skip_reason(resource, !requested.is_empty()) {
                 Some(reason) => skipped.push((resource.name.clone(), reason)),

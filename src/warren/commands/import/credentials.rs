@@ -74,7 +74,8 @@ impl KnownSecrets {
     /// Whether the `arguments` of `program`, joined by spaces, may contain a credential.
     pub(super) fn flags_arguments(&self, program: &str, arguments: &str) -> bool {
         let line = format!("{program} {arguments}");
-        let (line, rest) = (HARMLESS.replace_all(&line, "x"), HARMLESS.replace_all(arguments, "x"));
+        let line = HARMLESS.replace_all(&line, "x");
+        let rest = HARMLESS.replace_all(arguments, "x");
         let mut words = rest.split([' ', '\t', '\n', '=', '"', '\'', ';']);
         embeds_credential(program)
             || self.flags_text(arguments)

@@ -118,7 +118,8 @@ impl ImportPlan {
 
     /// Returns the shell commands that create the resources and store the secrets.
     pub(super) fn commands(&self, group: &str, site_key: &str, resources_file: &Path) -> Vec<String> {
-        let (group, site_key) = (quote_argument(group), quote_argument(site_key));
+        let group = quote_argument(group);
+        let site_key = quote_argument(site_key);
         let file = quote_argument(&resources_file.display().to_string());
         // The expected revision keeps the command from replacing the resources of a group that is in use.
         let mut commands =
@@ -146,7 +147,8 @@ impl UniqueNames {
             Name::slugify(text).map_err(|_| node.unsupported("the name needs an ASCII letter or digit"))
         };
         let base = slugify(text)?;
-        let (mut name, mut number) = (base.clone(), 1);
+        let mut name = base.clone();
+        let mut number = 1;
         while !self.0.insert(name.clone()) {
             number += 1;
             name = slugify(&format!("{:.55}-{number}", base.as_str()))?;

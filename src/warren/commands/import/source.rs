@@ -90,7 +90,8 @@ pub(super) fn parse(text: &str) -> Result<(SourceNode, KnownSecrets), Finding> {
 /// Indents a `|` that is on its own line directly below its key. Java's YAML parser does not require this.
 fn indent_block_indicators(text: &str) -> String {
     let indent = |line: &str| line.len() - line.trim_start().len();
-    let (mut result, mut previous) = (String::new(), "");
+    let mut result = String::new();
+    let mut previous = "";
     for line in text.split_inclusive('\n') {
         if line.trim() == "|" && previous.trim_end().ends_with(':') && indent(line) == indent(previous) {
             result.push(' ');
@@ -106,7 +107,8 @@ fn build_tree(text: &str) -> Result<SourceNode, Finding> {
     let mut anchors = HashMap::<usize, SourceNode>::new();
     // The unfinished collections with their anchor IDs. Keys and values alternate in a mapping.
     let mut open = Vec::<(SourceNode, usize)>::new();
-    let (mut root, mut size) = (None, 0);
+    let mut root = None;
+    let mut size = 0;
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|cause| {
             let detail = match cause.kind() {
@@ -263,7 +265,8 @@ impl SourceNode {
         if !self.is_mapping() {
             return;
         }
-        let (mut nodes, mut merged) = (std::mem::take(&mut self.children).into_iter(), Vec::new());
+        let mut nodes = std::mem::take(&mut self.children).into_iter();
+        let mut merged = Vec::new();
         while let (Some(key), Some(value)) = (nodes.next(), nodes.next()) {
             let name = if let NodeShape::Scalar(name) = key.shape { name } else { String::new() };
             match (name.as_str(), &value.shape) {
@@ -298,7 +301,8 @@ impl SourceNode {
     }
 
     fn assign_paths(&mut self, secrets: &KnownSecrets) -> Result<(), Finding> {
-        let (mut lines, mut previous_line) = (HashMap::new(), self.line);
+        let mut lines = HashMap::new();
+        let mut previous_line = self.line;
         for (index, child) in self.children.iter_mut().enumerate() {
             if self.shape == NodeShape::Sequence {
                 child.path = format!("{}[{index}]", self.path);

@@ -88,7 +88,8 @@ fn every_profile_type_becomes_a_valid_resource() {
 fn agent_accepts_the_generated_config() {
     let plan = import(EVERY_PROFILE);
     let dir = tempfile::tempdir().unwrap();
-    let (file, password) = (dir.path().join("agent.yaml"), dir.path().join("proxy.password"));
+    let file = dir.path().join("agent.yaml");
+    let password = dir.path().join("proxy.password");
     fs::write(&password, "x").unwrap();
     let text = plan.agent_yaml().replace("/etc/warren/proxy.password", password.to_str().unwrap());
     fs::write(&file, format!("{text}gateways: [https://gateway.example.com]\n")).unwrap();

@@ -81,7 +81,8 @@ pub(super) fn translate(origin: &str, text: &str, os: AgentOs) -> Result<ImportP
         ConfigError { origin: origin.to_owned(), problems: problems.collect() }
     };
     let (root, secrets) = source::parse(text).map_err(|finding| to_error(vec![finding]))?;
-    let (plan, names) = (ImportPlan::default(), UniqueNames::default());
+    let plan = ImportPlan::default();
+    let names = UniqueNames::default();
     let mut translator = Translator { plan, errors: Vec::new(), names, secrets, secrets_manager: None, os };
     translator.attempt(&root, translate_sections);
     let Translator { mut plan, errors, .. } = translator;
@@ -119,7 +120,8 @@ impl Translator {
         node: &SourceNode,
         translate: impl FnOnce(&mut Self, &SourceNode) -> Result<(), ImportError>,
     ) {
-        let (notes, untranslated) = (self.plan.notes.len(), self.plan.untranslated.len());
+        let notes = self.plan.notes.len();
+        let untranslated = self.plan.untranslated.len();
         match node.mapping().and_then(|node| translate(self, node)) {
             Ok(()) => {}
             Err(ImportError::Malformed(finding)) => self.errors.push(finding),

@@ -23,8 +23,9 @@ pub(super) fn find(pages: &[String]) -> Vec<String> {
                 continue;
             }
             let get = |key| label(labels, key).unwrap_or_default();
-            let (group, resource, is_critical) =
-                (get("group"), get("resource"), get("severity") == "critical");
+            let group = get("group");
+            let resource = get("resource");
+            let is_critical = get("severity") == "critical";
             let (subject, reporters) = match name {
                 GROUP_CONDITION if is_critical => (format!("group {group}"), process..process + 1),
                 RESOURCE_CONDITION if is_critical => {

@@ -7,7 +7,8 @@ use warren_api::v1;
 /// Renders hosts file entries that map each target's hostname to the gateway's listen address. Targets that
 /// cannot be mapped, for example because the ports differ, are listed in comments.
 pub(super) fn render(resources: &[v1::ResourceView]) -> String {
-    let (mut hosts, mut skipped) = (BTreeMap::new(), Vec::new());
+    let mut hosts = BTreeMap::new();
+    let mut skipped = Vec::new();
     for resource in resources {
         let Some((host, port)) = resource.target.rsplit_once(':') else { continue };
         // An IP address needs no entry.

@@ -16,7 +16,8 @@ impl Args for LoginFlags {
         let http = command.get_arguments().find(|arg| arg.get_id() == "http");
         let position = http.map(Arg::get_display_order).unwrap_or_default();
         command.args(LoginProtocol::ALL.map(|protocol| {
-            let (help, keys) = (protocol.info().flag_help, LoginConfig::flag_keys(protocol));
+            let help = protocol.info().flag_help;
+            let keys = LoginConfig::flag_keys(protocol);
             Arg::new(protocol.as_str())
                 .long(protocol.as_str())
                 .value_name("SETTINGS")

@@ -58,7 +58,9 @@ pub(super) fn confirm_reported_key(
     reported: &[v1::AgentSiteKey],
 ) -> anyhow::Result<SitePublicKey> {
     let key = unanimous_site_key(reported)?;
-    let (mut pins, new_pin, fingerprint) = (SiteKeyPins::load()?, new_pin(id, &key), key.fingerprint());
+    let mut pins = SiteKeyPins::load()?;
+    let new_pin = new_pin(id, &key);
+    let fingerprint = key.fingerprint();
     match pins.status(group, &new_pin) {
         PinStatus::Confirmed => {}
         PinStatus::Changed => {

@@ -28,7 +28,9 @@ impl Activity {
     }
 
     pub(super) fn sum(edges: &[&v1::TrafficEdge]) -> Self {
-        let (mut activity, mut weighted_us, mut weight) = (Self::default(), 0.0_f64, 0.0_f64);
+        let mut activity = Self::default();
+        let mut weighted_us = 0.0_f64;
+        let mut weight = 0.0_f64;
         for edge in edges {
             let rates = edge.rates.unwrap_or_default();
             activity.add_rates(rates);

@@ -201,7 +201,8 @@ mod tests {
     #[tokio::test]
     async fn descriptors_stay_with_their_message() {
         let (near, far) = socket_pair().unwrap();
-        let (near, far) = (Channel::from(near), Channel::from(into_stream(far).unwrap()));
+        let near = Channel::from(near);
+        let far = Channel::from(into_stream(far).unwrap());
         let file = File::open("/dev/null").unwrap();
         // The long message takes several writes.
         let messages = [("x".repeat(900_000), MAX_DESCRIPTORS), ("short".into(), 0), ("last".into(), 1)];

@@ -61,7 +61,8 @@ impl Predecessors {
     pub(super) fn supervise(self: &Arc<Self>, server: &Server) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         for (newer, predecessor) in self.list().into_iter().rev().enumerate() {
-            let (all, server) = (self.clone(), server.clone());
+            let all = self.clone();
+            let server = server.clone();
             tasks.spawn(async move {
                 let generation = predecessor.info.generation;
                 if newer >= MAX_PREDECESSORS {

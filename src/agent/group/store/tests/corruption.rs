@@ -30,7 +30,8 @@ async fn dump_database(bytes: &[u8]) -> Result<String, OpenLogError> {
     let mut store = open(dir.path(), GROUP, ME)?;
     let log = store.log.get_log_state().await.unwrap();
     let entries = store.log.try_get_log_entries(..).await.unwrap();
-    let (vote, committed) = (store.log.read_vote().await.unwrap(), store.log.read_committed().await.unwrap());
+    let vote = store.log.read_vote().await.unwrap();
+    let committed = store.log.read_committed().await.unwrap();
     let snapshot = store.state_machine.get_current_snapshot().await.unwrap();
     let snapshot = snapshot.map(|snapshot| (snapshot.meta, snapshot.snapshot));
     store.writer.close().await;
@@ -41,7 +42,8 @@ async fn dump_database(bytes: &[u8]) -> Result<String, OpenLogError> {
 async fn bit_flip_is_detected_or_harmless() {
     let (_dir, bytes) = sample_database().await;
     let whole = dump_database(&bytes).await.unwrap();
-    let (mut rejected, mut harmless) = (0, 0);
+    let mut rejected = 0;
+    let mut harmless = 0;
     // Most of a small file is unused space.
     let used = (0..bytes.len()).filter(|offset| bytes[*offset] != 0);
     for offset in used.step_by(113) {

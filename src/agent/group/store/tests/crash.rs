@@ -44,8 +44,10 @@ struct DiskImage {
 impl FaultyDisk {
     pub(crate) fn new(bytes: Vec<u8>, syncs_left: usize) -> Self {
         let synced = bytes.clone();
-        let (written, resized) = (Vec::new(), false);
-        let (max_len, sync_error) = (usize::MAX, io::ErrorKind::Other);
+        let written = Vec::new();
+        let resized = false;
+        let max_len = usize::MAX;
+        let sync_error = io::ErrorKind::Other;
         Self(Arc::new(Mutex::new(DiskImage {
             current: bytes,
             synced,
@@ -147,7 +149,8 @@ fn log_store(writer: LogWriter) -> LogStore {
 
 async fn write_until_disk_fails(disk: RaftDatabase, rounds: u64) -> Acknowledged {
     let writer = LogWriter::spawn(disk, None).unwrap();
-    let (mut log, mut machine) = (log_store(writer.clone()), StateMachine::new(None, writer));
+    let mut log = log_store(writer.clone());
+    let mut machine = StateMachine::new(None, writer);
     let mut done = Acknowledged::default();
     for round in 0..rounds {
         let vote = Vote::new(round, 7);
@@ -227,7 +230,8 @@ fn transactions_are_atomic() {
     let saved = EncodedSnapshot::new(&openraft::SnapshotMeta::default(), Bytes::from_static(b"x")).unwrap();
     let steps =
         [WriteOp::Vote(b"1".to_vec()), WriteOp::Append(vec![(0, vec![1])]), WriteOp::Snapshot(saved, None)];
-    let (mut whole, mut nothing) = (0, 0);
+    let mut whole = 0;
+    let mut nothing = 0;
     for syncs in 0..20 {
         let backend = FaultyDisk::new(Vec::new(), usize::MAX);
         let mut disk = RaftDatabase::with_backend(backend.clone()).unwrap();
@@ -294,7 +298,8 @@ async fn failed_sync_is_fatal_even_if_disk_is_full() {
     let writer = LogWriter::spawn(RaftDatabase::with_backend(backend.clone()).unwrap(), None).unwrap();
     let mut log = log_store(writer.clone());
     log.blocking_append([entry(0)]).await.unwrap();
-    (backend.0.lock().sync_error, backend.0.lock().syncs_left) = (io::ErrorKind::StorageFull, 0);
+    backend.0.lock().sync_error = io::ErrorKind::StorageFull;
+    backend.0.lock().syncs_left = 0;
     assert!(log.blocking_append([entry(1)]).await.is_err());
     backend.0.lock().syncs_left = usize::MAX;
     assert!(log.blocking_append([entry(2)]).await.is_err(), "a failed sync is permanent");

@@ -95,7 +95,8 @@ async fn recovery_after_snapshot_leaves_no_log_gap() {
     store.writer.close().await;
     let offline = LogLocation::Directory(dir.path().to_owned()).open_offline(GROUP, ME).unwrap();
     assert_eq!(offline.stored.last, Some(log_id_at(SNAPSHOT_INDEX)));
-    let (state, trust) = (offline.stored.replay(u64::MAX).state, offline.stored.trust.clone());
+    let state = offline.stored.replay(u64::MAX).state;
+    let trust = offline.stored.trust.clone();
     offline.start_epoch(2, &state, [(ME.number(), Default::default())].into(), &trust).unwrap();
     let mut store = open(dir.path(), GROUP, ME).unwrap();
     let state = store.log.get_log_state().await.unwrap();

@@ -126,7 +126,8 @@ impl FaultInjector {
 
     fn inject_common_fault(&mut self, sim: &mut Sim<'_>, index: usize) -> String {
         let host = self.hosts[index].clone();
-        let (one, other) = (host.name(), self.hosts.choose(&mut self.rng).unwrap().name());
+        let one = host.name();
+        let other = self.hosts.choose(&mut self.rng).unwrap().name();
         let is_tie_break = self.plan == FaultPlan::TieBreaks;
         match self.rng.random_range(0..10) {
             0 => {

@@ -90,7 +90,9 @@ impl PeerDialer for SimDialer {
     }
 
     fn channel(&self, _: AgentId, address: &str) -> Channel {
-        let (address, host, relayed) = (address.to_owned(), self.host.clone(), self.relayed.clone());
+        let address = address.to_owned();
+        let host = self.host.clone();
+        let relayed = self.relayed.clone();
         let endpoint = Endpoint::from_static("http://peer.warren.internal").user_agent(self.me.to_string());
         endpoint
             .unwrap()

@@ -60,7 +60,8 @@ impl Oracle {
     pub(super) fn begin_edit(&self) -> u64 {
         let mut observed = self.0.lock();
         let edit = observed.edits.len() as u64 + 1;
-        let (floor, began_after_faults) = (observed.highest_acknowledged, observed.have_faults_ended);
+        let floor = observed.highest_acknowledged;
+        let began_after_faults = observed.have_faults_ended;
         observed
             .edits
             .insert(edit, ObservedEdit { floor, began_after_faults, outcome: EditOutcome::Unknown });

@@ -43,7 +43,8 @@ impl HttpSessionProxy {
         else {
             return self.send_with_retry(head, body.boxed_unsync(), secrets, may_retry).await;
         };
-        let (target, rotations) = (&application.key.target, &self.applications.rotations);
+        let target = &application.key.target;
+        let rotations = &self.applications.rotations;
         let has_password =
             matches!(credentials, HttpCredentials::Basic { .. } | HttpCredentials::Ntlm { .. });
         let url = has_password.then(|| hash_method_and_url(&head));

@@ -69,7 +69,8 @@ fn explicit_proxy_overrides_environment() {
 
 #[test]
 fn proxy_none_disables_environment_proxy() {
-    let (gw, ip) = ("gw.corp".to_owned(), "10.1.2.3".to_owned());
+    let gw = "gw.corp".to_owned();
+    let ip = "10.1.2.3".to_owned();
     let direct = |from: Option<&str>| (None, from.map(str::to_owned), [gw.clone(), ip.clone()]);
     let env = || proxy_env_overrides("env:3", "");
     assert_eq!(selected_proxy("", ConfigOverrides::default()), direct(None));

@@ -92,7 +92,8 @@ pub(in crate::doctor) fn data_dir_check(path: &Path, state: &DataDirState) -> Ch
 pub(in crate::doctor) fn disk_space_check(used: u64, size: u64) -> CheckResult {
     let mut usage = HostUsage::default();
     usage.record(UsageMetric::Disk, used, size, 0);
-    let (disk, free) = (usage.get(UsageMetric::Disk), size.saturating_sub(used));
+    let disk = usage.get(UsageMetric::Disk);
+    let free = size.saturating_sub(used);
     let message = format!("{:.1} GB free ({}% used)", free as f64 / 1e9, disk.permille() / 10);
     let hint = "free up disk space; an agent with a full disk cannot store config changes";
     match disk.status {
@@ -108,7 +109,8 @@ pub(in crate::doctor) fn disk_latency_check(
     profile: RaftProfile,
 ) -> CheckResult {
     latencies.sort_unstable();
-    let (median, worst) = (latencies[latencies.len() / 2], latencies[latencies.len() - 1]);
+    let median = latencies[latencies.len() / 2];
+    let worst = latencies[latencies.len() - 1];
     let message = format!(
         "fsync median {}, max {} ({} writes)",
         format_millis(median),

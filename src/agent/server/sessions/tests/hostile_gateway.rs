@@ -66,7 +66,8 @@ async fn hostile_gateway_cannot_reach_undeclared_commands_or_paths() {
         assert!(serde_json::from_value::<Resource>(resource.clone()).is_err(), "{resource}");
     }
 
-    let (tools, files) = ("commands tools", "folder drop");
+    let tools = "commands tools";
+    let files = "folder drop";
     let tool = r#"{"id": 1, "method": "tools/call", "params": {"name": "/bin/sh"}}"#;
     for (target, line, header, body, expected) in [
         (tools, "POST /say", "", r#"{"what": "$(cat a); touch b"}"#, "$(cat a); touch b"),

@@ -81,7 +81,8 @@ fn read_agents(fields: &mut SectionReader<'_>) -> Option<AgentsSpec> {
         for key in ["names", "labels", "quick_start"] {
             fields.reject_null(key);
         }
-        let (names, labels) = (fields.list("names"), fields.key_value_list("labels"));
+        let names = fields.list("names");
+        let labels = fields.key_value_list("labels");
         AgentsSpec {
             names: require_items(fields, "names", names),
             labels: require_items(fields, "labels", labels),

@@ -271,8 +271,8 @@ impl SpecValidator {
                 Some(ResourceKind::Login(Box::new(LoginTarget { protocol, target: target.clone()?, login })))
             }
             ResourceType::Http => {
-                let (http, target) =
-                    (this.validate_http(spec.http.take().unwrap_or_default()), target.clone()?);
+                let http = this.validate_http(spec.http.take().unwrap_or_default());
+                let target = target.clone()?;
                 this.reject_if(
                     http.client_certificate.is_some() && http.tls_for(&target) == HttpTls::Off,
                     "client_certificate",

@@ -94,7 +94,8 @@ impl SimAgent {
 
     /// Installs a new group state. Returns the resources that need a first health check.
     pub(crate) fn apply_state(&mut self, applied: usize, state: Arc<GroupState>) -> Vec<Name> {
-        (self.applied, self.state) = (applied, state);
+        self.applied = applied;
+        self.state = state;
         let revision_of = |name| (name, crate::gateway::target_revision(&self.state, name));
         let revisions: BTreeMap<_, _> = self.state.config.resources.keys().map(revision_of).collect();
         self.probes.retain(|name, probe| revisions.get(name) == Some(&probe.revision));

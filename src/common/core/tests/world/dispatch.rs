@@ -30,8 +30,10 @@ impl Simulation {
         self.queue.schedule(next, SimEvent::NewSession);
         let gateway = self.rng.pick_index(self.gateways.len());
         let resource = self.rng.pick_index(self.resources.len());
-        let (caller, sends_first) = (self.rng.below(20), self.rng.with_probability_percent(50));
-        let (now, at) = (self.now, self.instant());
+        let caller = self.rng.below(20);
+        let sends_first = self.rng.with_probability_percent(50);
+        let now = self.now;
+        let at = self.instant();
         let gateway_state = &mut self.gateways[gateway];
         // A draining gateway takes no callers.
         if !gateway_state.is_up(now) || gateway_state.drains > 0 {
@@ -61,7 +63,9 @@ impl Simulation {
         let random = self.rng.next_u64();
         let clock = (self.now, self.instant());
         let Some(session) = self.sessions.get(&number) else { return };
-        let (begun, first, gateway) = (session.started_at, session.tried.is_empty(), session.gateway);
+        let begun = session.started_at;
+        let first = session.tried.is_empty();
+        let gateway = session.gateway;
         let request =
             SessionRequest { resource: &session.resource, tried: &session.tried, caller: session.caller };
         let plan = self.gateways[gateway].rank_members(&request, &self.ids, random, clock);
@@ -178,7 +182,8 @@ impl Simulation {
         }
         let at = self.instant();
         let session = &self.sessions[&number];
-        let (gateway, member) = (session.gateway, session.tried[attempt - 1]);
+        let gateway = session.gateway;
+        let member = session.tried[attempt - 1];
         let took = Duration::from_millis(self.now - session.attempt.unwrap().started_at);
         let gateway = &mut self.gateways[gateway];
         let state = gateway.view.clone().unwrap_or_default();
@@ -201,7 +206,8 @@ impl Simulation {
         let at = self.instant();
         let session = self.sessions.get_mut(&number).unwrap();
         let Some(attempt) = session.attempt.take() else { return };
-        let (gateway, member) = (session.gateway, session.tried[attempt.number - 1]);
+        let gateway = session.gateway;
+        let member = session.tried[attempt.number - 1];
         let may_retry = failed.may_retry(session.sends_first)
             && session.tried.len() <= MAX_RETRIES
             && self.now < session.started_at + RETRY_DEADLINE;
@@ -251,7 +257,8 @@ impl Simulation {
     /// Handles the normal end of an open session.
     pub(crate) fn on_session_closed(&mut self, number: u64) {
         let Some(session) = self.sessions.get_mut(&number) else { return };
-        let (gateway, boot) = (session.gateway, session.gateway_boot);
+        let gateway = session.gateway;
+        let boot = session.gateway_boot;
         let Some(attempt) = session.attempt.take() else { return };
         let member = session.tried[attempt.number - 1];
         if self.gateways[gateway].is_alive && self.gateways[gateway].boot == boot {

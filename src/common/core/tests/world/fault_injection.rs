@@ -130,7 +130,8 @@ impl Simulation {
 
     /// Starts a new process: an agent continues from its disk, a gateway from its store.
     pub(crate) fn restart(&mut self, node: Node) {
-        let (now, at) = (self.now, self.instant());
+        let now = self.now;
+        let at = self.instant();
         match node {
             Node::Agent(number) if !self.agents[number].is_alive => {
                 let gateways = self.gateways.len();
@@ -138,10 +139,13 @@ impl Simulation {
                 agent.is_alive = true;
                 agent.boot += 1;
                 agent.uplink = Uplink::new(SLOTS, gateways, at);
-                (agent.uplink_due, agent.is_reporting) = (None, false);
+                agent.uplink_due = None;
+                agent.is_reporting = false;
                 agent.dialing.clear();
                 agent.probes.clear();
-                let (applied, state, boot) = (agent.applied, agent.state.clone(), agent.boot);
+                let applied = agent.applied;
+                let state = agent.state.clone();
+                let boot = agent.boot;
                 for resource in agent.apply_state(applied, state) {
                     self.queue.schedule(now, SimEvent::Probe { agent: number, boot, resource });
                 }
@@ -150,7 +154,9 @@ impl Simulation {
             }
             Node::Gateway(number) if !self.gateways[number].is_alive => {
                 let old = &self.gateways[number];
-                let (boot, drains, frozen_until) = (old.boot + 1, old.drains, old.frozen_until);
+                let boot = old.boot + 1;
+                let drains = old.drains;
+                let frozen_until = old.frozen_until;
                 let view = old.view.clone();
                 self.gateways[number] =
                     SimGateway { drains, frozen_until, view, ..SimGateway::new(number, boot, at) };

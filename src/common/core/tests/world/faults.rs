@@ -46,8 +46,10 @@ pub(crate) fn random_faults(
     count: usize,
 ) -> Vec<ScheduledFault> {
     let one = |_| {
-        let (agent, gateway) = (rng.pick_index(agents), rng.pick_index(gateways));
-        let (other, resource) = (rng.pick_index(agents), rng.pick_index(resources));
+        let agent = rng.pick_index(agents);
+        let gateway = rng.pick_index(gateways);
+        let other = rng.pick_index(agents);
+        let resource = rng.pick_index(resources);
         let (near, far) = match rng.pick_index(2) {
             0 => (Node::Agent(agent), Node::Gateway(gateway)),
             _ => (Node::Agent(agent), Node::Agent(other)),

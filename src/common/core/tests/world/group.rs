@@ -37,7 +37,8 @@ pub(crate) struct PeerContacts {
 impl Simulation {
     /// Whether both run and can reach each other.
     pub(crate) fn can_communicate(&self, one: usize, two: usize) -> bool {
-        let (near, far) = (Node::Agent(one), Node::Agent(two));
+        let near = Node::Agent(one);
+        let far = Node::Agent(two);
         let up = |agent: &SimAgent| agent.is_up(self.now);
         one == two && up(&self.agents[one])
             || up(&self.agents[one])
@@ -86,7 +87,8 @@ impl Simulation {
         let before = self.raft.latest_state();
         let answer = self.append(command.clone());
         if self.rng.with_probability_percent(20) {
-            let (once, request) = (self.raft.latest_state(), self.last_request);
+            let once = self.raft.latest_state();
+            let request = self.last_request;
             let again = self.append_as(request, command);
             let twice = self.raft.latest_state();
             self.check(|_| invariants::replicas_agree::check_applied_once(&answer, &again, &once, &twice));
@@ -105,13 +107,15 @@ impl Simulation {
 
     /// Applies the entries that the agent has not applied yet, one by one, and informs the gateways.
     pub(crate) fn catch_up(&mut self, agent: usize) {
-        let (applied, end) = (self.agents[agent].applied, self.raft.log.len());
+        let applied = self.agents[agent].applied;
+        let end = self.raft.log.len();
         if applied == end {
             return;
         }
         let mut state = self.agents[agent].state.as_ref().clone();
         self.raft.log[applied..end].iter().for_each(|proposal| drop(state.apply(proposal)));
-        let (replica, expected) = (&state, self.raft.state_at(end));
+        let replica = &state;
+        let expected = self.raft.state_at(end);
         let agrees = invariants::replicas_agree::check_replica_matches(replica, &expected);
         let boot = self.agents[agent].boot;
         // The same `Arc`, so that readers can tell that nothing changed.
@@ -141,7 +145,8 @@ impl Simulation {
             .filter(|agent| self.agents[*agent].is_up(self.now) && self.has_majority(*agent))
             .collect();
         if self.raft.elect(&able, self.now) {
-            let (leader, term) = (self.raft.leader, self.raft.term);
+            let leader = self.raft.leader;
+            let term = self.raft.term;
             self.trace_event(|| format!("group: {leader:?} leads in term {term}"));
             able.iter().for_each(|agent| _ = self.peers.last_contact.insert(*agent, (self.now, self.now)));
             self.catch_up(leader.unwrap());

@@ -47,8 +47,8 @@ fn run_seed(seed: u64) {
 
 #[test]
 fn invariants_hold_for_random_fault_schedules() {
-    let (from, seeds) =
-        (env_number("WARREN_WORLD_FROM", 1), env_number("WARREN_WORLD_SEEDS", DEFAULT_SEED_COUNT));
+    let from = env_number("WARREN_WORLD_FROM", 1);
+    let seeds = env_number("WARREN_WORLD_SEEDS", DEFAULT_SEED_COUNT);
     let halves = [0, 1].map(|half| {
         std::thread::spawn(move || (from..from + seeds).filter(|seed| seed % 2 == half).for_each(run_seed))
     });

@@ -56,7 +56,8 @@ impl Simulation {
     }
 
     fn on_agent_message(&mut self, id: TunnelId, message: TunnelMessage) {
-        let (now, at) = (self.now, self.instant());
+        let now = self.now;
+        let at = self.instant();
         let agent = &mut self.agents[id.agent];
         if !agent.is_alive {
             return;
@@ -100,7 +101,8 @@ impl Simulation {
     }
 
     fn on_gateway_message(&mut self, id: TunnelId, message: TunnelMessage) {
-        let (now, at) = (self.now, self.instant());
+        let now = self.now;
+        let at = self.instant();
         let agent_id = self.ids[id.agent];
         let gateway = &mut self.gateways[id.gateway];
         if !gateway.is_alive {

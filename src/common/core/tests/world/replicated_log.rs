@@ -32,7 +32,8 @@ impl ReplicatedLog {
         self.leader = None;
         let since = *self.leaderless_since.get_or_insert(now);
         let Some(next) = can_lead.first().filter(|_| now >= since + ELECTION_DURATION) else { return false };
-        (self.leader, self.leaderless_since) = (Some(*next), None);
+        self.leader = Some(*next);
+        self.leaderless_since = None;
         self.term += 1;
         true
     }

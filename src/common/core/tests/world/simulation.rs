@@ -116,7 +116,8 @@ impl Simulation {
         self.raft.elect(&[0], 0);
         self.raft.elect(&[0], 1_000);
         for number in 0..self.agents.len() {
-            let (name, peer_address) = (format!("a{number}"), format!("10.0.0.{number}:7400"));
+            let name = format!("a{number}");
+            let peer_address = format!("10.0.0.{number}:7400");
             let command =
                 GroupCommand::Join { member: self.ids[number], name, peer_address, version: "1".to_owned() };
             self.append(command).unwrap();

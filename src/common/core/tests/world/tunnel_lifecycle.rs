@@ -46,7 +46,8 @@ impl Simulation {
         }
         let agent = &mut self.agents[number];
         let due = agent.uplink.poll_timeout();
-        let (boot, now) = (agent.boot, self.instant());
+        let boot = agent.boot;
+        let now = self.instant();
         let due = due.map(|due| {
             // Rounded up: a step that runs a moment too early would be planned again forever.
             let wait = due.saturating_duration_since(now).as_nanos().div_ceil(1_000_000);
@@ -88,7 +89,8 @@ impl Simulation {
     }
 
     pub(crate) fn close_tunnel_at_agent(&mut self, id: TunnelId, reason: DisconnectReason) {
-        let (at, random) = (self.instant(), self.rng.next_u64());
+        let at = self.instant();
+        let random = self.rng.next_u64();
         self.trace_event(|| {
             format!("a{}: slot {} loses epoch {}: {}", id.agent, id.slot, id.epoch, reason.into_str())
         });
@@ -99,7 +101,8 @@ impl Simulation {
     }
 
     pub(crate) fn close_tunnel_at_gateway(&mut self, id: TunnelId) {
-        let (at, agent) = (self.instant(), self.ids[id.agent]);
+        let at = self.instant();
+        let agent = self.ids[id.agent];
         if self.gateways[id.gateway].remove_tunnel(id, agent, at) {
             self.fail_pending_opens(id);
         }
@@ -115,7 +118,8 @@ impl Simulation {
                 let Some(on) = session.attempt.as_mut().filter(|on| on.tunnel == id) else { continue };
                 on.tunnel = other;
                 if session.outcome.is_none() {
-                    let (attempt, resource) = (on.number, session.resource.clone());
+                    let attempt = on.number;
+                    let resource = session.resource.clone();
                     let again = TunnelMessage::Open { session: *number, attempt, resource, revision: 0 };
                     // A moment later, after messages already on their way.
                     self.queue.schedule(

@@ -98,7 +98,8 @@ fn classify_auth_failure(
 /// Returns the authentication schemes in a `Proxy-Authenticate` header. Commas separate both challenges and
 /// their parameters (RFC 9110, section 11.7.1).
 fn parse_auth_schemes(value: &[u8]) -> impl Iterator<Item = &str> {
-    let (mut is_quoted, mut is_escaped) = (false, false);
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     let elements = value.split(move |byte| {
         is_quoted ^= *byte == b'"' && !is_escaped;
         is_escaped = is_quoted && !is_escaped && *byte == b'\\';

@@ -77,7 +77,8 @@ fn pattern(len: usize) -> Vec<u8> {
 async fn echoes_writes_of_all_sizes_and_closes() {
     let (server, client) = configs();
     let (server, client) = connect_pair(server, client).await;
-    let (mut server, mut client) = (server.unwrap(), client.unwrap());
+    let mut server = server.unwrap();
+    let mut client = client.unwrap();
     assert!(client.peer_certificates().is_some());
     let echo = tokio::spawn(async move {
         let (mut read, mut write) = tokio::io::split(&mut server);
@@ -110,7 +111,8 @@ async fn echoes_writes_of_all_sizes_and_closes() {
 async fn vectored_write_takes_all_slices() {
     let (server, client) = configs();
     let (server, client) = connect_pair(server, client).await;
-    let (mut server, mut client) = (server.unwrap(), client.unwrap());
+    let mut server = server.unwrap();
+    let mut client = client.unwrap();
     let parts = [pattern(24), pattern(65_536), pattern(24), pattern(65_536), pattern(3)];
     let slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
     let count =
@@ -126,7 +128,8 @@ async fn vectored_write_takes_all_slices() {
 async fn small_read_buffer_loses_no_data() {
     let (server, client) = configs();
     let (server, client) = connect_pair(server, client).await;
-    let (mut server, mut client) = (server.unwrap(), client.unwrap());
+    let mut server = server.unwrap();
+    let mut client = client.unwrap();
     let sent = pattern(200_000);
     let writer = sent.clone();
     // Keep the client alive, because dropping a socket with unread data resets the connection.
@@ -172,7 +175,8 @@ async fn eof_without_close_notify_is_an_error() {
 async fn peer_close_is_detected_behind_unread_data() {
     let (server, client) = configs();
     let (server, client) = connect_pair(server, client).await;
-    let (server, mut client) = (server.unwrap(), client.unwrap());
+    let server = server.unwrap();
+    let mut client = client.unwrap();
     assert!(!server.is_peer_closed());
     client.write_all(b"last words").await.unwrap();
     assert!(!server.is_peer_closed(), "data is not a close");
@@ -184,7 +188,8 @@ async fn peer_close_is_detected_behind_unread_data() {
 async fn idle_connection_releases_its_buffers() {
     let (server, client) = configs();
     let (server, client) = connect_pair(server, client).await;
-    let (mut server, mut client) = (server.unwrap(), client.unwrap());
+    let mut server = server.unwrap();
+    let mut client = client.unwrap();
     for _ in 0..2 {
         client.write_all(b"SELECT 1").await.unwrap();
         server.read_exact(&mut [0; 8]).await.unwrap();

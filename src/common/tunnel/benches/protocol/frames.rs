@@ -50,7 +50,8 @@ fn count_decoded(decoder: &mut FrameDecoder, chunk: Bytes) -> usize {
 
 #[divan::bench(args = KINDS)]
 fn encode_one(bencher: Bencher<'_, '_>, kind: &str) {
-    let (frame, mut out) = (frame(kind), BytesMut::with_capacity(1024));
+    let frame = frame(kind);
+    let mut out = BytesMut::with_capacity(1024);
     bencher.counter(1usize).bench_local(|| {
         out.clear();
         encode(black_box(&frame), &mut out);
@@ -59,7 +60,8 @@ fn encode_one(bencher: Bencher<'_, '_>, kind: &str) {
 
 #[divan::bench(args = KINDS)]
 fn decode_100(bencher: Bencher<'_, '_>, kind: &str) {
-    let (wire, mut decoder) = (encode_many(kind), FrameDecoder::new());
+    let wire = encode_many(kind);
+    let mut decoder = FrameDecoder::new();
     bencher
         .counter(FRAMES_PER_CHUNK)
         .bench_local(|| assert_eq!(count_decoded(&mut decoder, wire.clone()), FRAMES_PER_CHUNK));
@@ -68,7 +70,8 @@ fn decode_100(bencher: Bencher<'_, '_>, kind: &str) {
 /// Encodes as the state machine does: a header, followed by the payload without a copy.
 #[divan::bench]
 fn encode_64_kib_of_data(bencher: Bencher<'_, '_>) {
-    let (payload, mut out) = (Bytes::from(vec![7; PAYLOAD_LEN]), BytesMut::with_capacity(1024));
+    let payload = Bytes::from(vec![7; PAYLOAD_LEN]);
+    let mut out = BytesMut::with_capacity(1024);
     bencher.counter(BytesCount::new(PAYLOAD_LEN)).bench_local(|| {
         out.clear();
         encode_data_header(7, 1 << 20, payload.len(), &mut out);
@@ -80,7 +83,8 @@ fn encode_64_kib_of_data(bencher: Bencher<'_, '_>) {
 fn decode_64_kib_of_data(bencher: Bencher<'_, '_>) {
     let mut wire = BytesMut::new();
     encode(&Frame::Data { session: 7, offset: 0, bytes: Bytes::from(vec![7; PAYLOAD_LEN]) }, &mut wire);
-    let (wire, mut decoder) = (wire.freeze(), FrameDecoder::new());
+    let wire = wire.freeze();
+    let mut decoder = FrameDecoder::new();
     bencher.counter(BytesCount::new(PAYLOAD_LEN)).bench_local(|| {
         let mut rest = wire.clone();
         while !rest.is_empty() {

@@ -25,9 +25,11 @@ fn open_ack_fin(bencher: Bencher<'_, '_>) {
 #[divan::bench]
 fn bulk_16_mib(bencher: Bencher<'_, '_>) {
     let mut pair = BundlePair::new();
-    let (id, chunk) = (pair.open(), Bytes::from(vec![7; CHUNK_LEN]));
+    let id = pair.open();
+    let chunk = Bytes::from(vec![7; CHUNK_LEN]);
     bencher.counter(BytesCount::new(BULK_LEN)).bench_local(|| {
-        let (mut sent, mut read) = (0, 0);
+        let mut sent = 0;
+        let mut read = 0;
         while read < BULK_LEN {
             let mut bytes = chunk.slice(..CHUNK_LEN.min(BULK_LEN - sent));
             while !bytes.is_empty() {

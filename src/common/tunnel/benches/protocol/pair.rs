@@ -33,10 +33,8 @@ impl BundlePair {
     pub(crate) fn new() -> Self {
         let now = Instant::now();
         let (gateway, agent) = ready_tunnels(1, now);
-        let (gateway, agent) = (
-            BenchEndpoint::new(gateway, TunnelRole::Gateway, now),
-            BenchEndpoint::new(agent, TunnelRole::Agent, now),
-        );
+        let gateway = BenchEndpoint::new(gateway, TunnelRole::Gateway, now);
+        let agent = BenchEndpoint::new(agent, TunnelRole::Agent, now);
         let mut pair = Self { now, gateway, agent, connection_seq: 1, next_id: 1 };
         pair.run_until_idle();
         pair
@@ -131,14 +129,16 @@ fn ready_tunnels(connection_seq: u64, now: Instant) -> (Tunnel, Tunnel) {
     let budget = Budget::default();
     let new =
         |role| Tunnel::new(Config::default(), role, Hello::new(1, connection_seq, 0), budget.clone(), now);
-    let (mut gateway, mut agent) = (new(TunnelRole::Gateway), new(TunnelRole::Agent));
+    let mut gateway = new(TunnelRole::Gateway);
+    let mut agent = new(TunnelRole::Agent);
     deliver_hello(&mut gateway, &mut agent, now);
     deliver_hello(&mut agent, &mut gateway, now);
     (gateway, agent)
 }
 
 fn deliver_hello(from: &mut Tunnel, to: &mut Tunnel, now: Instant) {
-    let (mut batch, mut decoder) = (Vec::new(), FrameDecoder::new());
+    let mut batch = Vec::new();
+    let mut decoder = FrameDecoder::new();
     from.poll_transmit(now, MAX_BATCH_SIZE, &mut batch);
     decoder.push(batch.concat().into());
     while let Some(frame) = decoder.next_frame().expect("frames") {

@@ -318,7 +318,8 @@ impl Bundle {
         }
         let uses_bbr = demand > 0 && load.tolerates_loss && !pool.connections.is_empty();
         pool.queue_limit = uses_bbr.then(|| pool.queue_limit.take().unwrap_or_default());
-        (pool.demand, pool.wanted) = (demand, wanted);
+        pool.demand = demand;
+        pool.wanted = wanted;
     }
 
     /// Closes the connections that are not needed, and retransmits what ended connections may have lost.

@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn peer_demand_falls_only_when_it_expires() {
-        let (now, mut demand) = (Instant::now(), PeerDemand::default());
+        let now = Instant::now();
+        let mut demand = PeerDemand::default();
         demand.record(5, now);
         demand.record(2, now + PEER_DEMAND_TIMEOUT / 2);
         assert_eq!(demand.connections(now + PEER_DEMAND_TIMEOUT / 2), 5);

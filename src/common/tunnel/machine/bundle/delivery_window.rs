@@ -43,7 +43,8 @@ struct SentSegment {
 
 impl DeliveryWindow {
     pub(super) fn new(now: Instant) -> Self {
-        let (in_flight, recent) = (VecDeque::new(), VecDeque::new());
+        let in_flight = VecDeque::new();
+        let recent = VecDeque::new();
         Self { in_flight, sent: 0, delivered: 0, recent, limit: MIN_LIMIT, last_used: now }
     }
 

@@ -199,7 +199,8 @@ impl Bundle {
         self.session_tunnels.remove(&session);
         let ParkedSession { entry, .. } = parked;
         let detail = detail.to_owned();
-        let (released, done) = (entry.released, entry.is_finished_locally());
+        let released = entry.released;
+        let done = entry.is_finished_locally();
         let timed_out = entry.phase.open_deadline().is_some_and(|deadline| deadline <= now);
         if !released && (done || entry.is_fully_delivered()) {
             self.parked.keep_for_reader(session, entry);

@@ -89,7 +89,8 @@ impl QueueLimit {
             Some((since, bytes)) if self.high_samples >= SAMPLES_TO_APPLY && since < now => {
                 let per_rtt = bytes as f64 * base_rtt.div_duration_f64(now - since);
                 let floor = (per_rtt * FLOOR_FRACTION).max(MIN_FLOOR);
-                (self.applied, self.high_samples) = (Some((peak.max(floor), floor)), 0);
+                self.applied = Some((peak.max(floor), floor));
+                self.high_samples = 0;
             }
             _ if self.high_samples <= 1 => self.delivered = Some((now, 0)),
             _ => {}
@@ -109,7 +110,8 @@ mod tests {
     /// Returns the senders' own queueing delay and the bytes in flight, for each round trip after the 50th.
     fn simulate(senders: usize, unlimited: f64, extra_delay: fn(u32) -> Duration) -> Vec<(Duration, f64)> {
         let mut limits: Vec<_> = (0..senders).map(|_| QueueLimit::default()).collect();
-        let (mut now, mut previous_delay) = (Instant::now(), Duration::ZERO);
+        let mut now = Instant::now();
+        let mut previous_delay = Duration::ZERO;
         let round_trip = |round: u32| {
             let in_flight = |limit: &QueueLimit| unlimited.min(limit.bytes() as f64);
             let total: f64 = limits.iter().map(in_flight).sum();

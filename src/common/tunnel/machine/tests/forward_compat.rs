@@ -18,7 +18,8 @@ const UNKNOWN_CODE_PREFIX: &str = "unknown code 200: ";
 
 /// Rewrites a batch as a later version might send it.
 fn rewrite_as_next_version(batch: Vec<Bytes>) -> Vec<Bytes> {
-    let (batch, mut out) = (batch.concat(), BytesMut::new());
+    let batch = batch.concat();
+    let mut out = BytesMut::new();
     let mut rest = &batch[..];
     while !rest.is_empty() {
         let length = u32::from_be_bytes(rest[4..8].try_into().unwrap()) as usize;
@@ -64,7 +65,8 @@ fn sessions_work_with_a_peer_of_the_next_version() {
     pair.agent.tunnel.reset(3, ResetReason::TargetReset, "why");
     pair.run_until_idle();
     let detail = format!("{UNKNOWN_CODE_PREFIX}why");
-    let (result, reason) = (OpenResult::Other(FUTURE_CODE), ResetReason::Other(FUTURE_CODE));
+    let result = OpenResult::Other(FUTURE_CODE);
+    let reason = ResetReason::Other(FUTURE_CODE);
     let events = pair.gateway.take_events();
     assert_eq!(events[0], TunnelEvent::Opened { session: 2, result, detail: detail.clone() });
     assert_eq!(events[2], TunnelEvent::Reset { session: 3, reason, detail, by_peer: true });
@@ -94,7 +96,8 @@ fn sessions_work_with_a_peer_of_the_next_version() {
 
     pair.gateway.tunnel.close(CloseReason::Shutdown, "bye");
     pair.run_until_idle();
-    let (reason, detail) = (CloseReason::Other(FUTURE_CODE), format!("{UNKNOWN_CODE_PREFIX}bye"));
+    let reason = CloseReason::Other(FUTURE_CODE);
+    let detail = format!("{UNKNOWN_CODE_PREFIX}bye");
     assert_eq!(pair.agent.take_events().last(), Some(&TunnelEvent::Closed { reason, detail, by_peer: true }));
 }
 

@@ -299,7 +299,8 @@ fn version_mismatch_names_side_to_upgrade() {
         let now = pair.now;
         let end = if role == TunnelRole::Gateway { &mut pair.gateway } else { &mut pair.agent };
         end.inject(&Frame::Hello(hello), now);
-        let (reason, detail) = (CloseReason::VersionMismatch, detail.to_owned());
+        let reason = CloseReason::VersionMismatch;
+        let detail = detail.to_owned();
         assert_eq!(
             end.take_events(),
             [TunnelEvent::Closed { reason, detail: detail.clone(), by_peer: false }]

@@ -68,7 +68,9 @@ impl MachinePair {
 
     /// Transfers one batch in each direction. Returns whether anything was sent or delivered.
     pub(super) fn exchange(&mut self) -> bool {
-        let (now, at, rewrite) = (self.now, self.now + self.latency, self.rewrite);
+        let now = self.now;
+        let at = self.now + self.latency;
+        let rewrite = self.rewrite;
         let time_per_byte = self.bytes_per_second.map(|rate| Duration::from_secs(1) / rate);
         let mut moved = false;
         let mut transmit = |from: &mut PairEndpoint, to: &mut PairEndpoint| {
@@ -154,7 +156,8 @@ impl PairEndpoint {
     fn new(config: Config, role: TunnelRole, now: Instant) -> Self {
         let budget = Budget::new(config.budget);
         let tunnel = Tunnel::new(config, role, Hello::new(1, 1, 0), budget.clone(), now);
-        let (decoder, in_flight) = (FrameDecoder::new(), VecDeque::new());
+        let decoder = FrameDecoder::new();
+        let in_flight = VecDeque::new();
         Self { tunnel, budget, events: VecDeque::new(), violation: None, decoder, in_flight, muted: false }
     }
 

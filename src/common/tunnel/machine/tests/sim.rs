@@ -70,7 +70,9 @@ impl TunnelSimulation {
         };
         let mut pair = MachinePair::with_configs(config(), config());
         pair.latency = Duration::from_millis(rng.random_range(0..30));
-        let (streams, live, aborted) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        let streams = BTreeMap::new();
+        let live = BTreeMap::new();
+        let aborted = BTreeSet::new();
         Self { seed, rng, pair, next_id: 1, streams, live, aborted }
     }
 

@@ -16,7 +16,8 @@ static DATA: [u8; 1 << 20] = [0; 1 << 20];
 /// A pair with a 200 ms RTT and sessions `1..=sessions`.
 fn connect(bytes_per_second: u32, sessions: u64) -> MachinePair {
     let mut pair = MachinePair::before_handshake(Config::default(), Config::default());
-    (pair.latency, pair.bytes_per_second) = (Duration::from_millis(100), Some(bytes_per_second));
+    pair.latency = Duration::from_millis(100);
+    pair.bytes_per_second = Some(bytes_per_second);
     pair.advance_time(Duration::from_secs(1));
     for id in 1..=sessions {
         pair.gateway.tunnel.open(id, OpenRequest::resource("db"), pair.now).unwrap();

@@ -121,7 +121,9 @@ fn fraction_of(part: u8, whole: u64) -> u64 {
 proptest! {
     #[test]
     fn chunk_queue_matches_model(steps in vec(chunk_step(), 1..120)) {
-        let (mut chunks, mut model, mut written) = (ChunkQueue::default(), VecDeque::new(), 0u64);
+        let mut chunks = ChunkQueue::default();
+        let mut model = VecDeque::new();
+        let mut written = 0u64;
         for step in steps {
             match step {
                 ChunkStep::Push(len) => {
@@ -164,7 +166,10 @@ proptest! {
     fn sending_follows_the_model(window in 0u32..50_000, steps in vec(send_step(), 1..120)) {
         let budget = Budget::new(BUDGET);
         let mut session = SessionBuffers::new(window, 0, budget.clone());
-        let (mut written, mut sent, mut acked, mut limit) = (0u64, 0u64, 0u64, u64::from(window));
+        let mut written = 0u64;
+        let mut sent = 0u64;
+        let mut acked = 0u64;
+        let mut limit = u64::from(window);
         for step in steps {
             match step {
                 SendStep::Push { .. } if session.is_send_finished() => {}
@@ -218,7 +223,10 @@ proptest! {
     ) {
         let budget = Budget::new(budget_limit);
         let mut session = SessionBuffers::new(0, initial, budget.clone());
-        let (mut received, mut consumed, mut limit, mut fin) = (0u64, 0u64, u64::from(initial), None);
+        let mut received = 0u64;
+        let mut consumed = 0u64;
+        let mut limit = u64::from(initial);
+        let mut fin = None;
         let mut now = Instant::now();
         for step in steps {
             let offset_of = |offset| match fin {

@@ -72,13 +72,15 @@ proptest! {
     /// A resume point that the receiver cannot have reached is rejected and changes nothing.
     #[test]
     fn invalid_resume_point_is_rejected(before in vec(step(), 1..60), by in 1u64..1000, which in 0..4) {
-        let (mut direction, mut max_sent) = (TransferModel::new(20_000), 0);
+        let mut direction = TransferModel::new(20_000);
+        let mut max_sent = 0;
         for step in &before {
             direction.step(step)?;
             max_sent = direction.sender.sent().max(max_sent);
         }
         let sender = &mut direction.sender;
-        let (sent, acked) = (sender.sent(), direction.written - sender.unacknowledged());
+        let sent = sender.sent();
+        let acked = direction.written - sender.unacknowledged();
         let point = |received, consumed, finished| ResumePoint { received, consumed, window: 0, finished };
         let wrong = match which {
             // Data from before a rewind may still arrive on a bulk connection, so only more is invalid.
@@ -116,7 +118,8 @@ enum InFlightFrame {
 
 impl TransferModel {
     fn new(window: u32) -> Self {
-        let (sender_budget, receiver_budget) = (Budget::new(1 << 20), Budget::new(RECEIVER_BUDGET));
+        let sender_budget = Budget::new(1 << 20);
+        let receiver_budget = Budget::new(RECEIVER_BUDGET);
         Self {
             sender: SessionBuffers::new(window, window, sender_budget.clone()),
             receiver: SessionBuffers::new(window, window, receiver_budget.clone()),
@@ -188,7 +191,8 @@ impl TransferModel {
     fn resume(&mut self) -> Result<(), TestCaseError> {
         self.frames.clear();
         self.credits.clear();
-        let (held, grown) = (self.receiver_budget.held_bytes(), self.receiver_budget.window_growth());
+        let held = self.receiver_budget.held_bytes();
+        let grown = self.receiver_budget.window_growth();
         let fresh = Budget::new(RECEIVER_BUDGET);
         self.receiver.move_to_budget(fresh.clone());
         let taken = if self.under_pressure { RECEIVER_BUDGET } else { 0 };

@@ -75,7 +75,8 @@ fn select_page_groups(
     // Keyed by the prefix that the sort keys of the group's agents share.
     let sorted: BTreeMap<_, _> =
         groups.into_iter().map(|group| (pagination::group_sort_key(&group) + "/", group)).collect();
-    let (mut selected, mut agents) = (Vec::new(), 0);
+    let mut selected = Vec::new();
+    let mut agents = 0;
     for (prefix, group) in sorted {
         let Some(count) = counts.get(&group.id) else { continue };
         if after.starts_with(&prefix) {

@@ -135,7 +135,8 @@ impl DeclaredMetadata {
     const KEYS: [&'static str; 3] = ["display_name", "external_id", "labels"];
 
     fn read(fields: &mut SectionReader<'_>) -> Self {
-        let (display_name, external_id) = (fields.string("display_name"), fields.string("external_id"));
+        let display_name = fields.string("display_name");
+        let external_id = fields.string("external_id");
         let labels = fields.take("labels").map(|value| {
             let entries =
                 SectionReader::at_path(fields.path_of("labels"), value, fields.problems()).entries();
@@ -306,7 +307,9 @@ fn read_caller(
     fields.reject_null("token");
     let token = fields.take("token").and_then(|reference| resolve(&fields, "token", &reference, values));
     if token.as_deref().is_some_and(|token| !is_valid_token(token)) {
-        let (prefix, min, max) = (bearer_secret::PREFIX, TOKEN_LENGTH.start(), TOKEN_LENGTH.end());
+        let prefix = bearer_secret::PREFIX;
+        let min = TOKEN_LENGTH.start();
+        let max = TOKEN_LENGTH.end();
         let expected = format!("`{prefix}` followed by {min} to {max} random letters, digits, `-` or `_`");
         fields.report("token", format!("the token must be {expected}"));
     }

@@ -245,7 +245,8 @@ impl Planner<'_> {
         }
         // A customer's own users cannot change its metadata, so it is not theirs to prune.
         let metadata = metadata.apply_to(&old.metadata, self.prune && self.user.scope == Scope::All);
-        let (diff, update) = (old.metadata.diff(&metadata), old.metadata.update_to(&metadata));
+        let diff = old.metadata.diff(&metadata);
+        let update = old.metadata.update_to(&metadata);
         let others =
             self.current.customers.iter().chain(draft.customers.values()).filter(|other| other.id != old.id);
         self.check_external_id(
@@ -390,7 +391,8 @@ impl Planner<'_> {
             (name, metadata)
         };
         let planned: BTreeMap<_, _> = names.take(MAX_RESOURCES).map(plan).collect();
-        let (mut updates, mut changes) = (BTreeMap::new(), Vec::new());
+        let mut updates = BTreeMap::new();
+        let mut changes = Vec::new();
         for (name, new) in planned.iter().filter(|(name, new)| current(name) != *new) {
             let others = planned.iter().filter(|(other, _)| *other != name);
             self.check_external_id(&format!("{}.resources.{name}", declared.path), new, "resource", others);
@@ -417,9 +419,12 @@ impl Planner<'_> {
             self.problems
                 .report(&declared.path, format!("the group would have more than {MAX_RESOURCES} resources"));
         }
-        let (label, mut changes, mut listen) = (group.record.label(), Vec::new(), BTreeMap::new());
+        let label = group.record.label();
+        let mut changes = Vec::new();
+        let mut listen = BTreeMap::new();
         for name in before.resources.keys().chain(after.resources.keys()).collect::<BTreeSet<_>>() {
-            let (old, new) = (before.resources.get(name), after.resources.get(name));
+            let old = before.resources.get(name);
+            let new = after.resources.get(name);
             let mut diff = diff_lines(old.filter(|_| old != new), new.filter(|_| old != new));
             let held = group.listen.get(name).copied();
             let wanted =
@@ -561,7 +566,8 @@ impl Planner<'_> {
 
     /// `declared` is in the order of `draft.groups`.
     fn claim_ports(&self, draft: &mut Draft<'_>, declared: &[&DeclaredGroup]) {
-        let (before, after) = (owners_by_port(&self.current.groups), owners_by_port(&draft.groups));
+        let before = owners_by_port(&self.current.groups);
+        let after = owners_by_port(&draft.groups);
         for (declared, group) in declared.iter().zip(&draft.groups) {
             let resources = read_tree(declared.config.clone()).config.resources;
             for name in declared.listen.keys() {
@@ -623,7 +629,8 @@ impl Planner<'_> {
     }
 
     fn plan_caller(&self, draft: &mut Draft<'_>, declared: &DeclaredCaller, scope: Scope) {
-        let (path, max) = (&declared.path, self.config.max_caller_lifetime);
+        let path = &declared.path;
+        let max = self.config.max_caller_lifetime;
         // A customer and a group without a customer can have the same label.
         let namesakes = draft.callers.get(&(scope.label(), declared.name.name.clone()));
         let existing = namesakes.into_iter().flatten().find(|caller| caller.scope == scope).cloned();
@@ -684,11 +691,13 @@ impl Planner<'_> {
                 Some(describe_expiry(expires_s)),
             ));
         }
-        (record.allow, record.expires_s) = (allow, expires_s);
+        record.allow = allow;
+        record.expires_s = expires_s;
         if let Some(hash) = new_hash {
             diff.push("+ new token".to_owned());
-            (record.token_hash, record.created_s, record.creator) =
-                (hash, self.now_s, Some(Creator::from(self.user)));
+            record.token_hash = hash;
+            record.created_s = self.now_s;
+            record.creator = Some(Creator::from(self.user));
         }
         if hash.is_some() && new_hash.is_none() && !record.is_token_declared {
             diff.push("+ declared token".to_owned());
@@ -699,7 +708,8 @@ impl Planner<'_> {
             return;
         }
         draft.add_caller(record.clone());
-        let (label, token) = (record.label(), declared.token.clone().filter(|_| new_hash.is_some()));
+        let label = record.label();
+        let token = declared.token.clone().filter(|_| new_hash.is_some());
         let (action, operation) = match existing {
             Some(_) => (ChangeAction::Update, Operation::UpdateCaller(record, token)),
             None => (ChangeAction::Create, Operation::CreateCaller(record, token)),
@@ -751,7 +761,9 @@ fn owners_by_port(groups: &[GroupSetup]) -> BTreeMap<SocketAddr, Vec<(&GroupReco
 }
 
 fn change(action: ChangeAction, kind: ObjectKind, name: impl ToString, diff: Vec<String>) -> AppliedChange {
-    let (action, kind, name) = (action.into(), kind.into(), name.to_string());
+    let action = action.into();
+    let kind = kind.into();
+    let name = name.to_string();
     AppliedChange { action, kind, name, diff, ..AppliedChange::default() }
 }
 

@@ -124,7 +124,8 @@ fn complete_endpoint(
     address: Option<(String, u16)>,
     token: &str,
 ) -> Endpoint {
-    let (protocol, (host, port)) = (resource.and_then(Resource::protocol), address.unwrap_or_default());
+    let protocol = resource.and_then(Resource::protocol);
+    let (host, port) = address.unwrap_or_default();
     let database = resource.and_then(Resource::login_target).and_then(LoginTarget::default_database);
     let endpoint = Endpoint {
         host,

@@ -56,7 +56,8 @@ fn filter_and_paginate<T>(
     key: impl Fn(&T) -> String,
     to_proto: impl Fn(T) -> Group,
 ) -> Result<ListGroupsResponse, Problem> {
-    let (total, unhealthy) = (count_u32(&all), count_u32(all.iter().filter(|group| is_unhealthy(group))));
+    let total = count_u32(&all);
+    let unhealthy = count_u32(all.iter().filter(|group| is_unhealthy(group)));
     if request.unhealthy {
         all.retain(is_unhealthy);
     }

@@ -128,9 +128,11 @@ pub(super) fn marker(marker: &Marker, group: &GroupRecord, names: &AgentNames) -
         ..Default::default()
     };
     if let GroupChange::ConfigChanged(revision) = marker.change {
-        (converted.revision, converted.message) = (revision, format!("{what} {revision}"));
+        converted.revision = revision;
+        converted.message = format!("{what} {revision}");
     } else if let Some(id) = marker.change.agent() {
-        (converted.agent_id, converted.agent_name) = (id.to_string(), names.get(id));
+        converted.agent_id = id.to_string();
+        converted.agent_name = names.get(id);
         let agent = if converted.agent_name.is_empty() { &converted.agent_id } else { &converted.agent_name };
         converted.message = format!("{agent} {what}");
     }

@@ -22,7 +22,8 @@ pub(super) fn add_group_traffic(own: &mut GroupTraffic, peer: GroupTraffic) {
         let known = own.agents.iter().position(|known| known.agent_id == series.agent_id);
         let index = known.unwrap_or(own.agents.len());
         if known.is_none() {
-            let (agent_id, agent_name) = (series.agent_id.clone(), series.agent_name.clone());
+            let agent_id = series.agent_id.clone();
+            let agent_name = series.agent_name.clone();
             own.agents.push(TrafficSeries { agent_id, agent_name, ..Default::default() });
         }
         add_series(&mut own.agents[index], series, offset);
@@ -32,7 +33,8 @@ pub(super) fn add_group_traffic(own: &mut GroupTraffic, peer: GroupTraffic) {
 }
 
 pub(super) fn add_rates(own: &mut Option<TrafficRates>, peer: Option<TrafficRates>) {
-    let (own, peer) = (own.get_or_insert_default(), peer.unwrap_or_default());
+    let own = own.get_or_insert_default();
+    let peer = peer.unwrap_or_default();
     own.sessions = own.sessions.saturating_add(peer.sessions);
     own.opened_per_second += peer.opened_per_second;
     own.failed_per_second += peer.failed_per_second;

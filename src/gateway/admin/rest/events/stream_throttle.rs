@@ -136,7 +136,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hanging_polls_delay_other_tenant_by_one_turn() {
-        let (limiter, started) = (Arc::default(), Instant::now());
+        let limiter = Arc::default();
+        let started = Instant::now();
         for user in 0..9 {
             let permit = try_acquire(&limiter, 1, user).unwrap();
             tokio::spawn(async move { permit.run_throttled(std::future::pending::<()>()).await });

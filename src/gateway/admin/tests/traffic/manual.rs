@@ -49,8 +49,8 @@ async fn history_of_1000_busy_groups_fits_in_50_mib() {
     assert!(steps.iter().all(|rate| rate.as_f64().unwrap() > 0.0), "the history is full");
     assert!(used <= MAX_HISTORY_BYTES);
 
-    let (groups, registry) =
-        (gateway.context.store.groups().list().await.unwrap(), &gateway.context.registry);
+    let groups = gateway.context.store.groups().list().await.unwrap();
+    let registry = &gateway.context.registry;
     let mut latencies = PATHS.map(|_| Vec::new());
     for _ in 0..CALLS {
         // A running gateway does this in the background.
@@ -77,8 +77,10 @@ fn fill_history(gateway: &TestGateway, agents: &[(GroupId, AgentId)]) {
     let names = |count: usize| -> Vec<Name> {
         (0..count).map(|n| format!("resource-{n}").parse().unwrap()).collect()
     };
-    let (resources, failing) = (names(RESOURCES_PER_GROUP), names(16));
-    let (end_s, mut history) = (now_s(), gateway.context.sessions.traffic().write());
+    let resources = names(RESOURCES_PER_GROUP);
+    let failing = names(16);
+    let end_s = now_s();
+    let mut history = gateway.context.sessions.traffic().write();
     let is_sampled = |ago_s: &u64| {
         let steps = [(86_400, 900), (3_600, 60), (600, 10), (10, 2)];
         steps.iter().any(|(range_s, step_s)| ago_s <= range_s && ago_s.is_multiple_of(*step_s))

@@ -37,7 +37,8 @@ fn webhook(sender: &WebhookSender, url: String) -> (WebhookRecord, String) {
 /// Starts a server that responds with `head`. Returns its port, and the request of each connection.
 async fn start_server(head: String) -> (u16, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (port, (requests, received)) = (listener.local_addr().unwrap().port(), mpsc::channel(16));
+    let port = listener.local_addr().unwrap().port();
+    let (requests, received) = mpsc::channel(16);
     tokio::spawn(async move {
         while let Ok((mut socket, _)) = listener.accept().await {
             let mut request = Vec::new();
@@ -98,7 +99,8 @@ async fn request_goes_only_to_the_checked_addresses() {
     let send = |host: &str| {
         let request = hyper::Request::post(format!("http://{host}:{port}/"));
         async move {
-            let (checked, trust) = ([IpAddr::from([127, 0, 0, 2])], ServerTrust::CaFile(None));
+            let checked = [IpAddr::from([127, 0, 0, 2])];
+            let trust = ServerTrust::CaFile(None);
             http_client::send_to(&checked, request, b"{}".to_vec(), trust, ProxySelection::Direct).await
         }
     };
@@ -125,7 +127,8 @@ async fn previous_secret_signs_only_during_the_overlap() {
     let (port, mut requests) = start_server("204 -".to_owned()).await;
     let sender = sender(&["127.0.0.0/8"]);
     let url = format!("http://127.0.0.1:{port}/");
-    let ((old, old_secret), (new, new_secret)) = (webhook(&sender, url.clone()), webhook(&sender, url));
+    let (old, old_secret) = webhook(&sender, url.clone());
+    let (new, new_secret) = webhook(&sender, url);
     assert!(!new.secret.contains(&new_secret["whsec_".len()..]));
     for (previous_expires_s, secrets) in [(u64::MAX, vec![&new_secret, &old_secret]), (1, vec![&new_secret])]
     {
@@ -135,7 +138,8 @@ async fn previous_secret_signs_only_during_the_overlap() {
         let request = requests.recv().await.unwrap();
         let (head, body) = request.split_once("\r\n\r\n").unwrap();
         let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-        let (id, timestamp) = (header("webhook-id: "), header("webhook-timestamp: ").parse().unwrap());
+        let id = header("webhook-id: ");
+        let timestamp = header("webhook-timestamp: ").parse().unwrap();
         let sign = |secret: &String| WebhookSigner::new(secret).unwrap().sign(id, timestamp, body.as_bytes());
         assert_eq!(
             header("webhook-signature: "),

@@ -58,7 +58,8 @@ pub(super) fn add_context(
     } else if has_s3_message {
         // The result of a batch delete has a message for each key.
         let mut parts = text.split("<Message>");
-        let (mut cause, mut body) = (String::new(), parts.next()?.to_owned());
+        let mut cause = String::new();
+        let mut body = parts.next()?.to_owned();
         for part in parts {
             let (escaped, rest) = part.split_once("</Message>")?;
             let entities = [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&amp;", "&")];

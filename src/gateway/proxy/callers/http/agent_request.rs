@@ -107,7 +107,8 @@ impl HttpConnection {
             // Without this header, hyper would omit the body of a `GET`.
             head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
-        let (method, uri) = (head.method.clone(), head.uri.clone());
+        let method = head.method.clone();
+        let uri = head.uri.clone();
         let continued = (expects_continue(&head) && !body.is_end_stream()).then(CancellationToken::new);
         let request = Request::from_parts(head, body);
         let (head, body) = match continued.clone() {
@@ -286,7 +287,8 @@ impl HttpConnection {
         purpose: SessionPurpose,
         has_response: &mut bool,
     ) -> Result<UpstreamResponse, UpstreamError> {
-        let (stream, summary) = (PendingStream::default(), request_summary(request.method(), request.uri()));
+        let stream = PendingStream::default();
+        let summary = request_summary(request.method(), request.uri());
         let started = start_request(request, stream.clone(), preface.is_http2).await;
         let StartedRequest { response_future, sender, client, stall_detector } =
             started.map_err(|error| UpstreamError::Lost {

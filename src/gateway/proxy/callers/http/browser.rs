@@ -45,7 +45,8 @@ impl HttpConnection {
     /// certificate is valid for that host name on every port, so browsers would send the other resource's
     /// cookies to this one.
     pub(super) fn reject_other_resource_host(&self, origin: &Origin) -> Option<Response<Body>> {
-        let (domain, host) = (self.services().resolver.domain.as_ref()?, origin.host());
+        let domain = self.services().resolver.domain.as_ref()?;
+        let host = origin.host();
         if self.server_name.is_some() || !domain.is_reserved(host) {
             return None;
         }
@@ -113,7 +114,8 @@ impl HttpConnection {
     /// Returns the string that a session cookie is bound to: the resource, the origin and the client's
     /// network. A stolen cookie is therefore useless from another network.
     fn cookie_audience(&self, origin: &Origin) -> String {
-        let (key, source) = (&self.resource_key, client_source_address(self.remote_addr.ip()));
+        let key = &self.resource_key;
+        let source = client_source_address(self.remote_addr.ip());
         format!("{} {} {} {source}", key.group, key.resource, origin.url())
     }
 

@@ -90,7 +90,8 @@ struct DownstreamState<S> {
 
 impl<S: GracefulClose> DownstreamStream<S> {
     pub(super) fn new(stream: S, prefix: Bytes) -> Self {
-        let (stream, is_done) = (Mutex::new(Some(stream)), AtomicBool::new(false));
+        let stream = Mutex::new(Some(stream));
+        let is_done = AtomicBool::new(false);
         let shared = DownstreamState { stream, is_done, blocked_since: Mutex::default() };
         Self { prefix, shared: Arc::new(shared) }
     }

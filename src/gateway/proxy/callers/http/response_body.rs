@@ -71,7 +71,8 @@ impl StallDetector {
     /// Runs `reading` until it completes or the caller stalls.
     pub(super) async fn run_until_stalled<T>(self, reading: impl Future<Output = T>) {
         let stalled = async {
-            let (mut last, mut stalled_checks) = (0, 0);
+            let mut last = 0;
+            let mut stalled_checks = 0;
             while stalled_checks < 2 {
                 sleep(STALL_CHECK_INTERVAL).await;
                 let frames = self.0.frames.load(Relaxed);
@@ -206,7 +207,8 @@ mod tests {
         waiting.record_poll(true);
         waiting.record_poll(false);
         assert!(timeout(hour, waiting.run_until_stalled(std::future::pending::<()>())).await.is_err());
-        let (stall_detector, start) = (StallDetector::default(), Instant::now());
+        let stall_detector = StallDetector::default();
+        let start = Instant::now();
         stall_detector.record_poll(true);
         stall_detector.run_until_stalled(std::future::pending::<()>()).await;
         assert!(start.elapsed() <= 4 * STALL_CHECK_INTERVAL, "{:?}", start.elapsed());

@@ -38,7 +38,8 @@ impl HttpConnection {
     /// Verifies the request's signature and returns the hash of the token that its secret key was derived
     /// from.
     pub(super) fn verify_signature(&self, request: &Request<DrainingBody>) -> Result<[u8; 32], CallerError> {
-        let (uri, headers) = (request.uri(), request.headers());
+        let uri = request.uri();
+        let headers = request.headers();
         let signature = Signature::parse(uri, headers)?;
         let hash =
             token_hash_from_access_key_id(&signature.access_key).ok_or(CallerError::InvalidAccessKey)?;

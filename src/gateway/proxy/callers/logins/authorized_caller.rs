@@ -102,7 +102,8 @@ impl AgentSession for LoginSession {
         self.register_key(key_of(alias), connection_id);
         let dispatcher = self.dispatcher.clone();
         Box::new(move |alias| {
-            let (dispatcher, key) = (dispatcher.clone(), key_of(alias));
+            let dispatcher = dispatcher.clone();
+            let key = key_of(alias);
             async move { dispatcher.find_cancel_target(&key).await.map(|target| target.connection_id) }
                 .boxed()
         })

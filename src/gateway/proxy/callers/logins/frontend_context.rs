@@ -198,8 +198,10 @@ impl FrontendContext for ConnectionContext {
     }
 
     async fn forward_cancel(&self, key: &[u8], preface: Bytes) {
-        let (dispatcher, remote_addr) = (&self.server.services.dispatcher, self.remote_addr);
-        let (key, addressed) = (scoped_cancel_key(self.protocol, key), self.addressed_resource());
+        let dispatcher = &self.server.services.dispatcher;
+        let remote_addr = self.remote_addr;
+        let key = scoped_cancel_key(self.protocol, key);
+        let addressed = self.addressed_resource();
         let target = dispatcher.find_cancel_target(&key).await;
         let Some(target) =
             target.filter(|target| addressed.is_none_or(|resource_key| resource_key == target.resource_key))

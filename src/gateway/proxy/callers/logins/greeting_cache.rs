@@ -86,7 +86,8 @@ impl GreetingCache {
         let is_fetching = matches!(*current.borrow_and_update(), GreetingState::Fetching);
         if must_fetch {
             // In its own task, because other clients wait for the result even if this one is evicted.
-            let (dispatcher, key) = (self.dispatcher.clone(), key.clone());
+            let dispatcher = self.dispatcher.clone();
+            let key = key.clone();
             self.tasks.spawn(async move {
                 let fetched = Box::pin(fetch_greeting(&dispatcher, key, remote_addr)).await;
                 state.send_modify(|state| match fetched {
@@ -170,7 +171,8 @@ mod tests {
 
     #[test]
     fn greeting_is_fetched_once_per_interval_for_any_number_of_clients() {
-        let (table, start) = (GreetingTable::default(), Instant::now());
+        let table = GreetingTable::default();
+        let start = Instant::now();
         let resource_key = ResourceKey { group: GroupId::from_random(1), resource: "shop".parse().unwrap() };
         let fetches = |revision, after| {
             (0..100).filter(|_| table.lookup(&resource_key, revision, start + after).1).count()

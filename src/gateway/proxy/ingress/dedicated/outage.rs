@@ -26,7 +26,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 impl IngressInner {
     /// Never returns.
     pub(super) async fn check_leases_during_outages(&self) {
-        let (limit, mut confirmed_at) = (self.dedicated.outage_timeout, Instant::now());
+        let limit = self.dedicated.outage_timeout;
+        let mut confirmed_at = Instant::now();
         loop {
             sleep(CHECK_INTERVAL).await;
             if self.is_port_table_fresh(MAX_STALENESS) {
@@ -48,7 +49,8 @@ impl IngressInner {
     }
 
     fn served_leases(&self) -> LeaseHolders {
-        let (now_s, state) = (now_s(), self.dedicated.state.lock());
+        let now_s = now_s();
+        let state = self.dedicated.state.lock();
         let served = state
             .leased
             .iter()

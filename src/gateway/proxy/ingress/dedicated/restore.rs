@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn only_earlier_leases_are_suspended_for_the_rest_of_the_quarantine() {
-        let (now, quarantine) = (Instant::now(), Duration::from_secs(600));
+        let now = Instant::now();
+        let quarantine = Duration::from_secs(600);
         let activity = PortActivity { active_s: 1_100, resumed_s: 1_000, version_before_gap: 7 };
         let applies = |activity, version, after_s| {
             let suspension = LeaseSuspension::new(activity, quarantine, now);

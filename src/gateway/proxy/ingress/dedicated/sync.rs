@@ -60,10 +60,12 @@ impl Ingress {
 
 impl IngressInner {
     async fn follow_port_changes(self: &Arc<Self>) {
-        let (mut cursor, mut read_fully_at) = (PortCursor::default(), Instant::now());
+        let mut cursor = PortCursor::default();
+        let mut read_fully_at = Instant::now();
         loop {
             if read_fully_at.elapsed() >= FULL_READ_INTERVAL {
-                (cursor, read_fully_at) = (PortCursor::default(), Instant::now());
+                cursor = PortCursor::default();
+                read_fully_at = Instant::now();
             }
             match self.read_ports(cursor).await {
                 Some(latest) => {
@@ -113,7 +115,9 @@ impl IngressInner {
     async fn close_invalid_ports(&self) {
         loop {
             sleep(POLL_INTERVAL).await;
-            let (now_s, mut unavailable, mut state) = (now_s(), 0, self.dedicated.state.lock());
+            let now_s = now_s();
+            let mut unavailable = 0;
+            let mut state = self.dedicated.state.lock();
             let is_fresh = self.is_port_table_fresh(STORE_OUTAGE_TIMEOUT);
             for leased in state.leased.values_mut() {
                 let is_valid = leased.lease.is_valid(now_s);

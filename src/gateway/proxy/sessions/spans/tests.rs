@@ -98,7 +98,8 @@ fn forwarded_session_span_is_child_of_peer_span() {
     let attempt = forwarded.attempt_span(&forwarded.record.attempts[0], 0, Some(gateway()));
     assert_eq!(attempt.parent, Some(session.id));
     // The gateway that the caller connected to derives the same IDs.
-    let (start, took) = (SystemTime::UNIX_EPOCH, Duration::from_millis(1));
+    let start = SystemTime::UNIX_EPOCH;
+    let took = Duration::from_millis(1);
     let passed = ForwardAttempt { to: gateway(), session_id: Some(8), result: "ok", start, took };
     let passed = passed.span(TRACE, 3, 77);
     assert_eq!((passed.id, passed.parent), (asked, Some(SpanId::root(TRACE))));

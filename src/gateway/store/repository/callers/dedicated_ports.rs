@@ -105,7 +105,8 @@ impl DedicatedPortRepository<'_> {
             self.db.unix_time_sql()
         );
         let read = |row: &DbRow| {
-            let (now_s, version): (u64, u64) = (row.number("now_s")?, row.number("version")?);
+            let now_s: u64 = row.number("now_s")?;
+            let version: u64 = row.number("version")?;
             // Until the first save, the latest version tells when the table was last used.
             let saved = row.get::<Option<String>>("saved")?;
             let saved = saved.unwrap_or_else(|| format!("{} 0 0", version / VERSIONS_PER_SECOND));
@@ -201,7 +202,8 @@ async fn save_in_transaction(
             changed = records;
         }
     }
-    let (now, version) = (tx.unix_time_sql(), next_version(tx));
+    let now = tx.unix_time_sql();
+    let version = next_version(tx);
     let claim = format!(
         "INSERT INTO ports (port, group_id, resource, caller, tenant, version) \
          VALUES ($1, $2, $3, $4, coalesce((SELECT customer FROM groups WHERE id = $2), $2), {version}) \
@@ -271,7 +273,8 @@ pub(super) async fn replace_caller(
 }
 
 fn release(tx: &Transaction, condition: &str) -> Statement {
-    let (now, version) = (tx.unix_time_sql(), next_version(tx));
+    let now = tx.unix_time_sql();
+    let version = next_version(tx);
     let text = format!(
         "UPDATE ports SET caller = NULL, released_s = {now}, version = {version} WHERE {condition} \
          RETURNING {PORT_COLUMNS}"

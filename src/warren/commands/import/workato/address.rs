@@ -180,7 +180,8 @@ fn parse_oracle(node: &SourceNode, text: &str) -> Result<ServerUrl, ImportError>
 fn parse_parameters(query: &str) -> Vec<(String, String)> {
     let is_url_encoded = query.starts_with('?');
     let separator = if is_url_encoded { '&' } else { ';' };
-    let (mut parameters, mut rest) = (Vec::new(), query.get(1..).unwrap_or_default());
+    let mut parameters = Vec::new();
+    let mut rest = query.get(1..).unwrap_or_default();
     while !rest.is_empty() {
         let mut end = rest.find(separator).unwrap_or(rest.len());
         if !is_url_encoded && rest[..end].contains("={") {

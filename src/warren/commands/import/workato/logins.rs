@@ -176,7 +176,10 @@ fn read_database_tls(
         }
         Some(_) => return Err(unknown("sslmode")),
     };
-    let (mut is_required, mut verifies, mut trusts_all, mut is_strict) = (false, false, false, false);
+    let mut is_required = false;
+    let mut verifies = false;
+    let mut trusts_all = false;
+    let mut is_strict = false;
     for key in ["ssl", "encrypt", "verifyServerCertificate", "requireSSL", "useSSL", "trustServerCertificate"]
     {
         match (key, option(key)?.as_deref()) {
@@ -224,7 +227,8 @@ fn read_database_tls(
 }
 
 pub(super) fn ldap(translator: &mut Translator, profile: &SourceNode) -> Result<(), ImportError> {
-    let (mut targets, mut uses_ldaps) = (Vec::new(), Vec::new());
+    let mut targets = Vec::new();
+    let mut uses_ldaps = Vec::new();
     for node in profile.require("url")?.items() {
         let mut url = ServerUrl::parse(node, node.text()?)?;
         let is_ldaps = url.scheme == "ldaps";
@@ -240,7 +244,8 @@ pub(super) fn ldap(translator: &mut Translator, profile: &SourceNode) -> Result<
         return forwarded::forward(translator, profile, &targets);
     };
     let mut settings = json!({"user": check_name(profile, user)?});
-    let (has_ldaps, has_plain) = (uses_ldaps.contains(&true), uses_ldaps.contains(&false));
+    let has_ldaps = uses_ldaps.contains(&true);
+    let has_plain = uses_ldaps.contains(&false);
     let is_implied = |(target, is_ldaps): (&Target, &bool)| [636, 3269].contains(&target.port()) == *is_ldaps;
     if !targets.iter().zip(&uses_ldaps).all(is_implied) {
         if has_ldaps && has_plain {

@@ -47,7 +47,8 @@ pub(super) fn command_set(translator: &mut Translator, profile: &SourceNode) -> 
         limits["max_concurrency"] = json!(count);
         translator.note(profile, "the concurrency limit now applies to each command separately");
     }
-    let (mut commands, mut names) = (Map::new(), UniqueNames::default());
+    let mut commands = Map::new();
+    let mut names = UniqueNames::default();
     // The MCP endpoint has this name.
     names.allocate(profile, "mcp")?;
     for script in profile.require("scripts")?.entries()? {

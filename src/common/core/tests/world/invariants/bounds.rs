@@ -83,7 +83,8 @@ mod tests {
         let failed = world
             .sessions_started_between(6_000, 12_000)
             .filter(|s| matches!(s.outcome, Some(SessionOutcome::Failed { .. })));
-        let (mut sessions, mut tries) = (0, 0);
+        let mut sessions = 0;
+        let mut tries = 0;
         for session in failed {
             sessions += 1;
             tries += session.tried.len();

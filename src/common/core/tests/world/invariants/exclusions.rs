@@ -13,7 +13,8 @@ pub(crate) fn check_exclusions(world: &Simulation, session: u64, plan: &RoutingP
     let gateway = &world.gateways[session.gateway];
     let Some(state) = &gateway.view else { return Err("a plan without a view".to_owned()) };
     let required_revision = crate::gateway::target_revision(state, &session.resource);
-    let (mut free, mut better) = (Vec::new(), Vec::new());
+    let mut free = Vec::new();
+    let mut better = Vec::new();
     for record in &plan.records {
         let agent = world.ids.iter().position(|id| *id == record.member).unwrap();
         let facts = gateway.candidate(state, &session.resource, agent, record.member, world.now);

@@ -22,10 +22,12 @@ pub(crate) fn check_failure_has_cause(
     failed: OpenFailure,
 ) -> Result<(), String> {
     let session = &world.sessions[&session];
-    let (agent, gateway) = (attempt.tunnel.agent, session.gateway);
+    let agent = attempt.tunnel.agent;
+    let gateway = session.gateway;
     let resource = world.resources.iter().position(|name| *name == session.resource).unwrap();
     let was = |of| world.active_faults.was_active_within(of, MAX_DETECTION_DELAY, world.now);
-    let (near, far) = (Node::Agent(agent), Node::Gateway(gateway));
+    let near = Node::Agent(agent);
+    let far = Node::Gateway(gateway);
     let link = was(FaultScope::Process(near))
         || was(FaultScope::Process(far))
         || was(FaultScope::Link(near, far))

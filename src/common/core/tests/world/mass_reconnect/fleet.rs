@@ -127,7 +127,8 @@ impl Fleet {
             }
             FleetEvent::DialTimeout(dial) if self.agents[dial.agent].up[dial.slot] == dial.epoch => {}
             FleetEvent::DialResult(dial, false) | FleetEvent::DialTimeout(dial) => {
-                let (at, random) = (self.instant_at(now), self.rng.next_u64());
+                let at = self.instant_at(now);
+                let random = self.rng.next_u64();
                 self.agents[dial.agent].uplink.on_disconnected(
                     dial.slot,
                     dial.epoch,

@@ -83,7 +83,8 @@ impl BundleSimulation {
 
     /// Reads once, and returns whether there was data.
     pub(super) fn read(&mut self, side: usize, id: u64, max: usize) -> bool {
-        let (seed, now) = (self.seed, self.net.now);
+        let seed = self.seed;
+        let now = self.net.now;
         let [ours, theirs] = {
             let views = &self.sessions[&id].views;
             [&views[side], &views[1 - side]]
@@ -217,8 +218,8 @@ impl BundleSimulation {
             let finished: Vec<u64> =
                 self.sessions.values().filter(finished).map(|record| record.id).collect();
             for id in finished {
-                let (done, lost) =
-                    (self.sessions[&id].views[side].is_done(), self.sessions[&id].views[side].lost);
+                let done = self.sessions[&id].views[side].is_done();
+                let lost = self.sessions[&id].views[side].lost;
                 if lost && self.rng.random_bool(0.7) {
                     // Data that was fully delivered must still be readable.
                     while self.read(side, id, usize::MAX) {}
@@ -231,7 +232,8 @@ impl BundleSimulation {
     }
 
     fn handle_event(&mut self, observed: ObservedEvent) {
-        let (seed, side) = (self.seed, observed.side);
+        let seed = self.seed;
+        let side = observed.side;
         match observed.event.clone() {
             TunnelEvent::Incoming { session, .. } => {
                 let record = self.sessions.get_mut(&session).unwrap();

@@ -143,7 +143,8 @@ fn violations_end_only_the_bulk_connection() {
         net.establish(1..=1);
         let bulk = net.dial_bulk(LATENCY);
         net.advance_time(100 * MS);
-        let (key, now) = (net.key(AGENT, bulk).unwrap(), net.now);
+        let key = net.key(AGENT, bulk).unwrap();
+        let now = net.now;
         let result =
             frames.into_iter().try_for_each(|frame| net.hosts[AGENT].bundle.handle_frame(key, frame, now));
         assert_eq!(result, Err(expected));
@@ -232,7 +233,8 @@ fn transfers_survive_reordering_and_random_failures() {
         let mut net = network(LATENCY, seed);
         net.shape.max_chunk = [3000, 64 << 10][seed as usize % 2];
         net.shape.delay_probability = 0.1;
-        let (mut tunnel, mut bulk_links) = (0, BTreeSet::new());
+        let mut tunnel = 0;
+        let mut bulk_links = BTreeSet::new();
         // With connections that are already open, data can overtake the response to the open.
         bulk_links.extend((0..seed % 3).map(|_| net.dial_bulk(2 * MS)));
         net.advance_time(100 * MS);

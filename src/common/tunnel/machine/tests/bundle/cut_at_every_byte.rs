@@ -62,7 +62,8 @@ impl RequestResponse {
             self.ended[side] = net.recv(side, 1) == RecvOutcome::Finished;
             if self.ended[side] {
                 net.release(side, 1);
-                (self.released[side], done) = (true, true);
+                self.released[side] = true;
+                done = true;
             }
         }
         done

@@ -76,7 +76,8 @@ impl SimNetwork {
     }
 
     fn handle_frame(&mut self, side: usize, link: usize, frame: Frame) {
-        let (now, label) = (self.now, &self.label);
+        let now = self.now;
+        let label = &self.label;
         let assert_ok = |result: Result<(), ProtocolError>| {
             assert_eq!(result, Ok(()), "{label}: side {side} reported a protocol violation");
         };
@@ -177,7 +178,8 @@ impl SimNetwork {
 
     fn transmit(&mut self, side: usize, link: usize) -> bool {
         let Self { now, shape, rng, .. } = self;
-        let (now, shape) = (*now, *shape);
+        let now = *now;
+        let shape = *shape;
         if self.links[link].pipes[side].bytes_in_flight() >= shape.max_in_flight {
             return false;
         }

@@ -180,7 +180,8 @@ impl SimNetwork {
         link: usize,
         act: impl FnOnce(&mut Tunnel) -> T,
     ) -> Option<T> {
-        let (now, key) = (self.now, self.key(side, link)?);
+        let now = self.now;
+        let key = self.key(side, link)?;
         let result = self.hosts[side].bundle.with_tunnel(key, now, act);
         self.collect_events(side, link);
         result

@@ -74,8 +74,10 @@ impl BundleSimulation {
     ) -> Option<LossCause> {
         let ObservedEvent { side, link, no_live_tunnel, .. } = *observed;
         let record = &self.sessions[&id];
-        let (ours, theirs) = (&record.views[side], &record.views[1 - side]);
-        let (refused, lost) = (record.answered.is_some_and(|(_, accepted)| !accepted), theirs.lost);
+        let ours = &record.views[side];
+        let theirs = &record.views[1 - side];
+        let refused = record.answered.is_some_and(|(_, accepted)| !accepted);
+        let lost = theirs.lost;
         match (reason, by_peer) {
             (ResetReason::CallerDisconnected | ResetReason::TargetReset, true) if theirs.aborted => {
                 Some(LossCause::Aborted)

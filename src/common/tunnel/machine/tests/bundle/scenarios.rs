@@ -233,7 +233,8 @@ fn open_without_data_fails_unless_spare_tunnel_exists() {
 #[test]
 fn sessions_migrate_off_suspect_tunnel() {
     let mut net = default_network();
-    let (silent, other) = (net.connect(0), net.connect(1));
+    let silent = net.connect(0);
+    let other = net.connect(1);
     net.open_and_accept(silent, 1);
     net.advance_time(10 * S);
     net.events.clear();
@@ -403,7 +404,8 @@ fn resume_point_that_frees_the_send_queue_wakes_the_writer() {
 fn sessions_resume_after_unknown_close_reason() {
     for side in SIDES {
         let mut net = default_network();
-        let (link, _) = (net.connect(0), net.connect(1));
+        let link = net.connect(0);
+        let _ = net.connect(1);
         net.open_and_accept(link, 1);
         net.close(side, link, CloseReason::Other(200));
         net.run_until_idle();
@@ -418,7 +420,8 @@ fn sessions_resume_after_unknown_close_reason() {
 fn zero_resume_timeout_resets_sessions_with_tunnel() {
     let config = || Config { resume_timeout: Duration::ZERO, ..Config::default() };
     let mut net = SimNetwork::deterministic(config(), config());
-    let (link, _) = (net.connect(0), net.connect(1));
+    let link = net.connect(0);
+    let _ = net.connect(1);
     net.open_and_accept(link, 1);
     net.disconnect(link);
     for side in SIDES {

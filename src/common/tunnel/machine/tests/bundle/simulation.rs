@@ -229,7 +229,8 @@ impl BundleSimulation {
             18 => {
                 // Break the link within the next 300 bytes of each direction.
                 let [a, b] = [0, 1].map(|writer| self.net.links[link].pipes[writer].arrived());
-                let (more, other) = (self.rng.random_range(0..300), self.rng.random_range(0..300));
+                let more = self.rng.random_range(0..300);
+                let other = self.rng.random_range(0..300);
                 self.net.links[link].pipes[0].limit_delivery(a + more);
                 self.net.links[link].pipes[1].limit_delivery(b + other);
                 for side in SIDES {
@@ -257,7 +258,9 @@ impl BundleSimulation {
 impl BundleSimulation {
     /// Repairs the network, then lets all applications finish and read to EOF.
     fn finish_with_recovery(&mut self) {
-        (self.winding_down, self.outage_until, self.max_redial_delay) = (true, None, 50 * MS);
+        self.winding_down = true;
+        self.outage_until = None;
+        self.max_redial_delay = 50 * MS;
         let now = self.net.now;
         self.stall_ends.values_mut().for_each(|at| *at = now);
         for _ in 0..2000 {
@@ -297,7 +300,8 @@ impl BundleSimulation {
 
     /// Tells each process that the other has restarted.
     fn finish_with_restart(&mut self) {
-        (self.winding_down, self.restarted) = (true, true);
+        self.winding_down = true;
+        self.restarted = true;
         self.outage_until = Some(self.net.now + Duration::from_secs(1000));
         // A tunnel that has not joined would belong to the new process.
         for link in 0..self.net.links.len() {
